@@ -1,11 +1,16 @@
-//! The programs that people type: `conduct`, `bndl` and `shazar`.
-//!
-//! A program is a thin `main` over a module here: one file holds a command's arguments and its work.
-//! How things look is the business of [`screen`], how they end of [`exit`].
+//! The programs that people type: `conduct` talks to a cluster, `bndl` and `shazar` make bundles.
 
-pub use conduct_terminal::{exit, screen};
+mod bundles;
+mod errors;
+mod session;
+mod times;
+mod wait;
 
 pub mod bndl;
-pub mod conduct;
-pub mod output;
+pub mod commands;
 pub mod shazar;
+
+pub(crate) use conduct_terminal::{
+    Exit, Failure, OrFail, Output, Progress, Table, binary_size, count, decimal_size, plain,
+    seconds,
+};

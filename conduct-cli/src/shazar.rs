@@ -1,16 +1,14 @@
 //! `shazar`: packs a folder as it is, and names the archive by its digest.
 
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
-use clap::{ArgAction, CommandFactory, Parser};
-use conduct_bundle::archive::{ArchiveName, FileContent, Mode, Packing, Stamp, Trailer};
-use conduct_image::{Kind, TarIndex};
+use clap::{ArgAction, CommandFactory as _, Parser};
+use conduct_bundle::archive::{ArchiveName, FileContent, Mode, Packing, Stamp};
+use conduct_image::TarIndex;
 
-use crate::bndl::{Style, TarContent, no_bundle_entry, write};
-use crate::exit::{Exit, Failure, OrFail as _};
-use crate::output::{Output, write_named};
-use crate::screen::Screen;
+use crate::bndl::{Style, Target, add_tar, write, write_new};
+use crate::{Exit, Failure, OrFail as _, Output};
 
 /// Pack a folder as it is into a bundle that is named by its digest
 ///
@@ -20,135 +18,87 @@ use crate::screen::Screen;
     name = "shazar",
     version,
     disable_version_flag = true,
+    after_help = "Example: shazar shop",
     max_term_width = 100
 )]
 struct Cli {
-    /// A folder or file; nothing means a tar from stdin
+    /// A folder or file; without it a tar is read from stdin
     source: Option<PathBuf>,
-    /// Write to this file instead of one named by the digest; - means stdout
+    /// File to write instead of one that is named by the digest; - is stdout
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Where a file goes that is named by its digest
+    /// Folder for a file that is named by the digest
     #[arg(long, value_name = "DIR", default_value = ".")]
     output_dir: PathBuf,
     /// SOURCE is a tar file
     #[arg(long)]
     tar: bool,
-    /// Print the program's version
+    /// Print the version
     #[arg(short = 'V', action = ArgAction::Version)]
     _version: Option<bool>,
 }
 
-/// Runs the program.
-pub fn main(screen: &mut Screen) -> Result<Exit, Failure> {
+pub fn main(output: &mut Output) -> Result<Exit, Failure> {
     let cli = Cli::parse();
-    match &cli.source {
-        Some(source) if source != Path::new("-") && !cli.tar => pack(&cli, source, screen),
-        source => {
-            let file = source.as_deref().filter(|source| *source != Path::new("-"));
-            if file.is_none() && io::stdin().is_terminal() {
-                screen.note(Cli::command().render_help());
-                return Ok(Exit::Usage);
-            }
-            repack(&cli, file, screen)
+    let source = cli.source.as_deref().filter(|source| *source != Path::new("-"));
+    match source {
+        Some(source) if !cli.tar => pack(&cli, source, output),
+        None if io::stdin().is_terminal() => {
+            output.note(Cli::command().render_help());
+            Ok(Exit::Usage)
         }
+        source => repack(&cli, source, output),
     }
 }
 
 /// A folder with all that is below it, or one file.
-fn pack(cli: &Cli, source: &Path, screen: &mut Screen) -> Result<Exit, Failure> {
-    let unreadable = || format!("could not read {}", source.display());
-    let real = source.canonicalize().or_fail(Exit::Failed, unreadable())?;
-    let label = real
-        .file_name()
-        .map(|name| name.to_string_lossy().into_owned());
-    let label = label.unwrap_or_else(|| "bundle".to_owned());
-    let failed = || format!("could not pack {}", source.display());
-    let packing = if real.is_dir() {
-        let mut packing = Packing::new(&label, Stamp::EARLIEST).or_fail(Exit::Failed, failed())?;
-        packing.tree(&real).or_fail(Exit::Failed, failed())?;
-        packing
-    } else {
-        let mut packing = Packing::new("", Stamp::EARLIEST).or_fail(Exit::Failed, failed())?;
-        let content = Box::new(FileContent(real));
-        packing
-            .file(&label, Mode::FILE, content)
-            .or_fail(Exit::Failed, failed())?;
-        packing
+fn pack(cli: &Cli, source: &Path, output: &mut Output) -> Result<Exit, Failure> {
+    let failed = format!("could not read {}", source.display());
+    let path = source.canonicalize().or_fail(Exit::Failed, &failed)?;
+    let label = path.file_name().map_or("bundle".into(), |name| name.to_string_lossy());
+    let folder = if path.is_dir() { &*label } else { "" };
+    let mut packing = Packing::new(folder, Stamp::EARLIEST).or_fail(Exit::Failed, &failed)?;
+    let added = match path.is_dir() {
+        true => packing.tree(&path),
+        false => packing.file(&label, Mode::FILE, Box::new(FileContent(path.clone()))),
     };
+    added.or_fail(Exit::Failed, &failed)?;
     if cli.output.is_some() {
-        let output = Output::new(cli.output.as_deref());
-        output.refuse_terminal("shazar")?;
-        write(&packing, &output, Style::Zip, screen)?;
+        let target = Target::new(cli.output.as_deref(), "shazar")?;
+        write(&packing, &target, Style::Zip, output)?;
         return Ok(Exit::Done);
     }
-    let mut progress = screen.progress("packing", None);
-    let (path, _) = write_named(
-        &cli.output_dir,
-        &mut progress,
-        |out| {
-            packing
-                .write_to(out, Trailer::Append)
-                .or_fail(Exit::Failed, failed())
-        },
-        |written| {
-            cli.output_dir
-                .join(ArchiveName::new(&label, written.digest).to_string())
-        },
-    )?;
-    screen.print(&format!("{}\n", path.display()))?;
+    let progress = output.progress("packing", None);
+    let path = write_new(&cli.output_dir, &packing, Style::Zip, progress, |written| {
+        let digest = written.expect("a zip has a digest").digest;
+        cli.output_dir.join(ArchiveName::new(&*label, digest).to_string())
+    })?;
+    output.print(&format!("{}\n", path.display()))?;
     Ok(Exit::Done)
 }
 
 /// A tar, from a file or a stream, as a zip.
-fn repack(cli: &Cli, file: Option<&Path>, screen: &mut Screen) -> Result<Exit, Failure> {
-    let output = Output::new(cli.output.as_deref());
-    output.refuse_terminal("shazar")?;
+fn repack(cli: &Cli, file: Option<&Path>, output: &mut Output) -> Result<Exit, Failure> {
+    let target = Target::new(cli.output.as_deref(), "shazar")?;
     let name = file.map_or("stdin".to_owned(), |path| path.display().to_string());
-    let spool;
-    let path = match file {
-        Some(path) => path,
-        None => {
-            spool = spooled()?;
-            spool.path()
-        }
-    };
-    let unreadable = || format!("could not read {name} as a tar");
-    std::fs::metadata(path).or_fail(Exit::Failed, unreadable())?;
-    let index = TarIndex::read(path).or_fail(Exit::Usage, unreadable())?;
+    let mut spool =
+        tempfile::NamedTempFile::new().or_fail(Exit::Failed, "could not make a temporary file")?;
+    if file.is_none() {
+        io::copy(&mut io::stdin().lock(), spool.as_file_mut())
+            .or_fail(Exit::Failed, "could not read stdin")?;
+    }
+    let path = file.unwrap_or(spool.path());
+    std::fs::metadata(path).or_fail(Exit::Usage, format_args!("could not read {name}"))?;
+    let index = TarIndex::read(path)
+        .or_fail(Exit::Usage, format_args!("could not read {name} as a tar"))?;
     if index.entries().is_empty() {
         return Err(Failure::new(
             Exit::Usage,
-            format_args!("{name} is no tar, or an empty one"),
+            format_args!("{name} is not a tar, or an empty one"),
         ));
     }
     let mut packing = Packing::new("", Stamp::EARLIEST).or_fail(Exit::Failed, &name)?;
-    for place in index
-        .entries()
-        .iter()
-        .filter(|place| !place.name.is_empty())
-    {
-        let added = match &place.kind {
-            Kind::Folder => packing.folder(&place.name),
-            Kind::File => {
-                let mode = Mode::from_unix(place.mode).plain();
-                packing.file(&place.name, mode, Box::new(TarContent(&index, place)))
-            }
-            Kind::Link(_) | Kind::HardLink(_) => {
-                return Err(no_bundle_entry(&name, place, "a link"));
-            }
-            Kind::Other(what) => return Err(no_bundle_entry(&name, place, what)),
-        };
-        added.or_fail(Exit::Failed, &name)?;
-    }
-    write(&packing, &output, Style::Zip, screen)?;
+    add_tar(&mut packing, &index, "", &name)?;
+    write(&packing, &target, Style::Zip, output)?;
     Ok(Exit::Done)
-}
-
-fn spooled() -> Result<tempfile::NamedTempFile, Failure> {
-    let mut spool =
-        tempfile::NamedTempFile::new().or_fail(Exit::Failed, "could not make a temporary file")?;
-    io::copy(&mut io::stdin().lock(), spool.as_file_mut())
-        .or_fail(Exit::Failed, "could not read stdin")?;
-    Ok(spool)
 }

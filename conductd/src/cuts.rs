@@ -1,8 +1,8 @@
-//! Cuts for whoever tries a split network: a file names the peers that nothing is exchanged with.
+//! `conduct.testing.cut-file`: the peers whose packets are dropped, one `ip:port` a line.
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -10,71 +10,47 @@ use std::time::{Duration, SystemTime};
 
 use conduct_net::Net;
 
-/// How often the file is looked at.
-const LOOK: Duration = Duration::from_millis(50);
-
-/// Enough for the largest cluster.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const FILE_BYTES_MAX: u64 = 256 * 1024;
 
-/// Follows the file for as long as the daemon runs. One `ip:port` a line; no file means no cut.
+/// Cuts the peers that are named now, before a packet is sent, and follows the file from then on.
 pub(crate) fn follow(file: PathBuf, net: Net) {
-    tracing::warn!(file = %file.display(), "this node can be cut off by a file: a setting for tests");
-    let mut cuts = Cuts {
-        file,
-        net,
-        version: None,
-        cut: BTreeSet::new(),
-    };
-    // Before a single packet has left: a node that was started again stays where it was.
-    cuts.look();
+    tracing::warn!(file = %file.display(), "peers can be cut off by a file, which is meant for tests");
+    let mut last = version(&file);
+    apply(&file, &net);
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(LOOK).await;
-            cuts.look();
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let current = version(&file);
+            if current != last {
+                last = current;
+                apply(&file, &net);
+            }
         }
     });
 }
 
-struct Cuts {
-    file: PathBuf,
-    net: Net,
-    version: Option<Version>,
-    cut: BTreeSet<SocketAddr>,
-}
-
-/// Differs when the file does: when it was written, its length, and which one it is.
-type Version = (SystemTime, u64, u64);
-
-impl Cuts {
-    fn look(&mut self) {
-        let version = version(&self.file);
-        if version == self.version {
-            return;
-        }
-        self.version = version;
-        match read(&self.file) {
-            Ok(cut) => {
-                if cut != self.cut {
-                    tracing::info!(?cut, "peers that nothing is exchanged with");
-                }
-                self.net.cut(cut.clone());
-                self.cut = cut;
+fn apply(file: &Path, net: &Net) {
+    match read(file) {
+        Ok(peers) => {
+            if !peers.is_empty() {
+                tracing::info!(?peers, "peers cut off");
             }
-            Err(error) => {
-                tracing::error!(%error, file = %self.file.display(), "the cut stays as it was");
-            }
+            net.cut(peers);
         }
+        Err(error) => tracing::error!(%error, file = %file.display(), "cut file not read"),
     }
 }
 
-fn version(file: &Path) -> Option<Version> {
+/// Changes with the file: when it was written, its length, and its inode.
+fn version(file: &Path) -> Option<(SystemTime, u64, u64)> {
     let found = fs::metadata(file).ok()?;
     Some((found.modified().ok()?, found.len(), found.ino()))
 }
 
 fn read(file: &Path) -> io::Result<BTreeSet<SocketAddr>> {
     match fs::metadata(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
         Err(error) => return Err(error),
         Ok(found) if found.len() > FILE_BYTES_MAX => {
             return Err(io::Error::other("it is too long"));
@@ -84,8 +60,8 @@ fn read(file: &Path) -> io::Result<BTreeSet<SocketAddr>> {
     let text = fs::read_to_string(file)?;
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let address = |line: &str| {
-        line.parse()
-            .map_err(|_| io::Error::other(format!("{line:?} is no ip:port")))
+        let error = |_| io::Error::other(format!("{line:?} is not ip:port"));
+        line.parse().map_err(error)
     };
     lines.map(address).collect()
 }
@@ -95,30 +71,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_names_peers_line_by_line_and_no_file_none() {
+    fn a_file_names_peers_and_no_file_names_none() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("cut");
         assert!(read(&file).unwrap().is_empty());
         fs::write(&file, "127.0.10.2:9004\n\n [::1]:9004 \n").unwrap();
-        let cut: Vec<String> = read(&file)
-            .unwrap()
-            .iter()
-            .map(ToString::to_string)
-            .collect();
-        assert_eq!(cut, ["127.0.10.2:9004", "[::1]:9004"]);
+        let peers = read(&file).unwrap();
+        let expected = ["127.0.10.2:9004", "[::1]:9004"].map(|it| it.parse().unwrap());
+        assert_eq!(peers, BTreeSet::from(expected));
+        let before = version(&file);
         fs::write(&file, "127.0.10.2\n").unwrap();
         assert!(read(&file).unwrap_err().to_string().contains("127.0.10.2"));
-    }
-
-    #[test]
-    fn a_file_that_is_replaced_has_another_version() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("cut");
-        assert_eq!(version(&file), None);
-        fs::write(&file, "127.0.10.2:9004\n").unwrap();
-        let first = version(&file);
-        assert!(first.is_some());
-        fs::write(&file, "").unwrap();
-        assert_ne!(version(&file), first);
+        assert_ne!(version(&file), before);
     }
 }

@@ -1,53 +1,147 @@
-//! `conductd`: the daemon, one per node.
+//! `conductd`: one node of a cluster. Each command has its file in `commands`; `conductd run` starts in
+//! `commands/run.rs`.
 
-mod alarm;
-mod arrivals;
-mod brain;
+mod admin;
+mod archives;
+mod audit;
+mod audit_files;
 mod clock;
-mod commands;
-mod convert;
-mod crashes;
 mod cuts;
-mod daemon;
-mod desk;
-mod edges;
-mod ending;
-mod fetch;
-mod home;
-mod images;
-mod ingress;
-mod journal;
-mod keys;
-mod left;
-mod local;
-mod log;
-mod machine;
-mod measures;
-mod notify;
-mod questions;
-mod renewal;
-mod scrub;
-mod seeds;
+mod first_login;
+mod identity;
+mod joining;
+mod node_loop;
+mod peer_server;
+mod peers;
+mod process;
+mod records;
+mod runtime;
+mod secrets;
+mod secrets_key;
+mod servers;
 mod settings;
-mod signals;
-mod sockets;
-mod start;
-mod tokens;
+mod state_dir;
 mod trace;
-mod uploads;
-mod watchdog;
+mod transfers;
 
-use std::process::ExitCode;
-
-use rand::TryRng;
-
-fn main() -> ExitCode {
-    commands::main()
+mod commands {
+    pub(crate) mod config;
+    pub(crate) mod doctor;
+    pub(crate) mod drain;
+    pub(crate) mod init;
+    pub(crate) mod join;
+    pub(crate) mod leave;
+    pub(crate) mod run;
+    pub(crate) mod token;
+    pub(crate) mod undrain;
+    pub(crate) mod unit;
+    pub(crate) mod upgrade;
 }
 
-/// Draws from the kernel's randomness: keys, nonces, seeds.
-fn draw() -> u64 {
-    rand::rngs::SysRng
-        .try_next_u64()
-        .expect("the kernel has randomness as soon as any process runs")
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+
+use crate::commands::{
+    config, doctor, drain, init, join, leave, run, token, undrain, unit, upgrade,
+};
+use crate::settings::SettingsArgs;
+
+/// The command cannot work with this configuration: service managers do not try again.
+const EXIT_CONFIG: u8 = 78;
+
+/// Run and manage one node of a cluster
+#[derive(Parser)]
+#[command(name = "conductd", version)]
+struct Cli {
+    #[command(flatten)]
+    settings: SettingsArgs,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    Run(run::Args),
+    Init(init::Args),
+    Token(token::Args),
+    Join(join::Args),
+    Drain(drain::Args),
+    Undrain(undrain::Args),
+    Leave(leave::Args),
+    Upgrade(upgrade::Args),
+    Doctor(doctor::Args),
+    Unit(unit::Args),
+    Config(config::Args),
+}
+
+fn main() -> ExitCode {
+    let words: Vec<OsString> = std::env::args_os().collect();
+    // The same program supervises instances.
+    if let Some(code) = conduct_runtime::run_helper(&words) {
+        return code;
+    }
+    let cli = Cli::parse_from(move_settings(words));
+    let settings = &cli.settings;
+    let outcome = match cli.command.unwrap_or(Command::Run(run::Args::default())) {
+        Command::Run(args) => run::run(&args, settings),
+        Command::Init(args) => init::run(&args, settings),
+        Command::Token(args) => token::run(&args, settings),
+        Command::Join(args) => join::run(&args, settings),
+        Command::Drain(args) => drain::run(&args, settings),
+        Command::Undrain(_) => undrain::run(settings),
+        Command::Leave(args) => leave::run(&args, settings),
+        Command::Upgrade(_) => upgrade::run(settings),
+        Command::Doctor(args) => doctor::run(&args, settings),
+        Command::Unit(_) => unit::run(settings),
+        Command::Config(args) => config::run(&args, settings),
+    };
+    outcome.unwrap_or_else(|error| {
+        // Nobody can be told if this fails.
+        let _ = writeln!(io::stderr(), "error: {error:#}");
+        ExitCode::from(EXIT_CONFIG)
+    })
+}
+
+/// Clap keeps only the last of an argument that stands before the command and after it. Both are meant,
+/// so the first ones are moved behind the command.
+fn move_settings(words: Vec<OsString>) -> Vec<OsString> {
+    let mut words = words.into_iter();
+    let mut front: Vec<OsString> = words.next().into_iter().collect();
+    let mut moved = Vec::new();
+    while let Some(word) = words.next() {
+        let text = word.to_string_lossy().into_owned();
+        match text.as_str() {
+            "-D" => moved.extend([Some(word), words.next()].into_iter().flatten()),
+            "--config" => front.extend([Some(word), words.next()].into_iter().flatten()),
+            text if text.starts_with("-D") => moved.push(word),
+            text if text.starts_with('-') => front.push(word),
+            _ => {
+                front.push(word);
+                break;
+            }
+        }
+    }
+    front.into_iter().chain(moved).chain(words).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_before_a_command_and_after_it_are_all_read() {
+        for (words, overrides) in [
+            ("conductd -Da=1 run -Db=2", &["a=1", "b=2"][..]),
+            ("conductd -D a=1 --config x run -D b=2", &["a=1", "b=2"]),
+            ("conductd -Da=1", &["a=1"]),
+            ("conductd run -Da=1 -Db=2", &["a=1", "b=2"]),
+        ] {
+            let words = words.split(' ').map(OsString::from).collect();
+            let cli = Cli::try_parse_from(move_settings(words)).unwrap();
+            assert_eq!(cli.settings.overrides, overrides);
+        }
+    }
 }

@@ -1,72 +1,63 @@
-//! What happens on this node, a line of JSON each, as the simulator writes it: one checker reads
-//! both.
-//!
-//! A thread of its own writes, for the loop waits for no disk. Nodes on one machine count from the
-//! same moment, so their traces can be laid beside each other.
+//! `conductd run --trace FILE`: what happens on this node, a line of JSON each, in the format of the
+//! simulator. Its checker reads the traces of several nodes of one machine together, because all count
+//! time from the start of the machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, ErrorKind, Write};
 use std::path::Path;
-use std::sync::mpsc;
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::thread::Builder;
 
 use anyhow::Context;
 use conduct_model::{BundleId, Happening, InstanceId, NodeKey, System, TraceLine};
-use conduct_node::command::{ClientHandle, Command, Request};
-use conduct_node::effect::Effect;
-use conduct_node::event::Event;
-use conduct_node::input::Input;
 use conduct_node::runtime::{Adopted, RuntimeEvent, RuntimeOrder};
+use conduct_node::{ClientHandle, Command, Effect, Event, Input, Request};
 
 use crate::clock;
 
-/// A trace that is being written.
+/// A line has a few hundred bytes.
+const LINES_WAITING_MAX: usize = 64 * 1024;
+
 pub(crate) struct Trace {
     node: NodeKey,
-    lines: mpsc::Sender<String>,
-    /// Whoever waits for an answer that belongs into the trace.
-    asked: BTreeSet<ClientHandle>,
-    /// What is being started, until it is forked.
+    lines: Lines,
+    /// Clients whose replies belong into the trace.
+    clients: BTreeSet<ClientHandle>,
+    /// Instances that are ordered and have no process yet.
     ordered: BTreeMap<InstanceId, (BundleId, System)>,
-    /// Instances whose fork is in the trace and whose end is not.
-    alive: BTreeMap<InstanceId, Stage>,
+    /// Instances that run according to the trace.
+    running: BTreeMap<InstanceId, Stage>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Starting,
-    Healthy,
+    Ready,
     Stopping,
 }
 
 impl Trace {
-    /// Goes on with the trace in a file, or begins it.
+    /// Continues the trace in a file, or begins it.
     pub(crate) fn open(path: &Path, node: NodeKey) -> anyhow::Result<Trace> {
-        let failed = || format!("could not write the trace {}", path.display());
-        let alive = alive_in(path, node).with_context(failed)?;
-        let file = File::options().create(true).append(true).open(path);
-        let file = file.with_context(failed)?;
-        let (lines, written) = mpsc::channel();
-        std::thread::Builder::new()
-            .name("trace".to_owned())
-            .spawn(move || write(file, &written))
-            .with_context(failed)?;
-        let trace = Trace {
-            node,
-            lines,
-            asked: BTreeSet::new(),
-            ordered: BTreeMap::new(),
-            alive,
+        let open = || {
+            let running = running_in(path, node)?;
+            let file = File::options().create(true).append(true).open(path)?;
+            Ok::<_, io::Error>((running, Lines::write_to(file)?))
         };
-        trace.happened(Happening::Born);
+        let (running, lines) =
+            open().with_context(|| format!("could not write the trace {}", path.display()))?;
+        let mut trace =
+            Trace { node, lines, clients: BTreeSet::new(), ordered: BTreeMap::new(), running };
+        trace.add(Happening::Born);
         Ok(trace)
     }
 
-    /// What comes in, before the brain takes it.
+    /// Before the node takes it.
     pub(crate) fn input(&mut self, input: &Input) {
         match input {
             Input::Request(request) => {
-                self.asked(request);
+                self.requested(request);
                 self.signalled(&request.command);
             }
             Input::Runtime(event) => self.runtime(event),
@@ -74,30 +65,24 @@ impl Trace {
         }
     }
 
-    /// What the brain wants done, in order.
     pub(crate) fn effects(&mut self, effects: &[Effect]) {
         for effect in effects {
             match effect {
                 Effect::Publish(event) => self.published(event),
-                Effect::Reply {
-                    client,
-                    request,
-                    reply,
-                } if self.asked.remove(client) => self.happened(Happening::Answered {
-                    request: *request,
-                    answer: reply.into(),
-                }),
+                Effect::Reply { client, request, reply } if self.clients.remove(client) => {
+                    self.add(Happening::Answered { request: *request, answer: reply.into() });
+                }
                 Effect::Runtime(RuntimeOrder::Start(start)) => {
                     let what = (start.bundle, start.descriptor.system.clone());
                     self.ordered.insert(start.instance, what);
                 }
-                Effect::End(_) => self.happened(Happening::Died),
+                Effect::End(_) => self.add(Happening::Died),
                 _ => {}
             }
         }
     }
 
-    fn asked(&mut self, request: &Request) {
+    fn requested(&mut self, request: &Request) {
         let (command, bundle, amount) = match &request.command {
             Command::Load(load) => ("load", Some(load.bundle), None),
             Command::Unload { bundle } => ("unload", Some(*bundle), None),
@@ -108,11 +93,11 @@ impl Trace {
             Command::Drain { .. } => ("drain", None, None),
             Command::Undrain { .. } => ("undrain", None, None),
             Command::Leave => ("leave", None, None),
-            // Instances, proxies and signals are no clients.
+            // The others come from instances, proxies and signals.
             _ => return,
         };
-        self.asked.insert(request.client);
-        self.happened(Happening::Asked {
+        self.clients.insert(request.client);
+        self.add(Happening::Asked {
             request: request.id,
             command: command.to_owned(),
             bundle,
@@ -122,14 +107,14 @@ impl Trace {
 
     fn signalled(&mut self, command: &Command) {
         if let Command::SignalStarted { instance } = command {
-            self.reach(*instance, Stage::Healthy);
+            self.reach(*instance, Stage::Ready);
         }
     }
 
     fn runtime(&mut self, event: &RuntimeEvent) {
         match event {
             RuntimeEvent::Launched { instance, .. } => self.forked(*instance),
-            RuntimeEvent::Started { instance } => self.reach(*instance, Stage::Healthy),
+            RuntimeEvent::Started { instance } => self.reach(*instance, Stage::Ready),
             RuntimeEvent::Stopping { instance, .. } => self.reach(*instance, Stage::Stopping),
             RuntimeEvent::Failed { instance, .. } | RuntimeEvent::Ended { instance, .. } => {
                 self.ended(*instance);
@@ -143,51 +128,47 @@ impl Trace {
         let Some((bundle, system)) = self.ordered.remove(&instance) else {
             return;
         };
-        self.alive.insert(instance, Stage::Starting);
-        self.happened(Happening::Forked {
-            instance,
-            bundle,
-            system,
-        });
+        self.running.insert(instance, Stage::Starting);
+        self.add(Happening::Forked { instance, bundle, system });
     }
 
-    /// Told once for each stage, and only of what the trace knows.
+    /// Adds each stage once, and only of instances that are in the trace.
     fn reach(&mut self, instance: InstanceId, stage: Stage) {
-        let Some(before) = self.alive.get_mut(&instance) else {
+        let Some(before) = self.running.get_mut(&instance) else {
             return;
         };
         let what = match (*before, stage) {
-            (Stage::Starting, Stage::Healthy) => Happening::Healthy { instance },
-            (Stage::Starting | Stage::Healthy, Stage::Stopping) => Happening::Stopping { instance },
+            (Stage::Starting, Stage::Ready) => Happening::Healthy { instance },
+            (Stage::Starting | Stage::Ready, Stage::Stopping) => Happening::Stopping { instance },
             _ => return,
         };
         *before = stage;
-        self.happened(what);
+        self.add(what);
     }
 
     fn ended(&mut self, instance: InstanceId) {
         self.ordered.remove(&instance);
-        if self.alive.remove(&instance).is_some() {
-            self.happened(Happening::Ended { instance });
+        if self.running.remove(&instance).is_some() {
+            self.add(Happening::Ended { instance });
         }
     }
 
-    /// What of the instances of an earlier life is still there, and what ended meanwhile.
+    /// After a restart of the daemon: some instances may have ended meanwhile.
     fn adopted(&mut self, instances: &BTreeMap<InstanceId, Adopted>) {
         let gone = |id: &InstanceId| !matches!(instances.get(id), Some(Adopted::Alive { .. }));
-        let ended: Vec<InstanceId> = self.alive.keys().copied().filter(gone).collect();
+        let ended: Vec<InstanceId> = self.running.keys().copied().filter(gone).collect();
         for instance in ended {
             self.ended(instance);
         }
         for (instance, found) in instances {
             if matches!(found, Adopted::Alive { started: true, .. }) {
-                self.reach(*instance, Stage::Healthy);
+                self.reach(*instance, Stage::Ready);
             }
         }
     }
 
-    fn published(&self, event: &Event) {
-        self.happened(Happening::Published {
+    fn published(&mut self, event: &Event) {
+        self.add(Happening::Published {
             sequence: event.sequence,
             event: event.kind.name().to_owned(),
             bundle: event.bundle,
@@ -195,47 +176,104 @@ impl Trace {
         });
     }
 
-    fn happened(&self, what: Happening) {
-        let line = TraceLine {
-            at_ms: clock::time().as_millis(),
-            node: self.node,
-            what,
-        };
-        let text = serde_json::to_string(&line).expect("a line of a trace is JSON");
-        // The thread has said why it ended.
-        let _ = self.lines.send(text);
+    fn add(&mut self, what: Happening) {
+        let line = TraceLine { at_ms: clock::time().as_millis(), node: self.node, what };
+        let text = serde_json::to_string(&line).expect("trace lines are JSON");
+        self.lines.send(text);
     }
 }
 
-fn write(mut file: File, lines: &mpsc::Receiver<String>) {
+/// Lines on their way to a thread that writes them, because the loop must not wait for a disk.
+struct Lines(Option<SyncSender<String>>);
+
+impl Lines {
+    fn write_to(file: impl Write + Send + 'static) -> io::Result<Lines> {
+        let (lines, received) = sync_channel(LINES_WAITING_MAX);
+        let thread = Builder::new().name("trace".to_owned());
+        thread.spawn(move || write(file, &received))?;
+        Ok(Lines(Some(lines)))
+    }
+
+    /// A trace with a gap would be wrong, so it ends where the disk does not keep up.
+    fn send(&mut self, line: String) {
+        let sent = self.0.as_ref().map(|lines| lines.try_send(line));
+        if let Some(Err(error)) = sent {
+            if let TrySendError::Full(_) = error {
+                tracing::error!(
+                    lines_waiting = LINES_WAITING_MAX,
+                    "trace ended: the disk is too slow"
+                );
+            }
+            self.0 = None;
+        }
+    }
+}
+
+fn write(mut file: impl Write, lines: &Receiver<String>) {
     while let Ok(mut line) = lines.recv() {
         line.push('\n');
         if let Err(error) = file.write_all(line.as_bytes()) {
-            tracing::error!(%error, "the trace ends here: it could not be written");
+            tracing::error!(%error, "trace ended: it could not be written");
             return;
         }
     }
 }
 
-/// The instances of a node that are forked in a trace and do not end there.
-fn alive_in(path: &Path, node: NodeKey) -> io::Result<BTreeMap<InstanceId, Stage>> {
+/// The instances that run according to the trace of an earlier start.
+fn running_in(path: &Path, node: NodeKey) -> io::Result<BTreeMap<InstanceId, Stage>> {
     let text = match fs::read_to_string(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         read => read?,
     };
-    let mut alive = BTreeMap::new();
+    let mut running = BTreeMap::new();
     for line in text.lines() {
         let line: TraceLine = serde_json::from_str(line).map_err(io::Error::other)?;
         if line.node != node {
             continue;
         }
         match line.what {
-            Happening::Forked { instance, .. } => alive.insert(instance, Stage::Starting),
-            Happening::Healthy { instance } => alive.insert(instance, Stage::Healthy),
-            Happening::Stopping { instance } => alive.insert(instance, Stage::Stopping),
-            Happening::Ended { instance } => alive.remove(&instance),
+            Happening::Forked { instance, .. } => running.insert(instance, Stage::Starting),
+            Happening::Healthy { instance } => running.insert(instance, Stage::Ready),
+            Happening::Stopping { instance } => running.insert(instance, Stage::Stopping),
+            Happening::Ended { instance } => running.remove(&instance),
             _ => None,
         };
     }
-    Ok(alive)
+    Ok(running)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    /// Writes nothing before it is told to.
+    struct StuckDisk(Receiver<()>);
+
+    impl Write for StuckDisk {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            // Fails when the test has ended.
+            let _ = self.0.recv();
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_trace_ends_when_too_many_lines_wait_for_the_disk() {
+        let (_go_on, disk) = mpsc::channel();
+        let mut lines = Lines::write_to(StuckDisk(disk)).unwrap();
+        for _ in 0..LINES_WAITING_MAX {
+            lines.send("{}".to_owned());
+        }
+        assert!(lines.0.is_some());
+        // One line may have been taken from the queue already.
+        lines.send("{}".to_owned());
+        lines.send("{}".to_owned());
+        assert!(lines.0.is_none());
+    }
 }

@@ -1,32 +1,199 @@
-//! `sandbox`: a whole cluster on one machine, for whoever develops bundles or wants to see what the
-//! product does. It needs no root, no container engine and no network beyond loopback.
+//! `sandbox`: a whole cluster on one machine. It needs no root, no containers and no network beyond
+//! loopback.
 //!
-//! A sandbox is a folder. [`record`] is what is written down in it, [`plan`] turns a person's flags
-//! into nodes, [`daemon`] starts them, [`teardown`] ends everything again, from whatever state it is
-//! found in. [`network`] gives nodes networks of their own, where that is asked for. What a person types is in [`commands`], one module each.
+//! A sandbox is a folder with a [`record`] of its nodes. Every command finds it through [`place`],
+//! changes it under a lock, and cleans up first what a crash has left.
 
 mod addresses;
-mod commands;
+mod cut;
 mod daemon;
-mod features;
-mod folders;
-mod groups;
-mod interrupts;
-mod lock;
+mod faults;
 mod logs;
 mod network;
 mod place;
 mod plan;
-mod pointer;
 mod process;
-mod range;
-mod ready;
 mod record;
-mod shape;
-mod teardown;
+mod run;
+mod session;
+mod status;
+mod stop;
 
 use std::process::ExitCode;
 
+use clap::{Parser, Subcommand};
+use conduct_terminal::{Exit, Failure, OrFail as _, Output};
+
+use place::Place;
+use session::{Ended, Format, Interrupts, Session};
+
 fn main() -> ExitCode {
-    conduct_terminal::screen::main(commands::main)
+    conduct_terminal::run(sandbox)
+}
+
+/// Makes the subcommands, in the order in which `sandbox --help` lists them.
+macro_rules! commands {
+    ($($(#[$attribute:meta])* $name:ident($args:ty) => $run:path,)*) => {
+        #[derive(Debug, Subcommand)]
+        enum Command {
+            $($(#[$attribute])* $name(Box<$args>),)*
+        }
+
+        impl Command {
+            async fn run(&self, session: &mut Session<'_>) -> Result<Ended, Failure> {
+                match self {
+                    $(Command::$name(args) => Box::pin($run(args, session)).await,)*
+                }
+            }
+        }
+    };
+}
+
+commands! {
+    #[command(visible_alias = "start")]
+    Run(run::Args) => run::run,
+    Stop(stop::Args) => stop::stop,
+    Restart(RestartArgs) => restart,
+    Status(status::StatusArgs) => status::status,
+    Ps(status::PsArgs) => status::ps,
+    Logs(logs::Args) => logs::logs,
+    Kill(faults::KillArgs) => faults::kill,
+    Revive(faults::ReviveArgs) => faults::revive,
+    Pause(faults::PauseArgs) => faults::pause,
+    Resume(faults::ResumeArgs) => faults::resume,
+    Cut(cut::CutArgs) => cut::cut,
+    Heal(cut::HealArgs) => cut::heal,
+    Exec(run::ExecArgs) => run::exec,
+    Env(status::EnvArgs) => status::env,
+    Version(status::VersionArgs) => status::version,
+}
+
+/// Run a cluster on this machine, and test how it handles failures
+///
+/// The nodes have addresses such as 127.0.10.1, and all their state is in one folder. `conduct` finds
+/// the sandbox that was started last.
+#[derive(Debug, Parser)]
+#[command(
+    name = "sandbox",
+    version,
+    disable_help_subcommand = true,
+    subcommand_required = true,
+    arg_required_else_help = true,
+    after_help = "Example: sandbox run && conduct info",
+    max_term_width = 100
+)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    place: Place,
+    /// Format of the result
+    #[arg(
+        short,
+        long,
+        value_name = "FORMAT",
+        global = true,
+        default_value = "table",
+        help_heading = "Output"
+    )]
+    output: Format,
+    /// Print errors only, and of processes only their ids
+    #[arg(short, long, global = true, help_heading = "Output")]
+    quiet: bool,
+}
+
+/// Stop a sandbox, and start it with the same options and without its old state
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: sandbox restart")]
+struct RestartArgs {}
+
+async fn restart(_: &RestartArgs, session: &mut Session<'_>) -> Result<Ended, Failure> {
+    let Some((_, record)) = session.place.record()? else {
+        let message = format!("sandbox {} was never started", session.place.name);
+        return Err(Failure::new(Exit::Failed, message)
+            .hint(format_args!("Start it: {}", session.command("run"))));
+    };
+    let words = std::iter::once("sandbox").chain(record.arguments.iter().map(String::as_str));
+    let cli = Cli::try_parse_from(words)
+        .or_fail(Exit::Failed, "could not read the options of the last start")?;
+    match cli.command {
+        Command::Run(args) => Box::pin(run::run_with(&args, record.arguments, session)).await,
+        _ => Err(Failure::new(Exit::Failed, "sandbox exec cannot be repeated")),
+    }
+}
+
+fn sandbox(output: &mut Output) -> Result<Ended, Failure> {
+    let cli = Cli::parse();
+    output.quiet = cli.quiet;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .or_fail(Exit::Failed, "could not set up the network")?;
+    runtime.block_on(async {
+        let interrupts = Interrupts::new()?;
+        let mut session = Session { place: cli.place, format: cli.output, output, interrupts };
+        if !matches!(cli.command, Command::Version(_)) {
+            stop::clean_up(&session.place, session.output).await?;
+        }
+        cli.command.run(&mut session).await
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+
+    fn parse(line: &str) -> Command {
+        let cli = Cli::try_parse_from(line.split(' '));
+        cli.unwrap_or_else(|error| panic!("{line}: {error}")).command
+    }
+
+    #[test]
+    fn the_help_of_every_command_ends_with_an_example() {
+        let mut cli = Cli::command();
+        cli.build();
+        cli.clone().debug_assert();
+        for command in cli.get_subcommands() {
+            let example = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            assert!(example.contains(&format!("sandbox {}", command.get_name())), "{example:?}");
+        }
+    }
+
+    #[test]
+    fn scripts_for_the_original_still_parse() {
+        for line in [
+            "sandbox run 2.1.4",
+            "sandbox start 2.1.4-beta.1 --nr-of-containers 1:3 -f visualization -f logging",
+            "sandbox run 2.1.4 -n 3:3 -r a b -r c --no-default-features --offline",
+            "sandbox run 2.1.4 --feature monitoring snapshot 1.1 --log-level debug",
+            "sandbox run 2.1.4 --env A=b --env-core C=d --env-agent E=f -e G=h",
+            "sandbox run 2.1.4 --arg -Dx=y --arg-core -Dz=1 --arg-agent -Da=b",
+            "sandbox run 2.1.4 -p 1111 -p 2222 --bundle-http-port 7222 --image-dir /x",
+            "sandbox run 2.1.4 -i registry/image --addr-range 127.0.20.0/24 --tmp-dir /y",
+            "sandbox run 2.1.4 --nr-of-instances 2",
+            "sandbox ps -q --agent",
+            "sandbox logs -f",
+            "sandbox stop --image-dir /x",
+        ] {
+            parse(line);
+        }
+    }
+
+    #[test]
+    fn wrong_usage_ends_with_two() {
+        for line in [
+            "sandbox run soon",
+            "sandbox run -n 0",
+            "sandbox run --addr-range 127.0.10.1/24",
+            "sandbox run --name a/b",
+            "sandbox run --env A",
+            "sandbox exec",
+            "sandbox pause",
+        ] {
+            let refused = Cli::try_parse_from(line.split(' ')).expect_err(line);
+            assert_eq!(refused.exit_code(), 2, "{line}");
+        }
+    }
 }

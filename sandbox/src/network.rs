@@ -1,16 +1,15 @@
-//! A network of its own for each node: namespaces with real links between them.
+//! `--netns`: a network namespace for each node, with real links between them.
 //!
-//! Nodes keep the addresses that they have without it, so nothing else of a sandbox differs. Three
-//! things make that work:
+//! Nodes keep the addresses that they have without it:
 //!
-//! * The loopback device of a namespace holds 127.0.0.1 alone; the node's address is on its link
-//!   `cluster`, and `route_localnet` lets such addresses travel.
-//! * The links meet in bridges, and these are in a namespace of their own, away from the machine's
-//!   network. A cut moves links from one bridge to another.
-//! * Each node has a second link, `user`, to the machine, and the machine a route to the node's address
-//!   by it. Cuts leave it alone: as ever, whoever tries them reaches all nodes.
+//! * The loopback device of a namespace has 127.0.0.1 only. The node's address is on its link `cluster`,
+//!   and `route_localnet` lets packets with such addresses leave the node.
+//! * These links meet in bridges, which have a namespace of their own. A cut moves links from one bridge
+//!   to another.
+//! * Each node has a second link, `user`, to this machine. Cuts leave it alone, so a person still reaches
+//!   all nodes.
 //!
-//! All is named after addresses, so whoever cleans up knows the names without having seen them made.
+//! All names derive from addresses, so a later command can remove what a killed one has made.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -20,34 +19,28 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use conduct_terminal::exit::{Exit, Failure, OrFail as _};
+use conduct_terminal::{Exit, Failure, OrFail as _};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::Signal;
 
-use crate::lock::Lock;
+use crate::place::Lock;
 use crate::record::{Node, Record};
 
 /// Where namespaces have their names.
 const NAMES: &str = "/run/netns";
 
-/// The machine, as nodes see it. All of 127/8 is the machine's, and no range has its last address
-/// for a node.
+/// This machine, as nodes see it. No node has the last address of 127/8.
 const MACHINE: &str = "127.255.255.254";
 
-/// Refused where it cannot work, before anything is made.
+/// Fails before anything is made, where it cannot work.
 pub(crate) fn check(addresses: &[IpAddr]) -> Result<(), Failure> {
     if !nix::unistd::geteuid().is_root() {
-        return Err(
-            Failure::new(Exit::Refused, "network namespaces are for root only").hint(
-                "without --netns, sandbox cut splits the network for daemons, and needs no root",
-            ),
-        );
+        return Err(Failure::new(Exit::Refused, "--netns needs root")
+            .hint("Without --netns, sandbox cut drops the packets between daemons."));
     }
     if addresses.iter().any(IpAddr::is_ipv6) {
-        return Err(
-            Failure::new(Exit::Usage, "--netns works with addresses of IPv4 only")
-                .hint("take a range such as 127.0.10.0/24"),
-        );
+        return Err(Failure::new(Exit::Usage, "--netns works with IPv4 addresses only")
+            .hint("Use a range such as 127.0.10.0/24"));
     }
     Ok(())
 }
@@ -64,15 +57,14 @@ pub(crate) fn command_in(node: &Node, program: &Path) -> Command {
     command
 }
 
-/// The networks of a sandbox, for whoever may change it.
+/// The networks of a sandbox. Only a command that has the lock changes them.
 pub(crate) struct Networks<'a> {
-    pub(crate) record: &'a Record,
-    pub(crate) lock: &'a Lock,
+    pub record: &'a Record,
+    pub lock: &'a Lock,
 }
 
 impl Networks<'_> {
-    /// Makes the namespaces, the bridges and the links. What a failure leaves, [`Networks::remove`]
-    /// removes.
+    /// Makes namespaces, bridges and links. After a failure, [`Networks::remove`] removes what is there.
     pub(crate) fn make(&self) -> Result<(), Failure> {
         let middle = middle(self.record);
         self.add_namespace(&middle)?;
@@ -102,12 +94,9 @@ impl Networks<'_> {
         );
         self.ip(Some(&middle(self.record)), &link)?;
         let user = user_link(node);
-        self.ip(
-            None,
-            &format!("link add {user} type veth peer name user netns {inside}\n"),
-        )?;
+        self.ip(None, &format!("link add {user} type veth peer name user netns {inside}\n"))?;
         self.set(Some(&inside), "all", "route_localnet")?;
-        self.ip(Some(&inside), &inside_of(node, &self.record.nodes))?;
+        self.ip(Some(&inside), &node_lines(node, &self.record.nodes))?;
         self.set(None, &user, "route_localnet")?;
         let address = node.address;
         let route = format!(
@@ -117,7 +106,7 @@ impl Networks<'_> {
         self.ip(None, &route)
     }
 
-    /// Joins the links of each side in a bridge of its own.
+    /// Moves the links of each side to a bridge of its own.
     pub(crate) fn join_sides(&self, sides: &[BTreeSet<usize>]) -> Result<(), Failure> {
         let mut lines = String::new();
         for (at, members) in sides.iter().enumerate() {
@@ -129,12 +118,11 @@ impl Networks<'_> {
         self.ip(Some(&middle(self.record)), &lines)
     }
 
-    /// Removes all of it, however far it had come. Nothing runs in there any more.
+    /// Removes everything that exists. No process runs in there any more.
     pub(crate) fn remove(&self) -> Result<(), Failure> {
         for node in &self.record.nodes {
             let link = user_link(node);
-            // By this the machine has its own address back at once; namespaces go when the kernel has
-            // time.
+            // This gives the address back to the machine at once. The kernel removes namespaces later.
             if Path::new("/sys/class/net").join(&link).exists() {
                 self.ip(None, &format!("link del {link}\n"))?;
             }
@@ -152,7 +140,7 @@ impl Networks<'_> {
         self.ip(None, &format!("netns add {name}\n"))
     }
 
-    /// Has `ip` do these lines, in a namespace or on the machine.
+    /// Runs `ip` with these lines, in a namespace or on the machine.
     fn ip(&self, namespace: Option<&str>, lines: &str) -> Result<(), Failure> {
         let mut command = Command::new("ip");
         if let Some(namespace) = namespace {
@@ -162,7 +150,7 @@ impl Networks<'_> {
         done(command, lines, self.lock)
     }
 
-    /// Switches a setting of the kernel on for a link.
+    /// Turns a kernel setting of a link on.
     fn set(&self, namespace: Option<&str>, link: &str, setting: &str) -> Result<(), Failure> {
         let mut command = match namespace {
             Some(namespace) => {
@@ -172,14 +160,14 @@ impl Networks<'_> {
             }
             None => Command::new("tee"),
         };
-        // The kernel shows each process the settings of its own network there.
+        // Each process sees the settings of its own network there.
         command.arg(format!("/proc/sys/net/ipv4/conf/{link}/{setting}"));
         done(command, "1\n", self.lock)
     }
 }
 
-/// What a node's namespace is told.
-fn inside_of(node: &Node, all: &[Node]) -> String {
+/// The links and routes in the namespace of a node.
+fn node_lines(node: &Node, all: &[Node]) -> String {
     let own = node.address;
     let mut lines = format!(
         "link set lo up\n\
@@ -211,7 +199,7 @@ fn port(node: &Node) -> String {
     format!("node-{}", node.number)
 }
 
-/// The name of a link holds 15 letters at most, an address more.
+/// The name of a link has 15 characters at most; an address may have more.
 fn user_link(node: &Node) -> String {
     let digits = match node.address {
         IpAddr::V4(address) => u32::from(address),
@@ -231,14 +219,12 @@ fn enter(namespace: &str) -> Command {
     command
 }
 
-/// Runs a program that reads these lines to its end.
+/// Runs a program that reads these lines, and waits for its end.
 fn done(mut command: Command, lines: &str, lock: &Lock) -> Result<(), Failure> {
     let words = command_words(&command);
-    let share = lock
-        .share()
-        .or_fail(Exit::Failed, "could not share the lock")?;
+    let share = lock.share().or_fail(Exit::Failed, "could not share the lock")?;
     command
-        // Ctrl-C is for this program, which then removes what was made.
+        // On Ctrl-C, this program removes what was made.
         .process_group(0)
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
@@ -246,7 +232,7 @@ fn done(mut command: Command, lines: &str, lock: &Lock) -> Result<(), Failure> {
     ends_with_us(&mut command, share);
     let ran = command.spawn().and_then(|mut child| {
         let mut stdin = child.stdin.take().expect("it is piped");
-        // One that fails early does not read to the end, and says why.
+        // A program that fails early does not read to the end. Its stderr tells why.
         let _ = stdin.write_all(lines.as_bytes());
         drop(stdin);
         child.wait_with_output()
@@ -256,8 +242,7 @@ fn done(mut command: Command, lines: &str, lock: &Lock) -> Result<(), Failure> {
             return Err::<(), _>(error)
                 .or_fail(Exit::Failed, format_args!("could not run {words}"))
                 .map_err(|failure| {
-                    failure
-                        .hint("--netns needs ip and nsenter: apt-get install iproute2 util-linux")
+                    failure.hint("Install them: apt-get install iproute2 util-linux")
                 });
         }
         ran => ran.or_fail(Exit::Failed, format_args!("could not run {words}"))?,
@@ -265,24 +250,20 @@ fn done(mut command: Command, lines: &str, lock: &Lock) -> Result<(), Failure> {
     if status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&stderr).into_owned();
     let failure = Failure::new(Exit::Failed, format_args!("{words} failed"));
-    Err(said.lines().fold(failure, Failure::hint))
+    Err(stderr.lines().fold(failure, Failure::detail))
 }
 
-/// Whoever cleans up behind a program that was killed must not meet one that goes on making things. So it
-/// is killed as well, and since the kernel may still be at work for it then, it has the lock until it is
-/// gone.
+/// When this program is killed, the child must not go on making things while the next command cleans up.
+/// So the kernel kills it as well, and it shares the lock until it has ended.
 fn ends_with_us(command: &mut Command, lock: OwnedFd) {
     let tie = move || -> std::io::Result<()> {
         nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
         fcntl(&lock, FcntlArg::F_SETFD(FdFlag::empty()))?;
         Ok(())
     };
-    #[expect(
-        unsafe_code,
-        reason = "only prctl and fcntl are called between fork and exec"
-    )]
+    #[expect(unsafe_code, reason = "only prctl and fcntl are called between fork and exec")]
     // SAFETY: the closure makes two system calls and touches no memory of the parent.
     unsafe {
         command.pre_exec(tie);
@@ -303,11 +284,8 @@ mod tests {
     #[test]
     fn a_node_reaches_every_other_one_by_its_link_and_the_machine_by_another() {
         let nodes: Vec<Node> = (1..=3).map(|number| node(number, None)).collect();
-        let told = inside_of(&nodes[1], &nodes);
-        let routes: Vec<&str> = told
-            .lines()
-            .filter(|line| line.starts_with("route"))
-            .collect();
+        let commands = node_lines(&nodes[1], &nodes);
+        let routes: Vec<&str> = commands.lines().filter(|line| line.starts_with("route")).collect();
         assert_eq!(
             routes,
             [

@@ -1,200 +1,354 @@
-//! Which sandbox is meant, where it is, and who else is there.
+//! Where sandboxes are: a folder each, a lock in it for commands that change something, and the file by
+//! which `conduct` finds the sandbox that was started last.
 
-use std::fs;
-use std::path::PathBuf;
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, Write as _};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
-use conduct_terminal::exit::{Exit, Failure};
-use conduct_terminal::screen::Screen;
+use conduct_client::{RunningSandbox, settings_folder};
+use conduct_terminal::{Exit, Failure, OrFail as _, Output};
+use nix::errno::Errno;
+use nix::fcntl::{Flock, FlockArg};
+use serde::Serialize;
 
-use crate::folders::{self, Folder};
-use crate::lock::Lock;
-use crate::network::Networks;
-use crate::pointer;
-use crate::record::{Phase, Record};
-use crate::teardown;
+use crate::process::Process;
+use crate::record::{DEFAULT_NAME, Phase, Record, command_for};
 
-/// Which sandbox.
+/// The folder holds keys, and bundles of others.
+const FOLDER_MODE: u32 = 0o700;
+
+/// A start or a stop takes no longer.
+const LOCK_PATIENCE: Duration = Duration::from_secs(90);
+const LOCK_POLL: Duration = Duration::from_millis(20);
+
 #[derive(Debug, Clone, clap::Args)]
-#[command(next_help_heading = "Which sandbox")]
+#[command(next_help_heading = "Sandbox")]
 pub(crate) struct Place {
-    /// The sandbox; several may run side by side
-    #[arg(long, global = true, value_name = "NAME", default_value = "default", value_parser = name)]
-    pub(crate) name: String,
-    /// The folder that sandboxes are kept in, each in one of its own
-    /// [default: ~/.conductr/sandbox]
+    /// Name of the sandbox; several can run side by side
+    #[arg(long, global = true, value_name = "NAME", default_value = DEFAULT_NAME, value_parser = parse_name)]
+    pub name: String,
+    /// Folder for all sandboxes [default: ~/.conductr/sandbox]
     #[arg(
         long,
         alias = "tmp-dir",
         global = true,
-        value_name = "FOLDER",
+        value_name = "DIR",
         env = "CONDUCTR_SANDBOX_TMP_DIR",
         hide_env_values = true
     )]
-    pub(crate) dir: Option<PathBuf>,
-    /// Where the original kept programs that it had downloaded; means nothing
+    pub dir: Option<PathBuf>,
+    /// Scripts for ConductR pass it; without effect.
     #[arg(long, global = true, hide = true, env = "CONDUCTR_SANDBOX_IMAGE_DIR")]
-    image_dir: Option<PathBuf>,
+    pub image_dir: Option<PathBuf>,
 }
 
-/// A name becomes a part of paths.
-fn name(text: &str) -> Result<String, String> {
+fn parse_name(text: &str) -> Result<String, String> {
     const CHARS_MAX: usize = 32;
     let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    if text.is_empty() || text.len() > CHARS_MAX || !text.chars().all(is_part) {
-        return Err(format!(
-            "letters, digits, - and _ make a name, at most {CHARS_MAX} of them"
-        ));
+    if (1..=CHARS_MAX).contains(&text.len()) && text.chars().all(is_part) {
+        return Ok(text.to_owned());
     }
-    Ok(text.to_owned())
+    Err(format!("a name has letters, digits, - and _, at most {CHARS_MAX}"))
 }
 
-/// A sandbox that is there, held by this command.
+/// The folder of one sandbox.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Folder(PathBuf);
+
+/// Ends with the process that took it, and with the children that share it.
 #[derive(Debug)]
-pub(crate) struct Held {
-    pub(crate) folder: Folder,
-    pub(crate) record: Record,
-    lock: Lock,
+pub(crate) struct Lock(Flock<File>);
+
+/// A sandbox that runs, locked for a change.
+#[derive(Debug)]
+pub(crate) struct LockedSandbox {
+    pub folder: Folder,
+    pub record: Record,
+    pub lock: Lock,
 }
 
-impl Held {
-    /// Those that the nodes have for themselves.
-    pub(crate) fn networks(&self) -> Networks<'_> {
-        Networks {
-            record: &self.record,
-            lock: &self.lock,
-        }
+/// Lets `conduct` talk to this sandbox from now on.
+pub(crate) fn point_to(folder: &Folder, record: &Record) -> Result<(), Failure> {
+    let path = RunningSandbox::path();
+    let pointer = RunningSandbox {
+        name: record.name.clone(),
+        folder: folder.0.clone(),
+        hosts: record.hosts(),
+        ingress: record.ingress(),
+    };
+    let parent = path.parent().unwrap_or(Path::new("."));
+    let made = DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(parent);
+    made.and_then(|()| replace(&path, &json(&pointer)))
+        .or_fail(Exit::Failed, format_args!("could not write {}", path.display()))
+}
+
+/// Removes the pointer if it is to this sandbox.
+pub(crate) fn remove_pointer(folder: &Folder) -> Result<(), Failure> {
+    let path = RunningSandbox::path();
+    match RunningSandbox::read() {
+        Ok(Some(pointer)) if pointer.folder == folder.0 => unless_missing(fs::remove_file(&path))
+            .or_fail(Exit::Failed, format_args!("could not remove {}", path.display())),
+        _ => Ok(()),
+    }
+}
+
+/// Whether `conduct` finds any sandbox.
+pub(crate) fn has_pointer() -> bool {
+    RunningSandbox::path().exists()
+}
+
+fn json(value: &impl Serialize) -> Vec<u8> {
+    let mut text = serde_json::to_vec_pretty(value).expect("it has no maps with odd keys");
+    text.push(b'\n');
+    text
+}
+
+/// Replaces a file at once, so that readers find the old one or the new one.
+pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let part = path.with_file_name(format!("{name}.{}.part", std::process::id()));
+    fs::write(&part, bytes)?;
+    fs::rename(&part, path)
+}
+
+pub(crate) fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
+    match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
 }
 
 impl Place {
-    /// Whether a folder was named that means nothing here.
-    pub(crate) fn has_image_dir(&self) -> bool {
-        self.image_dir.is_some()
-    }
-
-    /// The folder that all sandboxes are in.
     fn base(&self) -> Result<PathBuf, Failure> {
-        let base = self.dir.clone().unwrap_or_else(folders::usual);
-        std::path::absolute(&base).map_err(|error| Failure::from_error(Exit::Failed, error))
+        let base = self.dir.clone().unwrap_or_else(|| settings_folder().join("sandbox"));
+        std::path::absolute(&base).or_fail(Exit::Failed, base.display())
     }
 
-    /// The folder of the sandbox that is meant: where it was started, if that was elsewhere.
+    /// The folder for a new sandbox.
+    pub(crate) fn new_folder(&self) -> Result<Folder, Failure> {
+        Ok(Folder(self.base()?.join(&self.name)))
+    }
+
+    /// The folder of the sandbox, also if it was started with another --dir.
     pub(crate) fn folder(&self) -> Result<Folder, Failure> {
-        let named = self.base()?.join(&self.name);
-        if self.dir.is_none()
-            && !named.join("record.json").exists()
-            && let Some(elsewhere) = pointer::folder_of(&self.name)
-        {
-            return Ok(Folder::new(elsewhere));
+        let usual = self.new_folder()?;
+        if self.dir.is_some() || usual.has_record() {
+            return Ok(usual);
         }
-        Ok(Folder::new(named))
+        let pointer =
+            RunningSandbox::read().ok().flatten().filter(|pointer| pointer.name == self.name);
+        Ok(pointer.map_or(usual, |pointer| Folder(pointer.folder)))
     }
 
-    /// The folder that a sandbox is started in.
-    pub(crate) fn fresh(&self) -> Result<Folder, Failure> {
-        Ok(Folder::new(self.base()?.join(&self.name)))
-    }
-
-    /// What is written down, if anything is; for commands that only look.
+    /// The sandbox, whether it runs or not.
     pub(crate) fn record(&self) -> Result<Option<(Folder, Record)>, Failure> {
         let folder = self.folder()?;
-        Ok(Record::read(&folder)?.map(|record| (folder, record)))
+        Ok(folder.read()?.map(|record| (folder, record)))
     }
 
-    /// The sandbox that runs, for commands that look.
+    /// The running sandbox, for commands that change nothing.
     pub(crate) fn running(&self) -> Result<(Folder, Record), Failure> {
-        match self.record()? {
-            Some((folder, record)) if record.phase != Phase::Stopped => Ok((folder, record)),
-            _ => Err(self.not_running()),
-        }
+        let found = self.record()?.filter(|(_, record)| record.phase != Phase::Stopped);
+        found.ok_or_else(|| self.not_running())
     }
 
-    /// The sandbox that runs, for commands that change something.
-    pub(crate) fn hold(&self, screen: &mut Screen) -> Result<Held, Failure> {
+    /// The running sandbox, for commands that change something.
+    pub(crate) fn lock(&self, output: &mut Output) -> Result<LockedSandbox, Failure> {
         let folder = self.folder()?;
-        if !folder.record().exists() {
+        if !folder.has_record() {
             return Err(self.not_running());
         }
-        let lock = Lock::take(&folder, screen)?;
-        match Record::read(&folder)? {
-            Some(record) if record.phase == Phase::Running => Ok(Held {
-                folder,
-                record,
-                lock,
-            }),
-            _ => Err(self.not_running()),
-        }
+        let lock = folder.lock(output)?;
+        let record = folder.read()?.filter(|record| record.phase == Phase::Running);
+        let record = record.ok_or_else(|| self.not_running())?;
+        Ok(LockedSandbox { folder, record, lock })
     }
 
     fn not_running(&self) -> Failure {
-        let name = &self.name;
-        let again = if name == "default" {
-            "sandbox run".to_owned()
-        } else {
-            format!("sandbox run --name {name}")
-        };
-        Failure::new(Exit::NotFound, format_args!("no sandbox {name} runs"))
-            .hint(format_args!("start one: {again}"))
+        Failure::new(Exit::NotFound, format_args!("sandbox {} does not run", self.name))
+            .hint(format_args!("Start it: {}", command_for(&self.name, "run")))
     }
 
-    /// All sandboxes of this place, whether they run or not.
+    /// All sandboxes, in the order of their starts.
     pub(crate) fn all(&self) -> Result<Vec<(Folder, Record)>, Failure> {
-        let Ok(entries) = fs::read_dir(self.base()?) else {
-            return Ok(Vec::new());
-        };
-        let folders = entries.filter_map(|entry| Some(Folder::new(entry.ok()?.path())));
-        let read = |folder: Folder| {
-            let record = Record::read(&folder).ok()??;
-            Some((folder, record))
-        };
-        let mut all: Vec<_> = folders.filter_map(read).collect();
+        let entries = fs::read_dir(self.base()?).into_iter().flatten().flatten();
+        let read = |folder: Folder| folder.read().ok()?.map(|record| (folder, record));
+        let mut all: Vec<_> = entries.filter_map(|entry| read(Folder(entry.path()))).collect();
         all.sort_by_key(|(_, record)| record.started_at_ms);
         Ok(all)
     }
+}
 
-    /// Ends what is left of sandboxes whose end nobody saw to.
-    pub(crate) async fn clean_up(&self, screen: &mut Screen) -> Result<(), Failure> {
-        let mut all = self.all()?;
-        let meant = self.folder()?;
-        if !all.iter().any(|(folder, _)| *folder == meant)
-            && let Ok(Some(record)) = Record::read(&meant)
-        {
-            all.push((meant, record));
+impl Folder {
+    #[cfg(test)]
+    pub(crate) fn new(path: impl Into<PathBuf>) -> Folder {
+        Folder(path.into())
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    fn record_path(&self) -> PathBuf {
+        self.0.join("record.json")
+    }
+
+    fn lock_path(&self) -> PathBuf {
+        self.0.join("lock")
+    }
+
+    /// The state folder of a daemon.
+    pub(crate) fn state(&self, node: usize) -> PathBuf {
+        self.0.join(format!("node-{node}"))
+    }
+
+    pub(crate) fn log(&self, node: usize) -> PathBuf {
+        self.0.join(format!("node-{node}.log"))
+    }
+
+    /// The file that lists the peers which a daemon cannot reach.
+    pub(crate) fn cut(&self, node: usize) -> PathBuf {
+        self.0.join(format!("node-{node}.cut"))
+    }
+
+    /// Instances have their home in the sandbox, so that every run begins empty.
+    pub(crate) fn home(&self) -> PathBuf {
+        self.0.join("home")
+    }
+
+    pub(crate) fn has_record(&self) -> bool {
+        self.record_path().exists()
+    }
+
+    pub(crate) fn read(&self) -> Result<Option<Record>, Failure> {
+        let path = self.record_path();
+        let failed = || format!("could not read {}", path.display());
+        match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            text => serde_json::from_slice(&text.or_fail(Exit::Failed, failed())?)
+                .or_fail(Exit::Failed, failed()),
         }
-        for (folder, _) in all {
-            if let Err(failure) = clean_up_one(&folder, screen).await {
-                // Its own commands will say so again; those on others go on.
-                screen.warning(format_args!(
-                    "what is left of {} could not be cleaned up",
-                    folder.path().display()
-                ));
-                screen.failure(&failure);
-            }
+    }
+
+    pub(crate) fn write(&self, record: &Record) -> Result<(), Failure> {
+        let path = self.record_path();
+        replace(&path, &json(record))
+            .or_fail(Exit::Failed, format_args!("could not write {}", path.display()))
+    }
+
+    /// Creates it, and makes sure that nobody else can read it.
+    pub(crate) fn create(&self) -> Result<(), Failure> {
+        let path = self.0.display();
+        let created = DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(&self.0);
+        created.or_fail(Exit::Failed, format_args!("could not create {path}"))?;
+        let found = fs::symlink_metadata(&self.0)
+            .or_fail(Exit::Failed, format_args!("could not read {path}"))?;
+        // It is emptied at every start, so it has to be the right one.
+        if found.file_type().is_symlink() {
+            return Err(Failure::new(Exit::Refused, format_args!("{path} is a link"))
+                .hint("Name the folder itself."));
+        }
+        if found.uid() != nix::unistd::geteuid().as_raw() {
+            let failure =
+                Failure::new(Exit::Refused, format_args!("{path} belongs to another user"));
+            return Err(failure.hint("Use another folder: sandbox --dir DIR …"));
+        }
+        let closed = fs::set_permissions(&self.0, Permissions::from_mode(FOLDER_MODE));
+        closed.or_fail(Exit::Failed, format_args!("could not close {path} to others"))
+    }
+
+    /// Empties it, except for the lock, if a sandbox made it.
+    pub(crate) fn empty(&self) -> Result<(), Failure> {
+        let failed = || format!("could not empty {}", self.0.display());
+        let entries = fs::read_dir(&self.0).and_then(|entries| {
+            entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()
+        });
+        let mut paths = entries.or_fail(Exit::Failed, failed())?;
+        paths.retain(|path| *path != self.lock_path());
+        if !paths.is_empty() && !self.has_record() {
+            let message = format!("{} has files that are not of a sandbox", self.0.display());
+            let failure = Failure::new(Exit::Refused, message);
+            return Err(failure.hint("Use another folder with --dir, or remove the files."));
+        }
+        // The record last: a folder that is emptied in part is still known to be a sandbox.
+        paths.sort_by_key(|path| *path == self.record_path());
+        for path in paths {
+            let is_folder = fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir());
+            let removed =
+                if is_folder { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+            unless_missing(removed).or_fail(Exit::Failed, failed())?;
         }
         Ok(())
     }
+
+    pub(crate) fn remove(&self) -> Result<(), Failure> {
+        self.empty()?;
+        let removed = unless_missing(fs::remove_file(self.lock_path()));
+        let removed = removed.and_then(|()| unless_missing(fs::remove_dir(&self.0)));
+        removed.or_fail(Exit::Failed, format_args!("could not remove {}", self.0.display()))
+    }
+
+    /// Waits until no other command changes this sandbox.
+    pub(crate) fn lock(&self, output: &mut Output) -> Result<Lock, Failure> {
+        let begin = Instant::now();
+        loop {
+            if let Some(lock) = self.try_lock()? {
+                return Ok(lock);
+            }
+            if begin.elapsed() > LOCK_PATIENCE {
+                let (path, seconds) = (self.0.display(), LOCK_PATIENCE.as_secs());
+                let message = format!("another command has been changing {path} for {seconds} s");
+                return Err(Failure::new(Exit::Timeout, message));
+            }
+            output.status("waiting for another command on this sandbox");
+            std::thread::sleep(LOCK_POLL);
+        }
+    }
+
+    /// Returns nothing while a living command has the lock. Children of a killed one may keep it for a
+    /// moment; they are waited for.
+    pub(crate) fn lock_after_crash(&self) -> Result<Option<Lock>, Failure> {
+        let begin = Instant::now();
+        loop {
+            let lock = self.try_lock()?;
+            let owner = fs::read(self.lock_path()).ok();
+            let owner = owner.and_then(|text| serde_json::from_slice::<Process>(&text).ok());
+            let is_held = owner.is_some_and(|owner| owner.is_alive());
+            if lock.is_some() || is_held || begin.elapsed() > LOCK_PATIENCE {
+                return Ok(lock);
+            }
+            std::thread::sleep(LOCK_POLL);
+        }
+    }
+
+    fn try_lock(&self) -> Result<Option<Lock>, Failure> {
+        let path = self.lock_path();
+        let failed = || format!("could not lock {}", path.display());
+        let file =
+            OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
+        match Flock::lock(file.or_fail(Exit::Failed, failed())?, FlockArg::LockExclusiveNonblock) {
+            Ok(mut lock) => {
+                let owner = json(&Process::of(std::process::id()));
+                let written = lock.set_len(0).and_then(|()| lock.write_all(&owner));
+                written.or_fail(Exit::Failed, failed())?;
+                Ok(Some(Lock(lock)))
+            }
+            Err((_, Errno::EWOULDBLOCK)) => Ok(None),
+            Err((_, errno)) => Err(errno).or_fail(Exit::Failed, failed()),
+        }
+    }
 }
 
-async fn clean_up_one(folder: &Folder, screen: &mut Screen) -> Result<(), Failure> {
-    let Some(lock) = Lock::inherit(folder)? else {
-        return Ok(());
-    };
-    let Some(mut record) = Record::read(folder)? else {
-        return Ok(());
-    };
-    if !record.has_crashed() {
-        return Ok(());
+impl Lock {
+    /// For a child: nobody gets the lock before it has ended, too.
+    pub(crate) fn share(&self) -> io::Result<OwnedFd> {
+        self.0.as_fd().try_clone_to_owned()
     }
-    teardown::stop(folder, &mut record, &lock).await?;
-    if record.temporary {
-        folder.remove()?;
-    }
-    drop(lock);
-    screen.note(format_args!(
-        "Sandbox {} had not been stopped: what was left of it is cleaned up.",
-        record.name
-    ));
-    Ok(())
 }
 
 #[cfg(test)]
@@ -202,10 +356,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_stay_inside_of_the_folder() {
+    fn a_name_stays_inside_the_folder() {
         for text in ["", ".", "..", "a/b", "a b", "ä", &"x".repeat(33)] {
-            assert!(name(text).is_err(), "{text:?}");
+            assert!(parse_name(text).is_err(), "{text:?}");
         }
-        assert_eq!(name("exec-12_b"), Ok("exec-12_b".to_owned()));
+        assert_eq!(parse_name("exec-12_b"), Ok("exec-12_b".to_owned()));
+    }
+
+    #[test]
+    fn a_folder_is_closed_to_others_whoever_made_it() {
+        let home = tempfile::tempdir().expect("a folder");
+        let path = home.path().join("open");
+        fs::create_dir(&path).expect("made");
+        fs::set_permissions(&path, Permissions::from_mode(0o777)).expect("opened");
+        Folder(path.clone()).create().expect("closed");
+        assert_eq!(fs::metadata(&path).expect("there").permissions().mode() & 0o777, FOLDER_MODE);
+        let link = home.path().join("link");
+        std::os::unix::fs::symlink(&path, &link).expect("linked");
+        assert_eq!(Folder(link).create().expect_err("a link").exit, Exit::Refused);
+    }
+
+    #[test]
+    fn only_files_of_a_sandbox_are_removed() {
+        let home = tempfile::tempdir().expect("a folder");
+        let folder = Folder(home.path().join("one"));
+        folder.create().expect("made");
+        folder.empty().expect("nothing to do");
+        fs::write(folder.path().join("thesis.txt"), "years").expect("written");
+        assert_eq!(folder.empty().expect_err("refused").exit, Exit::Refused);
+        assert!(folder.path().join("thesis.txt").exists());
+
+        let record = Record::new("x", Vec::new());
+        folder.write(&record).expect("written");
+        assert_eq!(folder.read().expect("read"), Some(record));
+        fs::create_dir_all(folder.state(1)).expect("made");
+        folder.remove().expect("it is a sandbox");
+        assert!(!folder.path().exists());
     }
 }

@@ -1,148 +1,290 @@
-//! From what a person asked for to the nodes of a sandbox: which daemons, with which settings.
+//! The options of `sandbox run` that describe nodes, and the daemons that come of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::str::FromStr;
 
-use crate::folders::Folder;
-use crate::record::{CLUSTER_PORT, INGRESS_STATUS_PORT, Node, host_and_port};
-use crate::shape::{Duty, Shape};
+use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, ValueEnum};
+use conduct_terminal::{Exit, Failure};
 
-/// What is the same for all nodes of a sandbox, and what differs by kind.
+use crate::place::Folder;
+use crate::record::{CLUSTER_PORT, Duty, INGRESS_STATUS_PORT, Node};
+
+/// More are a typing error.
+const NODES_MAX: usize = 60;
+
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct NodeOptions {
+    /// Number of nodes, or CORES:AGENTS: how many keep the state, and how many run instances
+    /// [default: 3]
+    #[arg(
+        short = 'n',
+        long = "nodes",
+        aliases = ["nr-of-instances", "nr-of-containers"],
+        value_name = "N",
+        hide_default_value = true,
+        default_value = "3"
+    )]
+    pub shape: Shape,
+    #[command(flatten)]
+    pub groups: Groups,
+    /// Start no ingress
+    #[arg(long)]
+    no_default_features: bool,
+    /// Port of the ingress, where requests from outside reach bundles
+    #[arg(
+        long,
+        value_name = "PORT",
+        env = "BUNDLE_HTTP_PORT",
+        hide_env_values = true,
+        default_value = "9000",
+        value_parser = clap::value_parser!(u16).range(1..)
+    )]
+    bundle_http_port: u16,
+    /// Variable for all daemons; repeatable
+    #[arg(short, long, value_name = "K=V", value_parser = pair)]
+    env: Vec<(String, String)>,
+    /// Variable for the daemons of core nodes; repeatable
+    #[arg(long, value_name = "K=V", value_parser = pair, hide_short_help = true)]
+    env_core: Vec<(String, String)>,
+    /// Variable for the daemons of agent nodes; repeatable
+    #[arg(long, value_name = "K=V", value_parser = pair, hide_short_help = true)]
+    env_agent: Vec<(String, String)>,
+    /// Argument for all daemons, such as -Dconduct.start-timeout=5s; repeatable
+    #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
+    arg: Vec<String>,
+    /// Argument for the daemons of core nodes; repeatable
+    #[arg(long, value_name = "ARG", allow_hyphen_values = true, hide_short_help = true)]
+    arg_core: Vec<String>,
+    /// Argument for the daemons of agent nodes; repeatable
+    #[arg(long, value_name = "ARG", allow_hyphen_values = true, hide_short_help = true)]
+    arg_agent: Vec<String>,
+    /// Log level of the daemons
+    #[arg(short, long, value_name = "LEVEL", default_value = "info")]
+    log_level: Level,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Level {
+    Error,
+    #[value(alias = "warning")]
+    Warn,
+    Info,
+    Debug,
+    Trace,
+}
+
+fn pair(text: &str) -> Result<(String, String), String> {
+    let pair = text.split_once('=').filter(|(name, _)| !name.is_empty());
+    let (name, value) = pair.ok_or("a variable is written NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+/// How many nodes keep state, and how many run instances.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Shape {
+    cores: usize,
+    agents: usize,
+}
+
+impl FromStr for Shape {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Shape, String> {
+        let number = |text: &str| match text.parse() {
+            Ok(number @ 1..=NODES_MAX) => Ok(number),
+            Ok(_) => Err(format!("1 to {NODES_MAX} nodes are possible")),
+            Err(_) => Err("it is a number of nodes, or CORES:AGENTS such as 1:3".to_owned()),
+        };
+        let (cores, agents) = text.split_once(':').unwrap_or((text, text));
+        Ok(Shape { cores: number(cores)?, agents: number(agents)? })
+    }
+}
+
+impl Shape {
+    pub(crate) fn duties(self) -> Vec<Duty> {
+        let duty = |at| match (at < self.cores, at < self.agents) {
+            (true, true) => Duty::Both,
+            (true, false) => Duty::Core,
+            _ => Duty::Agent,
+        };
+        (0..self.cores.max(self.agents)).map(duty).collect()
+    }
+}
+
+/// Options with several words, which clap's derive would join: `-r a b -r c` are two groups.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Wanted {
-    pub(crate) shape: Shape,
-    /// Roles by group; nodes take them in turn.
-    pub(crate) roles: Vec<Vec<String>>,
-    pub(crate) log_level: &'static str,
-    /// The port of the ingress, where there is to be one.
-    pub(crate) ingress_port: Option<u16>,
-    /// Words for daemons of both kinds, then of one.
-    pub(crate) arguments: ByKind<String>,
-    pub(crate) environment: ByKind<(String, String)>,
+pub(crate) struct Groups {
+    /// Nodes take them in turn.
+    pub roles: Vec<Vec<String>>,
+    pub features: Vec<Vec<String>>,
 }
 
-/// Things for all nodes, for those with a core, for those with an agent.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ByKind<T> {
-    pub(crate) all: Vec<T>,
-    pub(crate) core: Vec<T>,
-    pub(crate) agent: Vec<T>,
+impl clap::Args for Groups {
+    fn augment_args(command: Command) -> Command {
+        let group = |name: &'static str| Arg::new(name).num_args(1..).action(ArgAction::Append);
+        let role = group("role").short('r').long("role").alias("conductr-role").value_name("ROLE");
+        let feature = group("feature").short('f').long("feature").value_name("NAME").hide(true);
+        command.arg(role.help("Roles of a node; repeat the option for the next node")).arg(feature)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Groups::augment_args(command)
+    }
 }
 
-impl<T> Default for ByKind<T> {
-    fn default() -> ByKind<T> {
-        ByKind {
-            all: Vec::new(),
-            core: Vec::new(),
-            agent: Vec::new(),
+impl FromArgMatches for Groups {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Groups, clap::Error> {
+        let groups = |name: &str| {
+            let groups = matches.get_occurrences::<String>(name).into_iter().flatten();
+            groups.map(|words| words.cloned().collect()).collect()
+        };
+        Ok(Groups { roles: groups("role"), features: groups("feature") })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Groups::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+/// The features of ConductR's sandbox, and what replaces them.
+const FEATURES: [(&str, &str); 7] = [
+    ("proxying", "every node has an ingress"),
+    ("lite-logging", "every node keeps the output of its instances: conduct logs BUNDLE"),
+    ("logging", "every node keeps the output of its instances: conduct logs BUNDLE"),
+    ("oci-in-docker", "containers run through runc, without Docker"),
+    ("continuous-delivery", "use conduct load and conduct run"),
+    ("visualization", "use sandbox status and conduct watch"),
+    ("monitoring", "every node has /metrics at its control port"),
+];
+
+impl NodeOptions {
+    /// A note for each feature that is asked for.
+    pub(crate) fn feature_notes(&self) -> Result<Vec<String>, Failure> {
+        let asked: Vec<&str> =
+            self.groups.features.iter().filter_map(|words| Some(words.first()?.as_str())).collect();
+        if asked.contains(&"logging") && asked.contains(&"lite-logging") {
+            return Err(Failure::new(
+                Exit::Failed,
+                "features logging and lite-logging exclude each other",
+            ));
         }
+        let note = |name: &&str| match FEATURES.iter().find(|(known, _)| known == name) {
+            Some((name, replacement)) => {
+                Ok(format!("Feature {name} is not needed: {replacement}."))
+            }
+            None => {
+                let known: Vec<&str> = FEATURES.iter().map(|(name, _)| *name).collect();
+                let failure =
+                    Failure::new(Exit::Failed, format_args!("there is no feature {name}"));
+                Err(failure.detail(format_args!("features: {}", known.join(", "))))
+            }
+        };
+        asked.iter().map(note).collect()
     }
-}
 
-impl<T: Clone> ByKind<T> {
-    fn of(&self, duty: Duty) -> impl Iterator<Item = T> {
-        let core = self.core.iter().filter(move |_| duty.is_core());
-        let agent = self.agent.iter().filter(move |_| duty.is_agent());
-        self.all.iter().chain(core).chain(agent).cloned()
+    pub(crate) fn ingress_port(&self) -> Option<u16> {
+        let is_asked = self.groups.features.iter().any(|words| words[0] == "proxying");
+        (is_asked || !self.no_default_features).then_some(self.bundle_http_port)
     }
-}
 
-/// The word that a node's daemon is found by, and nothing else is started with.
-pub(crate) fn mark(folder: &Folder, number: usize) -> String {
-    format!(
-        "-Dconduct.state-dir={}",
-        value(&folder.state(number).display().to_string())
-    )
-}
-
-/// The nodes, each at one of `addresses`.
-pub(crate) fn nodes(wanted: &Wanted, folder: &Folder, addresses: &[IpAddr]) -> Vec<Node> {
-    let duties = wanted.shape.duties();
-    let places = duties.into_iter().zip(addresses).enumerate();
-    places
-        .map(|(at, (duty, address))| {
-            let groups = wanted.roles.len();
-            let roles = match groups {
-                0 => Vec::new(),
-                _ => wanted.roles[at % groups].clone(),
-            };
-            let number = at + 1;
-            Node {
-                number,
+    /// The nodes, each at one of `addresses`.
+    pub(crate) fn nodes(&self, folder: &Folder, addresses: &[IpAddr]) -> Vec<Node> {
+        let places = self.shape.duties().into_iter().zip(addresses).enumerate();
+        let node = |(at, (duty, address)): (usize, (Duty, &IpAddr))| {
+            let groups = &self.groups.roles;
+            let roles =
+                if groups.is_empty() { Vec::new() } else { groups[at % groups.len()].clone() };
+            let mut node = Node {
+                number: at + 1,
                 address: *address,
                 duty,
-                words: words(wanted, folder, number, *address, duty, addresses[0]),
                 roles,
-                environment: environment(wanted, folder, duty),
+                words: Vec::new(),
+                environment: self.environment(folder, duty),
                 process: None,
-                killed: false,
+                was_killed: false,
                 cut_from: BTreeSet::new(),
-            }
-        })
-        .collect()
-}
+            };
+            node.words = self.words(folder, &node, addresses[0]);
+            node
+        };
+        places.map(node).collect()
+    }
 
-fn words(
-    wanted: &Wanted,
-    folder: &Folder,
-    number: usize,
-    address: IpAddr,
-    duty: Duty,
-    first: IpAddr,
-) -> Vec<String> {
-    let mut words = vec![
-        format!("-Dconduct.ip={}", value(&address.to_string())),
-        mark(folder, number),
-    ];
-    let mut set = |setting: &str, value: &str| words.push(format!("-Dconduct.{setting}={value}"));
-    set("duty", duty.setting());
-    if number > 1 {
-        let seed = quoted(&host_and_port(first, CLUSTER_PORT));
-        set("seeds", &format!("[{seed}]"));
-    }
-    let groups = wanted.roles.len();
-    if groups > 0 {
-        let roles = wanted.roles[(number - 1) % groups].iter();
-        let roles: Vec<String> = roles.map(|role| quoted(role)).collect();
-        set("roles", &format!("[{}]", roles.join(", ")));
-        set("match-roles", "all");
-    }
-    match wanted.ingress_port {
-        Some(port) => {
+    fn words(&self, folder: &Folder, node: &Node, first: IpAddr) -> Vec<String> {
+        let mut words = vec![
+            format!("-Dconduct.ip={}", value(&node.address.to_string())),
+            mark(folder, node.number),
+        ];
+        let mut set =
+            |setting: &str, value: &str| words.push(format!("-Dconduct.{setting}={value}"));
+        set(
+            "duty",
+            match node.duty {
+                Duty::Both => "both",
+                Duty::Core => "core",
+                Duty::Agent => "agent",
+            },
+        );
+        if node.number > 1 {
+            let seed = std::net::SocketAddr::new(first, CLUSTER_PORT);
+            set("seeds", &format!("[{}]", quoted(&seed.to_string())));
+        }
+        if !node.roles.is_empty() {
+            let roles: Vec<String> = node.roles.iter().map(|role| quoted(role)).collect();
+            set("roles", &format!("[{}]", roles.join(", ")));
+            set("match-roles", "all");
+        }
+        // Nobody else can reach a sandbox, so nobody has to log in.
+        set("control.anonymous", "on");
+        // A sandbox also starts on a machine that forbids namespaces, with a warning.
+        set("isolation.mode", "auto");
+        if let Some(port) = self.ingress_port() {
             set("ingress.enabled", "on");
             set("ingress.port", &port.to_string());
             set("ingress.status-port", &INGRESS_STATUS_PORT.to_string());
+        } else {
+            set("ingress.enabled", "off");
         }
-        None => set("ingress.enabled", "off"),
+        let level = self.log_level.to_possible_value().expect("no level is skipped");
+        set("log.level", level.get_name());
+        set("log.format", "human");
+        set("testing.cut-file", &value(&folder.cut(node.number).display().to_string()));
+        words.extend(for_duty(node.duty, &self.arg, &self.arg_core, &self.arg_agent));
+        words
     }
-    set("log.level", wanted.log_level);
-    set("log.format", "human");
-    let cut = folder.cut(number).display().to_string();
-    set("testing.cut-file", &value(&cut));
-    words.extend(wanted.arguments.of(duty));
-    words
+
+    fn environment(&self, folder: &Folder, duty: Duty) -> BTreeMap<String, String> {
+        let home = ("HOME".to_owned(), folder.home().display().to_string());
+        let own = for_duty(duty, &self.env, &self.env_core, &self.env_agent);
+        std::iter::once(home).chain(own).collect()
+    }
 }
 
-/// What was given first is what the daemon finds, unless it is given again for one kind. Bundles that
-/// keep something in their home keep it in the sandbox, so that every run begins empty.
-fn environment(wanted: &Wanted, folder: &Folder, duty: Duty) -> BTreeMap<String, String> {
-    let home = ("HOME".to_owned(), folder.home().display().to_string());
-    std::iter::once(home)
-        .chain(wanted.environment.of(duty))
-        .collect()
+/// What is for all nodes, then what is for this kind, which overrides it.
+fn for_duty<'a, T: Clone>(
+    duty: Duty,
+    all: &'a [T],
+    core: &'a [T],
+    agent: &'a [T],
+) -> impl Iterator<Item = T> + 'a {
+    let core = core.iter().filter(move |_| duty.is_core());
+    all.iter().chain(core).chain(agent.iter().filter(move |_| duty.is_agent())).cloned()
 }
 
-/// An address or a path as it reads best in a list of processes.
+/// The argument by which the daemon of a node is found among all processes.
+pub(crate) fn mark(folder: &Folder, number: usize) -> String {
+    format!("-Dconduct.state-dir={}", value(&folder.state(number).display().to_string()))
+}
+
+/// Quoted only where it has to be, so that lists of processes stay readable.
 fn value(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '-' | '_');
-    if text.chars().all(is_plain) && !text.contains("//") {
-        text.to_owned()
-    } else {
-        quoted(text)
-    }
+    if text.chars().all(is_plain) && !text.contains("//") { text.to_owned() } else { quoted(text) }
 }
 
-/// As a text in a settings file.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
@@ -150,119 +292,65 @@ fn quoted(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use clap::Parser;
 
-    fn planned(wanted: &Wanted) -> Vec<Node> {
-        let addresses: Vec<IpAddr> = (1..=9).map(|last| [127, 0, 10, last].into()).collect();
-        nodes(wanted, &Folder::new("/s/x".into()), &addresses)
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        options: NodeOptions,
     }
 
-    fn shape(text: &str) -> Wanted {
-        Wanted {
-            shape: text.parse().expect("a shape"),
-            log_level: "info",
-            ..Wanted::default()
+    fn plan(line: &str) -> Vec<Node> {
+        let words = std::iter::once("test").chain(line.split_whitespace());
+        let options =
+            Cli::try_parse_from(words).unwrap_or_else(|error| panic!("{line}: {error}")).options;
+        let addresses: Vec<IpAddr> = (1..=9).map(|last| [127, 0, 10, last].into()).collect();
+        options.nodes(&Folder::new("/s/x"), &addresses)
+    }
+
+    fn has(node: &Node, word: &str) -> bool {
+        node.words.iter().any(|one| one.contains(word))
+    }
+
+    #[test]
+    fn the_first_node_founds_the_cluster_and_the_others_join_it() {
+        let nodes = plan("-n 2");
+        assert_eq!(nodes.len(), 2);
+        assert!(!has(&nodes[0], "conduct.seeds"));
+        assert!(has(&nodes[1], "-Dconduct.seeds=[\"127.0.10.1:9004\"]"));
+        assert!(has(&nodes[1], "-Dconduct.ip=127.0.10.2"));
+        assert!(nodes[1].words.contains(&mark(&Folder::new("/s/x"), 2)));
+        assert_eq!(mark(&Folder::new("/s/a b\"c"), 1), r#"-Dconduct.state-dir="/s/a b\"c/node-1""#);
+    }
+
+    #[test]
+    fn nodes_take_roles_in_turn_and_both_duties_as_long_as_both_numbers_reach() {
+        let nodes = plan("-n 2:3 -r a b -r c --no-default-features");
+        let roles: Vec<String> = nodes.iter().map(|node| node.roles.join(" ")).collect();
+        assert_eq!(roles, ["a b", "c", "a b"]);
+        assert_eq!(
+            nodes.iter().map(|node| node.duty).collect::<Vec<_>>(),
+            [Duty::Both, Duty::Both, Duty::Agent]
+        );
+        assert!(
+            has(&nodes[2], "-Dconduct.roles=[\"a\", \"b\"]") && has(&nodes[2], "match-roles=all")
+        );
+        assert!(has(&nodes[0], "ingress.enabled=off"));
+        assert!(has(&plan("--bundle-http-port 9100")[0], "ingress.port=9100"));
+        assert!(!has(&plan("")[0], "match-roles"));
+        for text in ["", "x", "0", "3:0", "3:", "1:2:3", "-1", "61"] {
+            assert!(text.parse::<Shape>().is_err(), "{text:?}");
         }
     }
 
     #[test]
-    fn the_first_node_founds_the_cluster_and_the_others_know_it() {
-        let nodes = planned(&shape("2"));
-        let seeds = |node: &Node| {
-            node.words
-                .iter()
-                .any(|word| word.starts_with("-Dconduct.seeds="))
-        };
-        assert_eq!(nodes.len(), 2);
-        assert!(!seeds(&nodes[0]));
-        assert!(
-            nodes[1]
-                .words
-                .contains(&"-Dconduct.seeds=[\"127.0.10.1:9004\"]".to_owned())
+    fn options_for_one_kind_of_node_come_last() {
+        let nodes = plan(
+            "-n 1:2 --arg -Dx=1 --arg-core -Dcore=1 --arg-agent -Da=1 -e K=all --env-core K=core",
         );
-        assert!(
-            nodes[1]
-                .words
-                .contains(&"-Dconduct.ip=127.0.10.2".to_owned())
-        );
-        assert!(
-            nodes[1]
-                .words
-                .contains(&mark(&Folder::new("/s/x".into()), 2))
-        );
-    }
-
-    #[test]
-    fn roles_go_round_and_turn_matching_on() {
-        let wanted = Wanted {
-            roles: vec![vec!["a".to_owned(), "b".to_owned()], vec!["c".to_owned()]],
-            ..shape("3")
-        };
-        let nodes = planned(&wanted);
-        assert_eq!(nodes[0].roles, ["a", "b"]);
-        assert_eq!(nodes[1].roles, ["c"]);
-        assert_eq!(nodes[2].roles, ["a", "b"]);
-        assert!(
-            nodes[2]
-                .words
-                .contains(&"-Dconduct.roles=[\"a\", \"b\"]".to_owned())
-        );
-        assert!(
-            nodes[2]
-                .words
-                .contains(&"-Dconduct.match-roles=all".to_owned())
-        );
-        let has = |node: &Node, word: &str| node.words.iter().any(|one| one == word);
-        assert!(has(&nodes[0], "-Dconduct.ingress.enabled=off"));
-        let open = Wanted {
-            ingress_port: Some(9100),
-            ..shape("1")
-        };
-        assert!(has(&planned(&open)[0], "-Dconduct.ingress.port=9100"));
-        let matching = |node: &Node| node.words.iter().any(|word| word.contains("match-roles"));
-        assert!(!matching(&planned(&shape("1"))[0]));
-    }
-
-    #[test]
-    fn what_is_for_one_kind_reaches_only_nodes_of_that_kind_and_comes_last() {
-        let pair = |value: &str| ("K".to_owned(), value.to_owned());
-        let wanted = Wanted {
-            arguments: ByKind {
-                all: vec!["-Dx=1".to_owned()],
-                core: vec!["-Dcore=1".to_owned()],
-                agent: vec!["-Dagent=1".to_owned()],
-            },
-            environment: ByKind {
-                all: vec![pair("all")],
-                core: vec![],
-                agent: vec![pair("agent")],
-            },
-            ..shape("1:2")
-        };
-        let nodes = planned(&wanted);
-        assert_eq!(
-            nodes[0].words[nodes[0].words.len() - 3..],
-            ["-Dx=1", "-Dcore=1", "-Dagent=1"]
-        );
-        assert_eq!(
-            nodes[1].words[nodes[1].words.len() - 2..],
-            ["-Dx=1", "-Dagent=1"]
-        );
-        let wanted = Wanted {
-            shape: "2:1".parse().expect("a shape"),
-            ..wanted
-        };
-        let nodes = planned(&wanted);
-        assert_eq!(nodes[0].environment["K"], "agent");
-        assert_eq!(nodes[1].environment["K"], "all");
+        assert!(nodes[0].words.ends_with(&["-Dx=1".into(), "-Dcore=1".into(), "-Da=1".into()]));
+        assert!(nodes[1].words.ends_with(&["-Dx=1".into(), "-Da=1".into()]));
+        assert_eq!((&*nodes[0].environment["K"], &*nodes[1].environment["K"]), ("core", "all"));
         assert_eq!(nodes[1].environment["HOME"], "/s/x/home");
-    }
-
-    #[test]
-    fn folders_with_odd_names_stay_one_value() {
-        let folder = Folder::new("/s/a b\"c".into());
-        assert_eq!(
-            mark(&folder, 1),
-            r#"-Dconduct.state-dir="/s/a b\"c/node-1""#
-        );
     }
 }

@@ -1,202 +1,217 @@
 //! What is written down about a sandbox, before and after everything that is done to it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
-use std::net::IpAddr;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use conduct_terminal::exit::{Exit, Failure, OrFail as _};
+use conduct_terminal::{Exit, Failure};
 use serde::{Deserialize, Serialize};
 
-use crate::folders::{Folder, write_json};
-use crate::process::{Life, Process};
-use crate::shape::Duty;
+use crate::process::{Process, State};
 
-/// Rises when an older program could not read a record any more.
-const FORMAT: u32 = 1;
-
-/// The port that nodes talk to each other by.
 pub(crate) const CLUSTER_PORT: u16 = 9004;
-/// The port of the control API.
 pub(crate) const CONTROL_PORT: u16 = 9005;
-/// The port where instances signal that they are healthy.
 pub(crate) const STATUS_PORT: u16 = 9007;
-/// The port of the service locator.
 pub(crate) const LOCATOR_PORT: u16 = 9008;
-/// The port where the ingress tells how it is.
 pub(crate) const INGRESS_STATUS_PORT: u16 = 9009;
 
-/// A sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Record {
-    format: u32,
-    pub(crate) name: String,
-    pub(crate) phase: Phase,
-    /// The words after `sandbox run`, for `restart`.
-    pub(crate) arguments: Vec<String>,
-    /// Where bundles are reached, if they are.
-    pub(crate) ingress_port: Option<u16>,
-    /// Whoever has to be there as long as the sandbox is.
-    pub(crate) owner: Option<Process>,
-    /// Its folder goes with it.
-    pub(crate) temporary: bool,
-    /// Each node has a network of its own.
-    #[serde(default)]
-    pub(crate) netns: bool,
-    pub(crate) started_at_ms: u64,
-    pub(crate) nodes: Vec<Node>,
+    pub name: String,
+    pub phase: Phase,
+    /// The words after `sandbox`, for `restart`.
+    pub arguments: Vec<String>,
+    pub ingress_port: Option<u16>,
+    /// The sandbox ends with this process.
+    pub owner: Option<Process>,
+    /// Its folder is removed when it ends.
+    pub is_temporary: bool,
+    /// Each node has a network namespace.
+    pub has_networks: bool,
+    pub started_at_ms: u64,
+    pub nodes: Vec<Node>,
 }
 
-/// How far a sandbox is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Phase {
-    /// It is being started or stopped, by whoever holds the lock.
+    /// A command that holds the lock starts or stops it.
     Changing,
     Running,
-    /// Nothing of it runs.
     Stopped,
 }
 
-/// A node of a sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Node {
-    pub(crate) number: usize,
-    pub(crate) address: IpAddr,
-    pub(crate) duty: Duty,
-    pub(crate) roles: Vec<String>,
-    /// The words that its daemon is started with.
-    pub(crate) words: Vec<String>,
-    /// What its daemon finds in its environment on top of everything else.
-    pub(crate) environment: BTreeMap<String, String>,
-    pub(crate) process: Option<Process>,
-    /// It was meant to die.
-    pub(crate) killed: bool,
-    /// The nodes that it is cut off from.
-    #[serde(default)]
-    pub(crate) cut_from: BTreeSet<usize>,
+    pub number: usize,
+    pub address: IpAddr,
+    pub duty: Duty,
+    pub roles: Vec<String>,
+    /// The arguments of its daemon.
+    pub words: Vec<String>,
+    pub environment: BTreeMap<String, String>,
+    pub process: Option<Process>,
+    /// By `sandbox kill`.
+    pub was_killed: bool,
+    /// The numbers of the nodes that it cannot reach.
+    pub cut_from: BTreeSet<usize>,
+}
+
+/// What a node takes part in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Duty {
+    Both,
+    /// State and votes.
+    Core,
+    /// Instances.
+    Agent,
+}
+
+impl Duty {
+    pub(crate) fn is_core(self) -> bool {
+        self != Duty::Agent
+    }
+
+    pub(crate) fn is_agent(self) -> bool {
+        self != Duty::Core
+    }
+}
+
+impl fmt::Display for Duty {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Duty::Both => "core+agent",
+            Duty::Core => "core",
+            Duty::Agent => "agent",
+        })
+    }
 }
 
 impl Node {
-    pub(crate) fn life(&self) -> Life {
-        let process = self.process.as_ref();
-        process.map_or(Life::Gone, Process::life)
+    pub(crate) fn process_state(&self) -> State {
+        self.process.as_ref().map_or(State::Gone, Process::state)
     }
 
-    /// How it is, in a word.
+    pub(crate) fn is_running(&self) -> bool {
+        self.process_state() == State::Running
+    }
+
     pub(crate) fn state(&self) -> &'static str {
-        match self.life() {
-            Life::Running => "running",
-            Life::Stopped => "paused",
-            Life::Gone if self.killed => "killed",
-            Life::Gone => "gone",
+        match self.process_state() {
+            State::Running => "running",
+            State::Stopped => "paused",
+            State::Gone if self.was_killed => "killed",
+            State::Gone => "gone",
         }
     }
 
-    pub(crate) fn control(&self) -> String {
-        host_and_port(self.address, CONTROL_PORT)
-    }
-
-    pub(crate) fn locator(&self) -> String {
-        host_and_port(self.address, LOCATOR_PORT)
+    pub(crate) fn at(&self, port: u16) -> String {
+        SocketAddr::new(self.address, port).to_string()
     }
 }
 
-/// As it stands in an address for a browser.
-pub(crate) fn host_and_port(address: IpAddr, port: u16) -> String {
-    std::net::SocketAddr::new(address, port).to_string()
+impl fmt::Display for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "node {} ({})", self.number, self.address)
+    }
+}
+
+/// The sandbox of commands that name none.
+pub(crate) const DEFAULT_NAME: &str = "default";
+
+/// A command line for the sandbox with this name.
+pub(crate) fn command_for(name: &str, words: &str) -> String {
+    match name {
+        DEFAULT_NAME => format!("sandbox {words}"),
+        name => format!("sandbox {words} --name {name}"),
+    }
 }
 
 impl Record {
     pub(crate) fn new(name: &str, arguments: Vec<String>) -> Record {
-        let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Record {
-            format: FORMAT,
             name: name.to_owned(),
             phase: Phase::Changing,
             arguments,
             ingress_port: None,
             owner: None,
-            temporary: false,
-            netns: false,
-            started_at_ms: since.unwrap_or_default().as_millis() as u64,
+            is_temporary: false,
+            has_networks: false,
+            started_at_ms: since.as_millis() as u64,
             nodes: Vec::new(),
         }
     }
 
-    /// Nothing where there is none.
-    pub(crate) fn read(folder: &Folder) -> Result<Option<Record>, Failure> {
-        let path = folder.record();
-        let doing = || format!("could not read {}", path.display());
-        let text = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read.or_fail(Exit::Failed, doing())?,
-        };
-        let record: Record = serde_json::from_slice(&text).or_fail(Exit::Failed, doing())?;
-        if record.format != FORMAT {
-            return Err(Failure::new(
-                Exit::Failed,
-                format_args!(
-                    "{} was written by another version of sandbox",
-                    path.display()
-                ),
-            )
-            .hint("stop that sandbox with that version, or remove its folder"));
-        }
-        Ok(Some(record))
-    }
-
-    pub(crate) fn write(&self, folder: &Folder) -> Result<(), Failure> {
-        let path = folder.record();
-        write_json(&path, self).or_fail(
-            Exit::Failed,
-            format_args!("could not write {}", path.display()),
-        )
-    }
-
-    /// Whether something of it should run and does not, or runs although nobody looks after it.
-    /// Asked by whoever holds the lock, so a start or a stop under way was given up.
+    /// Whether nobody stopped it although it has ended, or lost its owner. The caller holds the lock, so
+    /// a start or a stop under way was given up.
     pub(crate) fn has_crashed(&self) -> bool {
         match self.phase {
             Phase::Changing => true,
             Phase::Stopped => false,
             Phase::Running => {
-                let left = self.owner.as_ref().is_some_and(|owner| !owner.is_alive());
-                let expected = |node: &&Node| !node.killed;
-                let all_gone = self.nodes.iter().filter(expected).count() > 0
-                    && self.nodes.iter().all(|node| node.life() == Life::Gone);
-                left || all_gone
+                let has_lost_owner = self.owner.as_ref().is_some_and(|owner| !owner.is_alive());
+                let all_gone = self.nodes.iter().all(|node| node.process_state() == State::Gone);
+                has_lost_owner || (all_gone && self.nodes.iter().any(|node| !node.was_killed))
             }
         }
     }
 
-    /// The control addresses, those of nodes that run first.
+    /// The control APIs, those of running nodes first.
     pub(crate) fn hosts(&self) -> Vec<String> {
         let mut nodes: Vec<&Node> = self.nodes.iter().collect();
-        nodes.sort_by_key(|node| (node.life() != Life::Running, node.number));
-        nodes.iter().map(|node| node.control()).collect()
+        nodes.sort_by_key(|node| (!node.is_running(), node.number));
+        nodes.iter().map(|node| node.at(CONTROL_PORT)).collect()
     }
 
-    /// Where bundles are reached from outside.
     pub(crate) fn ingress(&self) -> Option<String> {
-        let first = self.nodes.first()?;
-        let host = host_and_port(first.address, self.ingress_port?);
-        Some(format!("http://{host}"))
+        Some(format!("http://{}", self.nodes.first()?.at(self.ingress_port?)))
     }
 
-    /// The node that a person means by its number or its address.
-    pub(crate) fn find(&self, text: &str) -> Result<usize, Failure> {
-        let by = |node: &Node| node.number.to_string() == text || node.address.to_string() == text;
-        self.nodes.iter().position(by).ok_or_else(|| {
-            let all = self.nodes.iter();
-            let names: Vec<String> = all
-                .map(|node| format!("{} ({})", node.number, node.address))
-                .collect();
-            Failure::new(Exit::NotFound, format_args!("there is no node {text}"))
-                .hint(format_args!("there are {}", names.join(", ")))
-        })
+    /// Groups of nodes that reach each other.
+    pub(crate) fn sides(&self) -> Vec<BTreeSet<usize>> {
+        let mut sides: Vec<BTreeSet<usize>> = Vec::new();
+        for node in &self.nodes {
+            match sides.iter_mut().find(|side| side.is_disjoint(&node.cut_from)) {
+                Some(side) => drop(side.insert(node.number)),
+                None => sides.push([node.number].into()),
+            }
+        }
+        sides
+    }
+
+    pub(crate) fn sides_text(&self) -> String {
+        let numbers = |side: &BTreeSet<usize>| {
+            side.iter().map(usize::to_string).collect::<Vec<_>>().join(" ")
+        };
+        match self.sides().as_slice() {
+            [] | [_] => "The network is whole.".to_owned(),
+            sides => {
+                let sides: Vec<String> = sides.iter().map(numbers).collect();
+                format!("The network is split: {}", sides.join(" | "))
+            }
+        }
+    }
+
+    /// The places in the list of the nodes with these numbers or addresses.
+    pub(crate) fn find(&self, names: &[String]) -> Result<Vec<usize>, Failure> {
+        let mut found = BTreeSet::new();
+        for name in names {
+            let is_named =
+                |node: &Node| node.number.to_string() == *name || node.address.to_string() == *name;
+            found.insert(self.nodes.iter().position(is_named).ok_or_else(|| {
+                let all =
+                    self.nodes.iter().map(|node| format!("{} ({})", node.number, node.address));
+                let all: Vec<String> = all.collect();
+                let failure = Failure::new(Exit::NotFound, format_args!("there is no node {name}"));
+                failure.detail(format_args!("nodes: {}", all.join(", ")))
+            })?);
+        }
+        Ok(found.into_iter().collect())
     }
 }
 
@@ -213,72 +228,35 @@ pub(crate) mod tests {
             words: Vec::new(),
             environment: BTreeMap::new(),
             process,
-            killed: false,
+            was_killed: false,
             cut_from: BTreeSet::new(),
         }
     }
 
-    fn running(nodes: Vec<Node>) -> Record {
-        Record {
-            phase: Phase::Running,
-            nodes,
-            ..Record::new("x", Vec::new())
-        }
+    pub(crate) fn running(nodes: Vec<Node>) -> Record {
+        Record { phase: Phase::Running, nodes, ..Record::new("x", Vec::new()) }
     }
 
     #[test]
-    fn a_record_is_read_as_it_was_written() {
-        let home = tempfile::tempdir().expect("a folder");
-        let folder = Folder::new(home.path().to_owned());
-        assert_eq!(Record::read(&folder).expect("nothing"), None);
-        let record = running(vec![node(1, Process::of(std::process::id()))]);
-        record.write(&folder).expect("written");
-        assert_eq!(Record::read(&folder).expect("read"), Some(record.clone()));
-
-        let later = Record {
-            format: 2,
-            ..record
-        };
-        later.write(&folder).expect("written");
-        assert!(Record::read(&folder).is_err());
-        fs::write(folder.record(), "{").expect("written");
-        assert!(Record::read(&folder).is_err());
-    }
-
-    #[test]
-    fn a_sandbox_has_crashed_when_all_its_nodes_are_gone_unasked() {
+    fn a_sandbox_has_crashed_when_all_its_nodes_ended_by_themselves() {
         let here = || Process::of(std::process::id());
+        let killed = |number| Node { was_killed: true, ..node(number, None) };
         assert!(!running(vec![node(1, here()), node(2, None)]).has_crashed());
-        assert!(running(vec![node(1, None), node(2, None)]).has_crashed());
-        let killed = Node {
-            killed: true,
-            ..node(1, None)
-        };
-        assert!(!running(vec![killed]).has_crashed());
+        assert!(running(vec![killed(1), node(2, None)]).has_crashed());
+        assert!(!running(vec![killed(1)]).has_crashed());
         assert!(Record::new("x", Vec::new()).has_crashed());
-        let ended = Record {
-            phase: Phase::Stopped,
-            ..running(vec![node(1, None)])
+    }
+
+    #[test]
+    fn a_node_is_found_by_its_number_or_its_address() {
+        let record = running(vec![node(1, None), node(2, Process::of(std::process::id()))]);
+        let find = |names: &[&str]| {
+            record.find(&names.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>())
         };
-        assert!(!ended.has_crashed());
-    }
-
-    #[test]
-    fn a_node_is_named_by_its_number_or_its_address() {
-        let record = running(vec![node(1, None), node(2, None)]);
-        assert_eq!(record.find("2").expect("there"), 1);
-        assert_eq!(record.find("127.0.10.1").expect("there"), 0);
-        let failure = record.find("3").expect_err("not there");
+        assert_eq!(find(&["2", "127.0.10.1", "2"]).expect("there"), [0, 1]);
+        let failure = find(&["3"]).expect_err("not there");
         assert_eq!(failure.exit, Exit::NotFound);
-        assert_eq!(failure.hints, ["there are 1 (127.0.10.1), 2 (127.0.10.2)"]);
-    }
-
-    #[test]
-    fn nodes_that_run_are_asked_first() {
-        let record = running(vec![
-            node(1, None),
-            node(2, Process::of(std::process::id())),
-        ]);
+        assert_eq!(failure.details, ["nodes: 1 (127.0.10.1), 2 (127.0.10.2)"]);
         assert_eq!(record.hosts(), ["127.0.10.2:9005", "127.0.10.1:9005"]);
     }
 }

@@ -1,4 +1,4 @@
-//! The bundles that tests load.
+//! Bundles for tests.
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
@@ -8,14 +8,16 @@ use std::process::Command;
 use crate::http::{self, Response};
 use crate::programs::{program, root, run};
 
-/// What separates the parts of an upload; no archive holds it.
+/// Separates the parts of an upload.
 pub const BOUNDARY: &str = "----conduct-tests-7d1f0a";
 
-/// A program that serves what it is and where, and says that it is ready.
+/// A web server that responds with its name and host.
 const SERVER: &str = r#"
 import http.server, os, sys, urllib.request
 
 class Hello(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
     def do_GET(self):
         body = ("hello from %s on %s\n" % (os.environ["BUNDLE_NAME"], os.environ["BUNDLE_HOST_IP"])).encode()
         self.send_response(200)
@@ -31,7 +33,7 @@ urllib.request.urlopen(urllib.request.Request(status, method="PUT")).read()
 server.serve_forever()
 "#;
 
-/// A program that goes down before it is ready.
+/// A program that fails before it is ready.
 const FAILING: &str = r#"
 import sys
 print("starting up", flush=True)
@@ -39,7 +41,6 @@ print("DATABASE_URL is not set", file=sys.stderr, flush=True)
 sys.exit(1)
 "#;
 
-/// A bundle: a folder and the archive made of it.
 #[derive(Debug)]
 pub struct Bundle {
     folder: PathBuf,
@@ -48,27 +49,23 @@ pub struct Bundle {
 }
 
 impl Bundle {
-    /// A web server called `name`, found as the service `name`, in a folder below `place`.
-    #[must_use]
+    /// A web server with the service name `name`, in a folder below `place`.
     pub fn web(place: &Path, name: &str) -> Bundle {
         Bundle::python(place, name, SERVER, "")
     }
 
-    /// The same with more lines in its `bundle.conf`.
-    #[must_use]
+    /// Like [`Bundle::web`], with more lines in its `bundle.conf`.
     pub fn web_with(place: &Path, name: &str, more: &str) -> Bundle {
         Bundle::python(place, name, SERVER, more)
     }
 
-    /// A bundle whose program ends with 1 as soon as it has said why.
-    #[must_use]
+    /// A bundle whose program writes a reason and exits with 1.
     pub fn failing(place: &Path, name: &str) -> Bundle {
         Bundle::python(place, name, FAILING, "")
     }
 
-    /// A bundle that is ready as soon as it is started and costs next to nothing: `more` goes into
-    /// its `bundle.conf`, after `name`, which is also its system.
-    #[must_use]
+    /// A bundle that is ready at once and needs few resources. `more` is added to its
+    /// `bundle.conf`.
     pub fn ready(place: &Path, name: &str, more: &str) -> Bundle {
         let program = program("ready");
         let conf = format!(
@@ -101,8 +98,7 @@ components.ready {{
         Bundle::packed(&folder, conf)
     }
 
-    /// A bundle of this Python program.
-    #[must_use]
+    /// A bundle with this Python program.
     pub fn python(place: &Path, name: &str, program: &str, more: &str) -> Bundle {
         let conf = conf(name, "1.0.0", r#"["python3", "web/run.py"]"#, more);
         let folder = place.join(name);
@@ -111,22 +107,17 @@ components.ready {{
         Bundle::packed(&folder, conf)
     }
 
-    /// A bundle with so many bytes in it that no compression makes less of.
-    ///
-    /// # Panics
-    /// When there is no room for it.
-    #[must_use]
+    /// A bundle with this number of random bytes.
     pub fn large(place: &Path, name: &str, bytes: u64) -> Bundle {
         let folder = place.join(name);
         std::fs::create_dir_all(folder.join("ready")).expect("a folder");
-        let random = std::fs::File::open("/dev/urandom").expect("every Linux has it");
+        let random = std::fs::File::open("/dev/urandom").expect("Linux has this device");
         let mut file = std::fs::File::create(folder.join("ready/bytes")).expect("a file");
         std::io::copy(&mut random.take(bytes), &mut file).expect("there is room");
-        Bundle::ready(place, name, "")
+        Bundle::ready(place, name, &format!("disk-space = {}", bytes + (1 << 20)))
     }
 
-    /// A release of a service called `name` that answers quickly: with the release and its process.
-    #[must_use]
+    /// A release of a fast web server. It responds with the release and the id of its instance.
     pub fn answerer(place: &Path, name: &str, release: &str) -> Bundle {
         let command = format!(r#"["web/answerer", "{release}"]"#);
         let conf = conf(name, release, &command, "max-per-node = 10");
@@ -138,8 +129,7 @@ components.ready {{
         Bundle::packed(&folder, conf)
     }
 
-    /// A sample of the tree, copied to a folder below `place`.
-    #[must_use]
+    /// A sample from the folder `bundles`, copied to a folder below `place`.
     pub fn sample(place: &Path, name: &str) -> Bundle {
         let sample = root().join("bundles").join(name);
         run(Command::new("cp").arg("-r").arg(&sample).arg(place)).ok();
@@ -147,17 +137,16 @@ components.ready {{
         let make_image = folder.join("make-image");
         if make_image.exists() {
             run(Command::new(&make_image).arg(folder.join("hello"))).ok();
-            std::fs::remove_file(&make_image).expect("it was just copied");
+            std::fs::remove_file(&make_image).expect("it exists");
         }
         let conf = std::fs::read_to_string(folder.join("bundle.conf")).expect("it has one");
         Bundle::packed(&folder, conf)
     }
 
-    /// The bundle that runs HAProxy, as it is in the tree.
-    #[must_use]
+    /// The bundle `conduct-haproxy`.
     pub fn haproxy(place: &Path) -> Bundle {
         let conf = std::fs::read_to_string(root().join("bundles/haproxy/bundle.conf"));
-        let conf = conf.expect("it is in the tree");
+        let conf = conf.expect("a file of the repository");
         let folder = place.join("conduct-haproxy");
         write(&folder.join("bundle.conf"), &conf);
         let bin = folder.join("haproxy/bin");
@@ -166,96 +155,74 @@ components.ready {{
         Bundle::packed(&folder, conf)
     }
 
-    /// A release of a service called `name` that answers quickly, and that callers reach by this
-    /// path.
-    #[must_use]
+    /// Like [`Bundle::answerer`], at another path of the ingress.
     pub fn answerer_at(place: &Path, name: &str, release: &str, path: &str) -> Bundle {
         let bundle = Bundle::answerer(place, name, release);
-        let conf = bundle
-            .conf
-            .replace(&format!("\"/{name}\""), &format!("\"{path}\""));
-        assert_ne!(conf, bundle.conf, "it is reached by another path");
+        let conf = bundle.conf.replace(&format!("\"/{name}\""), &format!("\"{path}\""));
+        assert_ne!(conf, bundle.conf, "the path is replaced");
         write(&bundle.folder.join("bundle.conf"), &conf);
         Bundle::packed(&bundle.folder, conf)
     }
 
-    /// A release of a service called `name` that answers quickly, also on this port of every
-    /// ingress.
-    #[must_use]
+    /// Like [`Bundle::answerer`], also at this TCP port of the ingress.
     pub fn answerer_on(place: &Path, name: &str, release: &str, port: u16) -> Bundle {
         let bundle = Bundle::answerer(place, name, release);
         let rule = format!("acls = [{{ tcp {{ requests = [{port}] }} }}, ");
         let conf = bundle.conf.replace("acls = [", &rule);
-        assert_ne!(conf, bundle.conf, "it has a port");
+        assert_ne!(conf, bundle.conf, "the port is added");
         write(&bundle.folder.join("bundle.conf"), &conf);
         Bundle::packed(&bundle.folder, conf)
+    }
+
+    /// The same bundle with more lines in its `bundle.conf`.
+    #[must_use]
+    pub fn with(self, more: &str) -> Bundle {
+        let conf = format!("{}{more}\n", self.conf);
+        write(&self.folder.join("bundle.conf"), &conf);
+        Bundle::packed(&self.folder, conf)
     }
 
     fn packed(folder: &Path, conf: String) -> Bundle {
         let archive = folder.with_extension("zip");
         let mut bndl = Command::new(program("bndl"));
         run(bndl.arg(folder).arg("-o").arg(&archive)).ok();
-        Bundle {
-            folder: folder.to_owned(),
-            archive,
-            conf,
-        }
+        Bundle { folder: folder.to_owned(), archive, conf }
     }
 
-    /// The folder that it was made of.
-    #[must_use]
+    /// The folder from which it was packed.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Its archive.
-    #[must_use]
     pub fn archive(&self) -> &Path {
         &self.archive
     }
 
-    /// Its `bundle.conf`.
-    #[must_use]
     pub fn conf(&self) -> &str {
         &self.conf
     }
 
-    /// The bytes of its archive, without what is behind them.
-    ///
-    /// # Panics
-    /// When it is not there any more.
-    #[must_use]
+    /// The bytes of its archive.
     pub fn bytes(&self) -> Vec<u8> {
-        std::fs::read(&self.archive).expect("the archive was just made")
+        std::fs::read(&self.archive).expect("the archive exists")
     }
 
-    /// What it is called when it is uploaded: says its digest, as `bndl inspect` tells it.
-    #[must_use]
+    /// The file name for uploads, which contains the digest.
     pub fn file_name(&self) -> String {
         let mut bndl = Command::new(program("bndl"));
         let ran = run(bndl.arg("inspect").arg(&self.archive));
-        let digest = ran
-            .ok()
-            .lines()
-            .find_map(|line| line.strip_prefix("digest"));
+        let digest = ran.ok().lines().find_map(|line| line.strip_prefix("digest"));
         let name = self.folder.file_name().and_then(|name| name.to_str());
         let (name, digest) = name.zip(digest).expect("a name and a digest");
         format!("{name}-{}.zip", digest.trim())
     }
 
-    /// Uploads it as the protocol wants it.
-    ///
-    /// # Errors
-    /// When nothing answers.
+    /// Uploads it to a control API.
     pub fn load(&self, to: SocketAddr) -> Result<Response, String> {
         send(to, &self.form(), &[])
     }
 
-    /// What is sent when it is loaded.
-    ///
-    /// # Panics
-    /// When its archive cannot be read.
-    #[must_use]
+    /// The body of the upload.
     pub fn form(&self) -> Vec<u8> {
         let name = self.file_name();
         form(&[
@@ -265,13 +232,10 @@ components.ready {{
     }
 }
 
-/// A part of a form: its name, its file name if it has one, its content.
+/// Name, file name and content of a part.
 pub type Part<'a> = (&'a str, Option<&'a str>, &'a [u8]);
 
-/// Uploads any parts in any order.
-///
-/// # Errors
-/// When nothing answers.
+/// Uploads parts, which can be invalid.
 pub fn upload(
     to: SocketAddr,
     parts: &[Part<'_>],
@@ -280,10 +244,7 @@ pub fn upload(
     send(to, &form(parts), headers)
 }
 
-/// Uploads a form that was put together before.
-///
-/// # Errors
-/// When nothing answers.
+/// Uploads a body from [`form`].
 pub fn send(to: SocketAddr, form: &[u8], headers: &[(&str, &str)]) -> Result<Response, String> {
     let kind = format!("multipart/form-data; boundary={BOUNDARY}");
     let mut all = vec![("Content-Type", kind.as_str())];
@@ -291,8 +252,7 @@ pub fn send(to: SocketAddr, form: &[u8], headers: &[(&str, &str)]) -> Result<Res
     http::request(to, "POST", "/v2/bundles", &all, form)
 }
 
-/// The body of an upload.
-#[must_use]
+/// The body of an upload with these parts.
 pub fn form(parts: &[Part<'_>]) -> Vec<u8> {
     let mut body = Vec::new();
     for (name, file, content) in parts {
@@ -301,11 +261,11 @@ pub fn form(parts: &[Part<'_>]) -> Vec<u8> {
             body,
             "--{BOUNDARY}\r\nContent-Disposition: form-data; name=\"{name}\"{file}\r\n\r\n"
         )
-        .expect("memory takes everything");
+        .expect("writing to memory succeeds");
         body.extend_from_slice(content);
         body.extend_from_slice(b"\r\n");
     }
-    write!(body, "--{BOUNDARY}--\r\n").expect("memory takes everything");
+    write!(body, "--{BOUNDARY}--\r\n").expect("writing to memory succeeds");
     body
 }
 

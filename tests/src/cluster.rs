@@ -1,4 +1,4 @@
-//! Several daemons that know each other.
+//! Several daemons in a cluster.
 
 use std::ops::{Index, IndexMut};
 use std::path::Path;
@@ -9,12 +9,12 @@ use tempfile::TempDir;
 
 use crate::addresses::Addresses;
 use crate::node::Node;
-use crate::{Bundle, Ran, eventually, program, run};
+use crate::{Bundle, Instance, Ran, eventually, program, run};
 
-/// Several daemons that know each other, and a folder for everything of theirs.
+/// Several daemons in a cluster, and a folder for their files.
 #[derive(Debug)]
 pub struct Cluster {
-    // Dropped in this order: first the processes, then what they use.
+    // The order matters when this is dropped: first processes, then addresses and files.
     nodes: Vec<Node>,
     addresses: Addresses,
     folder: TempDir,
@@ -23,20 +23,33 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// So many nodes, ready for commands.
-    #[must_use]
+    /// A cluster with a bundle that is not running. Returns the id of the bundle.
+    #[track_caller]
+    pub fn with_app(nodes: u8) -> (Cluster, String) {
+        let cluster = Cluster::start(nodes);
+        let id = cluster.load(0, &Bundle::ready(cluster.folder(), "app", ""));
+        (cluster, id)
+    }
+
+    /// A cluster with a bundle that is running. Returns the id of the bundle.
+    #[track_caller]
+    pub fn running(nodes: u8, instances: usize) -> (Cluster, String) {
+        let (cluster, id) = Cluster::with_app(nodes);
+        cluster.run(0, &id, instances);
+        (cluster, id)
+    }
+
+    /// Starts nodes and waits until they accept commands.
     pub fn start(nodes: u8) -> Cluster {
         Cluster::with(nodes, &[])
     }
 
-    /// So many nodes with these settings, ready for commands.
-    #[must_use]
+    /// Like [`Cluster::start`], with settings for all nodes.
     pub fn with(nodes: u8, settings: &[&str]) -> Cluster {
         Cluster::begin(nodes, settings, false)
     }
 
-    /// So many nodes that write down what happens, ready for commands.
-    #[must_use]
+    /// Like [`Cluster::with`], with nodes that write traces for [`Cluster::check_traces`].
     pub fn traced(nodes: u8, settings: &[&str]) -> Cluster {
         Cluster::begin(nodes, settings, true)
     }
@@ -44,7 +57,7 @@ impl Cluster {
     fn begin(nodes: u8, settings: &[&str], is_traced: bool) -> Cluster {
         let mut cluster = Cluster {
             nodes: Vec::new(),
-            addresses: Addresses::claim(),
+            addresses: Addresses::reserve(),
             folder: tempfile::tempdir().expect("a folder"),
             settings: settings.iter().map(|it| (*it).to_owned()).collect(),
             is_traced,
@@ -57,7 +70,7 @@ impl Cluster {
         cluster
     }
 
-    /// One more node, with keys and not started; its number, counted from 0.
+    /// Adds a node with keys, but does not start it. Returns its number, which starts at 0.
     pub fn add(&mut self) -> usize {
         let number = self.nodes.len();
         let ip = self.addresses.ip(number as u8 + 1);
@@ -66,44 +79,53 @@ impl Cluster {
         if self.is_traced {
             node.trace();
         }
-        node.init(self.nodes.first().map(Node::folder));
+        let login = node.init(self.nodes.first().map(Node::folder));
+        let known = self.nodes.first().and_then(Node::login).map(str::to_owned);
+        if let Some(login) = login.or(known) {
+            node.log_in(&login);
+        }
         self.nodes.push(node);
         number
     }
 
-    /// One more node that the first one lets in by a token, as on another machine: it holds no
-    /// authority. Not started; its number, counted from 0.
+    /// Like [`Cluster::add`], but the node joins with a token and does not have the authority of
+    /// the cluster.
     pub fn add_by_token(&mut self) -> usize {
+        self.add_joining(&self.settings.clone())
+    }
+
+    /// Like [`Cluster::add_by_token`], for a node that only runs instances.
+    pub fn add_agent(&mut self) -> usize {
+        self.add_joining(&[&self.settings[..], &["conduct.duty=agent".to_owned()]].concat())
+    }
+
+    fn add_joining(&mut self, settings: &[String]) -> usize {
         let number = self.nodes.len();
         let ip = self.addresses.ip(number as u8 + 1);
         let folder = self.folder.path().join(format!("n{}", number + 1));
-        let node = Node::new(ip, &folder, &self.settings);
+        let node = Node::new(ip, &folder, settings);
         self.join(&node).ok();
         self.nodes.push(node);
         number
     }
 
-    /// Has a node join by a token of the first one.
-    #[must_use]
+    /// Lets a node join with a token of the first node.
     pub fn join(&self, node: &Node) -> Ran {
         let made = run(&mut self.nodes[0].conductd(&["token", "--quiet"]));
         let mut join = node.conductd(&["join", &format!("{}:9004", self.nodes[0].ip())]);
         run(join.env("CONDUCT_JOIN_TOKEN", made.ok().trim()))
     }
 
-    /// Starts a node that does not run; it finds the others.
+    /// Starts a node with all others as seeds.
     pub fn start_node(&mut self, number: usize) {
         self.start_node_with(number, &[]);
     }
 
-    /// The same with more settings, which hold for this start.
+    /// Like [`Cluster::start_node`], with settings for this start.
     pub fn start_node_with(&mut self, number: usize, settings: &[&str]) {
-        let seeds: Vec<String> = self
-            .nodes
-            .iter()
-            .map(|node| format!("\"{}:9004\"", node.ip()))
-            .collect();
-        // The first of all has nobody to look for.
+        let seeds: Vec<String> =
+            self.nodes.iter().map(|node| format!("\"{}:9004\"", node.ip())).collect();
+        // The first node has no seeds.
         let seeds = match number {
             0 if self.nodes.len() == 1 => String::new(),
             _ => seeds.join(","),
@@ -113,16 +135,16 @@ impl Cluster {
         self.nodes[number].start(&all);
     }
 
-    /// Waits until all know all, vote, and take commands.
+    /// Waits until all nodes are up, are voters, and accept commands.
     #[track_caller]
     pub fn settle(&self) {
         for node in &self.nodes {
             eventually(&format!("{} is ready", node.ip()), || {
                 node.ready()?;
                 let members = node.json("/v2/members")?;
-                let up = members["members"].as_array().map_or(0, |all| {
-                    all.iter().filter(|it| it["status"] == "Up").count()
-                });
+                let up = members["members"]
+                    .as_array()
+                    .map_or(0, |all| all.iter().filter(|it| it["status"] == "Up").count());
                 let voters = node.json("/v2/voters")?;
                 let votes = voters["voters"].as_array().map_or(0, Vec::len);
                 let unreachable = members["unreachable"].as_array().map_or(0, Vec::len);
@@ -135,7 +157,7 @@ impl Cluster {
         }
     }
 
-    /// Has the simulator's checker read what the nodes have written down; what it says.
+    /// Checks the traces of all nodes with the simulator. Returns its output.
     #[track_caller]
     pub fn check_traces(&self) -> String {
         let files = self.nodes.iter().map(Node::trace_file);
@@ -145,52 +167,45 @@ impl Cluster {
         ran.stdout
     }
 
-    /// All nodes.
-    #[must_use]
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// A folder for whatever a test makes; it goes away with the cluster.
-    #[must_use]
+    /// The number of the node that runs an instance.
+    pub fn number_of(&self, instance: &Instance) -> usize {
+        let position = self.nodes.iter().position(|node| node.ip().to_string() == instance.host);
+        position.expect("instances run on nodes of the cluster")
+    }
+
+    /// A folder for files of the test. It is removed with the cluster.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Loads a bundle through a node, and waits until every node knows of it; its id.
+    /// Loads a bundle through a node and waits until all nodes know it. Returns its id.
     #[track_caller]
     pub fn load(&self, through: usize, bundle: &Bundle) -> String {
-        let answer = bundle.load(self.nodes[through].control());
-        let answer = answer.unwrap_or_else(|error| panic!("nothing takes the bundle: {error}"));
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        let id = answer.json()["bundleId"].as_str().map(str::to_owned);
-        let id = id.expect("the answer to a load has the id of the bundle");
+        let id = self.nodes[through].load(bundle);
         for node in &self.nodes {
-            eventually("every node knows of the bundle", || {
-                find(&node.json("/v2/bundles")?, &id).map(|_| ())
-            });
+            eventually("all nodes know the bundle", || node.bundle(&id).map(|_| ()));
         }
         id
     }
 
-    /// Wishes for so many instances through a node, and waits until they are started; the bundle as
-    /// that node shows it.
+    /// Scales a bundle through a node and waits for the instances. Returns the bundle as this node
+    /// shows it.
     #[track_caller]
     pub fn run(&self, through: usize, id: &str, scale: usize) -> Value {
-        let node = &self.nodes[through];
-        let path = format!("/v2/bundles/{id}?scale={scale}");
-        let answer = crate::http::request(node.control(), "PUT", &path, &[], b"");
-        let answer = answer.unwrap_or_else(|error| panic!("nothing takes the wish: {error}"));
-        assert_eq!(answer.status, 200, "{}", answer.text());
-        self.running(through, id, scale)
+        self.nodes[through].scale(id, scale);
+        self.wait_running(through, id, scale)
     }
 
-    /// Waits until a node sees so many started instances and no others.
+    /// Waits until a node shows this number of instances and all of them are ready.
     #[track_caller]
-    pub fn running(&self, through: usize, id: &str, scale: usize) -> Value {
+    pub fn wait_running(&self, through: usize, id: &str, scale: usize) -> Value {
         let node = &self.nodes[through];
-        eventually(&format!("{scale} instances of {id} run"), || {
-            let bundle = find(&node.json("/v2/bundles")?, id)?;
+        eventually(&format!("{scale} instances of {id} are ready"), || {
+            let bundle = node.bundle(id)?;
             let executions = bundle["bundleExecutions"].as_array().cloned();
             let executions = executions.unwrap_or_default();
             let started = executions.iter().filter(|it| it["isStarted"] == true);
@@ -201,17 +216,6 @@ impl Cluster {
             }
         })
     }
-}
-
-/// The bundle with this id in a list.
-fn find(list: &Value, id: &str) -> Result<Value, String> {
-    let found = list.as_array().and_then(|list| {
-        let mut list = list.iter();
-        list.find(|bundle| bundle["bundleId"] == id)
-    });
-    found
-        .cloned()
-        .ok_or_else(|| format!("{id} is not in {list}"))
 }
 
 impl Index<usize> for Cluster {

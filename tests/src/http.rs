@@ -1,4 +1,4 @@
-//! Requests as they go over the wire. No client library: tests also say what none would.
+//! A simple HTTP client that can also send invalid requests.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -6,51 +6,48 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 
-/// So long a server may take to say anything.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Time limit for each read and write.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An answer.
 #[derive(Debug)]
 pub struct Response {
-    /// The number.
     pub status: u16,
-    /// All headers, names in lower case, in their order.
+    /// In their order, with names in lower case.
     pub headers: Vec<(String, String)>,
-    /// The body without the marks of its chunks.
+    /// Chunks are joined.
     pub body: Vec<u8>,
 }
 
 impl Response {
-    /// The first header with that name.
-    #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         let mut headers = self.headers.iter();
-        headers
-            .find(|(known, _)| known == name)
-            .map(|(_, value)| value.as_str())
+        headers.find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// The body as people read it.
-    #[must_use]
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The body, which must be JSON.
-    #[must_use]
+    /// Panics if the body is not JSON.
     #[track_caller]
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body)
             .unwrap_or_else(|error| panic!("{error}: {} {}", self.status, self.text()))
     }
+
+    /// Checks that this is an error of the control API with this code and a part of its message.
+    #[track_caller]
+    pub fn check_error(&self, status: u16, code: &str, message: &str) {
+        assert_eq!(self.status, status, "{}", self.text());
+        assert_eq!(self.header("conduct-error"), Some(code));
+        assert_eq!(self.header("content-type"), Some("text/plain; charset=UTF-8"));
+        assert!(self.text().contains(message), "{message:?} is not in {}", self.text());
+    }
 }
 
-/// Asks, and reads the answer to its end.
-///
-/// # Errors
-/// When nothing answers, or what answers speaks no HTTP.
+/// Sends a request and reads the whole response.
 pub fn request(
     to: SocketAddr,
     method: &str,
@@ -60,14 +57,11 @@ pub fn request(
 ) -> Result<Response, String> {
     let mut connection = Connection::open(to).map_err(|error| error.to_string())?;
     connection
-        .ask(method, path, headers, body)
+        .request(method, path, headers, body)
         .map_err(|error| format!("{method} {path}: {error}"))?;
-    connection
-        .answer()
-        .map_err(|error| format!("{method} {path}: {error}"))
+    connection.response().map_err(|error| format!("{method} {path}: {error}"))
 }
 
-/// A connection to a server.
 #[derive(Debug)]
 pub struct Connection {
     stream: BufReader<TcpStream>,
@@ -75,39 +69,23 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Opens one.
-    ///
-    /// # Errors
-    /// When nothing listens there.
     pub fn open(to: SocketAddr) -> io::Result<Connection> {
-        let stream = TcpStream::connect_timeout(&to, SILENCE_MAX)?;
-        stream.set_read_timeout(Some(SILENCE_MAX))?;
-        stream.set_write_timeout(Some(SILENCE_MAX))?;
-        Ok(Connection {
-            stream: BufReader::new(stream),
-            to,
-        })
+        let stream = TcpStream::connect_timeout(&to, IO_TIMEOUT)?;
+        stream.set_read_timeout(Some(IO_TIMEOUT))?;
+        stream.set_write_timeout(Some(IO_TIMEOUT))?;
+        Ok(Connection { stream: BufReader::new(stream), to })
     }
 
-    /// Sends these bytes as they are.
-    ///
-    /// # Errors
-    /// When the other side does not take them.
     pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.get_mut().write_all(bytes)
     }
 
-    /// The socket itself.
-    #[must_use]
     pub fn socket(&self) -> &TcpStream {
         self.stream.get_ref()
     }
 
-    /// Sends a well-formed request. `Host` and `Content-Length` are added unless they are given.
-    ///
-    /// # Errors
-    /// When the other side does not take it.
-    pub fn ask(
+    /// Sends a request. Adds `Host` and `Content-Length` unless they are in `headers`.
+    pub fn request(
         &mut self,
         method: &str,
         path: &str,
@@ -130,19 +108,12 @@ impl Connection {
         self.send(body)
     }
 
-    /// Waits for the first byte of an answer; false when the connection is closed instead.
-    ///
-    /// # Errors
-    /// When the connection breaks, or nothing comes.
-    pub fn has_begun_to_answer(&mut self) -> io::Result<bool> {
+    /// Waits for the first byte of a response. `false` if the connection is closed instead.
+    pub fn has_response(&mut self) -> io::Result<bool> {
         Ok(!self.stream.fill_buf()?.is_empty())
     }
 
-    /// Reads an answer to its end.
-    ///
-    /// # Errors
-    /// When it does not come, or is none.
-    pub fn answer(&mut self) -> io::Result<Response> {
+    pub fn response(&mut self) -> io::Result<Response> {
         let mut response = self.head()?;
         response.body = match response.header("transfer-encoding") {
             Some("chunked") => {
@@ -170,15 +141,13 @@ impl Connection {
         Ok(response)
     }
 
-    /// Reads the status and the headers and leaves the body where it is.
-    ///
-    /// # Errors
-    /// When they do not come, or are none.
+    /// Reads status and headers, but not the body.
     pub fn head(&mut self) -> io::Result<Response> {
         let status = self.line()?;
         let number = status.strip_prefix("HTTP/1.1 ").and_then(|it| it.get(..3));
         let number = number.and_then(|it| it.parse().ok());
-        let status = number.ok_or_else(|| io::Error::other(format!("no answer: {status:?}")))?;
+        let status =
+            number.ok_or_else(|| io::Error::other(format!("not a response: {status:?}")))?;
         let mut headers = Vec::new();
         loop {
             let line = self.line()?;
@@ -187,20 +156,13 @@ impl Connection {
             }
             let (name, value) = line
                 .split_once(':')
-                .ok_or_else(|| io::Error::other(format!("no header: {line:?}")))?;
+                .ok_or_else(|| io::Error::other(format!("not a header: {line:?}")))?;
             headers.push((name.to_ascii_lowercase(), value.trim().to_owned()));
         }
-        Ok(Response {
-            status,
-            headers,
-            body: Vec::new(),
-        })
+        Ok(Response { status, headers, body: Vec::new() })
     }
 
-    /// The next chunk of a body that is sent in chunks; nothing at its end.
-    ///
-    /// # Errors
-    /// When it does not come.
+    /// Reads the next chunk of the body. `None` at the end.
     pub fn chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         let length = self.line()?;
         let length = usize::from_str_radix(&length, 16).map_err(io::Error::other)?;
@@ -219,52 +181,40 @@ impl Connection {
     }
 }
 
-/// A stream of events, read one by one.
+/// A stream of server-sent events.
 #[derive(Debug)]
 pub struct Events {
     connection: Connection,
     pending: String,
-    /// What the server said before the first event.
+    /// Status and headers of the response.
     pub head: Response,
 }
 
-/// An event: its lines, each cut at its colon.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Event {
-    /// Its name; heartbeats have none.
+    /// Empty for heartbeats.
     pub name: String,
-    /// What it is about.
     pub data: String,
-    /// Where to go on from.
+    /// For `Last-Event-ID`.
     pub id: String,
 }
 
 impl Events {
-    /// Opens a stream.
-    ///
-    /// # Errors
-    /// When nothing answers.
     pub fn open(to: SocketAddr, path: &str, headers: &[(&str, &str)]) -> io::Result<Events> {
         let mut connection = Connection::open(to)?;
         let mut all = vec![("Accept", "text/event-stream")];
         all.extend_from_slice(headers);
-        connection.ask("GET", path, &all, b"")?;
+        connection.request("GET", path, &all, b"")?;
         let head = connection.head()?;
         if head.status != 200 {
-            let sentence = format!("{path} answers {}", head.status);
+            let sentence = format!("{path} returned {}", head.status);
             return Err(io::Error::other(sentence));
         }
-        Ok(Events {
-            connection,
-            pending: String::new(),
-            head,
-        })
+        Ok(Events { connection, pending: String::new(), head })
     }
 
-    /// How long to wait before coming back, in milliseconds: what a stream says first.
-    ///
-    /// # Errors
-    /// When it says something else.
+    /// Reads the time after which clients should reconnect, in milliseconds. It comes before the
+    /// first event.
     pub fn retry(&mut self) -> io::Result<u64> {
         loop {
             let text = self.next_text()?;
@@ -277,10 +227,7 @@ impl Events {
         }
     }
 
-    /// The next event, heartbeats included. A hint of when to come back counts as none.
-    ///
-    /// # Errors
-    /// When the stream ends.
+    /// Reads the next event or heartbeat.
     pub fn next_of_any_kind(&mut self) -> io::Result<Event> {
         self.next_text().map(|text| parse(&text))
     }
@@ -296,15 +243,12 @@ impl Events {
         }
     }
 
-    /// The next event that is more than a heartbeat.
-    ///
-    /// # Errors
-    /// When the stream ends, or brings nothing else for a minute.
+    /// Reads the next event and skips heartbeats.
     pub fn next_event(&mut self) -> io::Result<Event> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if Instant::now() > deadline {
-                return Err(io::Error::other("nothing but heartbeats came"));
+                return Err(io::Error::other("only heartbeats"));
             }
             let event = self.next_of_any_kind()?;
             if !event.name.is_empty() {

@@ -1,13 +1,14 @@
-//! Real daemons for tests: a cluster on addresses of its own, bundles to run on it, and requests as
-//! they go over the wire.
+//! Real daemons for tests: clusters on their own addresses, bundles to run on them, and plain HTTP.
 //!
-//! * [`Cluster`] starts any number of nodes, waits for facts, and leaves nothing behind
-//! * [`Bundle`] makes the bundles that tests load
-//! * [`figures`] measures how quick and how cheap daemons are
-//! * [`http`] speaks HTTP byte by byte, so that a test can also say what no client would
-//! * [`load`] keeps asking while a test breaks things
-//! * [`tools`] knows which programs of the system a test may use
-//! * [`transcript`] runs a guide as it stands there
+//! * [`Cluster`] starts nodes, waits for conditions, and removes everything at the end
+//! * [`Node`] is one daemon: what it shows, and how a test stops or restarts it
+//! * [`Bundle`] packs the bundles that tests load
+//! * [`http`] sends requests byte by byte, also invalid ones
+//! * [`Load`] keeps sending requests while a test changes the cluster
+//! * [`strace`] delays or fails system calls of a daemon
+//! * [`figures`] measures speed and costs of daemons
+//! * [`tools`] finds programs of the system that a test needs
+//! * [`transcript`] runs the commands of a guide and compares their output
 
 mod addresses;
 pub mod bundle;
@@ -18,6 +19,7 @@ pub mod load;
 mod node;
 mod programs;
 mod shapes;
+pub mod strace;
 pub mod tools;
 pub mod transcript;
 
@@ -25,39 +27,45 @@ pub use addresses::Addresses;
 pub use bundle::Bundle;
 pub use cluster::Cluster;
 pub use load::Load;
-pub use node::Node;
+pub use node::{Instance, Node, host_pid, is_alive, kill, variable_of, wait_ended};
 pub use programs::{Ran, program, root, run};
 
+use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-/// So long anything may take that is not measured: machines that test are busy.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Time limit for conditions without a limit of their own. Machines that run tests are busy.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Whether there is time to do at length what is only sampled otherwise: `CONDUCT_AT_LENGTH=1`.
-#[must_use]
-pub fn at_length() -> bool {
-    std::env::var_os("CONDUCT_AT_LENGTH").is_some()
+/// Whether tests run in full that otherwise try only a few cases: `CONDUCT_LONG_TESTS=1`.
+pub fn runs_long_tests() -> bool {
+    std::env::var_os("CONDUCT_LONG_TESTS").is_some()
 }
 
-/// Asks again until there is an answer. Panics with the last refusal when time is up.
+/// Repeats `check` until it succeeds. After [`TIMEOUT`], panics with its last error.
 #[track_caller]
-pub fn eventually<T>(what: &str, look: impl FnMut() -> Result<T, String>) -> T {
-    within(PATIENCE, what, look)
+pub fn eventually<T>(condition: &str, check: impl FnMut() -> Result<T, String>) -> T {
+    within(TIMEOUT, condition, check)
 }
 
-/// The same, for as long as said.
+/// Like [`eventually`], with another time limit.
 #[track_caller]
-pub fn within<T>(limit: Duration, what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
+pub fn within<T>(
+    limit: Duration,
+    condition: &str,
+    mut check: impl FnMut() -> Result<T, String>,
+) -> T {
     let deadline = Instant::now() + limit;
     loop {
-        let refusal = match look() {
-            Ok(found) => return found,
-            Err(refusal) => refusal,
+        let found = match check() {
+            Ok(value) => return value,
+            Err(found) => found,
         };
-        assert!(
-            Instant::now() < deadline,
-            "{what} did not come true within {limit:?}: {refusal}"
-        );
+        assert!(Instant::now() < deadline, "not within {limit:?}: {condition}. Found: {found}");
         std::thread::sleep(Duration::from_millis(20));
     }
+}
+
+/// The result of a check for [`eventually`]: `found` explains why the condition does not hold.
+pub fn holds(condition: bool, found: impl Debug) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(format!("{found:?}")) }
 }

@@ -1,5 +1,4 @@
-//! Callers that never stop: so many requests a second, on connections that are kept, while a test
-//! does something to whoever answers.
+//! Sends requests at a constant rate while a test changes the cluster.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,95 +9,81 @@ use std::time::{Duration, Instant};
 
 use crate::http::{Connection, Response};
 
-/// Callers at a time. Each waits for its answer before it asks again.
-const CALLERS: u32 = 20;
-/// Failures that are kept word by word.
-const TOLD_MAX: usize = 10;
+/// Parallel connections. Each waits for a response before it sends the next request.
+const CONNECTIONS: u32 = 20;
+/// Failures whose text is stored.
+const FAILURES_MAX: usize = 10;
 
-/// Requests that go on until [`Load::end`].
+/// Sends requests until [`Load::end`].
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
     callers: Vec<JoinHandle<Tally>>,
-    begun: Instant,
+    started_at: Instant,
 }
 
-/// What callers do with a connection that they have got an answer on.
+/// Whether a connection is used for several requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Manner {
-    Keeping,
-    Anew,
+enum Reuse {
+    Persistent,
+    NewConnection,
 }
 
-/// How often something was answered, and when, since the load began.
+/// Count and times of a response text. Times are relative to the start of the load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
-    /// How often.
     pub count: u64,
-    /// For the first time.
     pub first: Duration,
-    /// For the last time.
     pub last: Duration,
 }
 
-/// What became of them.
+/// The results of all requests.
 #[derive(Debug, Default)]
 pub struct Tally {
-    /// Requests that were answered, and not with an error.
-    pub answered: u64,
-    /// What went wrong, first things first, and when it did since the load began.
+    /// Successful requests.
+    pub succeeded: u64,
+    /// The first failures, with their times since the start of the load.
     pub failures: Vec<(Duration, String)>,
-    /// All failures, also those that are not kept.
+    /// Number of all failures.
     pub failed: u64,
-    /// The texts that were answers.
+    /// All response texts.
     pub texts: BTreeMap<String, Seen>,
-    /// What each request took.
+    /// Durations of successful requests, sorted.
     pub times: Vec<Duration>,
 }
 
 impl Load {
-    /// Asks for this path, `rate` times a second, until it is ended.
-    #[must_use]
+    /// Sends `rate` requests per second over persistent connections.
     pub fn start(to: SocketAddr, path: &str, rate: u32) -> Load {
-        Load::with(to, path, rate, Manner::Keeping)
+        Load::with(to, path, rate, Reuse::Persistent)
     }
 
-    /// As [`Load::start`], with a new connection for each request.
-    #[must_use]
-    pub fn anew(to: SocketAddr, path: &str, rate: u32) -> Load {
-        Load::with(to, path, rate, Manner::Anew)
+    /// Like [`Load::start`], with a new connection for each request.
+    pub fn with_new_connections(to: SocketAddr, path: &str, rate: u32) -> Load {
+        Load::with(to, path, rate, Reuse::NewConnection)
     }
 
-    fn with(to: SocketAddr, path: &str, rate: u32, manner: Manner) -> Load {
+    fn with(to: SocketAddr, path: &str, rate: u32, reuse: Reuse) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
-        let begun = Instant::now();
-        let pause = Duration::from_secs(1) * CALLERS / rate;
-        let callers = (0..CALLERS).map(|number| {
+        let started_at = Instant::now();
+        let pause = Duration::from_secs(1) * CONNECTIONS / rate;
+        let callers = (0..CONNECTIONS).map(|number| {
             let (stop, path) = (Arc::clone(&stop), path.to_owned());
-            let first = begun + pause * number / CALLERS;
+            let first = started_at + pause * number / CONNECTIONS;
             thread::spawn(move || {
-                let target = (to, path.as_str(), manner);
-                call(target, begun, first, pause, &stop)
+                let target = (to, path.as_str(), reuse);
+                call(target, started_at, first, pause, &stop)
             })
         });
-        Load {
-            callers: callers.collect(),
-            stop,
-            begun,
-        }
+        Load { callers: callers.collect(), stop, started_at }
     }
 
-    /// How long it has been going on.
-    #[must_use]
+    /// Time since the start.
     pub fn elapsed(&self) -> Duration {
-        self.begun.elapsed()
+        self.started_at.elapsed()
     }
 
-    /// Ends it.
-    ///
-    /// # Panics
-    /// When a caller did.
-    #[must_use]
+    /// Stops and returns the results.
     pub fn end(self) -> Tally {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = Tally::default();
@@ -106,27 +91,25 @@ impl Load {
             all.add(caller.join().expect("a caller ends"));
         }
         all.failures.sort();
-        all.failures.truncate(TOLD_MAX);
+        all.failures.truncate(FAILURES_MAX);
         all.times.sort_unstable();
         all
     }
 }
 
 impl Tally {
-    /// The time that this share of the requests did not exceed.
-    #[must_use]
+    /// The duration that this share of the requests did not exceed.
     pub fn percentile(&self, share: f64) -> Duration {
         let place = (self.times.len() as f64 * share) as usize;
         let last = self.times.len().saturating_sub(1);
         self.times.get(place.min(last)).copied().unwrap_or_default()
     }
 
-    /// One line for people.
-    #[must_use]
+    /// A summary in one line.
     pub fn line(&self) -> String {
         format!(
-            "{} answered, {} failed, p50 {:?}, p99 {:?}, longest {:?}",
-            self.answered,
+            "{} successful, {} failed, p50 {:?}, p99 {:?}, longest {:?}",
+            self.succeeded,
             self.failed,
             self.percentile(0.5),
             self.percentile(0.99),
@@ -135,7 +118,7 @@ impl Tally {
     }
 
     fn add(&mut self, other: Tally) {
-        self.answered += other.answered;
+        self.succeeded += other.succeeded;
         self.failed += other.failed;
         self.failures.extend(other.failures);
         self.times.extend(other.times);
@@ -146,8 +129,8 @@ impl Tally {
 }
 
 fn call(
-    (to, path, manner): (SocketAddr, &str, Manner),
-    begun: Instant,
+    (to, path, reuse): (SocketAddr, &str, Reuse),
+    started_at: Instant,
     first: Instant,
     pause: Duration,
     stop: &AtomicBool,
@@ -157,30 +140,27 @@ fn call(
     let mut next = first;
     while !stop.load(Ordering::Relaxed) {
         thread::sleep(next.saturating_duration_since(Instant::now()));
-        // Who is late asks at once, and does not ask twice for it.
+        // After a slow response, the next request follows at once, but missed ones are not
+        // repeated.
         next = (next + pause).max(Instant::now());
         let asked = Instant::now();
-        if manner == Manner::Anew {
+        if reuse == Reuse::NewConnection {
             connection = None;
         }
         match once(to, path, &mut connection) {
-            // A redirect is what the locator answers with.
+            // The locator responds with redirects.
             Ok(response) if matches!(response.status, 200..=399) => {
-                tally.answered += 1;
+                tally.succeeded += 1;
                 tally.times.push(asked.elapsed());
-                let at = begun.elapsed();
-                let seen = Seen {
-                    count: 1,
-                    first: at,
-                    last: at,
-                };
+                let at = started_at.elapsed();
+                let seen = Seen { count: 1, first: at, last: at };
                 tally.saw(response.text(), seen);
             }
             Ok(response) => {
                 let what = format!("{}: {}", response.status, response.text());
-                tally.fail(begun.elapsed(), what);
+                tally.fail(started_at.elapsed(), what);
             }
-            Err(error) => tally.fail(begun.elapsed(), error),
+            Err(error) => tally.fail(started_at.elapsed(), error),
         }
     }
     tally
@@ -196,14 +176,14 @@ impl Tally {
 
     fn fail(&mut self, at: Duration, what: String) {
         self.failed += 1;
-        if self.failures.len() < TOLD_MAX {
+        if self.failures.len() < FAILURES_MAX {
             self.failures.push((at, what));
         }
     }
 }
 
-/// One request, on the connection that was kept or on a new one. A server may close what is idle at
-/// any time: as every client does, the request then goes over a new connection, once.
+/// Sends one request. A server can close an idle connection at any time, so the request is repeated
+/// once over a new connection, as by any HTTP client.
 fn once(to: SocketAddr, path: &str, kept: &mut Option<Connection>) -> Result<Response, String> {
     let was_kept = kept.is_some();
     match over(to, path, kept) {
@@ -213,7 +193,7 @@ fn once(to: SocketAddr, path: &str, kept: &mut Option<Connection>) -> Result<Res
     .map_err(|(Broken::BeforeAnswer(error) | Broken::Within(error))| error)
 }
 
-/// How a request did not end well.
+/// Why a request failed.
 enum Broken {
     BeforeAnswer(String),
     Within(String),
@@ -226,18 +206,12 @@ fn over(to: SocketAddr, path: &str, kept: &mut Option<Connection>) -> Result<Res
         Some(connection) => connection,
         None => Connection::open(to).map_err(|error| before("connecting", error))?,
     };
-    connection
-        .ask("GET", path, &[], b"")
-        .map_err(|error| before("asking", error))?;
-    if !connection
-        .has_begun_to_answer()
-        .map_err(|error| before("waiting", error))?
-    {
-        return Err(Broken::BeforeAnswer("closed without an answer".to_owned()));
+    connection.request("GET", path, &[], b"").map_err(|error| before("asking", error))?;
+    if !connection.has_response().map_err(|error| before("waiting", error))? {
+        return Err(Broken::BeforeAnswer("closed without a response".to_owned()));
     }
-    let response = connection
-        .answer()
-        .map_err(|error| Broken::Within(format!("answering: {error}")))?;
+    let response =
+        connection.response().map_err(|error| Broken::Within(format!("answering: {error}")))?;
     if response.header("connection") != Some("close") {
         *kept = Some(connection);
     }

@@ -1,17 +1,18 @@
-//! The shape of a line: what differs from run to run is named, not compared.
+//! Compares output whose ids, times and addresses differ from run to run.
 //!
-//! So a guide shows real output. What has a shape: ids, times, spans of time, sizes with a fraction,
-//! numbers of four digits and more (processes, ports, uids), addresses of nodes where no port of the
-//! cluster follows, and the width of columns. What is nothing of that is compared to the letter.
+//! Guides show real output. These parts of a line are replaced by placeholders such as `‹id›`: ids,
+//! times, durations, sizes with a fraction, numbers with four and more digits (processes, ports,
+//! uids), addresses of nodes without a port of the cluster, and the width of columns. Everything
+//! else must be equal.
 
 use std::collections::BTreeMap;
 
-/// The ports that instances are given.
+/// Ports of instances.
 const INSTANCE_PORTS: std::ops::RangeInclusive<u16> = 10_000..=10_999;
 
 const DAYS: [&str; 7] = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"];
 
-/// The line with its shapes.
+/// The line with placeholders.
 pub(crate) fn of(line: &str) -> String {
     let mut shaped: Vec<String> = Vec::new();
     for piece in pieces(line) {
@@ -24,14 +25,15 @@ pub(crate) fn of(line: &str) -> String {
     joined_spans(line.trim())
 }
 
-/// Words and what stands between them, letter by letter.
+/// Splits a line into words and single characters between them.
 fn pieces(line: &str) -> Vec<&str> {
     let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | ':' | '+' | '-' | '_');
     let mut pieces = Vec::new();
     let mut rest = line;
     while let Some(first) = rest.chars().next() {
         let word = &rest[..rest.find(|c| !is_word(c)).unwrap_or(rest.len())];
-        // What ends a sentence is no part of its last word, nor is a colon before a word, as in JSON.
+        // A full stop or colon at the end is not part of a word, nor is a colon before it, as in
+        // JSON.
         let length = match word.trim_end_matches(['.', ':']).len() {
             _ if first == ':' => 1,
             0 => first.len_utf8(),
@@ -44,7 +46,7 @@ fn pieces(line: &str) -> Vec<&str> {
     pieces
 }
 
-/// What a word is, if it differs from run to run.
+/// The placeholder of a word, if it differs from run to run.
 fn shape(word: &str) -> Option<&'static str> {
     if is_id(word) {
         return Some("‹id›");
@@ -79,14 +81,8 @@ fn shape(word: &str) -> Option<&'static str> {
 
 fn is_id(word: &str) -> bool {
     let digits = word.bytes().filter(|byte| *byte != b'-');
-    let is_hex = word
-        .bytes()
-        .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'));
-    is_hex
-        && matches!(
-            (digits.count(), word.len()),
-            (7, 7) | (32, 32 | 36) | (64, 64)
-        )
+    let is_hex = word.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'));
+    is_hex && matches!((digits.count(), word.len()), (7, 7) | (32, 32 | 36) | (64, 64))
 }
 
 /// `17:55:45`, `2026-11-27T17:55:45+0000` and the like.
@@ -104,7 +100,7 @@ fn is_short_span(word: &str) -> bool {
     number.is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
-/// A number before a unit is a span, or a size where it has a fraction.
+/// Replaces numbers with a unit: durations, and sizes with a fraction.
 fn with_units(pieces: &[String]) -> Vec<String> {
     let mut shaped = pieces.to_vec();
     for at in 0..pieces.len().saturating_sub(2) {
@@ -124,7 +120,7 @@ fn with_units(pieces: &[String]) -> Vec<String> {
     shaped
 }
 
-/// `1m, 2s` is one span.
+/// `1m, 2s` is one duration.
 fn joined_spans(line: &str) -> String {
     let mut line = line.to_owned();
     while line.contains("‹span›, ‹span›") {
@@ -133,7 +129,7 @@ fn joined_spans(line: &str) -> String {
     line
 }
 
-/// Which id of a guide is which in this run: the same one stays the same one.
+/// Maps ids of a guide to ids of this run. Each id must always stand for the same other one.
 #[derive(Debug, Default)]
 pub(crate) struct Ids {
     here: BTreeMap<String, String>,
@@ -141,8 +137,8 @@ pub(crate) struct Ids {
 }
 
 impl Ids {
-    /// Learns from lines that belong together; answers whether that contradicts what was learnt before.
-    /// Where lines or parts of them are left open, nothing is learnt.
+    /// Adds the ids of expected and actual lines. Returns `false` if they contradict earlier ones.
+    /// Ignores lines with wildcards.
     pub(crate) fn agree(&mut self, expected: &[&str], actual: &[String]) -> bool {
         if expected.contains(&"...") {
             return true;
@@ -158,21 +154,15 @@ impl Ids {
             let ids = pieces(line).into_iter().filter(|word| is_id(word));
             ids.map(str::to_owned).collect()
         };
-        ids(expected)
-            .into_iter()
-            .zip(ids(actual))
-            .all(|(shown, found)| {
-                let there = self
-                    .there
-                    .entry(found.clone())
-                    .or_insert_with(|| shown.clone());
-                *there == shown && *self.here.entry(shown).or_insert_with(|| found.clone()) == found
-            })
+        ids(expected).into_iter().zip(ids(actual)).all(|(shown, found)| {
+            let there = self.there.entry(found.clone()).or_insert_with(|| shown.clone());
+            *there == shown && *self.here.entry(shown).or_insert_with(|| found.clone()) == found
+        })
     }
 }
 
 #[test]
-fn what_differs_from_run_to_run_has_a_shape() {
+fn parts_that_differ_from_run_to_run_become_placeholders() {
     for (line, shaped) in [
         (
             "friend 1.0.0  ce0715b  20.5 MB  verified, 2 copies  1.5 s",
@@ -186,25 +176,16 @@ fn what_differs_from_run_to_run_has_a_shape() {
             "friend  127.0.10.2  11711  2026-11-27T17:55:45+0000  1m, 2s  10000",
             "friend ‹node› ‹number› ‹time› ‹span› ‹number›",
         ),
-        (
-            "Stopped sandbox default after 0.4 s.",
-            "Stopped sandbox default after ‹span›.",
-        ),
+        ("Stopped sandbox default after 0.4 s.", "Stopped sandbox default after ‹span›."),
         ("Node 3 (127.0.10.3) goes on.", "Node 3 (‹node›) goes on."),
         (
             "-333684148  akka.tcp://conductr@127.0.10.3:9004",
             "‹number› akka.tcp://conductr@127.0.10.3:9004",
         ),
-        (
-            "location: http://127.0.10.2:10000/api/users",
-            "location: http://‹instance›/api/users",
-        ),
+        ("location: http://127.0.10.2:10000/api/users", "location: http://‹instance›/api/users"),
         ("Memory  32 MiB, 3 of 3, 0.1", "Memory 32 MiB, 3 of 3, 0.1"),
         ("Unloaded ce0715b.", "Unloaded ‹id›."),
-        (
-            r#"{"since":1795802703472,"copies":1}"#,
-            r#"{"since":‹number›,"copies":1}"#,
-        ),
+        (r#"{"since":1795802703472,"copies":1}"#, r#"{"since":‹number›,"copies":1}"#),
         ("127.0.10.2: x", "‹node›: x"),
         ("Fri 2026-11-27T17:56:04+0000  x", "‹day› ‹time› x"),
     ] {
@@ -213,7 +194,7 @@ fn what_differs_from_run_to_run_has_a_shape() {
 }
 
 #[test]
-fn an_id_stands_for_one_other_all_the_time() {
+fn an_id_of_a_guide_always_stands_for_the_same_id() {
     let mut ids = Ids::default();
     let mut agree = |shown: &str, found: &str| ids.agree(&[shown], &[found.to_owned()]);
     assert!(agree("run ce0715b", "run 0000001"));

@@ -1,17 +1,12 @@
-//! The programs of the system that tests use.
+//! Programs of the system that tests need.
 
-/// Whether the run was told that it has to do without a tool.
-#[must_use]
+/// Whether `CONDUCT_WITHOUT_TOOLS` names this tool: then tests that need it are skipped.
 pub fn without(tool: &str) -> bool {
     let without = std::env::var("CONDUCT_WITHOUT_TOOLS").unwrap_or_default();
     without.split([',', ' ']).any(|name| name == tool)
 }
 
-/// Whether a tool may be used.
-///
-/// # Panics
-/// Where it is missing, saying what to install, unless the run was told that it has to do without.
-#[must_use]
+/// Whether a test can use a tool.
 #[track_caller]
 pub fn have(tool: &str, package: &str) -> bool {
     if without(tool) {

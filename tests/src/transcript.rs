@@ -1,13 +1,12 @@
-//! Runs the `console` blocks of a guide as they stand there.
+//! Runs the `console` blocks of a guide and compares their output.
 //!
-//! A line that begins with `$ ` is a command, lines that begin with `> ` continue it, what follows
-//! is its output, of both streams. In expected output `[..]` stands for anything within a line, and
-//! a line `...` for any lines. A command that fails has to be followed by `$ echo $?`. All blocks of
-//! a guide share one folder and the variables of the shell. With `CONDUCT_TRANSCRIPTS=write` the guide
-//! is given the real output.
+//! Lines that begin with `$ ` are commands, `> ` continues them, and the other lines are their
+//! output, stdout and stderr together. In expected output, `[..]` matches any text within a line,
+//! and a line `...` matches any lines. A command that fails must be followed by `$ echo $?`. All
+//! blocks of a guide share one folder and the variables of the shell. `CONDUCT_TRANSCRIPTS=write`
+//! writes the real output into the guide.
 //!
-//! A guide that shows a run as it really was, with its ids, times and ports, is compared by shape: see
-//! [`shapes`].
+//! Guides with real ids, times and ports are compared with placeholders; see [`shapes`].
 
 use std::ffi::OsString;
 use std::fs;
@@ -22,50 +21,39 @@ use crate::tools::without;
 
 #[derive(Debug, PartialEq, Eq)]
 struct Step {
-    /// The first line of the command, counted from 0.
+    /// First line of the command, from 0.
     line: usize,
     command: String,
-    /// The lines of the expected output: from where to where.
+    /// First line of the expected output, and the line after it.
     expected: (usize, usize),
     section: usize,
 }
 
-/// Runs a guide from top to bottom, with the programs in reach and these variables set. A section
-/// that needs one of `tools` is left out where the run was told to do without it.
-///
-/// # Panics
-/// When the guide says anything that is not so.
+/// Runs a guide with these environment variables. Skips sections that use a tool in `tools` if
+/// `CONDUCT_WITHOUT_TOOLS` names it.
 pub fn run(guide: &Path, tools: &[&str], variables: &[(&str, String)]) {
     let missing: Vec<&str> = tools.iter().copied().filter(|tool| without(tool)).collect();
-    run_with(
-        guide,
-        &Setting {
-            missing: &missing,
-            variables,
-            ..Setting::default()
-        },
-    );
+    run_with(guide, &Setting { missing: &missing, variables, ..Setting::default() });
 }
 
-/// What a guide is run with.
 #[derive(Debug, Default)]
 pub struct Setting<'s> {
-    /// Words that leave a section out where one of its commands has them.
+    /// Sections with one of these words in a command are skipped.
     pub missing: &'s [&'s str],
-    /// Variables of the shell.
+    /// Environment variables.
     pub variables: &'s [(&'s str, String)],
-    /// What addresses begin with in the guide, and what they begin with in this run.
+    /// Prefix of addresses in the guide, and in this run.
     pub addresses: Option<(&'s str, String)>,
-    /// Whether the guide shows output as it really was once.
+    /// Whether the guide shows real ids, times and ports.
     pub is_real: bool,
-    /// A command that is run in the end, also when the guide was wrong.
+    /// Runs at the end, also after a failure.
     pub finally: Option<&'s str>,
-    /// Where the shell begins; a folder of its own, if none is named.
+    /// Working folder. Default: a new one.
     pub folder: Option<&'s Path>,
 }
 
 impl Setting<'_> {
-    /// A text of the guide as it is for this run.
+    /// Replaces addresses of the guide by those of this run.
     fn here(&self, text: &str) -> String {
         match &self.addresses {
             Some((shown, here)) => text.replace(shown, here),
@@ -73,7 +61,7 @@ impl Setting<'_> {
         }
     }
 
-    /// An output of this run as the guide shows it.
+    /// Replaces addresses of this run by those of the guide.
     fn shown(&self, text: &str) -> String {
         match &self.addresses {
             Some((shown, here)) => text.replace(here.as_str(), shown),
@@ -95,24 +83,14 @@ impl Setting<'_> {
     }
 }
 
-/// As [`run`], with more to be said.
-///
-/// # Panics
-/// When the guide says anything that is not so.
-#[expect(
-    clippy::print_stderr,
-    reason = "shown by the test harness, and only when the guide was wrong"
-)]
+/// Like [`run`], with more settings.
+#[expect(clippy::print_stderr, reason = "part of the output of a failing test")]
 pub fn run_with(guide: &Path, setting: &Setting<'_>) {
     let text =
         fs::read_to_string(guide).unwrap_or_else(|error| panic!("{}: {error}", guide.display()));
     let lines: Vec<&str> = text.lines().collect();
     let steps = parse(&lines);
-    assert!(
-        !steps.is_empty(),
-        "{} has no console blocks",
-        guide.display()
-    );
+    assert!(!steps.is_empty(), "{} has no console blocks", guide.display());
     let skipped: Vec<usize> = steps
         .iter()
         .filter(|step| words(&step.command).any(|word| setting.missing.contains(&word)))
@@ -126,12 +104,8 @@ pub fn run_with(guide: &Path, setting: &Setting<'_>) {
         }
         let begun = std::time::Instant::now();
         let (output, code) = shell.run(&setting.here(&step.command));
-        // Seen by whoever has to find out why a guide failed, or what takes its time.
-        eprintln!(
-            "{:6.1} s  $ {}",
-            begun.elapsed().as_secs_f64(),
-            step.command
-        );
+        // For finding slow commands and the reason of a failure.
+        eprintln!("{:6.1} s  $ {}", begun.elapsed().as_secs_f64(), step.command);
         let output = setting.shown(&output);
         let next = steps.get(at + 1).map(|step| step.command.as_str());
         assert!(
@@ -184,12 +158,7 @@ fn parse(lines: &[&str]) -> Vec<Step> {
                 command += &format!("\n{more}");
                 at += 1;
             }
-            steps.push(Step {
-                line: begin,
-                command,
-                expected: (at + 1, at + 1),
-                section,
-            });
+            steps.push(Step { line: begin, command, expected: (at + 1, at + 1), section });
         } else {
             let step = steps.last_mut().expect("a block begins with a command");
             step.expected.1 = at + 1;
@@ -203,7 +172,7 @@ fn continuation(line: &str) -> Option<&str> {
     line.strip_prefix("> ").or((line == ">").then_some(""))
 }
 
-/// Whether output is as expected.
+/// Compares lines with wildcards.
 fn matches<E: AsRef<str>, A: AsRef<str>>(expected: &[E], actual: &[A]) -> bool {
     match expected.split_first() {
         None => actual.is_empty(),
@@ -228,7 +197,7 @@ fn line_matches(pattern: &str, line: &str) -> bool {
     }
 }
 
-/// The guide with the output that was found; where it fits already, wildcards stay.
+/// The guide with the output of this run. Expected lines with matching wildcards are kept.
 fn rewritten(lines: &[&str], found: &[(&Step, Vec<String>)], setting: &Setting<'_>) -> String {
     let mut text = String::new();
     let is_open = |line: &&str| *line == "..." || line.contains("[..]");
@@ -238,7 +207,7 @@ fn rewritten(lines: &[&str], found: &[(&Step, Vec<String>)], setting: &Setting<'
         let (from, to) = step.expected;
         lines[at..from].iter().for_each(|line| push(line));
         let shown = &lines[from..to];
-        // A run as it really was is shown whole: its parts belong together.
+        // Real output is replaced as a whole, because its parts belong together.
         let may_stay = !setting.is_real || shown.iter().any(is_open);
         if may_stay && setting.matches(shown, actual, &mut Ids::default()) {
             lines[from..to].iter().for_each(|line| push(line));
@@ -251,7 +220,8 @@ fn rewritten(lines: &[&str], found: &[(&Step, Vec<String>)], setting: &Setting<'
     text
 }
 
-/// Runs commands one after the other. Folder, variables and exit code go from one to the next.
+/// Runs commands one after the other. Each one gets folder, variables and exit code of the one
+/// before.
 struct Shell {
     home: TempDir,
     variables: Vec<(String, String)>,
@@ -283,9 +253,7 @@ impl Shell {
         Shell {
             home,
             finally: setting.finally.map(str::to_owned),
-            variables: variables
-                .map(|(name, value)| ((*name).to_owned(), value.clone()))
-                .collect(),
+            variables: variables.map(|(name, value)| ((*name).to_owned(), value.clone())).collect(),
             folder,
             code: 0,
         }
@@ -293,16 +261,22 @@ impl Shell {
 
     fn run(&mut self, command: &str) -> (String, i32) {
         let place = self.home.path().join("folder");
-        // All that a command sets is there for the next ones.
+        // Exports all variables for the next commands.
         let kept = self.home.path().join("variables");
         let script = format!(
             "exec 2>&1\numask 022\n[ ! -f '{kept}' ] || . '{kept}'\nset -a\n(exit {before})\n{command}\n\
-             _code=$?\npwd > '{place}'\nexport -p | sed '/PWD=/d' > '{kept}'\nexit $_code\n",
+             _code=$?\npwd > '{place}'\nexport -p | sed '/PWD=/d; /CONDUCT_OUTPUT=/d' > '{kept}'\n\
+             exit $_code\n",
             before = self.code,
             place = place.display(),
             kept = kept.display(),
         );
-        let output = Command::new("sh")
+        let mut shell = Command::new("sh");
+        if is_on_screen(command) {
+            // Guides show the output on a terminal.
+            shell.env("CONDUCT_OUTPUT", "table");
+        }
+        let output = shell
             .args(["-c", &script])
             .env("PATH", path_with_programs())
             .env("HOME", self.home.path())
@@ -321,7 +295,12 @@ impl Shell {
     }
 }
 
-/// The programs under test before all others.
+/// Whether a command prints to the terminal and not into a pipe, file or variable.
+fn is_on_screen(command: &str) -> bool {
+    !["|", ">", "$("].iter().any(|redirection| command.contains(redirection))
+}
+
+/// Puts the programs under test first.
 fn path_with_programs() -> OsString {
     let programs = program("bndl");
     let programs = programs.parent().expect("programs are in a folder");
@@ -331,7 +310,7 @@ fn path_with_programs() -> OsString {
 }
 
 #[test]
-fn blocks_are_read_with_their_continuations_and_outputs() {
+fn commands_are_read_with_their_continuation_lines_and_output() {
     let text =
         "# T\n```console\n$ cat <<E\n> a\n>\n> E\na\n\n$ true\n```\n## S\n```console\n$ x\n```";
     let lines: Vec<&str> = text.lines().collect();
@@ -343,7 +322,7 @@ fn blocks_are_read_with_their_continuations_and_outputs() {
 }
 
 #[test]
-fn wildcards_stand_for_parts_of_a_line_and_for_lines() {
+fn wildcards_match_parts_of_a_line_and_several_lines() {
     assert!(line_matches("a [..] c", "a b c") && line_matches("[..]", ""));
     assert!(!line_matches("a [..] c", "a b") && !line_matches("a", "ab"));
     assert!(matches(&["a", "...", "z"], &["a", "b", "c", "z"]) && matches(&["..."], &[""; 0]));
@@ -351,7 +330,7 @@ fn wildcards_stand_for_parts_of_a_line_and_for_lines() {
 }
 
 #[test]
-fn folder_variables_and_exit_code_go_from_command_to_command() {
+fn a_command_gets_folder_variables_and_exit_code_of_the_one_before() {
     let mut shell = Shell::new(&Setting::default());
     assert_eq!(shell.run("kept='a b'").1, 0);
     assert_eq!(shell.run("echo \"$kept\"").0, "a b\n");

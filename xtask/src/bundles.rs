@@ -4,15 +4,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::command::{cargo, root, shown};
+use crate::command::{cargo, root, shown, target};
 
-/// The services of Chirper: folder, name of component and program, and of the archive.
+/// The services of Chirper: folder, component and program, archive.
 pub(crate) const CHIRPER: &[&str] = &["friend", "chirp", "activity", "front-end"];
 
 const USAGE: &str = "cargo bundles [--release] or, with programs that are built already, \
                      cargo bundles --built FOLDER --into FOLDER";
 
-/// Builds, packs, and prints a line for each archive.
 pub(crate) fn run(words: &[String]) -> Result<(), String> {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let archives = match words.as_slice() {
@@ -22,9 +21,7 @@ pub(crate) fn run(words: &[String]) -> Result<(), String> {
             pack_built(Path::new(programs), Path::new(folder))?
         }
         _ => {
-            return Err(format!(
-                "these words mean nothing here: {words:?}\n  {USAGE}"
-            ));
+            return Err(format!("invalid arguments: {words:?}\n  {USAGE}"));
         }
     };
     for archive in archives {
@@ -33,39 +30,27 @@ pub(crate) fn run(words: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-/// Builds the services and `bndl`, and packs; answers the archives in the order of [`CHIRPER`].
-/// Equal programs give equal archives.
+/// Builds the services and `bndl`, and packs them. Returns the archives in the order of
+/// [`CHIRPER`].
 pub(crate) fn pack(is_release: bool) -> Result<Vec<PathBuf>, String> {
-    // As part of the workspace and with a test: what they use is built with the same features as for
-    // everything else.
-    let mut words = vec![
-        "build",
-        "--quiet",
-        "--workspace",
-        "--test",
-        "all",
-        "--bin",
-        "bndl",
-    ];
+    // With these options, dependencies have the same features as in other builds.
+    let mut words = vec!["build", "--quiet", "--workspace", "--test", "system", "--bin", "bndl"];
     words.extend(CHIRPER.iter().flat_map(|service| ["--bin", service]));
     if is_release {
         words.push("--release");
     }
     if !shown(cargo(&words))?.ok {
-        return Err("the demo application does not build".to_owned());
+        return Err("could not build the demo application".to_owned());
     }
     let programs = target().join(if is_release { "release" } else { "debug" });
     pack_built(&programs, &target().join("bundles"))
 }
 
 fn pack_built(programs: &Path, folder: &Path) -> Result<Vec<PathBuf>, String> {
-    CHIRPER
-        .iter()
-        .map(|service| pack_one(service, programs, folder))
-        .collect()
+    CHIRPER.iter().map(|service| pack_one(service, programs, folder)).collect()
 }
 
-/// Lays a bundle out as a folder, and has `bndl` pack it.
+/// Creates the folder of a bundle and packs it.
 fn pack_one(service: &str, programs: &Path, folder: &Path) -> Result<PathBuf, String> {
     let name = format!("chirper-{service}");
     let layout = folder.join("layout").join(&name);
@@ -74,10 +59,7 @@ fn pack_one(service: &str, programs: &Path, folder: &Path) -> Result<PathBuf, St
     }
     let bin = layout.join(service).join("bin");
     fs::create_dir_all(&bin).map_err(|error| failed("create", &bin, &error))?;
-    let conf = root()
-        .join("bundles/chirper")
-        .join(service)
-        .join("bundle.conf");
+    let conf = root().join("bundles/chirper").join(service).join("bundle.conf");
     copy(&conf, &layout.join("bundle.conf"))?;
     copy(&programs.join(service), &bin.join(service))?;
 
@@ -85,22 +67,15 @@ fn pack_one(service: &str, programs: &Path, folder: &Path) -> Result<PathBuf, St
     let mut bndl = Command::new(programs.join("bndl"));
     bndl.arg(&layout).arg("-o").arg(&archive);
     if !shown(bndl)?.ok {
-        return Err(format!("{name} cannot be packed"));
+        return Err(format!("could not pack {name}"));
     }
     Ok(archive)
 }
 
 fn copy(from: &Path, to: &Path) -> Result<(), String> {
-    fs::copy(from, to)
-        .map(|_| ())
-        .map_err(|error| failed("copy", from, &error))
+    fs::copy(from, to).map(|_| ()).map_err(|error| failed("copy", from, &error))
 }
 
 fn failed(action: &str, path: &Path, error: &std::io::Error) -> String {
     format!("could not {action} {}: {error}", path.display())
-}
-
-/// Where cargo builds.
-fn target() -> PathBuf {
-    std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
 }

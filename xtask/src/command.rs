@@ -1,14 +1,13 @@
-//! Running other programs and keeping what they said.
+//! Runs other programs.
 
 use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// What a program said and how it ended.
 pub(crate) struct Outcome {
     /// Whether it exited with zero.
     pub(crate) ok: bool,
-    /// Its standard output, line by line.
+    /// Lines of its standard output.
     pub(crate) lines: Vec<String>,
 }
 
@@ -17,12 +16,16 @@ pub(crate) fn root() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
 }
 
-/// A cargo of the same toolchain, in the root.
+/// The folder that cargo builds into.
+pub(crate) fn target() -> PathBuf {
+    std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
+}
+
+/// `cargo` with the same toolchain, in the root folder.
 pub(crate) fn cargo(words: &[&str]) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(words).current_dir(root());
-    // What cargo said of this package is no news for the others: some build scripts watch such words, and
-    // everything would be built anew whenever somebody calls cargo by hand in between.
+    // Some build scripts run again when these variables change.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
@@ -32,7 +35,7 @@ pub(crate) fn cargo(words: &[&str]) -> Command {
     command
 }
 
-/// Runs it, showing what it prints as it comes; its standard output is kept as well.
+/// Runs a program, prints its output at once, and also returns it.
 pub(crate) fn shown(mut command: Command) -> Result<Outcome, String> {
     let named = format!("{command:?}");
     let mut child = command
@@ -40,10 +43,7 @@ pub(crate) fn shown(mut command: Command) -> Result<Outcome, String> {
         .stdout(Stdio::piped())
         .spawn()
         .map_err(|error| format!("could not start {named}: {error}"))?;
-    let output = child
-        .stdout
-        .take()
-        .ok_or("a piped standard output is missing")?;
+    let output = child.stdout.take().ok_or("a piped standard output is missing")?;
     let mut lines = Vec::new();
     let mut screen = std::io::stdout();
     for line in BufReader::new(output).split(b'\n') {
@@ -52,16 +52,10 @@ pub(crate) fn shown(mut command: Command) -> Result<Outcome, String> {
         writeln!(screen, "{line}").map_err(|error| format!("could not print: {error}"))?;
         lines.push(line);
     }
-    let status = child
-        .wait()
-        .map_err(|error| format!("could not wait for {named}: {error}"))?;
-    Ok(Outcome {
-        ok: status.success(),
-        lines,
-    })
+    let status = child.wait().map_err(|error| format!("could not wait for {named}: {error}"))?;
+    Ok(Outcome { ok: status.success(), lines })
 }
 
-/// Whether a program of this name can be started from here.
 pub(crate) fn is_installed(program: &str) -> bool {
     let paths = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&paths)

@@ -13,12 +13,7 @@ use crate::command::{cargo, root, shown};
 const NAME: &str = "demo";
 
 /// How many instances of each part there are, in the order in which they rely on each other.
-const SCALES: &[(&str, u32)] = &[
-    ("friend", 2),
-    ("chirp", 2),
-    ("activity", 1),
-    ("front-end", 2),
-];
+const SCALES: &[(&str, u32)] = &[("friend", 2), ("chirp", 2), ("activity", 1), ("front-end", 2)];
 
 /// A page that is served at all is served within this.
 const PAGE_PATIENCE: Duration = Duration::from_secs(30);
@@ -56,20 +51,13 @@ fn start() -> Result<(), String> {
         let id = sandbox.load(archive)?;
         println!("{part:10}  {id}  ×{scale}");
         let scale = scale.to_string();
-        run_to_end(
-            sandbox
-                .conduct()
-                .args(["run", &id, "--scale", &scale, "-q"]),
-        )?;
+        run_to_end(sandbox.conduct().args(["run", &id, "--scale", &scale, "-q"]))?;
         ids.push(id);
     }
     sandbox.retire_all_but(&ids)?;
     step("waiting for the page");
     wait_for_page(sandbox.page()?)?;
-    println!(
-        "Chirper answers, {:.1} s after everything was built.",
-        begun.elapsed().as_secs_f64()
-    );
+    println!("Chirper answers, {:.1} s after everything was built.", begun.elapsed().as_secs_f64());
     tell_what_next(&sandbox);
     Ok(())
 }
@@ -123,7 +111,7 @@ fn build() -> Result<(), String> {
         "--bin",
         "sandbox",
         "--test",
-        "all",
+        "system",
     ];
     if shown(cargo(&words))?.ok {
         Ok(())
@@ -159,14 +147,9 @@ impl Sandbox {
             let line = format!("export {name}=");
             let mut lines = text.lines();
             let value = lines.find_map(|found| found.strip_prefix(&line));
-            value
-                .map(str::to_owned)
-                .ok_or_else(|| format!("sandbox env says no {name}:\n{text}"))
+            value.map(str::to_owned).ok_or_else(|| format!("sandbox env says no {name}:\n{text}"))
         };
-        Ok(Sandbox {
-            address: value("CONDUCTR_IP")?,
-            hosts: value("CONDUCTR_HOST")?,
-        })
+        Ok(Sandbox { address: value("CONDUCTR_IP")?, hosts: value("CONDUCTR_HOST")? })
     }
 
     fn conduct(&self) -> Command {
@@ -225,14 +208,8 @@ fn sandbox() -> Command {
 fn run_to_end(command: &mut Command) -> Result<(), String> {
     // Ids that were asked for elsewhere are not shown again.
     let output = command.stdin(Stdio::null()).stdout(Stdio::null());
-    let status = output
-        .status()
-        .map_err(|error| format!("could not run {command:?}: {error}"))?;
-    if status.success() {
-        Ok(())
-    } else {
-        Err(format!("{command:?} failed with {status}"))
-    }
+    let status = output.status().map_err(|error| format!("could not run {command:?}: {error}"))?;
+    if status.success() { Ok(()) } else { Err(format!("{command:?} failed with {status}")) }
 }
 
 fn said(command: &mut Command) -> Result<String, String> {
@@ -265,10 +242,7 @@ fn wait_for_page(page: SocketAddr) -> Result<(), String> {
 fn ask(page: SocketAddr) -> std::io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&page, Duration::from_secs(1))?;
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-    write!(
-        stream,
-        "GET / HTTP/1.1\r\nHost: {page}\r\nConnection: close\r\n\r\n"
-    )?;
+    write!(stream, "GET / HTTP/1.1\r\nHost: {page}\r\nConnection: close\r\n\r\n")?;
     let mut beginning = Vec::new();
     stream.take(4096).read_to_end(&mut beginning)?;
     let text = String::from_utf8_lossy(&beginning);

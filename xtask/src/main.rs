@@ -1,11 +1,7 @@
-//! The project's own commands, reached by the aliases in `.cargo/config.toml`.
+//! Commands of the project, with aliases in `.cargo/config.toml`.
 //!
-//! Nothing but the standard library: this is the first thing that a fresh machine compiles.
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "talking to a person is its work"
-)]
+//! Uses only the standard library, so that it compiles quickly.
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "the program prints its results")]
 
 mod bundles;
 mod command;
@@ -20,11 +16,12 @@ use std::process::ExitCode;
 const USAGE: &str = "\
 usage:
   cargo verify [LAYER…]     check everything, or only the layers named (cargo verify -- --list)
+  cargo verify --quick      format, lints, unit tests and 50 simulated clusters: a few minutes
   cargo sim [-- ARGS…]      run the simulator (cargo sim -- --help)
-  cargo soak [MINUTES]      simulate new seeds for so long (60 unless told)
+  cargo soak [MINUTES]      simulate new seeds for some minutes (default 60)
   cargo bundles [--release] build the demo application and pack its bundles
-  cargo figures [-- NAME…]  measure real daemons, and print that beside what is promised
-  cargo demo [-- --stop]    start a three-node sandbox and the demo application, or end them";
+  cargo figures [-- NAME…]  measure real daemons and print the results with their targets
+  cargo demo [-- --stop]    start a sandbox with the demo application, or stop it";
 
 fn main() -> ExitCode {
     let mut words = std::env::args().skip(1);
@@ -41,7 +38,7 @@ fn main() -> ExitCode {
             println!("{USAGE}");
             Ok(())
         }
-        other => Err(format!("there is no task {other:?}\n{USAGE}")),
+        other => Err(format!("unknown command {other:?}\n{USAGE}")),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,44 +1,42 @@
-//! The simulator, built for speed.
+//! `cargo sim` and `cargo soak`.
 
-use crate::command::{Outcome, cargo, root, shown};
+use std::process::Command;
+
+use crate::command::{Outcome, cargo, root, shown, target};
 
 const SOAK_MINUTES: u32 = 60;
 
-/// Runs the simulator with these words.
 pub(crate) fn sim(words: &[String]) -> Result<(), String> {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let outcome = simulator(&words)?;
-    if outcome.ok {
-        Ok(())
-    } else {
-        Err("the simulation failed".to_owned())
-    }
+    if outcome.ok { Ok(()) } else { Err("the simulation failed".to_owned()) }
 }
 
-/// Runs new seeds until the time is over.
+/// Simulates new seeds for some minutes.
 pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     let minutes = match words.first() {
         None => SOAK_MINUTES,
-        Some(word) => word
-            .parse()
-            .map_err(|_| format!("{word:?} is no number of minutes"))?,
+        Some(word) => word.parse().map_err(|_| format!("{word:?} is not a number of minutes"))?,
     };
     sim(&["--soak".to_owned(), minutes.to_string()])
 }
 
-/// Runs the simulator and keeps what it printed.
 pub(crate) fn simulator(words: &[&str]) -> Result<Outcome, String> {
-    if !root().join("crates/conduct-sim").is_dir() {
-        return Err("there is no simulator yet".to_owned());
+    // An optimized simulator is seven times as fast, but its build takes minutes.
+    let is_long = |word: &&str| word.starts_with("--soak") || word.starts_with("--table");
+    let is_long = words.iter().any(is_long);
+    // With `--test`, dependencies have the same features as for tests, and are not built again.
+    let mut build = vec!["build", "--quiet", "--workspace"];
+    build.extend(["--bin", "conduct-sim", "--test", "system"]);
+    if is_long {
+        build = vec!["build", "--quiet", "--release", "--package", "conduct-sim"];
     }
-    let build = [
-        "run",
-        "--quiet",
-        "--profile",
-        "sim",
-        "--package",
-        "conduct-sim",
-        "--",
-    ];
-    shown(cargo(&[&build, words].concat()))
+    if !shown(cargo(&build))?.ok {
+        return Err("could not build the simulator".to_owned());
+    }
+    let folder = if is_long { "release" } else { "debug" };
+    let program = target().join(folder).join("conduct-sim");
+    let mut command = Command::new(program);
+    command.args(words).current_dir(root());
+    shown(command)
 }

@@ -1,10 +1,10 @@
-//! The programs that tests use for real, and how a Debian machine gets them.
+//! Programs of the system that tests need. On Debian, missing ones are installed.
 
 use std::process::Command;
 
 use crate::command::{is_installed, shown};
 
-/// A program, the Debian package that brings it, and what is not tested without it.
+/// A program, its Debian package, and which tests need it.
 struct Tool {
     program: &'static str,
     package: &'static str,
@@ -12,66 +12,30 @@ struct Tool {
 }
 
 const TOOLS: &[Tool] = &[
-    Tool {
-        program: "openssl",
-        package: "openssl",
-        serves: "the measure for hashing speed",
-    },
-    Tool {
-        program: "busybox",
-        package: "busybox-static",
-        serves: "images made on the spot",
-    },
-    Tool {
-        program: "runc",
-        package: "runc",
-        serves: "containers",
-    },
+    Tool { program: "openssl", package: "openssl", serves: "the measure for hashing speed" },
+    Tool { program: "busybox", package: "busybox-static", serves: "images made on the spot" },
+    Tool { program: "runc", package: "runc", serves: "containers" },
     Tool {
         program: "strace",
         package: "strace",
         serves: "crashes at every step of starts and stops",
     },
-    Tool {
-        program: "ip",
-        package: "iproute2",
-        serves: "networks that split",
-    },
-    Tool {
-        program: "prlimit",
-        package: "util-linux",
-        serves: "daemons that run out of files",
-    },
+    Tool { program: "ip", package: "iproute2", serves: "networks that split" },
+    Tool { program: "prlimit", package: "util-linux", serves: "daemons that run out of files" },
     Tool {
         program: "dockerd",
         package: "docker.io",
         serves: "components of type docker on a real engine",
     },
-    Tool {
-        program: "umoci",
-        package: "umoci",
-        serves: "images in OCI layout",
-    },
-    Tool {
-        program: "skopeo",
-        package: "skopeo",
-        serves: "images as docker archives",
-    },
+    Tool { program: "umoci", package: "umoci", serves: "images in OCI layout" },
+    Tool { program: "skopeo", package: "skopeo", serves: "images as docker archives" },
     Tool {
         program: "curl",
         package: "curl",
         serves: "the sample in shell, the recipes for scripts",
     },
-    Tool {
-        program: "python3",
-        package: "python3",
-        serves: "the sample in Python",
-    },
-    Tool {
-        program: "chromium",
-        package: "chromium",
-        serves: "the page of the demo in a browser",
-    },
+    Tool { program: "python3", package: "python3", serves: "the sample in Python" },
+    Tool { program: "chromium", package: "chromium", serves: "the page of the demo in a browser" },
     Tool {
         program: "chromedriver",
         package: "chromium-driver",
@@ -82,16 +46,8 @@ const TOOLS: &[Tool] = &[
         package: "haproxy",
         serves: "the other proxy: its configurations and the tests that both proxies share",
     },
-    Tool {
-        program: "ip",
-        package: "iproute2",
-        serves: "nodes with networks of their own",
-    },
-    Tool {
-        program: "nsenter",
-        package: "util-linux",
-        serves: "nodes with networks of their own",
-    },
+    Tool { program: "ip", package: "iproute2", serves: "nodes with networks of their own" },
+    Tool { program: "nsenter", package: "util-linux", serves: "nodes with networks of their own" },
     Tool {
         program: "docker-registry",
         package: "docker-registry",
@@ -99,8 +55,7 @@ const TOOLS: &[Tool] = &[
     },
 ];
 
-/// Installs what is missing where that is allowed; answers what is missing in the end, each with
-/// what is left out for it.
+/// Installs missing programs if possible. Returns the tests that are skipped because of others.
 pub(crate) fn prepare() -> Vec<String> {
     let mut left_out = prepare_tools();
     if !is_root() {
@@ -114,7 +69,7 @@ pub(crate) fn prepare() -> Vec<String> {
 fn prepare_tools() -> Vec<String> {
     let missing = missing();
     if missing.is_empty() {
-        println!("tools: all {} are here", TOOLS.len());
+        println!("tools: all {} are installed", TOOLS.len());
         return Vec::new();
     }
     let packages: Vec<&str> = missing.iter().map(|tool| tool.package).collect();
@@ -125,35 +80,24 @@ fn prepare_tools() -> Vec<String> {
     self::missing()
         .iter()
         .map(|tool| {
-            let Tool {
-                program,
-                package,
-                serves,
-            } = tool;
+            let Tool { program, package, serves } = tool;
             format!("{serves}: needs {program} (Debian package {package})")
         })
         .collect()
 }
 
-/// The programs that are not here, as tests read them from `CONDUCT_WITHOUT_TOOLS`.
+/// Missing programs, for `CONDUCT_WITHOUT_TOOLS`.
 pub(crate) fn absent() -> String {
-    missing()
-        .iter()
-        .map(|tool| tool.program)
-        .collect::<Vec<_>>()
-        .join(",")
+    missing().iter().map(|tool| tool.program).collect::<Vec<_>>().join(",")
 }
 
 fn missing() -> Vec<&'static Tool> {
-    TOOLS
-        .iter()
-        .filter(|tool| !is_installed(tool.program))
-        .collect()
+    TOOLS.iter().filter(|tool| !is_installed(tool.program)).collect()
 }
 
 fn install(packages: &[&str]) -> Result<(), String> {
     if !is_installed("apt-get") {
-        return Err("no apt-get here, so nothing is installed".to_owned());
+        return Err("apt-get is not installed".to_owned());
     }
     if !is_root() {
         return Err(format!(
@@ -166,24 +110,13 @@ fn install(packages: &[&str]) -> Result<(), String> {
         let mut command = Command::new("apt-get");
         command.args(words).env("DEBIAN_FRONTEND", "noninteractive");
         shown(command).and_then(|outcome| {
-            if outcome.ok {
-                Ok(())
-            } else {
-                Err(format!("apt-get {} failed", words.join(" ")))
-            }
+            if outcome.ok { Ok(()) } else { Err(format!("apt-get {} failed", words.join(" "))) }
         })
     };
     apt(&["-qq", "update"])?;
-    apt(&[
-        &["-qq", "-y", "--no-install-recommends", "install"],
-        packages,
-    ]
-    .concat())
+    apt(&[&["-qq", "-y", "--no-install-recommends", "install"], packages].concat())
 }
 
 fn is_root() -> bool {
-    Command::new("id")
-        .arg("-u")
-        .output()
-        .is_ok_and(|id| id.stdout.trim_ascii() == b"0")
+    Command::new("id").arg("-u").output().is_ok_and(|id| id.stdout.trim_ascii() == b"0")
 }

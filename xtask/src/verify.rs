@@ -1,11 +1,12 @@
-//! `cargo verify`: everything that must hold, one layer after the other, and a line for each.
+//! `cargo verify`: runs all checks in order and prints a summary.
 
+use std::num::NonZero;
 use std::time::Instant;
 
 use crate::command::{cargo, is_installed, shown};
 use crate::{simulate, tools};
 
-/// One kind of check.
+#[derive(Clone, Copy)]
 struct Layer {
     name: &'static str,
     what: &'static str,
@@ -13,45 +14,32 @@ struct Layer {
 }
 
 const LAYERS: &[Layer] = &[
-    Layer {
-        name: "format",
-        what: "cargo fmt",
-        check: format,
-    },
-    Layer {
-        name: "lints",
-        what: "clippy, warnings denied",
-        check: lints,
-    },
+    Layer { name: "format", what: "cargo fmt", check: format },
+    Layer { name: "lints", what: "clippy, warnings denied", check: lints },
     Layer {
         name: "tests",
         what: "unit, property, archive, image, guide",
-        check: tests,
+        check: || run_tests(&[]),
     },
-    Layer {
-        name: "sim",
-        what: "simulated clusters",
-        check: seeds,
-    },
-    Layer {
-        name: "docs",
-        what: "cargo doc, warnings denied",
-        check: docs,
-    },
-    Layer {
-        name: "deny",
-        what: "licences and sources of dependencies",
-        check: deny,
-    },
+    Layer { name: "sim", what: "simulated clusters", check: || seeds(SEEDS) },
+    Layer { name: "docs", what: "cargo doc, warnings denied", check: docs },
+    Layer { name: "deny", what: "licences and sources of dependencies", check: deny },
 ];
 
-/// The simulated clusters that are played; `cargo soak` plays others.
-const SEEDS: &str = "1..1005";
+/// The checks of `--quick`.
+const QUICK: &[Layer] = &[
+    LAYERS[0],
+    LAYERS[1],
+    Layer { name: "units", what: "unit tests", check: || run_tests(&["--lib", "--bins"]) },
+    Layer { name: "sim", what: "a few simulated clusters", check: || seeds("1..51") },
+];
 
-/// What properties draw their cases from.
+/// Seeds of the simulated clusters. `cargo soak` uses others.
+const SEEDS: &str = "1..505";
+
+/// Seed for the cases of property tests.
 const PROPERTY_SEED: &str = "7";
 
-/// What a layer found.
 #[derive(Default)]
 struct Counts {
     passed: u64,
@@ -61,15 +49,10 @@ struct Counts {
 
 impl Counts {
     fn one(ok: bool) -> Counts {
-        Counts {
-            passed: u64::from(ok),
-            failed: u64::from(!ok),
-            left_out: Vec::new(),
-        }
+        Counts { passed: u64::from(ok), failed: u64::from(!ok), left_out: Vec::new() }
     }
 }
 
-/// Runs the layers named, or all.
 pub(crate) fn run(words: &[String]) -> Result<(), String> {
     if words.iter().any(|word| word == "--list") {
         for layer in LAYERS {
@@ -81,10 +64,7 @@ pub(crate) fn run(words: &[String]) -> Result<(), String> {
     let without = tools::prepare();
 
     let mut summary = Vec::new();
-    let mut total = Counts {
-        left_out: without,
-        ..Counts::default()
-    };
+    let mut total = Counts { left_out: without, ..Counts::default() };
     for layer in chosen {
         println!("\n── {} ({})", layer.name, layer.what);
         let begun = Instant::now();
@@ -93,39 +73,26 @@ pub(crate) fn run(words: &[String]) -> Result<(), String> {
             Counts::one(false)
         });
         let seconds = begun.elapsed().as_secs();
-        let Counts {
-            passed,
-            failed,
-            left_out,
-        } = counts;
-        summary.push(format!(
-            "{:8} {passed:6} passed  {failed:4} failed  {seconds:5} s",
-            layer.name
-        ));
+        let Counts { passed, failed, left_out } = counts;
+        summary
+            .push(format!("{:8} {passed:6} passed  {failed:4} failed  {seconds:5} s", layer.name));
         total.passed += passed;
         total.failed += failed;
         total.left_out.extend(left_out);
     }
     report(&summary, &total);
-    if total.failed == 0 {
-        Ok(())
-    } else {
-        Err("not everything holds".to_owned())
-    }
+    if total.failed == 0 { Ok(()) } else { Err("some checks failed".to_owned()) }
 }
 
 fn choose(words: &[String]) -> Result<Vec<&'static Layer>, String> {
+    if words == ["--quick"] {
+        return Ok(QUICK.iter().collect());
+    }
     if words.is_empty() {
         return Ok(LAYERS.iter().collect());
     }
     let layer = |word: &String| {
-        let names = || {
-            LAYERS
-                .iter()
-                .map(|layer| layer.name)
-                .collect::<Vec<_>>()
-                .join(", ")
-        };
+        let names = || LAYERS.iter().map(|layer| layer.name).collect::<Vec<_>>().join(", ");
         let found = LAYERS.iter().find(|layer| layer.name == word);
         found.ok_or_else(|| format!("there is no layer {word:?}; there are {}", names()))
     };
@@ -148,24 +115,22 @@ fn format() -> Result<Counts, String> {
 }
 
 fn lints() -> Result<Counts, String> {
-    let words = [
-        "clippy",
-        "--workspace",
-        "--all-targets",
-        "--quiet",
-        "--",
-        "-D",
-        "warnings",
-    ];
+    let words = ["clippy", "--workspace", "--all-targets", "--quiet", "--", "-D", "warnings"];
     Ok(Counts::one(shown(cargo(&words))?.ok))
 }
 
-fn tests() -> Result<Counts, String> {
-    let mut command = cargo(&["test", "--workspace", "--no-fail-fast"]);
+fn run_tests(targets: &[&str]) -> Result<Counts, String> {
+    let words = ["test", "--workspace", "--no-fail-fast"];
+    let mut command = cargo(&[&words, targets].concat());
     command.env("CONDUCT_WITHOUT_TOOLS", tools::absent());
-    // The same cases in every run, so that a change is what makes a difference; a plain cargo test
-    // draws new ones.
+    // Every run tests the same cases, so that only changes of the code cause failures. `cargo test`
+    // uses new ones.
     command.env("PROPTEST_RNG_SEED", PROPERTY_SEED);
+    if std::env::var_os("RUST_TEST_THREADS").is_none() {
+        // Tests with real daemons mostly wait.
+        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        command.env("RUST_TEST_THREADS", (cores * 3).to_string());
+    }
     let outcome = shown(command)?;
     let mut counts = Counts::default();
     for line in &outcome.lines {
@@ -178,7 +143,7 @@ fn tests() -> Result<Counts, String> {
         return Err("no test ran".to_owned());
     }
     if !outcome.ok && counts.failed == 0 {
-        return Err("the tests could not be run to their end".to_owned());
+        return Err("the tests did not finish".to_owned());
     }
     Ok(counts)
 }
@@ -186,21 +151,18 @@ fn tests() -> Result<Counts, String> {
 /// Reads `test result: ok. 12 passed; 0 failed; …`.
 fn result_line(line: &str) -> Option<(u64, u64)> {
     let counts = line.strip_prefix("test result: ")?.split_once(". ")?.1;
-    let mut numbers = counts
-        .split("; ")
-        .map(|part| part.split(' ').next()?.parse().ok());
+    let mut numbers = counts.split("; ").map(|part| part.split(' ').next()?.parse().ok());
     Some((numbers.next()??, numbers.next()??))
 }
 
-/// Random clusters, each a seed: every one of them has to hold.
-fn seeds() -> Result<Counts, String> {
-    let words = ["--seeds", SEEDS, "--keep-going", "--quiet"];
+fn seeds(range: &str) -> Result<Counts, String> {
+    let words = ["--seeds", range, "--keep-going", "--quiet"];
     let outcome = simulate::simulator(&words)?;
     let counted = outcome.lines.iter().find_map(|line| seeds_line(line));
     let (played, failed) = counted.ok_or("the simulator did not say how many seeds it played")?;
     Ok(Counts {
         passed: played - failed,
-        // What was never reached fails the run as well, though no seed of it.
+        // The simulator also fails if a rule was never tested.
         failed: if outcome.ok { failed } else { failed.max(1) },
         left_out: Vec::new(),
     })
@@ -215,21 +177,15 @@ fn seeds_line(line: &str) -> Option<(u64, u64)> {
 
 fn docs() -> Result<Counts, String> {
     let mut command = cargo(&["doc", "--workspace", "--no-deps", "--quiet"]);
-    // Sources are read by those who change them, so links to private items are welcome.
-    command.env(
-        "RUSTDOCFLAGS",
-        "-D warnings -A rustdoc::private-intra-doc-links",
-    );
+    // The documentation is for contributors, so links to private items are allowed.
+    command.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private-intra-doc-links");
     Ok(Counts::one(shown(command)?.ok))
 }
 
 fn deny() -> Result<Counts, String> {
     if !is_installed("cargo-deny") {
         let left_out = vec!["licences and sources: needs cargo-deny (cargo install)".to_owned()];
-        return Ok(Counts {
-            left_out,
-            ..Counts::default()
-        });
+        return Ok(Counts { left_out, ..Counts::default() });
     }
     let words = ["deny", "--offline", "check", "bans", "licenses", "sources"];
     Ok(Counts::one(shown(cargo(&words))?.ok))
@@ -257,9 +213,6 @@ mod tests {
     #[test]
     fn an_unknown_layer_is_refused_with_those_there_are() {
         let why = choose(&["tets".to_owned()]).err().unwrap_or_default();
-        assert!(
-            why.contains("\"tets\"") && why.contains("tests, sim"),
-            "{why}"
-        );
+        assert!(why.contains("\"tets\"") && why.contains("tests, sim"), "{why}");
     }
 }

@@ -1,339 +1,338 @@
-//! From what the cluster offers to what HAProxy does.
+//! Makes HAProxy do what the routing table says.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use conduct_proxy::haproxy::change::{self, Change, ServerName, Step};
-use conduct_proxy::haproxy::template::{Surroundings, Template, fill};
-use conduct_proxy::haproxy::{self};
-use conduct_proxy::{Offer, Table};
+use conduct_haproxy::changes::{Change, ServerCommand, ServerName};
+use conduct_haproxy::config;
+use conduct_haproxy::template::{self, Template};
+use conduct_routing::{ExposedEndpoint, RoutingTable};
+use serde::Serialize;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::farewell::Farewell;
-use crate::offers::Offers;
-use crate::process::Master;
-use crate::reload::{self, ReloadError};
-use crate::runtime::Runtime;
+use crate::cluster::Exposed;
+use crate::process::{AdminSocket, Master, ProcessError, run_reload_script, write_config};
 use crate::settings::{Runs, Settings};
-use crate::status::State;
 
-/// Between two loads of the file, however often the cluster changes.
-const RELOAD_PAUSE: Duration = Duration::from_millis(500);
-/// Until a refused configuration is tried again: at first, and at most.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// For the new process to answer.
+/// Between two loads of the file, however often the routes change.
+const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
+/// Pause before a refused configuration is tried again. It doubles each time.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 const LOAD_TIME_MAX: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(10);
-/// Between tries to take a server away that still has requests.
-const FORGET_PAUSE: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// Between two tries to delete removed servers, which may still have connections.
+const DELETE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long removed instances may take for their last requests.
+const DRAIN_TIME_MAX: Duration = Duration::from_millis(1500);
 
-/// Applies one configuration after the other.
+/// What the status page shows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Status {
+    pub(crate) configured: bool,
+    /// How often the file was loaded.
+    pub(crate) reloads: u64,
+    /// Changes that the running process applied without a reload.
+    pub(crate) server_changes: u64,
+    /// Why the newest configuration is not applied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) refused: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) clashes: Vec<String>,
+}
+
 pub(crate) struct Applier {
     settings: Settings,
     template: Option<Template>,
-    offers: watch::Receiver<Option<Offers>>,
-    state: watch::Sender<State>,
-    /// What is in force, and nobody has requests that it does not lead to.
+    exposed: watch::Receiver<Option<Exposed>>,
+    status: watch::Sender<Status>,
+    /// The name of the routes that are applied.
     applied: watch::Sender<Option<String>>,
-    runtime: Runtime,
+    socket: AdminSocket,
     master: Option<Master>,
-    /// What is in force.
+    /// The configuration that is applied.
     text: Option<String>,
     loaded_at: Option<Instant>,
-    /// When to try again, and how long to wait after that.
-    again_at: Option<Instant>,
-    pause: Duration,
-    /// Servers that get no requests, and are taken away once they have none.
-    leaving: Vec<ServerName>,
-    /// Before the node is told.
-    farewell: Option<Farewell>,
+    retry_at: Option<Instant>,
+    retry_pause: Duration,
+    /// Servers that get no requests, and are deleted once they have no connections.
+    removed: Vec<ServerName>,
+    drain: Option<Drain>,
+}
+
+/// The last requests of removed instances. The routes are reported as applied once they are answered.
+#[derive(Debug)]
+struct Drain {
+    routing: String,
+    servers: Vec<ServerName>,
+    /// The worker with the previous file. It ends with its last request.
+    worker: Option<u32>,
+    until: Instant,
 }
 
 impl Applier {
     pub(crate) fn new(
         settings: Settings,
-        offers: watch::Receiver<Option<Offers>>,
-        state: watch::Sender<State>,
+        exposed: watch::Receiver<Option<Exposed>>,
+        status: watch::Sender<Status>,
         applied: watch::Sender<Option<String>>,
     ) -> anyhow::Result<Applier> {
-        let template = match &settings.template {
-            None => None,
-            Some(path) => {
-                let text = std::fs::read_to_string(path)
-                    .with_context(|| format!("could not read {}", path.display()))?;
-                let template = text.parse();
-                Some(template.with_context(|| format!("{} is no template", path.display()))?)
-            }
+        let read_template = |path: &PathBuf| {
+            let text = std::fs::read_to_string(path)
+                .with_context(|| format!("could not read {}", path.display()))?;
+            text.parse().with_context(|| format!("the template {} is wrong", path.display()))
         };
-        let runtime = Runtime(settings.admin_socket());
         Ok(Applier {
+            template: settings.template.as_ref().map(read_template).transpose()?,
+            socket: AdminSocket(settings.admin_socket()),
             settings,
-            template,
-            offers,
-            state,
+            exposed,
+            status,
             applied,
-            runtime,
             master: None,
             text: None,
             loaded_at: None,
-            again_at: None,
-            pause: RETRY.0,
-            leaving: Vec::new(),
-            farewell: None,
+            retry_at: None,
+            retry_pause: RETRY_PAUSE,
+            removed: Vec::new(),
+            drain: None,
         })
     }
 
-    /// Works until the shutdown begins, and ends HAProxy then.
+    /// Applies every change until the shutdown begins, then stops HAProxy.
     pub(crate) async fn run(mut self, shutdown: CancellationToken) -> anyhow::Result<()> {
         loop {
-            let again_at = self.again_at;
-            let again = async {
-                match again_at {
-                    Some(at) => sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
-            let forgets = !self.leaving.is_empty() && self.farewell.is_none();
-            let waits = self.farewell.is_some();
+            let retry_at = self.retry_at.unwrap_or_else(Instant::now);
             tokio::select! {
-                // News first: they are what everybody waits for.
                 biased;
-                changed = self.offers.changed() => changed.context("nobody follows the cluster")?,
-                () = again => self.again_at = None,
+                changed = self.exposed.changed() => changed.context("nobody follows the routes")?,
+                () = sleep_until(retry_at), if self.retry_at.is_some() => self.retry_at = None,
                 ended = ended(&mut self.master) => {
-                    tracing::error!(ended, "HAProxy ended by itself; it is started again");
+                    tracing::error!(ended, "HAProxy ended by itself, starting it again");
                     self.forget_process();
                     self.retry_later();
                     continue;
                 }
-                () = tokio::time::sleep(FORGET_PAUSE), if forgets => {
-                    self.forget().await;
+                () = shutdown.cancelled() => break,
+                () = sleep(CHECK_INTERVAL), if self.drain.is_some() => {
+                    self.report_drained().await;
                     continue;
                 }
-                () = shutdown.cancelled() => break,
-                () = tokio::time::sleep(LOOK), if waits => {
-                    self.see_off().await;
+                () = sleep(DELETE_INTERVAL), if !self.removed.is_empty() => {
+                    self.delete_removed().await;
                     continue;
                 }
             }
-            self.bring_up_to_date().await;
+            self.update().await;
         }
         if let Some(master) = self.master {
-            master.stop().await.context("HAProxy could not be ended")?;
+            master.stop().await.context("could not stop HAProxy")?;
         }
         Ok(())
     }
 
-    async fn bring_up_to_date(&mut self) {
-        let Some(offers) = self.offers.borrow_and_update().clone() else {
+    async fn update(&mut self) {
+        let Some(exposed) = self.exposed.borrow_and_update().clone() else {
             return;
         };
-        match self.apply(&offers).await {
-            Ok(()) => {
-                self.state.send_if_modified(|state| {
-                    let was = state.refused.take();
-                    let is_new = was.is_some() || !state.configured;
-                    state.configured = self.text.is_some();
-                    is_new
-                });
-                if self.again_at.is_none() {
-                    self.pause = RETRY.0;
-                }
-            }
-            Err(error) => {
-                let why = format!("{error:#}");
-                let then = match self.text {
-                    Some(_) => "the old configuration stays",
-                    None => "it is tried again",
-                };
-                tracing::error!(event = "configuration-refused", "{why}; {then}");
-                self.state.send_modify(|state| state.refused = Some(why));
-                self.retry_later();
-            }
+        if let Err(error) = self.apply(&exposed).await {
+            let reason = format!("{error:#}");
+            let consequence = match self.text {
+                Some(_) => "the old configuration stays",
+                None => "trying again",
+            };
+            tracing::error!(event = "configuration-refused", "{reason}; {consequence}");
+            self.status.send_modify(|status| status.refused = Some(reason));
+            self.retry_later();
+            return;
+        }
+        let configured = self.text.is_some();
+        self.status.send_modify(|status| {
+            status.refused = None;
+            status.configured = configured;
+        });
+        if self.retry_at.is_none() {
+            self.retry_pause = RETRY_PAUSE;
         }
     }
 
-    /// HAProxy is gone, and nothing is in force.
     fn forget_process(&mut self) {
         self.master = None;
         self.text = None;
     }
 
     fn retry_later(&mut self) {
-        self.again_at = Some(Instant::now() + self.pause);
-        self.pause = (self.pause * 2).min(RETRY.1);
+        self.retry_at = Some(Instant::now() + self.retry_pause);
+        self.retry_pause = (self.retry_pause * 2).min(RETRY_PAUSE_MAX);
     }
 
-    async fn apply(&mut self, offers: &Offers) -> anyhow::Result<()> {
-        let text = self.render(&offers.all)?;
-        let mut farewell = Farewell::new(offers.routing.clone());
+    async fn apply(&mut self, exposed: &Exposed) -> anyhow::Result<()> {
+        let text = self.render(&exposed.endpoints)?;
         let change = match &self.text {
-            Some(old) => change::between(old, &text),
+            Some(old) => Change::between(old, &text),
             None => Change::Reload,
         };
-        if change == Change::Nothing {
-            self.say_farewell(farewell);
+        let next_load = self.loaded_at.map(|loaded_at| loaded_at + RELOAD_INTERVAL);
+        if change == Change::Reload && next_load.is_some_and(|next| next > Instant::now()) {
+            self.retry_at = next_load;
             return Ok(());
         }
-        let is_load = !matches!(change, Change::Servers(_));
-        if let Some(early) = self.too_early().filter(|_| is_load) {
-            self.again_at = Some(early);
-            return Ok(());
-        }
-        reload::place(&self.settings.runs, &text, &self.settings.config_file).await?;
-        match change {
-            Change::Servers(steps) if self.tell(&steps).await => {
-                for step in steps {
-                    if let Step::Remove { server } = step {
-                        farewell.wait_for_server(server);
-                    }
+        let (mut servers, mut worker) = (Vec::new(), None);
+        if change != Change::None {
+            let config = &self.settings.config_file;
+            write_config(self.settings.runs.program(), &text, config).await?;
+            match change {
+                Change::Servers(commands) if self.change_servers(&commands).await => {
+                    servers.extend(commands.into_iter().filter_map(|command| match command {
+                        ServerCommand::Remove { server } => Some(server),
+                        ServerCommand::Add { .. } => None,
+                    }));
                 }
-                self.state.send_modify(|state| state.server_changes += 1);
+                _ => worker = self.load(&text).await?,
             }
-            _ => farewell.wait_for_worker(self.load(&text).await?),
+            self.text = Some(text);
         }
-        self.text = Some(text);
-        self.say_farewell(farewell);
+        // Instances that were removed before are still waited for.
+        if let Some(before) = self.drain.take() {
+            servers.extend(before.servers);
+            worker = worker.or(before.worker);
+        }
+        let until = Instant::now() + DRAIN_TIME_MAX;
+        self.drain = Some(Drain { routing: exposed.routing.clone(), servers, worker, until });
         Ok(())
     }
 
-    fn say_farewell(&mut self, next: Farewell) {
-        self.farewell = Some(match self.farewell.take() {
-            Some(before) => before.and_then(next),
-            None => next,
-        });
-    }
-
-    /// Tells the node once nobody is waited for any more.
-    async fn see_off(&mut self) {
-        let Some(mut farewell) = self.farewell.take() else {
-            return;
-        };
-        if farewell.is_over(&self.runtime).await {
-            self.applied.send_replace(Some(farewell.routing));
-        } else {
-            self.farewell = Some(farewell);
-        }
-    }
-
-    fn render(&self, offers: &[Offer]) -> anyhow::Result<String> {
+    fn render(&self, endpoints: &[ExposedEndpoint]) -> anyhow::Result<String> {
         let settings = &self.settings.haproxy;
-        let table = Table::of(offers, &settings.reserved());
+        let table = RoutingTable::new(endpoints, &settings.reserved_ports());
         let clashes: Vec<String> = table.clashes.iter().map(ToString::to_string).collect();
-        self.state.send_if_modified(|state| {
-            let changed = state.clashes != clashes;
-            if changed {
+        self.status.send_if_modified(|status| {
+            let is_changed = status.clashes != clashes;
+            if is_changed {
                 for clash in &clashes {
                     tracing::warn!(event = "clash", "{clash}");
                 }
-                state.clashes = clashes;
+                status.clashes = clashes;
             }
-            changed
+            is_changed
         });
         let Some(template) = &self.template else {
-            return Ok(haproxy::render(&table, settings));
+            return Ok(config::render(&table, settings));
         };
-        let folder = self.settings.override_config_dir.display().to_string();
-        let given = Surroundings {
-            offers,
-            settings,
-            override_config_dir: &folder,
-        };
-        fill(template, given).context("the template cannot be filled")
+        let override_config_dir = &self.settings.override_config_dir.display().to_string();
+        let context = template::Context { endpoints, settings, override_config_dir };
+        template.fill(context).context("could not fill the template")
     }
 
-    fn too_early(&self) -> Option<Instant> {
-        let next = self.loaded_at? + RELOAD_PAUSE;
-        (next > Instant::now()).then_some(next)
-    }
-
-    /// Tells the running process; answers whether it took all of it.
-    async fn tell(&mut self, steps: &[Step]) -> bool {
-        for step in steps {
-            if let Err(error) = self.runtime.step(step).await {
-                tracing::warn!("the file is loaded instead: {error}");
+    /// Whether the running process applied all commands.
+    async fn change_servers(&mut self, commands: &[ServerCommand]) -> bool {
+        for command in commands {
+            if let Err(error) = self.socket.apply(command).await {
+                tracing::warn!("loading the file instead: {error}");
                 return false;
             }
-            match step {
-                Step::Remove { server } => self.leaving.push(server.clone()),
-                Step::Add { server, .. } => self.leaving.retain(|gone| gone != server),
+            match command {
+                ServerCommand::Remove { server } => self.removed.push(server.clone()),
+                ServerCommand::Add { server, .. } => self.removed.retain(|known| known != server),
             }
         }
+        self.status.send_modify(|status| status.server_changes += 1);
         true
     }
 
-    async fn forget(&mut self) {
-        let mut still = Vec::new();
-        for server in std::mem::take(&mut self.leaving) {
-            if !self.runtime.forget(&server).await {
-                still.push(server);
+    async fn delete_removed(&mut self) {
+        let mut remaining = Vec::new();
+        for server in std::mem::take(&mut self.removed) {
+            if !self.socket.delete(&server).await {
+                remaining.push(server);
             }
         }
-        self.leaving = still;
+        self.removed = remaining;
     }
 
-    /// Has the file loaded, and waits until it is. Answers which process had the one before.
+    /// Loads the file. Returns the worker that had the previous one.
     async fn load(&mut self, text: &str) -> anyhow::Result<Option<u32>> {
         self.loaded_at = Some(Instant::now());
-        self.leaving.clear();
+        self.removed.clear();
         let config = &self.settings.config_file;
-        let mut before = None;
-        match &self.settings.runs {
-            Runs::Elsewhere {
-                script, with_sudo, ..
-            } => reload::script(script, *with_sudo, config).await?,
-            Runs::Here { program } => {
-                match &self.master {
-                    Some(master) => {
-                        before = self.runtime.pid().await.ok();
-                        master.load().context("HAProxy could not be told")?;
-                    }
-                    None => {
-                        let run = |source| ReloadError::Run {
-                            program: program.clone(),
-                            source,
-                        };
-                        self.master = Some(Master::start(program, config).map_err(run)?);
-                    }
-                }
-                self.loaded(text, before).await?;
+        let mut previous = None;
+        match (&self.settings.runs, &self.master) {
+            (Runs::Elsewhere { script, with_sudo, .. }, _) => {
+                run_reload_script(script, *with_sudo, config).await?;
+            }
+            (Runs::Here { .. }, Some(master)) => {
+                previous = self.socket.pid().await.ok();
+                master.reload().context("could not signal HAProxy")?;
+                self.wait_until_loaded(text, previous).await?;
+            }
+            (Runs::Here { program }, None) => {
+                self.master = Some(Master::start(program, config)?);
+                self.wait_until_loaded(text, previous).await?;
             }
         }
-        self.state.send_modify(|state| state.reloads += 1);
-        Ok(before)
+        self.status.send_modify(|status| status.reloads += 1);
+        Ok(previous)
     }
 
-    /// Waits until the file is in force, or HAProxy ends instead.
-    async fn loaded(&mut self, text: &str, before: Option<u32>) -> Result<(), ReloadError> {
+    async fn wait_until_loaded(
+        &mut self,
+        text: &str,
+        previous: Option<u32>,
+    ) -> Result<(), ProcessError> {
         let has_socket = text.contains(self.settings.haproxy.admin_socket.as_str());
-        let runtime = self.runtime.clone();
+        let socket = self.socket.clone();
+        let new_worker = async {
+            while !socket.pid().await.is_ok_and(|pid| Some(pid) != previous) {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
         tokio::select! {
             ended = ended(&mut self.master) => {
                 self.forget_process();
-                Err(ReloadError::Ended(ended))
+                Err(ProcessError::EndedInLoad(ended))
             }
-            loaded = answers(&runtime, before), if has_socket => loaded,
-            // A template may have no socket to ask: then it is enough that HAProxy goes on.
-            () = tokio::time::sleep(RELOAD_PAUSE), if !has_socket => Ok(()),
+            () = new_worker, if has_socket => Ok(()),
+            () = sleep(LOAD_TIME_MAX), if has_socket => Err(ProcessError::LoadTimeout(LOAD_TIME_MAX)),
+            // A template may have no socket. Then it is enough that HAProxy goes on.
+            () = sleep(RELOAD_INTERVAL), if !has_socket => Ok(()),
+        }
+    }
+
+    async fn report_drained(&mut self) {
+        if let Some(mut drain) = self.drain.take() {
+            if drain.is_complete(&self.socket).await {
+                self.applied.send_replace(Some(drain.routing));
+            } else {
+                self.drain = Some(drain);
+            }
         }
     }
 }
 
-/// Waits until another process answers than before.
-async fn answers(runtime: &Runtime, before: Option<u32>) -> Result<(), ReloadError> {
-    let until = Instant::now() + LOAD_TIME_MAX;
-    while Instant::now() < until {
-        if runtime.pid().await.is_ok_and(|pid| Some(pid) != before) {
-            return Ok(());
+impl Drain {
+    async fn is_complete(&mut self, socket: &AdminSocket) -> bool {
+        if Instant::now() >= self.until {
+            return true;
         }
-        tokio::time::sleep(LOOK).await;
+        let is_running = |pid: u32| Path::new("/proc").join(pid.to_string()).exists();
+        if self.worker.is_some_and(is_running) {
+            return false;
+        }
+        if !self.servers.is_empty() {
+            let Ok(busy) = socket.servers_with_requests().await else {
+                return false;
+            };
+            self.servers.retain(|server| busy.contains(server));
+        }
+        self.servers.is_empty()
     }
-    Err(ReloadError::Late(LOAD_TIME_MAX))
 }
 
-/// How HAProxy ended, if it is a child of ours and does.
+/// Waits for the end of HAProxy if it is a child of this program, and describes it.
 async fn ended(master: &mut Option<Master>) -> String {
     match master {
         Some(master) => match master.ended().await {

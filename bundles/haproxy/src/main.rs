@@ -1,31 +1,26 @@
-//! HAProxy for a cluster: one instance of this bundle on each node that takes callers in.
+//! HAProxy for a cluster: one instance of this bundle on each node that accepts callers.
 //!
-//! It follows the control API's events and makes of every state a configuration
-//! (`conduct-proxy`), has HAProxy itself check it, and then does the least that is enough: it
-//! tells the running process of instances that came or went, or has it load the file anew, which
-//! loses no request. What HAProxy refuses is not used; the old configuration stays.
+//! It follows the routes of the cluster, generates a configuration for every state, and lets HAProxy
+//! check it. Then it does the least that is necessary: it tells the running process about instances
+//! that came or went, or has it load the file, which costs no request. A configuration that HAProxy
+//! refuses is not used.
 
 mod apply;
-mod farewell;
-mod follow;
-mod offers;
+mod cluster;
 mod process;
-mod protect;
-mod reload;
-mod runtime;
 mod settings;
-mod status;
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use anyhow::Context;
+use conduct_listener::serve_status_page;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use apply::Applier;
+use apply::{Applier, Status};
 use settings::Settings;
-use status::State;
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -46,38 +41,31 @@ async fn main() -> ExitCode {
 async fn run() -> anyhow::Result<()> {
     let settings = Settings::from_env(|name| std::env::var(name).ok())?;
     let shutdown = CancellationToken::new();
-    let ending = shutdown.clone();
-    let mut ended = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())
-        .context("SIGTERM cannot be waited for")?;
+    let mut terminate = signal(SignalKind::terminate()).context("could not handle SIGTERM")?;
+    let stop = shutdown.clone();
     tokio::spawn(async move {
         tokio::select! {
-            _ = ended.recv() => {}
-            // Without a handler for it nobody can type it either.
+            _ = terminate.recv() => {}
             _ = tokio::signal::ctrl_c() => {}
         }
-        ending.cancel();
+        stop.cancel();
     });
 
-    let (offers_in, offers) = watch::channel(None);
-    let (state_in, state) = watch::channel(State::default());
+    let (exposed_in, exposed) = watch::channel(None);
+    let (status_in, status) = watch::channel(Status::default());
     let (applied_in, applied) = watch::channel(None);
-    let at = settings.status;
-    let listener = tokio::net::TcpListener::bind(at)
+    let address = settings.status;
+    let socket = tokio::net::TcpListener::bind(address)
         .await
-        .with_context(|| format!("could not listen on {at} for the status"))?;
-    tokio::spawn(status::serve(listener, state));
-    tokio::spawn(follow::follow(
-        settings.client(),
-        offers_in,
-        shutdown.clone(),
-    ));
-    tokio::spawn(follow::acknowledge(
-        settings.client(),
-        format!("haproxy-{}", std::process::id()),
-        applied,
-        shutdown.clone(),
-    ));
-    Applier::new(settings, offers, state_in, applied_in)?
-        .run(shutdown)
-        .await
+        .with_context(|| format!("could not listen on {address} for the status"))?;
+    tokio::spawn(serve_status_page(socket, shutdown.clone(), move || {
+        let status = status.borrow();
+        let json = serde_json::to_vec(&*status).expect("numbers and texts are JSON");
+        (status.configured, json)
+    }));
+    tokio::spawn(cluster::follow_routes(settings.client(), exposed_in));
+    // Isolated instances can have the same process id, but not the same port.
+    let name = format!("haproxy-{}", address.port());
+    tokio::spawn(cluster::report_applied(settings.client(), name, applied));
+    Applier::new(settings, exposed, status_in, applied_in)?.run(shutdown).await
 }

@@ -1,41 +1,30 @@
 //! What the environment says. `runtime-config.sh` of a configuration bundle is the place for it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use anyhow::{Context, bail};
-use conduct_client::{Access, Client, Limits, Target};
-use conduct_proxy::haproxy::{self, Tls};
+use anyhow::{Context, anyhow, bail};
+use conduct_api::Login;
+use conduct_client::{Client, Limits, Scheme, Target};
+use conduct_haproxy::config::{self, Tls, User};
+use conduct_routing::EndpointId;
 
-use crate::protect;
+/// HAProxy expects it before a path that does not begin at the root.
+const RELATIVE_SOCKET: &str = "unix@";
+/// The kernel accepts 107 bytes, and HAProxy adds to a path while it makes the socket.
+const SOCKET_PATH_BYTES_MAX: usize = 90;
 
-/// How the running process is told to load the file anew.
+/// Where HAProxy runs. `program` checks the configurations in any case.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Runs {
-    /// HAProxy is a child of ours.
-    Here {
-        /// The program.
-        program: PathBuf,
-    },
-    /// It runs elsewhere, and a script knows how to reach it.
-    Elsewhere {
-        /// The program, which checks configurations.
-        program: PathBuf,
-        /// The script, and whether it needs other rights.
-        script: PathBuf,
-        with_sudo: bool,
-    },
+    /// As a child of this program.
+    Here { program: PathBuf },
+    /// Outside of this program. The operator's script has it load its file.
+    Elsewhere { program: PathBuf, script: PathBuf, with_sudo: bool },
 }
 
-/// What HAProxy wants before a path that does not begin at the root.
-const RELATIVE: &str = "unix@";
-/// The kernel takes 107 bytes, and HAProxy adds to a path while it makes the socket.
-const SOCKET_PATH_MAX: usize = 90;
-
-/// Everything that can be said.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     control: Target,
@@ -44,157 +33,149 @@ pub(crate) struct Settings {
     pub(crate) template: Option<PathBuf>,
     pub(crate) override_config_dir: PathBuf,
     pub(crate) status: SocketAddr,
-    pub(crate) haproxy: haproxy::Settings,
+    pub(crate) haproxy: config::Settings,
 }
 
 impl Settings {
-    /// Reads what the environment says; `get` looks a name up.
     pub(crate) fn from_env(get: impl Fn(&str) -> Option<String>) -> anyhow::Result<Settings> {
         let get = |name: &str| get(name).filter(|value| !value.is_empty());
         let text = |name: &str, default: &str| get(name).unwrap_or_else(|| default.to_owned());
         let node_ip = text("BUNDLE_HOST_IP", "127.0.0.1");
-
-        let control = text("CONDUCTR_CONTROL", "http://127.0.0.1:9005");
-        let control = control_target(&control)
-            .with_context(|| format!("CONDUCTR_CONTROL is no address: {control}"))?;
-        let bind_host: IpAddr = parsed("HAPROXY_BIND_HOST", &text("HAPROXY_BIND_HOST", &node_ip))?;
+        let ip = |name: &str| parse::<IpAddr>(name, &text(name, &node_ip));
         let folder = std::env::current_dir().context("there is no working folder")?;
-        let config_file =
-            get("HAPROXY_CONFIG_FILE").map_or_else(|| folder.join("haproxy.cfg"), PathBuf::from);
-        let runs = runs(&get)?;
+        let runs = Runs::from_env(&get)?;
+
         let admin_socket = match get("HAPROXY_ADMIN_SOCKET") {
             Some(path) => path,
             None => admin_socket(&folder, &runs)?,
         };
-
-        let mut haproxy =
-            haproxy::Settings::at(bind_host, parsed("HAPROXY_ADMIN_SOCKET", &admin_socket)?);
+        let admin_socket = parse("HAPROXY_ADMIN_SOCKET", &admin_socket)?;
+        let mut haproxy = config::Settings::new(ip("HAPROXY_BIND_HOST")?, admin_socket);
         if let Some(port) = get("HAPROXY_HTTP_PORT") {
-            haproxy.http_port = parsed("HAPROXY_HTTP_PORT", &port)?;
+            haproxy.http_port = parse("HAPROXY_HTTP_PORT", &port)?;
         }
         if let Some(certificate) = get("HAPROXY_CERTIFICATE") {
             haproxy.tls = Some(Tls {
-                port: parsed("HAPROXY_HTTPS_PORT", &text("HAPROXY_HTTPS_PORT", "9443"))?,
-                certificate: parsed("HAPROXY_CERTIFICATE", &certificate)?,
+                port: parse("HAPROXY_HTTPS_PORT", &text("HAPROXY_HTTPS_PORT", "9443"))?,
+                certificate: parse("HAPROXY_CERTIFICATE", &certificate)?,
             });
         }
-        haproxy.accept_proxy = switch(
-            "HAPROXY_ACCEPT_PROXY",
-            get("HAPROXY_ACCEPT_PROXY").as_deref(),
-            false,
-        )?;
-        haproxy.trust_forwarded = switch(
-            "HAPROXY_TRUST_FORWARDED",
-            get("HAPROXY_TRUST_FORWARDED").as_deref(),
-            false,
-        )?;
-        haproxy.send_proxy = ports("HAPROXY_SEND_PROXY", &text("HAPROXY_SEND_PROXY", ""))?;
-        let stats_ip: IpAddr = parsed("HAPROXY_STATS_IP", &text("HAPROXY_STATS_IP", &node_ip))?;
-        let stats_port: u16 = parsed("HAPROXY_STATS_PORT", &text("HAPROXY_STATS_PORT", "8999"))?;
-        // 0 is the way to have none.
-        haproxy.stats = (stats_port > 0).then(|| SocketAddr::new(stats_ip, stats_port));
+        haproxy.accept_proxy = switch(&get, "HAPROXY_ACCEPT_PROXY", false)?;
+        haproxy.trust_forwarded = switch(&get, "HAPROXY_TRUST_FORWARDED", false)?;
+        let ports = text("HAPROXY_SEND_PROXY", "");
+        let ports = ports.split([',', ' ']).filter(|port| !port.is_empty());
+        haproxy.send_proxy = ports
+            .map(|port| parse("HAPROXY_SEND_PROXY", port))
+            .collect::<Result<BTreeSet<_>, _>>()?;
+        let stats_port: u16 = parse("HAPROXY_STATS_PORT", &text("HAPROXY_STATS_PORT", "8999"))?;
+        let stats = SocketAddr::new(ip("HAPROXY_STATS_IP")?, stats_port);
+        haproxy.stats = (stats_port > 0).then_some(stats);
         if let Some(file) = get("HAPROXY_BASIC_AUTH") {
-            haproxy.protected = protect::read(Path::new(&file))?;
+            let text = std::fs::read_to_string(&file);
+            let text = text.with_context(|| format!("could not read {file}"))?;
+            haproxy.users = parse_users(&text).with_context(|| format!("{file} is malformed"))?;
         }
 
-        let status_ip: IpAddr = parsed("STATUS_BIND_IP", &text("STATUS_BIND_IP", &node_ip))?;
-        let status_port: u16 = parsed("STATUS_BIND_PORT", &text("STATUS_BIND_PORT", "9009"))?;
+        let address = text("CONDUCTR_CONTROL", "http://127.0.0.1:9005");
+        let mut control = control_target(&address)
+            .with_context(|| format!("CONDUCTR_CONTROL cannot be {address:?}"))?;
+        if let Some(token) = get("CONDUCT_TOKEN") {
+            let login = token.parse::<Login>().context("CONDUCT_TOKEN cannot be used")?;
+            // The connection does not leave this machine.
+            control = Target { scheme: Scheme::Http, ..control.with_token(&login.token, None) };
+        }
+        let status_port = parse("STATUS_BIND_PORT", &text("STATUS_BIND_PORT", "9009"))?;
         let template = get("CONDUCTR_HAPROXY_CONFIG_OVERRIDE").map(PathBuf::from);
-        let beside = template
-            .as_deref()
-            .and_then(Path::parent)
-            .map(Path::to_owned);
+        let template_folder = template.as_deref().and_then(Path::parent);
         Ok(Settings {
             control,
             runs,
-            config_file,
+            config_file: get("HAPROXY_CONFIG_FILE")
+                .map_or_else(|| folder.join("haproxy.cfg"), PathBuf::from),
             override_config_dir: get("HAPROXY_OVERRIDE_DIR")
                 .map(PathBuf::from)
-                .or(beside)
-                .unwrap_or_else(|| folder.clone()),
+                .or_else(|| template_folder.map(Path::to_owned))
+                .unwrap_or(folder),
             template,
-            status: SocketAddr::new(status_ip, status_port),
+            status: SocketAddr::new(ip("STATUS_BIND_IP")?, status_port),
             haproxy,
         })
     }
 
-    /// Where the socket for commands is found.
     pub(crate) fn admin_socket(&self) -> PathBuf {
         let socket = self.haproxy.admin_socket.as_str();
-        socket.strip_prefix(RELATIVE).unwrap_or(socket).into()
+        socket.strip_prefix(RELATIVE_SOCKET).unwrap_or(socket).into()
     }
 
-    /// Calls the control API of this node.
+    /// For the control API of this node.
     pub(crate) fn client(&self) -> Client {
-        let node = (self.control.clone(), Access::default());
-        Client::new([node], Limits::default())
+        Client::new([self.control.clone()], Limits::default())
     }
 }
 
-fn runs(get: &impl Fn(&str) -> Option<String>) -> anyhow::Result<Runs> {
-    let program = get("HAPROXY_PROGRAM").map_or_else(|| PathBuf::from("haproxy"), PathBuf::from);
-    let script =
-        get("HAPROXY_RELOAD_SCRIPT_SOURCE").or_else(|| get("CONDUCTR_RELOADHAPROXY_SCRIPT"));
-    let Some(source) = script.map(PathBuf::from) else {
-        return Ok(Runs::Here { program });
-    };
-    let is_root = nix::unistd::geteuid().is_root();
-    let name = "CONDUCTR_HAPROXY_USE_SUDO";
-    let with_sudo = switch(name, get(name).as_deref(), !is_root)?;
-    let script = match get("HAPROXY_RELOAD_SCRIPT_LOCATION").map(PathBuf::from) {
-        // It is copied, so that rights can be given to a place that does not change.
-        Some(location) => {
-            std::fs::copy(&source, &location).with_context(|| {
-                format!(
-                    "could not copy {} to {}",
-                    source.display(),
-                    location.display()
-                )
+impl Runs {
+    fn from_env(get: &impl Fn(&str) -> Option<String>) -> anyhow::Result<Runs> {
+        let program = get("HAPROXY_PROGRAM").unwrap_or_else(|| "haproxy".to_owned()).into();
+        let script =
+            get("HAPROXY_RELOAD_SCRIPT_SOURCE").or_else(|| get("CONDUCTR_RELOADHAPROXY_SCRIPT"));
+        let Some(source) = script.map(PathBuf::from) else {
+            return Ok(Runs::Here { program });
+        };
+        let is_root = nix::unistd::geteuid().is_root();
+        let with_sudo = switch(get, "CONDUCTR_HAPROXY_USE_SUDO", !is_root)?;
+        let mut script = source;
+        if let Some(location) = get("HAPROXY_RELOAD_SCRIPT_LOCATION").map(PathBuf::from) {
+            // The copy has a fixed path, which the rules of sudo can name.
+            std::fs::copy(&script, &location).with_context(|| {
+                format!("could not copy {} to {}", script.display(), location.display())
             })?;
-            location
+            script = location;
         }
-        None => source,
-    };
-    Ok(Runs::Elsewhere {
-        program,
-        script,
-        with_sudo,
-    })
+        Ok(Runs::Elsewhere { program, script, with_sudo })
+    }
+
+    pub(crate) fn program(&self) -> &Path {
+        let (Runs::Here { program } | Runs::Elsewhere { program, .. }) = self;
+        program
+    }
 }
 
-/// The socket for commands. The kernel takes only short paths for sockets, and folders of instances
-/// may be deep: a HAProxy of our own works in the same folder and needs no more than the name.
+/// The kernel accepts only short paths of sockets, and folders of instances can be deep. A HAProxy of
+/// our own works in the same folder, so the name is enough.
 fn admin_socket(folder: &Path, runs: &Runs) -> anyhow::Result<String> {
     let name = "haproxy-admin.sock";
     let path = folder.join(name);
     match runs {
-        _ if path.as_os_str().len() <= SOCKET_PATH_MAX => Ok(path.display().to_string()),
-        Runs::Here { .. } => Ok(format!("{RELATIVE}{name}")),
+        _ if path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX => Ok(path.display().to_string()),
+        Runs::Here { .. } => Ok(format!("{RELATIVE_SOCKET}{name}")),
         Runs::Elsewhere { .. } => bail!(
             "{} is too long for a socket: set HAPROXY_ADMIN_SOCKET to a path of at most \
-             {SOCKET_PATH_MAX} bytes",
+             {SOCKET_PATH_BYTES_MAX} bytes",
             path.display()
         ),
     }
 }
 
-fn parsed<T>(name: &str, text: &str) -> anyhow::Result<T>
+fn parse<T>(name: &str, text: &str) -> anyhow::Result<T>
 where
     T: FromStr<Err: std::error::Error + Send + Sync + 'static>,
 {
-    text.parse()
-        .with_context(|| format!("{name} cannot be {text:?}"))
+    text.parse().with_context(|| format!("{name} cannot be {text:?}"))
 }
 
-/// Instances are told the control API as `http://HOST:PORT`, with a path where it is below one.
+/// Instances are told the address of the control API as `http://HOST:PORT`, perhaps with a path.
 fn control_target(text: &str) -> anyhow::Result<Target> {
     let place = text.strip_prefix("http://").unwrap_or(text);
     let (host, path) = place.split_once('/').unwrap_or((place, ""));
     Ok(Target::new(host)?.below(path))
 }
 
-fn switch(name: &str, text: Option<&str>, default: bool) -> anyhow::Result<bool> {
-    match text {
+fn switch(
+    get: &impl Fn(&str) -> Option<String>,
+    name: &str,
+    default: bool,
+) -> anyhow::Result<bool> {
+    match get(name).as_deref() {
         None => Ok(default),
         Some("true" | "on" | "yes") => Ok(true),
         Some("false" | "off" | "no") => Ok(false),
@@ -202,9 +183,27 @@ fn switch(name: &str, text: Option<&str>, default: bool) -> anyhow::Result<bool>
     }
 }
 
-fn ports(name: &str, text: &str) -> anyhow::Result<BTreeSet<NonZeroU16>> {
-    let words = text.split([',', ' ']).filter(|word| !word.is_empty());
-    words.map(|word| parsed(name, word)).collect()
+/// One user per line, `bundle/endpoint user password`. A password may be hashed by `crypt(3)`.
+fn parse_users(text: &str) -> anyhow::Result<BTreeMap<EndpointId, Vec<User>>> {
+    let mut users: BTreeMap<EndpointId, Vec<User>> = BTreeMap::new();
+    for (number, line) in text.lines().map(str::trim).enumerate() {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let parse = || {
+            let words: Vec<&str> = line.splitn(3, ' ').collect();
+            let [endpoint, name, password] = words[..] else {
+                return Err(anyhow!("a line is: bundle/endpoint user password"));
+            };
+            let (bundle, endpoint) =
+                endpoint.split_once('/').context("the first word is: bundle/endpoint")?;
+            let endpoint = EndpointId { bundle: bundle.parse()?, endpoint: endpoint.parse()? };
+            Ok((endpoint, User::new(name, password)?))
+        };
+        let (endpoint, user) = parse().with_context(|| format!("line {}", number + 1))?;
+        users.entry(endpoint).or_default().push(user);
+    }
+    Ok(users)
 }
 
 #[cfg(test)]
@@ -219,46 +218,23 @@ mod tests {
     }
 
     #[test]
-    fn without_a_word_it_listens_where_its_node_is() {
+    fn by_default_it_listens_at_the_address_of_its_node() {
         let settings = read(&[("BUNDLE_HOST_IP", "127.0.10.2")]).unwrap();
         assert_eq!(settings.haproxy.bind_host.to_string(), "127.0.10.2");
         assert_eq!(settings.haproxy.http_port.get(), 9000);
         assert_eq!(settings.status.to_string(), "127.0.10.2:9009");
-        assert_eq!(
-            settings.haproxy.stats.unwrap().to_string(),
-            "127.0.10.2:8999"
-        );
+        assert_eq!(settings.haproxy.stats.unwrap().to_string(), "127.0.10.2:8999");
         assert!(matches!(settings.runs, Runs::Here { .. }));
     }
 
     #[test]
-    fn what_cannot_be_is_named() {
+    fn a_wrong_value_is_refused_with_the_name_of_its_variable() {
         for (name, value, message) in [
-            (
-                "HAPROXY_BIND_HOST",
-                "here",
-                "HAPROXY_BIND_HOST cannot be \"here\"",
-            ),
-            (
-                "HAPROXY_HTTP_PORT",
-                "0",
-                "HAPROXY_HTTP_PORT cannot be \"0\"",
-            ),
-            (
-                "HAPROXY_SEND_PROXY",
-                "1, x",
-                "HAPROXY_SEND_PROXY cannot be \"x\"",
-            ),
-            (
-                "HAPROXY_ACCEPT_PROXY",
-                "maybe",
-                "HAPROXY_ACCEPT_PROXY is true or false",
-            ),
-            (
-                "HAPROXY_CERTIFICATE",
-                "a'b",
-                "HAPROXY_CERTIFICATE cannot be",
-            ),
+            ("HAPROXY_BIND_HOST", "here", "HAPROXY_BIND_HOST cannot be \"here\""),
+            ("HAPROXY_HTTP_PORT", "0", "HAPROXY_HTTP_PORT cannot be \"0\""),
+            ("HAPROXY_SEND_PROXY", "1, x", "HAPROXY_SEND_PROXY cannot be \"x\""),
+            ("HAPROXY_ACCEPT_PROXY", "maybe", "HAPROXY_ACCEPT_PROXY is true or false"),
+            ("HAPROXY_CERTIFICATE", "a'b", "HAPROXY_CERTIFICATE cannot be"),
         ] {
             let refused = read(&[(name, value)]).unwrap_err().to_string();
             assert!(refused.contains(message), "{refused}");
@@ -266,9 +242,18 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_of_a_template_is_where_its_files_are() {
-        let name = "CONDUCTR_HAPROXY_CONFIG_OVERRIDE";
-        let settings = read(&[(name, "/conf/haproxy.tmpl")]).unwrap();
+    fn files_of_a_template_are_beside_it() {
+        let settings = read(&[("CONDUCTR_HAPROXY_CONFIG_OVERRIDE", "/conf/haproxy.tmpl")]).unwrap();
         assert_eq!(settings.override_config_dir, Path::new("/conf"));
+    }
+
+    #[test]
+    fn a_file_of_users_has_a_line_for_each() {
+        let users =
+            parse_users("# staff\nshop/web me secret word\n\nshop/web you $5$x$y\n").unwrap();
+        assert_eq!(users.values().map(Vec::len).collect::<Vec<_>>(), [2]);
+        let refused = parse_users("shop/web me secret\nshop me").unwrap_err();
+        assert_eq!(format!("{refused:#}"), "line 2: a line is: bundle/endpoint user password");
+        assert!(parse_users("shop/web m:e secret").is_err());
     }
 }

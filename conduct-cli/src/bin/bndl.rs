@@ -1,7 +1,5 @@
-//! Makes bundles and configurations out of nearly anything.
-
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    conduct_cli::screen::main(conduct_cli::bndl::main)
+    conduct_terminal::run(conduct_cli::bndl::main)
 }

@@ -1,7 +1,5 @@
-//! Speaks with a cluster.
-
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    conduct_cli::screen::main(conduct_cli::conduct::main)
+    conduct_terminal::run(conduct_cli::commands::main)
 }

@@ -1,7 +1,5 @@
-//! Packs a folder as it is and names it by its digest.
-
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    conduct_cli::screen::main(conduct_cli::shazar::main)
+    conduct_terminal::run(conduct_cli::shazar::main)
 }

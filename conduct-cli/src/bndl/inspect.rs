@@ -1,283 +1,163 @@
 //! `bndl inspect`: what an archive is and what is in it.
 
-use conduct_bundle::archive::Archive;
+use conduct_bundle::archive::{Archive, Entry};
 use conduct_bundle::conf::{Conf, ConfKind, Rules};
-use conduct_hocon::Severity;
+use conduct_hocon::{Diagnostic, Span};
 use conduct_model::{BundleId, Descriptor, Digest, Word};
 use serde_json::json;
 
-use super::judge::{Examined, Form, Thoroughness, examine, kind_word, says_little};
-use super::material::{Content, Format, Material};
-use super::problem::Problem;
-use crate::exit::{Exit, Failure, OrFail as _};
-use crate::screen::{Screen, resource, size};
+use super::source::{Content, Format, Source};
+use super::validate::{Form, Report, kind_word};
+use crate::{Exit, Failure, OrFail as _, Output, binary_size, decimal_size};
 
-/// So many files are shown to people; programs see all.
+/// Programs are shown all files.
 const SHOWN_FILES_MAX: usize = 20;
 
-/// Show what a bundle or configuration is and what is in it
+/// Show what a bundle or configuration is, and what is in it
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Example: bndl inspect shop.zip")]
 pub(super) struct Args {
-    /// A zip; - means stdin
+    /// A zip; - is stdin
     file: String,
-    /// How to show it
+    /// Format of the output
     #[arg(long, value_name = "FORM", default_value = "table")]
     output: Form,
 }
 
-/// Everything that is shown.
-struct Seen<'a> {
-    material: &'a Material,
-    archive: &'a Archive<std::fs::File>,
-    digest: Digest,
-    examined: Examined,
-}
-
-/// Runs the command.
-pub(super) fn run(args: &Args, screen: &mut Screen) -> Result<Exit, Failure> {
-    let material = Material::open(Some(&args.file), None, screen)?;
-    let Content::Zip(archive) = &material.content else {
-        let sentence = format!("{} is no zip archive", material.name);
-        return Err(Failure::new(Exit::Usage, sentence)
-            .hint(format_args!("to check it: bndl validate {}", material.name))
-            .hint(format_args!(
-                "to make an archive out of it: bndl {} -o bundle.zip",
-                material.name
-            )));
+pub(super) fn run(args: &Args, output: &mut Output) -> Result<Exit, Failure> {
+    let source = Source::open(Some(&args.file), None, output)?;
+    let name = &source.name;
+    let Content::Zip(archive) = &source.content else {
+        return Err(Failure::new(Exit::Usage, format_args!("{name} is no zip archive"))
+            .hint(format_args!("Check it: bndl validate {name}"))
+            .hint(format_args!("Make an archive of it: bndl {name} -o bundle.zip")));
     };
-    let digest = archive.digest().or_fail(Exit::Failed, &material.name)?;
-    let mut examined = examine(&material, None, Thoroughness::Directory)?;
-    if examined
-        .conf
-        .as_ref()
-        .is_some_and(|conf| says_little(conf.value()))
-    {
-        examined = examine(
-            &material,
-            Some(Format::Configuration),
-            Thoroughness::Directory,
-        )?;
+    let digest = archive.digest().or_fail(Exit::Failed, name)?;
+    let mut report = Report::new(&source, None)?;
+    if report.may_be_configuration() {
+        report = Report::new(&source, Some(Format::Configuration))?;
     }
-    if let Some(told) = archive.trailer().filter(|told| *told != digest) {
-        let message = format!("its trailer says {told}, which is another archive");
-        examined
-            .problems
-            .push(Problem::plain(Severity::Warning, message, None));
+    if let Some(claimed) = archive.trailer().filter(|claimed| *claimed != digest) {
+        let message = format!("its trailer says {claimed}, which is another archive");
+        report.problems.push(Diagnostic::warning(&Span::default(), message));
     }
-    let seen = Seen {
-        material: &material,
-        archive,
-        digest,
-        examined,
-    };
     let text = match args.output {
-        Form::Table => seen.table(),
-        Form::Json => format!("{:#}\n", seen.json()),
+        Form::Table => text(archive, digest, &report),
+        Form::Json => format!("{:#}\n", document(name, archive, digest, &report)),
     };
-    screen.print(&text)?;
+    output.print(&text)?;
     Ok(Exit::Done)
 }
 
-impl Seen<'_> {
-    fn name(&self) -> Option<&str> {
-        self.examined
-            .conf
-            .as_ref()?
-            .value()
-            .get("name")?
-            .as_str()
-            .ok()
-    }
-
-    /// What clients call it once it is loaded. A configuration is never loaded by itself.
-    fn id(&self) -> Option<String> {
-        let is_bundle = self.examined.kind == ConfKind::Bundle;
-        is_bundle.then(|| BundleId::plain(self.digest).to_string())
-    }
-
-    fn unpacked(&self) -> u64 {
-        self.archive.entries().iter().map(|entry| entry.bytes).sum()
-    }
-
-    fn json(&self) -> serde_json::Value {
-        let files = self
-            .archive
-            .entries()
-            .iter()
-            .filter(|entry| !entry.is_folder);
-        let files: Vec<_> = files
-            .map(|entry| {
-                json!({
-                    "path": entry.path.as_str(),
-                    "bytes": entry.bytes,
-                    "packedBytes": entry.packed_bytes,
-                    "mode": format!("{:04o}", entry.mode.bits()),
-                })
-            })
-            .collect();
-        json!({
-            "file": self.material.name,
-            "kind": kind_word(self.examined.kind),
-            "id": self.id(),
-            "name": self.name(),
-            "digest": self.digest.to_string(),
-            "trailerDigest": self.archive.trailer().map(|digest| digest.to_string()),
-            "bytes": self.archive.bytes(),
-            "unpackedBytes": self.unpacked(),
-            "root": self.archive.root(),
-            "conf": self.examined.conf.as_ref().map(|conf| conf.value().to_json()),
-            "files": files,
-            "problems": self.examined.problems.iter().map(Problem::to_json).collect::<Vec<_>>(),
-        })
-    }
-
-    fn table(&self) -> String {
-        let mut text = format!(
-            "{}  {}  {}  {}\n",
-            self.name().unwrap_or("(no name)"),
-            kind_word(self.examined.kind),
-            self.digest.short(),
-            size(self.archive.bytes()),
-        );
-        let mut line = |label: &str, value: &str| {
-            if !value.is_empty() {
-                text += &format!("{label:<12}{value}\n");
-            }
-        };
-        line("digest", &self.digest.to_string());
-        let rules = Rules {
-            kind: self.examined.kind,
-            ..Rules::default()
-        };
-        let descriptor = self
-            .examined
-            .conf
-            .as_ref()
-            .and_then(|conf| conf.read(&rules).descriptor);
-        match (&descriptor, &self.examined.conf) {
-            (Some(descriptor), _) => describe(descriptor, &mut line),
-            (None, Some(conf)) => line("says", &keys(conf)),
-            (None, None) => {}
-        }
-        text += &self.files();
-        for problem in &self.examined.problems {
-            text += &format!("{}\n", problem.rendered);
-        }
-        text
-    }
-
-    fn files(&self) -> String {
-        let files: Vec<_> = self
-            .archive
-            .entries()
-            .iter()
-            .filter(|entry| !entry.is_folder)
-            .collect();
-        let mut text = format!(
-            "{:<12}{}, {} unpacked\n",
-            "files",
-            files.len(),
-            size(self.unpacked())
-        );
-        for entry in files.iter().take(SHOWN_FILES_MAX) {
-            let (mode, bytes) = (entry.mode.bits(), size(entry.bytes));
-            text += &format!("  {mode:04o}  {bytes:>8}  {}\n", entry.path);
-        }
-        let more = files.len().saturating_sub(SHOWN_FILES_MAX);
-        if more > 0 {
-            text += &format!("  … and {more} more (--output json lists all)\n");
-        }
-        text
-    }
+fn files<R>(archive: &Archive<R>) -> impl Iterator<Item = &Entry>
+where
+    R: std::io::Read + std::io::Seek,
+{
+    archive.entries().iter().filter(|entry| !entry.is_folder)
 }
 
-fn describe(descriptor: &Descriptor, line: &mut impl FnMut(&str, &str)) {
-    let words = |words: Vec<String>| words.join(", ");
-    line(
-        "system",
-        &format!("{} {}", descriptor.system.name, descriptor.system.version),
-    );
-    line("compatible", descriptor.compatibility_version.as_str());
-    line(
-        "tags",
-        &words(descriptor.tags.iter().map(ToString::to_string).collect()),
-    );
+fn name(report: &Report) -> Option<&str> {
+    report.conf.as_ref()?.value().get("name")?.as_str().ok()
+}
+
+fn document(
+    file: &str,
+    archive: &Archive<std::fs::File>,
+    digest: Digest,
+    report: &Report,
+) -> serde_json::Value {
+    let entry = |entry: &Entry| {
+        json!({
+            "path": entry.path.as_str(),
+            "bytes": entry.bytes,
+            "packedBytes": entry.packed_bytes,
+            "mode": format!("{:04o}", entry.mode.bits()),
+        })
+    };
+    // A configuration is never loaded by itself, so it has no id.
+    let is_bundle = report.kind == ConfKind::Bundle;
+    json!({
+        "file": file,
+        "kind": kind_word(report.kind),
+        "id": is_bundle.then(|| BundleId::plain(digest).to_string()),
+        "name": name(report),
+        "digest": digest.to_string(),
+        "trailerDigest": archive.trailer().map(|digest| digest.to_string()),
+        "bytes": archive.bytes(),
+        "unpackedBytes": files(archive).map(|entry| entry.bytes).sum::<u64>(),
+        "root": archive.root(),
+        "conf": report.conf.as_ref().map(|conf| conf.value().to_json()),
+        "files": files(archive).map(entry).collect::<Vec<_>>(),
+        "problems": report.problems_json(),
+    })
+}
+
+fn text(archive: &Archive<std::fs::File>, digest: Digest, report: &Report) -> String {
+    let (name, kind) = (name(report).unwrap_or("(no name)"), kind_word(report.kind));
+    let mut lines =
+        vec![format!("{name}  {kind}  {}  {}", digest.short(), decimal_size(archive.bytes()))];
+    let mut add = |label: &str, value: &str| {
+        if !value.is_empty() {
+            lines.push(format!("{label:<12}{value}"));
+        }
+    };
+    add("digest", &digest.to_string());
+    if let Some(conf) = &report.conf {
+        let rules = Rules { kind: report.kind, ..Rules::default() };
+        match conf.read(&rules).descriptor {
+            Some(descriptor) => describe(&descriptor, &mut add),
+            None => add("sets", &keys(conf)),
+        }
+    }
+    let count = files(archive).count();
+    let unpacked = files(archive).map(|entry| entry.bytes).sum();
+    add("files", &format!("{count}, {} unpacked", decimal_size(unpacked)));
+    for entry in files(archive).take(SHOWN_FILES_MAX) {
+        let (mode, bytes) = (entry.mode.bits(), decimal_size(entry.bytes));
+        lines.push(format!("  {mode:04o}  {bytes:>8}  {}", entry.path));
+    }
+    if count > SHOWN_FILES_MAX {
+        let more = count - SHOWN_FILES_MAX;
+        lines.push(format!("  … and {more} more (--output json lists all)"));
+    }
+    format!("{}\n{}", lines.join("\n"), report.problems_text())
+}
+
+fn describe(descriptor: &Descriptor, add: &mut impl FnMut(&str, &str)) {
+    add("system", &format!("{} {}", descriptor.system.name, descriptor.system.version));
+    add("compatible", descriptor.compatibility_version.as_str());
+    add("tags", &joined(&descriptor.tags));
     let needs = &descriptor.resources;
-    line(
-        "needs",
-        &format!(
-            "{} CPUs, {} memory, {} disk",
-            millis(needs.cpu_millis),
-            resource(needs.memory_bytes),
-            resource(needs.disk_bytes)
-        ),
-    );
-    line(
-        "roles",
-        &words(descriptor.roles.iter().map(ToString::to_string).collect()),
-    );
+    let cpus = needs.cpu_millis as f64 / 1000.0;
+    let [memory, disk] =
+        [needs.memory_bytes, needs.disk_bytes].map(|it| binary_size(it).replace(".0 ", " "));
+    add("needs", &format!("{cpus} CPUs, {memory} memory, {disk} disk"));
+    add("roles", &joined(&descriptor.roles));
     for (name, component) in &descriptor.components {
         let command: Vec<&str> = component.start_command.iter().map(Word::as_str).collect();
-        let command = match command.is_empty() {
-            true => "as its image says".to_owned(),
-            false => command.join(" "),
-        };
-        line(
-            "component",
-            &format!("{name}  {}  {command}", component.file_system_type),
-        );
+        let command =
+            if command.is_empty() { "as its image says".to_owned() } else { command.join(" ") };
+        add("component", &format!("{name}  {}  {command}", component.file_system_type));
         for (name, endpoint) in &component.endpoints {
             let port = match endpoint.bind_port {
                 0 => "any port".to_owned(),
                 port => format!("port {port}"),
             };
-            let service = endpoint.service_name.as_ref();
-            let service = service
-                .map(|name| format!("  service {name}"))
-                .unwrap_or_default();
-            line(
-                "  endpoint",
-                &format!("{name}  {}  {port}{service}", endpoint.bind_protocol),
-            );
+            let service = endpoint.service_name.as_ref().map(|name| format!("  service {name}"));
+            let service = service.unwrap_or_default();
+            add("  endpoint", &format!("{name}  {}  {port}{service}", endpoint.bind_protocol));
         }
         for (name, path) in &component.volumes {
-            line("  volume", &format!("{name}  {path}"));
+            add("  volume", &format!("{name}  {path}"));
         }
     }
 }
 
-/// `0.1` for 100 thousandths.
-fn millis(thousandths: u64) -> String {
-    let text = format!("{}.{:03}", thousandths / 1000, thousandths % 1000);
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+fn joined<T: ToString>(words: impl IntoIterator<Item = T>) -> String {
+    words.into_iter().map(|word| word.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// What a configuration speaks of.
+/// What a configuration changes.
 fn keys(conf: &Conf) -> String {
-    let object = conf.value().as_object();
-    object
-        .map(|object| object.keys().collect::<Vec<_>>().join(", "))
-        .unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn thousandths_of_a_processor_are_shown_as_people_write_them() {
-        assert_eq!(
-            [100, 1000, 2500, 0, 25].map(millis),
-            ["0.1", "1", "2.5", "0", "0.025"]
-        );
-    }
-
-    #[test]
-    fn a_configuration_is_told_by_its_keys() {
-        let conf = Conf::parse("memory = 5, nrOfCpus = 1", None).expect("sound");
-        assert_eq!(keys(&conf), "memory, nr-of-cpus");
-        assert!(says_little(conf.value()));
-        let bundle = Conf::parse("components.a.file-system-type = docker", None).expect("sound");
-        assert!(!says_little(bundle.value()));
-    }
+    conf.value().as_object().map(|object| joined(object.keys())).unwrap_or_default()
 }

@@ -13,11 +13,7 @@ fn defaults_fill_in_all_that_a_bundle_needs() {
         ("play", "1677721600", "[]"),
         ("lagom", "1677721600", "[]"),
     ] {
-        let arguments = [
-            &["app", "--with-defaults", kind, "--name", "app"],
-            &command[..],
-        ]
-        .concat();
+        let arguments = [&["app", "--with-defaults", kind, "--name", "app"], &command[..]].concat();
         let conf = world.conf(&arguments);
         let expected = [
             ("annotations", "{}"),
@@ -46,8 +42,5 @@ fn nothing_is_filled_in_unless_asked_for() {
     let conf = world.conf(&["shop"]);
     assert_eq!(said(&conf, "tags"), "nothing");
     let conf = world.conf(&["shop", "--with-defaults", "generic", "--tag", "2"]);
-    assert_eq!(
-        (said(&conf, "tags"), said(&conf, "system")),
-        ("[\"2\"]".into(), "\"shop\"".into())
-    );
+    assert_eq!((said(&conf, "tags"), said(&conf, "system")), ("[\"2\"]".into(), "\"shop\"".into()));
 }

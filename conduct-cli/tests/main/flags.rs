@@ -47,10 +47,7 @@ fn top_level_flags_replace_what_is_there() {
         ("diskSpace", "1000"),
         ("roles", r#"["a","b"]"#),
         ("tags", r#"["1.0"]"#),
-        (
-            "annotations",
-            r#"{"com":{"example":{"team":"web","mail":"a=b"}}}"#,
-        ),
+        ("annotations", r#"{"com":{"example":{"team":"web","mail":"a=b"}}}"#),
     ];
     for (key, value) in expected {
         assert_eq!(said(&conf, key), value, "{key}");
@@ -68,11 +65,7 @@ fn aliased_keys_are_there_once_as_old_readers_know_them() {
     let conf = world.conf(&["bundle.conf", "--compatibility-version", "5"]);
     assert_eq!(said(&conf, "compatibilityVersion"), "\"5\"");
     assert_eq!(said(&conf, "compatibility-version"), "nothing");
-    assert_eq!(
-        said(&conf, "nrOfCpus"),
-        "0.1",
-        "within a text today's spelling wins"
-    );
+    assert_eq!(said(&conf, "nrOfCpus"), "0.1", "within a text today's spelling wins");
     assert_eq!(said(&conf, "memory"), "67108864");
 }
 
@@ -157,9 +150,7 @@ fn components_are_named_where_there_are_several() {
         "components { api { description = \"\", file-system-type = oci-image, start-command = [] }",
     );
     world.write("two.conf", two);
-    world
-        .bndl(&["two.conf", "--description", "x"])
-        .failed(2, "several components, api, web");
+    world.bndl(&["two.conf", "--description", "x"]).failed(2, "several components, api, web");
     let conf = world.conf(&["two.conf", "--volume", "data=/data", "--component", "api"]);
     assert_eq!(said(&conf, "components.api.volumes"), r#"{"data":"/data"}"#);
 }
@@ -180,12 +171,8 @@ fn a_check_is_a_component_of_its_own() {
         r#"["check","--initial-delay","3","$WEB_HOST/health","tcp://db:5432"]"#
     );
     assert_eq!(said(&conf, "components.bundle-status.endpoints"), "{}");
-    world
-        .bndl(&["shop", "--initial-delay", "3"])
-        .failed(2, "there is none");
-    world
-        .bndl(&["--check", "$WEB_HOST", "shop"])
-        .failed(2, "a SOURCE goes before --check");
+    world.bndl(&["shop", "--initial-delay", "3"]).failed(2, "there is none");
+    world.bndl(&["--check", "$WEB_HOST", "shop"]).failed(2, "write SOURCE before --check");
 }
 
 #[test]
@@ -194,10 +181,7 @@ fn variables_are_added_to_the_script() {
     world.write("shop/runtime-config.sh", "# mine\n");
     let made = world.made(&["shop", "--env", "A=b", "--env", "B=\"`x`\\$HOME"]);
     let script = file_of(made, "runtime-config.sh");
-    assert_eq!(
-        script,
-        "# mine\nexport \"A=b\"\nexport \"B=\\\"\\`x\\`\\\\$HOME\""
-    );
+    assert_eq!(script, "# mine\nexport \"A=b\"\nexport \"B=\\\"\\`x\\`\\\\$HOME\"");
 }
 
 #[test]
@@ -206,17 +190,8 @@ fn a_configuration_says_only_what_it_is_told_to() {
     let made = world.made(&["-f", "configuration", "--memory", "5", "--env", "A=b"]);
     assert_eq!(conf_of(made.clone()).to_line(), r#"{"memory":5}"#);
     assert_eq!(file_of(made, "runtime-config.sh"), "export \"A=b\"");
-    world
-        .bndl(&["-f", "configuration", "--endpoint", "e"])
-        .failed(2, "no name for a new one");
-    let conf = world.conf(&[
-        "-f",
-        "configuration",
-        "--endpoint",
-        "e",
-        "--component",
-        "web",
-    ]);
+    world.bndl(&["-f", "configuration", "--endpoint", "e"]).failed(2, "no name for a new one");
+    let conf = world.conf(&["-f", "configuration", "--endpoint", "e", "--component", "web"]);
     let expected = r#"{"web":{"endpoints":{"e":{"bind-protocol":"tcp","bind-port":0}}}}"#;
     assert_eq!(said(&conf, "components"), expected);
 }
@@ -236,10 +211,7 @@ roles += data
         conf.at("annotations.a").map(|a| a.as_str().expect("text")),
         Some("back\\slash \"quoted\" é")
     );
-    assert_eq!(
-        conf.at("annotations.b").map(|b| b.as_str().expect("text")),
-        Some("multi\nline")
-    );
+    assert_eq!(conf.at("annotations.b").map(|b| b.as_str().expect("text")), Some("multi\nline"));
     world.write("shop.zip", world.made(&["shop"]));
     assert_eq!(world.conf(&["shop.zip"]), conf);
 }
@@ -248,24 +220,18 @@ roles += data
 fn wrong_usage_ends_with_two_and_says_what_is_right() {
     let world = World::with_shop();
     let cases: [(&[&str], &str); 9] = [
-        (&["--annotation", "x"], "it has no ="),
+        (&["--annotation", "x"], "KEY=VALUE"),
         (&["--volume", "x"], "NAME=PATH"),
         (&["--component", "x"], "--component must follow"),
         (&["--endpoint", "e", "--acl", "[7000]"], "tcp:[7000]"),
-        (
-            &["--endpoint", "e", "--acl", "ftp:/x"],
-            "a family is http, tcp or udp",
-        ),
-        (
-            &["--endpoint", "e", "--acl", "tcp:/x"],
-            "ports are written tcp:[7000, 7001]",
-        ),
-        (&["--memory", "much"], "no size"),
+        (&["--endpoint", "e", "--acl", "ftp:/x"], "a family is http, tcp or udp"),
+        (&["--endpoint", "e", "--acl", "tcp:/x"], "ports are written tcp:[7000, 7001]"),
+        (&["--memory", "much"], "a size is written"),
         (&["--endpiont", "x"], "--endpoint"),
         (&["-f", "oci-bundle"], "possible values"),
     ];
-    for (arguments, told) in cases {
+    for (arguments, message) in cases {
         let all: Vec<&str> = ["shop"].iter().chain(arguments).copied().collect();
-        world.bndl(&all).failed(2, told);
+        world.bndl(&all).failed(2, message);
     }
 }

@@ -10,11 +10,7 @@ use crate::world::{World, conf_of, paths, said};
 
 /// Whether the tools for images are there.
 fn tools() -> bool {
-    let all = [
-        ("umoci", "umoci"),
-        ("skopeo", "skopeo"),
-        ("busybox", "busybox-static"),
-    ];
+    let all = [("umoci", "umoci"), ("skopeo", "skopeo"), ("busybox", "busybox-static")];
     all.iter().all(|(tool, package)| have(tool, package))
 }
 
@@ -51,16 +47,10 @@ fn an_image_becomes_a_bundle_that_says_what_the_image_says() {
         ("name", "\"feed\""),
         ("tags", "[\"4.2\"]"),
         ("annotations.org.example.team", "\"feeds\""),
-        (
-            "annotations.com.lightbend.conductr.oci-image-tags.feed",
-            "\"4.2\"",
-        ),
+        ("annotations.com.lightbend.conductr.oci-image-tags.feed", "\"4.2\""),
         ("components.feed.file-system-type", "\"oci-image\""),
         ("components.feed.start-command", "[]"),
-        (
-            "components.feed.volumes",
-            "{\"volume-var-lib-feed\":\"/var/lib/feed\"}",
-        ),
+        ("components.feed.volumes", "{\"volume-var-lib-feed\":\"/var/lib/feed\"}"),
         (
             "components.feed.endpoints.feed-udp-53",
             r#"{"bind-protocol":"udp","bind-port":53,"service-name":"feed-udp-53"}"#,
@@ -77,14 +67,8 @@ fn an_image_becomes_a_bundle_that_says_what_the_image_says() {
     }
     let names = paths(made);
     assert_eq!(names[0], "feed/bundle.conf");
-    assert!(
-        names.contains(&"feed/feed/oci-layout".to_owned()),
-        "{names:?}"
-    );
-    assert!(
-        names.contains(&"feed/feed/refs/4.2".to_owned()),
-        "{names:?}"
-    );
+    assert!(names.contains(&"feed/feed/oci-layout".to_owned()), "{names:?}");
+    assert!(names.contains(&"feed/feed/refs/4.2".to_owned()), "{names:?}");
 }
 
 #[test]
@@ -121,12 +105,7 @@ fn unpack_as_current_engines_save(world: &World) {
         world.write(&format!("new/{path}"), bytes);
         Value::from(path)
     };
-    let layers = list[0]["Layers"]
-        .as_array()
-        .expect("a list")
-        .iter()
-        .map(blob)
-        .collect::<Vec<_>>();
+    let layers = list[0]["Layers"].as_array().expect("a list").iter().map(blob).collect::<Vec<_>>();
     let manifest = json!([{
         "Config": blob(&list[0]["Config"]),
         "RepoTags": list[0]["RepoTags"],
@@ -148,10 +127,7 @@ fn a_layout_is_the_same_bundle_as_folder_and_as_tar() {
     let conf = conf_of(made.clone());
     assert_eq!(said(&conf, "name"), "\"bundle\"");
     assert_eq!(
-        said(
-            &conf,
-            "annotations.com.lightbend.conductr.oci-image-tags.component"
-        ),
+        said(&conf, "annotations.com.lightbend.conductr.oci-image-tags.component"),
         "\"4.2\""
     );
     assert!(paths(made).contains(&"bundle/component/refs/4.2".to_owned()));
@@ -182,13 +158,13 @@ fn other_tools_find_the_same_files_in_the_image_of_a_bundle() {
             "set -e
              rm -rf out && mkdir out && bndl --no-shazar {source} | tar x -C out
              umoci unpack --rootless --image out/{image}:4.2 theirs-{source}
-             skopeo inspect oci:out/{image}:4.2 > told.json
+             skopeo inspect oci:out/{image}:4.2 > shown.json
              cmp b/rootfs/bin/busybox theirs-{source}/rootfs/bin/busybox
              readlink theirs-{source}/rootfs/bin/sh",
         ));
         assert_eq!((ran.code, ran.text()), (0, "busybox\n"), "{ran:?}");
-        let told: Value = serde_json::from_slice(&world.read("told.json")).expect("JSON");
-        assert_eq!(told["Labels"]["org.example.team"], "feeds");
+        let shown: Value = serde_json::from_slice(&world.read("shown.json")).expect("JSON");
+        assert_eq!(shown["Labels"]["org.example.team"], "feeds");
     }
 }
 
@@ -198,40 +174,20 @@ fn flags_take_the_place_of_what_the_image_says() {
         return;
     }
     let world = world();
-    let conf = world.conf(&[
-        "feed.tar",
-        "--endpoint",
-        "web",
-        "--bind-port",
-        "80",
-        "--tag",
-        "x",
-    ]);
+    let conf = world.conf(&["feed.tar", "--endpoint", "web", "--bind-port", "80", "--tag", "x"]);
     let command = said(&conf, "components.bundle-status.start-command");
-    assert!(
-        command.contains("$WEB_HOST?") && !command.contains("FEED"),
-        "{command}"
-    );
+    assert!(command.contains("$WEB_HOST?") && !command.contains("FEED"), "{command}");
     assert_eq!(said(&conf, "tags"), "[\"x\"]");
     let conf = world.conf(&["feed.tar", "--no-default-endpoints", "--no-default-volumes"]);
     assert_eq!(said(&conf, "components.feed.endpoints"), "{}");
     assert_eq!(said(&conf, "components.feed.volumes"), "nothing");
     assert_eq!(said(&conf, "components.bundle-status"), "nothing");
-    let conf = world.conf(&[
-        "feed.tar",
-        "--check",
-        "$NEWS_TCP_7100_HOST",
-        "--name",
-        "news",
-    ]);
+    let conf = world.conf(&["feed.tar", "--check", "$NEWS_TCP_7100_HOST", "--name", "news"]);
     assert_eq!(
         said(&conf, "components.bundle-status.start-command"),
         r#"["check","$NEWS_TCP_7100_HOST"]"#
     );
-    assert_eq!(
-        said(&conf, "components.news.file-system-type"),
-        "\"oci-image\""
-    );
+    assert_eq!(said(&conf, "components.news.file-system-type"), "\"oci-image\"");
 }
 
 #[test]
@@ -240,31 +196,13 @@ fn the_wrong_image_is_refused_with_those_there_are() {
         return;
     }
     let world = world();
-    world
-        .bndl(&["feed.tar", "--image-tag", "5"])
-        .failed(3, "only registry:5000/team/feed:4.2");
-    world
-        .bndl(&["feed.tar", "--image-name", "food"])
-        .failed(3, "no image food:*");
-    world
-        .bndl(&["img", "--image-tag", "5"])
-        .failed(2, "the image has no tag 5, only 4.2");
-    world
-        .bndl(&["-f", "docker", "img"])
-        .failed(3, "img is no docker image");
-    world
-        .bndl(&["img", "--platform", "windows/amd64"])
-        .failed(2, "not made for windows/amd64");
+    world.bndl(&["feed.tar", "--image-tag", "5"]).failed(3, "only registry:5000/team/feed:4.2");
+    world.bndl(&["feed.tar", "--image-name", "food"]).failed(3, "no image food:*");
+    world.bndl(&["img", "--image-tag", "5"]).failed(2, "the image has no tag 5, only 4.2");
+    world.bndl(&["-f", "docker", "img"]).failed(3, "img is no docker image");
+    world.bndl(&["img", "--platform", "windows/amd64"]).failed(2, "not made for windows/amd64");
     assert_eq!(
-        world
-            .bndl(&[
-                "feed.tar",
-                "--image-name",
-                "team/feed",
-                "--image-tag",
-                "4.2"
-            ])
-            .code,
+        world.bndl(&["feed.tar", "--image-name", "team/feed", "--image-tag", "4.2"]).code,
         0
     );
 }
@@ -283,9 +221,7 @@ fn a_damaged_image_is_refused_by_the_name_of_the_blob() {
          printf x | dd of=$layer bs=1 seek=5000 conv=notrunc 2>/dev/null",
     );
     assert_eq!(damage.code, 0, "{}", damage.stderr);
-    world
-        .bndl(&["d"])
-        .failed(1, "is damaged: its contents hash to");
+    world.bndl(&["d"]).failed(1, "is damaged: its contents hash to");
     let ran = world.bndl(&["img", "-o", "x.zip"]);
     ran.failed(1, "is damaged: its contents hash to");
     assert!(!world.path("x.zip").exists());
@@ -319,13 +255,10 @@ fn of_several_platforms_this_machine_s_is_taken_and_told() {
         "annotations": image["annotations"],
     });
     let before = world.made(&["img"]);
-    world.write(
-        "img/index.json",
-        json!({ "schemaVersion": 2, "manifests": [entry] }).to_string(),
-    );
+    world.write("img/index.json", json!({ "schemaVersion": 2, "manifests": [entry] }).to_string());
     let ran = world.bndl(&["img"]);
-    let told = format!("the image is made for linux/s390x, linux/{here}: took linux/{here}\n");
-    assert_eq!((ran.code, ran.stderr), (0, told));
+    let shown = format!("the image is made for linux/s390x, linux/{here}: took linux/{here}\n");
+    assert_eq!((ran.code, ran.stderr), (0, shown));
     assert!(ran.stdout == before, "the list itself does not come along");
     assert!(world.made(&["img", "--platform", &format!("linux/{here}")]) == before);
 }

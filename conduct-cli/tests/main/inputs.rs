@@ -9,11 +9,7 @@ fn a_folder_becomes_one_folder_of_an_archive_with_the_descriptor_first() {
     let made = world.made(&["shop"]);
     let expected = ["shop/bundle.conf", "shop/a/file", "shop/web/bin/run"];
     assert_eq!(paths(made.clone()), expected);
-    let modes: Vec<u32> = archive(made)
-        .entries()
-        .iter()
-        .map(|entry| entry.mode.bits())
-        .collect();
+    let modes: Vec<u32> = archive(made).entries().iter().map(|entry| entry.mode.bits()).collect();
     assert_eq!(modes, [0o644, 0o644, 0o755]);
 }
 
@@ -42,21 +38,10 @@ fn the_same_bundle_comes_from_folder_zip_tar_and_pipes() {
          tar --format=v7 -cf old.tar shop && bndl --no-shazar shop > plain.tar",
     );
     assert_eq!(prepare.code, 0, "{}", prepare.stderr);
-    for source in [
-        "shop.zip",
-        "flat.tar",
-        "shop.tar",
-        "shop.tar.gz",
-        "old.tar",
-        "plain.tar",
-    ] {
+    for source in ["shop.zip", "flat.tar", "shop.tar", "shop.tar.gz", "old.tar", "plain.tar"] {
         assert!(world.made(&[source]) == made, "{source}");
         let piped = world.bndl_reading(source, &[]);
-        assert!(
-            piped.stdout == made,
-            "{source} through a pipe: {}",
-            piped.stderr
-        );
+        assert!(piped.stdout == made, "{source} through a pipe: {}", piped.stderr);
         let dash = world.bndl_reading(source, &["-"]);
         assert!(dash.stdout == made, "{source} as -");
     }
@@ -66,10 +51,7 @@ fn the_same_bundle_comes_from_folder_zip_tar_and_pipes() {
 fn a_plain_descriptor_becomes_a_bundle_of_itself() {
     let world = World::with_shop();
     world.write("any.txt", SHOP);
-    for made in [
-        world.made(&["any.txt"]),
-        world.bndl_reading("any.txt", &[]).stdout,
-    ] {
+    for made in [world.made(&["any.txt"]), world.bndl_reading("any.txt", &[]).stdout] {
         assert_eq!(paths(made.clone()), ["shop/bundle.conf"]);
         assert_eq!(said(&conf_of(made), "system"), "\"shop\"");
     }
@@ -95,11 +77,7 @@ fn a_configuration_may_be_nothing_at_all_or_a_script() {
     world.write("prod/runtime-config.sh", "export A=b\n");
     world.write("prod/secret.txt", "x");
     let made = world.made(&["-f", "configuration", "prod", "--name", "shop"]);
-    let expected = [
-        "shop/bundle.conf",
-        "shop/runtime-config.sh",
-        "shop/secret.txt",
-    ];
+    let expected = ["shop/bundle.conf", "shop/runtime-config.sh", "shop/secret.txt"];
     assert_eq!(paths(made), expected);
 }
 
@@ -120,13 +98,9 @@ fn what_is_no_material_is_refused_with_the_reason() {
     world.bndl(&["broken.zip"]).failed(1, "broken.zip");
     world.bndl(&["missing"]).failed(2, "could not read missing");
     world.bndl(&["bare"]).failed(1, "bare has no bundle.conf");
-    world
-        .bndl(&["-f", "docker", "bare"])
-        .failed(3, "no docker image");
+    world.bndl(&["-f", "docker", "bare"]).failed(3, "no docker image");
     world.bndl(&["-f", "oci-image", "bare"]).failed(2, "bare");
-    world
-        .bndl(&["-f", "docker", "words"])
-        .failed(3, "no docker image");
+    world.bndl(&["-f", "docker", "words"]).failed(3, "no docker image");
 }
 
 #[test]
@@ -134,9 +108,7 @@ fn links_and_devices_in_a_tar_are_refused_by_name() {
     let world = World::with_shop();
     let made = world.shell("ln -s /etc/passwd shop/web/link && tar cf link.tar shop && mkfifo p && tar cf pipe.tar p shop");
     assert_eq!(made.code, 0, "{}", made.stderr);
-    world
-        .bndl(&["link.tar"])
-        .failed(1, "shop/web/link is a link");
+    world.bndl(&["link.tar"]).failed(1, "shop/web/link is a link");
     world.bndl(&["-f", "bundle", "pipe.tar"]).failed(1, "link");
 }
 

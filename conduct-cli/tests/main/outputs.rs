@@ -10,13 +10,9 @@ use crate::world::{World, conf_of, said};
 fn a_file_is_replaced_only_by_a_whole_archive() {
     let world = World::with_shop();
     world.write("out.zip", "precious");
-    world
-        .bndl(&["shop", "-o", "out.zip", "--nr-of-cpus", "x"])
-        .failed(2, "no number");
+    world.bndl(&["shop", "-o", "out.zip", "--nr-of-cpus", "x"]).failed(2, "not a number");
     world.write("broken.conf", "name = shop");
-    world
-        .bndl(&["broken.conf", "-o", "out.zip"])
-        .failed(1, "missing");
+    world.bndl(&["broken.conf", "-o", "out.zip"]).failed(1, "missing");
     assert_eq!(world.read("out.zip"), b"precious");
     let made = world.made(&["shop"]);
     assert!(world.made(&["shop", "-o", "out.zip"]).is_empty());
@@ -45,9 +41,7 @@ fn an_archive_can_be_edited_in_its_place_and_through_a_link() {
     assert_eq!(said(&conf_of(world.read("shop.zip")), "memory"), "5");
     assert!(world.path("link.zip").is_symlink());
     world.made(&["shop", "-o", "/dev/null"]);
-    world
-        .bndl(&["shop", "-o", "missing/out.zip"])
-        .failed(1, "could not write to missing");
+    world.bndl(&["shop", "-o", "missing/out.zip"]).failed(1, "could not write to missing");
 }
 
 #[test]
@@ -65,18 +59,9 @@ fn nobody_reading_any_more_is_no_failure() {
         drop(child.stdout.take());
         let output = child.wait_with_output().expect("it ends");
         assert_eq!(output.status.code(), Some(0), "{arguments:?}");
-        assert!(
-            output.stderr.is_empty(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        assert!(output.stderr.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
     }
-    assert_eq!(
-        world
-            .shell("bndl shop -o shop.zip; bndl inspect shop.zip | true")
-            .stderr,
-        ""
-    );
+    assert_eq!(world.shell("bndl shop -o shop.zip; bndl inspect shop.zip | true").stderr, "");
 }
 
 #[test]
@@ -86,16 +71,10 @@ fn a_terminal_is_spared_archives_and_gets_colour_if_it_wants() {
     }
     let world = World::with_shop();
     let on_terminal = |line: &str| {
-        world.shell(&format!(
-            "TERM=xterm script -qec '{line}; echo code $?' /dev/null < /dev/null"
-        ))
+        world.shell(&format!("TERM=xterm script -qec '{line}; echo code $?' /dev/null < /dev/null"))
     };
     let ran = on_terminal("bndl shop");
-    assert!(
-        ran.text()
-            .contains("an archive cannot be shown on a terminal"),
-        "{ran:?}"
-    );
+    assert!(ran.text().contains("an archive is not written to a terminal"), "{ran:?}");
     assert!(ran.text().contains("code 2"), "{ran:?}");
     assert!(ran.text().contains("\u{1b}[1;31merror:"), "{ran:?}");
     let plain = on_terminal("NO_COLOR=1 bndl shop");

@@ -27,8 +27,5 @@ fn a_descriptor_alone_is_made_in_a_pipe() {
     let ran = world.shell("cat shop/bundle.conf | bndl --name other > a.zip && bndl inspect a.zip");
     assert!(ran.text().starts_with("other  bundle  "), "{ran:?}");
     let ran = world.shell("bndl -f configuration --env A=b < /dev/null | bndl inspect -");
-    assert!(
-        ran.text().starts_with("(no name)  configuration  "),
-        "{ran:?}"
-    );
+    assert!(ran.text().starts_with("(no name)  configuration  "), "{ran:?}");
 }

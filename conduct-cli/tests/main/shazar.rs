@@ -11,17 +11,10 @@ fn a_folder_is_named_by_its_digest_and_its_path_printed() {
     let ran = world.run("shazar", &["shop"]);
     assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
     let path = ran.text().strip_suffix('\n').expect("a line");
-    let name: ArchiveName = path
-        .strip_prefix("./")
-        .expect("here")
-        .parse()
-        .expect("a digest");
+    let name: ArchiveName = path.strip_prefix("./").expect("here").parse().expect("a digest");
     let bytes = world.read(path);
     let (archive, trailer) = bytes.split_at(bytes.len() - 73);
-    assert_eq!(
-        (name.label.as_str(), name.digest),
-        ("shop", Digest::of(archive))
-    );
+    assert_eq!((name.label.as_str(), name.digest), ("shop", Digest::of(archive)));
     assert_eq!(trailer, format!("\nsha-256/{}", name.digest).as_bytes());
     assert_eq!(paths(bytes), ["shop/bundle.conf", "shop/web/bin/run"]);
     std::fs::create_dir(world.path("out")).expect("a folder");
@@ -49,7 +42,5 @@ fn a_tar_becomes_a_zip() {
     world.write("no.tar", "words");
     assert_eq!(world.shell("shazar < no.tar").code, 2);
     assert_eq!(world.shell("ln -s x shop/l; tar c shop | shazar").code, 1);
-    world
-        .run("shazar", &["missing"])
-        .failed(1, "could not read missing");
+    world.run("shazar", &["missing"]).failed(1, "could not read missing");
 }

@@ -39,7 +39,7 @@ fn proxies_of_the_environment_are_asked_but_for_what_needs_none() {
     );
     let address = format!("http://{}", proxy.address());
     let ask = |variables: &[(&str, &str)], more: &[&str]| {
-        let arguments = [&["info", "-o", "table", "--host", "cluster.invalid"], more].concat();
+        let arguments = [&["info", "-o", "columns", "--host", "cluster.invalid"], more].concat();
         conduct(&world, variables, &arguments)
     };
     let plain = ("HTTP_PROXY", address.as_str());
@@ -50,19 +50,12 @@ fn proxies_of_the_environment_are_asked_but_for_what_needs_none() {
     conduct(&world, &[plain], &file).failed(1, "sold out");
     let through = proxy.lines();
     let asked = |what: &str| through.iter().any(|line| line == what);
-    assert!(
-        asked("GET http://cluster.invalid:9005/v2/bundles"),
-        "{through:?}"
-    );
+    assert!(asked("GET http://cluster.invalid:9005/v2/bundles"), "{through:?}");
     assert!(asked("CONNECT cluster.invalid:9005"), "{through:?}");
     assert!(asked("GET http://files.invalid/shop.zip"), "{through:?}");
 
     // Without a proxy nobody is called so.
-    for variables in [
-        &[][..],
-        &[secure],
-        &[plain, ("NO_PROXY", "other,cluster.invalid")],
-    ] {
+    for variables in [&[][..], &[secure], &[plain, ("NO_PROXY", "other,cluster.invalid")]] {
         ask(variables, &[]).failed(6, "no node answers");
     }
     let node = Fake::new("> GET /v2/bundles\n< 200 application/json\n[]");
@@ -91,14 +84,8 @@ fn who_is_asked_is_said_by_flags_then_variables_then_files() {
     for (variables, flags) in [
         (&[("CONDUCTR_PORT", port)][..], &[][..]),
         (&[("CONDUCTR_PORT", port), ("CONDUCTR_IP", right)], &[]),
-        (
-            &[("CONDUCTR_HOST", right), ("CONDUCTR_IP", wrong)],
-            &["--port", port],
-        ),
-        (
-            &[("CONDUCTR_HOST", wrong), ("CONDUCTR_PORT", "1")],
-            &["--ip", right, "-p", port],
-        ),
+        (&[("CONDUCTR_HOST", right), ("CONDUCTR_IP", wrong)], &["--port", port]),
+        (&[("CONDUCTR_HOST", wrong), ("CONDUCTR_PORT", "1")], &["--ip", right, "-p", port]),
         (
             &[("CONDUCTR_SCHEME", "https"), ("CONDUCTR_PORT", port)],
             &["--scheme", "http", "--host", right],
@@ -106,11 +93,8 @@ fn who_is_asked_is_said_by_flags_then_variables_then_files() {
     ] {
         assert_eq!(ask(variables, flags), usual, "{variables:?} {flags:?}");
     }
-    let variables = [
-        ("CONDUCTR_PORT", port),
-        ("CONDUCTR_BASE_PATH", "/below"),
-        ("CONDUCTR_API_VERSION", "1"),
-    ];
+    let variables =
+        [("CONDUCTR_PORT", port), ("CONDUCTR_BASE_PATH", "/below"), ("CONDUCTR_API_VERSION", "1")];
     assert_eq!(ask(&variables, &[]), below);
     conduct(&world, &[("CONDUCTR_PORT", "many")], &["members"]).failed(2, "CONDUCTR_PORT");
 
@@ -118,20 +102,15 @@ fn who_is_asked_is_said_by_flags_then_variables_then_files() {
     let sandbox = format!("{{\"hosts\": [\"127.0.0.1:{port}\"]}}");
     world.write(".conductr/tmp/sandbox.json", sandbox);
     assert_eq!(ask(&[], &[]), usual);
-    world.write(
-        ".conductr/tmp/sandbox.json",
-        r#"{"hosts": ["127.0.0.1:1"]}"#,
-    );
+    world.write(".conductr/tmp/sandbox.json", r#"{"hosts": ["127.0.0.1:1"]}"#);
     assert_eq!(ask(&[], &["--port", port]), usual, "a flag counts for more");
     let settings = format!("conductr {{ hosts = \"127.0.0.1\", port = {port} }}");
     world.write(".conductr/settings.conf", &settings);
     assert_eq!(ask(&[], &[]), usual);
     world.write("mine.conf", &settings);
     let mine = world.path("mine.conf").display().to_string();
-    let elsewhere = [
-        ("CONDUCTR_CLI_SETTINGS_DIR", "/nowhere"),
-        ("CONDUCTR_CUSTOM_SETTINGS_FILE", &mine),
-    ];
+    let elsewhere =
+        [("CONDUCTR_CLI_SETTINGS_DIR", "/nowhere"), ("CONDUCTR_CUSTOM_SETTINGS_FILE", &mine)];
     assert_eq!(ask(&elsewhere, &[]), usual);
     let flags = ["--custom-settings-file", &mine];
     assert_eq!(ask(&elsewhere[..1], &flags), usual);
@@ -192,9 +171,7 @@ fn a_bundle_comes_from_the_web_and_the_next_time_from_where_it_was_kept() {
     let world = World::with_shop();
     world.made(&["shop", "-o", "shop.zip"]);
     let web = file_server(world.path("shop.zip"), 1);
-    let node = Fake::new(&format!(
-        "> POST /v2/bundles\n< 200 application/json\n{LOADED}"
-    ));
+    let node = Fake::new(&format!("> POST /v2/bundles\n< 200 application/json\n{LOADED}"));
     let here = node.address().to_string();
     let url = format!("http://{web}/shop.zip");
     let load = |variables: &[(&str, &str)], more: &[&str]| {
@@ -219,16 +196,14 @@ fn a_bundle_comes_from_the_web_and_the_next_time_from_where_it_was_kept() {
     load(&[chosen], &[]).failed(1, "not secure");
     load(&[], &["--configuration-resolve-cache-dir", &open]).failed(1, "not secure");
     world.chmod("open", 0o700);
-    load(&[chosen, offline], &[]).failed(3, "was never fetched");
+    load(&[chosen, offline], &[]).failed(3, "was never downloaded");
 }
 
 #[test]
 fn the_first_version_of_the_api_is_told_in_fields_what_the_second_reads_in_texts() {
     let world = World::with_shop();
     let answer = format!("< 200 application/json\n{LOADED}\n");
-    let node = Fake::new(&format!(
-        "> POST /bundles\n{answer}> POST /v2/bundles\n{answer}"
-    ));
+    let node = Fake::new(&format!("> POST /bundles\n{answer}> POST /v2/bundles\n{answer}"));
     let here = node.address().to_string();
     let names = |version: &str| {
         let arguments = ["load", "shop", "--no-wait", "--memory", "1MiB", "--host"];
@@ -244,10 +219,7 @@ fn the_first_version_of_the_api_is_told_in_fields_what_the_second_reads_in_texts
     let (first, body) = names("1");
     let fields = "nrOfCpus memory diskSpace roles bundleName system";
     assert_eq!(first, format!("{fields} bundle configuration"));
-    assert!(
-        body.contains("name=\"memory\"\r\n\r\n1048576\r\n"),
-        "the overlay counts"
-    );
+    assert!(body.contains("name=\"memory\"\r\n\r\n1048576\r\n"), "the overlay counts");
     let (second, _) = names("2");
     assert_eq!(second, "bundleConf bundleConfOverlay bundle configuration");
     let affinity = ["run", "a", "--affinity", "b", "--api-version", "1"];
@@ -285,9 +257,6 @@ fn a_password_of_the_settings_file_goes_over_tls_to_its_host_alone() {
     let seen = other.seen().pop().expect("it was asked");
     assert!(!seen.headers.contains_key("authorization"));
 
-    world.write(
-        ".conductr/settings.conf",
-        entry.replace("ca.pem", "gone.pem"),
-    );
+    world.write(".conductr/settings.conf", entry.replace("ca.pem", "gone.pem"));
     conduct(&world, &[], &["info", "--host", &here]).failed(1, "gone.pem");
 }

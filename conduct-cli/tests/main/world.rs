@@ -44,9 +44,7 @@ pub(crate) struct Ran {
 
 impl World {
     pub(crate) fn new() -> World {
-        World {
-            home: tempfile::tempdir().expect("a folder"),
-        }
+        World { home: tempfile::tempdir().expect("a folder") }
     }
 
     /// With the folder `shop`, which is a bundle.
@@ -126,11 +124,8 @@ impl World {
 
     pub(crate) fn finish(&self, command: &mut Command) -> Ran {
         let ran = command.output();
-        let Output {
-            status,
-            stdout,
-            stderr,
-        } = ran.unwrap_or_else(|error| panic!("could not run {command:?}: {error}"));
+        let Output { status, stdout, stderr } =
+            ran.unwrap_or_else(|error| panic!("could not run {command:?}: {error}"));
         Ran {
             code: status.code().unwrap_or(-1),
             stdout,
@@ -146,13 +141,9 @@ impl Ran {
 
     /// It ended with this number and says this.
     #[track_caller]
-    pub(crate) fn failed(&self, code: i32, told: &str) {
+    pub(crate) fn failed(&self, code: i32, message: &str) {
         assert_eq!(self.code, code, "{self:?}");
-        assert!(
-            self.stderr.contains(told),
-            "{told:?} is not in: {}",
-            self.stderr
-        );
+        assert!(self.stderr.contains(message), "{message:?} is not in: {}", self.stderr);
         assert!(self.stdout.is_empty(), "a failure has no result");
     }
 }
@@ -169,11 +160,7 @@ pub(crate) fn conf_of(bytes: Vec<u8>) -> Value {
 /// The paths in an archive, in its order.
 pub(crate) fn paths(bytes: Vec<u8>) -> Vec<String> {
     let archive = archive(bytes);
-    archive
-        .entries()
-        .iter()
-        .map(|entry| entry.path.to_string())
-        .collect()
+    archive.entries().iter().map(|entry| entry.path.to_string()).collect()
 }
 
 /// The text of a file below the root of an archive.
@@ -186,16 +173,12 @@ pub(crate) fn file_of(bytes: Vec<u8>, path: &str) -> String {
 /// What a value says at a path, on one line.
 #[track_caller]
 pub(crate) fn said(conf: &Value, path: &str) -> String {
-    conf.at(path)
-        .map_or_else(|| "nothing".to_owned(), Value::to_line)
+    conf.at(path).map_or_else(|| "nothing".to_owned(), Value::to_line)
 }
 
 /// The programs of this package before all others.
 pub(crate) fn path_with_programs() -> OsString {
-    let programs = Path::new(env!("CARGO_BIN_EXE_bndl"))
-        .parent()
-        .expect("a folder")
-        .to_owned();
+    let programs = Path::new(env!("CARGO_BIN_EXE_bndl")).parent().expect("a folder").to_owned();
     let others = std::env::var_os("PATH").unwrap_or_default();
     let all = std::iter::once(programs).chain(std::env::split_paths(&others));
     std::env::join_paths(all).expect("no colon in a path")

@@ -1,29 +1,28 @@
-//! `conductd config`: the settings that are in effect.
-
 use std::io::Write;
 use std::process::ExitCode;
 
-use super::Place;
-use crate::settings::{SETTINGS, variable};
+use crate::process::stdout;
+use crate::settings::{self, SettingsArgs};
 
-/// Show the settings that are in effect, and where each comes from
+/// Show the current settings, and where each was set
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Show the settings (also without this)
+    /// Show the settings (the default)
     #[arg(long)]
     show: bool,
-    /// Explain every setting instead, as a page of documentation
+    /// Print the documentation of all settings instead
     #[arg(long, conflicts_with = "show")]
     reference: bool,
 }
 
-pub(crate) fn run(args: &Args, place: &Place) -> anyhow::Result<ExitCode> {
-    let mut out = super::stdout();
+pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
+    let mut out = stdout();
     if args.reference {
         out.write_all(reference().as_bytes())?;
         return Ok(ExitCode::SUCCESS);
     }
-    let effective = place.sources().read()?;
+    let effective = settings.sources().read()?;
+    // Fails where they cannot be used.
     effective.settings()?;
     for [path, value, origin] in effective.lines()? {
         writeln!(out, "{path} = {value}  # {origin}")?;
@@ -35,16 +34,18 @@ pub(crate) fn run(args: &Args, place: &Place) -> anyhow::Result<ExitCode> {
 fn reference() -> String {
     let mut page = String::from(
         "# Settings of `conductd`\n\n\
-         Settings stand in a HOCON file (`--config FILE`), in the environment, and on the command \
-         line (`-Dsetting=value`); the later wins. `conductd config` shows what is in effect and \
-         where each value comes from. Unknown settings are errors.\n\n\
-         | setting | default | environment | what it is |\n|---|---|---|---|\n",
+         Settings are read from a HOCON file (`--config FILE`), the environment, and the command \
+         line (`-Dsetting=value`); the later wins. `conductd config` shows the current ones and \
+         where each was set. Unknown settings are errors.\n\n\
+         | setting | default | environment | meaning |\n|---|---|---|---|\n",
     );
-    for setting in SETTINGS {
-        let (path, default, what) = (setting.path, setting.default, setting.what);
-        let variable = variable(path);
+    for setting in settings::all() {
         page.push_str(&format!(
-            "| `{path}` | `{default}` | `{variable}` | {what} |\n"
+            "| `{}` | `{}` | `{}` | {} |\n",
+            setting.path,
+            setting.default,
+            setting.variable(),
+            setting.help
         ));
     }
     page
@@ -60,7 +61,7 @@ mod tests {
         let page = std::fs::read_to_string(path).unwrap_or_default();
         assert!(
             page == reference(),
-            "make it anew with: cargo run -p conductd -- config --reference > docs/reference/settings.md"
+            "update it with: cargo run -p conductd -- config --reference > docs/reference/settings.md"
         );
     }
 }

@@ -1,82 +1,60 @@
-//! `conductd drain` and `conductd undrain`: the daemon of this machine gives its instances away,
-//! and gets some again.
-
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use super::{EXIT_NOT_IN_TIME, Place};
-use crate::local::{self, Ending, Order};
+use crate::admin::{self, AdminRequest, Outcome};
+use crate::process::stdout;
+use crate::settings::SettingsArgs;
 
-/// Move this node's instances to others, give it no new ones, and wait until it has none
+/// Accepted, and not reached in time.
+const EXIT_TIMED_OUT: u8 = 4;
+
+/// Move the instances of this node to other nodes, and wait until none is left
 ///
-/// Each is replaced elsewhere before it ends, one after the other. The node stays a member, keeps
-/// its vote and its archives, and takes instances again after: conductd undrain
+/// Each instance is replaced before it ends, one after the other. The node stays a member, and gets
+/// instances again after: conductd undrain
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// How many seconds to wait; what is left by then goes on moving
+    /// How many seconds to wait. Instances that are left then are still being moved
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     wait_timeout: u32,
-    /// Stop the daemon once it has no instances, as when the machine is to be switched off; the
-    /// others expect it back
+    /// Stop the daemon when no instance is left. The other nodes expect it back
     #[arg(long)]
     stop: bool,
 }
 
-/// Give this node instances again
-#[derive(clap::Args)]
-pub(crate) struct UndrainArgs {}
-
-pub(crate) fn run(args: &Args, place: &Place) -> anyhow::Result<ExitCode> {
-    let settings = place.settings()?;
-    let order = match args.stop {
-        true => Order::Shutdown,
-        false => Order::Drain,
+pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
+    let state_dir = settings.read()?.state_dir;
+    let request = match args.stop {
+        true => AdminRequest::Shutdown,
+        false => AdminRequest::Drain,
     };
-    let limit = Duration::from_secs(args.wait_timeout.into());
-    let ending = local::ask(&settings.state_dir, order, limit, remaining)?;
-    let mut out = super::stdout();
-    match (ending, args.stop) {
-        (Ending::NotInTime(left), _) => return not_in_time(left),
-        (Ending::Done, true) => {
-            local::gone(&settings.state_dir)?;
-            writeln!(out, "The daemon has stopped; its node is expected back.")?;
-        }
-        (Ending::Done, false) => {
-            writeln!(out, "This node has no instances and gets none.")?;
-            writeln!(
-                std::io::stderr(),
-                "Give it instances again with: conductd undrain"
-            )?;
-        }
+    let time_max = Duration::from_secs(args.wait_timeout.into());
+    if let Outcome::TimedOut(left) = admin::request(&state_dir, request, time_max, print_left)? {
+        return timed_out(left);
+    }
+    if args.stop {
+        admin::wait_for_end(&state_dir)?;
+        writeln!(stdout(), "The daemon has stopped; its node is expected back.")?;
+    } else {
+        writeln!(stdout(), "This node has no instances and gets none.")?;
+        writeln!(std::io::stderr(), "Give it instances again with: conductd undrain")?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn undo(_: &UndrainArgs, place: &Place) -> anyhow::Result<ExitCode> {
-    let settings = place.settings()?;
-    let limit = Duration::from_secs(30);
-    match local::ask(&settings.state_dir, Order::Undrain, limit, remaining)? {
-        Ending::Done => writeln!(super::stdout(), "This node gets instances again.")?,
-        Ending::NotInTime(left) => return not_in_time(left),
-    }
-    Ok(ExitCode::SUCCESS)
+pub(super) fn print_left(count: usize) -> anyhow::Result<()> {
+    Ok(writeln!(std::io::stderr(), "  {} left", instances(count))?)
 }
 
-/// Talk, not result: a line for each change.
-pub(super) fn remaining(left: usize) -> anyhow::Result<()> {
-    let instances = instances(left);
-    Ok(writeln!(std::io::stderr(), "  {instances} left")?)
-}
-
-pub(super) fn not_in_time(left: usize) -> anyhow::Result<ExitCode> {
-    let instances = instances(left);
+pub(super) fn timed_out(left: usize) -> anyhow::Result<ExitCode> {
     writeln!(
         std::io::stderr(),
-        "error: time is up with {instances} left\n  \
-         they stay until another node can take them; see: conduct why BUNDLE"
+        "error: time is up with {} left\n  \
+         they stay until another node has room; see: conduct why BUNDLE",
+        instances(left)
     )?;
-    Ok(ExitCode::from(EXIT_NOT_IN_TIME))
+    Ok(ExitCode::from(EXIT_TIMED_OUT))
 }
 
 fn instances(count: usize) -> String {

@@ -1,113 +1,70 @@
-//! `conductd join`: become a node of a cluster.
-
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use conduct_net::{Identity, IdentityRequest, JoinToken, Welcome};
+use conduct_net::{CertificateRequest, JoinToken};
 
-use super::Place;
-use crate::clock;
-use crate::desk::Hospitality;
-use crate::keys::{Keys, KeysError};
-use crate::seeds::Seeds;
-use crate::settings::Settings;
+use crate::identity::{Keys, KeysError};
+use crate::joining::{WelcomeMessage, write_seeds};
+use crate::process::stdout;
+use crate::settings::SettingsArgs;
 
 const CLUSTER_PORT: u16 = 9004;
 const TOKEN_BYTES_MAX: u64 = 4096;
 
-/// Join a cluster with a token that one of its nodes made; join again where the certificate has ended
+/// Join a cluster with a token of one of its nodes
+///
+/// Also used by a node whose certificate has expired, and by an agent with other names or another duty
+/// than it has joined with: it is the same node afterwards.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The node that made the token: address, or address:port
     #[arg(value_name = "NODE")]
     node: String,
-    /// A file that holds the token, or - for standard input
+    /// A file with the token, or - for standard input
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
-    /// The token itself; a file or the environment keeps it out of the list of processes
+    /// The token itself. Others can read it in the list of processes: prefer a file or the environment
     #[arg(long, env = "CONDUCT_JOIN_TOKEN", hide_env_values = true)]
     token: Option<String>,
 }
 
-pub(crate) fn run(args: &Args, place: &Place) -> anyhow::Result<ExitCode> {
-    let settings = place.settings()?;
-    let node = address(&args.node)?;
+pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
+    let settings = settings.read()?;
+    let node = parse_address(&args.node)?;
     let keys = Keys::of(&settings.state_dir);
-    // A token is good for one try: whatever stands against it is found out first.
-    let request = request(&keys, &settings)?;
-    keys.prepare()?;
+    let names = settings.certificate_names();
+    // A token works once, so everything that can fail here is checked before it is used.
+    let request = match keys.identity() {
+        Err(KeysError::NoNode(_)) => CertificateRequest::new(&names)?,
+        Ok(outdated) if !outdated.is_valid_for(&names) => outdated.request_renewal(&names)?,
+        Ok(_) => return Err(KeysError::Exists(keys.folder().to_owned()).into()),
+        Err(error) => return Err(error.into()),
+    };
+    keys.check_writable()?;
     let token: JoinToken = read_token(args)?.parse()?;
-    let own = SocketAddr::new(settings.ip, settings.cluster_port);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    let welcome = runtime
-        .block_on(conduct_net::join(own, node, &token, request.bytes()))
-        .with_context(|| format!("{node} did not let this node in"))?;
-    let told: Hospitality =
-        serde_json::from_slice(&welcome.message).context("the member's welcome makes no sense")?;
-    Seeds::of(&settings.state_dir).write(&told.members)?;
-    let identity = request.keep(&keys, welcome)?;
-    let mut out = super::stdout();
+    let runtime = tokio::runtime::Runtime::new()?;
+    let join = conduct_net::join(settings.cluster_address(), node, &token, request.der());
+    let welcome =
+        runtime.block_on(join).with_context(|| format!("{node} did not accept this node"))?;
+    let message: WelcomeMessage =
+        serde_json::from_slice(&welcome.message).context("the answer is not understood")?;
+    let identity = request.complete(welcome.certificate, welcome.authority)?;
+    write_seeds(&settings.state_dir, &message.members)?;
+    if let Some(key) = message.secrets_key {
+        keys.store_secrets_key(&key)?;
+    }
+    keys.store(&identity)?;
+    let mut out = stdout();
     writeln!(out, "node     {}", identity.node())?;
-    writeln!(out, "cluster  {}", identity.authority_digest())?;
+    writeln!(out, "cluster  {}", identity.cluster())?;
     writeln!(std::io::stderr(), "Start it with: conductd run")?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// What the authority is asked to sign.
-enum Request {
-    /// For a node that there was not before.
-    New(IdentityRequest),
-    /// For one that was away until its certificate had ended.
-    Again { node: Identity, bytes: Vec<u8> },
-}
-
-fn request(keys: &Keys, settings: &Settings) -> anyhow::Result<Request> {
-    match keys.identity() {
-        Err(KeysError::Missing { .. }) => Ok(Request::New(IdentityRequest::make()?)),
-        Err(why) => Err(why.into()),
-        Ok(node) if clock::wall() >= node.validity().ends() => {
-            let bytes = node.renewal_request()?;
-            Ok(Request::Again { node, bytes })
-        }
-        Ok(_) => {
-            let folder = settings.state_dir.join("keys");
-            Err(KeysError::Present { folder }.into())
-        }
-    }
-}
-
-impl Request {
-    fn bytes(&self) -> &[u8] {
-        match self {
-            Request::New(request) => request.request(),
-            Request::Again { bytes, .. } => bytes,
-        }
-    }
-
-    fn keep(self, keys: &Keys, welcome: Welcome) -> anyhow::Result<Identity> {
-        match self {
-            Request::New(request) => {
-                let identity = request.signed(welcome.certificate, welcome.authority)?;
-                keys.write(&identity)?;
-                Ok(identity)
-            }
-            Request::Again { node, .. } => {
-                let renewed = node
-                    .renewed(welcome.certificate)
-                    .context("the certificate is not one of this node's cluster")?;
-                keys.renew(&renewed)?;
-                Ok(renewed)
-            }
-        }
-    }
-}
-
-fn address(text: &str) -> anyhow::Result<SocketAddr> {
+fn parse_address(text: &str) -> anyhow::Result<SocketAddr> {
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, CLUSTER_PORT));
     }
@@ -120,9 +77,9 @@ fn read_token(args: &Args) -> anyhow::Result<String> {
     let mut text = String::new();
     match (&args.token_file, &args.token) {
         (None, Some(token)) => text.push_str(token),
-        (None, None) => anyhow::bail!(
-            "no token was given: write --token-file FILE, or --token-file - and paste it"
-        ),
+        (None, None) => {
+            anyhow::bail!("no token: write --token-file FILE, or --token-file - and paste it")
+        }
         (Some(path), _) if path.as_os_str() == "-" => {
             std::io::stdin()
                 .take(TOKEN_BYTES_MAX)
@@ -144,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_node_is_named_with_or_without_its_port() {
-        let parsed = |text| address(text).map(|it| it.to_string()).ok();
+        let parsed = |text| parse_address(text).map(|it| it.to_string()).ok();
         assert_eq!(parsed("10.0.0.1").as_deref(), Some("10.0.0.1:9004"));
         assert_eq!(parsed("10.0.0.1:7").as_deref(), Some("10.0.0.1:7"));
         assert_eq!(parsed("::1").as_deref(), Some("[::1]:9004"));

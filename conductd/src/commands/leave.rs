@@ -1,47 +1,43 @@
-//! `conductd leave`: this node leaves its cluster for good.
-
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use super::Place;
-use super::drain::{not_in_time, remaining};
-use crate::keys::Keys;
-use crate::local::{self, Ending, Order};
+use super::drain::{print_left, timed_out};
+use crate::admin::{self, AdminRequest, Outcome};
+use crate::identity::Keys;
+use crate::process::stdout;
+use crate::settings::SettingsArgs;
 
-/// Leave the cluster for good: give instances and vote away, then end the daemon
+/// Leave the cluster for good: move all instances away, then end the daemon
 ///
-/// The state folder is of no further use afterwards; to come back, the machine joins as a new node.
+/// The state folder cannot be used again. To come back, the machine joins as a new node.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// How many seconds to wait; it leaves even if nobody waits for it
+    /// How many seconds to wait. The node leaves even if the command does not wait for it
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     wait_timeout: u32,
-    /// Leave even though this folder holds the cluster's authority: the key must have been copied
+    /// Leave although this node has the cluster's authority. Copy its key before
     #[arg(long)]
     yes: bool,
 }
 
-pub(crate) fn run(args: &Args, place: &Place) -> anyhow::Result<ExitCode> {
-    let settings = place.settings()?;
-    let keys = Keys::of(&settings.state_dir);
-    if !args.yes && keys.authority().is_ok() {
+pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
+    let state_dir = settings.read()?.state_dir;
+    let keys = Keys::of(&state_dir);
+    if !args.yes && matches!(keys.authority(), Ok(Some(_))) {
         anyhow::bail!(
-            "{folder}/keys holds the authority of the cluster: without it nobody new is let in\n  \
+            "{} has the authority of the cluster: without it no new node can join\n  \
              copy authority.pem and authority.key to a node that stays, then: conductd leave --yes",
-            folder = settings.state_dir.display()
+            keys.folder().display()
         );
     }
-    let limit = Duration::from_secs(args.wait_timeout.into());
-    match local::ask(&settings.state_dir, Order::Leave, limit, remaining)? {
-        Ending::NotInTime(left) => not_in_time(left),
-        Ending::Done => {
-            local::gone(&settings.state_dir)?;
-            let folder = settings.state_dir.display();
-            writeln!(
-                super::stdout(),
-                "This node has left its cluster; {folder} is of no further use."
-            )?;
+    let time_max = Duration::from_secs(args.wait_timeout.into());
+    match admin::request(&state_dir, AdminRequest::Leave, time_max, print_left)? {
+        Outcome::TimedOut(left) => timed_out(left),
+        Outcome::Done => {
+            admin::wait_for_end(&state_dir)?;
+            let folder = state_dir.display();
+            writeln!(stdout(), "This node has left its cluster; {folder} is of no further use.")?;
             Ok(ExitCode::SUCCESS)
         }
     }

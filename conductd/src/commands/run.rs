@@ -1,164 +1,305 @@
-//! `conductd run`: the node itself.
-
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Context;
-use conduct_http::Server;
-use conduct_ingress::Ingress;
+use conduct_http::{NodeHandle, Services};
+use conduct_net::{JoinHandler, Net};
+use conduct_node::{ArchiveEvent, Config};
+use conduct_runtime::Runtime;
+use prometheus_client::registry::Registry;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
+use tracing_subscriber::EnvFilter;
 
-use super::Place;
-use crate::daemon::Ended;
-use crate::ending::{Why, Words, become_newer};
-use crate::ingress;
-use crate::settings::Settings;
-use crate::sockets::Sockets;
-use crate::start::{Ready, start};
-use crate::watchdog::{self, Beat};
-use crate::{home, left, local, log, notify};
+use crate::archives::Archives;
+use crate::audit::Audit;
+use crate::audit_files::AuditFiles;
+use crate::clock::Alarm;
+use crate::identity::{self, Keys, Renewal, ServerIdentity, Signer};
+use crate::joining::{BootstrapPermit, RefusedTries, TokenHandler, Tokens, read_seeds};
+use crate::node_loop::{EffectHandlers, Ended, Inputs, NodeLoop, StartedNode};
+use crate::peer_server::PeerHandler;
+use crate::peers::ClusterJournal;
+use crate::process::{Heartbeat, Signals, StopReason, notify_service_manager};
+use crate::records::Records;
+use crate::runtime::InstanceSignals;
+use crate::secrets::{Decrypter, Secrets};
+use crate::servers::{SOCKETS_VARIABLE, Servers, Sockets};
+use crate::settings::SettingsArgs;
+use crate::settings::{LogFormat, Settings};
+use crate::state_dir::{Reserve, StateDir, mark_left, refuse_left};
+use crate::trace::Trace;
+use crate::transfers::Transfers;
+use crate::{cuts, first_login, process, runtime};
 
-/// What a supervisor takes for "start me again".
+/// Service managers start the daemon again.
 const EXIT_PANICKED: u8 = 70;
 
-/// How long callers that were let in may take to get their answers when the daemon ends.
-const ANSWERS_TIME_MAX: Duration = Duration::from_secs(3);
+/// Events that wait for the node. When the queue is full, senders wait; datagrams are dropped.
+const NET_EVENTS_MAX: usize = 4096;
+const EVENTS_MAX: usize = 1024;
 
-/// Run the node
+/// Run the node; the same as without a command
 #[derive(Default, clap::Args)]
 pub(crate) struct Args {
-    /// Write what happens into a file, a JSON document a line; the simulator checks it, with
-    /// --check FILE
+    /// Record inputs and effects of the node in this file; check it with: conduct-sim --check FILE
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: &Args, place: &Place) -> anyhow::Result<ExitCode> {
-    let settings = place.settings()?;
-    log::start(&settings);
-    left::check(&settings.state_dir)?;
-    // Asked before anybody can replace the file: afterwards the kernel calls it deleted.
+pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
+    let settings = settings.read()?;
+    start_log(&settings);
+    process::forbid_core_dumps().context("could not switch off core dumps")?;
+    refuse_left(&settings.state_dir)?;
+    // Later the file may have been replaced, and the kernel would call it deleted.
     let program = std::env::current_exe().context("this program has no path")?;
-    // Before anything else is touched: a port that is taken ends it here.
+    // A port that is in use ends the daemon before it touches anything else.
     let sockets = Sockets::open(&settings)?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let (ended, why) = runtime.block_on(serve(&settings, args, &sockets, &program))?;
-    // Whatever still runs is in nobody's service any more.
+    let node = run_node(&settings, args.trace.as_deref(), &sockets, &program);
+    let (ended, reason) = runtime.block_on(node)?;
     runtime.shutdown_background();
-    if why == Why::Upgrade && ended == Ended::Stopped {
-        match become_newer(&program, &sockets)? {}
+    if (&ended, reason) == (&Ended::Stopped, StopReason::Upgrade) {
+        let kept = sockets.keep_open().context("could not keep the sockets open")?;
+        match process::exec(&program, (SOCKETS_VARIABLE, kept))? {}
     }
-    Ok(match ended {
-        Ended::Stopped => ExitCode::SUCCESS,
+    match ended {
+        Ended::Stopped => Ok(ExitCode::SUCCESS),
         Ended::Left => {
-            left::note(&settings.state_dir)?;
-            ExitCode::SUCCESS
+            mark_left(&settings.state_dir)?;
+            Ok(ExitCode::SUCCESS)
         }
-        Ended::Refused(why) => anyhow::bail!("the cluster does not let this node in: {why}"),
-        Ended::Panicked(_) => ExitCode::from(EXIT_PANICKED),
-    })
+        Ended::Refused(reason) => anyhow::bail!("the cluster does not accept this node: {reason}"),
+        Ended::Panicked => Ok(ExitCode::from(EXIT_PANICKED)),
+    }
 }
 
-/// Runs until it is told to end. Instances go on under their leases.
-async fn serve(
+fn start_log(settings: &Settings) {
+    let level = settings.log_level;
+    // Dependencies log warnings only. The target `audit` says who changed what, at any level.
+    let filter = EnvFilter::new(format!(
+        "warn,conductd={level},conduct_node={level},conduct_net={level},conduct_runtime={level},\
+         conduct_http={level},cluster={level},audit=info"
+    ));
+    let is_terminal = std::io::stderr().is_terminal();
+    let log = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_ansi(is_terminal)
+        .with_writer(std::io::stderr);
+    match settings.log_format {
+        LogFormat::Human => log.with_target(false).init(),
+        LogFormat::Auto if is_terminal => log.with_target(false).init(),
+        LogFormat::Auto | LogFormat::Json => {
+            log.json().flatten_event(true).with_current_span(false).init();
+        }
+    }
+}
+
+/// Starts everything, runs until the node or a signal ends it, and stops in the opposite order.
+async fn run_node(
     settings: &Settings,
-    args: &Args,
+    trace: Option<&Path>,
     sockets: &Sockets,
     program: &Path,
-) -> anyhow::Result<(Ended, Why)> {
-    let mut words = Words::listen(program.to_owned())?;
-    let (doors, loop_) = (CancellationToken::new(), CancellationToken::new());
-    let beat = Beat::default();
-    let home = home::start()?;
-    let trace = args.trace.as_deref();
-    let started = start(settings, trace, home.clone(), beat.clone(), loop_.clone());
-    let ready = match started.await? {
-        Ok(ready) => ready,
-        Err(panicked) => return Ok((Ended::Panicked(panicked), Why::Stop)),
-    };
-    let Ready {
-        daemon,
-        sources,
-        services,
-        net,
-        kept_events,
-        folder,
-    } = ready;
-    let reserved_ports = settings
-        .ingress
-        .as_ref()
-        .map(|open| ingress::reserved(settings, open));
-    let reserved_ports = reserved_ports.unwrap_or_default();
-    let interfaces = settings.interfaces.over(conduct_http::Settings {
-        reserved_ports: reserved_ports.clone(),
-        archive_bytes_max: settings.archive_bytes_max,
-        archive_folder: settings.state_dir.join("archives"),
-        build: env!("CARGO_PKG_VERSION").to_owned(),
-        ..conduct_http::Settings::default()
-    });
-    let local = local::serve(&settings.state_dir, services.node.clone(), &doors)?;
-    let ingress = match (&settings.ingress, sockets.ingress_listeners()?) {
-        (Some(open), Some(listeners)) => {
-            let node = services.node.clone();
-            let proxies = Arc::clone(&services.proxies);
-            let served = open.served.clone();
-            Some(ingress::start(
-                served,
-                reserved_ports,
-                listeners,
-                node,
-                proxies,
-                &doors,
-            )?)
-        }
-        _ => None,
-    };
-    let listeners = sockets.listeners()?;
-    let server = Arc::new(conduct_http::serve(services, interfaces, listeners, &doors));
-    let kept = Arc::clone(&server);
-    kept_events.send_replace(Some(Arc::new(move |query| kept.events(&query))));
-    watchdog::watch(beat)?;
-    notify::tell("READY=1");
+) -> anyhow::Result<(Ended, StopReason)> {
+    let mut signals = Signals::listen(program.to_owned())?;
+    let loop_runtime = start_loop_thread()?;
+    let heartbeat = Heartbeat::default();
+    let shutdown = CancellationToken::new();
 
-    let mut running = home.spawn(daemon.run(sources));
-    let (ended, why) = tokio::select! {
-        ended = &mut running => (ended, Why::Stop),
-        why = words.next() => {
-            tracing::info!(?why, "stopping; instances go on under their leases");
-            notify::tell(if why == Why::Stop { "STOPPING=1" } else { "RELOADING=1" });
-            let closing = close(&doors, &server, ingress.as_ref(), &loop_);
-            (tokio::join!(running, closing).0, why)
+    // What is on disk.
+    let state_dir = StateDir::lock(&settings.state_dir)?;
+    let keys = Keys::of(state_dir.path());
+    let (identity, authority) =
+        identity::load(&keys, settings.certificate_life, &settings.certificate_names())?;
+    let secrets_key = keys.secrets_key()?.filter(|_| settings.duty.is_core());
+    let own = identity.node();
+    let trace = trace.map(|file| Trace::open(file, own)).transpose()?;
+    let archives = Archives::open(&state_dir, settings.archive_bytes_max)?;
+    let (archive_events, archive_inputs) = mpsc::channel(EVENTS_MAX);
+    let stored = archives.list()?;
+    let stored = ArchiveEvent::Holdings { archives: stored };
+    archive_events.send(stored).await?;
+    let free_bytes = archives.free_bytes()?;
+    archive_events.send(ArchiveEvent::Space { free_bytes }).await?;
+    let (written, record_inputs) = mpsc::unbounded_channel();
+    let report = move |outcome| {
+        // Fails only when the daemon ends.
+        let _ = written.send(outcome);
+    };
+    let reserve = Reserve::new(&state_dir);
+    let audit_files = AuditFiles::open(state_dir.path().join("audit"), own, reserve.clone())?;
+    let (records, restored) = Records::open(&state_dir, reserve, report)?;
+
+    // The node, before anything has left this machine.
+    let config = node_config(settings, own)?;
+    let (may_bootstrap, has_seeds) = (config.may_bootstrap, !config.seeds.is_empty());
+    let Some(node) = StartedNode::start(config, state_dir.path(), restored) else {
+        return Ok((Ended::Panicked, StopReason::Stop));
+    };
+    let (handle, ends) = NodeHandle::new(node.view());
+    let views = handle.views();
+    let host = settings.cluster_address().ip();
+    let audit = Audit::new(audit_files, handle.clone(), host, settings.duty);
+    if may_bootstrap {
+        tokio::spawn(BootstrapPermit::of(state_dir.path()).remove_after_use(views.clone()));
+    } else if !has_seeds && views.borrow().voters.is_empty() {
+        tracing::error!(
+            "this node has the keys of an existing cluster, knows none of its members, and waits for \
+             one; name a member in conduct.seeds, or for a new cluster move keys/ away and run: \
+             conductd init"
+        );
+    }
+
+    // The network.
+    let transfers = Transfers::new(archives, archive_events);
+    let (events, read_events) = watch::channel(None);
+    let (net_events, net_inputs) = mpsc::channel(NET_EVENTS_MAX);
+    let runs = state_dir.path().join("runs");
+    let join_handler = authority.clone().map(|authority| {
+        Arc::new(TokenHandler {
+            audit: audit.clone(),
+            tokens: Tokens::of(state_dir.path()),
+            authority,
+            own: settings.cluster_address(),
+            views: views.clone(),
+            tries: RefusedTries::default(),
+        }) as Arc<dyn JoinHandler>
+    });
+    let signer = authority.clone().map(|authority| Signer { authority, views: views.clone() });
+    let decrypter = secrets_key.clone().map(|key| Decrypter { key, views: views.clone() });
+    let net = conduct_net::Config {
+        bind: settings.cluster_address(),
+        identity: identity.clone(),
+        revoked: node.view().objects.revoked_nodes(),
+        archives: Arc::new(transfers.clone()),
+        join_handler,
+        request_handler: Arc::new(PeerHandler {
+            audit: audit.clone(),
+            runs: runs.clone(),
+            events: read_events,
+            signer,
+            decrypter: decrypter.clone(),
+            transfers: transfers.clone(),
+        }),
+        packet_runtime: loop_runtime.clone(),
+    };
+    let net = Net::open(net, net_events)?;
+    transfers.connect(net.clone());
+    if let Some(file) = &settings.cut_file {
+        cuts::follow(file.clone(), net.clone());
+    }
+    audit.connect(net.clone());
+    let mut registry = Registry::default();
+    let (server_identity, server) = ServerIdentity::new(&identity)?;
+    let names = settings.certificate_names();
+    let renewal = Renewal { keys, names, server, net: net.clone(), authority, views };
+    tokio::spawn(renewal.run(identity, identity::end_gauge(&mut registry)));
+
+    // Instances.
+    let (runtime_events, runtime_inputs) = mpsc::channel(EVENTS_MAX);
+    let secrets = Secrets { decrypter, views: handle.views(), net: net.clone() };
+    let runtime = runtime::config(settings, transfers.clone(), secrets.clone())?;
+    let runtime = Runtime::open(runtime, runtime_events).await?;
+    tokio::spawn(secrets.keep_current(runtime.clone()));
+    tokio::spawn(transfers.clone().verify_regularly());
+
+    // The loop, and the servers in front of it.
+    let (closed_ports, closed_port_inputs) = mpsc::channel(EVENTS_MAX);
+    let handlers = EffectHandlers {
+        net: net.clone(),
+        closed_ports,
+        records,
+        runtime: runtime.clone(),
+        transfers: transfers.clone(),
+        events: ends.events,
+        views: ends.views,
+    };
+    let alarm = Alarm::new(&loop_runtime)?;
+    let node = NodeLoop::new(node, handlers, alarm, heartbeat.clone(), trace, &mut registry);
+    let inputs = Inputs {
+        net: net_inputs,
+        closed_ports: closed_port_inputs,
+        requests: ends.requests,
+        runtime: runtime_inputs,
+        archives: archive_inputs,
+        records: record_inputs,
+        shutdown: shutdown.clone(),
+    };
+    let uploads = Arc::new(transfers);
+    let services = Services {
+        node: handle,
+        audit: Arc::new(audit.clone()),
+        secrets_key: secrets_key.map(|key| Arc::new(key) as _),
+        uploads: Arc::clone(&uploads) as _,
+        archives: uploads,
+        journal: Arc::new(ClusterJournal { own, net: net.clone(), runs }),
+        signals: Arc::new(InstanceSignals(runtime)),
+        registry,
+    };
+    first_login::store(&settings.state_dir, &services.node, &audit)?;
+    let servers = Servers::start(settings, sockets, services, server_identity, audit.clone())?;
+    events.send_replace(Some(servers.events()));
+    process::start_watchdog(heartbeat)?;
+    let mut running = loop_runtime.spawn(node.run(inputs));
+    notify_service_manager("READY=1");
+
+    let (ended, reason) = tokio::select! {
+        ended = &mut running => (ended, StopReason::Stop),
+        reason = signals.stop_reason() => {
+            tracing::info!(?reason, "daemon stops, instances go on");
+            notify_service_manager(match reason {
+                StopReason::Stop => "STOPPING=1",
+                StopReason::Upgrade => "RELOADING=1",
+            });
+            servers.stop().await;
+            shutdown.cancel();
+            (running.await, reason)
         }
     };
-    let ended = ended.context("the loop of the daemon panicked")?;
-    doors.cancel();
-    local.ended().await;
+    servers.finish().await;
+    audit.close().await;
     net.close().await;
-    drop(folder);
-    Ok((ended, why))
+    drop(state_dir);
+    Ok((ended.context("the loop of the node panicked")?, reason))
 }
 
-/// Callers that were let in get their answers; then the loop ends.
-async fn close(
-    doors: &CancellationToken,
-    server: &Server,
-    ingress: Option<&Ingress>,
-    loop_: &CancellationToken,
-) {
-    doors.cancel();
-    let answered = async {
-        server.ended().await;
-        if let Some(ingress) = ingress {
-            ingress.ended().await;
-        }
-    };
-    if tokio::time::timeout(ANSWERS_TIME_MAX, answered)
-        .await
-        .is_err()
-    {
-        tracing::warn!("some callers do not get an answer any more");
+/// The node has a thread of its own, which also handles packets: probes are answered without a change
+/// of threads, and callers cannot delay them.
+fn start_loop_thread() -> std::io::Result<Handle> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+    let thread = std::thread::Builder::new().name("loop".to_owned());
+    thread.spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+    Ok(handle)
+}
+
+fn node_config(settings: &Settings, key: conduct_model::NodeKey) -> anyhow::Result<Config> {
+    let address = settings.cluster_address();
+    let mut seeds = settings.seeds.clone();
+    // A node that asks only itself would never join.
+    seeds.retain(|seed| *seed != address);
+    if seeds.is_empty() {
+        seeds = read_seeds(&settings.state_dir)?;
     }
-    loop_.cancel();
+    Ok(Config {
+        duty: settings.duty,
+        roles: settings.roles.clone(),
+        capacity: runtime::capacity(settings.capacity, &settings.state_dir),
+        kinds: runtime::component_kinds(settings),
+        role_matching: settings.role_matching,
+        profile: settings.profile,
+        nr_of_replicas: settings.replicas,
+        start_timeout: settings.start_timeout,
+        stop_grace: settings.stop_grace,
+        retain: settings.retain,
+        seeds,
+        may_bootstrap: BootstrapPermit::of(&settings.state_dir).exists()?,
+        build: env!("CARGO_PKG_VERSION").to_owned(),
+        ..Config::local(key, address)
+    })
 }

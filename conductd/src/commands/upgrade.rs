@@ -1,7 +1,4 @@
-//! `conductd upgrade`: the program on the disk takes the place of the one that runs.
-
 use std::io::Write;
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -9,60 +6,48 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::Place;
+use crate::process::stdout;
+use crate::settings::SettingsArgs;
+use crate::state_dir::daemon_pid;
 
-const WAIT_MAX: Duration = Duration::from_secs(20);
-const LOOK_SPAN: Duration = Duration::from_millis(50);
+const TIME_MAX: Duration = Duration::from_secs(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Let the program on the disk take the place of the daemon that runs: no caller is refused, no
-/// instance restarts
+/// Replace the running daemon by the program on the disk; instances and callers notice nothing
 #[derive(clap::Args)]
 pub(crate) struct Args {}
 
-pub(crate) fn run(_: &Args, place: &Place) -> anyhow::Result<ExitCode> {
-    let settings = place.settings()?;
-    let folder = settings.state_dir.display();
-    let pid = conduct_store::holder(&settings.state_dir)?
+pub(crate) fn run(settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
+    let state_dir = settings.read()?.state_dir;
+    let folder = state_dir.display();
+    let pid = daemon_pid(&state_dir)?
         .with_context(|| format!("no daemon runs on {folder}; start it with: conductd run"))?;
-    let before = life(pid)?;
+    let before = program_addresses(pid)?;
     kill(Pid::from_raw(pid as i32), Signal::SIGUSR2)
-        .with_context(|| format!("daemon {pid} cannot be told"))?;
-    let deadline = Instant::now() + WAIT_MAX;
+        .with_context(|| format!("could not signal daemon {pid}"))?;
+    let deadline = Instant::now() + TIME_MAX;
     while Instant::now() < deadline {
-        std::thread::sleep(LOOK_SPAN);
-        // The same process with another program in it: it holds the folder in a new life.
-        match life(pid) {
-            // Only then can it be asked for anything again.
-            Ok(now) if now != before && holds(&settings.state_dir, pid)? => {
-                writeln!(
-                    super::stdout(),
-                    "daemon {pid} now runs conductd {}",
-                    env!("CARGO_PKG_VERSION")
-                )?;
-                return Ok(ExitCode::SUCCESS);
-            }
-            Ok(_) => {}
-            Err(_) if conduct_store::holder(&settings.state_dir)?.is_none() => {}
-            Err(why) => return Err(why),
+        std::thread::sleep(CHECK_INTERVAL);
+        // The new program is ready for the next command once it has locked the folder.
+        if program_addresses(pid)? != before && daemon_pid(&state_dir)? == Some(pid) {
+            let version = env!("CARGO_PKG_VERSION");
+            writeln!(stdout(), "daemon {pid} now runs conductd {version}")?;
+            return Ok(ExitCode::SUCCESS);
         }
     }
     anyhow::bail!(
-        "daemon {pid} still runs as before after {} s; its log says why",
-        WAIT_MAX.as_secs()
+        "daemon {pid} still runs the old program after {} s; see its log",
+        TIME_MAX.as_secs()
     )
 }
 
-fn holds(state_dir: &Path, pid: u32) -> anyhow::Result<bool> {
-    Ok(conduct_store::holder(state_dir)? == Some(pid))
-}
-
-/// What differs after an exec and stays the same otherwise: where the kernel put the program.
-fn life(pid: u32) -> anyhow::Result<String> {
+/// Where the kernel has put the program of a process. An exec changes that, and not the process number.
+fn program_addresses(pid: u32) -> anyhow::Result<String> {
     let path = format!("/proc/{pid}/stat");
     let stat = std::fs::read_to_string(&path)
-        .with_context(|| format!("daemon {pid} is gone (cannot read {path})"))?;
+        .with_context(|| format!("daemon {pid} has ended (could not read {path}); see its log"))?;
     let after_name = stat.rsplit_once(')').map_or("", |(_, after)| after);
-    // startcode, endcode and startstack: an exec draws them anew.
-    let places: Vec<&str> = after_name.split_whitespace().skip(23).take(3).collect();
-    Ok(places.join(" "))
+    // startcode, endcode and startstack.
+    let addresses: Vec<&str> = after_name.split_whitespace().skip(23).take(3).collect();
+    Ok(addresses.join(" "))
 }

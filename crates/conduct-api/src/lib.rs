@@ -1,45 +1,42 @@
-//! What the HTTP interfaces say, shared by the daemon that says it and the programs that read it.
+//! The control API as data: what server and clients send each other.
 //!
-//! Every shape is one that old clients parse, so field names, number formats and even the number
-//! of colons in a line of an event stream are promises. Fields that old clients do not know come
-//! after theirs.
-//!
-//! * state: [`Bundle`], [`Member`], [`Agent`], [`ServiceHost`], each in a module of its subject
-//! * what was asked and what became of it: [`Accepted`], [`LogLine`], [`EventLine`], [`Why`]
-//! * what proxies have to know: [`Routes`]
-//! * how a person names a bundle: [`resolve`]
-//! * how events travel: [`sse`]
-//! * how archives travel: [`multipart`]
+//! Clients of the original product parse these types, so field names, number formats and even the
+//! number of colons in a line of an event stream are fixed. Fields that those clients do not know
+//! come after theirs. When a field is missing, it is read as empty: during an upgrade, a client
+//! talks to nodes of several versions.
 
-mod accepted;
-mod acl;
-mod address;
-mod agent;
-mod bundle;
-mod host;
-mod line;
-mod member;
-mod number;
-mod routes;
-mod timestamp;
-mod why;
+mod audit;
+mod bundles;
+mod logs;
+mod members;
+pub mod paths;
+mod resolve;
+mod routing;
+mod sse;
+mod tokens;
+mod values;
 
-pub mod multipart;
-pub mod resolve;
-pub mod sse;
-
-pub use accepted::Accepted;
-pub use acl::{Acl, AclError, HttpAcl, HttpRequest, PortAcl};
-pub use address::{AgentObserver, Observer, TextUid, UniqueAddress, agent_uri, member_uri};
-pub use agent::{Agent, AgentResources};
-pub use bundle::{
-    Attributes, Bundle, BundleConfig, BundleEndpoint, Execution, ExecutionPorts, Installation,
-    Scale,
+pub use audit::{AuditEntry, AuditQuery, AuditResult, AuditVerification, INCOMPLETE_HEADER};
+pub use bundles::{
+    Accepted, Attributes, Bundle, BundleConfig, BundleEndpoint, Execution, ExecutionPorts,
+    Installation, LoadQuery, Scale, ScaleQuery, Why, WhyNode,
 };
-pub use host::ServiceHost;
-pub use line::{EventLine, LogLine, Stream};
-pub use member::{Member, MemberDetail, MemberStatus, Members, Unreachable, Voters};
-pub use number::Cpus;
-pub use routes::{ExposedEndpoint, Routes, ServerAddress};
-pub use timestamp::{Timestamp, TimestampError};
-pub use why::{Why, WhyNode};
+pub use logs::{
+    EventLine, EventQuery, LogLine, LogPage, LogPart, LogPosition, LogPositions, LogQuery,
+    LogRequest, LogStream,
+};
+pub use members::{
+    Agent, AgentObserver, AgentResources, Done, Member, MemberDetail, Members, RemovalQuery,
+    TextUid, UniqueAddress, Unreachable, Voters,
+};
+pub use resolve::{Named, Unresolved, resolve};
+pub use routing::{
+    Acl, AclError, ExposedEndpoint, HttpAcl, HttpRequest, PortAcl, Routes, ServerAddress,
+    ServiceHost,
+};
+pub use sse::{Frame, FrameReader};
+pub use tokens::{Access, Login, LoginError, NewToken, SecretInfo, Token, TokenRequest};
+pub use values::{Cpus, Timestamp, TimestampError, quoted};
+
+/// The header of an error response that holds its code, for programs. The body is for people.
+pub const ERROR_CODE_HEADER: &str = "conduct-error";

@@ -1,144 +1,90 @@
-//! How a person names a bundle: by its id, the beginning of its id, its name, its name and tag, or
-//! the beginning of its name.
-//!
-//! The first of these that anything answers to decides, so that a whole name is never ambiguous
-//! with a longer one.
+//! Finds the bundle that a person names: by id, name, `name:tag`, or the beginning of an id or name.
 
 use conduct_model::BundleId;
 
-/// What a bundle can be named by.
+use crate::values::quoted;
+
 #[derive(Clone, Copy, Debug)]
 pub struct Named<'a> {
-    /// Its id.
     pub id: BundleId,
-    /// Its name.
     pub name: &'a str,
-    /// Its tags.
     pub tags: &'a [String],
 }
 
-/// Why a reference names no bundle. The texts quote it without anything that could be syntax to a
-/// terminal or a log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unresolved {
-    /// None answers to it.
-    #[error("no bundle was found for '{}'", quoted(reference))]
-    Unknown {
-        /// What was asked for.
-        reference: String,
-    },
-    /// Several do.
-    #[error(
-        "'{}' is ambiguous, it could be any of {}",
-        quoted(reference),
-        listed(candidates)
-    )]
-    Ambiguous {
-        /// What was asked for.
-        reference: String,
-        /// Which answer to it.
-        candidates: Vec<BundleId>,
-    },
+    #[error("no bundle was found for {}", quoted(reference))]
+    Unknown { reference: String },
+    #[error("{} is ambiguous, it could be any of {}", quoted(reference), listed(candidates))]
+    Ambiguous { reference: String, candidates: Vec<BundleId> },
 }
 
-/// The fewest digits that name a bundle by its id.
-pub const ID_CHARS_MIN: usize = 7;
+/// The fewest hex digits that name a bundle.
+const ID_CHARS_MIN: usize = 7;
+/// No id and no name is longer.
+const REFERENCE_CHARS_MAX: usize = 512;
+const CANDIDATES_SHOWN_MAX: usize = 20;
 
-/// A longer text cannot name anything: names have a bound, and so have ids.
-pub const REFERENCE_CHARS_MAX: usize = 512;
-
-/// Candidates that a person can still read.
-const LISTED_MAX: usize = 20;
-const QUOTED_CHARS_MAX: usize = 128;
-
-/// Finds the one bundle that answers to `reference`.
-#[expect(
-    clippy::needless_pass_by_value,
-    reason = "an iterator is cheap to clone and is walked several times"
-)]
+/// Finds the one bundle that `reference` means. The ways to name a bundle are tried one after the
+/// other, so that a complete name is never ambiguous with a longer one.
 pub fn resolve<'a>(
     reference: &str,
-    bundles: impl Iterator<Item = Named<'a>> + Clone,
+    bundles: impl Iterator<Item = Named<'a>>,
 ) -> Result<BundleId, Unresolved> {
-    let unknown = || Unresolved::Unknown {
-        reference: reference.to_owned(),
+    let bundles: Vec<Named<'a>> = match reference.len() {
+        1..=REFERENCE_CHARS_MAX => bundles.collect(),
+        _ => Vec::new(),
     };
-    if reference.is_empty() || reference.len() > REFERENCE_CHARS_MAX {
-        return Err(unknown());
-    }
-    let levels: [fn(&str, &Named<'_>) -> bool; 4] = [is_id, is_name, begins_id, begins_name];
-    for answers in levels {
-        let mut found: Vec<BundleId> = bundles
-            .clone()
-            .filter(|named| answers(reference, named))
-            .map(|it| it.id)
-            .collect();
+    let ways: [fn(&Named<'_>, &str) -> bool; 4] =
+        [has_id, has_name, has_id_prefix, has_name_prefix];
+    for is_named in ways {
+        let named = bundles.iter().filter(|it| is_named(it, reference));
+        let mut found: Vec<BundleId> = named.map(|it| it.id).collect();
         found.sort_unstable();
         match found.as_slice() {
             [] => {}
             [one] => return Ok(*one),
             _ => {
-                let reference = reference.to_owned();
                 return Err(Unresolved::Ambiguous {
-                    reference,
+                    reference: reference.to_owned(),
                     candidates: found,
                 });
             }
         }
     }
-    Err(unknown())
+    Err(Unresolved::Unknown { reference: reference.to_owned() })
 }
 
-/// The id that clients know, or both digests in full.
-fn is_id(reference: &str, named: &Named<'_>) -> bool {
-    let is = |id: String| id.eq_ignore_ascii_case(reference);
-    is(named.id.to_string()) || is(named.id.full())
+/// The id as clients know it, or both digests in full.
+fn has_id(bundle: &Named<'_>, reference: &str) -> bool {
+    let is_same = |id: String| id.eq_ignore_ascii_case(reference);
+    is_same(bundle.id.to_string()) || is_same(bundle.id.full())
 }
 
-/// A name, or a name and one of the tags behind a colon.
-fn is_name(reference: &str, named: &Named<'_>) -> bool {
-    let is_tagged =
-        |(name, tag): (&str, &str)| name == named.name && named.tags.iter().any(|it| it == tag);
-    reference == named.name || reference.split_once(':').is_some_and(is_tagged)
+fn has_name(bundle: &Named<'_>, reference: &str) -> bool {
+    let has_tag = |tag: &str| bundle.tags.iter().any(|it| it == tag);
+    let tagged = reference.split_once(':');
+    reference == bundle.name
+        || tagged.is_some_and(|(name, tag)| name == bundle.name && has_tag(tag))
 }
 
-/// The beginning of an id; where there is a dash, of both halves.
-fn begins_id(reference: &str, named: &Named<'_>) -> bool {
-    let first = reference
-        .split_once('-')
-        .map_or(reference, |(first, _)| first);
-    first.len() >= ID_CHARS_MIN && named.id.answers_to(reference)
+/// With a dash, the reference has a prefix of both halves of the id.
+fn has_id_prefix(bundle: &Named<'_>, reference: &str) -> bool {
+    let first = reference.split('-').next().unwrap_or(reference);
+    first.len() >= ID_CHARS_MIN && bundle.id.answers_to(reference)
 }
 
-fn begins_name(reference: &str, named: &Named<'_>) -> bool {
-    named.name.starts_with(reference)
-}
-
-fn quoted(reference: &str) -> String {
-    let mut text: String = reference
-        .chars()
-        .take(QUOTED_CHARS_MAX)
-        .map(|c| if c.is_control() { '\u{fffd}' } else { c })
-        .collect();
-    if reference.chars().nth(QUOTED_CHARS_MAX).is_some() {
-        text.push('…');
-    }
-    text
+fn has_name_prefix(bundle: &Named<'_>, reference: &str) -> bool {
+    bundle.name.starts_with(reference)
 }
 
 fn listed(candidates: &[BundleId]) -> String {
-    let shown: Vec<String> = candidates
-        .iter()
-        .take(LISTED_MAX)
-        .map(BundleId::to_string)
-        .collect();
-    let more = candidates.len().saturating_sub(LISTED_MAX);
-    let more = if more > 0 {
-        format!(" and {more} more")
-    } else {
-        String::new()
-    };
-    format!("{}{more}", shown.join(","))
+    let shown = candidates.iter().take(CANDIDATES_SHOWN_MAX);
+    let shown: Vec<String> = shown.map(BundleId::to_string).collect();
+    match candidates.len() - shown.len() {
+        0 => shown.join(","),
+        more => format!("{} and {more} more", shown.join(",")),
+    }
 }
 
 #[cfg(test)]
@@ -146,112 +92,69 @@ mod tests {
     use super::*;
     use conduct_model::Digest;
 
-    struct World(Vec<(BundleId, &'static str, Vec<String>)>);
-
-    impl World {
-        fn find(&self, reference: &str) -> Result<BundleId, Unresolved> {
-            let named = |(id, name, tags): &'_ (BundleId, &'static str, Vec<String>)| {
-                (*id, *name, tags.clone())
-            };
-            let all: Vec<_> = self.0.iter().map(named).collect();
-            resolve(
-                reference,
-                all.iter().map(|(id, name, tags)| Named {
-                    id: *id,
-                    name,
-                    tags,
-                }),
-            )
-        }
-    }
-
     fn id(text: &str) -> BundleId {
         BundleId::plain(Digest::of(text.as_bytes()))
     }
 
-    fn world() -> World {
-        let configured = BundleId::configured(Digest::of(b"shop"), Digest::of(b"prod"));
-        World(vec![
-            (id("shop"), "shop", vec!["1.0".to_owned()]),
-            (configured, "shop", vec!["2.0".to_owned()]),
-            (id("shopping"), "shopping", vec![]),
-            (id("visualizer"), "visualizer", vec![]),
-            (id("a"), "a", vec![]),
-        ])
+    fn configured() -> BundleId {
+        BundleId::configured(Digest::of(b"shop"), Digest::of(b"prod"))
+    }
+
+    fn find(reference: &str) -> Result<BundleId, Unresolved> {
+        let (first, second) = (["1.0".to_owned()], ["2.0".to_owned()]);
+        let bundle = |id, name, tags| Named { id, name, tags };
+        let bundles = [
+            bundle(id("shop"), "shop", &first[..]),
+            bundle(configured(), "shop", &second),
+            bundle(id("shopping"), "shopping", &[]),
+            bundle(id("visualizer"), "visualizer", &[]),
+            bundle(id("a"), "a", &[]),
+        ];
+        resolve(reference, bundles.into_iter())
     }
 
     #[test]
-    fn each_form_finds_its_one_bundle() {
-        let world = world();
-        let configured = world.0[1].0;
+    fn each_way_to_name_a_bundle_finds_it() {
+        let visualizer = id("visualizer");
         for (reference, found) in [
-            (id("visualizer").to_string(), id("visualizer")),
-            (id("visualizer").full(), id("visualizer")),
-            (
-                id("visualizer").to_string().to_uppercase(),
-                id("visualizer"),
-            ),
-            (id("visualizer").short(), id("visualizer")),
-            (configured.short(), configured),
-            (configured.to_string(), configured),
-            ("visualizer".to_owned(), id("visualizer")),
-            ("visual".to_owned(), id("visualizer")),
+            (visualizer.to_string(), visualizer),
+            (visualizer.full(), visualizer),
+            (visualizer.to_string().to_uppercase(), visualizer),
+            (visualizer.short(), visualizer),
+            (configured().short(), configured()),
+            (configured().to_string(), configured()),
+            ("visualizer".to_owned(), visualizer),
+            ("visual".to_owned(), visualizer),
             ("a".to_owned(), id("a")),
             ("shop:1.0".to_owned(), id("shop")),
-            ("shop:2.0".to_owned(), configured),
+            ("shop:2.0".to_owned(), configured()),
             ("shoppi".to_owned(), id("shopping")),
+            // The id of `shop` is also the first half of another one.
+            (id("shop").to_string(), id("shop")),
         ] {
-            assert_eq!(world.find(&reference), Ok(found), "{reference}");
+            assert_eq!(find(&reference), Ok(found), "{reference}");
         }
     }
 
     #[test]
-    fn a_whole_id_is_never_the_beginning_of_another() {
-        let world = world();
-        assert_eq!(world.find(&id("shop").to_string()), Ok(id("shop")));
-        let seven = world.find(&id("shop").short());
-        assert!(
-            matches!(seven, Err(Unresolved::Ambiguous { .. })),
-            "{seven:?}"
-        );
-    }
-
-    #[test]
-    fn a_name_that_two_have_is_ambiguous_and_both_are_named() {
-        let world = world();
-        let Err(ambiguous) = world.find("shop") else {
-            panic!("two are called shop")
-        };
-        let text = ambiguous.to_string();
+    fn an_ambiguous_name_lists_the_candidates() {
+        let text = find("shop").unwrap_err().to_string();
         assert!(text.starts_with("'shop' is ambiguous"), "{text}");
-        for (id, _, _) in &world.0[..2] {
+        for id in [id("shop"), configured()] {
             assert!(text.contains(&id.to_string()), "{text}");
         }
+        let seven = find(&id("shop").short());
+        assert!(matches!(seven, Err(Unresolved::Ambiguous { .. })), "{seven:?}");
     }
 
     #[test]
-    fn what_names_nothing_is_quoted_harmlessly() {
-        let world = world();
-        for reference in [
-            "",
-            "b",
-            "shop:3.0",
-            "6",
-            &"x".repeat(1_000_000),
-            "../shop",
-            "a\u{1b}[31m\n",
-        ] {
-            let Err(unknown) = world.find(reference) else {
-                panic!("{reference}")
-            };
-            let text = unknown.to_string();
-            assert!(text.starts_with("no bundle was found for '"), "{text}");
-            assert!(
-                text.len() < 1000 && !text.chars().any(char::is_control),
-                "{text}"
-            );
-        }
+    fn an_unknown_name_is_quoted_without_control_characters() {
         let six = &id("visualizer").to_string()[..6];
-        assert!(world.find(six).is_err(), "six digits are too few");
+        let long = "x".repeat(1_000_000);
+        for reference in ["", "b", "shop:3.0", six, &long, "../shop", "a\u{1b}[31m\n"] {
+            let text = find(reference).unwrap_err().to_string();
+            assert!(text.starts_with("no bundle was found for '"), "{text}");
+            assert!(text.len() < 1000 && !text.chars().any(char::is_control));
+        }
     }
 }

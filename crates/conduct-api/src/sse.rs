@@ -1,47 +1,34 @@
-//! Server-sent events: frames to text, and text to frames however it is cut.
+//! Server-sent events: frames to text, and text to frames, however it is cut into pieces.
 //!
-//! An old client cuts every line at its colon and takes it for a mistake when there is not exactly
-//! one. So nothing stands behind a colon that has one itself in the streams that old clients read,
-//! no line lacks one, and no blank follows it.
+//! The original client splits every line at its colon and fails unless there is exactly one. So in
+//! the streams that it reads each line has one colon, with no space behind it.
 
 use std::fmt::Write;
 
-/// What a stream carries between two blank lines.
+/// An event, or a heartbeat when it has neither name nor data.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Frame {
-    /// Where to go on after a reconnect.
+    /// Where to continue after a reconnect.
     pub id: Option<String>,
-    /// What happened; none for a heartbeat.
+    /// The name of the event.
     pub event: Option<String>,
-    /// To what.
     pub data: String,
-    /// How many milliseconds to wait before a reconnect.
+    /// Milliseconds to wait before a reconnect.
     pub retry: Option<u32>,
 }
 
-/// A line that is longer is not kept: no frame of ours comes near.
-pub const LINE_BYTES_MAX: usize = 1024 * 1024;
+/// Longer lines are dropped.
+const LINE_BYTES_MAX: usize = 1024 * 1024;
 
 impl Frame {
-    /// A frame that says no more than that the stream lives.
     pub const HEARTBEAT: &'static str = "data:\n\n";
 
-    /// An event with its data.
     pub fn event(event: impl Into<String>, data: impl Into<String>) -> Frame {
-        Frame {
-            event: Some(event.into()),
-            data: data.into(),
-            ..Frame::default()
-        }
+        Frame { event: Some(event.into()), data: data.into(), ..Frame::default() }
     }
 
-    /// Whether it only says that the stream lives.
-    pub fn is_heartbeat(&self) -> bool {
-        self.event.is_none() && self.data.is_empty()
-    }
-
-    /// As it travels. Line breaks within a field would begin another field; those of the data
-    /// become lines of data, others are dropped.
+    /// The frame as it is sent. A line break in a field would begin another field: in the data it
+    /// becomes a new line of data, elsewhere it is dropped.
     pub fn text(&self) -> String {
         let mut text = String::with_capacity(self.data.len() + 64);
         let mut line = |name: &str, value: &str| {
@@ -68,69 +55,69 @@ impl Frame {
     }
 }
 
-/// Reads frames from text that arrives in pieces.
+/// Reads frames from bytes that arrive in pieces.
 #[derive(Debug, Default)]
-pub struct Reader {
+pub struct FrameReader {
     line: Vec<u8>,
-    /// The line is longer than any that means something.
-    is_overlong: bool,
-    /// The last byte was a carriage return: a newline behind it ends the same line.
+    is_too_long: bool,
+    /// The last byte was a carriage return. A newline after it ends the same line.
     after_return: bool,
-    frame: Frame,
+    /// The lines since the last empty one.
+    frame: Option<Frame>,
     has_data: bool,
-    has_any: bool,
 }
 
-impl Reader {
-    /// Takes the next piece and appends the frames that it completes.
+impl FrameReader {
+    /// Appends the frames that `bytes` complete.
     pub fn push(&mut self, bytes: &[u8], frames: &mut Vec<Frame>) {
         for byte in bytes {
-            let ends_return = std::mem::take(&mut self.after_return) && *byte == b'\n';
+            let after_return = std::mem::take(&mut self.after_return);
             match byte {
-                b'\n' if ends_return => {}
+                b'\n' if after_return => {}
                 b'\n' | b'\r' => {
                     self.after_return = *byte == b'\r';
                     frames.extend(self.end_line());
                 }
                 _ if self.line.len() < LINE_BYTES_MAX => self.line.push(*byte),
-                _ => self.is_overlong = true,
+                _ => self.is_too_long = true,
             }
         }
     }
 
     fn end_line(&mut self) -> Option<Frame> {
         let line = std::mem::take(&mut self.line);
-        if std::mem::take(&mut self.is_overlong) {
+        if std::mem::take(&mut self.is_too_long) {
             return None;
         }
         if line.is_empty() {
             self.has_data = false;
-            let frame = std::mem::take(&mut self.frame);
-            return std::mem::take(&mut self.has_any).then_some(frame);
+            return self.frame.take();
         }
         let line = String::from_utf8_lossy(&line);
         let (name, value) = line.split_once(':').unwrap_or((&line, ""));
-        self.field(name, value.strip_prefix(' ').unwrap_or(value));
+        self.take_field(name, value.strip_prefix(' ').unwrap_or(value));
         None
     }
 
-    fn field(&mut self, name: &str, value: &str) {
+    fn take_field(&mut self, name: &str, value: &str) {
+        if !matches!(name, "data" | "event" | "id" | "retry") {
+            // A comment, or a field of a later version.
+            return;
+        }
+        let frame = self.frame.get_or_insert_default();
         match name {
-            "data" => {
+            "event" => frame.event = Some(value.to_owned()),
+            "id" => frame.id = Some(value.to_owned()),
+            "retry" => frame.retry = value.parse().ok(),
+            _ => {
                 if std::mem::replace(&mut self.has_data, true) {
-                    self.frame.data.push('\n');
+                    frame.data.push('\n');
                 }
-                if self.frame.data.len() + value.len() <= LINE_BYTES_MAX {
-                    self.frame.data.push_str(value);
+                if frame.data.len() + value.len() <= LINE_BYTES_MAX {
+                    frame.data.push_str(value);
                 }
             }
-            "event" => self.frame.event = Some(value.to_owned()),
-            "id" => self.frame.id = Some(value.to_owned()),
-            "retry" => self.frame.retry = value.parse().ok(),
-            // A comment, or something that is not known yet.
-            _ => return,
         }
-        self.has_any = true;
     }
 }
 
@@ -139,7 +126,7 @@ mod tests {
     use super::*;
 
     fn read(pieces: &[&[u8]]) -> Vec<Frame> {
-        let mut reader = Reader::default();
+        let mut reader = FrameReader::default();
         let mut frames = Vec::new();
         for piece in pieces {
             reader.push(piece, &mut frames);
@@ -148,23 +135,17 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_has_one_colon_in_each_line() {
+    fn each_line_of_a_frame_has_one_colon() {
         let frame = Frame {
             id: Some("1f-7".to_owned()),
             ..Frame::event("bundleInfoAdded", "878acb80e9f1")
         };
-        assert_eq!(
-            frame.text(),
-            "data:878acb80e9f1\nevent:bundleInfoAdded\nid:1f-7\n\n"
-        );
-        for line in frame.text().lines().filter(|line| !line.is_empty()) {
-            assert_eq!(line.matches(':').count(), 1);
-        }
+        assert_eq!(frame.text(), "data:878acb80e9f1\nevent:bundleInfoAdded\nid:1f-7\n\n");
         assert_eq!(read(&[Frame::HEARTBEAT.as_bytes()]), [Frame::default()]);
     }
 
     #[test]
-    fn nothing_in_a_field_becomes_another_field() {
+    fn no_field_can_contain_another_field() {
         let hostile = Frame {
             id: Some("1\n\nevent:x".to_owned()),
             ..Frame::event("a\nevent:b\r\n\r\ndata:c", "d\n\nevent:e\0")
@@ -180,37 +161,17 @@ mod tests {
     fn all_line_ends_and_comments_are_understood() {
         let text =
             b": hello\r\ndata: a\r\ndata:b\r\n\r\nevent:x\rdata:\r\rdata\n\nretry:9\n\nfoo:1\n\n";
-        let frames = read(&[text]);
-        let expected = [
-            Frame {
-                data: "a\nb".to_owned(),
-                ..Frame::default()
-            },
-            Frame::event("x", ""),
-            Frame::default(),
-            Frame {
-                retry: Some(9),
-                ..Frame::default()
-            },
-        ];
-        assert_eq!(frames, expected);
+        let data = |data: &str| Frame { data: data.to_owned(), ..Frame::default() };
+        let retry = Frame { retry: Some(9), ..Frame::default() };
+        let expected = [data("a\nb"), Frame::event("x", ""), data(""), retry];
+        assert_eq!(read(&[text]), expected);
     }
 
     #[test]
-    fn an_endless_line_is_not_kept() {
-        let mut reader = Reader::default();
-        let mut frames = Vec::new();
-        for _ in 0..40 {
-            reader.push(&[b'x'; 64 * 1024], &mut frames);
-        }
-        reader.push(b"\ndata:a\n\n", &mut frames);
-        assert_eq!(
-            frames,
-            [Frame {
-                data: "a".to_owned(),
-                ..Frame::default()
-            }]
-        );
+    fn an_endless_line_is_dropped() {
+        let long = vec![b'x'; 2 * LINE_BYTES_MAX];
+        let frames = read(&[&long, b"\ndata:a\n\n"]);
+        assert_eq!((frames.len(), frames[0].data.as_str()), (1, "a"));
     }
 
     proptest::proptest! {
@@ -221,7 +182,7 @@ mod tests {
             id in proptest::option::of("[0-9a-f-]{0,9}"),
             cut in 0..40_usize,
         ) {
-            // A reader takes one blank behind the colon for a part of the colon.
+            // A reader drops one space after the colon.
             let lines: Vec<&str> = data.split('\n').map(str::trim_start).collect();
             let data = lines.join("\n").trim_start().to_owned();
             let frame = Frame { id, event, data, retry: None };
@@ -231,7 +192,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_can_be_pushed(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..300)) {
+        fn any_bytes_can_be_read(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..300)) {
             read(&[&bytes]);
         }
     }

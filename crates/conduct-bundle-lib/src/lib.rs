@@ -1,19 +1,19 @@
-//! What a bundle written in Rust says to the node that runs it.
+//! A library for bundles written in Rust: reads the environment that a node sets, signals the
+//! start, and finds services.
 //!
-//! A bundle is an ordinary program. The node tells it where to listen, who else of its system is
-//! there and where services are found, all by environment variables; the program tells the node
-//! one thing: *I have started*. This crate reads the ones and says the other:
+//! A bundle is an ordinary program. Environment variables contain its addresses, the other
+//! instances of its system, and the address of the service locator.
 //!
-//! | you want | take |
+//! | to | use |
 //! |---|---|
-//! | to know where to listen, and who the others are | [`Environment::endpoint`], [`Endpoint::others`] |
-//! | to say that you are ready, or to end | [`started_or_exit`], [`started`] |
-//! | to find a service | [`Locator`] |
-//! | to be told to end | [`termination`] |
-//! | log lines with the right severity | [`log::init`] |
+//! | get the addresses to listen at, and the other instances | [`Environment::endpoint`], [`Endpoint::others`] |
+//! | signal that the program is ready, or exit | [`started_or_exit`], [`started`] |
+//! | find a service | [`Locator`] |
+//! | wait for the signal to end | [`termination`] |
+//! | log with the right severity | [`log::init`] |
 //!
-//! Nothing of it needs a node. Without `BUNDLE_ID` in the environment a program runs on its own:
-//! no call is made, and every question is answered with the fallback that the caller gives.
+//! The same program also runs without a node: if `BUNDLE_ID` is not set, this library sends no
+//! requests and returns the fallbacks of the caller.
 //!
 //! ```
 //! use conduct_bundle_lib::{Environment, Locator, Signalled, started};
@@ -25,7 +25,7 @@
 //! let listen = endpoint.map_or("127.0.0.1:8080".parse()?, |endpoint| endpoint.bind);
 //! assert_eq!(listen.to_string(), "127.0.0.1:8080");
 //!
-//! // … bind, connect, load: whatever must be done before anyone may call …
+//! // … open ports and connections: everything that must work before the first request …
 //!
 //! assert_eq!(started(&environment).await?, Signalled::Unmanaged);
 //!
@@ -37,18 +37,15 @@
 //! ```
 
 mod environment;
+mod http;
+mod lifecycle;
 mod locator;
 #[cfg(feature = "log")]
 pub mod log;
-mod plain_http;
-mod seeds;
-mod signal;
-mod termination;
 
-pub use environment::{Endpoint, Environment, EnvironmentError};
-pub use locator::{Host, Locator, LookupError};
-pub use seeds::{Seed, SeedError};
-pub use signal::{
-    EXIT_NOT_SIGNALLED, Patience, SignalError, Signalled, started, started_or_exit, started_within,
+pub use environment::{Endpoint, Environment, EnvironmentError, Other};
+pub use lifecycle::{
+    EXIT_NOT_SIGNALLED, SignalError, Signalled, Termination, started, started_or_exit,
+    started_within, termination,
 };
-pub use termination::{Termination, termination};
+pub use locator::{Host, Locator, LookupError};

@@ -1,8 +1,7 @@
-//! Finding services by name.
+//! Finds services by name.
 //!
-//! The locator answers a name with a redirect to one instance and says for how long that may be
-//! relied on. The answer is kept for so long, shared by all callers, and forgotten at once when one
-//! of them says that it led nowhere.
+//! The locator redirects a name to one instance and states how long that is valid. The location is
+//! cached for that time and shared by all callers. A caller whose request to it failed evicts it.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -17,22 +16,22 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::environment::Environment;
-use crate::plain_http::{self, Answer};
+use crate::http::{self, Response};
 
-/// How long one question to the locator may take; it bounds its own work by the same.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The locator has the same time limit.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The names that are remembered at a time. A program that asks for more asks for what users type.
-const REMEMBERED_MAX: usize = 256;
+/// Cached names. A program that looks up more uses names from its users.
+const CACHED_NAMES_MAX: usize = 256;
 
-/// Finds services; clones share what was found.
+/// Clones share the cache.
 ///
 /// ```
 /// use conduct_bundle_lib::{Environment, Locator};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// // Outside a cluster nobody is asked:
+/// // Without a node, no request is sent:
 /// let locator = Locator::new(&Environment::from_pairs([("HOME", "/home/me")]));
 /// let customers = locator.lookup("customers", "http://127.0.0.1:9999").await?;
 /// assert_eq!(customers.as_deref(), Some("http://127.0.0.1:9999"));
@@ -41,97 +40,72 @@ const REMEMBERED_MAX: usize = 256;
 /// ```
 #[derive(Clone, Debug)]
 pub struct Locator {
-    /// The value of `SERVICE_LOCATOR`; nothing outside a cluster.
+    /// The value of `SERVICE_LOCATOR`. `None` without a node.
     base: Result<Option<String>, LookupError>,
-    found: Arc<Mutex<BTreeMap<String, Remembered>>>,
+    found: Arc<Mutex<BTreeMap<String, CachedLookup>>>,
 }
 
 type Lookup = Shared<Pin<Box<dyn Future<Output = Found> + Send>>>;
 
-/// A location and until when it may be used; the time is missing where the locator gave none.
+/// A location, and how long it can be cached.
 type Found = Result<(Option<String>, Option<Instant>), LookupError>;
 
 #[derive(Debug)]
-struct Remembered {
+struct CachedLookup {
     lookup: Lookup,
-    /// Tells this question from a later one for the same name.
+    /// Distinguishes this lookup from a later one of the same name.
     number: u64,
 }
 
-/// The locator could not be asked, or said what nobody understands.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
-    /// The environment has a bundle id and no locator.
+    /// The environment contains a bundle id but no locator.
     #[error("could not look services up: SERVICE_LOCATOR is not set")]
     NoLocator,
     /// The name of a service is one segment of a path.
-    #[error("{name:?} is no name of a service")]
-    Name {
-        /// What was asked for.
-        name: String,
-    },
-    /// No answer.
-    #[error("could not ask {url}: {why}")]
-    NoAnswer {
-        /// Whom.
-        url: String,
-        /// What happened.
-        why: String,
-    },
-    /// An answer that means nothing here.
-    #[error("{url} answered {status}: {why}")]
-    Answer {
-        /// Whom.
-        url: String,
-        /// The status of the answer.
-        status: u16,
-        /// What is wrong with it.
-        why: String,
-    },
+    #[error("{name:?} is not a valid service name")]
+    Name { name: String },
+    #[error("could not reach {url}: {why}")]
+    Unreachable { url: String, why: String },
+    /// The response is not that of a locator.
+    #[error("{url} responded with {status}: {why}")]
+    Response { url: String, status: u16, why: String },
 }
 
-/// An instance of a service, or an address outside the cluster that stands for it.
+/// An instance of a service, or an external address of it.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Host {
-    /// What it speaks.
     pub protocol: String,
-    /// Where.
     pub port: u16,
-    /// Its IPv4 address.
     pub ipv4_host: Option<String>,
-    /// Its IPv6 address; to be preferred if both are there.
+    /// Preferred if both addresses exist.
     pub ipv6_host: Option<String>,
-    /// Its name, for certificates.
+    /// The name in its certificate.
     pub host_name: Option<String>,
-    /// What to put before any path.
+    /// Prefix for all paths.
     pub path: Option<String>,
-    /// `basic` if it wants to know who asks.
+    /// `basic` if it needs a password.
     pub authorization: Option<String>,
-    /// `user:password`, where `authorization` says so.
+    /// `user:password` for `basic`.
     pub user_info: Option<String>,
 }
 
 impl Locator {
-    /// The one that the environment names.
     pub fn new(environment: &Environment) -> Locator {
         let base = match environment.variable("SERVICE_LOCATOR") {
             _ if !environment.is_managed() => Ok(None),
             Some(base) => Ok(Some(base.trim_end_matches('/').to_owned())),
             None => Err(LookupError::NoLocator),
         };
-        Locator {
-            base,
-            found: Arc::default(),
-        }
+        Locator { base, found: Arc::default() }
     }
 
-    /// Where an instance of the service is, as `protocol://host:port`; nothing if none runs. Outside
-    /// a cluster it is the fallback.
+    /// Returns an instance of the service as `protocol://host:port`. `None` if no instance is
+    /// ready. Without a node, returns `fallback`.
     ///
     /// # Errors
-    /// If the locator does not answer, or not with what a locator says. That is forgotten at once:
-    /// the next call asks again.
+    /// If the locator does not respond correctly. Errors are not cached.
     pub async fn lookup(
         &self,
         service: &str,
@@ -143,13 +117,13 @@ impl Locator {
         let service = name(service)?;
         let url = format!("{base}/{service}");
         loop {
-            let (lookup, number) = self.remembered(service, &url);
+            let (lookup, number) = self.cached_lookup(service, &url);
             let found = lookup.await;
             let keep = matches!(&found, Ok((Some(_), Some(until))) if Instant::now() < *until);
             if keep {
                 return Ok(found?.0);
             }
-            // What was just asked is used once, what had been kept is asked for again.
+            // A new result without validity is used once. An expired one is looked up again.
             let was_kept = matches!(&found, Ok((Some(_), Some(_))));
             self.forget(service, Some(number));
             if !was_kept {
@@ -158,17 +132,16 @@ impl Locator {
         }
     }
 
-    /// Forgets where the service is. To be called when a request to that place failed; the next
-    /// lookup asks the locator.
+    /// Removes a service from the cache. Call it when a request to the location failed.
     pub fn evict(&self, service: &str) {
         self.forget(service.trim_start_matches('/'), None);
     }
 
-    /// A URL that redirects to the service, for clients that follow redirects by themselves; outside
-    /// a cluster the fallback.
+    /// A URL that redirects to the service, for clients that follow redirects. Without a node,
+    /// returns `fallback`.
     ///
     /// # Errors
-    /// If the node gave no locator.
+    /// If `SERVICE_LOCATOR` is not set.
     pub fn lookup_url(&self, service: &str, fallback: &str) -> Result<String, LookupError> {
         Ok(match self.base.clone()? {
             Some(base) => format!("{base}/{}", name(service)?),
@@ -176,57 +149,51 @@ impl Locator {
         })
     }
 
-    /// All instances of the service; outside a cluster none.
+    /// All instances of the service. Empty without a node.
     ///
     /// # Errors
-    /// If the locator does not answer, or not with what a locator says.
+    /// If the locator does not respond correctly.
     pub async fn hosts(&self, service: &str) -> Result<Vec<Host>, LookupError> {
         let Some(base) = self.base.clone()? else {
             return Ok(Vec::new());
         };
         let base = base.strip_suffix("/services").unwrap_or(&base);
         let url = format!("{base}/v2/service-hosts/{}", name(service)?);
-        let answer = ask(&url).await?;
-        if answer.status != StatusCode::OK {
-            return Err(unexpected(url, answer.status, "expected a list of hosts"));
+        let response = get(&url).await?;
+        if response.status != StatusCode::OK {
+            return Err(unexpected(url, response.status, "expected a list of hosts"));
         }
-        serde_json::from_slice(&answer.body)
-            .map_err(|error| unexpected(url, answer.status, &error.to_string()))
+        serde_json::from_slice(&response.body)
+            .map_err(|error| unexpected(url, response.status, &error.to_string()))
     }
 
-    /// The question that is being asked, or was; a new one if there is none.
-    fn remembered(&self, service: &str, url: &str) -> (Lookup, u64) {
+    /// Returns the cached or running lookup, or starts a new one.
+    fn cached_lookup(&self, service: &str, url: &str) -> (Lookup, u64) {
         let mut found = self.found();
         if let Some(known) = found.get(service) {
             return (known.lookup.clone(), known.number);
         }
-        if found.len() >= REMEMBERED_MAX {
+        if found.len() >= CACHED_NAMES_MAX {
             found.clear();
         }
-        let asked: Pin<Box<dyn Future<Output = Found> + Send>> = Box::pin(locate(url.to_owned()));
-        let lookup = asked.shared();
+        let request: Pin<Box<dyn Future<Output = Found> + Send>> = Box::pin(locate(url.to_owned()));
+        let lookup = request.shared();
         let number = NUMBERS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        found.insert(
-            service.to_owned(),
-            Remembered {
-                lookup: lookup.clone(),
-                number,
-            },
-        );
+        found.insert(service.to_owned(), CachedLookup { lookup: lookup.clone(), number });
         (lookup, number)
     }
 
-    /// Forgets a name; only that one question, if its number is given.
+    /// Removes a name from the cache. With a number, removes only that lookup.
     fn forget(&self, service: &str, number: Option<u64>) {
         let mut found = self.found();
-        let is_it = |known: &Remembered| number.is_none_or(|number| number == known.number);
+        let is_it = |known: &CachedLookup| number.is_none_or(|number| number == known.number);
         if found.get(service).is_some_and(is_it) {
             found.remove(service);
         }
     }
 
-    fn found(&self) -> MutexGuard<'_, BTreeMap<String, Remembered>> {
-        // A map that a panic left behind is whole: every change of it is a single call.
+    fn found(&self) -> MutexGuard<'_, BTreeMap<String, CachedLookup>> {
+        // Each change of the map is a single call, so it is valid after a panic.
         self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -234,7 +201,7 @@ impl Locator {
 static NUMBERS: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
 
 impl Host {
-    /// As `protocol://host:port`, and the path that comes first where there is one.
+    /// `protocol://host:port`, followed by the path prefix.
     pub fn url(&self) -> Option<String> {
         let host = match (&self.host_name, &self.ipv6_host, &self.ipv4_host) {
             (Some(name), ..) => name.clone(),
@@ -247,48 +214,39 @@ impl Host {
     }
 }
 
-/// Asks where a service is.
+/// Sends the request to the locator.
 async fn locate(url: String) -> Found {
-    let answer = ask(&url).await?;
-    match (answer.status, answer.location) {
+    let response = get(&url).await?;
+    match (response.status, response.location) {
         (StatusCode::TEMPORARY_REDIRECT, Some(location)) => {
-            let age = answer.cache_control.as_deref().and_then(max_age);
-            // Nothing is kept for no time: whoever has an end has been kept until then.
+            let age = response.cache_control.as_deref().and_then(max_age);
+            // A location with a time is cached, and `max-age=0` means not to cache it.
             let age = age.filter(|age| !age.is_zero());
             Ok((Some(location), age.map(|age| Instant::now() + age)))
         }
         (StatusCode::NOT_FOUND, _) => Ok((None, None)),
         (StatusCode::TEMPORARY_REDIRECT, None) => {
-            Err(unexpected(url, answer.status, "a redirect to nowhere"))
+            Err(unexpected(url, response.status, "a redirect to nowhere"))
         }
         (status, _) => Err(unexpected(url, status, "expected a redirect")),
     }
 }
 
-async fn ask(url: &str) -> Result<Answer, LookupError> {
-    let answer = plain_http::ask(Method::GET, url, PATIENCE).await;
-    answer.map_err(|why| LookupError::NoAnswer {
-        url: url.to_owned(),
-        why,
-    })
+async fn get(url: &str) -> Result<Response, LookupError> {
+    let response = http::request(Method::GET, url, REQUEST_TIMEOUT).await;
+    response.map_err(|why| LookupError::Unreachable { url: url.to_owned(), why })
 }
 
 fn unexpected(url: String, status: StatusCode, why: &str) -> LookupError {
-    LookupError::Answer {
-        url,
-        status: status.as_u16(),
-        why: why.to_owned(),
-    }
+    LookupError::Response { url, status: status.as_u16(), why: why.to_owned() }
 }
 
-/// One segment of a path that needs no escaping.
+/// A service name must be one segment of a path without escapes.
 fn name(service: &str) -> Result<&str, LookupError> {
     let name = service.trim_start_matches('/');
     let fits = |letter: char| letter.is_ascii_alphanumeric() || "-._~".contains(letter);
     if name.is_empty() || !name.chars().all(fits) {
-        return Err(LookupError::Name {
-            name: service.to_owned(),
-        });
+        return Err(LookupError::Name { name: service.to_owned() });
     }
     Ok(name)
 }
@@ -296,10 +254,7 @@ fn name(service: &str) -> Result<&str, LookupError> {
 /// `private="Location", max-age=60` → 60 s.
 fn max_age(cache_control: &str) -> Option<Duration> {
     let age = cache_control.split("max-age=").nth(1)?;
-    let digits = age.len()
-        - age
-            .trim_start_matches(|digit: char| digit.is_ascii_digit())
-            .len();
+    let digits = age.len() - age.trim_start_matches(|digit: char| digit.is_ascii_digit()).len();
     let seconds: u32 = age[..digits].parse().ok()?;
     Some(Duration::from_secs(u64::from(seconds)))
 }
@@ -309,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_age_is_read_wherever_it_stands() {
+    fn max_age_is_found_at_any_position() {
         let seconds = |text| max_age(text).map(|age| age.as_secs());
         assert_eq!(seconds("private=\"Location\", max-age=60"), Some(60));
         assert_eq!(seconds("max-age=5, private"), Some(5));
@@ -319,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_one_segment_of_a_path() {
+    fn a_service_name_is_one_segment_of_a_path() {
         assert_eq!(name("/friend"), Ok("friend"));
         for wrong in ["", "/", "a/b", "a?b", "a b"] {
             assert!(name(wrong).is_err(), "{wrong:?}");
@@ -327,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_shown_by_the_best_of_its_names() {
+    fn a_url_prefers_the_host_name_and_ipv6() {
         let host = |json: &str| serde_json::from_str::<Host>(json).expect("a host").url();
         let all = r#"{"protocol":"https","port":9000,"ipv4Host":"10.0.0.1","hostName":"db.example","path":"/v1"}"#;
         assert_eq!(host(all).as_deref(), Some("https://db.example:9000/v1"));

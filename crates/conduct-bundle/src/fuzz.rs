@@ -1,12 +1,12 @@
-//! Properties that hold for any bytes. The fuzzers and the tests run the same ones.
+//! Properties that hold for any input, used by fuzz targets and property tests.
 
 use std::io::Cursor;
 
 use crate::archive::{Archive, ArchiveError, Limits, Packing, Stamp, Trailer};
 use crate::conf;
 
-/// Whatever a `bundle.conf` says, reading it ends, and what was understood is understood again
-/// when it has been written out.
+/// Reads any text as `bundle.conf`. A valid descriptor must be equal after it was written and read
+/// again.
 pub fn conf(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let (below, above) = match text.split_once('\0') {
@@ -15,10 +15,7 @@ pub fn conf(bytes: &[u8]) {
     };
     let reading = conf::read(below, above);
     for diagnostic in &reading.diagnostics {
-        assert!(
-            !diagnostic.render().contains('\u{1b}'),
-            "a terminal could be moved"
-        );
+        assert!(!diagnostic.render().contains('\u{1b}'), "an escape sequence in a message");
     }
     let Ok(conf) = conf::Conf::parse(below, above) else {
         return;
@@ -27,36 +24,24 @@ pub fn conf(bytes: &[u8]) {
     let Some(descriptor) = reading.descriptor else {
         return;
     };
-    // What only a configuration may ask for is asked by the bundle in the merged text.
-    if reading.privileges.is_empty() {
-        let again = conf::read(&rendered, None);
-        assert_eq!(again.descriptor, Some(descriptor), "{rendered}");
-    }
+    // Read as a configuration, since only that can request privileges.
+    let again = conf::read("", Some(&rendered));
+    assert_eq!(again.descriptor, Some(descriptor), "{rendered}");
 }
 
-/// Whatever an archive holds, reading it ends within the limits, and what could be read can be
-/// packed again and is the same.
+/// Reads any bytes as an archive within the limits. The content must be equal after it was packed
+/// and read again.
 pub fn archive(bytes: &[u8]) {
-    let limits = Limits {
-        total_bytes: 1 << 20,
-        entries: 500,
-        ..Limits::default()
-    };
+    let limits = Limits { total_bytes: 1 << 20, entries: 500, ..Limits::default() };
     let Ok(archive) = Archive::open(Cursor::new(bytes), limits.clone()) else {
         return;
     };
     let Ok(contents) = contents(&archive) else {
         return;
     };
-    assert!(
-        contents
-            .iter()
-            .map(|content| content.len() as u64)
-            .sum::<u64>()
-            <= limits.total_bytes
-    );
+    assert!(contents.iter().map(|content| content.len() as u64).sum::<u64>() <= limits.total_bytes);
 
-    let mut packing = Packing::new("", Stamp::EARLIEST).expect("no folder is no wrong folder");
+    let mut packing = Packing::new("", Stamp::EARLIEST).expect("the top folder is optional");
     for (entry, content) in archive.entries().iter().zip(&contents) {
         let path = entry.path.as_str();
         let added = if entry.is_folder {
@@ -64,28 +49,18 @@ pub fn archive(bytes: &[u8]) {
         } else {
             packing.bytes(path, entry.mode, content.clone())
         };
-        added.expect("what may be read may be written");
+        added.expect("readable paths are writable");
     }
     let mut packed = Vec::new();
-    packing
-        .write_to(&mut packed, Trailer::Append)
-        .expect("memory takes all");
-    let again = Archive::open(Cursor::new(packed), limits).expect("ours is right");
+    packing.write_to(&mut packed, Trailer::Append).expect("writing to memory succeeds");
+    let again = Archive::open(Cursor::new(packed), limits).expect("our archives are valid");
     for entry in again.entries().iter().filter(|entry| !entry.is_folder) {
-        let same = archive
-            .entries()
-            .iter()
-            .zip(&contents)
-            .find(|(it, _)| it.path == entry.path);
-        let read = again.read(entry, entry.bytes).expect("ours is right");
+        let same = archive.entries().iter().zip(&contents).find(|(it, _)| it.path == entry.path);
+        let read = again.read(entry, entry.bytes).expect("our archives are valid");
         assert_eq!(Some(&read), same.map(|(_, content)| content));
     }
 }
 
 fn contents(archive: &Archive<Cursor<&[u8]>>) -> Result<Vec<Vec<u8>>, ArchiveError> {
-    archive
-        .entries()
-        .iter()
-        .map(|entry| archive.read(entry, entry.bytes))
-        .collect()
+    archive.entries().iter().map(|entry| archive.read(entry, entry.bytes)).collect()
 }

@@ -1,15 +1,11 @@
-//! Bundles: what `bundle.conf` says, and the archives that bundles travel in.
+//! Bundles: the descriptor `bundle.conf`, and the archives that contain bundles.
 //!
-//! [`conf`] turns text into a [`conduct_model::Descriptor`], telling everything that is wrong with
-//! it at once. It is pure.
+//! [`conf`] reads a `bundle.conf` into a [`conduct_model::Descriptor`] and reports all mistakes at
+//! once. It has no side effects.
 //!
-//! [`archive`] writes zip files whose bytes depend on nothing but what is put in, reads zip files
-//! that were made by strangers, and unpacks them without anything getting out. Its layout, names,
-//! limits and digests are pure; reading and writing go through [`std::io`] traits, and only
-//! packing from a folder and unpacking into one touch files. All of it works in constant memory,
-//! except for an archive's directory, which is bounded.
-//!
-//! [`script`] writes lines of `runtime-config.sh`.
+//! [`archive`] writes zip files whose bytes depend only on their content, reads zip files of
+//! strangers, and unpacks them safely. It streams, so it needs little memory for archives of any
+//! size.
 //!
 //! ```
 //! use std::io::Cursor;
@@ -35,4 +31,3 @@ pub mod archive;
 pub mod conf;
 #[doc(hidden)]
 pub mod fuzz;
-pub mod script;

@@ -1,210 +1,192 @@
 //! The control API, call by call.
 
-use bytes::Bytes;
+use conduct_api::{
+    Accepted, Access, Agent, Bundle, Done, EventLine, EventQuery, LogLine, LogQuery, Members,
+    NewToken, RemovalQuery, Routes, ScaleQuery, SecretInfo, Token, TokenRequest, Why, paths,
+};
+use reqwest::Method;
+use serde::de::DeserializeOwned;
 
-use crate::answers::{Accepted, Agent, Bundle, EventLine, License, LogLine, Members, Routes, Why};
-use crate::client::Client;
+use crate::client::{Client, Request, encode};
 use crate::error::ClientError;
-use crate::request::{Method, Request, encode};
-use crate::stream::{EVENT_STREAM, EventStream, streaming};
+use crate::streams::EventStream;
 
-/// What was answered, understood and word for word.
-#[derive(Debug, Clone)]
-pub struct Answered<T> {
-    /// What it means.
-    pub value: T,
-    /// What was said.
-    pub text: Bytes,
-}
-
-/// Which lines of a bundle's instances are asked for.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LogQuery {
-    /// How many at most, the newest.
-    pub count: Option<u32>,
-    /// Of instances that have ended.
-    pub previous: bool,
-    /// Also those that are yet to come, as a stream.
-    pub follow: bool,
-}
-
-/// What nodes give to whoever follows.
-#[derive(Debug)]
-pub enum Followed {
-    /// Lines as they come.
-    Stream(Box<EventStream>),
-    /// The newest of them; to be asked for again.
-    Lines(Vec<LogLine>),
-}
+type Answer<T> = Result<T, ClientError>;
 
 impl Client {
-    async fn call<T: serde::de::DeserializeOwned>(
+    async fn call<T: DeserializeOwned>(
         &self,
         request: Request,
-        what: &'static str,
-    ) -> Result<Answered<T>, ClientError> {
-        let (value, text) = self.send(&request).await?.json(what).await?;
-        Ok(Answered { value, text })
+        expected: &'static str,
+    ) -> Answer<T> {
+        self.send(&request).await?.json(expected).await
     }
 
-    /// All bundles.
-    pub async fn bundles(&self) -> Result<Answered<Vec<Bundle>>, ClientError> {
-        self.call(Request::get("bundles"), "a list of bundles")
-            .await
+    pub async fn bundles(&self) -> Answer<Vec<Bundle>> {
+        self.call(Request::get(paths::BUNDLES), "a list of bundles").await
     }
 
-    /// What the cluster may be used for, where servers have such a thing.
-    pub async fn license(&self) -> Result<Answered<License>, ClientError> {
-        self.call(Request::get("license"), "a licence").await
-    }
-
-    /// Wishes for so many instances.
+    /// Requests so many instances of a bundle.
     pub async fn scale(
         &self,
-        reference: &str,
+        bundle: &str,
         scale: u32,
         affinity: Option<&str>,
-    ) -> Result<Answered<Accepted>, ClientError> {
-        let mut request = Request::new(Method::Put, self.bundle_path(reference)?);
-        request = request.query("scale", scale);
-        if let Some(affinity) = affinity {
-            request = request.query("affinity", affinity);
-        }
+        take_over: bool,
+    ) -> Answer<Accepted> {
+        let query = ScaleQuery {
+            scale: Some(scale),
+            affinity: affinity.map(str::to_owned),
+            take_over,
+            ..ScaleQuery::default()
+        };
+        let request = Request::new(Method::PUT, self.path(paths::BUNDLE, bundle)?).query(&query);
         self.call(request, "an acceptance").await
     }
 
-    /// Forgets a bundle.
-    pub async fn unload(&self, reference: &str) -> Result<Answered<Accepted>, ClientError> {
-        let request = Request::new(Method::Delete, self.bundle_path(reference)?);
+    /// Removes a bundle that has no instances.
+    pub async fn unload(&self, bundle: &str) -> Answer<Accepted> {
+        let request = Request::new(Method::DELETE, self.path(paths::BUNDLE, bundle)?);
         self.call(request, "an acceptance").await
     }
 
-    /// The newest events of a bundle, oldest first.
-    pub async fn bundle_events(
-        &self,
-        reference: &str,
-        count: u32,
-    ) -> Result<Answered<Vec<EventLine>>, ClientError> {
-        let path = format!("{}/events", self.bundle_path(reference)?);
-        let request = Request::get(path).query("count", count);
-        self.call(request, "a list of events").await
+    /// Why a bundle has fewer instances than requested.
+    pub async fn why(&self, bundle: &str) -> Answer<Why> {
+        let request = Request::get(self.path(paths::BUNDLE_WHY, bundle)?);
+        self.call(request, "an explanation").await
     }
 
-    /// The newest events of the whole cluster, oldest first.
-    pub async fn events(&self, count: u32) -> Result<Answered<Vec<EventLine>>, ClientError> {
-        let request = Request::get("events").query("count", count);
-        self.call(request, "a list of events").await
-    }
-
-    /// Everything that happens from now on, or after `last`.
-    pub async fn follow_events(&self, last: Option<&str>) -> Result<EventStream, ClientError> {
-        self.stream(Request::get("events/stream"), last).await
-    }
-
-    /// Names of bundles of which something changed.
-    pub async fn bundle_changes(&self) -> Result<EventStream, ClientError> {
-        self.stream(Request::get("bundles/events"), None).await
-    }
-
-    /// What proxies have to know.
-    pub async fn routes(&self) -> Result<Answered<Routes>, ClientError> {
-        self.call(Request::get("routes"), "a list of routes").await
-    }
-
-    /// A word whenever the routes are to be looked at again.
-    pub async fn route_changes(&self) -> Result<EventStream, ClientError> {
-        self.stream(Request::get("routes/events"), None).await
-    }
-
-    /// Says that a proxy beside the node has a state of the routes in force.
-    pub async fn routes_applied(&self, proxy: &str, routing: &str) -> Result<(), ClientError> {
-        let path = format!("proxies/{}", encode(proxy));
-        let request = Request::new(Method::Put, path).query("routing", routing);
-        self.send(&request).await.map(|_| ())
-    }
-
-    /// The newest lines that a bundle's instances wrote, oldest first.
-    pub async fn logs(
-        &self,
-        reference: &str,
-        query: &LogQuery,
-    ) -> Result<Answered<Vec<LogLine>>, ClientError> {
-        let request = self.logs_request(reference, query)?;
+    /// Log lines of a bundle, oldest first.
+    pub async fn logs(&self, bundle: &str, query: &LogQuery) -> Answer<Vec<LogLine>> {
+        let request = Request::get(self.path(paths::BUNDLE_LOGS, bundle)?).query(query);
         self.call(request, "a list of log lines").await
     }
 
-    /// Lines as they come. Nodes that have no such stream give the newest ones instead.
+    /// Log lines of a bundle, and then new ones as they are written.
     pub async fn follow_logs(
         &self,
-        reference: &str,
+        bundle: &str,
         query: &LogQuery,
-        last: Option<&str>,
-    ) -> Result<Followed, ClientError> {
-        let request = self.logs_request(reference, query)?;
-        let answer = self.send(&streaming(request, last)).await?;
-        if answer.content_type() == EVENT_STREAM {
-            let stream = EventStream::new(answer, self.limits.stream);
-            return Ok(Followed::Stream(Box::new(stream)));
-        }
-        let (lines, _) = answer.json("a list of log lines").await?;
-        Ok(Followed::Lines(lines))
+    ) -> Result<EventStream, ClientError> {
+        let query = LogQuery { follow: true, ..query.clone() };
+        let request = Request::get(self.path(paths::BUNDLE_LOGS, bundle)?).query(&query);
+        self.stream(request, None).await
     }
 
-    fn logs_request(&self, reference: &str, query: &LogQuery) -> Result<Request, ClientError> {
-        let mut request = Request::get(format!("{}/logs", self.bundle_path(reference)?));
-        if let Some(count) = query.count {
-            request = request.query("count", count);
-        }
-        if query.previous {
-            request = request.query("previous", true);
-        }
-        if query.follow {
-            request = request.query("follow", true);
-        }
-        Ok(request)
+    /// The newest events of a bundle, oldest first.
+    pub async fn bundle_events(&self, bundle: &str, count: u32) -> Answer<Vec<EventLine>> {
+        self.list_events(self.path(paths::BUNDLE_EVENTS, bundle)?, count).await
     }
 
-    /// The members that keep the cluster's state.
-    pub async fn members(&self) -> Result<Answered<Members>, ClientError> {
-        self.call(Request::get("members"), "a list of members")
-            .await
+    /// The newest events of the cluster, oldest first.
+    pub async fn events(&self, count: u32) -> Answer<Vec<EventLine>> {
+        self.list_events(paths::EVENTS.to_owned(), count).await
+    }
+
+    async fn list_events(&self, path: String, count: u32) -> Answer<Vec<EventLine>> {
+        let query = EventQuery { count: Some(count), ..EventQuery::default() };
+        self.call(Request::get(path).query(&query), "a list of events").await
+    }
+
+    /// All events from now on, or after the one with the id `last`.
+    pub async fn follow_events(&self, last: Option<&str>) -> Result<EventStream, ClientError> {
+        self.stream(Request::get(paths::EVENT_STREAM), last).await
+    }
+
+    /// An event whenever a bundle changes.
+    pub async fn bundle_changes(&self) -> Result<EventStream, ClientError> {
+        self.stream(Request::get(paths::BUNDLE_CHANGES), None).await
+    }
+
+    /// What a proxy needs to know.
+    pub async fn routes(&self) -> Answer<Routes> {
+        self.call(Request::get(paths::ROUTES), "a list of routes").await
+    }
+
+    /// An event whenever the routes change.
+    pub async fn route_changes(&self) -> Result<EventStream, ClientError> {
+        self.stream(Request::get(paths::ROUTE_CHANGES), None).await
+    }
+
+    /// Reports that a proxy has applied a version of the routes.
+    pub async fn routes_applied(&self, proxy: &str, routing: &str) -> Result<(), ClientError> {
+        let request = Request::new(Method::PUT, self.path(paths::PROXY, proxy)?);
+        self.send(&request.query(&[("routing", routing)])).await.map(|_| ())
+    }
+
+    /// The nodes that keep the cluster's state.
+    pub async fn members(&self) -> Answer<Members> {
+        self.call(Request::get(paths::MEMBERS), "a list of members").await
     }
 
     /// The nodes that run instances.
-    pub async fn agents(&self) -> Result<Answered<Vec<Agent>>, ClientError> {
-        self.call(Request::get("agents"), "a list of agents").await
+    pub async fn agents(&self) -> Answer<Vec<Agent>> {
+        self.call(Request::get(paths::AGENTS), "a list of agents").await
     }
 
-    /// Why a bundle has fewer instances than wished.
-    pub async fn why(&self, reference: &str) -> Result<Answered<Why>, ClientError> {
-        let path = format!("{}/why", self.bundle_path(reference)?);
-        self.call(Request::get(path), "an explanation").await
+    /// Moves the instances of a node to others and keeps new ones away from it, or ends that.
+    pub async fn drain(&self, node: &str, on: bool) -> Answer<Done> {
+        let method = if on { Method::PUT } else { Method::DELETE };
+        let request = Request::new(method, self.path(paths::DRAIN, node)?);
+        self.call(request, "an acceptance").await
     }
 
-    /// Moves the instances of a member to others and gives it no new ones, or ends that.
-    pub async fn drain(
-        &self,
-        member: &str,
-        on: bool,
-    ) -> Result<Answered<serde_json::Value>, ClientError> {
-        let method = if on { Method::Put } else { Method::Delete };
-        let path = format!("members/{}/drain", self.segment(member)?);
-        self.call(Request::new(method, path), "an acceptance").await
+    /// Revokes the key of a node. Only with `force` if the node is not down.
+    pub async fn remove_node(&self, node: &str, force: bool) -> Answer<Done> {
+        let request = Request::new(Method::PUT, self.path(paths::REVOCATION, node)?);
+        self.call(request.query(&RemovalQuery { force }), "an acceptance").await
     }
 
-    fn bundle_path(&self, reference: &str) -> Result<String, ClientError> {
-        Ok(format!("bundles/{}", self.segment(reference)?))
+    /// Who the owner of the token is, and what they may do.
+    pub async fn access(&self) -> Answer<Access> {
+        self.call(Request::get(paths::ACCESS), "a description of an access token").await
     }
 
-    /// A text from outside as a segment of a path. Some texts lead elsewhere however they are
-    /// written.
-    fn segment(&self, text: &str) -> Result<String, ClientError> {
-        if matches!(text, "" | "." | "..") {
+    pub async fn tokens(&self) -> Answer<Vec<Token>> {
+        self.call(Request::get(paths::TOKENS), "a list of access tokens").await
+    }
+
+    pub async fn create_token(&self, wanted: &TokenRequest) -> Answer<NewToken> {
+        let request = Request::new(Method::POST, paths::TOKENS).json(wanted);
+        self.call(request, "an access token").await
+    }
+
+    pub async fn revoke_token(&self, name: &str) -> Answer<Done> {
+        let request = Request::new(Method::DELETE, self.path(paths::TOKEN, name)?);
+        self.call(request, "an acceptance").await
+    }
+
+    pub async fn secrets(&self) -> Answer<Vec<SecretInfo>> {
+        self.call(Request::get(paths::SECRETS), "a list of secrets").await
+    }
+
+    pub async fn set_secret(&self, id: &str, value: Vec<u8>) -> Answer<SecretInfo> {
+        let request = Request::new(Method::PUT, self.path(paths::SECRET, id)?);
+        self.call(request.body("application/octet-stream", value), "a description of a secret")
+            .await
+    }
+
+    pub async fn remove_secret(&self, id: &str) -> Answer<Done> {
+        let request = Request::new(Method::DELETE, self.path(paths::SECRET, id)?);
+        self.call(request, "an acceptance").await
+    }
+
+    /// Whether the node accepts changes. If not, the error says why.
+    pub async fn ready(&self) -> Result<(), ClientError> {
+        self.send(&Request::get(paths::READY)).await.map(drop)
+    }
+
+    /// Puts what a person named where a path has its braces.
+    fn path(&self, path: &str, name: &str) -> Result<String, ClientError> {
+        let parts = path.split_once('{').zip(path.split_once('}'));
+        let ((before, _), (_, after)) = parts.expect("the path has a place for a name");
+        // URLs resolve these segments even when they are encoded.
+        if matches!(name, "" | "." | "..") {
             return Err(ClientError::Url {
-                url: self.target().url(&format!("…/{text}")),
-                reason: format!("{text:?} names nothing"),
+                url: self.target().url(&format!("{before}{name}{after}")),
+                reason: format!("{name:?} is not a name"),
             });
         }
-        Ok(encode(text))
+        Ok(format!("{before}{}{after}", encode(name)))
     }
 }

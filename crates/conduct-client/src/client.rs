@@ -1,35 +1,34 @@
-//! One or several nodes, asked in turn.
+//! Sends requests to one or several nodes, in turn, and reads their answers.
 
-use std::sync::OnceLock;
+use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use conduct_api::ERROR_CODE_HEADER;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rand::TryRng as _;
-use reqwest::header::{ACCEPT, CONTENT_TYPE, HeaderMap};
+use reqwest::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE};
+use reqwest::{Certificate, ClientBuilder, Method, RequestBuilder, Response};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::error::{Attempt, ClientError, reason};
-use crate::http;
-use crate::request::{Method, Request};
-use crate::settings::Access;
-use crate::target::Target;
+use crate::error::{Attempt, ClientError, no_answer_within, reason};
+use crate::target::{Scheme, Target};
 
-/// How long things may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Until a connection stands.
+    /// Until a connection is open.
     pub connect: Duration,
-    /// Until an answer begins that changes nothing, and between its pieces.
+    /// Until the answer to a `GET` begins, and between its pieces.
     pub answer: Duration,
-    /// Until the answer to a change begins: a node waits up to ten seconds for a quorum, and what
-    /// it says then is worth having.
+    /// Until the answer to a change begins. A node waits up to ten seconds for a quorum.
     pub change: Duration,
-    /// Until the next piece of an upload is taken, or its answer begins.
+    /// Until the node takes the next piece of an upload, or answers.
     pub upload: Duration,
-    /// Until the next piece of an event stream, which has a heartbeat every second.
+    /// Between the pieces of an event stream, which has a heartbeat every second.
     pub stream: Duration,
-    /// Bytes of an answer that is kept.
     pub answer_bytes: u64,
 }
 
@@ -46,14 +45,59 @@ impl Default for Limits {
     }
 }
 
-/// What is asked for unless a request says something else.
-pub(crate) const JSON: &str = "application/json, */*;q=0.5";
-
-/// Where our nodes say for programs what went wrong.
-const CODE: &str = "conduct-error";
-
-/// What of an error's text is kept for people.
+const USER_AGENT: &str = concat!("conduct/", env!("CARGO_PKG_VERSION"));
+const JSON: &str = "application/json, */*;q=0.5";
+/// Of the body of an error, so much is kept for people.
 const ERROR_BYTES_MAX: u64 = 64 * 1024;
+
+/// A request with a small body, or none.
+#[derive(Debug, Clone)]
+pub struct Request {
+    pub(crate) method: Method,
+    /// As in [`conduct_api::paths`], with a query.
+    pub(crate) path: String,
+    headers: Vec<(&'static str, String)>,
+    body: Vec<u8>,
+}
+
+impl Request {
+    pub fn get(path: impl Into<String>) -> Request {
+        Request::new(Method::GET, path)
+    }
+
+    pub(crate) fn new(method: Method, path: impl Into<String>) -> Request {
+        Request { method, path: path.into(), headers: Vec::new(), body: Vec::new() }
+    }
+
+    pub(crate) fn query(mut self, query: &impl Serialize) -> Request {
+        let query = serde_urlencoded::to_string(query).expect("a query has only plain fields");
+        if !query.is_empty() {
+            self.path = format!("{}?{query}", self.path);
+        }
+        self
+    }
+
+    pub(crate) fn json(self, body: &impl Serialize) -> Request {
+        self.body("application/json", serde_json::to_vec(body).expect("a request is JSON"))
+    }
+
+    pub(crate) fn body(mut self, content_type: &str, body: Vec<u8>) -> Request {
+        self.body = body;
+        self.header("Content-Type", content_type)
+    }
+
+    pub(crate) fn header(mut self, name: &'static str, value: impl Into<String>) -> Request {
+        self.headers.push((name, value.into()));
+        self
+    }
+}
+
+/// Makes a text from outside one segment of a path, or one value of a query.
+pub(crate) fn encode(text: &str) -> String {
+    const RESERVED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+    utf8_percent_encode(text, RESERVED).to_string()
+}
 
 /// A cluster, reached through one or several of its nodes.
 #[derive(Debug)]
@@ -67,178 +111,123 @@ pub struct Client {
 #[derive(Debug)]
 struct Node {
     target: Target,
-    access: Access,
     http: OnceLock<reqwest::Client>,
 }
 
-/// An answer that began well.
-#[derive(Debug)]
-pub struct Answer {
-    pub(crate) url: String,
-    pub(crate) response: reqwest::Response,
-    limits: Limits,
-}
-
-/// How a request for one node is made complete.
-type Finish<'a> =
-    dyn FnMut(reqwest::RequestBuilder) -> Result<reqwest::RequestBuilder, ClientError> + Send + 'a;
-
-/// Why one node gave no answer.
-enum Silence {
-    /// The next one may be asked.
-    Node(Attempt),
-    /// No other node would change that.
-    Final(ClientError),
+/// Why there is no response.
+pub(crate) enum Failed {
+    /// Another node may answer.
+    Node(String),
+    /// No other node would change it.
+    Request(ClientError),
 }
 
 impl Client {
-    /// A client of the cluster that these nodes belong to. There has to be at least one.
-    pub fn new(nodes: impl IntoIterator<Item = (Target, Access)>, limits: Limits) -> Client {
-        let nodes: Vec<Node> = nodes
-            .into_iter()
-            .map(|(target, access)| Node {
-                target,
-                access,
-                http: OnceLock::new(),
-            })
-            .collect();
+    /// # Panics
+    /// When there is no node.
+    pub fn new(nodes: impl IntoIterator<Item = Target>, limits: Limits) -> Client {
+        let nodes = nodes.into_iter().map(|target| Node { target, http: OnceLock::new() });
+        let nodes: Vec<Node> = nodes.collect();
         assert!(!nodes.is_empty(), "a cluster has nodes");
-        Client {
-            nodes,
-            preferred: AtomicUsize::new(0),
-            limits,
-        }
+        Client { nodes, preferred: AtomicUsize::new(0), limits }
     }
 
-    /// The node that answered last, or will be asked first.
+    /// The node that will be asked first.
     pub fn target(&self) -> &Target {
         &self.nodes[self.preferred.load(Ordering::Relaxed)].target
     }
 
-    pub(crate) fn nodes(&self) -> usize {
-        self.nodes.len()
+    pub async fn send(&self, request: &Request) -> Result<Answer, ClientError> {
+        let time_max = match request.method == Method::GET {
+            true => self.limits.answer,
+            false => self.limits.change,
+        };
+        self.send_within(request, time_max).await
     }
 
-    /// Asks the nodes in turn until one answers. A node that cannot serve right now is passed over
-    /// while there are others.
-    pub async fn send(&self, request: &Request) -> Result<Answer, ClientError> {
-        let name = idempotency_key(request.method);
-        let usual = match request.method {
-            Method::Get => self.limits.answer,
-            Method::Put | Method::Post | Method::Delete => self.limits.change,
-        };
-        let within = request.within.unwrap_or(usual);
-        let says_what = request.headers.iter().any(|(name, _)| *name == "Accept");
-        let mut finish = |mut builder: reqwest::RequestBuilder| {
-            if !says_what {
+    pub(crate) async fn send_within(
+        &self,
+        request: &Request,
+        time_max: Duration,
+    ) -> Result<Answer, ClientError> {
+        let is_change = request.method != Method::GET;
+        let has_accept = request.headers.iter().any(|(name, _)| *name == "Accept");
+        self.send_with(&request.method, &request.path, |mut builder| {
+            if !has_accept {
                 builder = builder.header(ACCEPT, JSON);
             }
-            for (header, value) in &request.headers {
-                builder = builder.header(*header, value);
+            if is_change {
+                // Old servers want to know it even when there is no body.
+                builder = builder.header(CONTENT_LENGTH, request.body.len());
+                builder = builder.body(request.body.clone());
             }
-            if let Some(name) = &name {
-                // Old servers want to be told that there is no body.
-                builder = builder
-                    .header("Idempotency-Key", name)
-                    .header("Content-Length", "0");
+            for (name, value) in &request.headers {
+                builder = builder.header(*name, value);
             }
-            Ok(builder)
-        };
-        self.in_turn(request, &mut finish, |sent| async move {
-            match tokio::time::timeout(within, sent.send()).await {
-                Ok(sent) => sent.map_err(|error| reason(&error)),
-                Err(_) => Err(no_answer_within(within)),
+            async move {
+                match tokio::time::timeout(time_max, builder.send()).await {
+                    Ok(sent) => sent.map_err(|error| Failed::Node(reason(&error))),
+                    Err(_) => Err(Failed::Node(no_answer_within(time_max))),
+                }
             }
         })
         .await
     }
 
-    /// Asks the nodes in turn; `perform` sends one request and gives an answer or a reason.
-    pub(crate) async fn in_turn<F>(
+    /// Asks one node after the other until one answers. A node that accepts no changes now is
+    /// skipped while there are others. `send` completes the request for one node and sends it.
+    pub(crate) async fn send_with<F>(
         &self,
-        request: &Request,
-        finish: &mut Finish<'_>,
-        perform: impl Fn(reqwest::RequestBuilder) -> F,
+        method: &Method,
+        path: &str,
+        send: impl Fn(RequestBuilder) -> F,
     ) -> Result<Answer, ClientError>
     where
-        F: Future<Output = Result<reqwest::Response, String>>,
+        F: Future<Output = Result<Response, Failed>>,
     {
-        let mut tried = Vec::new();
-        let mut unable = None;
+        // All nodes get the same id: whichever of them has seen the change does not repeat it.
+        let id = (*method != Method::GET).then(random_id);
+        let (mut tried, mut unable) = (Vec::new(), None);
         let first = self.preferred.load(Ordering::Relaxed);
-        for offset in 0..self.nodes.len() {
-            let index = (first + offset) % self.nodes.len();
+        for index in (first..self.nodes.len()).chain(0..first) {
             let node = &self.nodes[index];
-            match self.ask(node, request, finish, &perform).await {
-                Ok(answer) => {
-                    self.preferred.store(index, Ordering::Relaxed);
-                    match answer.succeeded().await {
-                        // It may be cut off, and another one may not be.
-                        Err(error) if error.status() == Some(503) => {
-                            unable.get_or_insert(error);
-                        }
-                        result => return result,
-                    }
+            let http = node.http(&self.limits)?;
+            let mut builder = http.request(method.clone(), node.target.url(path));
+            if let Some(credentials) = &node.target.credentials {
+                builder = builder.basic_auth(&credentials.username, Some(&credentials.password));
+            }
+            if let Some(id) = &id {
+                builder = builder.header("Idempotency-Key", id);
+            }
+            let url = node.target.root();
+            let response = match send(builder).await {
+                Ok(response) => response,
+                Err(Failed::Request(error)) => return Err(error),
+                Err(Failed::Node(reason)) => {
+                    tried.push(Attempt { url, reason });
+                    continue;
                 }
-                Err(Silence::Node(attempt)) => tried.push(attempt),
-                Err(Silence::Final(error)) => return Err(error),
+            };
+            match Answer::new(url, response, self.limits).await {
+                Err(error) if error.status() == Some(503) => {
+                    unable.get_or_insert(error);
+                }
+                result => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return result;
+                }
             }
         }
         Err(unable.unwrap_or(ClientError::Unreachable { tried }))
     }
-
-    async fn ask<F>(
-        &self,
-        node: &Node,
-        request: &Request,
-        finish: &mut Finish<'_>,
-        perform: &impl Fn(reqwest::RequestBuilder) -> F,
-    ) -> Result<Answer, Silence>
-    where
-        F: Future<Output = Result<reqwest::Response, String>>,
-    {
-        let url = node.target.url(&request.path);
-        let http = node.http(&self.limits).map_err(Silence::Final)?;
-        let mut builder = match request.method {
-            Method::Get => http.get(&url),
-            Method::Put => http.put(&url),
-            Method::Post => http.post(&url),
-            Method::Delete => http.delete(&url),
-        };
-        if let Some(credentials) = &node.access.credentials {
-            builder = builder.basic_auth(&credentials.username, Some(&credentials.password));
-        }
-        let builder = finish(builder).map_err(Silence::Final)?;
-        match perform(builder).await {
-            Ok(response) => Ok(Answer {
-                url: node.target.root(),
-                response,
-                limits: self.limits,
-            }),
-            Err(reason) => Err(Silence::Node(Attempt {
-                url: node.target.root(),
-                reason,
-            })),
-        }
-    }
 }
 
-pub(crate) fn no_answer_within(span: Duration) -> String {
-    format!("no answer within {} s", span.as_secs())
-}
-
-/// A new name for each change: whichever node hears of it twice knows that it is one.
-pub(crate) fn idempotency_key(method: Method) -> Option<String> {
-    if method == Method::Get {
-        return None;
-    }
-    let mut bytes = [0; 16];
-    // Without randomness from the system there is no name, and a change is not repeatable.
-    rand::rngs::SysRng.try_fill_bytes(&mut bytes).ok()?;
-    // Marked as random by the bits that the format of such names keeps for that.
-    bytes[6] = (bytes[6] & 0x0f) | 0x40;
-    bytes[8] = (bytes[8] & 0x3f) | 0x80;
-    Some(conduct_model::RequestId::from_u128(u128::from_be_bytes(bytes)).to_string())
+fn random_id() -> String {
+    let number = || {
+        let number = rand::rngs::SysRng.try_next_u64();
+        number.expect("the kernel has randomness as soon as programs run")
+    };
+    format!("{:016x}{:016x}", number(), number())
 }
 
 impl Node {
@@ -246,97 +235,141 @@ impl Node {
         if let Some(http) = self.http.get() {
             return Ok(http.clone());
         }
-        let http = http::for_node(&self.target, &self.access, limits.connect)?;
+        let Target { scheme, ca_file, authority, socket, .. } = &self.target;
+        let mut builder = http_builder(self.target.is_loopback(), limits.connect);
+        builder = match (ca_file, authority, scheme) {
+            (None, _, Scheme::Http) => builder.tls_certs_only([]),
+            (_, Some(authority), _) => {
+                let tls = conduct_tls::client_config(*authority);
+                let tls = tls.map_err(|error| ClientError::Setup(error.to_string()))?;
+                builder.tls_backend_preconfigured(tls)
+            }
+            (Some(file), None, _) => builder.tls_certs_only(read_authorities(file)?),
+            (None, None, _) => builder,
+        };
+        if let Some(socket) = socket {
+            builder = builder.unix_socket(socket.as_path());
+        }
+        let http = builder.build().map_err(|error| ClientError::Setup(reason(&error)))?;
         Ok(self.http.get_or_init(|| http).clone())
     }
 }
 
+fn read_authorities(file: &Path) -> Result<Vec<Certificate>, ClientError> {
+    let path = file.to_owned();
+    let bytes = std::fs::read(file).map_err(|source| ClientError::File {
+        path: path.clone(),
+        action: "read",
+        source,
+    })?;
+    match Certificate::from_pem_bundle(&bytes) {
+        Ok(found) if !found.is_empty() => Ok(found),
+        _ => Err(ClientError::Certificate { path }),
+    }
+}
+
+/// `authorities` replaces those of this machine. Reading those takes longer than a whole request,
+/// so whoever needs none passes an empty list.
+pub(crate) fn http_client(
+    is_loopback: bool,
+    authorities: Option<Vec<Certificate>>,
+    connect: Duration,
+) -> Result<reqwest::Client, ClientError> {
+    let mut builder = http_builder(is_loopback, connect);
+    if let Some(authorities) = authorities {
+        builder = builder.tls_certs_only(authorities);
+    }
+    builder.build().map_err(|error| ClientError::Setup(reason(&error)))
+}
+
+/// No proxy is used on the way to this machine itself.
+fn http_builder(is_loopback: bool, connect: Duration) -> ClientBuilder {
+    // reqwest panics unless the process has a default provider of cryptography.
+    static PROVIDER: Once = Once::new();
+    PROVIDER.call_once(|| {
+        // It fails when there is one already, which is as good.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+    });
+    let builder = reqwest::Client::builder().user_agent(USER_AGENT).connect_timeout(connect);
+    if is_loopback { builder.no_proxy() } else { builder }
+}
+
+/// A successful response whose body is still to be read.
+#[derive(Debug)]
+pub struct Answer {
+    pub(crate) url: String,
+    pub(crate) response: Response,
+    pub(crate) limits: Limits,
+}
+
 impl Answer {
-    pub(crate) fn new(url: String, response: reqwest::Response, limits: Limits) -> Answer {
-        Answer {
-            url,
-            response,
-            limits,
-        }
-    }
-
-    /// The headers.
-    pub(crate) fn headers(&self) -> &HeaderMap {
-        self.response.headers()
-    }
-
-    /// What it says that its content is, without parameters.
-    pub fn content_type(&self) -> String {
-        let value = self.headers().get(CONTENT_TYPE);
-        let text = value.and_then(|value| value.to_str().ok()).unwrap_or("");
-        let kind = text.split(';').next().unwrap_or("");
-        kind.trim().to_ascii_lowercase()
-    }
-
-    /// Itself, if it is a success; else the error that it tells.
-    pub(crate) async fn succeeded(self) -> Result<Answer, ClientError> {
-        let status = self.response.status();
+    /// Any status but success is an error.
+    pub(crate) async fn new(
+        url: String,
+        response: Response,
+        limits: Limits,
+    ) -> Result<Answer, ClientError> {
+        let status = response.status();
+        let code = response.headers().get(ERROR_CODE_HEADER);
+        let code = code.and_then(|code| code.to_str().ok());
+        let code = code.unwrap_or_default().to_owned();
+        let mut answer = Answer { url, response, limits };
         if status.is_success() {
-            return Ok(self);
+            return Ok(answer);
         }
-        let (url, limits) = (self.url.clone(), self.limits);
-        let code = self.headers().get(CODE).and_then(|code| code.to_str().ok());
-        let code = code.unwrap_or("").to_owned();
-        // What cannot be read of an error leaves the error that it is.
-        let body = Box::pin(self.bytes_up_to(ERROR_BYTES_MAX.min(limits.answer_bytes))).await;
-        let body = body.unwrap_or_default();
+        answer.limits.answer_bytes = limits.answer_bytes.min(ERROR_BYTES_MAX);
+        let url = answer.url.clone();
+        // If the body cannot be read, the status is still worth reporting.
+        let body = answer.bytes().await.unwrap_or_default();
         Err(ClientError::Status {
             url,
             status: status.as_u16(),
-            phrase: status.canonical_reason().unwrap_or("").to_owned(),
+            phrase: status.canonical_reason().unwrap_or_default().to_owned(),
             code,
             body: String::from_utf8_lossy(&body).trim().to_owned(),
         })
     }
 
-    /// All of its content.
-    pub async fn bytes(self) -> Result<Bytes, ClientError> {
-        let max = self.limits.answer_bytes;
-        self.bytes_up_to(max).await
+    /// In lower case and without parameters.
+    pub(crate) fn content_type(&self) -> String {
+        let value = self.response.headers().get(CONTENT_TYPE);
+        let text = value.and_then(|value| value.to_str().ok());
+        let kind = text.and_then(|text| text.split(';').next());
+        kind.unwrap_or_default().trim().to_ascii_lowercase()
     }
 
-    async fn bytes_up_to(mut self, bytes_max: u64) -> Result<Bytes, ClientError> {
-        let mut whole = BytesMut::new();
+    pub(crate) async fn bytes(mut self) -> Result<Bytes, ClientError> {
+        let mut body = BytesMut::new();
         while let Some(piece) = self.piece(self.limits.answer).await? {
-            if (whole.len() + piece.len()) as u64 > bytes_max {
+            if (body.len() + piece.len()) as u64 > self.limits.answer_bytes {
                 return Err(ClientError::TooLarge {
                     url: self.url,
-                    bytes_max,
+                    bytes_max: self.limits.answer_bytes,
                 });
             }
-            whole.extend_from_slice(&piece);
+            body.extend_from_slice(&piece);
         }
-        Ok(whole.freeze())
+        Ok(body.freeze())
     }
 
-    /// The next piece of its content, which has to come within `span`.
-    pub(crate) async fn piece(&mut self, span: Duration) -> Result<Option<Bytes>, ClientError> {
-        let broken = |reason| ClientError::Broken {
-            url: self.url.clone(),
-            reason,
+    /// The next piece of the body. It is an error when none comes within `time_max`.
+    pub(crate) async fn piece(&mut self, time_max: Duration) -> Result<Option<Bytes>, ClientError> {
+        let reason = match tokio::time::timeout(time_max, self.response.chunk()).await {
+            Ok(Ok(piece)) => return Ok(piece),
+            Ok(Err(error)) => reason(&error),
+            Err(_) => format!("nothing more within {} s", time_max.as_secs()),
         };
-        match tokio::time::timeout(span, self.response.chunk()).await {
-            Ok(Ok(piece)) => Ok(piece),
-            Ok(Err(error)) => Err(broken(reason(&error))),
-            Err(_) => Err(broken(format!("nothing more within {} s", span.as_secs()))),
-        }
+        Err(ClientError::Broken { url: self.url.clone(), reason })
     }
 
-    /// Its content as `what`.
-    pub async fn json<T: DeserializeOwned>(
+    /// Reads the body as JSON. `expected` names what it should be.
+    pub(crate) async fn json<T: DeserializeOwned>(
         self,
-        what: &'static str,
-    ) -> Result<(T, Bytes), ClientError> {
+        expected: &'static str,
+    ) -> Result<T, ClientError> {
         let url = self.url.clone();
         let bytes = self.bytes().await?;
-        match serde_json::from_slice(&bytes) {
-            Ok(value) => Ok((value, bytes)),
-            Err(source) => Err(ClientError::Malformed { url, what, source }),
-        }
+        let parsed = serde_json::from_slice(&bytes);
+        parsed.map_err(|source| ClientError::Malformed { url, expected, source })
     }
 }

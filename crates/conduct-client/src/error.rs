@@ -1,5 +1,3 @@
-//! What can go wrong between a client and a cluster.
-
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,144 +5,69 @@ use std::time::Duration;
 /// A node that did not answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attempt {
-    /// Its address.
     pub url: String,
-    /// Why there is no answer.
     pub reason: String,
 }
 
-/// What can go wrong between a client and a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// None of the nodes answered.
-    #[error("no node answers{}", told(tried))]
+    #[error("no node answers{}", attempts(tried))]
     Unreachable {
-        /// Each of them, in the order in which they were asked.
+        /// In the order in which the nodes were asked.
         tried: Vec<Attempt>,
     },
     /// An answer began and did not end.
     #[error("the answer of {url} broke off: {reason}")]
-    Broken {
-        /// Who answered.
-        url: String,
-        /// How it ended.
-        reason: String,
-    },
-    /// An answer other than success.
-    #[error("{url} answered {status} {phrase}{}", behind_colon(body))]
+    Broken { url: String, reason: String },
+    #[error("{url} answered {status} {phrase}{}", after_colon(body))]
     Status {
-        /// Who answered.
         url: String,
-        /// The number.
         status: u16,
-        /// The words that belong to the number.
+        /// The standard words for the status.
         phrase: String,
-        /// What it means, for programs; empty from servers that do not say.
+        /// What went wrong, for programs. Empty when the server does not say it.
         code: String,
-        /// What the answer says, for people.
+        /// What went wrong, for people.
         body: String,
     },
-    /// An answer that is not what was asked for.
-    #[error("{url} answered what cannot be understood as {what}")]
-    Malformed {
-        /// Who answered.
-        url: String,
-        /// What was expected.
-        what: &'static str,
-        /// Where it went wrong.
-        source: serde_json::Error,
-    },
-    /// An answer with a type of content that was not asked for.
+    #[error("{url} answered what cannot be understood as {expected}")]
+    Malformed { url: String, expected: &'static str, source: serde_json::Error },
     #[error("{url} answered with {found}, not with {expected}")]
-    ContentType {
-        /// Who answered.
-        url: String,
-        /// What was expected.
-        expected: &'static str,
-        /// What came.
-        found: String,
-    },
-    /// An answer that goes on and on.
+    ContentType { url: String, expected: &'static str, found: String },
     #[error("the answer of {url} is larger than {bytes_max} bytes")]
-    TooLarge {
-        /// Who answered.
-        url: String,
-        /// What it may have.
-        bytes_max: u64,
-    },
-    /// What was uploaded was taken, and then nothing came.
+    TooLarge { url: String, bytes_max: u64 },
+    /// The server took the whole upload and did not answer.
     #[error("{url} said nothing for {} s after the upload", after.as_secs())]
-    NoVerdict {
-        /// Who took it.
-        url: String,
-        /// How long it was waited for.
-        after: Duration,
-    },
-    /// A file of this machine.
-    #[error("could not {doing} {}", path.display())]
+    NoResponse { url: String, after: Duration },
+    #[error("could not {action} {}", path.display())]
     File {
-        /// Which.
         path: PathBuf,
-        /// What was tried.
-        doing: &'static str,
-        /// Why it did not work.
+        /// `read` or `write`.
+        action: &'static str,
         source: io::Error,
     },
-    /// The file of authorities holds none.
     #[error("{} holds no certificates", path.display())]
-    Certificate {
-        /// Which.
-        path: PathBuf,
-    },
-    /// No such client can be made.
+    Certificate { path: PathBuf },
     #[error("could not set up HTTP: {0}")]
     Setup(String),
-    /// An address that is none.
-    #[error("{url} is no address that can be asked: {reason}")]
-    Url {
-        /// What it was.
-        url: String,
-        /// Why not.
-        reason: String,
-    },
-    /// What was downloaded is something else than its name says.
+    #[error("{url} is not a valid address: {reason}")]
+    Url { url: String, reason: String },
     #[error("{what} is not what its name says: expected {expected}, contents hash to {actual}")]
-    Digest {
-        /// What.
-        what: String,
-        /// What its name says.
-        expected: String,
-        /// What it is.
-        actual: String,
-    },
-    /// A registry's answer that cannot be used.
+    Digest { what: String, expected: String, actual: String },
     #[error("{image}: {why}")]
-    Image {
-        /// What was asked for.
-        image: String,
-        /// Why it cannot be used.
-        why: String,
-    },
-    /// A registry shows an image to others at the most. Many say so as well of what they do not have.
+    Image { image: String, why: String },
+    /// Many registries answer in the same way for an image that does not exist.
     #[error("{image}: the registry has none that {} may see", user.as_deref().unwrap_or("everybody"))]
-    ImageHidden {
-        /// What was asked for.
-        image: String,
-        /// Who asked, unless it was nobody in particular.
-        user: Option<String>,
-    },
+    ImageHidden { image: String, user: Option<String> },
 }
 
 impl ClientError {
-    /// Whether it is the way to the node that failed rather than what was asked.
+    /// Whether the connection to the node failed, and not the request itself.
     pub fn is_connection(&self) -> bool {
-        matches!(
-            self,
-            ClientError::Unreachable { .. } | ClientError::Broken { .. }
-        )
+        matches!(self, ClientError::Unreachable { .. } | ClientError::Broken { .. })
     }
 
-    /// What an answer other than success means, for programs.
+    /// What went wrong, for programs.
     pub fn code(&self) -> Option<&str> {
         match self {
             ClientError::Status { code, .. } => Some(code),
@@ -152,7 +75,6 @@ impl ClientError {
         }
     }
 
-    /// The number of an answer other than success.
     pub fn status(&self) -> Option<u16> {
         match self {
             ClientError::Status { status, .. } => Some(*status),
@@ -161,24 +83,21 @@ impl ClientError {
     }
 }
 
-fn told(tried: &[Attempt]) -> String {
+fn attempts(tried: &[Attempt]) -> String {
     match tried {
         [] => String::new(),
         [one] => format!(" at {}: {}", one.url, one.reason),
         several => {
-            let each = several
-                .iter()
-                .map(|it| format!("{}: {}", it.url, it.reason));
+            let each = several.iter().map(|it| format!("{}: {}", it.url, it.reason));
             format!(" ({})", each.collect::<Vec<_>>().join("; "))
         }
     }
 }
 
-fn behind_colon(body: &str) -> String {
-    if body.is_empty() {
-        String::new()
-    } else {
-        format!(": {body}")
+fn after_colon(body: &str) -> String {
+    match body {
+        "" => String::new(),
+        body => format!(": {body}"),
     }
 }
 
@@ -193,4 +112,8 @@ pub(crate) fn reason(error: &reqwest::Error) -> String {
         Some(at) => text[..at].to_owned(),
         None => text,
     }
+}
+
+pub(crate) fn no_answer_within(time: Duration) -> String {
+    format!("no answer within {} s", time.as_secs())
 }

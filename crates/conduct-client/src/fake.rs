@@ -95,11 +95,7 @@ impl Fake {
                 thread::spawn(move || stream.and_then(|stream| shared.serve(stream)));
             }
         });
-        Fake {
-            address,
-            shared,
-            listener: Some(listener),
-        }
+        Fake { address, shared, listener: Some(listener) }
     }
 
     /// Where it listens.
@@ -141,13 +137,8 @@ fn parse(script: &str) -> BTreeMap<String, Vec<Reply>> {
             line.clone_into(&mut request);
             all.entry(request.clone()).or_default();
         } else if let Some(head) = line.strip_prefix("< ") {
-            let replies = all
-                .get_mut(&request)
-                .expect("an answer belongs to a request");
-            replies.push(Reply {
-                head: head.to_owned(),
-                body: String::new(),
-            });
+            let replies = all.get_mut(&request).expect("an answer belongs to a request");
+            replies.push(Reply { head: head.to_owned(), body: String::new() });
         } else if let Some(reply) = all.get_mut(&request).and_then(|all| all.last_mut()) {
             reply.body.push_str(line);
             reply.body.push('\n');
@@ -263,11 +254,7 @@ fn read_request(wire: &mut Box<dyn Wire>) -> io::Result<Seen> {
     let mut first = String::new();
     reader.read_line(&mut first)?;
     let mut words = first.split_whitespace();
-    let line = format!(
-        "{} {}",
-        words.next().unwrap_or_default(),
-        words.next().unwrap_or_default()
-    );
+    let line = format!("{} {}", words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let mut headers = BTreeMap::new();
     loop {
         let mut header = String::new();
@@ -282,9 +269,5 @@ fn read_request(wire: &mut Box<dyn Wire>) -> io::Result<Seen> {
     let length = length.and_then(|length| length.parse().ok()).unwrap_or(0);
     let mut body = vec![0; length];
     reader.read_exact(&mut body)?;
-    Ok(Seen {
-        line,
-        headers,
-        body,
-    })
+    Ok(Seen { line, headers, body })
 }

@@ -1,4 +1,4 @@
-//! The settings file of the command line: which cluster, and how it is to be spoken to.
+//! The settings file of `conduct`: which cluster to use, with which credentials.
 //!
 //! ```text
 //! conductr {
@@ -12,89 +12,36 @@
 //! }
 //! ```
 
-use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use conduct_hocon::{HoconError, Kind, Source, Value, nearest_name};
 
-use crate::target::{Scheme, Target};
+use crate::target::{Credentials, Scheme, Target};
 
-/// Larger files hold no settings.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// What each cluster's entry may say.
-const ENTRY_KEYS: [&str; 4] = [
-    "enabled",
-    "username",
-    "password",
-    "server_ssl_verification_file",
-];
+const ENTRY_KEYS: [&str; 4] = ["enabled", "username", "password", "server_ssl_verification_file"];
 
-/// What the settings file says.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
-    /// The nodes that are asked where nothing else says which.
     pub hosts: Vec<String>,
-    /// Their port.
     pub port: Option<u16>,
-    /// What is spoken with them.
     pub scheme: Option<Scheme>,
-    /// What looks wrong and has no effect.
+    /// Entries that have no effect.
     pub warnings: Vec<String>,
     auth: Option<Value>,
     folder: PathBuf,
 }
 
-/// How a node is to be spoken to.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Access {
-    /// Who asks.
-    pub credentials: Option<Credentials>,
-    /// The authorities that its certificate may come from, instead of those of this machine.
-    pub ca_file: Option<PathBuf>,
-}
-
-/// A name and a password.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Credentials {
-    /// The name.
-    pub username: String,
-    /// The password.
-    pub password: String,
-}
-
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // What is printed ends up in logs.
-        write!(f, "Credentials({:?}, …)", self.username)
-    }
-}
-
-/// Why a settings file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsError {
-    /// It cannot be read.
     #[error("could not read {}", path.display())]
-    Read {
-        /// Which.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// It cannot be understood.
+    Read { path: PathBuf, source: io::Error },
     #[error("{}", .0.render())]
     Syntax(HoconError),
-    /// A name without a password, or the other way round.
     #[error("{file}: conductr.auth.{entry:?} is enabled but has no {missing}")]
-    Incomplete {
-        /// The file.
-        file: String,
-        /// Whose entry.
-        entry: String,
-        /// What it lacks.
-        missing: &'static str,
-    },
+    Incomplete { file: String, entry: String, missing: &'static str },
 }
 
 impl From<HoconError> for SettingsError {
@@ -104,12 +51,9 @@ impl From<HoconError> for SettingsError {
 }
 
 impl Settings {
-    /// Reads the file; one that is not there says nothing.
+    /// A missing file is like an empty one.
     pub fn read(path: &Path) -> Result<Settings, SettingsError> {
-        let failed = |source| SettingsError::Read {
-            path: path.to_owned(),
-            source,
-        };
+        let failed = |source| SettingsError::Read { path: path.to_owned(), source };
         let bytes = match std::fs::metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Settings::default()),
             Err(error) => return Err(failed(error)),
@@ -125,7 +69,7 @@ impl Settings {
         Settings::parse(&name, source.text(), folder)
     }
 
-    /// Reads a text; files that it names without a root are in `folder`.
+    /// Relative paths in the text are relative to `folder`.
     pub fn parse(name: &str, text: &str, folder: &Path) -> Result<Settings, SettingsError> {
         let value = conduct_hocon::parse_named(name, text)?;
         let at = |path| value.at(path).filter(|value| !value.is_null());
@@ -150,36 +94,26 @@ impl Settings {
             Some(auth) => without_effect(name, auth)?,
             None => Vec::new(),
         };
-        Ok(Settings {
-            hosts,
-            port,
-            scheme,
-            warnings,
-            auth,
-            folder: folder.to_owned(),
-        })
+        Ok(Settings { hosts, port, scheme, warnings, auth, folder: folder.to_owned() })
     }
 
-    /// How `target` is to be spoken to; an entry with its port wins over one without.
-    pub fn access(&self, target: &Target) -> Result<Access, SettingsError> {
+    /// Adds the credentials for this node, and the certificate authority. An entry with its port is
+    /// preferred to one without.
+    pub fn add_credentials(&self, target: &mut Target) -> Result<(), SettingsError> {
         let with_port = format!("{}:{}", target.host, target.port);
         let Some(auth) = &self.auth else {
-            return Ok(Access::default());
+            return Ok(());
         };
-        // Without quotes, the dots of an address make it a path.
+        // Without quotes, an address with dots is a path in HOCON.
         let found = [with_port.as_str(), target.host.as_str()]
             .into_iter()
             .find_map(|key| Some((key, auth.get(key).or_else(|| auth.at(key))?)));
-        match found {
-            Some((key, entry)) => self.entry(key, entry),
-            None => Ok(Access::default()),
-        }
-    }
-
-    fn entry(&self, key: &str, entry: &Value) -> Result<Access, SettingsError> {
+        let Some((key, entry)) = found else {
+            return Ok(());
+        };
         let text = |name| entry.get(name).map(Value::as_str).transpose();
         let enabled = entry.get("enabled").map(Value::as_bool).transpose()?;
-        let credentials = if enabled == Some(true) {
+        if enabled == Some(true) {
             let needed = |name| {
                 text(name)?.map(str::to_owned).ok_or_else(|| {
                     let file = entry.span().source().map(|source| source.name().to_owned());
@@ -190,22 +124,18 @@ impl Settings {
                     }
                 })
             };
-            Some(Credentials {
-                username: needed("username")?,
-                password: needed("password")?,
-            })
-        } else {
-            None
-        };
+            let (username, password) = (needed("username")?, needed("password")?);
+            target.credentials = Some(Credentials { username, password });
+            // A password is never sent in the clear.
+            target.scheme = Scheme::Https;
+        }
         let ca_file = text("server_ssl_verification_file")?;
-        Ok(Access {
-            credentials,
-            ca_file: ca_file.map(|file| self.folder.join(file)),
-        })
+        target.ca_file = ca_file.map(|file| self.folder.join(file));
+        Ok(())
     }
 }
 
-/// Old instructions show keys that stand directly below `auth`; no release ever read them.
+/// Old instructions show keys directly below `auth`, which no release ever read.
 fn without_effect(name: &str, auth: &Value) -> Result<Vec<String>, SettingsError> {
     let mut warnings = Vec::new();
     for entry in auth.as_object()?.entries() {
@@ -236,8 +166,10 @@ mod tests {
         Settings::parse("settings.conf", text, Path::new("/etc"))
     }
 
-    fn access(text: &str, host: &str) -> Result<Access, SettingsError> {
-        parse(text)?.access(&Target::new(host).expect("a host"))
+    fn target(text: &str, host: &str) -> Result<Target, SettingsError> {
+        let mut target = Target::new(host).expect("a host");
+        parse(text)?.add_credentials(&mut target)?;
+        Ok(target)
     }
 
     #[test]
@@ -249,41 +181,36 @@ mod tests {
             10.0.0.9 { enabled = true, username = e, password = f }
         }"#;
         let name = |host| {
-            let access = access(text, host).expect("sound");
-            access.credentials.map(|it| it.username)
+            let target = target(text, host).expect("sound");
+            assert_eq!(target.credentials.is_some(), target.scheme == Scheme::Https);
+            target.credentials.map(|it| it.username)
         };
         assert_eq!(name("10.0.0.1").as_deref(), Some("a"));
         assert_eq!(name("10.0.0.1:80").as_deref(), Some("c"));
         assert_eq!(name("10.0.0.9").as_deref(), Some("e"));
         assert_eq!(name("10.0.0.2"), None);
-        let six = access(text, "[::1]").expect("sound");
+        let six = target(text, "[::1]").expect("sound");
         assert_eq!(six.ca_file, Some(PathBuf::from("/etc/ca.pem")));
     }
 
     #[test]
     fn what_is_not_enabled_needs_no_password_and_what_is_does() {
         let off = r#"conductr.auth."a" { enabled = false, username = x }"#;
-        assert_eq!(access(off, "a").expect("sound"), Access::default());
+        assert_eq!(target(off, "a").expect("sound"), Target::new("a").expect("a host"));
         let on = r#"conductr.auth."a" { enabled = true, username = x }"#;
-        let told = access(on, "a").expect_err("no password").to_string();
-        assert_eq!(
-            told,
-            "settings.conf: conductr.auth.\"a\" is enabled but has no password"
-        );
+        let error = target(on, "a").expect_err("no password").to_string();
+        assert_eq!(error, "settings.conf: conductr.auth.\"a\" is enabled but has no password");
         let wrong = r#"conductr.auth."a" { enabled = perhaps }"#;
-        assert!(matches!(access(wrong, "a"), Err(SettingsError::Syntax(_))));
+        assert!(matches!(target(wrong, "a"), Err(SettingsError::Syntax(_))));
     }
 
     #[test]
-    fn keys_without_effect_are_told() {
+    fn keys_without_effect_cause_a_warning() {
         let text = r#"conductr.auth { enabled = true, "a" { usrname = x, password = y } }"#;
         let warnings = parse(text).expect("sound").warnings;
         assert_eq!(warnings.len(), 2);
         assert!(warnings[0].contains("belongs below a host"), "{warnings:?}");
-        assert!(
-            warnings[1].contains("did you mean username?"),
-            "{warnings:?}"
-        );
+        assert!(warnings[1].contains("did you mean username?"), "{warnings:?}");
     }
 
     #[test]
@@ -293,10 +220,7 @@ mod tests {
         assert_eq!(hosts("conductr.hosts = [a, \"b:1\"]"), ["a", "b:1"]);
         assert!(hosts("").is_empty());
         let settings = parse("conductr { port = 80, scheme = https }").expect("sound");
-        assert_eq!(
-            (settings.port, settings.scheme),
-            (Some(80), Some(Scheme::Https))
-        );
+        assert_eq!((settings.port, settings.scheme), (Some(80), Some(Scheme::Https)));
         assert!(parse("conductr.port = 0").is_err());
         assert!(parse("conductr.scheme = ftp").is_err());
         assert!(parse("conductr { ").is_err());
@@ -305,8 +229,8 @@ mod tests {
     #[test]
     fn a_password_is_never_printed() {
         let text = r#"conductr.auth."a" { enabled = true, username = me, password = canary }"#;
-        let access = access(text, "a").expect("sound");
-        assert!(!format!("{access:?}").contains("canary"));
+        let target = target(text, "a").expect("sound");
+        assert!(!format!("{target:?}").contains("canary"));
     }
 
     #[test]

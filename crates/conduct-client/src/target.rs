@@ -1,59 +1,71 @@
-//! Whom to ask: a node's address and what comes before every path there.
+//! How a node is reached: the address of its control API, and what proves who is who.
 
 use std::fmt;
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::PathBuf;
 use std::str::FromStr;
 
-/// The port of the control API.
-pub const CONTROL_PORT: u16 = 9005;
+use conduct_model::Digest;
 
-/// What is spoken.
+const CONTROL_PORT: u16 = 9005;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Scheme {
-    /// Plain.
     #[default]
     Http,
-    /// Over TLS.
     Https,
 }
 
-/// Which paths are asked for.
+/// The paths of version 1 have no prefix, those of version 2 begin with `/v2`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ApiVersion {
-    /// `/bundles`.
     One,
-    /// `/v2/bundles`.
     #[default]
     Two,
 }
 
-/// A node to be asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
-    /// What is spoken.
     pub scheme: Scheme,
-    /// A name or an address, one with colons in brackets.
+    /// A name or an IP address; IPv6 in brackets.
     pub host: String,
-    /// The port.
     pub port: u16,
-    /// What stands before all paths; begins and ends with a slash.
+    /// The prefix of all paths. It begins and ends with a slash.
     pub base_path: String,
-    /// Which paths are asked for.
     pub api: ApiVersion,
+    pub credentials: Option<Credentials>,
+    /// Replaces the certificate authorities of this machine.
+    pub ca_file: Option<PathBuf>,
+    /// Digest of the certificate of the cluster's authority. Only nodes of this cluster are accepted,
+    /// at whatever address.
+    pub authority: Option<Digest>,
+    /// The socket of the daemon on this machine. Then host and port only complete the URL.
+    pub socket: Option<PathBuf>,
 }
 
-/// Why a text names no node.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Credentials {
+    pub username: String,
+    pub password: String,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Debug output ends up in logs.
+        write!(f, "Credentials({:?}, …)", self.username)
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TargetError {
-    /// Something that no host name contains.
-    #[error("{0:?} is no host: a name or an address is meant, IPv6 in brackets, :PORT if needed")]
+    #[error("{0:?} is not a host: use a name or an address, IPv6 in brackets, :PORT if needed")]
     Host(String),
-    /// Not from 1 to 65535.
-    #[error("{0:?} is no port: a number from 1 to 65535 is meant")]
+    #[error("{0:?} is not a port: use a number from 1 to 65535")]
     Port(String),
 }
 
 impl Target {
-    /// The node at `HOST` or `HOST:PORT`, everything else as usual.
+    /// The node at `HOST` or `HOST:PORT`.
     pub fn new(host: &str) -> Result<Target, TargetError> {
         let (host, port) = split(host)?;
         Ok(Target {
@@ -62,10 +74,35 @@ impl Target {
             port: port.unwrap_or(CONTROL_PORT),
             base_path: "/".to_owned(),
             api: ApiVersion::Two,
+            credentials: None,
+            ca_file: None,
+            authority: None,
+            socket: None,
         })
     }
 
-    /// The same with this port, unless its text said another.
+    /// The daemon on this machine, for its administrators.
+    pub fn socket(path: PathBuf) -> Target {
+        let target = Target::new("localhost").expect("it is a host");
+        Target { socket: Some(path), ..target }
+    }
+
+    /// Uses an access token. Without the digest of an authority, a node on this machine is called by
+    /// plain HTTP, and others need a certificate that this machine trusts.
+    #[must_use]
+    pub fn with_token(mut self, token: &str, authority: Option<Digest>) -> Target {
+        let name = token.rsplit_once('.').map_or("", |(name, _)| name);
+        self.credentials =
+            Some(Credentials { username: name.to_owned(), password: token.to_owned() });
+        self.authority = authority;
+        self.scheme = match authority.is_none() && self.is_loopback() {
+            true => Scheme::Http,
+            false => Scheme::Https,
+        };
+        self
+    }
+
+    /// Uses `port` unless `text`, from which the target was made, has a port.
     #[must_use]
     pub fn or_port(mut self, text: &str, port: u16) -> Target {
         if matches!(split(text), Ok((_, None))) {
@@ -74,88 +111,77 @@ impl Target {
         self
     }
 
-    /// The same below this path.
     #[must_use]
     pub fn below(mut self, base_path: &str) -> Target {
-        let inner = base_path.trim_matches('/');
-        self.base_path = if inner.is_empty() {
-            "/".to_owned()
-        } else {
-            format!("/{inner}/")
+        self.base_path = match base_path.trim_matches('/') {
+            "" => "/".to_owned(),
+            path => format!("/{path}/"),
         };
         self
     }
 
-    /// The address of what is asked for: `path` has no slash at its beginning.
+    /// The URL of a path in [`conduct_api::paths`].
     pub fn url(&self, path: &str) -> String {
-        let version = match self.api {
-            ApiVersion::One => "",
-            ApiVersion::Two => "v2/",
+        let path = match self.api {
+            ApiVersion::One => path.strip_prefix("/v2").unwrap_or(path),
+            ApiVersion::Two => path,
         };
-        format!("{}{version}{path}", self.root())
+        format!("{}{}", self.root(), path.trim_start_matches('/'))
     }
 
-    /// Its address for people: `http://127.0.0.1:9005/`.
+    /// For example `http://127.0.0.1:9005/`.
     pub fn root(&self) -> String {
-        let Target {
-            scheme,
-            host,
-            port,
-            base_path,
-            ..
-        } = self;
+        let Target { scheme, host, port, base_path, .. } = self;
         format!("{scheme}://{host}:{port}{base_path}")
     }
 
-    /// Whether it is on this machine, where no proxy stands between.
     pub fn is_loopback(&self) -> bool {
-        let bare = self.host.trim_start_matches('[').trim_end_matches(']');
-        let is_loopback = |ip: std::net::IpAddr| ip.is_loopback();
-        self.host == "localhost" || bare.parse().is_ok_and(is_loopback)
+        let bare = self.host.trim_matches(['[', ']']);
+        self.host == "localhost" || bare.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 }
 
-/// A host and the port behind it, if there is one.
+/// A host, and the port after it if there is one.
 fn split(text: &str) -> Result<(&str, Option<u16>), TargetError> {
     let refused = || TargetError::Host(text.chars().take(100).collect());
-    let (host, port) = if text.starts_with('[') {
-        let end = text.find(']').ok_or_else(refused)?;
-        let port = match &text[end + 1..] {
-            "" => None,
-            rest => Some(rest.strip_prefix(':').ok_or_else(refused)?),
-        };
-        let inner = &text[1..end];
-        inner.parse::<std::net::Ipv6Addr>().map_err(|_| refused())?;
-        (&text[..=end], port)
-    } else {
-        let (host, port) = match text.split_once(':') {
-            Some((host, port)) => (host, Some(port)),
-            None => (text, None),
-        };
-        let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-        if host.is_empty() || host.len() > 253 || !host.chars().all(is_part) {
-            return Err(refused());
+    let (host, port) = match text.find(']') {
+        Some(end) if text.starts_with('[') => {
+            let ip = text[1..end].parse::<Ipv6Addr>();
+            ip.map_err(|_| refused())?;
+            let rest = &text[end + 1..];
+            let port = rest.strip_prefix(':');
+            if port.is_none() && !rest.is_empty() {
+                return Err(refused());
+            }
+            (&text[..=end], port)
         }
-        (host, port)
-    };
-    let port = match port {
-        None => None,
-        Some(port) => {
-            let number = port.parse().ok().filter(|number| *number > 0);
-            Some(number.ok_or_else(|| TargetError::Port(port.chars().take(20).collect()))?)
+        _ => {
+            let (host, port) = match text.split_once(':') {
+                Some((host, port)) => (host, Some(port)),
+                None => (text, None),
+            };
+            let is_part = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+            if host.is_empty() || host.len() > 253 || !host.chars().all(is_part) {
+                return Err(refused());
+            }
+            (host, port)
         }
     };
-    Ok((host, port))
+    let number = |port: &str| {
+        let number = port.parse().ok().filter(|number| *number > 0);
+        number.ok_or_else(|| TargetError::Port(port.chars().take(20).collect()))
+    };
+    Ok((host, port.map(number).transpose()?))
 }
 
 impl FromStr for Scheme {
-    type Err = String;
+    type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Scheme, String> {
+    fn from_str(text: &str) -> Result<Scheme, &'static str> {
         match text {
             "http" => Ok(Scheme::Http),
             "https" => Ok(Scheme::Https),
-            _ => Err("http or https is meant".to_owned()),
+            _ => Err("use http or https"),
         }
     }
 }
@@ -170,13 +196,13 @@ impl fmt::Display for Scheme {
 }
 
 impl FromStr for ApiVersion {
-    type Err = String;
+    type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<ApiVersion, String> {
+    fn from_str(text: &str) -> Result<ApiVersion, &'static str> {
         match text {
             "1" => Ok(ApiVersion::One),
             "2" => Ok(ApiVersion::Two),
-            _ => Err("1 or 2 is meant".to_owned()),
+            _ => Err("use 1 or 2"),
         }
     }
 }
@@ -195,15 +221,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_put_together_from_all_parts() {
+    fn a_url_has_all_parts_of_the_target() {
         let target = Target::new("127.0.0.1").expect("a host");
-        assert_eq!(target.url("bundles"), "http://127.0.0.1:9005/v2/bundles");
+        assert_eq!(target.url("/v2/bundles"), "http://127.0.0.1:9005/v2/bundles");
         let target = Target {
             scheme: Scheme::Https,
             api: ApiVersion::One,
             ..Target::new("[::1]:80").expect("a host").below("a/b")
         };
-        assert_eq!(target.url("members"), "https://[::1]:80/a/b/members");
+        assert_eq!(target.url("/v2/members"), "https://[::1]:80/a/b/members");
         assert!(target.is_loopback());
         assert!(!Target::new("example.org").expect("a host").is_loopback());
     }
@@ -211,14 +237,11 @@ mod tests {
     #[test]
     fn a_port_in_the_text_wins() {
         let port = |text: &str| Target::new(text).map(|it| it.or_port(text, 1).port);
-        assert_eq!(
-            (port("a"), port("a:2"), port("[::1]:3")),
-            (Ok(1), Ok(2), Ok(3))
-        );
+        assert_eq!((port("a"), port("a:2"), port("[::1]:3")), (Ok(1), Ok(2), Ok(3)));
     }
 
     #[test]
-    fn what_is_no_host_is_refused() {
+    fn an_invalid_host_is_refused() {
         for text in [
             "", "a b", "a/b", "http://a", "::1", "[::1", "[x]", "[::1]x", "a:", "a:0", "a:70000",
             "a@b", "a\n", "ä",

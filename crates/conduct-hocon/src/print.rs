@@ -1,11 +1,11 @@
-//! Values to text.
+//! Writes values as text.
 
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
 
-use crate::value::{Kind, Value};
+use crate::value::{Kind, Path, Value};
 
 impl Value {
-    /// HOCON text that reads back as this value: one value per line, objects without `=`, strings
+    /// HOCON text that parses to this value: one value per line, objects without `=`, strings
     /// always quoted. The same value always gives the same text. Ends with a newline.
     pub fn to_hocon(&self) -> String {
         let mut out = String::new();
@@ -19,7 +19,7 @@ impl Value {
         out
     }
 
-    /// The same on a single line, as JSON except that numbers keep their text.
+    /// JSON on a single line, except that numbers keep their text.
     pub fn to_line(&self) -> String {
         let mut out = String::new();
         write_line(&mut out, self);
@@ -27,12 +27,10 @@ impl Value {
     }
 }
 
-/// A key as it stands in front of its value: quoted unless it is a plain word.
+/// A key, quoted unless it is a plain word.
 fn key(key: &str) -> String {
     let plain = key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
-        && key
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_')
+        && key.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_')
         && key != "include";
     if plain { key.to_owned() } else { quoted(key) }
 }
@@ -124,5 +122,20 @@ fn write_line(out: &mut String, value: &Value) {
             }
             out.push('}');
         }
+    }
+}
+
+impl fmt::Display for Path {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, key) in self.keys().enumerate() {
+            let dot = if index > 0 { "." } else { "" };
+            let plain = |c: char| c.is_alphanumeric() || c == '-' || c == '_';
+            if !key.is_empty() && key.chars().all(plain) {
+                write!(f, "{dot}{key}")?;
+            } else {
+                write!(f, "{dot}{}", quoted(key))?;
+            }
+        }
+        Ok(())
     }
 }

@@ -1,8 +1,8 @@
-//! What somebody probably meant to type.
+//! Suggestions for mistyped names.
 
-/// The candidate that is nearest to `name`, if any is near enough to be meant: a third of its letters
-/// may differ, and neighbours may be swapped. Case, dashes and underscores do not count. Of equals,
-/// the first.
+/// The candidate nearest to `name`, the first of equals. A third of the letters may differ, and
+/// neighbours may be swapped; case, dashes and underscores do not count. None if no candidate is
+/// that near.
 pub fn nearest_name<'a>(
     name: &str,
     candidates: impl IntoIterator<Item = &'a str>,
@@ -20,18 +20,15 @@ pub fn nearest_name<'a>(
         .map(|(_, candidate)| candidate)
 }
 
-/// Longer names are not worth the square of their length.
+/// Comparing two names takes the square of their length.
 const NAME_CHARS_MAX: usize = 64;
 
 fn folded(name: &str) -> Vec<char> {
     let letters = name.chars().filter(|c| !matches!(c, '-' | '_'));
-    letters
-        .take(NAME_CHARS_MAX + 1)
-        .flat_map(char::to_lowercase)
-        .collect()
+    letters.take(NAME_CHARS_MAX + 1).flat_map(char::to_lowercase).collect()
 }
 
-/// Insertions, deletions, replacements and swaps of neighbours between two names.
+/// The number of insertions, deletions, replacements and swaps of neighbours between two names.
 fn distance(a: &[char], b: &[char]) -> usize {
     let mut before: Vec<usize> = Vec::new();
     let mut last: Vec<usize> = (0..=b.len()).collect();
@@ -57,7 +54,7 @@ mod tests {
     const KEYS: [&str; 5] = ["name", "nr-of-cpus", "memory", "roles", "start-command"];
 
     #[test]
-    fn a_slip_of_the_hand_is_understood() {
+    fn a_mistyped_key_gets_the_intended_one_as_suggestion() {
         assert_eq!(nearest_name("nr-of-cpu", KEYS), Some("nr-of-cpus"));
         assert_eq!(nearest_name("nrOfCpus", KEYS), Some("nr-of-cpus"));
         assert_eq!(nearest_name("memroy", KEYS), Some("memory"));
@@ -66,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_far_from_all_names_is_left_alone() {
+    fn a_name_unlike_all_candidates_gets_no_suggestion() {
         assert_eq!(nearest_name("replicas", KEYS), None);
         assert_eq!(nearest_name("x", KEYS), None);
         assert_eq!(nearest_name("", KEYS), None);

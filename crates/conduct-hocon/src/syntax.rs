@@ -1,20 +1,18 @@
-//! What a text says, before its substitutions are resolved.
+//! The syntax tree: a text whose substitutions are still open.
 
 use std::sync::Arc;
 
-use crate::ordered::Ordered;
-use crate::path::Path;
 use crate::source::Span;
-use crate::value::Value;
+use crate::value::{Ordered, Path, Value};
 
-/// All that is said about one field or list item, the earliest first. Later definitions win over
-/// earlier ones or merge with them; which of the two can be unknown until substitutions are resolved.
+/// All definitions of one field or list item, the earliest first. A later definition replaces
+/// earlier ones or merges with them; sometimes only the values of substitutions tell which of the
+/// two.
 ///
-/// A definition that hides everything before it empties the stack first. So a plain value or a list,
-/// which merges with nothing below, is always the lowest.
+/// A plain value or a list replaces everything before it, so it is always the first definition.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stack {
-    /// Names the stack while its document is resolved.
+    /// Identifies the stack while its document is resolved.
     pub(crate) id: usize,
     pub(crate) definitions: Vec<Definition>,
 }
@@ -24,17 +22,17 @@ pub(crate) enum Definition {
     Plain(Value),
     List(Items),
     Fields(Fields),
-    Formula(Formula),
+    Expression(Expression),
 }
 
-/// A list as it is written.
+/// A list literal.
 #[derive(Clone, Debug)]
 pub(crate) struct Items {
     pub(crate) span: Span,
     pub(crate) stacks: Vec<Stack>,
 }
 
-/// An object as it is written, or several that were written on top of each other.
+/// An object literal, or several that were merged.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fields {
     pub(crate) span: Span,
@@ -47,22 +45,22 @@ pub(crate) struct FieldStack {
     pub(crate) stack: Stack,
 }
 
-/// A value with substitutions in it.
+/// A value that contains substitutions.
 #[derive(Clone, Debug)]
-pub(crate) struct Formula {
-    /// Names the formula while its document is resolved.
+pub(crate) struct Expression {
+    /// Identifies the expression while its document is resolved.
     pub(crate) id: usize,
     pub(crate) span: Span,
     pub(crate) pieces: Vec<Piece>,
     pub(crate) role: Role,
 }
 
-/// What a formula stands for in its stack.
+/// PartKind an expression defines in its stack.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Role {
-    /// The whole value behind a key.
+    /// The whole value of a field.
     Whole,
-    /// A part of an object that is written as several, `${base} { … }`: must be an object itself.
+    /// A part of a concatenated object, `${base} { … }`. It must be an object itself.
     PartOfObject,
     /// An item added with `+=`.
     Append,
@@ -70,17 +68,15 @@ pub(crate) enum Role {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Piece {
-    /// Text, quoted or not.
     Text(String),
-    /// White space between two pieces.
     Space(String),
     Items(Items),
-    Reference(Reference),
+    Substitution(Substitution),
 }
 
 /// `${path}` or `${?path}`.
 #[derive(Clone, Debug)]
-pub(crate) struct Reference {
+pub(crate) struct Substitution {
     pub(crate) span: Span,
     pub(crate) target: Target,
     pub(crate) optional: bool,
@@ -89,26 +85,23 @@ pub(crate) struct Reference {
 #[derive(Clone, Debug)]
 pub(crate) enum Target {
     Path(Path),
-    /// What the same stack says below: `+=` inside a list, where no path leads to.
+    /// The earlier definitions of the same stack: `+=` inside a list, where paths cannot lead.
     Below,
 }
 
 impl Stack {
     pub(crate) fn of(definition: Definition) -> Stack {
-        Stack {
-            id: 0,
-            definitions: vec![definition],
-        }
+        Stack { id: 0, definitions: vec![definition] }
     }
 
-    /// Adds what is said later.
+    /// Adds a later definition.
     pub(crate) fn push(&mut self, definition: Definition) {
         match (self.definitions.last_mut(), definition) {
             (Some(Definition::Fields(below)), Definition::Fields(fields)) => below.merge(fields),
-            (Some(Definition::Formula(below)), Definition::Formula(formula))
-                if below.role == Role::Append && formula.role == Role::Append =>
+            (Some(Definition::Expression(below)), Definition::Expression(expression))
+                if below.role == Role::Append && expression.role == Role::Append =>
             {
-                below.append(formula);
+                below.append(expression);
             }
             (_, definition @ (Definition::Plain(_) | Definition::List(_))) => {
                 self.definitions.clear();
@@ -118,7 +111,7 @@ impl Stack {
         }
     }
 
-    /// Whether nothing from elsewhere can show through the first `below` definitions.
+    /// Whether the first `below` definitions replace everything that other places define.
     pub(crate) fn is_closed(&self, below: usize) -> bool {
         let lowest = self.definitions[..below].first();
         matches!(lowest, Some(Definition::Plain(_) | Definition::List(_)))
@@ -127,10 +120,7 @@ impl Stack {
 
 impl Fields {
     pub(crate) fn at(span: Span) -> Fields {
-        Fields {
-            span,
-            by_key: Ordered::default(),
-        }
+        Fields { span, by_key: Ordered::default() }
     }
 
     pub(crate) fn stack(&self, key: &str) -> Option<&Stack> {
@@ -143,15 +133,15 @@ impl Fields {
         &mut field.stack
     }
 
-    /// Adds what is said about a path, making the objects on the way.
-    pub(crate) fn put(&mut self, path: &[Arc<str>], key_span: &Span, said: Vec<Definition>) {
+    /// Adds definitions of a path and creates the objects on the way.
+    pub(crate) fn put(&mut self, path: &[Arc<str>], key_span: &Span, definitions: Vec<Definition>) {
         let (last, way) = path.split_last().expect("a path has at least one key");
         let mut fields = self;
         for key in way {
             fields = fields.stack_mut(key, key_span).fields_on_top(key_span);
         }
         let stack = fields.stack_mut(last, key_span);
-        for definition in said {
+        for definition in definitions {
             stack.push(definition);
         }
     }
@@ -170,8 +160,7 @@ impl Fields {
 impl Stack {
     fn fields_on_top(&mut self, span: &Span) -> &mut Fields {
         if !matches!(self.definitions.last(), Some(Definition::Fields(_))) {
-            self.definitions
-                .push(Definition::Fields(Fields::at(span.clone())));
+            self.definitions.push(Definition::Fields(Fields::at(span.clone())));
         }
         match self.definitions.last_mut() {
             Some(Definition::Fields(fields)) => fields,
@@ -180,9 +169,10 @@ impl Stack {
     }
 }
 
-impl Formula {
-    /// `a += 1`, `a += 2` is `a = ${?a} [1, 2]`: so a long row of additions costs no more than a list.
-    fn append(&mut self, more: Formula) {
+impl Expression {
+    /// `a += 1`, `a += 2` is `a = ${?a} [1, 2]`, so a long sequence of additions costs no more than
+    /// a list.
+    fn append(&mut self, more: Expression) {
         let added = more.pieces.into_iter().filter_map(|piece| match piece {
             Piece::Items(items) => Some(items),
             _ => None,
@@ -195,10 +185,10 @@ impl Formula {
         }
     }
 
-    /// The reference, if the formula is nothing else.
-    pub(crate) fn as_reference(&self) -> Option<&Reference> {
+    /// The substitution, if it is the whole expression.
+    pub(crate) fn as_substitution(&self) -> Option<&Substitution> {
         match self.pieces.as_slice() {
-            [Piece::Reference(reference)] => Some(reference),
+            [Piece::Substitution(substitution)] => Some(substitution),
             _ => None,
         }
     }

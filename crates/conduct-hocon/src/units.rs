@@ -1,6 +1,6 @@
-//! Numbers, durations and sizes, without ever going through floating point.
+//! Exact numbers, durations and sizes, without floating point.
 
-/// A decimal number exactly as written: `digits × 10^exponent`.
+/// An exact decimal number: `digits × 10^exponent`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Decimal {
     negative: bool,
@@ -8,12 +8,12 @@ pub struct Decimal {
     exponent: i32,
 }
 
-/// Powers of ten beyond this leave every type that we count in.
+/// Larger powers of ten exceed all types that hold a number.
 const EXPONENT_MAX: i32 = 60;
 
 impl Decimal {
-    /// Reads `12`, `-0.5`, `.5` or `1e3`. None for anything else, and for numbers of more digits than
-    /// anything that is counted here has.
+    /// Parses `12`, `-0.5`, `.5` or `1e3`. None for anything else and for numbers with more digits
+    /// than 128 bits hold.
     pub fn parse(text: &str) -> Option<Decimal> {
         let (negative, text) = match text.strip_prefix('-') {
             Some(rest) => (true, rest),
@@ -30,54 +30,39 @@ impl Decimal {
         let fraction = fraction.trim_end_matches('0');
         let mut digits: u128 = 0;
         for c in whole.chars().chain(fraction.chars()) {
-            digits = digits
-                .checked_mul(10)?
-                .checked_add(u128::from(c.to_digit(10)?))?;
+            digits = digits.checked_mul(10)?.checked_add(u128::from(c.to_digit(10)?))?;
         }
         let exponent = power.checked_sub(i32::try_from(fraction.len()).ok()?)?;
         let in_reach = digits == 0 || (-EXPONENT_MAX..=EXPONENT_MAX).contains(&exponent);
         let exponent = if digits == 0 { 0 } else { exponent };
-        in_reach.then_some(Decimal {
-            negative: negative && digits != 0,
-            digits,
-            exponent,
-        })
+        in_reach.then_some(Decimal { negative: negative && digits != 0, digits, exponent })
     }
 
-    /// Whether it is below zero.
     pub fn is_negative(&self) -> bool {
         self.negative
     }
 
-    /// This many times `factor`, if that is a whole number that fits.
+    /// The product with `factor`, if it is a whole number that fits.
     pub fn times_exactly(&self, factor: u64) -> Option<u64> {
         let (whole, cut) = self.times(u128::from(factor))?;
         if cut { None } else { u64::try_from(whole).ok() }
     }
 
-    /// This many times `factor`, rounded up to a whole number, if that is not negative and fits.
+    /// The product with `factor`, rounded up, if it is not negative and fits.
     pub fn times_rounded_up(&self, factor: u64) -> Option<u64> {
         let (whole, cut) = self.times(u128::from(factor))?;
         u64::try_from(whole).ok()?.checked_add(u64::from(cut))
     }
 
-    /// The whole number that it is, if it is one and fits.
+    /// The number as `i64`, if it is whole and fits.
     pub fn whole(&self) -> Option<i64> {
-        let (whole, cut) = Decimal {
-            negative: false,
-            ..*self
-        }
-        .times(1)?;
+        let (whole, cut) = Decimal { negative: false, ..*self }.times(1)?;
         let whole = i128::try_from(whole).ok()?;
         let signed = if self.negative { -whole } else { whole };
-        if cut {
-            None
-        } else {
-            i64::try_from(signed).ok()
-        }
+        if cut { None } else { i64::try_from(signed).ok() }
     }
 
-    /// The whole part of the product and whether anything behind it was cut off.
+    /// The whole part of the product, and whether a fraction was cut off.
     fn times(&self, factor: u128) -> Option<(u128, bool)> {
         if self.negative {
             return None;
@@ -92,28 +77,26 @@ impl Decimal {
     }
 }
 
-/// Why a text is no amount in some family of units.
+/// Why a text is not a duration or a size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum NoAmount {
-    /// Not a number followed by a unit of the family.
-    Shape,
-    /// Below zero.
+pub(crate) enum AmountError {
+    /// Not a number followed by a known unit.
+    Syntax,
     Negative,
-    /// Not a whole number of the smallest unit that is counted in.
+    /// Not a whole number of milliseconds or bytes.
     Fraction,
-    /// More than fits.
     Overflow,
 }
 
 const NANOS_PER_MILLI: u128 = 1_000_000;
 
-/// Milliseconds; a number without a unit is milliseconds already.
-pub(crate) fn duration_ms(text: &str) -> Result<u64, NoAmount> {
+/// A number without a unit is milliseconds.
+pub(crate) fn duration_ms(text: &str) -> Result<u64, AmountError> {
     amount(text, NANOS_PER_MILLI, duration_unit_ns, NANOS_PER_MILLI)
 }
 
-/// Bytes; a number without a unit is bytes already.
-pub(crate) fn size_bytes(text: &str) -> Result<u64, NoAmount> {
+/// A number without a unit is bytes.
+pub(crate) fn size_bytes(text: &str) -> Result<u64, AmountError> {
     amount(text, 1, size_unit, 1)
 }
 
@@ -122,40 +105,21 @@ fn amount(
     unitless: u128,
     factor_of: fn(&str) -> Option<u128>,
     divisor: u128,
-) -> Result<u64, NoAmount> {
+) -> Result<u64, AmountError> {
     let text = text.trim();
-    let unit_at = text.len()
-        - text
-            .chars()
-            .rev()
-            .take_while(|c| c.is_alphabetic())
-            .count_bytes();
+    let unit_at = text.trim_end_matches(char::is_alphabetic).len();
     let (number, unit) = text.split_at(unit_at);
-    let factor = if unit.is_empty() {
-        Some(unitless)
-    } else {
-        factor_of(unit)
-    };
-    let factor = factor.ok_or(NoAmount::Shape)?;
-    let number = Decimal::parse(number.trim_end()).ok_or(NoAmount::Shape)?;
+    let factor = if unit.is_empty() { Some(unitless) } else { factor_of(unit) };
+    let factor = factor.ok_or(AmountError::Syntax)?;
+    let number = Decimal::parse(number.trim_end()).ok_or(AmountError::Syntax)?;
     if number.is_negative() {
-        return Err(NoAmount::Negative);
+        return Err(AmountError::Negative);
     }
-    let (whole, cut) = number.times(factor).ok_or(NoAmount::Overflow)?;
+    let (whole, cut) = number.times(factor).ok_or(AmountError::Overflow)?;
     if cut || !whole.is_multiple_of(divisor) {
-        return Err(NoAmount::Fraction);
+        return Err(AmountError::Fraction);
     }
-    u64::try_from(whole / divisor).map_err(|_| NoAmount::Overflow)
-}
-
-trait CountBytes {
-    fn count_bytes(self) -> usize;
-}
-
-impl<I: Iterator<Item = char>> CountBytes for I {
-    fn count_bytes(self) -> usize {
-        self.map(char::len_utf8).sum()
-    }
+    u64::try_from(whole / divisor).map_err(|_| AmountError::Overflow)
 }
 
 fn duration_unit_ns(unit: &str) -> Option<u128> {
@@ -171,7 +135,7 @@ fn duration_unit_ns(unit: &str) -> Option<u128> {
     })
 }
 
-/// The prefixes of sizes in order of their power: one letter, of ten, of two.
+/// Prefixes of sizes in ascending order: letter, power of ten, power of two.
 const PREFIXES: [(&str, &str, &str); 8] = [
     ("k", "kilo", "kibi"),
     ("m", "mega", "mebi"),
@@ -187,9 +151,7 @@ fn size_unit(unit: &str) -> Option<u128> {
     if matches!(unit, "B" | "b" | "byte" | "bytes") {
         return Some(1);
     }
-    let long = unit
-        .strip_suffix("bytes")
-        .or_else(|| unit.strip_suffix("byte"));
+    let long = unit.strip_suffix("bytes").or_else(|| unit.strip_suffix("byte"));
     let (mut of_ten, mut of_two) = (1_u128, 1_u128);
     for (letter, ten, two) in PREFIXES {
         of_ten *= 1_000;
@@ -207,20 +169,15 @@ fn size_unit(unit: &str) -> Option<u128> {
     None
 }
 
-/// Whether a text is a number in the grammar of JSON.
+/// Whether a text is a number by the grammar of JSON.
 pub(crate) fn is_json_number(text: &str) -> bool {
     json_number_len(text) == Some(text.len())
 }
 
-/// The length of the JSON number that a text begins with.
+/// The length of the JSON number at the beginning of a text.
 pub(crate) fn json_number_len(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
-    let digits_from = |from: usize| {
-        bytes[from..]
-            .iter()
-            .take_while(|b| b.is_ascii_digit())
-            .count()
-    };
+    let digits_from = |from: usize| bytes[from..].iter().take_while(|b| b.is_ascii_digit()).count();
 
     let mut at = usize::from(bytes.first() == Some(&b'-'));
     let whole = digits_from(at);
@@ -253,14 +210,14 @@ mod tests {
             ("250", Ok(250)),
             (" 2 d ", Ok(172_800_000)),
             ("3000 us", Ok(3)),
-            ("0.0000001 d", Err(NoAmount::Fraction)),
-            ("1500 us", Err(NoAmount::Fraction)),
-            ("10 S", Err(NoAmount::Shape)),
-            ("ten s", Err(NoAmount::Shape)),
-            ("s", Err(NoAmount::Shape)),
-            ("", Err(NoAmount::Shape)),
-            ("-1 s", Err(NoAmount::Negative)),
-            ("1e30 d", Err(NoAmount::Overflow)),
+            ("0.0000001 d", Err(AmountError::Fraction)),
+            ("1500 us", Err(AmountError::Fraction)),
+            ("10 S", Err(AmountError::Syntax)),
+            ("ten s", Err(AmountError::Syntax)),
+            ("s", Err(AmountError::Syntax)),
+            ("", Err(AmountError::Syntax)),
+            ("-1 s", Err(AmountError::Negative)),
+            ("1e30 d", Err(AmountError::Overflow)),
         ] {
             assert_eq!(duration_ms(text), expected, "{text}");
         }
@@ -274,7 +231,7 @@ mod tests {
             ("512M", Ok(536_870_912)),
             ("512m", Ok(536_870_912)),
             ("1 kB", Ok(1_000)),
-            ("1 KB", Err(NoAmount::Shape)),
+            ("1 KB", Err(AmountError::Syntax)),
             ("1K", Ok(1_024)),
             ("2Ki", Ok(2_048)),
             ("1.5 GiB", Ok(1_610_612_736)),
@@ -282,10 +239,10 @@ mod tests {
             ("1 gibibyte", Ok(1_073_741_824)),
             ("7 bytes", Ok(7)),
             ("1 EB", Ok(1_000_000_000_000_000_000)),
-            ("1 YiB", Err(NoAmount::Overflow)),
+            ("1 YiB", Err(AmountError::Overflow)),
             ("0 YiB", Ok(0)),
-            ("0.3 B", Err(NoAmount::Fraction)),
-            ("16 EiB", Err(NoAmount::Overflow)),
+            ("0.3 B", Err(AmountError::Fraction)),
+            ("16 EiB", Err(AmountError::Overflow)),
             ("1e9", Ok(1_000_000_000)),
         ] {
             assert_eq!(size_bytes(text), expected, "{text}");
@@ -307,27 +264,19 @@ mod tests {
         assert_eq!(scaled("1e60"), None);
         assert_eq!(scaled("."), None);
         assert_eq!(scaled("1.2.3"), None);
-        assert_eq!(
-            Decimal::parse("-9223372036854775808").and_then(|d| d.whole()),
-            Some(i64::MIN)
-        );
-        assert_eq!(
-            Decimal::parse("9223372036854775808").and_then(|d| d.whole()),
-            None
-        );
+        assert_eq!(Decimal::parse("-9223372036854775808").and_then(|d| d.whole()), Some(i64::MIN));
+        assert_eq!(Decimal::parse("9223372036854775808").and_then(|d| d.whole()), None);
         assert_eq!(Decimal::parse("5.0").and_then(|d| d.whole()), Some(5));
         assert_eq!(Decimal::parse("5.1").and_then(|d| d.whole()), None);
         assert_eq!(Decimal::parse("0.1").and_then(|d| d.times_exactly(5)), None);
     }
 
     #[test]
-    fn numbers_are_those_of_json() {
+    fn only_json_numbers_count_as_numbers() {
         for number in ["0", "-0", "12", "1.10", "1e5", "1E+5", "-3.5e-7"] {
             assert!(is_json_number(number), "{number}");
         }
-        for other in [
-            "", "-", "01", "1.", ".5", "1.0.0", "1e", "1e+", "+1", "0x1", "1 ",
-        ] {
+        for other in ["", "-", "01", "1.", ".5", "1.0.0", "1e", "1e+", "+1", "0x1", "1 "] {
             assert!(!is_json_number(other), "{other}");
         }
         assert_eq!(json_number_len("10.0bar"), Some(4));

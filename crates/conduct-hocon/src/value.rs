@@ -1,34 +1,31 @@
-//! Values, each with the place that it came from.
+//! Values, each with its place in the text.
 
-use crate::object::Object;
-use crate::path::Path;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use crate::HoconError;
 use crate::source::Span;
-use crate::units::is_json_number;
+use crate::units::{self, AmountError, Decimal, is_json_number};
 
-/// What a text says at one place, or what a program has built.
+/// A value from a text, or one built by a program.
 ///
-/// Two values are equal if they say the same: places do not matter, nor does the order of keys.
-/// Numbers are compared as they were written.
+/// Equality ignores places and the order of keys. Numbers are compared as written.
 #[derive(Clone, Debug)]
 pub struct Value {
     pub(crate) span: Span,
     pub(crate) kind: Kind,
 }
 
-/// The kinds of values.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Kind {
-    /// `null`.
     Null,
-    /// `true` or `false`.
     Bool(bool),
-    /// A number, exactly as it was written: `1.10` stays `1.10`.
+    /// The text as written: `1.10` stays `1.10`.
     Number(String),
-    /// A text.
     String(String),
-    /// A list.
     List(Vec<Value>),
-    /// An object.
     Object(Object),
 }
 
@@ -47,59 +44,52 @@ impl Value {
         Value::new(kind, Span::default())
     }
 
-    /// `null`.
     pub fn null() -> Value {
         Value::made(Kind::Null)
     }
 
-    /// A number, if `text` is one in JSON; its text is kept as it is.
+    /// None unless `text` is a JSON number. The text is kept.
     pub fn number(text: &str) -> Option<Value> {
         is_json_number(text).then(|| Value::made(Kind::Number(text.to_owned())))
     }
 
-    /// A text.
     pub fn string(text: impl Into<String>) -> Value {
         Value::made(Kind::String(text.into()))
     }
 
-    /// A list.
     pub fn list(items: impl IntoIterator<Item = Value>) -> Value {
         Value::made(Kind::List(items.into_iter().collect()))
     }
 
-    /// An object without fields, to be filled with [`Value::set`].
+    /// An empty object, to be filled with [`Value::set`].
     pub fn object() -> Value {
         Value::made(Kind::Object(Object::default()))
     }
 
-    /// The same value, said to come from elsewhere.
+    /// The same value with another place.
     #[must_use]
     pub fn with_span(mut self, span: &Span) -> Value {
         self.span = span.clone();
         self
     }
 
-    /// Where it came from.
     pub fn span(&self) -> &Span {
         &self.span
     }
 
-    /// What it is.
     pub fn kind(&self) -> &Kind {
         &self.kind
     }
 
-    /// What it is, without where it came from.
     pub fn into_kind(self) -> Kind {
         self.kind
     }
 
-    /// Whether it is `null`.
     pub fn is_null(&self) -> bool {
         matches!(self.kind, Kind::Null)
     }
 
-    /// The field called `key`, if this is an object that has it.
+    /// None also if this is not an object.
     pub fn get(&self, key: &str) -> Option<&Value> {
         match &self.kind {
             Kind::Object(object) => object.get(key),
@@ -107,18 +97,17 @@ impl Value {
         }
     }
 
-    /// The value at a dotted path such as `components."my.web".endpoints`; parts with a dot are
-    /// quoted, as in the text itself. None also for what is no path.
+    /// The value at a dotted path such as `components."my.web".endpoints`. Keys that contain a dot
+    /// are quoted. None also if `path` is not a path.
     pub fn at(&self, path: &str) -> Option<&Value> {
         self.at_path(&Path::parse(path).ok()?)
     }
 
-    /// The value at a path.
     pub fn at_path(&self, path: &Path) -> Option<&Value> {
         path.keys().try_fold(self, |value, key| value.get(key))
     }
 
-    /// How to call it in a message: "a list", "the number 5".
+    /// Its name in a message: "a list", "the number 5".
     pub(crate) fn describe(&self) -> String {
         match &self.kind {
             Kind::Null => "null".to_owned(),
@@ -131,12 +120,12 @@ impl Value {
     }
 }
 
-/// A text for a message: quoted, and cut where it grows longer than a message should.
+/// Quotes a text for a message and shortens it if it is long.
 pub(crate) fn quoted_in_part(text: &str) -> String {
     format!("\"{}\"", in_part(text))
 }
 
-/// A text for a message, cut where it grows longer than a message should.
+/// Shortens a long text for a message.
 pub(crate) fn in_part(text: &str) -> String {
     const SHOWN_CHARS_MAX: usize = 40;
     let mut shown: String = text.chars().take(SHOWN_CHARS_MAX).collect();
@@ -191,5 +180,525 @@ impl From<Object> for Value {
 impl From<Vec<Value>> for Value {
     fn from(items: Vec<Value>) -> Value {
         Value::made(Kind::List(items))
+    }
+}
+
+/// Fields in the order in which their keys appeared first.
+#[derive(Clone, Debug, Default)]
+pub struct Object {
+    fields: Ordered<Field>,
+}
+
+#[derive(Clone, Debug)]
+struct Field {
+    key_span: Span,
+    value: Value,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Entry<'a> {
+    /// Unescaped.
+    pub key: &'a str,
+    /// The place of the key that set the field last.
+    pub key_span: &'a Span,
+    pub value: &'a Value,
+}
+
+impl PartialEq for Object {
+    fn eq(&self, other: &Object) -> bool {
+        self.len() == other.len()
+            && self.entries().all(|entry| other.get(entry.key) == Some(entry.value))
+    }
+}
+
+impl Object {
+    pub fn len(&self) -> usize {
+        self.fields.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub fn get(&self, key: &str) -> Option<&Value> {
+        self.fields.get(key).map(|field| &field.value)
+    }
+
+    pub fn get_mut(&mut self, key: &str) -> Option<&mut Value> {
+        self.fields.get_mut(key).map(|field| &mut field.value)
+    }
+
+    /// The place of the key that set the field last.
+    pub fn key_span(&self, key: &str) -> Option<&Span> {
+        self.fields.get(key).map(|field| &field.key_span)
+    }
+
+    pub fn entries(&self) -> impl DoubleEndedIterator<Item = Entry<'_>> {
+        self.fields.iter().map(|(key, field)| Entry {
+            key,
+            key_span: &field.key_span,
+            value: &field.value,
+        })
+    }
+
+    pub fn keys(&self) -> impl DoubleEndedIterator<Item = &str> {
+        self.fields.iter().map(|(key, _)| &**key)
+    }
+
+    /// Sets a field and returns its earlier value. An existing field keeps its position.
+    pub fn insert(&mut self, key: &str, value: impl Into<Value>) -> Option<Value> {
+        let value = value.into();
+        let key_span = value.span.clone();
+        self.put(&Arc::from(key), key_span, value)
+    }
+
+    pub(crate) fn put(&mut self, key: &Arc<str>, key_span: Span, value: Value) -> Option<Value> {
+        self.fields.insert(key, Field { key_span, value }).map(|field| field.value)
+    }
+
+    pub fn remove(&mut self, key: &str) -> Option<Value> {
+        self.fields.remove(key).map(|field| field.value)
+    }
+
+    /// Gives a field another key at the same position. Changes nothing and returns `false` if the
+    /// field is missing or the new key exists.
+    pub fn rename(&mut self, from: &str, to: &str) -> bool {
+        self.fields.rename(from, to)
+    }
+
+    /// Merges field by field; the fields of `over` win.
+    pub fn overlay(&mut self, over: Object) {
+        for (key, field) in over.fields.into_entries() {
+            match self.fields.get_mut(&key) {
+                Some(below) => {
+                    below.key_span = field.key_span;
+                    below.value.overlay(field.value);
+                }
+                None => {
+                    self.fields.insert(&key, field);
+                }
+            }
+        }
+    }
+
+    pub(crate) fn into_parts(self) -> impl Iterator<Item = (Arc<str>, Span, Value)> {
+        let entries = self.fields.into_entries().into_iter();
+        entries.map(|(key, field)| (key, field.key_span, field.value))
+    }
+}
+
+impl<K: AsRef<str>, V: Into<Value>> FromIterator<(K, V)> for Object {
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(fields: I) -> Object {
+        let mut object = Object::default();
+        for (key, value) in fields {
+            object.insert(key.as_ref(), value);
+        }
+        object
+    }
+}
+
+impl Value {
+    /// The text of a string, a number (as written) or a boolean.
+    pub fn as_str(&self) -> Result<&str, HoconError> {
+        match &self.kind {
+            Kind::String(text) | Kind::Number(text) => Ok(text),
+            Kind::Bool(true) => Ok("true"),
+            Kind::Bool(false) => Ok("false"),
+            _ => Err(self.not("a string")),
+        }
+    }
+
+    /// `true`, `yes`, `on` or `false`, `no`, `off`, quoted or not.
+    pub fn as_bool(&self) -> Result<bool, HoconError> {
+        match &self.kind {
+            Kind::Bool(value) => Ok(*value),
+            Kind::String(text) => match text.as_str() {
+                "true" | "yes" | "on" => Ok(true),
+                "false" | "no" | "off" => Ok(false),
+                _ => Err(self.not("true or false")),
+            },
+            _ => Err(self.not("true or false")),
+        }
+    }
+
+    /// A whole number, quoted or not.
+    pub fn as_i64(&self) -> Result<i64, HoconError> {
+        let whole = self.scalar_text().and_then(Decimal::parse).and_then(|it| it.whole());
+        whole.ok_or_else(|| self.not("a whole number"))
+    }
+
+    /// A whole number of at least 0, quoted or not.
+    pub fn as_u64(&self) -> Result<u64, HoconError> {
+        let whole = self.scalar_text().and_then(Decimal::parse).and_then(|it| it.times_exactly(1));
+        whole.ok_or_else(|| self.not("a whole number of at least 0"))
+    }
+
+    /// A whole number within bounds, such as a port.
+    pub fn as_whole(&self, bounds: RangeInclusive<i64>) -> Result<i64, HoconError> {
+        match self.as_i64() {
+            Ok(number) if bounds.contains(&number) => Ok(number),
+            _ => {
+                Err(self.not(format!("a whole number from {} to {}", bounds.start(), bounds.end())))
+            }
+        }
+    }
+
+    /// A number with or without a fraction, exactly as written, quoted or not.
+    pub fn as_decimal(&self) -> Result<Decimal, HoconError> {
+        self.scalar_text().and_then(Decimal::parse).ok_or_else(|| self.not("a number"))
+    }
+
+    /// A duration such as `10 s`, in milliseconds. A bare number is milliseconds already.
+    pub fn as_duration_ms(&self) -> Result<u64, HoconError> {
+        self.amount("a duration such as 10 s or 5 minutes", "milliseconds", units::duration_ms)
+    }
+
+    /// A size such as `384 MiB`, in bytes. A bare number is bytes already.
+    pub fn as_bytes(&self) -> Result<u64, HoconError> {
+        self.amount("a size such as 384 MiB or 402653184", "bytes", units::size_bytes)
+    }
+
+    /// The items of a list. An object whose keys are numbers counts as a list: settings such as
+    /// `seeds.0` and `seeds.1` make one.
+    pub fn as_list(&self) -> Result<Vec<&Value>, HoconError> {
+        match &self.kind {
+            Kind::List(items) => Ok(items.iter().collect()),
+            Kind::Object(object) => numbered(object).ok_or_else(|| self.not("a list")),
+            _ => Err(self.not("a list")),
+        }
+    }
+
+    pub fn as_strings(&self) -> Result<Vec<&str>, HoconError> {
+        self.as_list()
+            .map_err(|_| self.not("a list of strings"))?
+            .into_iter()
+            .map(Value::as_str)
+            .collect()
+    }
+
+    pub fn as_object(&self) -> Result<&Object, HoconError> {
+        match &self.kind {
+            Kind::Object(object) => Ok(object),
+            _ => Err(self.not("an object")),
+        }
+    }
+
+    /// An error at the place of this value: it should have been `expected`.
+    pub fn not(&self, expected: impl Into<String>) -> HoconError {
+        HoconError::wrong_type(&self.span, expected, self.describe())
+    }
+
+    fn scalar_text(&self) -> Option<&str> {
+        match &self.kind {
+            Kind::Number(text) => Some(text),
+            Kind::String(text) => Some(text.trim()),
+            _ => None,
+        }
+    }
+
+    fn amount(
+        &self,
+        expected: &str,
+        counted_in: &str,
+        read: fn(&str) -> Result<u64, AmountError>,
+    ) -> Result<u64, HoconError> {
+        let amount = self.scalar_text().map_or(Err(AmountError::Syntax), read);
+        amount.map_err(|reason| {
+            let expected: Cow<'_, str> = match reason {
+                AmountError::Syntax => expected.into(),
+                AmountError::Negative => format!("{expected}, not below 0").into(),
+                AmountError::Fraction => format!("a whole number of {counted_in}").into(),
+                AmountError::Overflow => format!("less than 2^64 {counted_in}").into(),
+            };
+            self.not(expected)
+        })
+    }
+}
+
+/// The values of numeric keys in numeric order; None if there are none.
+pub(crate) fn numbered(object: &Object) -> Option<Vec<&Value>> {
+    let mut items: Vec<(u64, &Value)> = object
+        .entries()
+        .filter(|entry| entry.key.bytes().all(|b| b.is_ascii_digit()))
+        .filter_map(|entry| Some((entry.key.parse().ok()?, entry.value)))
+        .collect();
+    items.sort_by_key(|(number, _)| *number);
+    (!items.is_empty()).then(|| items.into_iter().map(|(_, value)| value).collect())
+}
+
+impl Value {
+    /// Merges objects field by field and replaces anything else. Each part of the result keeps its
+    /// place.
+    pub fn overlay(&mut self, over: Value) {
+        match (&mut self.kind, over.kind) {
+            (Kind::Object(below), Kind::Object(object)) => {
+                below.overlay(object);
+                self.span = over.span;
+            }
+            (kind, replacement) => {
+                *kind = replacement;
+                self.span = over.span;
+            }
+        }
+    }
+
+    /// Sets the field at the path `keys`. Missing objects on the way are created; anything else on
+    /// the way is replaced by an object.
+    pub fn set(&mut self, keys: &[&str], value: impl Into<Value>) {
+        let Some((last, way)) = keys.split_last() else {
+            *self = value.into();
+            return;
+        };
+        let mut object = self.as_object_or_new();
+        for key in way {
+            if object.get(key).is_none() {
+                object.insert(key, Value::object());
+            }
+            let inner = object.get_mut(key).expect("the field has just been made");
+            object = inner.as_object_or_new();
+        }
+        object.insert(last, value);
+    }
+
+    /// Removes the field at the path `keys`.
+    pub fn remove(&mut self, keys: &[&str]) -> Option<Value> {
+        let (last, way) = keys.split_last()?;
+        let parent = way.iter().try_fold(self, |value, key| value.get_mut(key))?;
+        match &mut parent.kind {
+            Kind::Object(object) => object.remove(last),
+            _ => None,
+        }
+    }
+
+    pub fn get_mut(&mut self, key: &str) -> Option<&mut Value> {
+        match &mut self.kind {
+            Kind::Object(object) => object.get_mut(key),
+            _ => None,
+        }
+    }
+
+    pub fn object_mut(&mut self) -> Option<&mut Object> {
+        match &mut self.kind {
+            Kind::Object(object) => Some(object),
+            _ => None,
+        }
+    }
+
+    pub fn list_mut(&mut self) -> Option<&mut Vec<Value>> {
+        match &mut self.kind {
+            Kind::List(items) => Some(items),
+            _ => None,
+        }
+    }
+
+    fn as_object_or_new(&mut self) -> &mut Object {
+        if !matches!(self.kind, Kind::Object(_)) {
+            self.kind = Kind::Object(Object::default());
+        }
+        self.object_mut().expect("an object has just been put there")
+    }
+}
+
+impl Value {
+    /// Numbers that a JSON library cannot hold exactly are rounded. Read them from the value itself
+    /// where they must be exact.
+    pub fn to_json(&self) -> serde_json::Value {
+        match &self.kind {
+            Kind::Null => serde_json::Value::Null,
+            Kind::Bool(value) => serde_json::Value::Bool(*value),
+            Kind::Number(text) => match serde_json::from_str(text) {
+                Ok(number) => serde_json::Value::Number(number),
+                Err(_) => serde_json::Value::String(text.clone()),
+            },
+            Kind::String(text) => serde_json::Value::String(text.clone()),
+            Kind::List(items) => items.iter().map(Value::to_json).collect(),
+            Kind::Object(object) => serde_json::Value::Object(
+                object.entries().map(|e| (e.key.to_owned(), e.value.to_json())).collect(),
+            ),
+        }
+    }
+}
+
+impl From<serde_json::Value> for Value {
+    fn from(json: serde_json::Value) -> Value {
+        match json {
+            serde_json::Value::Null => Value::null(),
+            serde_json::Value::Bool(value) => Value::from(value),
+            serde_json::Value::Number(number) => {
+                let text = number.to_string();
+                Value::number(&text).unwrap_or_else(|| Value::string(text))
+            }
+            serde_json::Value::String(text) => Value::string(text),
+            serde_json::Value::Array(items) => Value::list(items.into_iter().map(Value::from)),
+            serde_json::Value::Object(fields) => fields
+                .into_iter()
+                .map(|(key, value)| (key, Value::from(value)))
+                .collect::<Object>()
+                .into(),
+        }
+    }
+}
+
+/// The keys that lead to a value, for example `components."my.web".endpoints`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Path {
+    keys: Arc<[Arc<str>]>,
+}
+
+impl Path {
+    pub(crate) fn new(keys: Vec<Arc<str>>) -> Path {
+        Path { keys: Arc::from(keys) }
+    }
+
+    pub fn keys(&self) -> impl DoubleEndedIterator<Item = &str> {
+        self.keys.iter().map(|key| &**key)
+    }
+
+    pub(crate) fn as_slice(&self) -> &[Arc<str>] {
+        &self.keys
+    }
+}
+
+/// A map that keeps the order of insertion. Lookups take logarithmic time, since a hostile text may
+/// hold tens of thousands of keys.
+#[derive(Clone, Debug)]
+pub(crate) struct Ordered<V> {
+    entries: Vec<(Arc<str>, V)>,
+    index: BTreeMap<Arc<str>, usize>,
+}
+
+impl<V> Default for Ordered<V> {
+    fn default() -> Ordered<V> {
+        Ordered { entries: Vec::new(), index: BTreeMap::new() }
+    }
+}
+
+impl<V> Ordered<V> {
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(crate) fn get(&self, key: &str) -> Option<&V> {
+        self.index.get(key).map(|&at| &self.entries[at].1)
+    }
+
+    pub(crate) fn get_mut(&mut self, key: &str) -> Option<&mut V> {
+        self.index.get(key).map(|&at| &mut self.entries[at].1)
+    }
+
+    /// An existing key keeps its position.
+    pub(crate) fn insert(&mut self, key: &Arc<str>, value: V) -> Option<V> {
+        if let Some(&at) = self.index.get(key) {
+            return Some(std::mem::replace(&mut self.entries[at].1, value));
+        }
+        self.index.insert(Arc::clone(key), self.entries.len());
+        self.entries.push((Arc::clone(key), value));
+        None
+    }
+
+    pub(crate) fn get_or_insert_with(
+        &mut self,
+        key: &Arc<str>,
+        make: impl FnOnce() -> V,
+    ) -> &mut V {
+        let at = if let Some(&at) = self.index.get(key) {
+            at
+        } else {
+            self.index.insert(Arc::clone(key), self.entries.len());
+            self.entries.push((Arc::clone(key), make()));
+            self.entries.len() - 1
+        };
+        &mut self.entries[at].1
+    }
+
+    pub(crate) fn remove(&mut self, key: &str) -> Option<V> {
+        let at = self.index.remove(key)?;
+        let (_, value) = self.entries.remove(at);
+        for later in self.index.values_mut().filter(|later| **later > at) {
+            *later -= 1;
+        }
+        Some(value)
+    }
+
+    /// Renames a key at the same position. `false` if it is missing or the new name exists.
+    pub(crate) fn rename(&mut self, from: &str, to: &str) -> bool {
+        if self.index.contains_key(to) {
+            return false;
+        }
+        let Some(at) = self.index.remove(from) else {
+            return false;
+        };
+        let key: Arc<str> = Arc::from(to);
+        self.index.insert(Arc::clone(&key), at);
+        self.entries[at].0 = key;
+        true
+    }
+
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (&Arc<str>, &V)> {
+        self.entries.iter().map(|(key, value)| (key, value))
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&Arc<str>, &mut V)> {
+        self.entries.iter_mut().map(|(key, value)| (&*key, value))
+    }
+
+    pub(crate) fn into_entries(self) -> Vec<(Arc<str>, V)> {
+        self.entries
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Value, parse};
+
+    #[test]
+    fn quoted_numbers_count_as_numbers() {
+        let conf = parse(r#"memory = "1342701568", cpus = "0.1", port = " 80 ""#).unwrap();
+        assert_eq!(conf.at("memory").unwrap().as_bytes().unwrap(), 1_342_701_568);
+        assert_eq!(conf.at("cpus").unwrap().as_decimal().unwrap().times_exactly(1_000), Some(100));
+        assert_eq!(conf.at("port").unwrap().as_whole(0..=65_535).unwrap(), 80);
+    }
+
+    #[test]
+    fn numbers_keep_their_text() {
+        let conf = parse("version = 1.0.0, tag = 1.10, power = 1e5").unwrap();
+        assert_eq!(conf.at("version").unwrap().as_str().unwrap(), "1.0.0");
+        assert_eq!(conf.at("tag").unwrap().as_str().unwrap(), "1.10");
+        assert_eq!(conf.at("power").unwrap().as_str().unwrap(), "1e5");
+        assert_eq!(conf.at("power").unwrap().as_i64().unwrap(), 100_000);
+    }
+
+    #[test]
+    fn yes_no_on_and_off_are_booleans() {
+        let conf = parse("a = [true, yes, on, \"true\", false, no, off, 1]").unwrap();
+        let read: Vec<Option<bool>> =
+            conf.at("a").unwrap().as_list().unwrap().iter().map(|v| v.as_bool().ok()).collect();
+        let expected = [Some(true); 4].into_iter().chain([Some(false); 3]).chain([None]);
+        assert_eq!(read, expected.collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn an_object_with_numbers_as_keys_is_a_list() {
+        let conf = parse("seeds.10 = c, seeds.0 = a, seeds.2 = b, seeds.x = y").unwrap();
+        assert_eq!(conf.at("seeds").unwrap().as_strings().unwrap(), ["a", "b", "c"]);
+        assert!(parse("a {}").unwrap().at("a").unwrap().as_list().is_err());
+    }
+
+    #[test]
+    fn null_converts_to_no_other_type() {
+        let conf = parse("a = null").unwrap();
+        let null = conf.at("a").unwrap();
+        assert!(null.is_null());
+        assert!(null.as_str().is_err() && null.as_i64().is_err() && null.as_list().is_err());
+        assert!(null.as_bool().is_err() && null.as_object().is_err() && null.as_bytes().is_err());
+    }
+
+    #[test]
+    fn a_value_survives_conversion_to_json_and_back() {
+        let conf = parse("a { b = [1, 2.5, true, null, text], c {} }, big = 1e999").unwrap();
+        let json = conf.to_json();
+        assert_eq!(json["a"]["b"][1], serde_json::json!(2.5));
+        assert_eq!(json["big"], serde_json::json!("1e999"));
+        assert_eq!(Value::from(json["a"].clone()), *conf.at("a").unwrap());
     }
 }

@@ -1,196 +1,183 @@
-//! What all handlers share.
+//! What all handlers share: the node, what the daemon provides, and what people call nodes and bundles.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
-use axum::extract::FromRequestParts;
-use axum::http::request::Parts;
+use axum::http::StatusCode;
 use bytes::Bytes;
-use conduct_api::resolve::resolve;
-use conduct_model::{BundleId, Digest, RequestId};
-use conduct_node::command::{Command, Quarantined, Reply};
-use conduct_node::view::View;
-use rand::TryRng;
+use conduct_api::{Named, resolve};
+use conduct_model::{BundleId, NodeKey, RequestId, Wall};
+use conduct_node::{BundleView, Command, Quarantined, Reply, View};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::control::ConfCache;
+use crate::access::Caller;
+use crate::daemon::{
+    ArchiveSource, AuditLog, Journal, NodeHandle, SecretCipher, Settings, Signals, UploadStore,
+};
 use crate::error::ApiError;
-use crate::feed::{Feed, Subscribers};
-use crate::handle::NodeHandle;
-use crate::locator::Locator;
-use crate::metrics::Metrics;
-use crate::per_view::PerView;
-use crate::proxies::Proxies;
-use crate::render;
-use crate::services::{ArchiveSource, Journal, Signals, UploadStore};
-use crate::settings::Settings;
+use crate::feed::Feed;
 
-/// Uploads at a time: each has a disk to write and a digest to compute.
+/// Uploads at a time. Each needs a disk and a processor for its digest.
 pub(crate) const UPLOADS_MAX: usize = 4;
 
-/// What all handlers share. Clones are the same.
 pub(crate) type App = Arc<Shared>;
 
+/// State that only one resource needs is in the file of that resource, and reaches its handlers as an
+/// extension of the request.
 pub(crate) struct Shared {
     pub(crate) node: NodeHandle,
+    pub(crate) audit: Arc<dyn AuditLog>,
+    pub(crate) secrets_key: Option<Arc<dyn SecretCipher>>,
     pub(crate) uploads: Arc<dyn UploadStore>,
     pub(crate) archives: Arc<dyn ArchiveSource>,
     pub(crate) journal: Arc<dyn Journal>,
     pub(crate) signals: Arc<dyn Signals>,
-    pub(crate) proxies: Arc<Proxies>,
     /// Cancelled once the node has [settled](NodeHandle::settled).
     pub(crate) settled: CancellationToken,
     pub(crate) settings: Settings,
     pub(crate) feed: Arc<Feed>,
-    pub(crate) subscribers: Subscribers,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) locator: Locator,
-    /// Free places for uploads.
-    pub(crate) slots: Semaphore,
-    /// The list of bundles, as it is sent.
-    pub(crate) listed: PerView<Bytes>,
-    pub(crate) confs: ConfCache,
+    pub(crate) upload_slots: Semaphore,
+    /// The response to `GET /v2/bundles`.
+    pub(crate) bundle_list: PerView<Bytes>,
 }
 
 impl Shared {
-    /// What the node knows now, everything included that was answered before.
+    /// What the node knows now. It includes every command that was answered before.
     pub(crate) async fn view(&self) -> Result<Arc<View>, ApiError> {
         Ok(self.node.view().await?)
     }
 
-    /// The one bundle that a caller names.
-    pub(crate) fn resolve(&self, view: &View, reference: &str) -> Result<BundleId, ApiError> {
-        Ok(resolve(reference, render::named(view))?)
+    /// The bundle that a caller names, and the view in which it was found. Bundles that the caller may
+    /// not see are not found.
+    pub(crate) async fn bundle(
+        &self,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<(Arc<View>, BundleId), ApiError> {
+        let view = self.view().await?;
+        let bundle = resolve(name, named(&view).filter(|it| caller.sees(it.name)))?;
+        Ok((view, bundle))
     }
 
-    /// Gives a command, waits for its answer and notes both. Tells on how many disks it is.
+    /// Sends a command to the node and records it in the audit log, as `action` and `subject`: they
+    /// must contain no secret. Returns the number of disks that have the change.
     pub(crate) async fn change(
         &self,
-        request: RequestId,
-        what: &'static str,
+        caller: Caller,
+        action: &'static str,
         subject: &str,
         command: Command,
     ) -> Result<u32, ApiError> {
-        let reply = self.node.command(request, command).await?;
-        let outcome = match reply {
+        let view = self.view().await?;
+        // An upload can take longer than the revocation of its token.
+        caller.check_token(&view)?;
+        let bundle = match &command {
+            Command::Load(load) => Some(load.bundle),
+            Command::Scale { bundle, .. }
+            | Command::Offset { bundle, .. }
+            | Command::Unload { bundle } => Some(*bundle),
+            _ => None,
+        };
+        // People know nodes by their addresses.
+        let change = match subject.parse::<NodeKey>() {
+            Ok(node) => format!("{action} {} {}", host_of(&view, node), node.short()),
+            Err(_) => format!("{action} {subject}"),
+        };
+        let reply = self.audit.change(caller.author, change, bundle, command).await;
+        let outcome = reply.map_err(ApiError::from).and_then(|it| self.outcome(caller.request, it));
+        outcome.map_err(|error| ApiError { is_recorded: true, ..error })
+    }
+
+    /// The number of disks that have a change, or the error for the caller.
+    pub(crate) fn outcome(&self, request: RequestId, reply: Reply) -> Result<u32, ApiError> {
+        match reply {
             Reply::Acknowledged { durability } => Ok(durability),
             Reply::Done => Ok(1),
             Reply::Quarantined(quarantined) => Err(self.quarantined(&quarantined)),
-            Reply::Unknown { durability } => Err(ApiError::Unconfirmed {
-                request,
-                durability,
-            }),
+            Reply::Unknown { durability } => {
+                let disks = if durability == 1 { "disk" } else { "disks" };
+                let text = format!(
+                    "the change is on {durability} {disks}, and no quorum has confirmed it in time; \
+                     to repeat the request safely, send Idempotency-Key: {request}"
+                );
+                Err(ApiError::new(StatusCode::GATEWAY_TIMEOUT, "unknown", text))
+            }
             Reply::Refused(refusal) => Err(refusal.into()),
-        };
-        let result = outcome
-            .as_ref()
-            .map_or_else(ToString::to_string, |_| "done".to_owned());
-        tracing::info!(target: "audit", %request, what, subject, result, "changed");
-        outcome
+        }
     }
 
-    /// Refuses at once what this node would refuse in the end.
-    pub(crate) fn must_accept(&self, view: &View) -> Result<(), ApiError> {
+    /// Fails when the node accepts no changes.
+    pub(crate) fn check_quorum(&self, view: &View) -> Result<(), ApiError> {
         match &view.quarantine {
             Some(quarantined) => Err(self.quarantined(quarantined)),
             None => Ok(()),
         }
     }
 
-    /// Why this node accepts no changes, and who does.
     fn quarantined(&self, quarantined: &Quarantined) -> ApiError {
-        let Quarantined {
-            reason,
-            reached,
-            voters,
-            ask,
-        } = quarantined;
+        let Quarantined { reason, reached, voters, ask } = quarantined;
         let view = self.node.views().borrow().clone();
-        let hosts: Vec<String> = ask.iter().map(|node| render::host(&view, *node)).collect();
-        let others = match hosts.as_slice() {
+        let others: Vec<String> = ask.iter().map(|node| host_of(&view, *node)).collect();
+        let others = match others.as_slice() {
             [] => String::new(),
-            hosts => format!("\nthe majority answers at {}", hosts.join(" and ")),
+            others => format!("\ntry another node: {}", others.join(" or ")),
         };
-        ApiError::Quarantined(format!(
-            "{} is quarantined ({reason}): it reaches {reached} of {voters} members and accepts no \
+        let text = format!(
+            "{} is quarantined ({reason}): it reaches {reached} of {voters} voters and accepts no \
              changes{others}",
-            render::host(&view, view.node)
-        ))
+            host_of(&view, view.node)
+        );
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "quarantined", text)
     }
 }
 
-/// The name of a request: the caller's, so that it may ask again, or a fresh one.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RequestName(pub(crate) RequestId);
+/// The IP address of a node, or the beginning of its key while the address is not known.
+pub fn host_of(view: &View, node: NodeKey) -> String {
+    let address = view.member_or_removed(node).and_then(|member| member.address);
+    address.map_or_else(|| node.short(), |address| address.ip().to_string())
+}
 
-/// Headers that name a request. A UUID names it as it is; any other text is digested to one.
-const NAME_HEADERS: [&str; 2] = ["idempotency-key", "x-request-id"];
-const NAME_BYTES_MAX: usize = 256;
+/// Stands for the name of a bundle whose record this node cannot read.
+pub(crate) const UNREADABLE: &str = "unreadable";
 
-impl<S: Sync> FromRequestParts<S> for RequestName {
-    type Rejection = ApiError;
+pub(crate) fn name_of(bundle: &BundleView) -> &str {
+    bundle.descriptor.as_deref().map_or(UNREADABLE, |it| &it.name)
+}
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<RequestName, ApiError> {
-        let given = NAME_HEADERS
-            .iter()
-            .find_map(|name| parts.headers.get(*name));
-        let Some(given) = given else {
-            return Ok(RequestName(draw()));
-        };
-        let given = given
-            .to_str()
-            .ok()
-            .filter(|it| (1..=NAME_BYTES_MAX).contains(&it.len()));
-        let given = given.ok_or_else(|| {
-            ApiError::Malformed(format!(
-                "the name of a request is a text of up to {NAME_BYTES_MAX} characters, best a UUID"
-            ))
-        })?;
-        Ok(RequestName(
-            given
-                .trim_matches('"')
-                .parse()
-                .unwrap_or_else(|_| digested(given)),
-        ))
+/// All bundles with their names, to find the one that a caller means.
+fn named(view: &View) -> impl Iterator<Item = Named<'_>> {
+    view.bundles.iter().map(|(id, bundle)| {
+        let tags = bundle.descriptor.as_deref().map_or(&[][..], |it| &it.tags);
+        Named { id: *id, name: name_of(bundle), tags }
+    })
+}
+
+/// When the bundle was loaded first.
+pub(crate) fn loaded_at(bundle: &BundleView) -> Option<Wall> {
+    bundle.loads.iter().map(|(_, at)| *at).min()
+}
+
+/// A value that is computed from a view, once for each view.
+#[derive(Debug)]
+pub(crate) struct PerView<T>(Mutex<Option<(Arc<View>, Arc<T>)>>);
+
+impl<T> Default for PerView<T> {
+    fn default() -> PerView<T> {
+        PerView(Mutex::new(None))
     }
 }
 
-fn digested(text: &str) -> RequestId {
-    let digest = Digest::of(text.as_bytes());
-    let (half, _) = digest.as_bytes().split_at(16);
-    RequestId::from_u128(u128::from_be_bytes(
-        half.try_into().expect("it has 16 bytes"),
-    ))
-}
-
-/// A fresh name: a random UUID.
-pub(crate) fn draw() -> RequestId {
-    let half = || {
-        let drawn = rand::rngs::SysRng.try_next_u64();
-        u128::from(drawn.expect("the kernel has randomness as soon as any process runs"))
-    };
-    let random = half() << 64 | half();
-    // The bits that say what kind of UUID it is.
-    let version = 0x4 << 76 | 0x8 << 60;
-    let free = !(0xf << 76 | 0xc << 60);
-    RequestId::from_u128(random & free | version)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fresh_names_are_uuids_of_the_random_kind() {
-        let (one, other) = (draw().to_string(), draw().to_string());
-        assert_ne!(one, other);
-        assert_eq!(one.as_bytes()[14], b'4');
-        assert!(b"89ab".contains(&one.as_bytes()[19]), "{one}");
-    }
-
-    #[test]
-    fn one_text_is_one_name() {
-        assert_eq!(digested("deploy 7"), digested("deploy 7"));
-        assert_ne!(digested("deploy 7"), digested("deploy 8"));
+impl<T> PerView<T> {
+    /// While one caller computes the value, the others wait for it.
+    pub(crate) fn get(&self, view: &Arc<View>, compute: impl FnOnce(&View) -> T) -> Arc<T> {
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match &*known {
+            Some((of, value)) if Arc::ptr_eq(of, view) => Arc::clone(value),
+            _ => {
+                let value = Arc::new(compute(view));
+                *known = Some((Arc::clone(view), Arc::clone(&value)));
+                value
+            }
+        }
     }
 }

@@ -1,230 +1,214 @@
-//! What callers are told when it did not work: a status, a word for programs, a sentence for people.
+//! Error responses: a status, a code for programs, and a text for people.
 
-use axum::http::{HeaderName, HeaderValue, StatusCode, header};
+use std::error::Error;
+use std::fmt::Display;
+
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use conduct_api::multipart::MultipartError;
-use conduct_api::resolve::Unresolved;
-use conduct_model::RequestId;
-use conduct_node::command::Refusal;
+use conduct_api::{ERROR_CODE_HEADER, Unresolved};
+use conduct_node::Refusal;
 
-use crate::handle::NodeGone;
-use crate::services::{SourceError, UploadError};
+use crate::daemon::{ChangeError, NodeGone, SourceError, UploadError};
 
-/// Carries the word for programs.
-pub(crate) const CODE: HeaderName = HeaderName::from_static("conduct-error");
-
-/// Why a request was not answered as its caller wished.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ApiError {
-    /// The daemon is on its way out.
-    #[error(transparent)]
-    Gone(#[from] NodeGone),
-    /// The reference names no bundle, or several.
-    #[error(transparent)]
-    Unresolved(#[from] Unresolved),
-    /// The brain refuses.
-    #[error(transparent)]
-    Refused(#[from] Refusal),
-    /// This node accepts no changes.
-    #[error("{0}")]
-    Quarantined(String),
-    /// It may or may not have taken effect.
-    #[error(
-        "the change was stored on {durability} disks and not confirmed by a quorum in time; asking \
-         again with Idempotency-Key {request} has no second effect"
-    )]
-    Unconfirmed {
-        /// The name to ask again under.
-        request: RequestId,
-        /// Who has it.
-        durability: u32,
-    },
-    /// The request makes no sense.
-    #[error("{0}")]
-    Malformed(String),
-    /// The body is none.
-    #[error(transparent)]
-    Multipart(#[from] MultipartError),
-    /// The body is larger than it may be.
-    #[error("the request has more than {max_bytes} bytes, which is the most")]
-    TooLarge {
-        /// The bound.
-        max_bytes: u64,
-    },
-    /// The body came so slowly that others would have had to wait for it.
-    #[error("the request came too slowly")]
-    Slow,
-    /// The caller went away.
-    #[error("the request ended too soon")]
-    Aborted,
-    /// Enough uploads are under way.
-    #[error("{max} uploads are under way, try again later")]
-    UploadsBusy {
-        /// How many there may be.
-        max: usize,
-    },
-    /// Enough streams are open.
-    #[error("{max} event streams are open, which is the most")]
-    StreamsBusy {
-        /// How many there may be.
-        max: usize,
-    },
-    /// Enough proxies are here.
-    #[error("{0}")]
-    ProxiesBusy(String),
-    /// An archive was not taken.
-    #[error(transparent)]
-    Upload(#[from] UploadError),
-    /// No node could ever hold it.
-    #[error("{0}")]
-    NoRoom(String),
-    /// Something cannot be had from here or from another node.
-    #[error("{what} cannot be had")]
-    Source {
-        /// What.
-        what: String,
-        /// Why.
-        source: SourceError,
-    },
-    /// Nothing is here.
-    #[error("{0}")]
-    NotFound(String),
-    /// Something is at this path, and cannot be asked that way.
-    #[error("this path has no such method")]
-    Method,
-    /// It would contradict something else.
-    #[error("{0}")]
-    Conflict(String),
-    /// Whoever asks may not.
-    #[error("{0}")]
-    Forbidden(String),
-    /// No representation that the caller takes.
-    #[error("{0}")]
-    NotAcceptable(String),
-    /// A bug or a failed machine.
-    #[error("{0}")]
-    Internal(String),
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ApiError {
+    pub(crate) status: StatusCode,
+    pub(crate) code: &'static str,
+    /// Sentences, one a line.
+    pub(crate) text: String,
+    /// The audit log has an entry for the request.
+    pub(crate) is_recorded: bool,
 }
+
+/// The code of an [`ApiError`] from a daemon that is shutting down.
+pub(crate) const STOPPING: &str = "stopping";
 
 impl ApiError {
-    /// The status and the word.
-    fn kind(&self) -> (StatusCode, &'static str) {
+    pub(crate) fn new(status: StatusCode, code: &'static str, text: impl Display) -> ApiError {
+        ApiError { status, code, text: text.to_string(), is_recorded: false }
+    }
+
+    /// The text consists of the error and all of its causes.
+    pub(crate) fn of(status: StatusCode, code: &'static str, error: &dyn Error) -> ApiError {
+        ApiError::new(status, code, with_causes(error))
+    }
+
+    pub(crate) fn malformed(text: impl Display) -> ApiError {
+        ApiError::new(StatusCode::BAD_REQUEST, "malformed", text)
+    }
+
+    pub(crate) fn not_found(text: impl Display) -> ApiError {
+        ApiError::new(StatusCode::NOT_FOUND, "not-found", text)
+    }
+
+    pub(crate) fn conflict(text: impl Display) -> ApiError {
+        ApiError::new(StatusCode::CONFLICT, "conflict", text)
+    }
+
+    /// A bug, or a broken machine.
+    pub(crate) fn internal(text: impl Display) -> ApiError {
+        ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", text)
+    }
+
+    pub(crate) fn too_many(code: &'static str, text: impl Display) -> ApiError {
+        ApiError::new(StatusCode::TOO_MANY_REQUESTS, code, text)
+    }
+
+    pub(crate) fn too_large(bytes_max: u64) -> ApiError {
+        let text = format!("the request has more than {bytes_max} bytes, which is the most");
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", text)
+    }
+
+    pub(crate) fn too_slow() -> ApiError {
+        let text = "the request came too slowly";
+        ApiError::new(StatusCode::REQUEST_TIMEOUT, "slow", text)
+    }
+
+    /// `what` could not be read, neither on this node nor on another.
+    pub(crate) fn unreadable(what: impl Display, error: &SourceError) -> ApiError {
+        let (status, code) = match error {
+            SourceError::Absent | SourceError::Silent(_) => {
+                (StatusCode::SERVICE_UNAVAILABLE, "unavailable")
+            }
+            SourceError::Failed(_) => (StatusCode::INTERNAL_SERVER_ERROR, "failed"),
+        };
+        let text = format!("could not read {what}: {}", with_causes(error));
+        ApiError::new(status, code, text)
+    }
+}
+
+pub(crate) fn with_causes(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        text = format!("{text}: {error}");
+        cause = error.source();
+    }
+    text
+}
+
+impl From<NodeGone> for ApiError {
+    fn from(error: NodeGone) -> ApiError {
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, STOPPING, error)
+    }
+}
+
+impl From<ChangeError> for ApiError {
+    fn from(error: ChangeError) -> ApiError {
+        match error {
+            ChangeError::NodeGone(gone) => gone.into(),
+            ChangeError::NotRecorded(_) => {
+                let text = format!("{error}\ncheck the disks of the core nodes: conductd doctor");
+                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not-recorded", text)
+            }
+        }
+    }
+}
+
+impl From<Unresolved> for ApiError {
+    fn from(error: Unresolved) -> ApiError {
+        let (status, code) = match error {
+            Unresolved::Unknown { .. } => (StatusCode::NOT_FOUND, "unknown-bundle"),
+            Unresolved::Ambiguous { .. } => (StatusCode::MULTIPLE_CHOICES, "ambiguous-bundle"),
+        };
+        ApiError::new(status, code, error)
+    }
+}
+
+impl From<UploadError> for ApiError {
+    fn from(error: UploadError) -> ApiError {
+        let (status, code) = match error {
+            UploadError::NoSpace => (StatusCode::FORBIDDEN, "no-room"),
+            UploadError::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "too-large"),
+            UploadError::Digest { .. } => (StatusCode::BAD_REQUEST, "digest"),
+            UploadError::Disk(_) => (StatusCode::SERVICE_UNAVAILABLE, "disk-failed"),
+        };
+        ApiError::of(status, code, &error)
+    }
+}
+
+impl From<Refusal> for ApiError {
+    fn from(refusal: Refusal) -> ApiError {
+        use Refusal as R;
         use StatusCode as S;
-        match self {
-            ApiError::Gone(_) => (S::SERVICE_UNAVAILABLE, "stopping"),
-            ApiError::Unresolved(Unresolved::Unknown { .. }) => (S::NOT_FOUND, "unknown-bundle"),
-            ApiError::Unresolved(Unresolved::Ambiguous { .. }) => {
-                (S::MULTIPLE_CHOICES, "ambiguous-bundle")
+        let (status, code) = match refusal {
+            R::NotLoaded(_) | R::AffinityNotLoaded(_) => (S::NOT_FOUND, "unknown-bundle"),
+            R::StillRunning { .. } => (S::CONFLICT, "still-running"),
+            R::ArchiveMissing(_) => (S::SERVICE_UNAVAILABLE, "archive-missing"),
+            R::ExclusiveKept => (S::BAD_REQUEST, "exclusive-kept"),
+            R::RecordSize { .. } | R::ScaleSize { .. } | R::NameSize { .. } => {
+                (S::BAD_REQUEST, "too-large")
             }
-            ApiError::Refused(refusal) => refusal_kind(refusal),
-            ApiError::Quarantined(_) => (S::SERVICE_UNAVAILABLE, "quarantined"),
-            ApiError::Unconfirmed { .. } => (S::GATEWAY_TIMEOUT, "unknown"),
-            ApiError::Malformed(_) | ApiError::Multipart(_) => (S::BAD_REQUEST, "malformed"),
-            ApiError::TooLarge { .. } | ApiError::Upload(UploadError::TooLarge { .. }) => {
-                (S::PAYLOAD_TOO_LARGE, "too-large")
-            }
-            ApiError::Slow => (S::REQUEST_TIMEOUT, "slow"),
-            ApiError::Aborted => (S::BAD_REQUEST, "aborted"),
-            ApiError::UploadsBusy { .. } => (S::TOO_MANY_REQUESTS, "uploads-busy"),
-            ApiError::StreamsBusy { .. } => (S::TOO_MANY_REQUESTS, "streams-busy"),
-            ApiError::ProxiesBusy(_) => (S::TOO_MANY_REQUESTS, "proxies-busy"),
-            ApiError::Upload(UploadError::NoSpace) | ApiError::NoRoom(_) => {
-                (S::FORBIDDEN, "no-room")
-            }
-            ApiError::Upload(UploadError::Digest { .. }) => (S::BAD_REQUEST, "digest"),
-            ApiError::Upload(UploadError::Disk(_)) => (S::SERVICE_UNAVAILABLE, "disk-failed"),
-            ApiError::Source { source, .. } => source_kind(source),
-            ApiError::NotFound(_) => (S::NOT_FOUND, "not-found"),
-            ApiError::Method => (S::METHOD_NOT_ALLOWED, "method-not-allowed"),
-            ApiError::Conflict(_) => (S::CONFLICT, "conflict"),
-            ApiError::Forbidden(_) => (S::FORBIDDEN, "forbidden"),
-            ApiError::NotAcceptable(_) => (S::NOT_ACCEPTABLE, "not-acceptable"),
-            ApiError::Internal(_) => (S::INTERNAL_SERVER_ERROR, "internal"),
-        }
-    }
-
-    pub(crate) fn status(&self) -> StatusCode {
-        self.kind().0
-    }
-
-    /// The sentence, with what lies behind it.
-    pub(crate) fn text(&self) -> String {
-        let mut text = self.to_string();
-        let mut cause = std::error::Error::source(self);
-        while let Some(error) = cause {
-            text.push_str(": ");
-            text.push_str(&error.to_string());
-            cause = error.source();
-        }
-        text
-    }
-
-    /// After how many seconds another try makes sense, where time alone may help.
-    fn retry_after(&self) -> Option<u32> {
-        match self.status() {
-            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => Some(1),
-            _ => None,
-        }
-    }
-}
-
-fn refusal_kind(refusal: &Refusal) -> (StatusCode, &'static str) {
-    use Refusal as R;
-    use StatusCode as S;
-    match refusal {
-        R::NotLoaded(_) | R::AffinityNotLoaded(_) => (S::NOT_FOUND, "unknown-bundle"),
-        R::StillRunning { .. } => (S::CONFLICT, "still-running"),
-        R::ArchiveMissing(_) => (S::SERVICE_UNAVAILABLE, "archive-missing"),
-        R::ExclusiveKept => (S::BAD_REQUEST, "exclusive-kept"),
-        R::DescriptorSize { .. } | R::ScaleSize { .. } => (S::BAD_REQUEST, "too-large"),
-        R::NoSuchNode(_) => (S::NOT_FOUND, "unknown-node"),
-        R::NodeSilent(_) => (S::SERVICE_UNAVAILABLE, "node-silent"),
-        R::RequestIdReused => (S::UNPROCESSABLE_ENTITY, "request-id-reused"),
-        R::Busy { .. } => (S::TOO_MANY_REQUESTS, "busy"),
-        R::NoRoomForArchive(_) => (S::FORBIDDEN, "no-room"),
-        R::Departing => (S::CONFLICT, "departing"),
-        R::DiskFailed => (S::SERVICE_UNAVAILABLE, "disk-failed"),
-        R::NoSuchInstance(_) => (S::NOT_FOUND, "unknown-instance"),
-        R::SignalLate(_) => (S::GONE, "signal-late"),
-        R::NotConfirmed { .. } => (S::CONFLICT, "not-confirmed"),
-        R::MajorityPresent => (S::CONFLICT, "majority-present"),
-        R::NoCluster => (S::SERVICE_UNAVAILABLE, "no-cluster"),
-        R::Full { .. } => (S::FORBIDDEN, "full"),
-        R::NoCore => (S::SERVICE_UNAVAILABLE, "no-core"),
-    }
-}
-
-fn source_kind(source: &SourceError) -> (StatusCode, &'static str) {
-    match source {
-        SourceError::Absent | SourceError::Silent(_) => {
-            (StatusCode::SERVICE_UNAVAILABLE, "unavailable")
-        }
-        SourceError::Failed(_) => (StatusCode::INTERNAL_SERVER_ERROR, "failed"),
+            R::NoSuchNode(_) => (S::NOT_FOUND, "unknown-node"),
+            R::NodeSilent(_) => (S::SERVICE_UNAVAILABLE, "node-silent"),
+            R::RemovesItself => (S::CONFLICT, "removes-itself"),
+            R::NeededForQuorum(_) => (S::CONFLICT, "needed-for-quorum"),
+            R::QuorumSilent => (S::SERVICE_UNAVAILABLE, "quorum-silent"),
+            R::RequestIdReused => (S::UNPROCESSABLE_ENTITY, "request-id-reused"),
+            R::Busy { .. } => (S::TOO_MANY_REQUESTS, "busy"),
+            R::NoRoomForArchive(_) => (S::FORBIDDEN, "no-room"),
+            R::Departing => (S::CONFLICT, "departing"),
+            R::DiskFailed => (S::SERVICE_UNAVAILABLE, "disk-failed"),
+            R::NoSuchInstance(_) => (S::NOT_FOUND, "unknown-instance"),
+            R::SignalLate(_) => (S::GONE, "signal-late"),
+            R::NotConfirmed { .. } => (S::CONFLICT, "not-confirmed"),
+            R::MajorityPresent => (S::CONFLICT, "majority-present"),
+            R::NoCluster => (S::SERVICE_UNAVAILABLE, "no-cluster"),
+            R::Full { .. } => (S::FORBIDDEN, "full"),
+            R::NoCore => (S::SERVICE_UNAVAILABLE, "no-core"),
+        };
+        ApiError::of(status, code, &refusal)
     }
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let (status, code) = self.kind();
-        let text = format!("{}\n", self.text());
+        let ApiError { status, code, ref text, .. } = self;
         if status.is_server_error() {
-            let line = text.trim_end().replace('\n', "; ");
+            let line = text.replace('\n', "; ");
             tracing::warn!(code, status = status.as_u16(), "{line}");
         }
-        let mut response = plain(status, text);
+        let mut response = plain(status, format!("{text}\n"));
         let headers = response.headers_mut();
-        headers.insert(CODE, HeaderValue::from_static(code));
-        if let Some(seconds) = self.retry_after() {
-            headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+        headers.insert(ERROR_CODE_HEADER, HeaderValue::from_static(code));
+        if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+            headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
+        if status == StatusCode::UNAUTHORIZED {
+            let schemes = HeaderValue::from_static("Bearer, Basic realm=\"conduct\"");
+            headers.insert(header::WWW_AUTHENTICATE, schemes);
+        }
+        // For the audit log.
+        response.extensions_mut().insert(self);
         response
     }
 }
 
-/// A text, under the one type that old clients read as one.
-pub(crate) fn plain(status: StatusCode, text: impl Into<String>) -> Response {
-    let mut response = (status, text.into()).into_response();
-    let kind = HeaderValue::from_static("text/plain; charset=UTF-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+/// Old clients read the text of an error only when it has exactly this content type.
+const PLAIN: &str = "text/plain; charset=UTF-8";
+
+pub(crate) fn plain(status: StatusCode, text: String) -> Response {
+    (status, [(header::CONTENT_TYPE, PLAIN)], text).into_response()
+}
+
+/// Gives the error responses of the framework the form of ours.
+pub(crate) async fn complete_error(mut response: Response) -> Response {
+    let status = response.status();
+    let is_error = status.is_client_error() || status.is_server_error();
+    if !is_error || response.headers().contains_key(ERROR_CODE_HEADER) {
+        return response;
+    }
+    if status == StatusCode::METHOD_NOT_ALLOWED {
+        let text = "this path does not accept this method";
+        let allow = response.headers_mut().remove(header::ALLOW);
+        response = ApiError::new(status, "method-not-allowed", text).into_response();
+        if let Some(allow) = allow {
+            response.headers_mut().insert(header::ALLOW, allow);
+        }
+        return response;
+    }
+    let headers = response.headers_mut();
+    headers.insert(ERROR_CODE_HEADER, HeaderValue::from_static("malformed"));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PLAIN));
     response
 }

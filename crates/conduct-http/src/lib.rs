@@ -1,49 +1,40 @@
-//! HTTP for people, programs and instances: the control API, the status service, the locator.
+//! The HTTP interfaces of a node: the control API, the status service, the service locator.
 //!
-//! Everything goes through a [`NodeHandle`], so whoever owns the brain can serve it. What else is
-//! needed of the daemon, disks and other nodes, stands in [`Services`] as traits.
-//!
-//! * [`serve`] listens: a guard for who may call (`guard`), bounds for how many and how long
-//!   (`connection`)
-//! * `control`, `status` and `locator` answer, a file for each subject; `render` turns what the
-//!   node knows into what clients read, [`for_node`] what a `bundle.conf` says into what nodes keep
-//! * `feed` keeps what happens in one row for all who follow
-//! * `openapi` describes all of it; `docs/reference/api.md` is made of that
+//! [`serve`] listens. `routes` has the table of all routes; each resource has one file with its part
+//! of the table, its handlers, and the way its data is shown. `access` admits each request before its
+//! handler runs. What else the daemon provides is behind the traits in `daemon`.
 
+mod access;
 mod app;
-mod connection;
-mod control;
-mod descriptor;
+mod audit;
+mod bundles;
+mod claims;
+mod daemon;
 mod error;
-mod exposure;
+mod events;
 mod external;
 mod feed;
-mod guard;
-mod handle;
-mod health;
-mod locator;
+mod logs;
+mod members;
 mod metrics;
-mod openapi;
-mod per_view;
+mod multipart;
 mod proxies;
-mod query;
-#[cfg(test)]
-mod reference;
-mod render;
+mod route;
+mod routes;
+mod secrets;
 mod server;
 mod services;
-mod settings;
 mod status;
+mod tokens;
+mod uploads;
 
-pub use conduct_api::Stream;
-pub use descriptor::for_node;
-pub use exposure::offers;
-pub use external::{ExternalAddress, ExternalError};
-pub use handle::{Ask, LoopEnds, NodeGone, NodeHandle, handle};
-pub use proxies::Proxies;
-pub use server::{Listeners, Server, serve};
-pub use services::{
-    ArchiveSource, EventQuery, Journal, LogQuery, LogRecord, OpenArchive, Peer, ReadSeek, Services,
-    Signals, SourceError, Speaker, Upload, UploadError, UploadStore,
+pub use app::host_of;
+pub use daemon::{
+    ArchiveSource, AuditEntries, AuditLog, Author, Authority, ChangeError, EventRequest, Journal,
+    LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, ReadSeek, SecretCipher, Services,
+    Settings, Signals, SourceError, Upload, UploadError, UploadStore, random_id,
 };
-pub use settings::Settings;
+pub use external::{ExternalAddress, ExternalError};
+pub use proxies::exposed_endpoints;
+pub use server::{AdminSocket, Listeners, Server, serve};
+pub use tokens::{TOKEN_LIFE, new_token};

@@ -1,251 +1,265 @@
-//! Numbers for Prometheus.
+//! Health and metrics of this node.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use conduct_node::event::{Event, EventKind};
-use conduct_node::view::{ExecutionState, View};
+use axum::Extension;
+use axum::extract::{MatchedPath, Request, State};
+use axum::http::{StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use conduct_api::paths;
+use conduct_node::{BundleView, Decision, Event, EventKind, InstanceState, View};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
+use tokio::sync::broadcast;
+use tokio::sync::broadcast::error::RecvError;
 
-use crate::app::Shared;
-use crate::render;
+use crate::access::{ANYONE, Caller, Role};
+use crate::app::{App, Shared, UPLOADS_MAX};
+use crate::bundles::state_name;
+use crate::error::ApiError;
+use crate::members::verdict_name;
+use crate::route::Route;
 
-/// Seconds; a request that takes longer than the last waits for a quorum or a body.
-const LATENCY_BUCKETS: [f64; 10] = [
-    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.05, 0.1, 0.5, 2.0, 10.0,
-];
-/// Seconds from a start to its signal.
-const START_BUCKETS: [f64; 9] = [0.1, 0.25, 0.5, 1.0, 2.0, 5.0, 15.0, 60.0, 600.0];
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(ANYONE, "/healthz", healthz, "Answers 200 when the node works.")
+            .text("text/plain")
+            .error(503, "It does not answer"),
+        Route::get(
+            ANYONE,
+            paths::READY,
+            readyz,
+            "Answers 200 when the node accepts changes: it has a quorum and knows its instances.",
+        )
+        .text("text/plain")
+        .error(503, "It accepts no changes, with the reason"),
+        Route::get(
+            Role::View,
+            "/metrics",
+            metrics,
+            "Returns the metrics of the node for Prometheus.",
+        )
+        .text(OPEN_METRICS),
+    ]
+}
+
+async fn healthz(State(app): State<App>) -> Result<&'static str, ApiError> {
+    // A node answers within microseconds.
+    let answer = tokio::time::timeout(Duration::from_secs(2), app.view()).await;
+    let text = "the node does not answer in time";
+    answer.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", text))??;
+    Ok("ok\n")
+}
+
+async fn readyz(State(app): State<App>) -> Result<&'static str, ApiError> {
+    let view = app.view().await?;
+    app.check_quorum(&view)?;
+    if view.members.get(&view.node).is_some_and(|it| it.adopting) {
+        let text = "the node has just started and does not know its instances yet";
+        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "starting", text));
+    }
+    Ok("ok\n")
+}
+
+async fn metrics(
+    State(app): State<App>,
+    Extension(metrics): Extension<Arc<Metrics>>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Response, ApiError> {
+    caller.check_sees_all()?;
+    let view = app.view().await?;
+    let text = metrics.text(&app, &view).map_err(ApiError::internal)?;
+    Ok(([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response())
+}
+
+/// Measures how long the answer to each request takes.
+pub(crate) async fn measure(
+    State(metrics): State<Arc<Metrics>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let begun = Instant::now();
+    // The pattern of the route: there is no end of paths that clients can ask for.
+    let route = request.extensions().get::<MatchedPath>();
+    let route = route.map_or("other", MatchedPath::as_str).to_owned();
+    let method = match request.method().as_str() {
+        known @ ("GET" | "HEAD" | "PUT" | "POST" | "DELETE" | "OPTIONS" | "PATCH") => known,
+        _ => "other",
+    };
+    let by = ByRoute { route, method: method.to_owned() };
+    tracing::debug!(method, path = request.uri().path(), "request");
+    let response = next.run(request).await;
+    metrics.count_answer(by, response.status(), begun.elapsed());
+    response
+}
+
+/// Counts events until the node is gone.
+pub(crate) async fn count_events(
+    metrics: Arc<Metrics>,
+    mut events: broadcast::Receiver<Arc<Event>>,
+) {
+    loop {
+        match events.recv().await {
+            Ok(event) => metrics.count_event(&event),
+            Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return,
+        }
+    }
+}
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct Route {
+struct ByRoute {
     route: String,
     method: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct Answer {
+struct ByStatus {
     route: String,
     method: String,
     status: u16,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct Kind {
+struct ByKind {
     kind: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct State {
+struct ByState {
     state: String,
 }
 
-/// What is counted here, and the registry that others count in as well.
-pub(crate) struct Metrics {
-    registry: Registry,
-    answers: Family<Answer, Counter>,
-    latency: Family<Route, Histogram, fn() -> Histogram>,
-    events: Family<Kind, Counter>,
-    starts: Histogram,
-    members: Family<State, Gauge>,
-    instances: Family<State, Gauge>,
-    bundles: Gauge,
-    missing: Gauge,
-    copies: Gauge,
-    unprotected: Gauge,
-    voters: Gauge,
-    quarantined: Gauge,
-    streams: Gauge,
-    questions: Gauge,
-    uploads: Gauge,
+type ReadGauge = fn(&Shared, &View) -> usize;
+
+/// Numbers that are read from the node when somebody asks for them.
+const GAUGES: [(&str, &str, ReadGauge); 9] = [
+    ("bundles", "Loaded bundles", |_, view| view.bundles.len()),
+    ("missing_instances", "Requested instances that do not run", |_, view| {
+        view.bundles.values().map(missing_instances).sum()
+    }),
+    ("copies", "Copies of bundles on the disks of nodes", |_, view| copies(view).sum()),
+    ("unprotected_bundles", "Bundles with fewer than two copies", |_, view| {
+        copies(view).filter(|count| *count < 2).count()
+    }),
+    ("voters", "Nodes that count for a quorum", |_, view| view.voters.len()),
+    ("quarantined", "1 when this node accepts no changes", |_, view| {
+        usize::from(view.quarantine.is_some())
+    }),
+    ("event_streams", "Open event streams", |app, _| app.feed.open_streams()),
+    ("waiting_requests", "Requests that wait for the node", |app, _| app.node.waiting_requests()),
+    ("uploads", "Running uploads", |app, _| UPLOADS_MAX - app.upload_slots.available_permits()),
+];
+
+fn missing_instances(bundle: &BundleView) -> usize {
+    let running = bundle.instances.values();
+    let running = running.filter(|it| it.state == InstanceState::Ready).count();
+    bundle.desired.map_or(0, |desired| desired.scale as usize).saturating_sub(running)
 }
 
-impl std::fmt::Debug for Metrics {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Metrics").finish_non_exhaustive()
-    }
+/// The number of copies of each bundle.
+fn copies(view: &View) -> impl Iterator<Item = usize> {
+    view.bundles.values().map(|bundle| bundle.installations.len())
+}
+
+/// Seconds. Requests that take longer wait for a quorum or a body.
+const LATENCY_BUCKETS: [f64; 10] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.05, 0.1, 0.5, 2.0, 10.0];
+/// Seconds.
+const START_BUCKETS: [f64; 9] = [0.1, 0.25, 0.5, 1.0, 2.0, 5.0, 15.0, 60.0, 600.0];
+
+pub(crate) struct Metrics {
+    registry: Registry,
+    answers: Family<ByStatus, Counter>,
+    latency: Family<ByRoute, Histogram, fn() -> Histogram>,
+    events: Family<ByKind, Counter>,
+    starts: Histogram,
+    members: Family<ByState, Gauge>,
+    instances: Family<ByState, Gauge>,
+    gauges: [Gauge; GAUGES.len()],
 }
 
 impl Metrics {
-    /// Joins what is measured here to what others have registered.
+    /// `registry` has the metrics of the rest of the daemon.
     pub(crate) fn new(mut registry: Registry) -> Metrics {
-        let mut metrics = Metrics {
-            registry: Registry::default(),
-            answers: Family::default(),
-            latency: Family::new_with_constructor(|| Histogram::new(LATENCY_BUCKETS)),
-            events: Family::default(),
-            starts: Histogram::new(START_BUCKETS),
-            members: Family::default(),
-            instances: Family::default(),
-            bundles: Gauge::default(),
-            missing: Gauge::default(),
-            copies: Gauge::default(),
-            unprotected: Gauge::default(),
-            voters: Gauge::default(),
-            quarantined: Gauge::default(),
-            streams: Gauge::default(),
-            questions: Gauge::default(),
-            uploads: Gauge::default(),
-        };
-        metrics.register(registry.sub_registry_with_prefix("conduct"));
-        metrics.registry = registry;
-        metrics
+        let answers = Family::default();
+        let latency =
+            Family::new_with_constructor((|| Histogram::new(LATENCY_BUCKETS)) as fn() -> _);
+        let events = Family::default();
+        let starts = Histogram::new(START_BUCKETS);
+        let (members, instances) = (Family::default(), Family::default());
+        let own = registry.sub_registry_with_prefix("conduct");
+        own.register("http_answers", "Answers by route and status", answers.clone());
+        let help = "Time from the head of a request to the head of its answer";
+        own.register_with_unit("http_latency", help, Unit::Seconds, latency.clone());
+        own.register("events", "Events of this node by name", events.clone());
+        let help = "Time from the start of an instance until it is ready";
+        own.register_with_unit("start", help, Unit::Seconds, starts.clone());
+        own.register("members", "Members by their state", members.clone());
+        own.register("instances", "Instances by their state", instances.clone());
+        let gauges = GAUGES.map(|(name, help, _)| {
+            let gauge = Gauge::default();
+            own.register(name, help, gauge.clone());
+            gauge
+        });
+        Metrics { registry, answers, latency, events, starts, members, instances, gauges }
     }
 
-    fn register(&self, to: &mut Registry) {
-        to.register(
-            "http_answers",
-            "Answers by route and status",
-            self.answers.clone(),
-        );
-        let help = "From a request's head to the answer's";
-        to.register_with_unit("http_latency", help, Unit::Seconds, self.latency.clone());
-        to.register(
-            "events",
-            "Events that this node told, by their name",
-            self.events.clone(),
-        );
-        let help = "From the start of an instance to its signal";
-        to.register_with_unit("start", help, Unit::Seconds, self.starts.clone());
-        to.register(
-            "members",
-            "Members by what this node holds of them",
-            self.members.clone(),
-        );
-        to.register(
-            "instances",
-            "Instances by how far they are",
-            self.instances.clone(),
-        );
-        to.register("bundles", "Bundles that are loaded", self.bundles.clone());
-        to.register(
-            "missing_instances",
-            "Instances wished for that do not run",
-            self.missing.clone(),
-        );
-        let help = "Copies of bundles on the disks of nodes";
-        to.register("copies", help, self.copies.clone());
-        let help = "Bundles that a single disk holds, or none";
-        to.register("unprotected_bundles", help, self.unprotected.clone());
-        to.register(
-            "voters",
-            "Nodes that count for a majority",
-            self.voters.clone(),
-        );
-        let help = "Whether this node accepts no changes";
-        to.register("quarantined", help, self.quarantined.clone());
-        to.register("event_streams", "Open event streams", self.streams.clone());
-        let help = "Questions that wait for the brain";
-        to.register("waiting_questions", help, self.questions.clone());
-        to.register("uploads", "Uploads under way", self.uploads.clone());
-    }
-
-    /// Notes an answer.
-    pub(crate) fn answered(&self, route: &str, method: &str, status: u16, took: Duration) {
-        let (route, method) = (route.to_owned(), method.to_owned());
-        let by = Route {
-            route: route.clone(),
-            method: method.clone(),
-        };
+    fn count_answer(&self, by: ByRoute, status: StatusCode, took: Duration) {
         self.latency.get_or_create(&by).observe(took.as_secs_f64());
-        self.answers
-            .get_or_create(&Answer {
-                route,
-                method,
-                status,
-            })
-            .inc();
+        let ByRoute { route, method } = by;
+        let by = ByStatus { route, method, status: status.as_u16() };
+        self.answers.get_or_create(&by).inc();
     }
 
-    /// Notes an event.
-    pub(crate) fn saw(&self, event: &Event) {
+    fn count_event(&self, event: &Event) {
         let kind = event.kind.name().to_owned();
-        self.events.get_or_create(&Kind { kind }).inc();
-        if let EventKind::Started { took } = &event.kind {
-            self.starts
-                .observe(Duration::from_millis(took.as_millis()).as_secs_f64());
+        self.events.get_or_create(&ByKind { kind }).inc();
+        if let EventKind::Scheduling(Decision::Started { took }) = &event.kind {
+            self.starts.observe(took.as_millis() as f64 / 1000.0);
         }
     }
 
-    /// Everything, as Prometheus reads it.
-    pub(crate) fn text(&self, shared: &Shared, view: &View) -> Result<String, std::fmt::Error> {
-        self.look(view);
-        self.streams.set(shared.subscribers.open() as i64);
-        self.questions.set(shared.node.waiting() as i64);
-        let taken = crate::app::UPLOADS_MAX - shared.slots.available_permits();
-        self.uploads.set(taken as i64);
+    fn text(&self, app: &Shared, view: &View) -> Result<String, std::fmt::Error> {
+        let members = view.members.values();
+        set_states(
+            &self.members,
+            &["reachable", "unreachable", "restarting", "down", "left"],
+            members.map(|it| verdict_name(it.status)),
+        );
+        let bundles = view.bundles.values();
+        set_states(
+            &self.instances,
+            &["preparing", "prepared", "starting", "running", "unhealthy", "stopping"],
+            bundles.flat_map(|it| it.instances.values()).map(|it| state_name(&it.state)),
+        );
+        for (gauge, (_, _, read)) in self.gauges.iter().zip(GAUGES) {
+            gauge.set(read(app, view) as i64);
+        }
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry)?;
         Ok(text)
     }
-
-    fn look(&self, view: &View) {
-        let verdicts = view
-            .members
-            .values()
-            .map(|member| render::verdict_name(member.verdict));
-        set(
-            &self.members,
-            &["reachable", "unreachable", "restarting", "down", "left"],
-            verdicts,
-        );
-        let executions = || {
-            view.bundles
-                .values()
-                .flat_map(|bundle| bundle.executions.values())
-        };
-        let states = executions().map(|execution| render::state_name(execution.state));
-        set(
-            &self.instances,
-            &[
-                "preparing",
-                "prepared",
-                "starting",
-                "running",
-                "unhealthy",
-                "stopping",
-            ],
-            states,
-        );
-        self.bundles.set(view.bundles.len() as i64);
-        let missing = view.bundles.values().map(|bundle| {
-            let running = bundle
-                .executions
-                .values()
-                .filter(|it| it.state == ExecutionState::Running);
-            let wished = bundle.wish.map_or(0, |wish| i64::from(wish.scale));
-            (wished - running.count() as i64).max(0)
-        });
-        self.missing.set(missing.sum());
-        let copies = || view.bundles.values().map(|it| it.installations.len());
-        self.copies.set(copies().sum::<usize>() as i64);
-        let unprotected = copies().filter(|copies| *copies < 2).count();
-        self.unprotected.set(unprotected as i64);
-        self.voters.set(view.voters.len() as i64);
-        self.quarantined.set(i64::from(view.quarantine.is_some()));
-    }
 }
 
-/// Sets how many there are of each state, of which none may be missing.
-fn set<'a>(
-    family: &Family<State, Gauge>,
+/// Counts how often each state was found. States that were not found are 0.
+fn set_states<'a>(
+    family: &Family<ByState, Gauge>,
     states: &[&'a str],
     found: impl Iterator<Item = &'a str>,
 ) {
     let mut counts: BTreeMap<&str, i64> = states.iter().map(|state| (*state, 0)).collect();
-    for state in found {
-        *counts.entry(state).or_default() += 1;
-    }
+    found.for_each(|state| *counts.entry(state).or_default() += 1);
     for (state, count) in counts {
-        family
-            .get_or_create(&State {
-                state: state.to_owned(),
-            })
-            .set(count);
+        let state = state.to_owned();
+        family.get_or_create(&ByState { state }).set(count);
     }
 }

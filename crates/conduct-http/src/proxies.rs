@@ -1,201 +1,364 @@
-//! The proxies of this node, and the state of things that each of them has applied. An instance is
-//! ended only once no proxy sends callers to it; for that the brain is told what all have applied.
+//! Proxies: which endpoints they lead requests to, and which version of that each has applied.
+//!
+//! An instance is stopped only when no proxy sends requests to it any more. For this the node is told
+//! which version of the routes all proxies have applied.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::num::NonZeroU16;
+use std::sync::Arc;
 use std::time::Duration;
 
-use conduct_model::RequestId;
-use conduct_node::command::Command;
+use axum::extract::{Path, Query, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use axum::{Extension, Json};
+use conduct_api::{Acl, Frame, Routes, ServerAddress, Timestamp, paths};
+use conduct_model::BundleId;
+use conduct_node::{BundleView, Command, Descriptor, Endpoint, View};
+use conduct_routing::{EndpointId, ExposedEndpoint, RoutingTable};
+use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use tokio_util::sync::CancellationToken;
 
-use crate::app::draw;
-use crate::handle::{NodeGone, NodeHandle};
+use crate::access::{Caller, Role};
+use crate::app::{App, loaded_at};
+use crate::claims::{Name, Owners, read_acls};
+use crate::daemon::{NodeHandle, random_id};
+use crate::error::ApiError;
+use crate::feed::Change;
+use crate::route::Route;
 
-/// A proxy that was silent for so long is taken for gone: nobody waits for it.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// Proxies on one node at a time.
-const PROXIES_MAX: usize = 16;
-/// Characters of a proxy's name.
-const NAME_MAX: usize = 64;
-
-/// Why a proxy was not understood.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ProxyError {
-    /// Its name is none.
-    #[error("a proxy is called by 1 to {NAME_MAX} letters, digits, dots, dashes and underscores")]
-    Name,
-    /// What it applied is of another life of this node.
-    #[error("this node knows no routing {0:?}: ask for the routes again")]
-    Unknown(String),
-    /// There are enough.
-    #[error("{PROXIES_MAX} proxies are here already, which is the most")]
-    TooMany,
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(
+            Role::View,
+            paths::ROUTES,
+            list,
+            "Lists all endpoints with rules for proxies, their ready instances, and what several \
+             bundles claim. `routing` is the version of the list.",
+        )
+        .json::<Routes>(),
+        Route::get(
+            Role::View,
+            paths::ROUTE_CHANGES,
+            events,
+            "Reports `routesChanged` when the list has changed; `data` is its new version.",
+        )
+        .event_stream(),
+        Route::put(
+            Role::Deploy,
+            paths::PROXY,
+            apply,
+            "A proxy on this node reports the version of the routes that it has applied. Instances \
+             that are not in it any more are stopped after that, or after ten seconds. A proxy \
+             reports at least every five seconds; after ten it counts as gone.",
+        )
+        .query::<AppliedQuery>()
+        .error(204, "Accepted")
+        .error(400, "Not a valid name for a proxy")
+        .error(409, "This node does not know this version: read the routes again")
+        .error(429, "There are too many proxies"),
+    ]
 }
 
-/// Who has applied what.
+async fn list(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(proxies): Extension<Arc<Proxies>>,
+) -> Result<Json<Routes>, ApiError> {
+    app.settled.cancelled().await;
+    let view = app.view().await?;
+    let mut endpoints = exposed_endpoints(&view);
+    let mut table = RoutingTable::new(&endpoints, &app.settings.reserved_ports);
+    if !caller.sees_all() {
+        endpoints.retain(|it| caller.sees(it.id.bundle.as_str()));
+        table.clashes.retain(|it| endpoints.iter().any(|own| it.affects(own.id.bundle.as_str())));
+    }
+    let owners = Owners::of_all(&view);
+    let running = view.bundles.values().filter(|it| !it.instances.is_empty());
+    let running = running.filter_map(|it| it.descriptor.as_deref());
+    let lost =
+        running.filter(|it| caller.sees(&it.name)).flat_map(|it| owners.describe_conflicts(it));
+    let lost: BTreeSet<String> = lost.collect();
+    Ok(Json(Routes {
+        routing: proxies.name_of(view.routing_version),
+        endpoints: endpoints.iter().map(render).collect(),
+        clashes: table.clashes.iter().map(ToString::to_string).chain(lost).collect(),
+    }))
+}
+
+fn render(exposed: &ExposedEndpoint) -> conduct_api::ExposedEndpoint {
+    let servers = exposed
+        .instances
+        .iter()
+        .map(|address| ServerAddress { host: address.ip(), port: address.port() });
+    conduct_api::ExposedEndpoint {
+        bundle_id: exposed.bundle_id.clone(),
+        bundle_name: exposed.id.bundle.to_string(),
+        system: exposed.system.name.to_string(),
+        system_version: exposed.system.version.to_string(),
+        loaded_at: Timestamp(exposed.loaded_at),
+        endpoint: exposed.id.endpoint.to_string(),
+        acls: exposed.acls.iter().map(Acl::from).collect(),
+        servers: servers.collect(),
+    }
+}
+
+async fn events(
+    State(app): State<App>,
+    Extension(proxies): Extension<Arc<Proxies>>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    app.feed.follow(&headers, move |change| match change {
+        Change::Routing(version) => {
+            vec![Frame::event("routesChanged", proxies.name_of(*version))]
+        }
+        _ => Vec::new(),
+    })
+}
+
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+struct AppliedQuery {
+    /// The version that the proxy has applied
+    routing: String,
+}
+
+async fn apply(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(proxies): Extension<Arc<Proxies>>,
+    Path(proxy): Path<String>,
+    Query(applied): Query<AppliedQuery>,
+) -> Result<StatusCode, ApiError> {
+    caller.check_sees_all()?;
+    let newest = app.view().await?.routing_version;
+    proxies.report(&proxy, &applied.routing, newest)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// All endpoints that callers outside the cluster can reach, without rules that other systems own.
+pub fn exposed_endpoints(view: &View) -> Vec<ExposedEndpoint> {
+    let owners = Owners::of_all(view);
+    let mut exposed = Vec::new();
+    for (id, bundle) in &view.bundles {
+        let Some(descriptor) = bundle.descriptor.as_deref() else {
+            continue;
+        };
+        let endpoints = descriptor.endpoints.iter();
+        for (name, endpoint) in endpoints.filter(|(_, it)| !it.acls.is_empty()) {
+            match exposed_endpoint(*id, bundle, descriptor, name, endpoint) {
+                Ok(mut endpoint) => {
+                    for acl in &mut endpoint.acls {
+                        acl.http.retain(|rule| owners.allow(&Name::of_rule(rule), descriptor));
+                        acl.tcp.retain(|port| owners.allow(&Name::Port(*port), descriptor));
+                    }
+                    exposed.push(endpoint);
+                }
+                // A node of another version has loaded the bundle.
+                Err(error) => tracing::warn!(
+                    bundle = id.short(),
+                    endpoint = name,
+                    "could not expose an endpoint: {error}"
+                ),
+            }
+        }
+    }
+    exposed
+}
+
+fn exposed_endpoint(
+    id: BundleId,
+    bundle: &BundleView,
+    descriptor: &Descriptor,
+    name: &str,
+    endpoint: &Endpoint,
+) -> Result<ExposedEndpoint, Box<dyn std::error::Error>> {
+    let ready = bundle.instances.values().filter(|it| it.active);
+    let instances = ready.filter_map(|it| {
+        let port = it.endpoints.get(name)?.host;
+        let ip = it.host?.to_canonical();
+        (port > 0).then_some(SocketAddr::new(ip, port))
+    });
+    Ok(ExposedEndpoint {
+        id: EndpointId { bundle: descriptor.name.parse()?, endpoint: name.parse()? },
+        bundle_id: id.to_string(),
+        system: descriptor.system.clone(),
+        loaded_at: loaded_at(bundle).unwrap_or_default(),
+        acls: read_acls(endpoint)?,
+        instances: instances.collect(),
+    })
+}
+
+/// What a bundle claims and other bundles have, in sentences.
+pub(crate) fn clashes_of(
+    view: &View,
+    bundle: &Descriptor,
+    reserved: &BTreeSet<NonZeroU16>,
+) -> Vec<String> {
+    let table = RoutingTable::new(&exposed_endpoints(view), reserved);
+    let clashes = table.clashes.iter().filter(|clash| clash.affects(&bundle.name));
+    clashes
+        .map(ToString::to_string)
+        .chain(Owners::of_all(view).describe_conflicts(bundle))
+        .collect()
+}
+
+/// After this time without a report, nobody waits for a proxy any more.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+const PROXIES_MAX: usize = 16;
+const NAME_CHARS_MAX: usize = 64;
+
+/// The proxies of this node, and the version of the routes that each has applied.
 #[derive(Debug)]
-pub struct Proxies {
-    /// Tells versions of this life of the daemon from those of another.
-    life: u32,
+pub(crate) struct Proxies {
+    /// Another one after each start of the daemon, so that its versions have other names.
+    run: u32,
     reports: watch::Sender<BTreeMap<String, Report>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Report {
     version: u64,
-    /// When it is taken for gone; never, if it is a part of the daemon.
-    until: Option<Instant>,
+    /// `None` for a proxy that is part of the daemon.
+    valid_until: Option<Instant>,
+}
+
+impl Report {
+    fn is_valid(self, now: Instant) -> bool {
+        self.valid_until.is_none_or(|until| until > now)
+    }
 }
 
 impl Default for Proxies {
     fn default() -> Proxies {
-        Proxies {
-            life: draw().as_u128() as u32,
-            reports: watch::Sender::default(),
-        }
+        Proxies { run: random_id().as_u128() as u32, reports: watch::Sender::default() }
     }
 }
 
 impl Proxies {
-    /// A proxy that is a part of the daemon has applied the node's view of this version.
-    pub fn applied(&self, proxy: &'static str, version: u64) {
-        let report = Report {
-            version,
-            until: None,
+    /// The proxy that is part of the daemon has applied the view with this routing version.
+    pub(crate) fn ingress_applied(&self, version: u64) {
+        let report = Report { version, valid_until: None };
+        let insert = |reports: &mut BTreeMap<String, Report>| {
+            reports.insert("ingress".to_owned(), report) != Some(report)
         };
-        self.reports
-            .send_if_modified(|reports| reports.insert(proxy.to_owned(), report) != Some(report));
+        self.reports.send_if_modified(insert);
     }
 
-    /// How other proxies call a version.
-    pub(crate) fn name_of(&self, version: u64) -> String {
-        format!("{:08x}-{version}", self.life)
+    /// The name of a version for other proxies.
+    fn name_of(&self, version: u64) -> String {
+        format!("{:08x}-{version}", self.run)
     }
 
-    /// Another proxy says what it has applied.
-    pub(crate) fn told(&self, proxy: &str, routing: &str, newest: u64) -> Result<(), ProxyError> {
-        let is_name = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
-        if !(1..=NAME_MAX).contains(&proxy.len()) || !proxy.chars().all(is_name) {
-            return Err(ProxyError::Name);
+    /// Another proxy reports what it has applied. `newest` is the present version.
+    fn report(&self, proxy: &str, routing: &str, newest: u64) -> Result<(), ApiError> {
+        let is_valid = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+        if !(1..=NAME_CHARS_MAX).contains(&proxy.len()) || !proxy.chars().all(is_valid) {
+            return Err(ApiError::malformed(format!(
+                "a proxy is called by 1 to {NAME_CHARS_MAX} letters, digits, dots, dashes and \
+                 underscores"
+            )));
         }
-        let version = self.version_of(routing).filter(|it| *it <= newest);
-        let version =
-            version.ok_or_else(|| ProxyError::Unknown(routing.chars().take(64).collect()))?;
+        let version = routing.rsplit('-').next().and_then(|it| it.parse().ok());
+        let version = version.filter(|it| *it <= newest && self.name_of(*it) == routing);
+        let Some(version) = version else {
+            let routing: String = routing.chars().take(64).collect();
+            let text = format!("this node knows no routing {routing:?}: ask for the routes again");
+            return Err(ApiError::conflict(text));
+        };
         let now = Instant::now();
-        let mut outcome = Ok(());
-        self.reports.send_if_modified(|reports| {
-            reports.retain(|_, report| report.is_live(now));
-            if reports.len() >= PROXIES_MAX && !reports.contains_key(proxy) {
-                outcome = Err(ProxyError::TooMany);
-                return false;
+        let is_accepted = self.reports.send_if_modified(|reports| {
+            reports.retain(|_, report| report.is_valid(now));
+            let is_accepted = reports.len() < PROXIES_MAX || reports.contains_key(proxy);
+            if is_accepted {
+                let valid_until = Some(now + SILENCE_MAX);
+                let report = Report { version, valid_until };
+                reports.insert(proxy.to_owned(), report);
             }
-            let until = Some(now + SILENCE_MAX);
-            reports.insert(proxy.to_owned(), Report { version, until });
-            true
+            is_accepted
         });
-        outcome
+        let text = format!("{PROXIES_MAX} proxies are here already, which is the most");
+        match is_accepted {
+            true => Ok(()),
+            false => Err(ApiError::too_many("proxies-busy", text)),
+        }
     }
 
-    fn version_of(&self, routing: &str) -> Option<u64> {
-        let (life, version) = routing.split_once('-')?;
-        let life = u32::from_str_radix(life, 16).ok()?;
-        (life == self.life).then(|| version.parse().ok())?
-    }
-
-    /// Tells the brain what all proxies have applied, until the daemon stops. Where none ever was
-    /// there is nothing to tell; where all have gone there is nobody to wait for.
-    pub(crate) async fn tell(&self, node: NodeHandle, shutdown: CancellationToken) {
+    /// Tells the node which version all proxies have applied, as long as there is a node.
+    pub(crate) async fn report_to(self: Arc<Self>, node: NodeHandle) {
         let mut reports = self.reports.subscribe();
         let mut views = node.views();
-        let mut told = None;
+        let mut reported = None;
         loop {
             let newest = views.borrow_and_update().routing_version;
-            let (all_applied, next_end) = {
+            let (applied, next_end) = {
                 let reports = reports.borrow_and_update();
                 let now = Instant::now();
-                let live = || reports.values().filter(|report| report.is_live(now));
-                let least = live().map(|report| report.version).min();
-                let all_applied = least.or((!reports.is_empty()).then_some(newest));
-                (all_applied, live().filter_map(|report| report.until).min())
+                let valid = || reports.values().filter(|report| report.is_valid(now));
+                let oldest = valid().map(|report| report.version).min();
+                // When all proxies are gone, nobody has to be waited for. When there never was one,
+                // nothing is reported.
+                let applied = oldest.or((!reports.is_empty()).then_some(newest));
+                (applied, valid().filter_map(|it| it.valid_until).min())
             };
-            if told != all_applied
-                && let Some(version) = all_applied
+            if reported != applied
+                && let Some(version) = applied
             {
-                told = all_applied;
-                if tell(&node, version).await.is_err() {
-                    // The node is on its way out; then nobody waits for this.
+                reported = applied;
+                let command = Command::RoutingApplied { version };
+                if node.command(random_id(), command).await.is_err() {
                     return;
                 }
             }
+            let next_end = async {
+                match next_end {
+                    Some(time) => sleep_until(time).await,
+                    None => std::future::pending().await,
+                }
+            };
             tokio::select! {
                 changed = reports.changed() => if changed.is_err() { return },
                 changed = views.changed() => if changed.is_err() { return },
-                () = at(next_end) => {}
-                () = shutdown.cancelled() => return,
+                () = next_end => {}
             }
         }
     }
-}
-
-impl Report {
-    fn is_live(self, now: Instant) -> bool {
-        self.until.is_none_or(|until| until > now)
-    }
-}
-
-async fn at(time: Option<Instant>) {
-    match time {
-        Some(time) => sleep_until(time).await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn tell(node: &NodeHandle, version: u64) -> Result<(), NodeGone> {
-    let id: RequestId = draw();
-    let command = Command::RoutingApplied { version };
-    node.command(id, command).await.map(|_| ())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn code(result: Result<(), ApiError>) -> &'static str {
+        result.map_or_else(|error| error.code, |()| "")
+    }
+
     #[test]
-    fn only_what_this_life_of_the_node_said_can_be_applied() {
+    fn only_versions_of_this_daemon_are_accepted() {
         let proxies = Proxies::default();
-        let here = proxies.name_of(7);
-        assert_eq!(proxies.told("haproxy", &here, 7), Ok(()));
-        for routing in [
-            "",
-            "7",
-            "-7",
-            "x-7",
-            &proxies.name_of(8),
-            &Proxies {
-                life: proxies.life ^ 1,
-                ..Proxies::default()
-            }
-            .name_of(7),
-        ] {
-            let refused = proxies.told("haproxy", routing, 7);
-            assert_eq!(refused, Err(ProxyError::Unknown(routing.to_owned())));
+        let own = proxies.name_of(7);
+        assert_eq!(code(proxies.report("haproxy", &own, 7)), "");
+        let other = Proxies { run: proxies.run ^ 1, ..Proxies::default() };
+        let (later, other) = (proxies.name_of(8), other.name_of(7));
+        for routing in ["", "7", "-7", "x-7", &later, &other] {
+            let refused = proxies.report("haproxy", routing, 7);
+            assert_eq!(code(refused), "conflict", "{routing}");
         }
     }
 
     #[test]
-    fn proxies_have_names_and_are_not_endless() {
+    fn proxies_have_valid_names_and_a_limit() {
         let proxies = Proxies::default();
         let routing = proxies.name_of(0);
-        for name in ["", "a/b", &"x".repeat(65)] {
-            assert_eq!(proxies.told(name, &routing, 0), Err(ProxyError::Name));
+        let report = |name: &str| code(proxies.report(name, &routing, 0));
+        for name in ["", "a/b", "one more", &"x".repeat(65)] {
+            assert_eq!(report(name), "malformed");
         }
         for number in 0..PROXIES_MAX {
-            assert_eq!(proxies.told(&number.to_string(), &routing, 0), Ok(()));
+            assert_eq!(report(&number.to_string()), "");
         }
-        assert_eq!(proxies.told("one more", &routing, 0), Err(ProxyError::Name));
-        assert_eq!(proxies.told("more", &routing, 0), Err(ProxyError::TooMany));
-        assert_eq!(proxies.told("0", &routing, 0), Ok(()));
+        assert_eq!((report("more"), report("0")), ("proxies-busy", ""));
     }
 }

@@ -1,216 +1,282 @@
-//! Serving: which paths each port answers, and for how long.
+//! Serves the three ports of a node, and its socket for administrators.
 
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
-use axum::Router;
-use axum::extract::DefaultBodyLimit;
-use axum::http::StatusCode;
+use axum::body::Body;
 use axum::middleware::{from_fn_with_state, map_response};
-use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use conduct_node::event::Event;
-use tokio::net::TcpListener;
+use axum::{Extension, Router};
+use conduct_listener::proxy_protocol::Ends;
+use conduct_listener::{
+    ConnectionError, HttpSettings, Listener, SlowRequest, WhenFull, serve_http,
+};
+use conduct_node::Event;
+use conduct_tls::{Tls, speaks_tls};
+use futures_util::TryFutureExt as _;
+use hyper::body::Incoming;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use utoipa::openapi::OpenApi as Document;
-use utoipa_axum::router::OpenApiRouter;
+use tower::Service;
 
-use crate::app::{App, Shared, UPLOADS_MAX, draw};
-use crate::connection::{CONNECTIONS_MAX, Door};
-use crate::control::{self, ConfCache};
-use crate::error::ApiError;
-use crate::feed::{self, Feed, STREAMS_MAX, Subscribers};
-use crate::guard::{Guard, guard};
-use crate::health;
-use crate::locator::{self, Locator};
-use crate::metrics::Metrics;
-use crate::openapi::{self, Served};
-use crate::per_view::PerView;
-use crate::services::{EventQuery, Services};
-use crate::settings::Settings;
-use crate::status;
+use crate::access::{AccessRules, Connection, Transport, protect_response};
+use crate::app::{PerView, Shared, UPLOADS_MAX};
+use crate::daemon::{AuditLog, Author, EventRequest, Services, Settings, random_id};
+use crate::error::complete_error;
+use crate::feed::{self, Feed};
+use crate::members::agent_changes;
+use crate::metrics::{Metrics, count_events, measure};
+use crate::proxies::Proxies;
+use crate::routes::{Port, router};
+use crate::services::{Locator, host_changes};
 
-/// The body of everything but a load.
-const BODY_BYTES_MAX: usize = 64 * 1024;
-
-/// Sockets that listen already, so that whoever bound them knows their ports.
+/// Sockets that already listen.
 #[derive(Debug)]
 pub struct Listeners {
-    /// For people and their programs.
     pub control: TcpListener,
-    /// For instances.
+    /// For HTTPS on the port of the control API, which also speaks plain HTTP.
+    pub tls: Tls,
+    pub admin: AdminSocket,
     pub status: TcpListener,
-    /// For instances and those who look for them.
     pub locator: TcpListener,
 }
 
-/// The interfaces, being served.
+/// A socket for the control API, whose callers need no token.
+#[derive(Debug)]
+pub struct AdminSocket {
+    pub listener: UnixListener,
+    /// The user of the daemon. Besides root, nobody else is served.
+    pub user: u32,
+}
+
 #[derive(Debug)]
 pub struct Server {
     feed: Arc<Feed>,
+    proxies: Arc<Proxies>,
     tasks: TaskTracker,
 }
 
 impl Server {
-    /// What this node told, for another node that asks for it.
-    pub fn events(&self, query: &EventQuery) -> Vec<Arc<Event>> {
-        self.feed.events(query)
+    /// The newest events of this node, for another node that asks for them.
+    pub fn events(&self, request: &EventRequest) -> Vec<Arc<Event>> {
+        self.feed.events(request)
     }
 
-    /// Waits until all connections have ended; that is some seconds after the shutdown began.
+    /// The ingress of this node leads requests as the view with this routing version says. Instances
+    /// are stopped only when all proxies have left them out.
+    pub fn ingress_applied(&self, version: u64) {
+        self.proxies.ingress_applied(version);
+    }
+
+    /// Waits until all connections are closed, which takes some seconds after the shutdown.
     pub async fn ended(&self) {
         self.tasks.close();
         self.tasks.wait().await;
     }
 }
 
-/// Serves all interfaces until the shutdown begins.
+/// Serves until `shutdown` is cancelled.
 pub fn serve(
     services: Services,
     settings: Settings,
     listeners: Listeners,
     shutdown: &CancellationToken,
 ) -> Server {
-    let (app, feeding) = assemble(services, settings, shutdown.clone());
-    let tasks = TaskTracker::new();
-    tasks.spawn(feeding);
-    let (telling, node) = (Arc::clone(&app), app.node.clone());
-    let until = shutdown.clone();
-    tasks.spawn(async move { telling.proxies.tell(node, until).await });
-    let ports = [
-        (listeners.control, control_router(&app)),
-        (listeners.status, status_router(&app)),
-        (listeners.locator, locator_router(&app)),
-    ];
-    for (listener, router) in ports {
-        let door = Door {
-            listener,
-            router,
-            connections_max: CONNECTIONS_MAX,
-            shutdown: shutdown.clone(),
-            tasks: tasks.clone(),
-        };
-        tasks.spawn(door.open());
-    }
-    Server {
-        feed: Arc::clone(&app.feed),
-        tasks,
-    }
-}
-
-/// What the handlers share, and the task that keeps it filled.
-pub(crate) fn assemble(
-    services: Services,
-    settings: Settings,
-    shutdown: CancellationToken,
-) -> (App, impl Future<Output = ()> + Send + 'static) {
-    let feed = Arc::new(Feed::new(format!("{:08x}", draw().as_u128() as u32)));
+    let (node, audit) = (services.node, services.audit);
     let metrics = Arc::new(Metrics::new(services.registry));
-    let feeding = feed::run(
-        services.node.clone(),
-        Arc::clone(&feed),
-        Arc::clone(&metrics),
-        shutdown.clone(),
-    );
-    let settled = CancellationToken::new();
-    let (node, told) = (services.node.clone(), settled.clone());
-    let settling = async move {
-        node.settled().await;
-        told.cancel();
-    };
+    let proxies = Arc::new(Proxies::default());
+    let locator = Arc::new(Locator::new(settings.external.clone()));
+    let feed = Arc::new(Feed::new(shutdown.clone()));
     let app = Arc::new(Shared {
-        node: services.node,
+        node: node.clone(),
+        audit: Arc::clone(&audit),
+        secrets_key: services.secrets_key,
         uploads: services.uploads,
         archives: services.archives,
         journal: services.journal,
         signals: services.signals,
-        proxies: services.proxies,
-        settled,
-        subscribers: Subscribers::new(Arc::clone(&feed), STREAMS_MAX, shutdown),
-        feed,
-        metrics,
-        locator: Locator::new(settings.external.clone()),
-        slots: Semaphore::new(UPLOADS_MAX),
-        listed: PerView::default(),
-        confs: ConfCache::default(),
+        settled: CancellationToken::new(),
+        feed: Arc::clone(&feed),
+        upload_slots: Semaphore::new(UPLOADS_MAX),
+        bundle_list: PerView::default(),
         settings,
     });
-    let background = async move {
-        tokio::join!(feeding, settling);
+
+    let tasks = TaskTracker::new();
+    let changes = vec![agent_changes(), host_changes()];
+    tasks.spawn(feed::fill(Arc::clone(&feed), node.clone(), Arc::clone(&audit), changes));
+    let count = count_events(Arc::clone(&metrics), node.events());
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(count));
+    let report = Arc::clone(&proxies).report_to(node.clone());
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(report));
+    let settled = app.settled.clone();
+    tasks.spawn(async move {
+        node.settled().await;
+        settled.cancel();
+    });
+
+    let make_router = |port| {
+        let Settings { names, is_anonymous, .. } = &app.settings;
+        router(port, AccessRules::new(names.clone(), *is_anonymous, app.node.views()))
+            .layer(Extension(Arc::clone(&audit)))
+            .layer(Extension(Arc::clone(&proxies)))
+            .layer(Extension(Arc::clone(&locator)))
+            .layer(Extension(Arc::clone(&metrics)))
+            .layer(map_response(complete_error))
+            .layer(map_response(protect_response))
+            .layer(from_fn_with_state(Arc::clone(&metrics), measure))
+            .with_state(Arc::clone(&app))
     };
-    (app, background)
-}
-
-/// The control API under both of its prefixes, and its description.
-fn control_api() -> (Router<App>, Document) {
-    let versioned = OpenApiRouter::with_openapi(openapi::base())
-        .nest("/v2", control::routes())
-        .merge(health::routes());
-    let (router, document) = versioned.split_for_parts();
-    let (unversioned, _) = control::routes().split_for_parts();
-    (
-        router.merge(unversioned).merge(control::elsewhere()),
-        document,
-    )
-}
-
-/// The description of all interfaces.
-pub(crate) fn document() -> Document {
-    let (_, mut document) = control_api();
-    let (_, status) = status::routes().split_for_parts();
-    // The one path of the status service, told from the bundles of the control API by its port.
-    for (path, item) in status.paths.paths {
-        document.paths.paths.insert(path, item);
+    let control = make_router(Port::Control);
+    let admins = serve_admins(
+        listeners.admin,
+        control.clone(),
+        Arc::clone(&audit),
+        tasks.clone(),
+        shutdown.clone(),
+    );
+    tasks.spawn(admins);
+    for (socket, tls, router) in [
+        (listeners.control, Some(listeners.tls), control),
+        (listeners.status, None, make_router(Port::Status)),
+        (listeners.locator, None, make_router(Port::Locator)),
+    ] {
+        let audit = Arc::clone(&audit);
+        tasks.spawn(serve_port(socket, tls, router, audit, tasks.clone(), shutdown.clone()));
     }
-    document
+    Server { feed, proxies, tasks }
 }
 
-pub(crate) fn control_router(app: &App) -> Router {
-    let (router, _) = control_api();
-    let described = Served::new(&document());
-    let router = router.route("/v2/openapi.json", get(move || async move { described }));
-    finish(router.fallback(no_such_path), app, app.settings.token)
-}
+/// Connections to one port.
+const CONNECTIONS_MAX: usize = 10_000;
+const CONNECTION_SETTINGS: HttpSettings = HttpSettings {
+    is_proxy: false,
+    head_bytes_max: 16 * 1024,
+    headers_max: 64,
+    head_time_max: Duration::from_secs(10),
+    stall_time_max: Duration::from_secs(14),
+    shutdown_time_max: Duration::from_secs(5),
+};
 
-pub(crate) fn status_router(app: &App) -> Router {
-    let (router, _) = status::routes().split_for_parts();
-    finish(router.fallback(no_such_path), app, None)
-}
+/// Until a caller has said whether it speaks TLS, and until both have agreed on a key.
+const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
-pub(crate) fn locator_router(app: &App) -> Router {
-    let (router, _) = locator::routes().split_for_parts();
-    finish(router, app, None)
-}
-
-/// Puts around a port's routes what all ports need.
-fn finish(router: Router<App>, app: &App, token: Option<conduct_model::Digest>) -> Router {
-    let guarded = Arc::new(Guard::new(app.settings.names.clone(), token));
-    router
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .layer(map_response(as_plain))
-        .layer(from_fn_with_state(Arc::clone(app), health::measure))
-        .layer(from_fn_with_state(guarded, guard))
-        .with_state(Arc::clone(app))
-}
-
-async fn no_such_path() -> ApiError {
-    ApiError::NotFound("there is nothing at this path".to_owned())
-}
-
-/// Gives the answers of the framework itself the shape of ours.
-async fn as_plain(response: Response) -> Response {
-    let status = response.status();
-    let has_type = response
-        .headers()
-        .contains_key(axum::http::header::CONTENT_TYPE);
-    if status == StatusCode::METHOD_NOT_ALLOWED && !has_type {
-        let allow = response.headers().get(axum::http::header::ALLOW).cloned();
-        let mut told = ApiError::Method.into_response();
-        if let Some(allow) = allow {
-            told.headers_mut().insert(axum::http::header::ALLOW, allow);
+/// Answers the requests to one port until the shutdown begins.
+async fn serve_port(
+    socket: TcpListener,
+    tls: Option<Tls>,
+    router: Router,
+    audit: Arc<dyn AuditLog>,
+    tasks: TaskTracker,
+    shutdown: CancellationToken,
+) {
+    let listener = Listener {
+        socket,
+        connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        when_full: WhenFull::Refuse,
+        tasks,
+        shutdown: shutdown.clone(),
+    };
+    let serve = |socket: TcpStream, source| {
+        let (router, tls, shutdown) = (router.clone(), tls.clone(), shutdown.clone());
+        async move {
+            let ends = Ends { source, destination: socket.local_addr()? };
+            let Some(tls) = tls else {
+                let connection = Connection { ends, transport: Transport::Plain };
+                return answer(socket, connection, router, shutdown).await;
+            };
+            // When the daemon stops, a caller that has said nothing yet gets the time for one request.
+            let first = shutdown.run_until_cancelled(speaks_tls(&socket));
+            if let Some(Ok(true)) = timeout(HANDSHAKE_TIME_MAX, first).await? {
+                let socket = timeout(HANDSHAKE_TIME_MAX, tls.acceptor().accept(socket)).await;
+                let socket = socket.map_err(|_| SlowRequest)??;
+                let connection = Connection { ends, transport: Transport::Tls };
+                return answer(socket, connection, router, shutdown).await;
+            }
+            let connection = Connection { ends, transport: Transport::Plain };
+            answer(socket, connection, router, shutdown).await
         }
-        return told;
-    }
-    response
+    };
+    let serve_and_record = |socket, source: SocketAddr| {
+        let audit = Arc::clone(&audit);
+        serve(socket, source).inspect_err(move |error: &ConnectionError| {
+            if error.is::<SlowRequest>() {
+                let from = source.ip().to_canonical();
+                let author = Author::anyone(from, "incomplete request", random_id());
+                audit.record_refusal(author, "slow", error.to_string());
+            }
+        })
+    };
+    listener.run(serve_and_record).await;
+}
+
+/// Connections of administrators of this machine.
+const ADMIN_CONNECTIONS_MAX: usize = 100;
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Answers administrators of this machine until the shutdown begins.
+async fn serve_admins(
+    socket: AdminSocket,
+    router: Router,
+    audit: Arc<dyn AuditLog>,
+    tasks: TaskTracker,
+    shutdown: CancellationToken,
+) {
+    // Such a connection has no addresses.
+    let here = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let ends = Ends { source: here, destination: here };
+    let connections = Arc::new(Semaphore::new(ADMIN_CONNECTIONS_MAX));
+    let accept_all = async {
+        loop {
+            let permit = Arc::clone(&connections).acquire_owned().await;
+            let permit = permit.expect("the semaphore of connections is never closed");
+            let accepted = socket.listener.accept().await;
+            let accepted = accepted.and_then(|(caller, _)| Ok((caller.peer_cred()?.uid(), caller)));
+            let (user, caller) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::warn!(%error, "could not accept an administrator, trying again");
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    continue;
+                }
+            };
+            if user != 0 && user != socket.user {
+                let author = Author::local(user, "connection to the socket", random_id());
+                let reason = "the socket is only for root and the user of the daemon";
+                audit.record_refusal(author, "socket", reason.to_owned());
+                continue;
+            }
+            let connection = Connection { ends, transport: Transport::Socket { user } };
+            let answered = answer(caller, connection, router.clone(), shutdown.clone());
+            tasks.spawn(async move {
+                if let Err(error) = answered.await {
+                    tracing::debug!(error, user, "connection ended early");
+                }
+                drop(permit);
+            });
+        }
+    };
+    shutdown.run_until_cancelled(accept_all).await;
+}
+
+/// Answers the requests of one connection.
+async fn answer<S>(
+    socket: S,
+    connection: Connection,
+    router: Router,
+    shutdown: CancellationToken,
+) -> Result<(), ConnectionError>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let handler = |mut request: hyper::Request<Incoming>| {
+        request.extensions_mut().insert(connection);
+        let response = router.clone().call(request.map(Body::new));
+        async move { response.await.unwrap_or_else(|never| match never {}) }
+    };
+    serve_http(socket, &CONNECTION_SETTINGS, shutdown, handler).await
 }

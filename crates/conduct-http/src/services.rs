@@ -1,212 +1,472 @@
-//! What this crate needs of the rest of the daemon besides the brain: disks, logs, other nodes.
-//!
-//! The daemon introduces them to each other; here stands only what each has to promise.
+//! The service locator: leads callers to an instance of a service.
 
-use std::fs::File;
-use std::io::{Read, Seek};
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
-use conduct_api::Stream;
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Wall};
-use conduct_node::event::Event;
-use futures_util::future::BoxFuture;
-use prometheus_client::registry::Registry;
+use axum::extract::{OriginalUri, State};
+use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use conduct_api::{Frame, ServiceHost, quoted};
+use conduct_node::View;
+use percent_encoding::percent_decode_str;
 
-use crate::handle::NodeHandle;
-use crate::proxies::Proxies;
+use crate::access::{ANYONE, Caller, Role};
+use crate::app::{App, PerView};
+use crate::claims::{Name, Owners};
+use crate::error::{ApiError, plain};
+use crate::events::query_values;
+use crate::external::{ExternalAddress, host_at};
+use crate::feed::{Change, FindChanges, compare, json_frame};
+use crate::route::Route;
 
-/// Everything that the interfaces are made of.
-pub struct Services {
-    /// The brain.
-    pub node: NodeHandle,
-    /// Where uploads go.
-    pub uploads: Arc<dyn UploadStore>,
-    /// Where archives come from.
-    pub archives: Arc<dyn ArchiveSource>,
-    /// What was written and what happened, on this node and others.
-    pub journal: Arc<dyn Journal>,
-    /// Who must know that an instance signalled.
-    pub signals: Arc<dyn Signals>,
-    /// What the proxies of this node have applied.
-    pub proxies: Arc<Proxies>,
-    /// What else the daemon measures; what is measured here joins it at `/metrics`.
-    pub registry: Registry,
+/// Clients write these paths in several ways, so one handler parses and answers them all.
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::any(
+            ANYONE,
+            "/services/{service}/{*rest}",
+            answer,
+            "Redirects to an instance of the service. The name of the service is dropped from the \
+             path; the rest, the query, the method and the body stay.",
+        )
+        .error(307, "`Location` is the instance. `Cache-Control` says how long it may be cached")
+        .error(404, "No instance of the service is ready"),
+        Route::get(
+            ANYONE,
+            "/v2/service-hosts/{service}",
+            answer,
+            "Lists the ready instances of a service. Without `/v2` as texts `\"ip:port\"`.",
+        )
+        .json_list::<ServiceHost>(),
+        Route::get(
+            ANYONE,
+            "/v2/service-hosts/{service}/events",
+            answer,
+            "Reports `running` and `stopped` for instances of a service; `data` is the same as in \
+             the list.",
+        )
+        .query::<HostEvents>()
+        .event_stream(),
+        Route::get(
+            ANYONE,
+            "/v2/service-hosts/{service}/{host}",
+            answer,
+            "Returns the ready instance of a service on one host. Without `/v2` as text \
+             `\"ip:port\"`.",
+        )
+        .json::<ServiceHost>()
+        .error(404, "No instance of the service is ready on this host"),
+    ]
 }
 
-/// Takes archives that arrive. All of it may block; it is called on threads that may.
-pub trait UploadStore: Send + Sync + 'static {
-    /// Begins to take the archive that calls itself `expected`. The brain is told that it arrives.
-    fn begin(&self, expected: Digest) -> Result<Box<dyn Upload>, UploadError>;
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[expect(dead_code, reason = "it only describes the query, in which the name may be repeated")]
+struct HostEvents {
+    /// Only `running` or only `stopped`
+    event: Option<Vec<String>>,
 }
 
-/// An archive that arrives, hashed as it does. Dropped unfinished it leaves nothing behind, and
-/// the brain is told that nothing came of it.
-pub trait Upload: Send {
-    /// Takes the next bytes.
-    fn write(&mut self, bytes: &[u8]) -> Result<(), UploadError>;
-
-    /// What came so far hashes to this.
-    fn digest(&self) -> Digest;
-
-    /// A look at what came so far, from its start.
-    fn reader(&self) -> Result<Box<dyn ReadSeek>, UploadError>;
-
-    /// Makes the archive visible if it is what it calls itself, and syncs it; else nothing of it
-    /// stays. When this returns, the brain has been told, before anything that it is told later:
-    /// a load that follows finds the archive. Gives its length in bytes.
-    fn finish(self: Box<Self>) -> Result<u64, UploadError>;
+/// What a request to the locator asks for.
+///
+/// The address that instances get ends in `/services`. Some clients append only the name of a
+/// service, some a whole path, and some cut the address first. All of them are understood, so
+/// no service can be called `services`, `service-hosts`, `v1` or `v2`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Lookup<'a> {
+    /// A redirect. The rest of the path is empty or begins with a slash.
+    Locate(String, &'a str),
+    List(Version, String),
+    OnHost(Version, String, String),
+    Events(Version, String),
 }
 
-/// Something to read from anywhere in it.
-pub trait ReadSeek: Read + Seek + Send {}
-
-impl<T: Read + Seek + Send> ReadSeek for T {}
-
-/// Why an archive was not taken.
-#[derive(Debug, thiserror::Error)]
-pub enum UploadError {
-    /// No room is left on this node.
-    #[error("this node has no room left for the archive")]
-    NoSpace,
-    /// It is larger than archives may be.
-    #[error("the archive has more than {max_bytes} bytes, which is the most")]
-    TooLarge {
-        /// The bound.
-        max_bytes: u64,
-    },
-    /// It is not what it calls itself.
-    #[error("the archive should be {expected}, its contents hash to {actual}")]
-    Digest {
-        /// What it calls itself.
-        expected: Digest,
-        /// What it is.
-        actual: Digest,
-    },
-    /// The disk failed.
-    #[error("this node could not write the archive")]
-    Disk(#[source] Box<dyn std::error::Error + Send + Sync>),
+/// How an instance is written: as `"ip:port"` or as an object.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Version {
+    One,
+    Two,
 }
 
-/// Gives archives for reading.
-pub trait ArchiveSource: Send + Sync + 'static {
-    /// Opens an archive that is here, or gets it from one of those who hold it.
-    fn open(
-        &self,
-        digest: Digest,
-        holders: Vec<NodeKey>,
-    ) -> BoxFuture<'_, Result<OpenArchive, SourceError>>;
+impl Lookup<'_> {
+    fn parse(path: &str) -> Option<Lookup<'_>> {
+        let path = without_exported_path(path);
+        let (first, rest) = split_segment(path)?;
+        let locate = |path| {
+            let (service, rest) = split_segment(path)?;
+            Some(Lookup::Locate(decoded(service), rest))
+        };
+        let (version, rest) = match (first, split_segment(rest)) {
+            ("services", _) => return locate(rest),
+            ("service-hosts", _) => (Version::One, rest),
+            ("v1", Some(("service-hosts", rest))) => (Version::One, rest),
+            ("v2", Some(("service-hosts", rest))) => (Version::Two, rest),
+            ("v1" | "v2", _) => return None,
+            _ => return locate(path),
+        };
+        let (service, rest) = split_segment(rest)?;
+        let service = decoded(service);
+        let Some((host, rest)) = split_segment(rest) else {
+            return Some(Lookup::List(version, service));
+        };
+        match host {
+            _ if split_segment(rest).is_some() => None,
+            "events" => Some(Lookup::Events(version, service)),
+            host => Some(Lookup::OnHost(version, service, decoded(host))),
+        }
+    }
 }
 
-/// An archive, opened at its start.
+/// Drops a first `/services` when a whole path follows it.
+fn without_exported_path(path: &str) -> &str {
+    let Some(("services", rest)) = split_segment(path) else {
+        return path;
+    };
+    let is_path = match split_segment(rest) {
+        Some(("services" | "service-hosts", _)) => true,
+        Some(("v1" | "v2", rest)) => matches!(split_segment(rest), Some(("service-hosts", _))),
+        _ => false,
+    };
+    if is_path { rest } else { path }
+}
+
+/// The first segment, and the rest, which is empty or begins with a slash.
+fn split_segment(path: &str) -> Option<(&str, &str)> {
+    let path = path.trim_start_matches('/');
+    let end = path.find('/').unwrap_or(path.len());
+    (end > 0).then(|| path.split_at(end))
+}
+
+fn decoded(segment: &str) -> String {
+    percent_decode_str(segment).decode_utf8_lossy().into_owned()
+}
+
+pub(crate) async fn answer(
+    State(app): State<App>,
+    Extension(locator): Extension<Arc<Locator>>,
+    Extension(caller): Extension<Caller>,
+    method: Method,
+    OriginalUri(uri): OriginalUri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let lookup = Lookup::parse(uri.path());
+    let is_read = matches!(lookup, Some(Lookup::Locate(..))) || method.is_safe();
+    let Some(lookup) = lookup.filter(|_| is_read) else {
+        let text = "ask for /services/<name> or GET /v2/service-hosts/<name>";
+        return Err(ApiError::not_found(text));
+    };
+    app.settled.cancelled().await;
+    let view = app.node.views().borrow().clone();
+    match lookup {
+        Lookup::Locate(service, rest) => {
+            let remote = caller.connection.source.ip();
+            let host = locator.locate(&view, &service, remote).await;
+            let absent = || format!("no instance of the service {} is ready", quoted(&service));
+            let host = host.ok_or_else(|| ApiError::not_found(absent()))?;
+            Ok(redirect(&host, rest, &uri, app.settings.locator_max_age))
+        }
+        Lookup::List(version, service) => {
+            let hosts = locator.hosts(&view, &service).await;
+            Ok(match version {
+                Version::One => {
+                    let hosts: Vec<String> = hosts.iter().map(ServiceHost::authority).collect();
+                    Json(hosts).into_response()
+                }
+                Version::Two => Json(hosts).into_response(),
+            })
+        }
+        Lookup::OnHost(version, service, wanted) => {
+            let hosts = locator.hosts(&view, &service).await;
+            let host = hosts.iter().find(|it| {
+                let mut names = [&it.ipv4_host, &it.ipv6_host, &it.host_name].into_iter();
+                names.any(|name| name.as_ref() == Some(&wanted))
+            });
+            let text = "no instance of this service is ready on this host";
+            let host = host.ok_or_else(|| ApiError::not_found(text))?;
+            Ok(match version {
+                Version::One => Json(host.authority()).into_response(),
+                Version::Two => Json(host).into_response(),
+            })
+        }
+        Lookup::Events(version, service) => {
+            let wanted: BTreeSet<String> = query_values(uri.query(), "event").collect();
+            app.feed.follow(&headers, move |change| {
+                let (event, host) = match change {
+                    Change::HostAdded(of, host) if *of == service => ("running", host),
+                    Change::HostRemoved(of, host) if *of == service => ("stopped", host),
+                    _ => return Vec::new(),
+                };
+                match version {
+                    _ if !wanted.is_empty() && !wanted.contains(event) => Vec::new(),
+                    Version::One => vec![Frame::event(event, host.authority())],
+                    Version::Two => vec![json_frame(event, host)],
+                }
+            })
+        }
+    }
+}
+
+fn redirect(host: &ServiceHost, rest: &str, uri: &Uri, max_age: Duration) -> Response {
+    let query = uri.query().map(|query| format!("?{query}"));
+    let location = host.location(&format!("{rest}{}", query.unwrap_or_default()));
+    let headers = [
+        (header::LOCATION, location.clone()),
+        (header::CACHE_CONTROL, format!("private=\"Location\", max-age={}", max_age.as_secs())),
+    ];
+    let text = format!("The service is at {location}\n");
+    (headers, plain(StatusCode::TEMPORARY_REDIRECT, text)).into_response()
+}
+
+/// Paths of the control API that belong to services, and one that old clients ask for.
+pub(crate) fn forwarded_routes() -> Vec<Route> {
+    const DEPLOYMENTS: &str = "Redirects to the service `deployments`.";
+    vec![
+        Route::get(Role::View, "/", visualizer, "Redirects to the service `visualizer`.")
+            .error(307, "`Location` is the service")
+            .error(404, "The service does not run"),
+        Route::any(Role::View, "/v2/deployments", deployments, DEPLOYMENTS)
+            .error(307, "`Location` is the service")
+            .error(404, "The service does not run"),
+        Route::any(Role::View, "/v2/deployments/{*rest}", deployments, DEPLOYMENTS)
+            .error(307, "`Location` is the service")
+            .error(404, "The service does not run"),
+        Route::any(
+            ANYONE,
+            "/v2/license",
+            license,
+            "Old clients ask for a licence and continue when there is none.",
+        )
+        .error(404, "There are no licences"),
+    ]
+}
+
+async fn visualizer(
+    app: State<App>,
+    locator: Extension<Arc<Locator>>,
+    uri: OriginalUri,
+) -> Result<Response, ApiError> {
+    forward(&app, &locator, "visualizer", &uri)
+}
+
+async fn deployments(
+    app: State<App>,
+    locator: Extension<Arc<Locator>>,
+    uri: OriginalUri,
+) -> Result<Response, ApiError> {
+    forward(&app, &locator, "deployments", &uri)
+}
+
+async fn license() -> ApiError {
+    ApiError::not_found("there are no licences here, and none is needed")
+}
+
+/// Redirects instead of forwarding the response: a page of a bundle must not have the origin of the
+/// control API, or it could call it.
+fn forward(app: &App, locator: &Locator, service: &str, uri: &Uri) -> Result<Response, ApiError> {
+    let view = app.node.views().borrow().clone();
+    let instances = locator.instances(&view);
+    let Some(host) = instances.of_service(service).next() else {
+        return Err(ApiError::not_found(format!(
+            "this path belongs to the service '{service}', and no bundle that offers it is running"
+        )));
+    };
+    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    let location = [(header::LOCATION, host.location(path))];
+    Ok((StatusCode::TEMPORARY_REDIRECT, location).into_response())
+}
+
+/// The ready instances of all services.
 #[derive(Debug)]
-pub struct OpenArchive {
-    /// Its bytes.
-    pub file: File,
-    /// How many.
-    pub bytes: u64,
+struct Instances(BTreeMap<String, Vec<Instance>>);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Instance {
+    host: ServiceHost,
+    ip: IpAddr,
+    is_here: bool,
 }
 
-/// Why something cannot be had from here or from another node.
-#[derive(Debug, thiserror::Error)]
-pub enum SourceError {
-    /// Nobody has it.
-    #[error("no node that answers has it")]
-    Absent,
-    /// It is elsewhere, and that node does not answer.
-    #[error("node {} does not answer", .0.short())]
-    Silent(NodeKey),
-    /// It could not be read.
-    #[error("it could not be read")]
-    Failed(#[source] Box<dyn std::error::Error + Send + Sync>),
+impl Instances {
+    fn of(view: &View) -> Instances {
+        let mut services: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
+        let owners = Owners::of_services(view);
+        for bundle in view.bundles.values() {
+            let Some(descriptor) = bundle.descriptor.as_deref() else {
+                continue;
+            };
+            for (name, endpoint) in &descriptor.endpoints {
+                let service = endpoint.service_name.as_deref().unwrap_or_default();
+                let ready = bundle.instances.values().filter(|it| it.active);
+                let instances = ready.filter_map(|it| {
+                    let ip = it.host?.to_canonical();
+                    let port = it.endpoints.get(name)?.host;
+                    Some(Instance {
+                        host: host_at(&endpoint.protocol, ip, port),
+                        ip,
+                        is_here: it.node == view.node,
+                    })
+                });
+                if !service.is_empty()
+                    && owners.allow(&Name::Service(service.to_owned()), descriptor)
+                {
+                    let known = services.entry(service.to_owned()).or_default();
+                    known.extend(instances);
+                }
+            }
+        }
+        for instances in services.values_mut() {
+            instances.sort_unstable();
+            instances.dedup_by(|a, b| a.host == b.host);
+        }
+        Instances(services)
+    }
+
+    /// Each instance with the name of its service.
+    fn hosts(&self) -> impl Iterator<Item = (String, ServiceHost)> {
+        let services = self.0.iter();
+        services.flat_map(|(service, instances)| {
+            let hosts = instances.iter().map(|it| it.host.clone());
+            hosts.map(|host| (service.clone(), host))
+        })
+    }
+
+    fn of_service(&self, service: &str) -> impl Iterator<Item = &ServiceHost> {
+        let instances = self.0.get(service).into_iter().flatten();
+        instances.map(|it| &it.host)
+    }
+
+    /// Takes instances in turn: those on the host of the caller if there are any, else all.
+    fn choose(&self, service: &str, caller: IpAddr, turn: usize) -> Option<&ServiceHost> {
+        let all = self.0.get(service)?;
+        let caller = caller.to_canonical();
+        // On loopback each node has its own address, but its callers do not have the same.
+        let is_near = |it: &&Instance| it.ip == caller || (caller.is_loopback() && it.is_here);
+        let near = all.iter().filter(is_near).count();
+        let mut chosen: Vec<&Instance> = match near {
+            0 => all.iter().collect(),
+            _ => all.iter().filter(is_near).collect(),
+        };
+        let index = turn % chosen.len().max(1);
+        (index < chosen.len()).then(|| &chosen.swap_remove(index).host)
+    }
 }
 
-/// What instances wrote and nodes told, node by node.
-pub trait Journal: Send + Sync + 'static {
-    /// The newest lines of a bundle's instances on `node`, this one or another, also of instances
-    /// that have ended; oldest first.
-    fn logs(
-        &self,
-        node: NodeKey,
-        query: LogQuery,
-    ) -> BoxFuture<'_, Result<Vec<LogRecord>, SourceError>>;
-
-    /// The newest events that another node told, oldest first. That node answers with
-    /// [`Server::events`](crate::Server::events).
-    fn events(
-        &self,
-        node: NodeKey,
-        query: EventQuery,
-    ) -> BoxFuture<'_, Result<Vec<Arc<Event>>, SourceError>>;
+/// Finds instances that have become ready or have stopped.
+pub(crate) fn host_changes() -> FindChanges {
+    compare(
+        |view| Instances::of(view).hosts().collect(),
+        |(service, host)| Change::HostAdded(service, host),
+        |(service, host)| Change::HostRemoved(service, host),
+    )
 }
 
-/// Which lines are asked for.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LogQuery {
-    /// Of which bundle's instances.
-    pub bundle: BundleId,
-    /// Of this instance only.
-    pub instance: Option<InstanceId>,
-    /// Of none of these.
-    pub except: Vec<InstanceId>,
-    /// How many at most; the newest.
-    pub count: usize,
-    /// Not before this moment.
-    pub since: Option<Wall>,
-    /// Only what was written there.
-    pub stream: Option<Stream>,
+#[derive(Debug)]
+pub(crate) struct Locator {
+    instances: PerView<Instances>,
+    external: BTreeMap<String, Vec<ExternalAddress>>,
+    turn: AtomicUsize,
 }
 
-/// A line that an instance wrote.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LogRecord {
-    /// When.
-    pub at: Wall,
-    /// Which instance.
-    pub instance: InstanceId,
-    /// Where.
-    pub stream: Stream,
-    /// What.
-    pub text: String,
+impl Locator {
+    /// `external` has services outside the cluster. They are used while no instance is ready.
+    pub(crate) fn new(external: BTreeMap<String, Vec<ExternalAddress>>) -> Locator {
+        Locator { instances: PerView::default(), external, turn: AtomicUsize::new(0) }
+    }
+
+    fn instances(&self, view: &Arc<View>) -> Arc<Instances> {
+        self.instances.get(view, Instances::of)
+    }
+
+    async fn locate(&self, view: &Arc<View>, service: &str, caller: IpAddr) -> Option<ServiceHost> {
+        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+        if let Some(host) = self.instances(view).choose(service, caller, turn) {
+            return Some(host.clone());
+        }
+        let external = self.external_hosts(service).await;
+        external.get(turn % external.len().max(1)).cloned()
+    }
+
+    async fn hosts(&self, view: &Arc<View>, service: &str) -> Vec<ServiceHost> {
+        let instances = self.instances(view);
+        let hosts: Vec<ServiceHost> = instances.of_service(service).cloned().collect();
+        match hosts.is_empty() {
+            true => self.external_hosts(service).await,
+            false => hosts,
+        }
+    }
+
+    async fn external_hosts(&self, service: &str) -> Vec<ServiceHost> {
+        let mut hosts = Vec::new();
+        for address in self.external.get(service).into_iter().flatten() {
+            hosts.extend(address.hosts().await);
+        }
+        hosts
+    }
 }
 
-/// Which events are asked for.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct EventQuery {
-    /// About this bundle only.
-    pub bundle: Option<BundleId>,
-    /// How many at most; the newest.
-    pub count: usize,
-    /// Not before this moment.
-    pub since: Option<Wall>,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Start signals, besides what the brain does about them.
-pub trait Signals: Send + Sync + 'static {
-    /// Which of `among`, instances of one bundle on this node, speaks through a connection.
-    fn speaker(&self, connection: Peer, among: &[InstanceId]) -> Speaker;
+    #[test]
+    fn a_service_is_found_in_all_ways_to_write_its_path() {
+        let locate = |service: &str, rest| Some(Lookup::Locate(service.to_owned(), rest));
+        for path in [
+            "/services/customers/123",
+            "/customers/123",
+            "/services/services/customers/123",
+            "/services//customers/123",
+            "//customers/123",
+        ] {
+            assert_eq!(Lookup::parse(path), locate("customers", "/123"), "{path}");
+        }
+        assert_eq!(Lookup::parse("/services/jms"), locate("jms", ""));
+        assert_eq!(Lookup::parse("/jms/"), locate("jms", "/"));
+        assert_eq!(Lookup::parse("/a%7Eb"), locate("a~b", ""));
+        assert_eq!(Lookup::parse("/services/v2"), locate("v2", ""));
+    }
 
-    /// The brain has taken an instance's signal. Whoever keeps it across a restart of the daemon
-    /// keeps it now.
-    fn signalled(&self, instance: InstanceId);
-}
+    #[test]
+    fn instances_are_listed_in_both_versions() {
+        for (prefix, version) in [
+            ("", Version::One),
+            ("/v1", Version::One),
+            ("/services/v1", Version::One),
+            ("/v2", Version::Two),
+            ("/services/v2", Version::Two),
+        ] {
+            let web = || "web".to_owned();
+            let on_host = Lookup::OnHost(version, web(), "10.0.0.7".to_owned());
+            for (rest, expected) in [
+                ("web", Some(Lookup::List(version, web()))),
+                ("web/", Some(Lookup::List(version, web()))),
+                ("web/events", Some(Lookup::Events(version, web()))),
+                ("web/10.0.0.7", Some(on_host)),
+                ("web/10.0.0.7/x", None),
+            ] {
+                let path = format!("{prefix}/service-hosts/{rest}");
+                assert_eq!(Lookup::parse(&path), expected, "{path}");
+            }
+        }
+    }
 
-/// Who speaks through a connection.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Speaker {
-    /// This instance, proven by the kernel.
-    Instance(InstanceId),
-    /// Nobody that may speak for any of them.
-    Stranger,
-    /// It cannot be told here.
-    Untold,
-}
+    #[test]
+    fn a_path_without_a_service_is_refused() {
+        for path in ["", "/", "//", "/services", "/services/", "/v2", "/v2/x", "/service-hosts"] {
+            assert_eq!(Lookup::parse(path), None, "{path}");
+        }
+    }
 
-/// The two ends of a connection.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Peer {
-    /// The caller's.
-    pub remote: SocketAddr,
-    /// Ours.
-    pub local: SocketAddr,
+    proptest::proptest! {
+        #[test]
+        fn the_rest_of_a_path_cannot_change_the_host(path in "[ -~]{0,40}") {
+            if let Some(Lookup::Locate(_, rest)) = Lookup::parse(&path) {
+                proptest::prop_assert!(rest.is_empty() || rest.starts_with('/'));
+            }
+        }
+    }
 }

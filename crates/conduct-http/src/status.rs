@@ -1,106 +1,93 @@
-//! The status service: instances say here that they are healthy.
+//! The status service: an instance reports here that it is ready.
 
 use axum::Extension;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
+use conduct_listener::proxy_protocol::Ends;
 use conduct_model::{BundleId, InstanceId};
-use conduct_node::command::Command;
-use conduct_node::view::{ExecutionState, View};
+use conduct_node::{Command, InstanceState, View};
 use serde::Deserialize;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use crate::app::{App, draw};
+use crate::access::{ANYONE, Caller};
+use crate::app::App;
+use crate::daemon::random_id;
 use crate::error::ApiError;
-use crate::services::{Peer, Speaker};
+use crate::route::Route;
 
-pub(crate) fn routes() -> OpenApiRouter<App> {
-    OpenApiRouter::new().routes(routes!(signal))
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::put(
+            ANYONE,
+            "/bundles/{bundle}",
+            signal,
+            "An instance of this bundle on this node reports that it is ready. `{bundle}` is the \
+             value of `BUNDLE_ID`. Repeating the signal does no harm.",
+        )
+        .query::<SignalQuery>()
+        .error(204, "The cluster knows it")
+        .error(400, "isStarted is not true")
+        .error(403, "The caller is not an instance of this bundle")
+        .error(404, "No instance of the bundle is on this node")
+        .error(410, "The instance was given up before it sent the signal"),
+    ]
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
-pub(crate) struct SignalQuery {
-    /// `true`; there is nothing else to say.
-    #[serde(rename = "isStarted")]
+struct SignalQuery {
+    /// Must be `true`
     #[param(required = true)]
     is_started: Option<String>,
-    /// Which instance says it, where the caller knows.
+    /// Id of the instance, if the caller knows it
     instance: Option<String>,
 }
 
-/// Says that an instance of this bundle on this node is healthy. Callers go on only when they hear
-/// a 2xx; saying it again does no harm.
-#[utoipa::path(put, path = "/bundles/{bundle}", tag = "status", operation_id = "signalStart",
-    params(("bundle" = String, Path, description = "The value of BUNDLE_ID"), SignalQuery),
-    responses(
-        (status = 204, description = "The cluster knows"),
-        (status = 400, description = "isStarted is not true"),
-        (status = 403, description = "The caller is not that instance"),
-        (status = 404, description = "No instance of it is on this node"),
-        (status = 410, description = "The instance had been given up")))]
-pub(crate) async fn signal(
+async fn signal(
     State(app): State<App>,
-    Extension(peer): Extension<Peer>,
-    Path(bundle): Path<String>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
     Query(query): Query<SignalQuery>,
 ) -> Result<StatusCode, ApiError> {
-    match query.is_started.as_deref() {
-        Some("true") => {}
-        Some(_) => return Err(ApiError::Malformed("isStarted can only be true".to_owned())),
-        None => return Err(ApiError::Malformed("say isStarted=true".to_owned())),
+    if query.is_started.as_deref() != Some("true") {
+        return Err(ApiError::malformed("the only signal is isStarted=true"));
     }
-    let named = query
-        .instance
-        .as_deref()
-        .map(str::parse::<InstanceId>)
-        .transpose();
-    let named = named.map_err(|error| ApiError::Malformed(error.to_string()))?;
-    let view = app.view().await?;
-    let bundle = app.resolve(&view, &bundle)?;
-    let instance = speaker(&app, &view, bundle, peer, named).inspect_err(|refused| {
-        let (remote, subject) = (peer.remote, bundle.to_string());
-        tracing::info!(target: "audit", %remote, what = "signal", subject, result = %refused, "refused");
-    })?;
+    let named = query.instance.map(|id| id.parse()).transpose();
+    let named = named.map_err(|error: conduct_model::RequestIdError| ApiError::malformed(error))?;
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    let instance = find_sender(&app, &view, bundle, caller.connection, named)?;
     let command = Command::SignalStarted { instance };
-    app.change(draw(), "signal", &instance.to_string(), command)
-        .await?;
-    app.signals.signalled(instance);
+    // Instances may send the same headers with every signal, so these name no request.
+    let request = random_id();
+    app.outcome(request, app.node.command(request, command).await?)?;
+    app.signals.remember(instance);
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Which of the bundle's instances on this node speaks. Only one of a system starts at a time, so
-/// where nobody can tell, it is the one that starts; where none does, it is a repeated word.
-fn speaker(
+/// Finds out which instance of the bundle opened the connection. A caller that has closed it already
+/// cannot be identified, and is refused.
+fn find_sender(
     app: &App,
     view: &View,
     bundle: BundleId,
-    peer: Peer,
+    connection: Ends,
     named: Option<InstanceId>,
 ) -> Result<InstanceId, ApiError> {
-    use ExecutionState as S;
-    let executions = view.bundles.get(&bundle).map(|bundle| &bundle.executions);
-    let mut here: Vec<(bool, InstanceId)> = executions
+    let executions = view.bundles.get(&bundle).map(|it| &it.instances);
+    let here = executions
         .into_iter()
         .flatten()
-        .filter(|(_, it)| it.node == view.node && !matches!(it.state, S::Preparing | S::Prepared))
-        .filter(|(_, it)| it.state != S::Ended)
-        .map(|(id, it)| (it.state != S::Starting, *id))
-        .collect();
+        .filter(|(_, it)| it.node == view.node && it.state.has_process());
+    let mut here: Vec<(bool, InstanceId)> =
+        here.map(|(id, it)| (it.state != InstanceState::Starting, *id)).collect();
     here.sort_unstable();
-    let among: Vec<InstanceId> = here.iter().map(|(_, id)| *id).collect();
-    let absent = || {
-        let bundle = bundle.to_string();
-        ApiError::NotFound(format!("no instance of bundle {bundle} is on this node"))
-    };
-    let first = *among.first().ok_or_else(absent)?;
-    let stranger = || ApiError::Forbidden("the caller is no instance of this bundle".to_owned());
-    match (app.signals.speaker(peer, &among), named) {
-        (Speaker::Stranger, _) => Err(stranger()),
-        (Speaker::Instance(speaks), Some(named)) if speaks != named => Err(stranger()),
-        (Speaker::Instance(speaks), _) => Ok(speaks),
-        (Speaker::Untold, Some(named)) if among.contains(&named) => Ok(named),
-        (Speaker::Untold, Some(_)) => Err(absent()),
-        (Speaker::Untold, None) => Ok(first),
+    let instances: Vec<InstanceId> = here.into_iter().map(|(_, id)| id).collect();
+    if instances.is_empty() {
+        return Err(ApiError::not_found(format!("no instance of bundle {bundle} is on this node")));
     }
+    let sender = app.signals.sender(connection, &instances);
+    sender.filter(|sender| named.is_none_or(|it| it == *sender)).ok_or_else(|| {
+        let text = "the caller is no instance of this bundle";
+        ApiError::new(StatusCode::FORBIDDEN, "forbidden", text)
+    })
 }

@@ -1,4 +1,5 @@
-//! An image as the files of a layout that holds it and nothing else: how images live in bundles.
+//! Writes an image as an OCI layout that contains only this image. Bundles contain images in this
+//! form.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
@@ -12,59 +13,47 @@ use crate::docker::DockerImage;
 use crate::layout::is_tag;
 use crate::spec::{CONFIG, LAYER_GZIP, MANIFEST, REF_NAME};
 use crate::{
-    Descriptor, DockerArchive, DockerChoice, Files, ImageConfig, ImageError, Layer, Resolved,
+    Descriptor, DockerArchive, DockerChoice, Files, ImageConfig, ImageError, Layer, LayoutImage,
     StoredGzip, Verified, decode,
 };
 
-/// What an image without a tag is called.
+/// The tag of an image without a tag.
 const NO_TAG: &str = "latest";
 
-/// The words of an image's configuration that mean something outside of docker.
-const RUN_KEYS: [&str; 8] = [
-    "Cmd",
-    "Entrypoint",
-    "Env",
-    "ExposedPorts",
-    "Labels",
-    "User",
-    "Volumes",
-    "WorkingDir",
-];
+/// The settings of an image that are not specific to Docker.
+const RUN_KEYS: [&str; 8] =
+    ["Cmd", "Entrypoint", "Env", "ExposedPorts", "Labels", "User", "Volumes", "WorkingDir"];
 
-/// An image, ready to be written file by file.
+/// The files of an image.
 #[derive(Debug)]
 pub struct Export {
-    /// What it is.
     pub image: Image,
-    /// Its files, sorted by path.
+    /// Sorted by path.
     pub files: Vec<ExportFile>,
 }
 
-/// What a bundle wants to know about its image.
+/// The properties of an image that a bundle's descriptor needs.
 #[derive(Debug, Clone)]
 pub struct Image {
-    /// The last part of its name, where it has one.
+    /// The last part of the repository.
     pub name: Option<String>,
-    /// Its tag: the file below `refs`.
     pub tag: String,
-    /// What it says about itself.
     pub config: ImageConfig,
-    /// Its labels, and what else its manifest says.
+    /// The labels of the image and the annotations of its manifest.
     pub annotations: BTreeMap<String, String>,
-    /// The names or tags of the other images beside it.
+    /// Names or tags of the other images in the source.
     pub others: Vec<String>,
-    /// The platforms among which this one was chosen; empty where there was no choice.
+    /// The platforms that were available; empty without a choice.
     pub platforms: Vec<String>,
 }
 
-/// One file of an [`Export`].
 #[derive(Debug)]
 pub struct ExportFile {
-    /// Below the folder of the layout.
+    /// Relative to the folder of the layout.
     pub path: String,
-    /// How long it is, in bytes.
+    /// In bytes.
     pub size: u64,
-    /// Its CRC-32, where it was read already.
+    /// CRC-32, if the content has been read already.
     pub crc: Option<u32>,
     content: Content,
 }
@@ -72,24 +61,19 @@ pub struct ExportFile {
 #[derive(Debug)]
 enum Content {
     Bytes(Vec<u8>),
-    /// A blob that stays as it is.
+    /// A blob that is copied.
     Blob(Layer),
-    /// A tar that becomes a stored gzip file, with the digest of the tar.
+    /// A tar that is written as gzip, with the digest of the tar.
     Layer(Files, String, Digest),
 }
 
 impl ExportFile {
     fn bytes(path: String, bytes: Vec<u8>) -> ExportFile {
         let (size, content) = (bytes.len() as u64, Content::Bytes(bytes));
-        ExportFile {
-            path,
-            size,
-            crc: None,
-            content,
-        }
+        ExportFile { path, size, crc: None, content }
     }
 
-    /// Reads it, as often as needed; what has a digest is checked while it is read.
+    /// Can be called several times. The digest of a blob is checked while reading.
     pub fn open(&self) -> Result<Box<dyn Read + '_>, ImageError> {
         Ok(match &self.content {
             Content::Bytes(bytes) => Box::new(Cursor::new(bytes)),
@@ -102,22 +86,14 @@ impl ExportFile {
 }
 
 impl Export {
-    /// The image of a layout as it lies there, without what belongs to other images.
-    pub fn of_layout(image: &Resolved) -> Result<Export, ImageError> {
+    /// Exports an image of a layout without the blobs of other images.
+    pub fn of_layout(image: &LayoutImage) -> Result<Export, ImageError> {
         let mut files = frame(&image.tag, &image.descriptor);
         let parts = [&image.descriptor, &image.manifest.config];
         for descriptor in parts.into_iter().chain(&image.manifest.layers) {
             let content = Content::Blob(image.blob(descriptor)?);
             let (path, size) = (descriptor.blob()?, descriptor.size);
-            files.insert(
-                path.clone(),
-                ExportFile {
-                    path,
-                    size,
-                    crc: None,
-                    content,
-                },
-            );
+            files.insert(path.clone(), ExportFile { path, size, crc: None, content });
         }
         let mut annotations = image.config.config.labels.clone();
         annotations.extend(image.manifest.annotations.clone());
@@ -134,19 +110,15 @@ impl Export {
         })
     }
 
-    /// The image of a docker archive, made into a layout. Reads every layer once to learn its
-    /// digest; `progress` hears of the bytes as they pass.
+    /// Converts an image of a Docker archive. Reads every layer once to compute its digest, and
+    /// calls `progress` with the number of bytes of each step.
     pub fn of_docker(
         archive: &DockerArchive,
         choice: &DockerChoice<'_>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Export, ImageError> {
         let image = archive.choose(choice)?;
-        let tag = image
-            .tag
-            .clone()
-            .filter(|tag| is_tag(tag))
-            .unwrap_or_else(|| NO_TAG.to_owned());
+        let tag = image.tag.clone().filter(|tag| is_tag(tag)).unwrap_or_else(|| NO_TAG.to_owned());
         let mut blobs = BTreeMap::new();
         let mut layers = Vec::new();
         for (name, digest) in &image.layers {
@@ -156,15 +128,7 @@ impl Export {
             let layer = descriptor(LAYER_GZIP, measured.digest, size);
             let content = Content::Layer(image.files.clone(), name.clone(), *digest);
             let path = layer.blob()?;
-            blobs.insert(
-                path.clone(),
-                ExportFile {
-                    path,
-                    size,
-                    crc,
-                    content,
-                },
-            );
+            blobs.insert(path.clone(), ExportFile { path, size, crc, content });
             layers.push(layer);
         }
         let config = blob(&mut blobs, CONFIG, &portable_config(&image));
@@ -186,10 +150,10 @@ impl Export {
     }
 }
 
-/// Files by their paths.
 type Parts = BTreeMap<String, ExportFile>;
 
-/// The files that make blobs a layout: for old readers a file per tag, for new ones an index.
+/// The files that a layout needs besides its blobs: a file per tag for old readers, an index for
+/// current ones.
 fn frame(tag: &str, manifest: &Descriptor) -> Parts {
     let mut reference = as_json(manifest);
     let bare = bytes(&Value::Object(reference.clone()));
@@ -233,10 +197,7 @@ fn as_json(descriptor: &Descriptor) -> Map<String, Value> {
         ("mediaType", json!(media_type)),
         ("size", json!(descriptor.size)),
     ];
-    pairs
-        .into_iter()
-        .map(|(key, value)| (key.to_owned(), value))
-        .collect()
+    pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 fn manifest(
@@ -244,10 +205,7 @@ fn manifest(
     layers: &[Descriptor],
     annotations: &BTreeMap<String, String>,
 ) -> Value {
-    let layers: Vec<Value> = layers
-        .iter()
-        .map(|layer| Value::Object(as_json(layer)))
-        .collect();
+    let layers: Vec<Value> = layers.iter().map(|layer| Value::Object(as_json(layer))).collect();
     let mut manifest = json!({
         "schemaVersion": 2,
         "mediaType": MANIFEST,
@@ -260,28 +218,18 @@ fn manifest(
     manifest
 }
 
-/// What of docker's own configuration any runtime understands.
+/// The configuration without settings that only Docker uses.
 fn portable_config(image: &DockerImage) -> Value {
     let whole = &image.raw_config;
     let mut config = Map::new();
-    for key in [
-        "architecture",
-        "created",
-        "history",
-        "os",
-        "rootfs",
-        "variant",
-    ] {
+    for key in ["architecture", "created", "history", "os", "rootfs", "variant"] {
         if let Some(value) = whole.get(key).filter(|value| is_set(value)) {
             config.insert(key.to_owned(), value.clone());
         }
     }
     let mut run = Map::new();
     for key in RUN_KEYS {
-        if let Some(value) = whole
-            .get("config")
-            .and_then(|run| run.get(key))
-            .filter(|v| is_set(v))
+        if let Some(value) = whole.get("config").and_then(|run| run.get(key)).filter(|v| is_set(v))
         {
             run.insert(key.to_owned(), value.clone());
         }
@@ -300,7 +248,7 @@ fn is_set(value: &Value) -> bool {
     }
 }
 
-/// Sorted keys, so that equal content has equal bytes.
+/// Keys are sorted, so equal content gives equal bytes.
 fn bytes(value: &Value) -> Vec<u8> {
     let mut sorted = value.clone();
     sorted.sort_all_objects();
@@ -318,7 +266,7 @@ struct Measured {
     crc: u32,
 }
 
-/// Reads all of `content` to see what it comes to.
+/// Reads all of `content` and computes its digest, size and CRC.
 fn measure(mut content: impl Read, progress: &mut dyn FnMut(u64)) -> io::Result<Measured> {
     let (mut hasher, mut crc) = (Sha256::new(), Crc::new());
     let mut size = 0;
@@ -327,11 +275,7 @@ fn measure(mut content: impl Read, progress: &mut dyn FnMut(u64)) -> io::Result<
         let count = content.read(&mut buffer)?;
         if count == 0 {
             let digest = Digest::from_bytes(hasher.finalize().into());
-            return Ok(Measured {
-                digest,
-                size,
-                crc: crc.sum(),
-            });
+            return Ok(Measured { digest, size, crc: crc.sum() });
         }
         hasher.update(&buffer[..count]);
         crc.update(&buffer[..count]);

@@ -1,12 +1,13 @@
-//! The JSON of images, as far as this crate reads it. Tools write `null` where they mean nothing,
-//! so every list and map takes it.
+//! The JSON of images, as far as this crate needs it. Tools write `null` for empty lists and maps.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
 
 use conduct_model::Digest;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::{ImageError, Platform};
+use crate::ImageError;
 
 pub(crate) const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 pub(crate) const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
@@ -20,43 +21,33 @@ pub(crate) const REF_NAME: &str = "org.opencontainers.image.ref.name";
 /// The largest JSON file that is read into memory.
 pub(crate) const JSON_BYTES_MAX: u64 = 8 << 20;
 
-/// Points at a blob.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
-    /// What the blob is.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub media_type: String,
-    /// `sha256:` and 64 hex digits.
     pub digest: String,
-    /// How long it is, in bytes.
+    /// In bytes.
     pub size: u64,
-    /// What it runs on, in an index.
+    /// Set in an index.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub platform: Option<Platform>,
-    /// Free words, the tag among them.
-    #[serde(
-        default,
-        deserialize_with = "or_null",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    /// Includes the tag.
+    #[serde(default, deserialize_with = "or_null", skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
 }
 
 impl Descriptor {
-    /// The digest, if it is of the only kind that is in use.
+    /// Only SHA-256 is supported.
     pub fn sha256(&self) -> Result<Digest, ImageError> {
-        let hex = self
-            .digest
-            .strip_prefix("sha256:")
-            .and_then(|hex| hex.parse().ok());
+        let hex = self.digest.strip_prefix("sha256:").and_then(|hex| hex.parse().ok());
         hex.ok_or_else(|| ImageError::Unsupported {
             what: format!("digest {:?}", self.digest),
             why: "a digest is sha256: and 64 hex digits".to_owned(),
         })
     }
 
-    /// Where a layout keeps the blob.
+    /// Path of the blob in a layout.
     pub fn blob(&self) -> Result<String, ImageError> {
         Ok(format!("blobs/sha256/{}", self.sha256()?))
     }
@@ -66,81 +57,70 @@ impl Descriptor {
     }
 }
 
-/// A list of images, most often of one image for several platforms.
+/// A list of images, usually of one image for several platforms.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Index {
-    /// The images, or further lists.
+    /// Images or further indexes.
     #[serde(default, deserialize_with = "or_null")]
     pub manifests: Vec<Descriptor>,
 }
 
-/// One image: where its configuration and its layers are.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Manifest {
-    /// The configuration.
     pub config: Descriptor,
-    /// The layers, lowest first.
+    /// Lowest first.
     #[serde(default, deserialize_with = "or_null")]
     pub layers: Vec<Descriptor>,
-    /// Free words.
     #[serde(default, deserialize_with = "or_null")]
     pub annotations: BTreeMap<String, String>,
 }
 
-/// What an image says about itself.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct ImageConfig {
-    /// When it was made, as RFC 3339.
+    /// RFC 3339.
     #[serde(default)]
     pub created: Option<String>,
-    /// The processor.
     #[serde(default)]
     pub architecture: String,
-    /// The operating system.
     #[serde(default)]
     pub os: String,
-    /// The version of the processor.
+    /// Version of the architecture, such as `v7`.
     #[serde(default)]
     pub variant: Option<String>,
-    /// How to run it.
     #[serde(default, deserialize_with = "or_null")]
     pub config: RunConfig,
-    /// What it consists of.
     #[serde(default, deserialize_with = "or_null")]
     pub rootfs: RootFs,
 }
 
-/// How an image wants to be run.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RunConfig {
     /// `NAME=value`.
     #[serde(deserialize_with = "or_null")]
     pub env: Vec<String>,
-    /// The words before `cmd`.
+    /// The command; `cmd` follows as its arguments.
     #[serde(deserialize_with = "or_null")]
     pub entrypoint: Vec<String>,
-    /// The default words behind `entrypoint`.
+    /// Arguments of `entrypoint`, or the command if that is empty.
     #[serde(deserialize_with = "or_null")]
     pub cmd: Vec<String>,
-    /// `port` or `port/protocol`; the values carry nothing.
+    /// Keys are `port` or `port/protocol`; the values are empty.
     #[serde(deserialize_with = "or_null")]
     pub exposed_ports: BTreeMap<String, serde_json::Value>,
-    /// Paths whose content should outlive a container; the values carry nothing.
+    /// Keys are paths; the values are empty.
     #[serde(deserialize_with = "or_null")]
     pub volumes: BTreeMap<String, serde_json::Value>,
-    /// Where it starts.
     #[serde(deserialize_with = "or_null")]
     pub working_dir: String,
-    /// `user` or `user:group`, names or numbers.
+    /// `user` or `user:group`, names or ids.
     #[serde(deserialize_with = "or_null")]
     pub user: String,
-    /// Free words.
     #[serde(deserialize_with = "or_null")]
     pub labels: BTreeMap<String, String>,
 }
 
-/// The layers by the digests of their uncompressed tars.
+/// Digests of the uncompressed layers.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct RootFs {
     /// Lowest first, each `sha256:` and 64 hex digits.
@@ -149,17 +129,12 @@ pub struct RootFs {
 }
 
 impl ImageConfig {
-    /// When the image was made, in seconds since 1970; nothing where it does not say so in words
-    /// that can be understood.
+    /// Seconds since 1970. `None` if the time is missing or invalid.
     pub fn created_seconds(&self) -> Option<i64> {
         let created = self.created.as_deref()?;
-        created
-            .parse::<jiff::Timestamp>()
-            .ok()
-            .map(jiff::Timestamp::as_second)
+        created.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_second)
     }
 
-    /// What it runs on.
     pub fn platform(&self) -> Platform {
         Platform {
             os: self.os.clone(),
@@ -177,12 +152,141 @@ where
     Option::<T>::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Platform {
+    /// As Go names it: `amd64`, `arm64`, `arm`.
+    pub architecture: String,
+    /// As Go names it.
+    pub os: String,
+    /// Version of the architecture, such as `v7`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub variant: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("a platform is written os/architecture or os/architecture/variant, such as linux/arm64")]
+pub struct PlatformError;
+
+impl Platform {
+    /// The platform of containers on this machine. It is always Linux, even where the tool that
+    /// packs them is not.
+    pub fn here() -> Platform {
+        let architecture = match std::env::consts::ARCH {
+            "x86_64" => "amd64",
+            "x86" => "386",
+            "aarch64" => "arm64",
+            "powerpc64" => "ppc64le",
+            "loongarch64" => "loong64",
+            other => other,
+        };
+        Platform { os: "linux".to_owned(), architecture: architecture.to_owned(), variant: None }
+    }
+
+    /// How well an image for `self` runs on `wanted`; higher is better, `None`: not at all. The
+    /// baseline variant of an architecture can be omitted.
+    pub(crate) fn serves(&self, wanted: &Platform) -> Option<u8> {
+        if self.os != wanted.os || self.architecture != wanted.architecture {
+            return None;
+        }
+        let (has, wants) = (self.plain_variant(), wanted.plain_variant());
+        match (has, wants) {
+            (has, wants) if has == wants => Some(3),
+            // A requested variant must match. Without one, the baseline is best, then the most
+            // common variant.
+            (_, Some(_)) => None,
+            (Some("v7"), None) => Some(2),
+            _ => Some(1),
+        }
+    }
+
+    fn plain_variant(&self) -> Option<&str> {
+        let usual = match self.architecture.as_str() {
+            "amd64" => "v1",
+            "arm64" => "v8",
+            _ => "",
+        };
+        self.variant.as_deref().filter(|variant| !variant.is_empty() && *variant != usual)
+    }
+}
+
+impl FromStr for Platform {
+    type Err = PlatformError;
+
+    fn from_str(text: &str) -> Result<Platform, PlatformError> {
+        let parts: Vec<&str> = text.split('/').collect();
+        let sound = |part: &&str| {
+            !part.is_empty()
+                && part.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'))
+        };
+        if !(2..=3).contains(&parts.len()) || !parts.iter().all(sound) {
+            return Err(PlatformError);
+        }
+        Ok(Platform {
+            os: parts[0].to_owned(),
+            architecture: parts[1].to_owned(),
+            variant: parts.get(2).map(|variant| (*variant).to_owned()),
+        })
+    }
+}
+
+impl fmt::Display for Platform {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.os, self.architecture)?;
+        match self.variant.as_deref() {
+            Some(variant) if !variant.is_empty() => write!(f, "/{variant}"),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reference {
+    /// With host and path, such as `localhost:5000/team/feed`.
+    pub repository: String,
+    /// Such as `4.2`.
+    pub tag: Option<String>,
+}
+
+impl Reference {
+    /// Splits a name. A colon before the last slash belongs to the port of the host.
+    pub fn parse(text: &str) -> Reference {
+        let text = text.split_once('@').map_or(text, |(name, _digest)| name);
+        let last = text.rfind('/').map_or(0, |slash| slash + 1);
+        match text[last..].rfind(':') {
+            Some(colon) => Reference {
+                repository: text[..last + colon].to_owned(),
+                tag: Some(text[last + colon + 1..].to_owned()),
+            },
+            None => Reference { repository: text.to_owned(), tag: None },
+        }
+    }
+
+    /// The last part of the repository, the default name of a bundle.
+    pub fn short_name(&self) -> &str {
+        self.repository.rsplit('/').next().unwrap_or(&self.repository)
+    }
+
+    /// Whether `name` is the repository or its last parts.
+    pub fn is_called(&self, name: &str) -> bool {
+        self.repository == name || self.repository.ends_with(&format!("/{name}"))
+    }
+}
+
+impl fmt::Display for Reference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.tag {
+            Some(tag) => write!(f, "{}:{tag}", self.repository),
+            None => f.write_str(&self.repository),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn null_is_as_good_as_nothing() {
+    fn null_counts_as_an_empty_list_or_map() {
         let config: ImageConfig = serde_json::from_str(
             r#"{"created": null, "config": {"Env": null, "ExposedPorts": null, "Labels": null},
                 "rootfs": {"type": "layers", "diff_ids": null}, "history": []}"#,
@@ -194,13 +298,10 @@ mod tests {
     }
 
     #[test]
-    fn the_time_an_image_was_made_is_read_with_fractions_and_offsets() {
+    fn the_creation_time_can_have_fractions_and_offsets() {
         let at = |text: &str| {
-            ImageConfig {
-                created: Some(text.to_owned()),
-                ..ImageConfig::default()
-            }
-            .created_seconds()
+            ImageConfig { created: Some(text.to_owned()), ..ImageConfig::default() }
+                .created_seconds()
         };
         assert_eq!(at("2017-03-01T10:00:00.123456789Z"), Some(1_488_362_400));
         assert_eq!(at("2017-03-01T12:00:00+02:00"), Some(1_488_362_400));
@@ -208,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_of_another_kind_is_refused_by_name() {
+    fn a_digest_other_than_sha256_is_refused() {
         let descriptor = Descriptor {
             media_type: String::new(),
             digest: "sha512:00".to_owned(),
@@ -218,5 +319,53 @@ mod tests {
         };
         let refused = descriptor.blob().expect_err("not sha256").to_string();
         assert!(refused.contains("sha512:00"), "{refused}");
+    }
+
+    fn platform(text: &str) -> Platform {
+        text.parse().expect(text)
+    }
+
+    #[test]
+    fn a_printed_platform_parses_to_the_same_platform() {
+        for text in ["linux/amd64", "linux/arm/v7", "windows/amd64"] {
+            assert_eq!(platform(text).to_string(), text);
+        }
+        for text in ["linux", "linux/", "a/b/c/d", "", "linux/am d"] {
+            assert_eq!(text.parse::<Platform>(), Err(PlatformError), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_baseline_variant_of_an_architecture_can_be_omitted() {
+        assert_eq!(platform("linux/arm64/v8").serves(&platform("linux/arm64")), Some(3));
+        assert_eq!(platform("linux/arm64").serves(&platform("linux/arm64/v8")), Some(3));
+        assert_eq!(platform("linux/arm/v6").serves(&platform("linux/arm/v7")), None);
+        assert_eq!(platform("linux/arm64").serves(&platform("linux/amd64")), None);
+        let (v6, v7) = (platform("linux/arm/v6"), platform("linux/arm/v7"));
+        assert!(v7.serves(&platform("linux/arm")) > v6.serves(&platform("linux/arm")));
+    }
+
+    #[test]
+    fn the_port_of_a_registry_does_not_count_as_a_tag() {
+        let cases = [
+            ("team/feed:4.2", "team/feed", Some("4.2"), "feed"),
+            ("feed", "feed", None, "feed"),
+            ("localhost:5000/team/feed", "localhost:5000/team/feed", None, "feed"),
+            ("localhost:5000/team/feed:1", "localhost:5000/team/feed", Some("1"), "feed"),
+            ("feed:2@sha256:00", "feed", Some("2"), "feed"),
+        ];
+        for (text, repository, tag, short) in cases {
+            let reference = Reference::parse(text);
+            assert_eq!(reference.repository, repository, "{text}");
+            assert_eq!(reference.tag.as_deref(), tag, "{text}");
+            assert_eq!(reference.short_name(), short, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_image_is_found_by_the_last_parts_of_its_name() {
+        let feed = Reference::parse("docker.io/team/feed:4.2");
+        assert!(feed.is_called("feed") && feed.is_called("team/feed"));
+        assert!(!feed.is_called("eed") && !feed.is_called("other/feed"));
     }
 }

@@ -1,6 +1,4 @@
-//! Headers that are between two neighbours, and those that tell an instance who called.
-
-use std::net::SocketAddr;
+//! Headers that end at the proxy, and those that tell an instance who called.
 
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, TE,
@@ -8,7 +6,7 @@ use hyper::header::{
 };
 use hyper::{Request, Version};
 
-use crate::caller::Caller;
+use crate::connection::Caller;
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
@@ -19,141 +17,109 @@ const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto")
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 
-/// What a request wants to speak from now on, if that can be had: it must have no content.
-pub(crate) fn wanted_protocol<B>(request: &Request<B>) -> Option<HeaderValue> {
+/// The protocol that a request asks to switch to, such as `websocket`. Only a request without content
+/// can switch.
+pub(crate) fn requested_protocol<B>(request: &Request<B>) -> Option<HeaderValue> {
     let headers = request.headers();
-    let names_it = tokens(headers).any(|token| token.eq_ignore_ascii_case("upgrade"));
+    let asks = connection_options(headers).any(|option| option.eq_ignore_ascii_case("upgrade"));
     let has_content = headers.contains_key(TRANSFER_ENCODING)
-        || headers
-            .get(CONTENT_LENGTH)
-            .is_some_and(|length| length != "0");
-    let fits = names_it && !has_content && request.version() == Version::HTTP_11;
-    let protocol = headers.get(UPGRADE).filter(|_| fits)?;
-    // HTTP/2 begins with its preface here, and in no other way.
-    let is_second = protocol.as_bytes().eq_ignore_ascii_case(b"h2c");
-    (!is_second).then(|| protocol.clone())
+        || headers.get(CONTENT_LENGTH).is_some_and(|length| length != "0");
+    let can_switch = asks && !has_content && request.version() == Version::HTTP_11;
+    let protocol = headers.get(UPGRADE).filter(|_| can_switch)?;
+    // Callers that speak HTTP/2 have to begin with it.
+    let is_http2 = protocol.as_bytes().eq_ignore_ascii_case(b"h2c");
+    (!is_http2).then(|| protocol.clone())
 }
 
-fn tokens(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+fn connection_options(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let values = headers.get_all(CONNECTION).into_iter();
-    values
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .map(str::trim)
+    values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(',')).map(str::trim)
 }
 
-/// Takes away what was meant for us alone.
-pub(crate) fn strip(headers: &mut HeaderMap) {
+/// Removes the headers that concern a single connection.
+pub(crate) fn remove_connection_headers(headers: &mut HeaderMap) {
     if headers.contains_key(CONNECTION) {
-        let named: Vec<HeaderName> = tokens(headers)
-            .filter_map(|token| token.parse().ok())
+        let named: Vec<HeaderName> = connection_options(headers)
+            .filter_map(|option| option.parse().ok())
             .filter(|name| *name != HOST && *name != CONTENT_LENGTH)
             .collect();
         for name in named {
             headers.remove(name);
         }
-        headers.remove(CONNECTION);
     }
-    for name in [
-        KEEP_ALIVE,
-        PROXY_CONNECTION,
-        HTTP2_SETTINGS,
-        TE,
-        TRANSFER_ENCODING,
-        UPGRADE,
-    ] {
+    for name in
+        [CONNECTION, KEEP_ALIVE, PROXY_CONNECTION, HTTP2_SETTINGS, TE, TRANSFER_ENCODING, UPGRADE]
+    {
         headers.remove(name);
     }
 }
 
-/// Makes a request's headers those of HTTP/1.1 for an instance.
-pub(crate) fn for_instance(
+/// Turns the headers of any request into those of a request of HTTP/1.1 to an instance.
+pub(crate) fn prepare_for_instance(
     headers: &mut HeaderMap,
     host: Option<&HeaderValue>,
     caller: Caller,
-    trusted: bool,
+    trust_forwarded: bool,
 ) {
-    strip(headers);
-    // The caller was told to go on by us, when its content was asked for.
+    remove_connection_headers(headers);
+    // The proxy itself tells the caller to continue.
     headers.remove(EXPECT);
-    one_cookie(headers);
-    if !trusted {
-        for name in [
-            FORWARDED,
-            FORWARDED_FOR,
-            FORWARDED_PROTO,
-            FORWARDED_HOST,
-            FORWARDED_PORT,
-        ] {
+    join_cookies(headers);
+    if !trust_forwarded {
+        for name in [FORWARDED, FORWARDED_FOR, FORWARDED_PROTO, FORWARDED_HOST, FORWARDED_PORT] {
             headers.remove(name);
         }
     }
-    let source = caller.source.ip().to_canonical().to_string();
+    let source = caller.ends.source.ip().to_canonical().to_string();
     let source = match headers.get(FORWARDED_FOR).map(HeaderValue::to_str) {
         Some(Ok(before)) => format!("{before}, {source}"),
         _ => source,
     };
-    set(headers, FORWARDED_FOR, HeaderValue::from_str(&source).ok());
-    let scheme = HeaderValue::from_static(caller.scheme());
-    let port = HeaderValue::from(SocketAddr::port(&caller.destination));
-    if !headers.contains_key(FORWARDED_PROTO) {
-        set(headers, FORWARDED_PROTO, Some(scheme));
+    if let Ok(source) = HeaderValue::from_str(&source) {
+        headers.insert(FORWARDED_FOR, source);
     }
-    if !headers.contains_key(FORWARDED_HOST) {
-        set(headers, FORWARDED_HOST, host.cloned());
-    }
-    if !headers.contains_key(FORWARDED_PORT) {
-        set(headers, FORWARDED_PORT, Some(port));
-    }
-    set(headers, HOST, host.cloned());
-}
-
-fn set(headers: &mut HeaderMap, name: HeaderName, value: Option<HeaderValue>) {
-    if let Some(value) = value {
-        headers.insert(name, value);
+    let scheme = if caller.is_secure { "https" } else { "http" };
+    headers.entry(FORWARDED_PROTO).or_insert(HeaderValue::from_static(scheme));
+    headers.entry(FORWARDED_PORT).or_insert(caller.ends.destination.port().into());
+    if let Some(host) = host {
+        headers.entry(FORWARDED_HOST).or_insert_with(|| host.clone());
+        headers.insert(HOST, host.clone());
     }
 }
 
-/// HTTP/2 sends cookies one by one, HTTP/1.1 knows one line of them.
-fn one_cookie(headers: &mut HeaderMap) {
-    let mut cookies = headers.get_all(COOKIE).into_iter();
-    if cookies.nth(1).is_none() {
-        return;
-    }
-    let all: Vec<&[u8]> = headers
-        .get_all(COOKIE)
-        .into_iter()
-        .map(HeaderValue::as_bytes)
-        .collect();
-    if let Ok(joined) = HeaderValue::from_bytes(&all.join(&b"; "[..])) {
+/// HTTP/2 may send each cookie in a header of its own, HTTP/1.1 has one header for all.
+fn join_cookies(headers: &mut HeaderMap) {
+    let cookies: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    if cookies.len() > 1
+        && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
+    {
         headers.insert(COOKIE, joined);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use conduct_listener::proxy_protocol::Ends;
+
     use super::*;
 
     fn headers(lines: &[(&'static str, &'static str)]) -> HeaderMap {
-        let pairs = lines.iter().map(|(name, value)| {
-            (
-                HeaderName::from_static(name),
-                HeaderValue::from_static(value),
-            )
-        });
+        let pairs = lines
+            .iter()
+            .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
         pairs.collect()
     }
 
     fn caller() -> Caller {
-        Caller {
+        let ends = Ends {
             source: "[::ffff:10.0.0.7]:50000".parse().unwrap(),
             destination: "10.0.0.1:9000".parse().unwrap(),
-            is_secure: false,
-        }
+        };
+        Caller { ends, is_secure: false }
     }
 
     #[test]
-    fn what_is_between_neighbours_stays_between_them() {
+    fn headers_of_one_connection_are_not_passed_on() {
         let mut given = headers(&[
             ("connection", "keep-alive, X-Mine, host"),
             ("keep-alive", "5"),
@@ -163,58 +129,55 @@ mod tests {
             ("host", "a"),
             ("accept", "*/*"),
         ]);
-        strip(&mut given);
+        remove_connection_headers(&mut given);
         let left: Vec<&str> = given.keys().map(HeaderName::as_str).collect();
         assert_eq!(left.len(), 2, "{left:?}");
         assert!(given.contains_key(HOST) && given.contains_key("accept"));
     }
 
     #[test]
-    fn callers_are_not_believed_whom_they_speak_for() {
-        let lies = &[
+    fn forwarded_headers_of_callers_are_replaced_unless_trusted() {
+        let claims = &[
             ("x-forwarded-for", "1.2.3.4"),
             ("x-forwarded-proto", "https"),
             ("forwarded", "for=x"),
         ];
         let host = HeaderValue::from_static("shop");
-        let mut given = headers(lies);
-        for_instance(&mut given, Some(&host), caller(), false);
+        let mut given = headers(claims);
+        prepare_for_instance(&mut given, Some(&host), caller(), false);
         assert_eq!(given["x-forwarded-for"], "10.0.0.7");
         assert_eq!(given["x-forwarded-proto"], "http");
         assert_eq!(given["x-forwarded-host"], "shop");
         assert_eq!(given["x-forwarded-port"], "9000");
         assert!(!given.contains_key("forwarded"));
 
-        let mut given = headers(lies);
-        for_instance(&mut given, Some(&host), caller(), true);
+        let mut given = headers(claims);
+        prepare_for_instance(&mut given, Some(&host), caller(), true);
         assert_eq!(given["x-forwarded-for"], "1.2.3.4, 10.0.0.7");
         assert_eq!(given["x-forwarded-proto"], "https");
     }
 
     #[test]
-    fn cookies_become_one_line() {
+    fn cookies_are_joined_in_one_header() {
         let mut given = HeaderMap::new();
         given.append(COOKIE, HeaderValue::from_static("a=1"));
         given.append(COOKIE, HeaderValue::from_static("b=2"));
-        one_cookie(&mut given);
+        join_cookies(&mut given);
         assert_eq!(given.get_all(COOKIE).iter().count(), 1);
         assert_eq!(given[COOKIE], "a=1; b=2");
     }
 
     #[test]
-    fn only_a_request_without_content_changes_its_protocol() {
+    fn only_a_request_without_content_can_switch_protocols() {
         let request = |lines: &[(&'static str, &'static str)]| {
             let mut request = Request::new(());
             *request.headers_mut() = headers(lines);
-            wanted_protocol(&request)
+            requested_protocol(&request)
         };
         let plain = [("connection", "Upgrade"), ("upgrade", "websocket")];
         assert_eq!(request(&plain).unwrap(), "websocket");
         assert_eq!(request(&[("upgrade", "websocket")]), None);
-        assert_eq!(
-            request(&[("connection", "upgrade"), ("upgrade", "h2c")]),
-            None
-        );
+        assert_eq!(request(&[("connection", "upgrade"), ("upgrade", "h2c")]), None);
         let mut with_content = plain.to_vec();
         with_content.push(("content-length", "3"));
         assert_eq!(request(&with_content), None);

@@ -1,66 +1,52 @@
-//! The ingress: one address for callers, and behind it whatever instances are active now.
+//! The ingress: one address for callers, and behind it the instances that are ready now.
 //!
-//! It is told by a `watch` channel where requests go ([`Routing`]), and tells by another which
-//! version of that it has applied: from then on no request reaches an instance that is not in it.
-//! Requests that such an instance still has are waited for, though not for ever. Callers that come
-//! before it was told anything wait in the kernel's queue.
+//! It follows a `watch` channel of routing tables ([`Routing`]), and reports which version it has
+//! applied. From then on no request reaches an instance that is not in that version.
 //!
-//! ```text
-//!  door ── guard ── hyper (HTTP/1.1, HTTP/2) ── exchange ── pool of connections ── instance
-//!  port ─────────────────────────────────────── tunnel ─────────────────────────── instance
-//! ```
-//!
-//! It decides nothing: routes, their order and their rewrites are `conduct-proxy`'s.
+//! A request goes from [`conduct_listener`] to `proxy.rs`, which finds its route and an instance, to
+//! `instances.rs`, which keeps the connections to instances. Connections to the ports of tcp rules go
+//! through `tcp.rs`.
 
-mod access;
-mod activity;
-mod answer;
-mod backend;
-mod caller;
-mod door;
-mod error;
-mod exchange;
+mod body;
+mod connection;
 mod headers;
-mod live;
-mod ports;
-mod sent;
+mod instances;
+mod proxy;
+mod response;
+mod routes;
 mod settings;
-mod status;
-mod tls;
-mod tunnel;
-mod upstream;
+mod tcp;
 
 use std::sync::Arc;
 
+use conduct_listener::{Listener, WhenFull, serve_status_page};
+use conduct_tls::TlsError;
+use serde_json::json;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use error::IngressError;
-pub use live::Routing;
-pub use ports::PortSockets;
-pub use settings::{Limits, Settings, TlsFiles};
+pub use routes::Routing;
+pub use settings::{Limits, Settings};
+pub use tcp::PortSockets;
 
-use door::{Door, Speech};
-use exchange::Exchange;
-use live::Live;
-use ports::Ports;
+use proxy::Proxy;
+use routes::Routes;
+use tcp::{OpenPorts, TcpPorts};
 
-/// Sockets that listen already, so that whoever bound them knows their ports.
+/// Sockets that listen already.
 #[derive(Debug)]
-pub struct Listeners {
-    /// For HTTP.
-    pub http: Vec<TcpListener>,
-    /// For HTTPS; needs [`Settings::tls`].
-    pub https: Vec<TcpListener>,
+pub struct Sockets {
+    pub http: TcpListener,
+    pub https: Option<TcpListener>,
     /// For `GET /status`.
-    pub status: Option<TcpListener>,
+    pub status: TcpListener,
     /// For the ports of tcp rules.
     pub ports: PortSockets,
 }
 
-/// The ingress, being served.
+/// The running ingress.
 #[derive(Debug)]
 pub struct Ingress {
     applied: watch::Receiver<u64>,
@@ -68,79 +54,96 @@ pub struct Ingress {
 }
 
 impl Ingress {
-    /// The version of the routing that is applied, and its changes.
+    /// The version of the routing that is applied.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.clone()
     }
 
-    /// Waits until all connections have ended; that is some seconds after the shutdown began.
+    /// Waits until all connections have ended, some seconds after the shutdown began.
     pub async fn ended(&self) {
         self.tasks.close();
         self.tasks.wait().await;
     }
 }
 
-/// Serves until the shutdown begins.
+/// What callers of the HTTPS port can choose.
+const PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
+
+/// Serves until the shutdown begins. Callers that come before the first routing wait in the kernel's
+/// queue.
 pub fn serve(
     settings: Settings,
-    listeners: Listeners,
+    sockets: Sockets,
     routing: watch::Receiver<Option<Arc<Routing>>>,
-    shutdown: CancellationToken,
-) -> Result<Ingress, IngressError> {
+    shutdown: &CancellationToken,
+) -> Result<Ingress, TlsError> {
     let tasks = TaskTracker::new();
-    let tls = match &settings.tls {
-        Some(files) => Some(tls::watch(files.clone(), &tasks, shutdown.clone())?),
-        None if listeners.https.is_empty() => None,
-        None => return Err(IngressError::NoCertificate),
+    let tls = match settings.tls.as_slice() {
+        [] => None,
+        files => Some(conduct_tls::watch(files, PROTOCOLS, &tasks, shutdown.clone())?),
     };
     let settings = Arc::new(settings);
-    let free = door::places(settings.limits.connections_max);
-    let (live_in, live) = watch::channel(Arc::new(Live::default()));
+    let connections = Arc::new(Semaphore::new(settings.limits.connections_max));
+    let (routes_in, routes) = watch::channel(Arc::new(Routes::default()));
     let (applied_in, applied) = watch::channel(0);
-    let (open_in, open) = watch::channel(ports::Open::default());
-    tasks.spawn(live::follow(
-        routing,
-        live_in,
-        applied_in,
-        Arc::clone(&settings),
-        shutdown.clone(),
-    ));
-    tasks.spawn(ports::follow(
-        live.clone(),
-        open_in,
-        Ports {
-            settings: Arc::clone(&settings),
-            free: Arc::clone(&free),
-            sockets: listeners.ports,
+    let (open_ports_in, open_ports) = watch::channel(OpenPorts::default());
+
+    tasks.spawn(routes::follow(routing, routes_in, applied_in, settings.limits, shutdown.clone()));
+    let status_routes = routes.clone();
+    tasks.spawn(serve_status_page(sockets.status, shutdown.clone(), move || {
+        status(&status_routes.borrow(), &open_ports.borrow())
+    }));
+    let ports = TcpPorts {
+        settings: Arc::clone(&settings),
+        connections: Arc::clone(&connections),
+        routes: routes.clone(),
+        sockets: sockets.ports,
+        tasks: tasks.clone(),
+        shutdown: shutdown.clone(),
+    };
+    tasks.spawn(ports.follow_routes(open_ports_in));
+
+    let proxy = Arc::new(Proxy {
+        routes: routes.clone(),
+        settings,
+        tasks: tasks.clone(),
+        shutdown: shutdown.clone(),
+    });
+    let https = sockets.https.zip(tls).map(|(socket, tls)| (socket, Some(tls)));
+    for (socket, tls) in https.into_iter().chain([(sockets.http, None)]) {
+        let listener = Listener {
+            socket,
+            connections: Arc::clone(&connections),
+            when_full: WhenFull::Wait,
             tasks: tasks.clone(),
             shutdown: shutdown.clone(),
-        },
-    ));
-    let exchange = Arc::new(Exchange::new(
-        live.clone(),
-        Arc::clone(&settings),
-        tasks.clone(),
-        shutdown.clone(),
-    ));
-    let plain = listeners.http.into_iter().map(|at| (at, Speech::Plain));
-    // Without a certificate there are no listeners for it: that was refused above.
-    let speech = tls.map(Speech::Tls);
-    let secure = listeners.https.into_iter().zip(speech.into_iter().cycle());
-    for (listener, speech) in plain.chain(secure) {
-        let door = Door {
-            listener,
-            speech,
-            live: live.clone(),
-            free: Arc::clone(&free),
-            exchange: Arc::clone(&exchange),
-            settings: Arc::clone(&settings),
-            shutdown: shutdown.clone(),
-            tasks: tasks.clone(),
         };
-        tasks.spawn(door.open());
-    }
-    if let Some(listener) = listeners.status {
-        tasks.spawn(status::serve(listener, live, open, shutdown));
+        let (mut routes, proxy) = (routes.clone(), Arc::clone(&proxy));
+        tasks.spawn(async move {
+            if routes.wait_for(|routes| routes.routing.is_some()).await.is_ok() {
+                let serve = |socket, source| {
+                    Arc::clone(&proxy).serve_connection(socket, source, tls.clone())
+                };
+                listener.run(serve).await;
+            }
+        });
     }
     Ok(Ingress { applied, tasks })
+}
+
+/// The status page: whether there is a routing yet, and what of it could not be done.
+fn status(routes: &Routes, ports: &OpenPorts) -> (bool, Vec<u8>) {
+    let none = Routing::default();
+    let Routing { version, table } = routes.routing.as_deref().unwrap_or(&none);
+    let failed = ports.failed.iter().map(|(port, error)| json!({ "port": port, "error": error }));
+    let status = json!({
+        "configured": routes.routing.is_some(),
+        "version": version,
+        "routes": table.http.len() + table.tcp.len(),
+        "instances": table.instances().len(),
+        "ports": ports.open,
+        "failedPorts": failed.collect::<Vec<_>>(),
+        "clashes": table.clashes.iter().map(ToString::to_string).collect::<Vec<_>>(),
+    });
+    (routes.routing.is_some(), status.to_string().into_bytes())
 }

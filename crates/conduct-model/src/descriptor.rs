@@ -1,135 +1,287 @@
-//! A bundle as its `bundle.conf` describes it, every key in the type that it has to have.
+//! A bundle as its `bundle.conf` describes it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::borrow::Borrow;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
-
-use crate::annotations::Annotations;
+use crate::acl::Acl;
 use crate::check::{Check, Liveness};
-use crate::endpoint::{ChoiceError, Endpoint, choice};
-use crate::name::{
-    BundleName, CompatibilityVersion, ComponentName, EndpointName, EnvName, FormatVersion,
-    MountPoint, Tag, VolumeName,
+use crate::choices::{BindProtocol, FileSystemType, OnQuarantine};
+use crate::names::{
+    BundleName, CompatibilityVersion, ComponentName, EndpointName, FormatVersion, MountPoint,
+    ServiceName, Tag, VolumeName, text_type,
 };
-use crate::word::Word;
-use crate::{Resources, Roles, Span, System};
+use crate::{Resources, Roles, SecretUse, Span, System};
 
-/// What a bundle is, needs and offers.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Descriptor {
-    /// The version of the descriptor's format.
+    /// Of the descriptor's format.
     pub version: FormatVersion,
-    /// What people call it.
     pub name: BundleName,
-    /// Which releases of it may stand in for each other.
     pub compatibility_version: CompatibilityVersion,
-    /// Whose instances start one after the other and seed each other.
     pub system: System,
-    /// What a node must have left to take an instance.
+    /// What a node must have free for an instance.
     pub resources: Resources,
-    /// What a node must be for.
     pub roles: Roles,
-    /// What people tell it from other releases by, in their order.
     pub tags: Vec<Tag>,
-    /// What it carries for others.
     pub annotations: Annotations,
-    /// Its parts; at least one.
+    /// At least one.
     pub components: BTreeMap<ComponentName, Component>,
-    /// Whether two instances must never run at once, not even while the cluster is cut in two.
+    /// Whether two instances must never run at the same time, even while the cluster is partitioned.
     pub exclusive: bool,
-    /// What becomes of instances on a node that the cluster has lost.
     pub on_quarantine: OnQuarantine,
-    /// How many instances may share a node.
+    /// Instances on one node.
     pub max_per_node: NonZeroU32,
-    /// How long an instance may take to end before it is killed; none is what the node says.
+    /// How long an instance may take to end before it is killed. None is the node's default.
     pub stop_grace: Option<Span>,
-    /// How long an instance may take to signal its start; none is what the node says.
+    /// How long an instance may take to signal its start. None is the node's default.
     pub start_timeout: Option<Span>,
-    /// Variables whose values come from elsewhere and are never written into a bundle.
-    pub secrets: BTreeSet<EnvName>,
+    pub secrets: Vec<SecretUse>,
 }
 
-/// A part of a bundle: one process, or one container.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// One process or container of a bundle.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Component {
-    /// For people.
     pub description: String,
-    /// What its folder holds, and so how it is run.
     pub file_system_type: FileSystemType,
-    /// What to run; nothing means what its image says.
+    /// If it is empty, the image says what to run.
     pub start_command: Vec<Word>,
-    /// What it listens on.
     pub endpoints: BTreeMap<EndpointName, Endpoint>,
-    /// What it keeps on its host.
     pub volumes: BTreeMap<VolumeName, MountPoint>,
-    /// What its command checks, if the command is `check`.
+    /// If the start command is `check`.
     pub check: Option<Check>,
 }
 
-/// What is in a component's folder.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum FileSystemType {
-    /// Files of a process on the host.
-    Universal,
-    /// An OCI image.
-    OciImage,
-    /// An OCI runtime bundle: `config.json` and a root file system.
-    OciBundle,
-    /// A `Dockerfile` and what it needs.
-    Docker,
+/// Something that a component listens on.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Endpoint {
+    pub bind_protocol: BindProtocol,
+    /// 0 if the node assigns a port.
+    pub bind_port: u16,
+    /// None hides the endpoint from the service locator.
+    pub service_name: Option<ServiceName>,
+    /// Callers outside of the cluster reach only endpoints with ACLs.
+    pub acls: Vec<Acl>,
 }
-
-/// What becomes of instances on a node that cannot reach a majority.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-pub enum OnQuarantine {
-    /// They are stopped before the majority's replacements count on it.
-    #[default]
-    Stop,
-    /// They go on, and for a while there may be more of them than wished.
-    Keep,
-}
-
-choice!(FileSystemType {
-    Universal = "universal",
-    OciImage = "oci-image",
-    OciBundle = "oci-bundle",
-    Docker = "docker",
-});
-choice!(OnQuarantine { Stop = "stop", Keep = "keep" });
 
 impl Descriptor {
-    /// Instances on one node, unless the descriptor says more.
     pub const MAX_PER_NODE_DEFAULT: NonZeroU32 = NonZeroU32::MIN;
 
-    /// All endpoints. No two have the same name, whichever component they belong to.
+    /// The endpoints of all components. No two have the same name.
     pub fn endpoints(&self) -> impl Iterator<Item = (&EndpointName, &Endpoint)> {
-        self.components
-            .values()
-            .flat_map(|component| &component.endpoints)
+        self.components.values().flat_map(|component| &component.endpoints)
     }
 
-    /// The endpoint with this name.
-    pub fn endpoint(&self, name: &str) -> Option<&Endpoint> {
-        self.components
-            .values()
-            .find_map(|component| component.endpoints.get(name))
-    }
-
-    /// The components whose end is the end of an instance: all but checks.
+    /// The components that an instance consists of: all but checks.
     pub fn main_components(&self) -> impl Iterator<Item = (&ComponentName, &Component)> {
-        self.components
-            .iter()
-            .filter(|(_, component)| component.check.is_none())
+        self.components.iter().filter(|(_, component)| component.check.is_none())
     }
 
-    /// The checks that go on once an instance has started.
+    /// The checks that go on after the start.
     pub fn liveness(&self) -> impl Iterator<Item = (&ComponentName, &Check, &Liveness)> {
         self.components.iter().filter_map(|(name, component)| {
             let check = component.check.as_ref()?;
             Some((name, check, check.liveness.as_ref()?))
         })
+    }
+}
+
+/// Values that a descriptor carries for others. Dots in a name nest.
+pub type Annotations = BTreeMap<String, Annotation>;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Annotation {
+    Null,
+    Bool(bool),
+    /// As it was written.
+    Number(String),
+    Text(String),
+    List(Vec<Annotation>),
+    Map(Annotations),
+}
+
+impl Annotation {
+    pub fn as_text(&self) -> Option<&str> {
+        match self {
+            Annotation::Text(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    /// `path` has a name for each level: `com`, `example`, `team`.
+    pub fn find<'a>(annotations: &'a Annotations, path: &[&str]) -> Option<&'a Annotation> {
+        let (first, rest) = path.split_first()?;
+        let found = annotations.get(*first)?;
+        match found {
+            _ if rest.is_empty() => Some(found),
+            Annotation::Map(inner) => Annotation::find(inner, rest),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CommandWordError {
+    #[error("a word of a command cannot hold the control character {0:?}")]
+    Control(char),
+    #[error("a word of a command has at most {max} bytes, this has {0}", max = Word::BYTES_MAX)]
+    Long(usize),
+    #[error("the command that begins with $( has no end")]
+    Unclosed,
+    #[error("only a variable's name can stand between ${{ and }}")]
+    Braces,
+}
+
+text_type!(
+    /// A word of a start command. Only `$VAR`, `${VAR}` and `$(command)` have a meaning; spaces,
+    /// quotes, braces and all else stand for themselves.
+    Word, CommandWordError, |text| {
+        if let Some(control) = text.chars().find(|c| c.is_control()) {
+            return Err(CommandWordError::Control(control));
+        }
+        if text.len() > Word::BYTES_MAX {
+            return Err(CommandWordError::Long(text.len()));
+        }
+        let mut rest = text;
+        while !rest.is_empty() {
+            (_, rest) = next_part(rest)?;
+        }
+        Ok(())
+    }
+);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Part<'a> {
+    Text(&'a str),
+    /// The value of this variable, as one piece.
+    Variable(&'a str),
+    /// The output of this command of bash.
+    Command(&'a str),
+}
+
+impl Word {
+    pub const BYTES_MAX: usize = 8192;
+
+    /// A script has to quote texts and variables, and has nothing to quote in commands.
+    pub fn parts(&self) -> impl Iterator<Item = Part<'_>> {
+        let mut rest = self.as_str();
+        std::iter::from_fn(move || {
+            let (part, behind) = next_part(rest).ok().filter(|_| !rest.is_empty())?;
+            rest = behind;
+            Some(part)
+        })
+    }
+
+    /// Whether it has neither variables nor commands.
+    pub fn is_plain(&self) -> bool {
+        self.parts().all(|part| matches!(part, Part::Text(_)))
+    }
+}
+
+/// Takes the first part off a text.
+fn next_part(text: &str) -> Result<(Part<'_>, &str), CommandWordError> {
+    if let Some(command) = text.strip_prefix("$(") {
+        let end = command_end(command).ok_or(CommandWordError::Unclosed)?;
+        return Ok((Part::Command(&command[..end]), &command[end + 1..]));
+    }
+    if let Some(braced) = text.strip_prefix("${") {
+        let end = name_end(braced);
+        let behind = braced[end..].strip_prefix('}').filter(|_| end > 0);
+        return Ok((Part::Variable(&braced[..end]), behind.ok_or(CommandWordError::Braces)?));
+    }
+    if let Some(name) = text.strip_prefix('$') {
+        let end = name_end(name);
+        if end > 0 {
+            return Ok((Part::Variable(&name[..end]), &name[end..]));
+        }
+    }
+    // A dollar that begins nothing is text, as is all up to the next dollar.
+    let next_dollar = text.char_indices().skip(1).find(|(_, c)| *c == '$');
+    let (part, behind) = text.split_at(next_dollar.map_or(text.len(), |(at, _)| at));
+    Ok((Part::Text(part), behind))
+}
+
+/// The length of the variable's name that a text begins with.
+fn name_end(text: &str) -> usize {
+    if text.starts_with(|c: char| c.is_ascii_digit()) {
+        return 0;
+    }
+    text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len())
+}
+
+/// Where the parenthesis is that closes a command, behind quotes and inner parentheses.
+fn command_end(text: &str) -> Option<usize> {
+    let mut depth = 0;
+    let mut quote = None;
+    let mut chars = text.char_indices();
+    while let Some((at, c)) = chars.next() {
+        match (quote, c) {
+            (Some(open), _) if c == open => quote = None,
+            (Some('"') | None, '\\') => {
+                chars.next();
+            }
+            (None, '\'' | '"') => quote = Some(c),
+            (None, '(') => depth += 1,
+            (None, ')') if depth == 0 => return Some(at),
+            (None, ')') => depth -= 1,
+            (Some(_) | None, _) => {}
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_nested_annotation_is_found_by_its_names() {
+        let inner = Annotations::from([("team".to_owned(), Annotation::Text("shop".to_owned()))]);
+        let all = Annotations::from([("com".to_owned(), Annotation::Map(inner))]);
+        let found = Annotation::find(&all, &["com", "team"]).unwrap();
+        assert_eq!(found.as_text(), Some("shop"));
+        assert_eq!(Annotation::find(&all, &["com", "team", "x"]), None);
+        assert_eq!(Annotation::find(&all, &[]), None);
+    }
+
+    fn parts(text: &str) -> Vec<Part<'static>> {
+        let word: Word = text.parse().unwrap();
+        Box::leak(Box::new(word)).parts().collect()
+    }
+
+    #[test]
+    fn only_variables_and_commands_mean_anything() {
+        assert_eq!(parts("-Dx={a b}\"';|&"), [Part::Text("-Dx={a b}\"';|&")]);
+        assert_eq!(
+            parts("http://$WEB_BIND_IP:${WEB_BIND_PORT}/x"),
+            [
+                Part::Text("http://"),
+                Part::Variable("WEB_BIND_IP"),
+                Part::Text(":"),
+                Part::Variable("WEB_BIND_PORT"),
+                Part::Text("/x"),
+            ]
+        );
+        assert_eq!(
+            parts("a$(echo \")\" (b) '(')c"),
+            [Part::Text("a"), Part::Command("echo \")\" (b) '('"), Part::Text("c")]
+        );
+        assert_eq!(parts("$5$$?"), [Part::Text("$5"), Part::Text("$"), Part::Text("$?")]);
+        assert_eq!(parts("ä$A"), [Part::Text("ä"), Part::Variable("A")]);
+        assert_eq!(parts(""), []);
+    }
+
+    #[test]
+    fn what_no_shell_could_finish_is_refused() {
+        let refused = |text: &str| text.parse::<Word>().unwrap_err();
+        assert_eq!(refused("a\nb"), CommandWordError::Control('\n'));
+        assert_eq!(refused("a\0"), CommandWordError::Control('\0'));
+        assert_eq!(refused("$(echo"), CommandWordError::Unclosed);
+        assert_eq!(refused("$(echo \")"), CommandWordError::Unclosed);
+        assert_eq!(refused("${A:-$(rm -rf /)}"), CommandWordError::Braces);
+        assert_eq!(refused("${}"), CommandWordError::Braces);
+        assert_eq!(refused(&"x".repeat(9000)), CommandWordError::Long(9000));
     }
 }

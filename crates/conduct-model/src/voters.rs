@@ -1,4 +1,4 @@
-//! Who counts for a majority, and when enough of them agree.
+//! Which nodes count for a quorum.
 
 use std::collections::BTreeSet;
 
@@ -6,36 +6,33 @@ use serde::{Deserialize, Serialize};
 
 use crate::NodeKey;
 
-/// The register of voters: every agreement of the cluster is counted over it. A later epoch
-/// replaces an earlier one.
+/// The nodes whose votes count. A later epoch replaces an earlier one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct Voters {
     /// Rises by one with each voter that is added or removed.
     pub epoch: u64,
-    /// The voters.
     pub keys: BTreeSet<NodeKey>,
 }
 
 impl Voters {
-    /// Whether this node's vote counts.
     pub fn contains(&self, node: &NodeKey) -> bool {
         self.keys.contains(node)
     }
 
-    /// Whether those who agree are a quorum: more than half of the voters, or exactly half with
-    /// the lowest id of them all. Whoever is no voter does not count, and nobody counts twice.
+    /// A quorum is more than half of the voters, or exactly half with the voter that has the lowest key.
+    /// Other nodes do not count.
     pub fn is_quorum<'a>(&self, agreeing: impl IntoIterator<Item = &'a NodeKey>) -> bool {
-        let agreeing: BTreeSet<&NodeKey> = agreeing
-            .into_iter()
-            .filter(|key| self.keys.contains(key))
-            .collect();
-        match (agreeing.len() * 2).cmp(&self.keys.len()) {
+        let agreeing: BTreeSet<&NodeKey> = agreeing.into_iter().collect();
+        self.is_quorum_of(|key| agreeing.contains(key))
+    }
+
+    /// As [`Voters::is_quorum`], where `agrees` says it of each voter.
+    pub fn is_quorum_of(&self, agrees: impl Fn(&NodeKey) -> bool) -> bool {
+        let agreeing = self.keys.iter().filter(|key| agrees(key)).count();
+        match (agreeing * 2).cmp(&self.keys.len()) {
             std::cmp::Ordering::Greater => true,
             std::cmp::Ordering::Less => false,
-            std::cmp::Ordering::Equal => self
-                .keys
-                .first()
-                .is_some_and(|lowest| agreeing.contains(lowest)),
+            std::cmp::Ordering::Equal => self.keys.first().is_some_and(agrees),
         }
     }
 }
@@ -46,20 +43,13 @@ mod tests {
     use crate::Digest;
 
     fn voters(count: u8) -> (Voters, Vec<NodeKey>) {
-        let keys: BTreeSet<NodeKey> = (0..count)
-            .map(|n| NodeKey::from_digest(Digest::of(&[n])))
-            .collect();
-        (
-            Voters {
-                epoch: 1,
-                keys: keys.clone(),
-            },
-            keys.into_iter().collect(),
-        )
+        let keys: BTreeSet<NodeKey> =
+            (0..count).map(|n| NodeKey::from_digest(Digest::of(&[n]))).collect();
+        (Voters { epoch: 1, keys: keys.clone() }, keys.into_iter().collect())
     }
 
     #[test]
-    fn two_sides_of_a_cut_are_never_both_a_quorum_and_of_two_sides_one_is() {
+    fn of_the_two_sides_of_a_partition_exactly_one_is_a_quorum() {
         for count in 1..=9_u8 {
             let (voters, keys) = voters(count);
             for side in 0..1_u32 << count {
@@ -73,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_and_repetitions_do_not_count() {
+    fn other_nodes_and_repetitions_do_not_count() {
         let (voters, keys) = voters(3);
         let stranger = NodeKey::from_digest(Digest::of(b"stranger"));
         assert!(!voters.is_quorum([&keys[0], &keys[0], &stranger]));

@@ -63,10 +63,7 @@ fn texts() -> impl Strategy<Value = String> {
 fn taken<T: FromStr + Display + Debug>(text: &str, never: &str) -> Option<T> {
     let value: T = text.parse().ok()?;
     assert_eq!(value.to_string(), text);
-    assert!(
-        !text.chars().any(|c| c.is_control() || never.contains(c)),
-        "{value:?}"
-    );
+    assert!(!text.chars().any(|c| c.is_control() || never.contains(c)), "{value:?}");
     Some(value)
 }
 

@@ -1,74 +1,68 @@
-//! What can go wrong between nodes, as far as someone would act on it.
+//! Why something could not be sent, received or proven, and why connections are closed.
 
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 
 use conduct_model::NodeKey;
+use quinn::VarInt;
 
-use crate::join::JoinRefusal;
-
-/// Why something could not be carried.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// The port is taken, or the address is not this machine's.
     #[error("could not open udp {address}")]
-    Bind {
-        /// What was asked for.
-        address: SocketAddr,
-        /// What the kernel said.
-        source: io::Error,
-    },
-    /// A key or certificate could not be made, read or signed.
-    #[error("could not {what}")]
-    Certificate {
-        /// What was tried.
-        what: &'static str,
-        /// What the library said.
-        source: rcgen::Error,
-    },
-    /// A key or certificate is there, and is not one.
-    #[error("{what} is not readable as PEM")]
-    Pem {
-        /// Which part of which file.
-        what: &'static str,
-    },
-    /// Keys and certificates that TLS cannot work with.
+    Bind { address: SocketAddr, source: io::Error },
+    #[error("could not {action}")]
+    Certificate { action: &'static str, source: rcgen::Error },
+    #[error("{subject} is not readable as PEM")]
+    Pem { subject: &'static str },
     #[error("the node's certificate cannot be used")]
     Tls(#[from] rustls::Error),
-    /// No answer, or one that broke off.
-    #[error("could not reach {address}: {why}")]
-    Unreachable {
-        /// Who was called.
-        address: SocketAddr,
-        /// How it ended, in words of the transport.
-        why: String,
-    },
-    /// What answers there was not made a node by the authority that the token names.
+    #[error("could not reach {address}: {reason}")]
+    Unreachable { address: SocketAddr, reason: String },
     #[error("{address} belongs to another cluster than the token")]
-    OtherCluster {
-        /// Who was called.
-        address: SocketAddr,
-    },
-    /// Somebody else answers at this address.
+    OtherCluster { address: SocketAddr },
     #[error("{address} is {actual:?}, not {expected:?}")]
-    Stranger {
-        /// Who was called.
-        address: SocketAddr,
-        /// Who should have answered.
-        expected: NodeKey,
-        /// Who did.
-        actual: NodeKey,
-    },
-    /// The node's address is not known.
+    WrongNode { address: SocketAddr, expected: NodeKey, actual: NodeKey },
     #[error("no address is known for {0:?}")]
-    Unknown(NodeKey),
-    /// The cluster does not want this node.
+    UnknownAddress(NodeKey),
+    #[error("{0:?} was removed from the cluster")]
+    Revoked(NodeKey),
     #[error("the cluster refused")]
     Refused(#[from] JoinRefusal),
-    /// The peer does not hold the archive, or not so much of it.
-    #[error("the peer does not hold this archive")]
+    /// The peer has no such archive, or a shorter one.
+    #[error("the peer does not have this archive")]
     NoArchive,
-    /// A peer that does not speak as agreed.
     #[error("the peer broke the protocol: {0}")]
     Protocol(&'static str),
 }
+
+impl NetError {
+    pub(crate) fn unreachable<E: Display>(address: SocketAddr) -> impl Fn(E) -> NetError {
+        move |reason| NetError::Unreachable { address, reason: reason.to_string() }
+    }
+}
+
+/// Why the cluster does not accept a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum JoinRefusal {
+    #[error("the join token is not known to this cluster")]
+    Unknown,
+    #[error("the join token has expired; make a new one with: conductd token")]
+    Expired,
+    #[error("the join token was used already; make a new one with: conductd token")]
+    Used,
+    #[error("too many tries from this address; wait a minute")]
+    TooManyTries,
+    #[error("this node is quarantined and accepts no new nodes; ask another one")]
+    Quarantined,
+    #[error("the certificate request is not acceptable")]
+    BadRequest,
+}
+
+/// Reasons for closing a connection that the peer can read.
+pub(crate) const DONE: VarInt = VarInt::from_u32(0);
+pub(crate) const NO_CERTIFICATE: VarInt = VarInt::from_u32(1);
+pub(crate) const WRONG_NODE: VarInt = VarInt::from_u32(2);
+pub(crate) const REPLACED: VarInt = VarInt::from_u32(3);
+pub(crate) const STUCK: VarInt = VarInt::from_u32(4);
+pub(crate) const REVOKED: VarInt = VarInt::from_u32(5);

@@ -1,35 +1,27 @@
 //! Sockets and TLS between nodes.
 //!
 //! One QUIC endpoint per node carries everything: datagrams (probes, gossip), frames on an ordered
-//! stream per peer (sync, commands), archives on connections of their own that yield to probes, and
-//! the one exchange that a stranger may have: joining with a token. The key of a certificate *is*
-//! the node, so whoever reads [`NetEvent::Datagram`] or [`NetEvent::Frame`] may trust `from`.
+//! stream per peer (sync, commands), requests, archives on connections of their own that yield to
+//! probes, and the one exchange that a machine without certificate may have: joining with a token.
+//! The key of a certificate *is* the node, so the `from` of a [`NetEvent`] is proven.
 //!
-//! This crate knows no meaning: bytes come in with a name on them and go out to a name.
+//! Bytes come in with the name of their sender and go out to a name. What they mean is decided by
+//! the callers.
 
-mod archive;
-mod authority;
-mod endpoint;
+mod archives;
 mod error;
-mod filter;
-mod ground;
-mod hint;
 mod identity;
 mod join;
-mod links;
-mod pace;
-mod questions;
+mod net;
+mod socket;
 mod tls;
-mod token;
-mod validity;
 
-pub use archive::{ArchiveReader, ArchiveSource, Offer};
-pub use authority::Authority;
-pub use endpoint::{Config, Counters, LinkNews, Net, NetEvent};
-pub use error::NetError;
-pub use hint::Hint;
-pub use identity::{Identity, IdentityRequest};
-pub use join::{JoinDesk, JoinRefusal, Welcome, join};
-pub use questions::Answers;
-pub use token::{JoinToken, TokenError};
-pub use validity::Validity;
+use std::pin::Pin;
+
+pub use archives::{ArchiveBytes, ArchiveReader, ArchiveSource};
+pub use error::{JoinRefusal, NetError};
+pub use identity::{Authority, CertificateRequest, Identity, Validity, is_core};
+pub use join::{JoinHandler, JoinToken, TokenError, Welcome, join};
+pub use net::{Config, LinkState, Net, NetEvent, RequestHandler};
+
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

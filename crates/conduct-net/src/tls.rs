@@ -1,72 +1,54 @@
-//! What TLS is asked to insist on.
+//! The configurations of QUIC and TLS.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_model::Digest;
+use conduct_tls::{provider, roots};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig, TransportConfig, VarInt};
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
-use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 use crate::error::NetError;
-use crate::identity::{Identity, NODE_NAME};
+use crate::identity::{Identity, unusable};
 
-/// Probes, gossip, frames.
+/// Protocols, as the client names them in the handshake.
 pub(crate) const NODE: &[u8] = b"conduct-node/1";
-/// Archives, on connections of their own.
 pub(crate) const ARCHIVE: &[u8] = b"conduct-archive/1";
-/// The one thing that may be asked without a certificate.
+/// The only one that needs no certificate.
 pub(crate) const JOIN: &[u8] = b"conduct-join/1";
 
-/// A connection on which nothing at all is heard for so long is gone.
-const IDLE: Duration = Duration::from_secs(20);
+const IDLE_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// Keeps standing connections warm when probes come seldom. Whoever called sees to it, so that an
-/// idle cluster does not spend its bytes on both ends of every connection.
-const KEEP_ALIVE: Duration = Duration::from_secs(8);
+/// Keeps a connection open when probes come seldom. Only the client sends them: one end is enough.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(8);
 
-/// What a round trip is taken for before one was seen. A lost hello is said again after three times
-/// this, so that a peer that is back is heard of soon.
+/// The round trip that is assumed before the first was measured. A lost first packet is repeated
+/// after three times this, so that a peer that is back is connected soon.
 const FIRST_ROUND_TRIP: Duration = Duration::from_millis(100);
 
-/// Streams that a peer may have open towards us on one connection.
 const PEER_STREAMS_MAX: u32 = 8;
 
-/// Unread bytes that a peer may make us hold on one stream, and on one connection.
+/// Unread bytes that a peer may make this node keep on one stream, and on one connection.
 const STREAM_WINDOW_BYTES_MAX: u32 = 512 * 1024;
 const WINDOW_BYTES_MAX: u32 = 1024 * 1024;
 
-/// Unsent datagrams wait in so many bytes; older ones are dropped for newer ones.
+/// Unsent datagrams beyond this make room for newer ones.
 const DATAGRAM_BUFFER_BYTES_MAX: usize = 64 * 1024;
 
-/// The least that every path must carry. Packets are planned for it from the first one on.
+/// What every path has to carry.
 const MTU_BYTES: u16 = 1280;
 
-/// The most that is tried: where paths carry more than frames of 1500 bytes do, and so on one machine,
-/// archives cost a fraction. Ten packets are sent at once, as what UDP takes for one of 64 KiB.
+/// The largest packet that is tried. On one machine, and where paths carry more than 1500 bytes,
+/// archives cost a fraction. Ten packets are sent at once, which UDP takes as one of 64 KiB.
 pub(crate) const MTU_BYTES_MAX: u16 = 6500;
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
-fn roots(authority: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, NetError> {
-    let mut roots = RootCertStore::empty();
-    roots.add(authority.clone())?;
-    Ok(Arc::new(roots))
-}
 
 fn transport(keep_alive: Option<Duration>) -> Arc<TransportConfig> {
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(MTU_BYTES_MAX);
     let mut transport = TransportConfig::default();
     transport
-        .max_idle_timeout(IdleTimeout::try_from(IDLE).ok())
+        .max_idle_timeout(IdleTimeout::try_from(IDLE_TIME_MAX).ok())
         .keep_alive_interval(keep_alive)
         .initial_rtt(FIRST_ROUND_TRIP)
         .max_concurrent_bidi_streams(VarInt::from_u32(PEER_STREAMS_MAX))
@@ -82,151 +64,63 @@ fn transport(keep_alive: Option<Duration>) -> Arc<TransportConfig> {
     Arc::new(transport)
 }
 
-/// Whether peers would accept this certificate now.
-pub(crate) fn accept(
-    certificate: &CertificateDer<'_>,
-    authority: &CertificateDer<'static>,
-) -> Result<(), NetError> {
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots(authority)?, provider())
-        .build()
-        .map_err(|error| rustls::Error::General(error.to_string()))?;
-    let name = ServerName::try_from(NODE_NAME)
-        .map_err(|error| rustls::Error::General(error.to_string()))?;
-    verifier.verify_server_cert(certificate, &[], &name, &[], UnixTime::now())?;
-    Ok(())
-}
-
-/// What a node answers with. Clients without certificate get through the handshake, because
-/// joiners have none; all but joining is closed to them right after it.
+/// Clients without a certificate pass the handshake, because joiners have none. Every other protocol
+/// is closed to them right after it.
 pub(crate) fn server(identity: &Identity) -> Result<ServerConfig, NetError> {
-    let verifier =
+    let clients =
         WebPkiClientVerifier::builder_with_provider(roots(identity.authority())?, provider())
             .allow_unauthenticated()
             .build()
-            .map_err(|error| rustls::Error::General(error.to_string()))?;
+            .map_err(unusable)?;
     let mut tls = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(identity.chain(), identity.key())?;
+        .with_client_cert_verifier(clients)
+        .with_single_cert(identity.chain(), identity.private_key())?;
     tls.alpn_protocols = vec![NODE.to_vec(), ARCHIVE.to_vec(), JOIN.to_vec()];
-    let quic = QuicServerConfig::try_from(tls)
-        .map_err(|error| rustls::Error::General(error.to_string()))?;
+    let quic = QuicServerConfig::try_from(tls).map_err(unusable)?;
     let mut config = ServerConfig::with_crypto(Arc::new(quic));
     config.transport_config(transport(None));
     Ok(config)
 }
 
-/// What a member calls other members with.
+/// How a member connects to other members.
 pub(crate) struct Clients {
-    /// For as long as there is something to say.
     pub(crate) node: ClientConfig,
-    /// For a connection that stands.
-    pub(crate) standing: ClientConfig,
-    /// For archives.
+    /// For connections that stay open without traffic.
+    pub(crate) kept: ClientConfig,
     pub(crate) archive: ClientConfig,
 }
 
 impl Clients {
-    pub(crate) fn of(identity: &Identity) -> Result<Clients, NetError> {
+    pub(crate) fn new(identity: &Identity) -> Result<Clients, NetError> {
+        let client = |protocol: &[u8], keep_alive| {
+            let tls = rustls::ClientConfig::builder_with_provider(provider())
+                .with_protocol_versions(&[&rustls::version::TLS13])?
+                .with_root_certificates(roots(identity.authority())?)
+                .with_client_auth_cert(identity.chain(), identity.private_key())?;
+            quic_client(tls, protocol, keep_alive)
+        };
         Ok(Clients {
-            node: member(identity, NODE, None)?,
-            standing: member(identity, NODE, Some(KEEP_ALIVE))?,
-            archive: member(identity, ARCHIVE, None)?,
+            node: client(NODE, None)?,
+            kept: client(NODE, Some(KEEP_ALIVE_INTERVAL))?,
+            archive: client(ARCHIVE, None)?,
         })
     }
 }
 
-fn member(
-    identity: &Identity,
-    protocol: &[u8],
-    keep_alive: Option<Duration>,
-) -> Result<ClientConfig, NetError> {
-    let mut tls = rustls::ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_root_certificates(roots(identity.authority())?)
-        .with_client_auth_cert(identity.chain(), identity.key())?;
-    tls.alpn_protocols = vec![protocol.to_vec()];
-    quic_client(tls, keep_alive)
-}
-
-/// What a joiner calls a member with: it trusts the one authority that its token names.
+/// How a machine without certificate connects to a member of the cluster with this authority.
 pub(crate) fn joiner(authority: Digest) -> Result<ClientConfig, NetError> {
-    let verifier = Arc::new(NamedAuthority {
-        authority,
-        provider: provider(),
-    });
-    let mut tls = rustls::ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_no_client_auth();
-    tls.alpn_protocols = vec![JOIN.to_vec()];
-    quic_client(tls, None)
+    quic_client(conduct_tls::client_config(authority)?, JOIN, None)
 }
 
 fn quic_client(
-    tls: rustls::ClientConfig,
+    mut tls: rustls::ClientConfig,
+    protocol: &[u8],
     keep_alive: Option<Duration>,
 ) -> Result<ClientConfig, NetError> {
-    let quic = QuicClientConfig::try_from(tls)
-        .map_err(|error| rustls::Error::General(error.to_string()))?;
+    tls.alpn_protocols = vec![protocol.to_vec()];
+    let quic = QuicClientConfig::try_from(tls).map_err(unusable)?;
     let mut config = ClientConfig::new(Arc::new(quic));
     config.transport_config(transport(keep_alive));
     Ok(config)
-}
-
-/// Accepts a server whose chain ends in the authority with this digest, and no other.
-#[derive(Debug)]
-struct NamedAuthority {
-    authority: Digest,
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for NamedAuthority {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let named = intermediates
-            .iter()
-            .find(|shown| Digest::of(shown) == self.authority);
-        let authority = named.ok_or(CertificateError::UnknownIssuer)?;
-        let mut roots = RootCertStore::empty();
-        roots.add(authority.clone().into_owned())?;
-        let provider = Arc::clone(&self.provider);
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
-            .build()
-            .map_err(|error| rustls::Error::General(error.to_string()))?
-            .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, certificate, signature, known)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, known)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
-            .signature_verification_algorithms
-            .supported_schemes()
-    }
 }

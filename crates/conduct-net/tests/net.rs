@@ -1,56 +1,50 @@
 //! Real endpoints on loopback.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc as blocking};
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use conduct_model::{Digest, NodeKey, Span, Wall};
 use conduct_net::{
-    Answers, ArchiveSource, Authority, Config, Hint, Identity, IdentityRequest, JoinDesk,
-    JoinRefusal, JoinToken, LinkNews, Net, NetError, NetEvent, Offer, Welcome, join,
+    ArchiveBytes, ArchiveSource, Authority, BoxFuture, CertificateRequest, Config, Identity,
+    JoinHandler, JoinRefusal, JoinToken, LinkState, Net, NetError, NetEvent, RequestHandler,
+    Welcome, join,
 };
+use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Holds one archive in memory.
-struct Archives(Vec<u8>);
+/// Has one archive, in memory.
+struct Archive(Vec<u8>);
 
-impl ArchiveSource for Archives {
+impl ArchiveSource for Archive {
     fn open(
         &self,
         archive: Digest,
         offset: u64,
-    ) -> Pin<Box<dyn Future<Output = io::Result<Option<Offer>>> + Send + '_>> {
-        let held = archive == Digest::of(&self.0) && offset <= self.0.len() as u64;
-        let rest = self.0[(offset as usize).min(self.0.len())..].to_vec();
-        let length_bytes = self.0.len() as u64;
-        Box::pin(async move {
-            Ok(held.then(|| Offer {
-                length_bytes: Some(length_bytes),
-                bytes: Box::pin(io::Cursor::new(rest)),
-            }))
-        })
+    ) -> BoxFuture<'_, io::Result<Option<ArchiveBytes>>> {
+        let rest = self.0.get(offset as usize..).map(<[u8]>::to_vec);
+        let rest = rest.filter(|_| archive == Digest::of(&self.0));
+        Box::pin(
+            async move { Ok(rest.map(|rest| Box::pin(io::Cursor::new(rest)) as ArchiveBytes)) },
+        )
     }
 }
 
-/// Answers with who asked and what.
+/// Responds with the sender and the request.
 struct Echo;
 
-impl Answers for Echo {
-    fn answer(
-        &self,
-        from: NodeKey,
-        question: Bytes,
-    ) -> Pin<Box<dyn Future<Output = Bytes> + Send + '_>> {
-        let answer = [from.short().as_bytes(), b" asked ", &question].concat();
-        Box::pin(async move { Bytes::from(answer) })
+impl RequestHandler for Echo {
+    fn respond(&self, from: NodeKey, request: Bytes) -> BoxFuture<'_, Bytes> {
+        let response = [from.short().as_bytes(), b" sent ", &request].concat();
+        Box::pin(async move { Bytes::from(response) })
     }
 }
 
@@ -61,39 +55,41 @@ struct Node {
     events: mpsc::Receiver<NetEvent>,
 }
 
-fn start(authority: &Authority, archive: &[u8], desk: Option<Arc<dyn JoinDesk>>) -> Node {
-    let identity = authority.make_node().expect("a node can be made");
-    start_as(identity, archive, desk)
+fn localhost() -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], 0))
 }
 
-fn start_as(identity: Identity, archive: &[u8], desk: Option<Arc<dyn JoinDesk>>) -> Node {
-    let key = identity.node();
-    let (sender, events) = mpsc::channel(1024);
-    let config = Config {
-        bind: "127.0.0.1:0".parse().expect("an address"),
+fn config(identity: Identity) -> Config {
+    Config {
+        bind: localhost(),
         identity,
-        archives: Arc::new(Archives(archive.to_vec())),
-        desk,
-        answers: Some(Arc::new(Echo)),
-        packets: Handle::current(),
-    };
+        revoked: BTreeSet::new(),
+        archives: Arc::new(Archive(Vec::new())),
+        join_handler: None,
+        request_handler: Arc::new(Echo),
+        packet_runtime: Handle::current(),
+    }
+}
+
+fn start(authority: &Authority) -> Node {
+    start_with(config(authority.create_node().expect("a node")))
+}
+
+fn start_with(config: Config) -> Node {
+    let key = config.identity.node();
+    let (sender, events) = mpsc::channel(1024);
     let net = Net::open(config, sender).expect("the endpoint opens");
     let address = net.address().expect("it has an address");
-    Node {
-        net,
-        key,
-        address,
-        events,
-    }
+    Node { net, key, address, events }
 }
 
 impl Node {
     fn keep(&self, peer: &Node) {
-        self.net.found(peer.key, peer.address);
+        self.net.set_address(peer.key, peer.address);
         self.net.keep(peer.key);
     }
 
-    /// Waits for the first event that `wanted` turns into something.
+    /// Waits for the first event from which `wanted` makes something.
     async fn wait<T>(&mut self, wanted: impl Fn(&NetEvent) -> Option<T>) -> T {
         let found = async {
             loop {
@@ -103,15 +99,19 @@ impl Node {
                 }
             }
         };
-        timeout(PATIENCE, found).await.expect("it happens in time")
+        timeout(TIME_MAX, found).await.expect("it happens in time")
     }
 
-    async fn wait_link(&mut self, with: NodeKey, what: fn(&LinkNews) -> bool) {
+    async fn wait_link(&mut self, with: NodeKey, is_wanted: impl Fn(&LinkState) -> bool) {
         self.wait(|event| match event {
-            NetEvent::Link { peer, news } if *peer == with && what(news) => Some(()),
+            NetEvent::Link { peer, state } if *peer == with && is_wanted(state) => Some(()),
             _ => None,
         })
         .await;
+    }
+
+    async fn wait_connected(&mut self, with: NodeKey) {
+        self.wait_link(with, |state| matches!(state, LinkState::Connected(_))).await;
     }
 
     async fn wait_frame(&mut self) -> (NodeKey, Bytes) {
@@ -131,40 +131,35 @@ impl Node {
     }
 }
 
-fn is_connected(news: &LinkNews) -> bool {
-    matches!(news, LinkNews::Connected(_))
-}
-
-fn is_lost(news: &LinkNews) -> bool {
-    matches!(news, LinkNews::Lost)
+async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
+    let wait = async {
+        while !condition().await {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(TIME_MAX, wait).await.expect("it happens in time");
 }
 
 #[tokio::test]
 async fn datagrams_and_frames_arrive_under_the_name_of_their_sender() {
-    let authority = Authority::make().unwrap();
-    let (mut one, mut two) = (start(&authority, b"", None), start(&authority, b"", None));
+    let authority = Authority::create().unwrap();
+    let (mut one, mut two) = (start(&authority), start(&authority));
     one.keep(&two);
-    one.wait_link(two.key, is_connected).await;
-    one.net.datagram(two.key, Bytes::from(vec![7; 1100]));
-    assert_eq!(
-        two.wait_datagram().await,
-        (one.key, Bytes::from(vec![7; 1100]))
-    );
-    // The other direction needs no call: the link serves both.
-    two.net.frame(one.key, Bytes::from_static(b"back"));
-    assert_eq!(
-        one.wait_frame().await,
-        (two.key, Bytes::from_static(b"back"))
-    );
+    one.wait_connected(two.key).await;
+    one.net.send_datagram(two.key, Bytes::from(vec![7; 1100]));
+    assert_eq!(two.wait_datagram().await, (one.key, Bytes::from(vec![7; 1100])));
+    // The link serves both directions.
+    two.net.send_frame(one.key, Bytes::from_static(b"back"));
+    assert_eq!(one.wait_frame().await, (two.key, Bytes::from_static(b"back")));
 }
 
 #[tokio::test]
-async fn a_frame_calls_the_peer_and_frames_keep_their_order() {
-    let authority = Authority::make().unwrap();
-    let (one, mut two) = (start(&authority, b"", None), start(&authority, b"", None));
-    one.net.found(two.key, two.address);
+async fn a_frame_connects_to_the_peer_and_frames_keep_their_order() {
+    let authority = Authority::create().unwrap();
+    let (one, mut two) = (start(&authority), start(&authority));
+    one.net.set_address(two.key, two.address);
     for number in 0..200u8 {
-        one.net.frame(two.key, Bytes::from(vec![number; 1000]));
+        one.net.send_frame(two.key, Bytes::from(vec![number; 1000]));
     }
     for number in 0..200u8 {
         assert_eq!(two.wait_frame().await.1[0], number);
@@ -172,11 +167,11 @@ async fn a_frame_calls_the_peer_and_frames_keep_their_order() {
 }
 
 #[tokio::test]
-async fn an_address_can_be_called_without_knowing_who_is_there() {
-    let authority = Authority::make().unwrap();
-    let (mut one, two) = (start(&authority, b"", None), start(&authority, b"", None));
+async fn an_address_can_be_dialled_without_knowing_which_node_is_there() {
+    let authority = Authority::create().unwrap();
+    let (mut one, two) = (start(&authority), start(&authority));
     one.net.dial(two.address);
-    one.wait_link(two.key, is_connected).await;
+    one.wait_connected(two.key).await;
 
     let nobody = "127.0.0.1:1".parse().unwrap();
     one.net.dial(nobody);
@@ -188,213 +183,197 @@ async fn an_address_can_be_called_without_knowing_who_is_there() {
 }
 
 #[tokio::test]
-async fn both_may_call_at_once_and_one_link_comes_of_it() {
-    let authority = Authority::make().unwrap();
-    let (mut one, mut two) = (start(&authority, b"", None), start(&authority, b"", None));
+async fn two_nodes_that_connect_to_each_other_at_once_have_one_link() {
+    let authority = Authority::create().unwrap();
+    let (mut one, mut two) = (start(&authority), start(&authority));
     one.keep(&two);
     two.keep(&one);
-    one.wait_link(two.key, is_connected).await;
-    two.wait_link(one.key, is_connected).await;
-    one.net.frame(two.key, Bytes::from_static(b"a"));
-    two.net.frame(one.key, Bytes::from_static(b"b"));
+    one.wait_connected(two.key).await;
+    two.wait_connected(one.key).await;
+    one.net.send_frame(two.key, Bytes::from_static(b"a"));
+    two.net.send_frame(one.key, Bytes::from_static(b"b"));
     assert_eq!(two.wait_frame().await.1, "a");
     assert_eq!(one.wait_frame().await.1, "b");
 }
 
 #[tokio::test]
-async fn a_node_of_another_cluster_gets_nothing_across() {
-    let (ours, theirs) = (Authority::make().unwrap(), Authority::make().unwrap());
-    let mut one = start(&ours, b"", None);
-    let stranger = start(&theirs, b"", None);
-    stranger.keep(&one);
-    let refused = async {
-        while one
-            .net
-            .counters()
-            .handshakes_refused
-            .load(std::sync::atomic::Ordering::Relaxed)
-            == 0
-        {
-            tokio::task::yield_now().await;
-        }
-    };
-    timeout(PATIENCE, refused)
-        .await
-        .expect("the handshake is refused");
-    assert!(one.events.try_recv().is_err(), "a stranger became an event");
+async fn a_node_of_another_cluster_is_refused() {
+    let mut one = start(&Authority::create().unwrap());
+    let stranger = start(&Authority::create().unwrap());
+    stranger.net.set_address(one.key, one.address);
+    let refused = stranger.net.request(one.key, Bytes::from_static(b"hello")).await;
+    assert!(matches!(refused, Err(NetError::Unreachable { .. })), "{refused:?}");
+    assert!(one.events.try_recv().is_err(), "a stranger caused an event");
 }
 
 #[tokio::test]
-async fn a_node_that_is_not_who_was_called_is_not_talked_to() {
-    let authority = Authority::make().unwrap();
-    let (one, two) = (start(&authority, b"", None), start(&authority, b"", None));
-    let expected = authority.make_node().unwrap().node();
-    one.net.found(expected, two.address);
+async fn another_node_at_the_address_of_a_peer_is_refused() {
+    let authority = Authority::create().unwrap();
+    let (one, two) = (start(&authority), start(&authority));
+    let expected = authority.create_node().unwrap().node();
+    one.net.set_address(expected, two.address);
     let refused = one.net.fetch(expected, Digest::of(b""), 0).await.err();
-    assert!(matches!(refused, Some(NetError::Stranger { actual, .. }) if actual == two.key));
+    assert!(matches!(refused, Some(NetError::WrongNode { actual, .. }) if actual == two.key));
 }
 
 #[tokio::test]
-async fn a_peer_that_closes_is_lost_and_called_again_when_it_is_back() {
-    let authority = Authority::make().unwrap();
-    let (mut one, two) = (start(&authority, b"", None), start(&authority, b"", None));
+async fn unfinished_handshakes_keep_no_node_out() {
+    let authority = Authority::create().unwrap();
+    let (mut one, two) = (start(&authority), start(&authority));
+    // The first packets of many joiners, who never get an answer.
+    let collector = UdpSocket::bind(localhost()).await.unwrap();
+    let address = collector.local_addr().unwrap();
+    let mut joiners = JoinSet::new();
+    for _ in 0..100 {
+        joiners.spawn(async move { join(localhost(), address, &token(b"any"), b"").await.err() });
+    }
+    let mut packets = BTreeMap::new();
+    while packets.len() < 100 {
+        let mut packet = vec![0; 2048];
+        let (length, from) = collector.recv_from(&mut packet).await.unwrap();
+        packet.truncate(length);
+        packets.insert(from, packet);
+    }
+    for packet in packets.values() {
+        collector.send_to(packet, two.address).await.unwrap();
+    }
+
+    one.net.dial(two.address);
+    let is_connected = |event: &NetEvent| match event {
+        NetEvent::DialFailed { .. } => Some(false),
+        NetEvent::Link { state, .. } => Some(matches!(state, LinkState::Connected(_))),
+        _ => None,
+    };
+    assert!(one.wait(is_connected).await);
+}
+
+#[tokio::test]
+async fn a_peer_that_closes_is_lost_and_connected_again() {
+    let authority = Authority::create().unwrap();
+    let (mut one, two) = (start(&authority), start(&authority));
     one.keep(&two);
-    one.wait_link(two.key, is_connected).await;
+    one.wait_connected(two.key).await;
     two.net.close().await;
-    one.wait_link(two.key, is_lost).await;
-    one.wait_link(two.key, |news| *news == LinkNews::Connecting)
-        .await;
+    let is = |wanted| move |state: &LinkState| *state == wanted;
+    one.wait_link(two.key, is(LinkState::Lost)).await;
+    one.wait_link(two.key, is(LinkState::Connecting)).await;
 }
 
 #[tokio::test]
-async fn what_is_said_last_arrives_before_the_goodbye() {
-    let authority = Authority::make().unwrap();
+async fn the_last_frames_arrive_before_a_node_closes() {
+    let authority = Authority::create().unwrap();
     for _ in 0..10 {
-        let one = start(&authority, b"", None);
-        let mut other = start(&authority, b"", None);
+        let (one, mut other) = (start(&authority), start(&authority));
         one.keep(&other);
-        other.wait_link(one.key, is_connected).await;
-        let words: Vec<Bytes> = (0..100_u32)
-            .map(|n| Bytes::from(n.to_be_bytes().repeat(1_000)))
-            .collect();
-        for word in &words {
-            one.net.frame(other.key, word.clone());
+        other.wait_connected(one.key).await;
+        let frame = |number: u32| Bytes::from(number.to_be_bytes().repeat(1_000));
+        for number in 0..100 {
+            one.net.send_frame(other.key, frame(number));
         }
         one.net.close().await;
-        for word in &words {
-            let (from, bytes) = other.wait_frame().await;
-            assert_eq!((from, &bytes), (one.key, word));
+        for number in 0..100 {
+            assert_eq!(other.wait_frame().await, (one.key, frame(number)));
         }
-        other.wait_link(one.key, is_lost).await;
+        other.wait_link(one.key, |state| *state == LinkState::Lost).await;
     }
 }
 
 #[tokio::test]
-async fn an_archive_comes_from_any_offset_and_is_the_same_bytes() {
-    let authority = Authority::make().unwrap();
+async fn an_archive_is_read_from_any_offset() {
+    let authority = Authority::create().unwrap();
     let archive: Vec<u8> = (0..3_000_000u32).map(|number| (number / 7) as u8).collect();
-    let (one, two) = (
-        start(&authority, b"", None),
-        start(&authority, &archive, None),
-    );
-    one.net.found(two.key, two.address);
+    let one = start(&authority);
+    let two = start_with(Config {
+        archives: Arc::new(Archive(archive.clone())),
+        ..config(authority.create_node().unwrap())
+    });
+    one.net.set_address(two.key, two.address);
     for offset in [0, 1, 2_999_999, 3_000_000] {
         let digest = Digest::of(&archive);
-        let mut reader = one
-            .net
-            .fetch(two.key, digest, offset)
-            .await
-            .expect("it is there");
-        assert_eq!(reader.length_bytes, Some(archive.len() as u64));
-        let mut got = Vec::new();
-        while let Some(bytes) = reader.next().await.expect("it comes to its end") {
-            got.extend_from_slice(&bytes);
+        let mut reader = one.net.fetch(two.key, digest, offset).await.unwrap();
+        let mut read = Vec::new();
+        while let Some(bytes) = reader.next().await.unwrap() {
+            read.extend_from_slice(&bytes);
         }
-        assert!(got == archive[offset as usize..], "from offset {offset}");
+        assert!(read == archive[offset as usize..], "from offset {offset}");
     }
-    let missing = one
-        .net
-        .fetch(two.key, Digest::of(b"another"), 0)
-        .await
-        .err();
-    assert!(matches!(missing, Some(NetError::NoArchive)));
+    let missing = one.net.fetch(two.key, Digest::of(b"another"), 0).await;
+    assert!(matches!(missing, Err(NetError::NoArchive)));
 }
 
 #[tokio::test]
-async fn a_question_is_answered_with_or_without_a_standing_link() {
-    let authority = Authority::make().unwrap();
-    let (mut one, two) = (start(&authority, b"", None), start(&authority, b"", None));
-    one.net.found(two.key, two.address);
-    let expected = format!("{} asked what", one.key.short());
-    assert_eq!(
-        one.net
-            .ask(two.key, Bytes::from_static(b"what"))
-            .await
-            .unwrap(),
-        expected
-    );
+async fn a_request_is_answered_with_or_without_an_open_connection() {
+    let authority = Authority::create().unwrap();
+    let (mut one, two) = (start(&authority), start(&authority));
+    one.net.set_address(two.key, two.address);
+    let request = Bytes::from_static(b"this");
+    let expected = format!("{} sent this", one.key.short());
+    let response = one.net.request(two.key, request.clone()).await;
+    assert_eq!(response.unwrap(), expected);
     one.net.keep(two.key);
-    one.wait_link(two.key, is_connected).await;
-    assert_eq!(
-        one.net
-            .ask(two.key, Bytes::from_static(b"what"))
-            .await
-            .unwrap(),
-        expected
-    );
-    let nobody = authority.make_node().unwrap().node();
-    let unknown = one.net.ask(nobody, Bytes::from_static(b"what")).await;
-    assert!(matches!(unknown, Err(NetError::Unknown(key)) if key == nobody));
+    one.wait_connected(two.key).await;
+    let response = one.net.request(two.key, request.clone()).await;
+    assert_eq!(response.unwrap(), expected);
+    let nobody = authority.create_node().unwrap().node();
+    let response = one.net.request(nobody, request).await;
+    assert!(matches!(response, Err(NetError::UnknownAddress(key)) if key == nobody));
 }
 
 #[tokio::test]
-async fn a_cut_wire_carries_nothing_and_a_healed_one_does_again() {
-    let authority = Authority::make().unwrap();
-    let (mut one, mut two) = (start(&authority, b"", None), start(&authority, b"", None));
+async fn a_cut_drops_packets_until_it_is_healed() {
+    let authority = Authority::create().unwrap();
+    let (mut one, mut two) = (start(&authority), start(&authority));
     one.keep(&two);
-    one.wait_link(two.key, is_connected).await;
-    two.wait_link(one.key, is_connected).await;
+    one.wait_connected(two.key).await;
+    two.wait_connected(one.key).await;
     one.net.cut(BTreeSet::from([two.address]));
-    one.net.datagram(two.key, Bytes::from_static(b"lost"));
-    assert_eq!(one.net.ask_kernel(two.key).await, Hint::Silent);
-    let lost = async {
-        while one.net.packets_cut() == 0 {
-            tokio::task::yield_now().await;
-        }
-    };
-    timeout(PATIENCE, lost).await.expect("the datagram is lost");
+    one.net.send_datagram(two.key, Bytes::from_static(b"dropped"));
+    assert!(!one.net.is_port_closed(two.key).await);
+    wait_until(async || one.net.packets_cut() > 0).await;
     one.net.cut(BTreeSet::new());
-    one.net.datagram(two.key, Bytes::from_static(b"heard"));
-    // QUIC never sends a datagram again, so what was lost stays lost.
-    assert_eq!(two.wait_datagram().await.1, "heard");
+    one.net.send_datagram(two.key, Bytes::from_static(b"received"));
+    // QUIC never repeats a datagram.
+    assert_eq!(two.wait_datagram().await.1, "received");
 }
 
 #[tokio::test]
-async fn the_kernel_tells_a_closed_port_from_a_held_one() {
-    let authority = Authority::make().unwrap();
-    let (one, two) = (start(&authority, b"", None), start(&authority, b"", None));
-    one.net.found(two.key, two.address);
-    assert_eq!(one.net.ask_kernel(two.key).await, Hint::Silent);
+async fn the_port_of_a_daemon_that_has_ended_is_closed() {
+    let authority = Authority::create().unwrap();
+    let (one, two) = (start(&authority), start(&authority));
+    one.net.set_address(two.key, two.address);
+    assert!(!one.net.is_port_closed(two.key).await);
     two.net.close().await;
-    let (key, Node { net, .. }) = (two.key, two);
-    drop(net);
-    let refused = async {
-        while one.net.ask_kernel(key).await != Hint::Refused {
-            tokio::task::yield_now().await;
-        }
-    };
-    timeout(PATIENCE, refused)
-        .await
-        .expect("the port closes with its last user");
+    let key = two.key;
+    drop(two);
+    wait_until(async || one.net.is_port_closed(key).await).await;
 }
 
-/// Lets one secret in, once.
-struct Desk {
+fn token(cluster: &[u8]) -> JoinToken {
+    JoinToken { cluster: Digest::of(cluster), secret: [9; 32], expires: Wall::default() }
+}
+
+/// Accepts one secret, once.
+struct OneToken {
     authority: Authority,
     secret: Mutex<Option<[u8; 32]>>,
 }
 
-impl JoinDesk for Desk {
+impl JoinHandler for OneToken {
     fn redeem(
         &self,
         _from: SocketAddr,
         secret: [u8; 32],
         request: &[u8],
     ) -> Result<Welcome, JoinRefusal> {
-        let mut known = self.secret.lock().expect("no test panics in here");
-        match *known {
+        let mut open = self.secret.lock().expect("no test panics in here");
+        match *open {
             None => Err(JoinRefusal::Used),
             Some(expected) if expected != secret => Err(JoinRefusal::Unknown),
             Some(_) => {
-                let certificate = self
-                    .authority
-                    .sign(request)
-                    .map_err(|_| JoinRefusal::Request)?;
-                *known = None;
-                let authority = self.authority.certificate_der();
+                *open = None;
                 Ok(Welcome {
-                    certificate,
-                    authority,
+                    certificate: self.authority.sign(request).expect("a sound request"),
+                    authority: self.authority.certificate_der().to_vec(),
                     message: b"hello".to_vec(),
                 })
             }
@@ -403,149 +382,136 @@ impl JoinDesk for Desk {
 }
 
 #[tokio::test]
-async fn a_token_lets_one_node_in_and_only_where_it_belongs() {
-    let authority = Authority::make().unwrap();
-    let pem = (authority.certificate_pem(), authority.key_pem());
-    let desk = Desk {
-        authority: Authority::from_pem(&pem.0, &pem.1).unwrap(),
-        secret: Mutex::new(Some([9; 32])),
+async fn a_token_lets_one_node_into_one_cluster() {
+    let authority = Authority::create().unwrap();
+    let same = Authority::from_pem(&authority.certificate_pem(), &authority.key_pem());
+    let mut member = start_with(Config {
+        join_handler: Some(Arc::new(OneToken {
+            authority: same.unwrap(),
+            secret: Mutex::new(Some([9; 32])),
+        })),
+        ..config(authority.create_node().unwrap())
+    });
+    let request = CertificateRequest::new(&[]).unwrap();
+    let join_with = |token: JoinToken| {
+        let (address, request) = (member.address, request.der());
+        async move { join(localhost(), address, &token, request).await }
     };
-    let mut member = start(&authority, b"", Some(Arc::new(desk)));
-    let own = "127.0.0.1:0".parse().unwrap();
-    let token = JoinToken {
-        authority: authority.digest(),
-        secret: [9; 32],
-        expires: Wall::default(),
-    };
-
-    let foreign = JoinToken {
-        authority: Digest::of(b"another cluster"),
-        ..token.clone()
-    };
-    let request = IdentityRequest::make().unwrap();
-    let refused = join(own, member.address, &foreign, request.request())
-        .await
-        .err();
-    assert!(
-        matches!(refused, Some(NetError::OtherCluster { .. })),
-        "{refused:?}"
-    );
-
-    let guessed = JoinToken {
-        secret: [8; 32],
-        ..token.clone()
-    };
-    let refused = join(own, member.address, &guessed, request.request())
-        .await
-        .err();
-    assert!(
-        matches!(refused, Some(NetError::Refused(JoinRefusal::Unknown))),
-        "{refused:?}"
-    );
-
-    let welcome = join(own, member.address, &token, request.request())
-        .await
-        .expect("it is let in");
+    let token = token(authority.certificate_der());
+    let foreign = JoinToken { cluster: Digest::of(b"another cluster"), ..token.clone() };
+    let refused = join_with(foreign).await;
+    assert!(matches!(refused, Err(NetError::OtherCluster { .. })));
+    let guessed = JoinToken { secret: [8; 32], ..token.clone() };
+    let refused = join_with(guessed).await;
+    assert!(matches!(refused, Err(NetError::Refused(JoinRefusal::Unknown))));
+    let welcome = join_with(token.clone()).await.unwrap();
     assert_eq!(welcome.message, b"hello");
-    let identity = request
-        .signed(welcome.certificate, welcome.authority)
-        .unwrap();
-    let key = identity.node();
-    let again = join(
-        own,
-        member.address,
-        &token,
-        IdentityRequest::make().unwrap().request(),
-    )
-    .await
-    .err();
-    assert!(
-        matches!(again, Some(NetError::Refused(JoinRefusal::Used))),
-        "{again:?}"
-    );
+    let refused = join_with(token).await;
+    assert!(matches!(refused, Err(NetError::Refused(JoinRefusal::Used))));
 
-    let (sender, _events) = mpsc::channel(64);
-    let archives = Arc::new(Archives(Vec::new()));
-    let config = Config {
-        bind: own,
-        identity,
-        archives,
-        desk: None,
-        answers: None,
-        packets: Handle::current(),
-    };
-    let joined = Net::open(config, sender).unwrap();
-    joined.found(member.key, member.address);
-    joined.frame(member.key, Bytes::from_static(b"here I am"));
-    assert_eq!(
-        member.wait_frame().await,
-        (key, Bytes::from_static(b"here I am"))
-    );
+    let identity = request.complete(welcome.certificate, welcome.authority);
+    let joined = start_with(config(identity.unwrap()));
+    joined.net.set_address(member.key, member.address);
+    joined.net.send_frame(member.key, Bytes::from_static(b"joined"));
+    assert_eq!(member.wait_frame().await.0, joined.key);
 }
 
-/// Waits until nobody accepts a certificate any more.
-async fn has_ended(identity: &Identity) {
-    let ends = Duration::from_millis(identity.validity().ends().as_millis());
-    let left = || {
-        let since_1970 = UNIX_EPOCH.elapsed().expect("it is later than 1970");
-        ends.checked_sub(since_1970)
+/// Waits for a signal, as for a disk.
+struct SlowDisk {
+    began: mpsc::UnboundedSender<()>,
+    is_done: Mutex<blocking::Receiver<()>>,
+}
+
+impl JoinHandler for SlowDisk {
+    fn redeem(&self, _: SocketAddr, _: [u8; 32], _: &[u8]) -> Result<Welcome, JoinRefusal> {
+        self.began.send(()).expect("the test waits");
+        let is_done = self.is_done.lock().expect("no test panics in here");
+        match is_done.recv_timeout(Duration::from_secs(2)) {
+            Ok(()) => Err(JoinRefusal::Expired),
+            Err(_) => Err(JoinRefusal::Unknown),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_disk_that_holds_up_a_joiner_holds_up_nobody_else() {
+    let authority = Authority::create().unwrap();
+    let (began, mut beginnings) = mpsc::unbounded_channel();
+    let (done, is_done) = blocking::channel();
+    let member = start_with(Config {
+        join_handler: Some(Arc::new(SlowDisk { began, is_done: Mutex::new(is_done) })),
+        ..config(authority.create_node().unwrap())
+    });
+    let token = token(authority.certificate_der());
+    let joining = join(localhost(), member.address, &token, b"request");
+    // This task and the endpoint share one thread.
+    let other_task = async {
+        beginnings.recv().await.expect("a joiner comes");
+        done.send(()).expect("the handler waits");
     };
-    while let Some(left) = left() {
+    let (refused, ()) = tokio::join!(joining, other_task);
+    assert!(matches!(refused, Err(NetError::Refused(JoinRefusal::Expired))));
+}
+
+async fn wait_for_end(identity: &Identity) {
+    let end = Duration::from_millis(identity.validity().end().as_millis());
+    while let Some(left) = end.checked_sub(UNIX_EPOCH.elapsed().expect("it is later than 1970")) {
         tokio::time::sleep(left + Duration::from_millis(1)).await;
     }
 }
 
 #[tokio::test]
-async fn a_certificate_that_ended_is_renewed_without_a_new_connection() {
-    let authority = Authority::make().unwrap().with_node_life(Span::secs(3));
-    let short = authority.make_node().unwrap();
+async fn a_certificate_that_has_ended_is_replaced_without_closing_connections() {
+    let authority = Authority::create().unwrap().with_node_life(Span::secs(3));
+    let short = authority.create_node().unwrap();
     let authority = authority.with_node_life(Span::secs(600));
-    let (one, mut two) = (
-        start_as(short.clone(), b"", None),
-        start(&authority, b"", None),
-    );
+    let (one, mut two) = (start_with(config(short.clone())), start(&authority));
     two.keep(&one);
-    two.wait_link(one.key, |it| matches!(it, LinkNews::Connected(_)))
-        .await;
-    has_ended(&short).await;
+    two.wait_connected(one.key).await;
+    wait_for_end(&short).await;
 
-    let mut late = start(&authority, b"", None);
+    let mut late = start(&authority);
     late.net.dial(one.address);
-    late.wait(|event| matches!(event, NetEvent::DialFailed { .. }).then_some(()))
-        .await;
-    let signed = authority
-        .renew(short.node(), &short.renewal_request().unwrap())
-        .unwrap();
-    one.net.renew(&short.renewed(signed).unwrap()).unwrap();
+    late.wait(|event| matches!(event, NetEvent::DialFailed { .. }).then_some(())).await;
+    let request = short.request_renewal(&[]).unwrap();
+    let signed = authority.renew(short.node(), request.der()).unwrap();
+    let renewed = short.with_certificate(signed).unwrap();
+    one.net.use_certificate(&renewed).unwrap();
     late.net.dial(one.address);
-    late.wait_link(one.key, |it| matches!(it, LinkNews::Connected(_)))
-        .await;
+    late.wait_connected(one.key).await;
 
-    // Whoever was connected before still is, and noticed nothing.
-    one.net.datagram(two.key, Bytes::from_static(b"still here"));
-    let first = two.events.recv().await.expect("the endpoint lives");
-    assert!(
-        matches!(&first, NetEvent::Datagram { bytes, .. } if bytes == "still here"),
-        "{first:?}"
-    );
+    // Nothing has happened to the connection that was open before.
+    one.net.send_datagram(two.key, Bytes::from_static(b"still here"));
+    let next = two.events.recv().await;
+    assert!(matches!(next, Some(NetEvent::Datagram { bytes, .. }) if bytes == "still here"));
 }
 
 #[tokio::test]
-async fn a_taken_port_is_named() {
-    let authority = Authority::make().unwrap();
-    let one = start(&authority, b"", None);
-    let (sender, _events) = mpsc::channel(1);
-    let config = Config {
-        bind: one.address,
-        identity: authority.make_node().unwrap(),
-        archives: Arc::new(Archives(Vec::new())),
-        desk: None,
-        answers: None,
-        packets: Handle::current(),
-    };
-    let error = Net::open(config, sender).err().expect("the port is taken");
-    assert_eq!(
-        error.to_string(),
-        format!("could not open udp {}", one.address)
-    );
+async fn an_error_names_the_port_that_is_taken() {
+    let authority = Authority::create().unwrap();
+    let one = start(&authority);
+    let taken = Config { bind: one.address, ..config(authority.create_node().unwrap()) };
+    let error = Net::open(taken, mpsc::channel(1).0).err().unwrap();
+    let expected = format!("could not open udp {}", one.address);
+    assert_eq!(error.to_string(), expected);
+}
+
+#[tokio::test]
+async fn a_revoked_node_loses_its_connection_and_gets_no_new_one_in_either_direction() {
+    let authority = Authority::create().unwrap();
+    let (mut member, mut removed) = (start(&authority), start(&authority));
+    removed.keep(&member);
+    member.wait_connected(removed.key).await;
+    let archive = Digest::of(b"");
+    assert!(removed.net.request(member.key, Bytes::new()).await.is_ok());
+    assert!(removed.net.fetch(member.key, archive, 0).await.is_ok());
+
+    member.net.set_revoked([removed.key].into());
+    member.wait_link(removed.key, |state| *state == LinkState::Lost).await;
+    removed.wait(|event| matches!(event, NetEvent::Revoked).then_some(())).await;
+    assert!(removed.net.request(member.key, Bytes::new()).await.is_err());
+    assert!(removed.net.fetch(member.key, archive, 0).await.is_err());
+    let outgoing = member.net.request(removed.key, Bytes::new()).await;
+    assert!(matches!(outgoing, Err(NetError::Revoked(_))), "{outgoing:?}");
+    assert!(member.events.try_recv().is_err(), "the member has accepted a connection");
 }

@@ -1,343 +1,334 @@
-//! What a node tells whoever listens: every decision and every change, with a sentence for people.
+//! Events: what a node did, decided or noticed, for programs and people.
 
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, Span, System, Uid, Wall};
+use std::fmt;
+
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, Span, Uid, Wall};
+use conduct_scheduler::Decision;
 use serde::{Deserialize, Serialize};
 
-use crate::command::QuarantineReason;
 use crate::runtime::{Exit, StopStage};
 
 /// Something that happened or was decided, as one node saw it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Event {
-    /// Counts the events of this life of the node, without gaps.
+    /// Counts the events of the node since its daemon started, without gaps.
     pub sequence: u64,
-    /// The node's clock.
     pub at: Wall,
-    /// The node that tells.
+    /// The node that reports it.
     pub node: NodeKey,
     /// The client's command that led to it.
     pub request: Option<RequestId>,
-    /// The bundle that it is about.
     pub bundle: Option<BundleId>,
-    /// The instance that it is about.
     pub instance: Option<InstanceId>,
-    /// What.
     pub kind: EventKind,
 }
 
-/// What happened or was decided.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum EventKind {
-    // What the cluster knows changed; these mirror the difference between two views.
-    /// A bundle became known here.
-    BundleAdded {
-        /// Its name.
-        name: String,
-    },
-    /// Something else that was decided or seen about a bundle.
-    Noted {
-        /// What.
-        what: String,
-    },
-    /// A bundle is known no more.
+    // The difference between two views.
+    BundleAdded { name: String },
     BundleRemoved,
-    /// A node holds all archives of the bundle.
-    InstallationAdded {
-        /// Which.
-        on: NodeKey,
-    },
-    /// A node holds them no more.
-    InstallationRemoved {
-        /// Which.
-        on: NodeKey,
-    },
-    /// An instance exists.
-    ExecutionAdded {
-        /// Where.
-        on: NodeKey,
-    },
-    /// It became healthy, is being stopped, its node became unreachable or came back.
-    ExecutionChanged {
-        /// Where.
-        on: NodeKey,
-        /// Whether it is to be called now.
-        active: bool,
-    },
-    /// It is gone, or counts no more.
-    ExecutionRemoved {
-        /// Where it was.
-        on: NodeKey,
-    },
-    /// Something is wrong with a bundle until it is said to be well again.
-    ErrorRaised {
-        /// What.
-        why: String,
-    },
-    /// Nothing is wrong with it any more.
+    // A node has all archives of the bundle.
+    InstallationAdded { on: NodeKey },
+    InstallationRemoved { on: NodeKey },
+    InstanceAdded { on: NodeKey },
+    // The instance gets requests if it is `active`.
+    InstanceChanged { on: NodeKey, active: bool },
+    InstanceRemoved { on: NodeKey },
+    // A bundle has a problem, until `ErrorCleared`.
+    ErrorRaised { why: String },
     ErrorCleared,
-    /// A node is a member.
-    MemberJoined {
-        /// Which.
-        member: NodeKey,
-        /// Its life.
-        uid: Uid,
-    },
-    /// A member answers again.
-    MemberReachable {
-        /// Which.
-        member: NodeKey,
-    },
-    /// A member does not answer.
-    MemberUnreachable {
-        /// Which.
-        member: NodeKey,
-    },
-    /// A member's daemon is gone while its host answers.
-    MemberRestarting {
-        /// Which.
-        member: NodeKey,
-    },
-    /// A quorum declared this life of a member over.
-    MemberDown {
-        /// Which.
-        member: NodeKey,
-    },
-    /// A member left of its own will.
-    MemberLeft {
-        /// Which.
-        member: NodeKey,
-    },
-    /// Other nodes count for a majority.
-    VotersChanged {
-        /// The register's epoch.
-        epoch: u64,
-        /// Who counts.
-        voters: Vec<NodeKey>,
-    },
+    MemberJoined { member: NodeKey, uid: Uid },
+    MemberReachable { member: NodeKey },
+    MemberUnreachable { member: NodeKey },
+    // Its host answers, its daemon does not.
+    MemberRestarting { member: NodeKey },
+    MemberDown { member: NodeKey },
+    MemberLeft { member: NodeKey },
+    VotersChanged { epoch: u64, voters: Vec<NodeKey> },
 
-    // What this node decided or met.
-    /// This node accepts no changes.
-    Quarantined {
-        /// Why.
-        reason: QuarantineReason,
-    },
-    /// It accepts changes again.
+    // Actions and states of this node.
+    Quarantined { reason: QuarantineReason },
     Released,
-    /// It has a new uid: the others had declared the old one down.
-    Reborn {
-        /// The new one.
-        uid: Uid,
-    },
-    /// A client asked for something.
-    Requested {
-        /// What, in words.
-        what: String,
-    },
-    /// A command was refused.
-    Rejected {
-        /// Why.
-        why: String,
-    },
-    /// What was asked for is on the disks of a quorum.
-    Written {
-        /// The disks.
-        durability: u32,
-    },
-    /// A wish lost against another, or its bundle was unloaded meanwhile.
-    Superseded {
-        /// What holds instead.
-        by: String,
-    },
-    /// An archive begins to be copied.
-    ReplicationStarted {
-        /// Which.
-        archive: Digest,
-        /// To.
-        to: NodeKey,
-    },
-    /// An archive arrived here, verified.
-    ArchiveVerified {
-        /// Which.
-        archive: Digest,
-    },
-    /// An archive could not be copied to this node.
-    ReplicationFailed {
-        /// Which.
-        archive: Digest,
-        /// From.
-        from: NodeKey,
-        /// Why.
-        why: String,
-    },
-    /// An archive on this disk is damaged or missing; a good copy is fetched.
-    ArchiveLost {
-        /// Which.
-        archive: Digest,
-    },
-    /// An archive that nothing loaded names any more was deleted here.
-    ArchiveDeleted {
-        /// Which.
-        archive: Digest,
-    },
-    /// This node decides for a system.
-    Owning {
-        /// Which.
-        system: System,
-        /// Under which epoch.
-        epoch: u64,
-    },
-    /// It decides for it no more.
-    Disowned {
-        /// Which.
-        system: System,
-    },
-    /// An instance was given to a node.
-    Placed {
-        /// Which.
-        on: NodeKey,
-    },
-    /// A node declined an instance.
-    Declined {
-        /// Which.
-        on: NodeKey,
-        /// Why, with its numbers.
-        why: String,
-    },
-    /// Instances are wished for that nobody can run.
-    Unplaced {
-        /// How many.
-        missing: u32,
-        /// Per node, the first thing that stands against it.
-        reasons: Vec<(NodeKey, String)>,
-    },
-    /// An instance begins to start: the gate of its system is its own.
-    Starting {
-        /// The instances that it was told of.
-        seeds: u32,
-    },
-    /// Its processes exist.
-    Launched {
-        /// The main one.
-        pid: u32,
-    },
-    /// It signalled that it is healthy.
-    Started {
-        /// How long that took.
-        took: Span,
-    },
-    /// A start failed.
-    StartFailed {
-        /// Why.
-        why: String,
-        /// Which try this was.
-        attempt: u32,
-    },
-    /// Too many starts failed; the next try is made later.
-    Parked {
-        /// How many.
-        tries: u32,
-    },
-    /// An instance is on its way to its end.
-    Stopping {
-        /// Why.
-        why: String,
-        /// How far it has come.
-        stage: Option<StopStage>,
-    },
-    /// An instance ended.
-    Exited {
-        /// How.
-        exit: Exit,
-    },
-    /// A child of an instance was killed for memory, while the instance lives on.
+    // The others had declared the previous generation down.
+    GenerationBegan { uid: Uid },
+    Requested { what: String },
+    Rejected { why: String },
+    // The requested change is on the disks of a quorum.
+    Written { durability: u32 },
+    // Another request replaced this one, or its bundle was unloaded meanwhile.
+    Superseded { by: String },
+    ReplicationStarted { archive: Digest, to: NodeKey },
+    ArchiveVerified { archive: Digest },
+    ReplicationFailed { archive: Digest, from: NodeKey, why: String },
+    // An archive on this disk is damaged or missing; a good copy is fetched.
+    ArchiveLost { archive: Digest },
+    ArchiveDeleted { archive: Digest },
+    // An owner on this node decided it.
+    Scheduling(Decision),
+    // An instance gets a process. It may join `seeds` others.
+    Starting { seeds: u32 },
+    Launched { pid: u32 },
+    // A signal was sent to an instance.
+    Stopping { stage: StopStage },
+    Exited { exit: Exit },
     ChildOutOfMemory,
-    /// A node is being emptied, or no longer.
-    Draining {
-        /// Which.
-        node: NodeKey,
-        /// Whether it is.
-        on: bool,
-    },
-    /// An instance found on this node is not what the cluster wants here.
-    Surplus,
+    Draining { node: NodeKey, on: bool },
+    // A proxy on this node reports something about a bundle.
+    Noted { what: String },
 
-    // What went wrong.
-    /// A record here cannot be understood; it is carried on, and its system is left to others.
-    Unreadable {
-        /// Which record.
-        record: String,
-        /// What is wrong with it.
-        why: String,
-    },
-    /// Two nodes know the same writes and hold different records: memory or code is at fault.
-    Diverged {
-        /// The other.
-        peer: NodeKey,
-    },
-    /// The state here was from before this node was removed: it is filled by the others.
+    // Problems.
+    //
+    // A record is unreadable here: this node passes it on, and leaves its system to others.
+    Unreadable { record: String, why: String },
+    // Two nodes know the same writes and have different records, because of broken memory or a bug.
+    Diverged { peer: NodeKey },
+    // The state was from before this node was removed from the cluster. The node gets it anew from
+    // the others.
     StateBegunAnew,
-    /// Parts of the state folder were damaged.
-    StateDamaged {
-        /// How many entries.
-        entries: u32,
-        /// What is wrong with the first.
-        why: String,
-    },
-    /// A record could not be written.
-    WriteRefused {
-        /// Why.
-        why: String,
-    },
-    /// A piece of input had crashed this node three times within a minute and is skipped.
-    PoisonSkipped {
-        /// Its fingerprint.
-        fingerprint: u64,
-    },
-    /// This node stood still.
-    Paused {
-        /// For how long.
-        span: Span,
-    },
-    /// An operator declared who counts for a majority.
-    MajorityForced {
-        /// The register's epoch.
-        epoch: u64,
-    },
-    /// Answers come later than the profile allows.
+    StateDamaged { entries: u32, why: String },
+    WriteRefused { why: String },
+    // An input that crashed this node three times within a minute is skipped from now on.
+    PoisonSkipped { fingerprint: u64 },
+    Paused { span: Span },
+    MajorityForced { epoch: u64 },
     SlowNetwork,
-    /// A node was not let in.
-    NotAdmitted {
-        /// Which.
-        key: NodeKey,
-        /// Why.
-        why: String,
-    },
-    /// A peer says what cannot be true; it is not believed.
-    PeerDistrusted {
-        /// Which.
-        peer: NodeKey,
-    },
-    /// This node's clock and another's are far apart.
-    ClockSkew {
-        /// The other.
-        peer: NodeKey,
-        /// By how much.
-        by: Span,
-    },
-    /// The disk does not take this node's writes.
+    NotAdmitted { key: NodeKey, why: String },
+    PeerDistrusted { peer: NodeKey },
+    ClockSkew { peer: NodeKey, by: Span },
     DiskFailing,
-    /// It takes them again.
     DiskRecovered,
-    /// A peer speaks a version that this node does not know.
-    UnknownVersion {
-        /// Who.
-        peer: NodeKey,
-        /// Which.
-        version: u8,
-    },
-    /// Two processes use one identity.
-    CloneDetected {
-        /// Which.
-        key: NodeKey,
-    },
+    UnknownVersion { peer: NodeKey, version: u8 },
+    // Two processes use one key.
+    CloneDetected { key: NodeKey },
+}
+
+/// Why a node accepts no changes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum QuarantineReason {
+    /// It has just started, and no quorum has answered it yet.
+    Starting,
+    /// It asks to join and has not synced yet.
+    Joining,
+    /// Its last contact with a quorum is too old.
+    ContactLost,
+    /// It probed all voters, and no quorum answered.
+    QuorumCheckFailed,
+    /// It was paused itself, and must sync first.
+    Paused,
+    /// The others had declared it down, and it must sync first.
+    DeclaredDown,
+    Leaving,
+    /// Another process uses its key.
+    Clone,
+}
+
+impl fmt::Display for QuarantineReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            QuarantineReason::Starting => "it has just started",
+            QuarantineReason::Joining => "it is joining",
+            QuarantineReason::ContactLost => "it lost contact with the majority",
+            QuarantineReason::QuorumCheckFailed => "no majority answered its probes",
+            QuarantineReason::Paused => "it was paused and has to catch up",
+            QuarantineReason::DeclaredDown => "the others had declared it down",
+            QuarantineReason::Leaving => "it is leaving",
+            QuarantineReason::Clone => "its identity is in use elsewhere",
+        })
+    }
+}
+
+impl EventKind {
+    /// The name by which programs know it.
+    pub const fn name(&self) -> &'static str {
+        use EventKind as K;
+        match self {
+            K::BundleAdded { .. } => "bundleInfoAdded",
+            K::BundleRemoved => "bundleInfoRemoved",
+            K::InstallationAdded { .. } => "bundleInstallationAdded",
+            K::InstallationRemoved { .. } => "bundleInstallationRemoved",
+            K::InstanceAdded { .. } => "bundleExecutionAdded",
+            K::InstanceChanged { .. } => "bundleExecutionChanged",
+            K::InstanceRemoved { .. } => "bundleExecutionRemoved",
+            K::ErrorRaised { .. } => "bundleErrorOccurred",
+            K::ErrorCleared => "bundleErrorCleared",
+            K::MemberJoined { .. } => "memberUp",
+            K::MemberReachable { .. } => "memberReachable",
+            K::MemberUnreachable { .. } => "memberUnreachable",
+            K::MemberRestarting { .. } => "memberRestarting",
+            K::MemberDown { .. } => "memberDown",
+            K::MemberLeft { .. } => "memberLeft",
+            K::VotersChanged { .. } => "votersChanged",
+            K::Quarantined { .. } => "quarantined",
+            K::Released => "released",
+            K::GenerationBegan { .. } => "generationBegan",
+            K::Requested { .. } => "requested",
+            K::Rejected { .. } => "rejected",
+            K::Written { .. } => "written",
+            K::Superseded { .. } => "superseded",
+            K::ReplicationStarted { .. } => "replicationStarted",
+            K::ArchiveVerified { .. } => "archiveVerified",
+            K::ReplicationFailed { .. } => "replicationFailed",
+            K::ArchiveLost { .. } => "archiveLost",
+            K::ArchiveDeleted { .. } => "archiveDeleted",
+            K::Scheduling(decision) => decision.name(),
+            K::Starting { .. } => "starting",
+            K::Launched { .. } => "launched",
+            K::Stopping { .. } => "stopping",
+            K::Exited { .. } => "exited",
+            K::ChildOutOfMemory => "childOutOfMemory",
+            K::Draining { .. } => "draining",
+            K::Noted { .. } => "noted",
+            K::Unreadable { .. } => "unreadable",
+            K::Diverged { .. } => "diverged",
+            K::StateBegunAnew => "stateBegunAnew",
+            K::StateDamaged { .. } => "stateDamaged",
+            K::WriteRefused { .. } => "writeRefused",
+            K::PoisonSkipped { .. } => "poisonSkipped",
+            K::Paused { .. } => "paused",
+            K::MajorityForced { .. } => "majorityForced",
+            K::SlowNetwork => "slowNetwork",
+            K::NotAdmitted { .. } => "notAdmitted",
+            K::PeerDistrusted { .. } => "peerDistrusted",
+            K::ClockSkew { .. } => "clockSkew",
+            K::DiskFailing => "diskFailing",
+            K::DiskRecovered => "diskRecovered",
+            K::UnknownVersion { .. } => "unknownVersion",
+            K::CloneDetected { .. } => "cloneDetected",
+        }
+    }
+
+    fn sentence(&self, name: &dyn Fn(NodeKey) -> String) -> String {
+        use EventKind as K;
+        match self {
+            K::BundleAdded { name } => format!("{name} is loaded"),
+            K::BundleRemoved => "unloaded".to_owned(),
+            K::InstallationAdded { on } => format!("{} has a copy", name(*on)),
+            K::InstallationRemoved { on } => format!("{} has no copy any more", name(*on)),
+            K::InstanceAdded { on } => format!("new instance on {}", name(*on)),
+            K::InstanceChanged { on, active: true } => {
+                format!("the instance on {} gets requests", name(*on))
+            }
+            K::InstanceChanged { on, active: false } => {
+                format!("the instance on {} gets no requests", name(*on))
+            }
+            K::InstanceRemoved { on } => format!("the instance on {} is gone", name(*on)),
+            K::ErrorRaised { why } => format!("has a problem: {why}"),
+            K::ErrorCleared => "the problem is solved".to_owned(),
+            K::MemberJoined { member, uid } => format!("{} joined as {uid}", name(*member)),
+            K::MemberReachable { member } => format!("{} answers again", name(*member)),
+            K::MemberUnreachable { member } => format!("{} does not answer", name(*member)),
+            K::MemberRestarting { member } => {
+                format!("the daemon of {} is gone, its host answers", name(*member))
+            }
+            K::MemberDown { member } => format!("{} is down", name(*member)),
+            K::MemberLeft { member } => format!("{} left", name(*member)),
+            K::VotersChanged { epoch, voters } => {
+                let voters = counted(voters.len() as u32, "voter counts", "voters count");
+                format!("{voters} from epoch {epoch} on")
+            }
+            K::Quarantined { reason } => format!("accepts no changes: {reason}"),
+            K::Released => "accepts changes again".to_owned(),
+            K::GenerationBegan { uid } => {
+                format!("goes on as {uid}, the others had declared it down")
+            }
+            K::Requested { what } => format!("requested: {what}"),
+            K::Rejected { why } => format!("refused: {why}"),
+            K::Written { durability } => {
+                format!("written to {}", counted(*durability, "disk", "disks"))
+            }
+            K::Superseded { by } => format!("superseded: {by}"),
+            K::ReplicationStarted { archive, to } => {
+                format!("copying {} to {}", archive.short(), name(*to))
+            }
+            K::ArchiveVerified { archive } => format!("{} arrived, verified", archive.short()),
+            K::ReplicationFailed { archive, from, why } => {
+                format!("could not copy {} from {}: {why}", archive.short(), name(*from))
+            }
+            K::ArchiveLost { archive } => {
+                format!("{} is damaged or missing here, fetching it again", archive.short())
+            }
+            K::ArchiveDeleted { archive } => {
+                format!("deleted {}, no loaded bundle needs it", archive.short())
+            }
+            K::Scheduling(decision) => decision.sentence(name),
+            K::Starting { seeds: 0 } => "starting, first of its system".to_owned(),
+            K::Starting { seeds } => {
+                format!("starting beside {}", counted(*seeds, "other", "others"))
+            }
+            K::Launched { pid } => format!("launched as pid {pid}"),
+            K::Stopping { stage: StopStage::Terminating } => "sent SIGTERM".to_owned(),
+            K::Stopping { stage: StopStage::Killing } => "sent SIGKILL".to_owned(),
+            K::Exited { exit } => format!("ended: {exit}"),
+            K::ChildOutOfMemory => "a child was killed for memory".to_owned(),
+            K::Draining { node, on: true } => format!("{} is being drained", name(*node)),
+            K::Draining { node, on: false } => format!("{} is drained no more", name(*node)),
+            K::Noted { what } => what.clone(),
+            K::Unreadable { record, why } => {
+                format!("cannot read {record} ({why}); it is passed on and left to others")
+            }
+            K::Diverged { peer } => {
+                format!("knows the same writes as {} and has other records", name(*peer))
+            }
+            K::StateBegunAnew => "its state was outdated and is filled by the others".to_owned(),
+            K::StateDamaged { entries, why } => {
+                let entries = counted(*entries, "entry", "entries");
+                format!("damaged in the state folder: {entries}, the first: {why}")
+            }
+            K::WriteRefused { why } => format!("could not write a record: {why}"),
+            K::PoisonSkipped { fingerprint } => {
+                format!("skips input {fingerprint:016x}, which crashed it three times")
+            }
+            K::Paused { span } => format!("stood still for {span}"),
+            K::MajorityForced { epoch } => {
+                format!("an operator declared the voters of epoch {epoch}")
+            }
+            K::SlowNetwork => "acks come late: the network needs the WAN profile".to_owned(),
+            K::NotAdmitted { key, why } => format!("{} was not let in: {why}", name(*key)),
+            K::PeerDistrusted { peer } => {
+                format!("{} claims what cannot be true, and is not believed", name(*peer))
+            }
+            K::ClockSkew { peer, by } => {
+                format!("the clocks of this node and {} are {by} apart", name(*peer))
+            }
+            K::DiskFailing => "could not write the state of this node to its disk".to_owned(),
+            K::DiskRecovered => "writes the state of this node to its disk again".to_owned(),
+            K::UnknownVersion { peer, version } => {
+                format!("{} speaks version {version}, which is unknown here", name(*peer))
+            }
+            K::CloneDetected { key } => format!("two processes use the key {}", name(*key)),
+        }
+    }
+}
+
+/// `1 other`, `2 others`.
+fn counted(number: u32, one: &str, more: &str) -> String {
+    format!("{number} {}", if number == 1 { one } else { more })
+}
+
+impl Event {
+    /// The sentence for people, who know nodes by their hosts: `name` says how a node is called.
+    #[must_use]
+    pub fn describe(&self, name: &dyn Fn(NodeKey) -> String) -> String {
+        let mut sentence = self.kind.sentence(name);
+        let mut add = |name: &str, value: Option<String>| {
+            sentence.extend(value.map(|value| format!(" {name}={value}")));
+        };
+        add("bundle", self.bundle.map(|bundle| bundle.short()));
+        add("instance", self.instance.map(|instance| instance.short()));
+        add("requestId", self.request.map(|request| request.to_string()));
+        sentence
+    }
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.describe(&|node| node.short()))
+    }
+}
+
+impl fmt::Display for EventKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.sentence(&|node| node.short()))
+    }
 }

@@ -1,57 +1,54 @@
-//! The brain of a node.
+//! Decides everything that a node of the cluster does.
 //!
-//! [`Node::step`] takes one [`Input`](input::Input) with the time and appends
-//! [`Effect`](effect::Effect)s. There is no socket, file, clock, thread or randomness in here, so
-//! the daemon and the simulator drive the very same code.
+//! [`Node::step`] takes one [`Input`] with the time and appends [`Effect`]s. The crate has no
+//! socket, file, clock, thread or randomness, so the daemon and the simulator drive the same code.
+//! A driver makes a node from its [`Config`], a seed and the content of its disk ([`Restored`]).
+//! The first input is [`Input::Start`].
 //!
-//! A driver makes a node from its [`Config`](config::Config), a seed and what earlier lives left
-//! on disk ([`Restored`](restored::Restored)), hands over [`Input::Start`](input::Input::Start)
-//! and then whatever happens: packets, news of connections, clients' commands, what becomes of
-//! instances and archives, and the answers to its writes.
+//! `docs/protocol.md` lists the steps from a changed scale to the process, and from the end of a
+//! process to the next one: "How an instance starts" and "How an instance restarts". `node.rs` has
+//! a table of all inputs and their handlers. Effects that others could rely on wait until the write
+//! is on disk (`persistence.rs`).
 //!
-//! Inside, four machines that do not know each other are composed: membership, state, scheduler
-//! and host. `brain` has a file for each border between them; what it keeps itself are the writes
-//! on their way to the disk and what waits for them, the confirmations by a quorum that commands
-//! and assignments need, the requests of the last day, the archives, and what the records mean.
+//! To add a record that operators set, implement [`Object`].
 
-pub mod archive;
 mod archives;
-mod book;
-mod brain;
-pub mod command;
-pub mod config;
-mod confirm;
-mod copies;
-pub mod descriptor;
-mod dice;
-mod disk;
-pub mod effect;
-pub mod event;
-mod event_name;
-pub mod input;
-mod journal;
+mod cluster;
+mod commands;
+mod confirmations;
+mod driver;
+mod event;
+mod local_instances;
+mod members;
+mod messages;
 mod node;
-mod outbox;
-pub mod payload;
-mod poison;
-mod protocol;
-mod requests;
-pub mod restored;
+mod persistence;
+mod quorum_reads;
+mod records;
 pub mod runtime;
-mod sentence;
+mod shared;
 mod sync;
-pub mod view;
+mod view;
+mod watch;
 
-use conduct_model::Span;
-
+pub use cluster::{
+    AccessToken, Claim, Descriptor, Duty, Endpoint, Object, Objects, OnQuarantine, Secret,
+};
+pub use conduct_membership::Status;
+pub use conduct_scheduler::{ComponentKind, Decision, InstanceState, RoleMatching};
 pub use conduct_state::Pool;
-pub use conduct_wire::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};
-pub use journal::EVENTS_MAX;
+pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};
+pub use driver::{
+    ArchiveEvent, ArchiveOrder, ClientHandle, Command, Config, Effect, End, FetchFailure,
+    ForceMajority, GoneWhy, Hint, Input, LinkEvent, LinkOrder, Load, Profile, Quarantined, Refusal,
+    Reply, Request, Write,
+};
+pub use event::{Event, EventKind, QuarantineReason};
 pub use node::Node;
-
-/// The longest that a client waits for the reply to a command; only a drain that comes with
-/// leaving or shutting down takes longer.
-pub const REPLY_SPAN_MAX: Span = Span::secs(10);
+pub use persistence::{
+    Crash, Fingerprint, Restored, Settled, SettledMember, entries_of, state_on_disk,
+};
+pub use view::{BundleView, DesiredView, InstanceView, MemberView, View, ViewMark, Why};
 
 #[cfg(test)]
 mod tests;

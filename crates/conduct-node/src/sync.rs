@@ -1,243 +1,410 @@
-//! Who is told and asked about the state, and when.
+//! How nodes exchange records: gossip of the latest writes, and about once a second a comparison
+//! with a peer. If the states differ, each node pulls the writes that it lacks. See
+//! `docs/protocol.md`, "How a change reaches everyone".
 
 use std::collections::BTreeMap;
 
-use conduct_gossip::Ticket;
-use conduct_model::{NodeKey, Span, Time};
+use conduct_membership::{Delivery, Status, SyncAttempt};
+use conduct_model::{NodeKey, Span, Time, Wall};
+use conduct_state::codec::DATAGRAM_BYTES_MAX;
+use conduct_state::{Comparison, Digest, State, StateError, Summary, Tidy, Written, gossip_copies};
 
-/// Between two ticks on which news is told.
-pub(crate) const FRESH_SPAN: Span = Span::millis(100);
-/// Whom one tick tells.
-pub(crate) const FRESH_PEERS: usize = 3;
-/// Between two comparisons with a peer, at least: the next packet after that takes one along.
+use crate::event::EventKind;
+use crate::messages::Message;
+use crate::shared::Shared;
+
+/// How often gossip is sent, and to how many peers.
+const GOSSIP_SPAN: Span = Span::millis(100);
+const GOSSIP_PEERS: usize = 3;
+
+/// Room for gossip in a datagram.
+const GOSSIP_BYTES: usize = DATAGRAM_BYTES_MAX - 8;
+
+/// With more writes in the queue than this, gossip goes by stream.
+const WRITES_PER_DATAGRAM_MAX: usize = 16;
+
+/// The size of one part of the state.
+pub(crate) const PART_BYTES: usize = 256 << 10;
+
+/// At least this long between two comparisons. After that the comparison goes with the next
+/// datagram …
 const COMPARE_SPAN: Span = Span::millis(900);
-/// So long a comparison waits for a packet.
-const COMPARE_WAITS: Span = Span::millis(400);
-/// After so many differences in a row it is not the news on its way that makes them.
-const DIFFERENCES_MAX: u32 = 2;
-/// News gets around in less time than this: if nothing came for so long, a difference means that
-/// some did not.
-const QUIET_SPAN: Span = Span::millis(500);
-/// A pull that brought nothing for so long is given up; the next comparison begins another.
-const PULL_SPAN_MAX: Span = Span::secs(10);
-/// A pull that somebody waits for is asked for again when nothing came for so long: the question
-/// or its answer may have gone down with a connection.
-const PULL_REPEAT_SPAN: Span = Span::secs(1);
-/// So many peers are asked at a time, beside those that a machine wants asked.
-const PULLS_MAX: usize = 3;
-/// How far two clocks may be apart before people are told.
-pub(crate) const SKEW_SPAN_MAX: Span = Span::secs(5);
-/// How often they are told of the same peer.
-const SKEW_TOLD_SPAN: Span = Span::secs(60);
 
-/// The conversations about the state.
-#[derive(Debug)]
+/// … or alone after this span.
+const COMPARE_WAITS: Span = Span::millis(400);
+
+/// After this many differences in a row, gossip under way is no explanation any more.
+const DIFFERENCES_MAX: u32 = 2;
+
+/// Gossip reaches all nodes in less time than this. If none came within it, some was lost.
+const QUIET_SPAN: Span = Span::millis(500);
+
+/// A pull without progress ends after this span. The next comparison begins another.
+const PULL_SPAN_MAX: Span = Span::secs(10);
+
+/// A pull that membership waits for is repeated after this: it may have been lost with a
+/// connection.
+const PULL_REPEAT_SPAN: Span = Span::secs(1);
+
+/// At most this many pulls are under way, beside those that membership waits for.
+const PULLS_MAX: usize = 3;
+
+/// Larger differences between clocks are reported, and how often for the same peer.
+const SKEW_SPAN_MAX: Span = Span::secs(5);
+const REPORT_SPAN: Span = Span::secs(60);
+
 pub(crate) struct Sync {
-    pub(crate) last_fresh: Time,
-    pub(crate) next_compare: Time,
+    last_gossip: Time,
+    next_compare: Time,
     last_greeting: Time,
     last_change: Time,
-    /// How many nodes there are: news is told the more often the more they are.
-    pub(crate) members: usize,
-    /// They are to be counted again.
-    pub(crate) members_changed: bool,
+    /// The size of the cluster: in a larger one each write is sent more often.
+    nodes: usize,
+    members_changed: bool,
     differences: u32,
     pulls: BTreeMap<NodeKey, Pull>,
-    /// Who has more to tell than fits into one part. The others would say the same, and are asked
-    /// when it has told all.
-    teller: Option<NodeKey>,
-    skew_told: BTreeMap<NodeKey, Time>,
+    /// The peer that is sending a state in several parts. Other peers would send the same records,
+    /// so their pulls wait.
+    sender: Option<NodeKey>,
+    reported: BTreeMap<NodeKey, Time>,
+    tidy: Tidy,
 }
 
+/// A request for the writes that this node lacks.
 #[derive(Clone, Copy, Debug)]
 struct Pull {
-    heard: Time,
-    /// When it was asked, asked again, or heard last.
+    answered: Time,
     asked: Time,
-    /// What wants to know when it is done.
-    ticket: Option<Ticket>,
-    /// It is to be asked, or asked once more, when the teller has told all.
+    /// Membership waits for it.
+    attempt: Option<SyncAttempt>,
+    /// The pull begins, or is repeated, after the present sender has finished.
     waits: bool,
 }
 
 impl Sync {
     pub(crate) fn new(now: Time) -> Sync {
         Sync {
-            last_fresh: Time::ZERO,
+            last_gossip: Time::ZERO,
             next_compare: now + COMPARE_SPAN,
             last_greeting: Time::ZERO,
             last_change: Time::ZERO,
-            members: 1,
+            nodes: 1,
             members_changed: true,
             differences: 0,
             pulls: BTreeMap::new(),
-            teller: None,
-            skew_told: BTreeMap::new(),
+            sender: None,
+            reported: BTreeMap::new(),
+            tidy: Tidy::default(),
         }
     }
 
-    /// The next comparison, `jitter` apart from the others'.
-    pub(crate) fn plan_compare(&mut self, now: Time, jitter: u64) {
-        self.next_compare = now + COMPARE_SPAN + Span::millis(jitter % 100);
-    }
-
-    /// When to compare though no packet leaves.
-    pub(crate) fn compare_due(&self) -> Time {
-        self.next_compare + COMPARE_WAITS
-    }
-
-    /// Something changed here: news of it, or of what led to it, is on its way.
+    /// A record changed here: gossip about the change, or its cause, is under way.
     pub(crate) fn changed(&mut self, now: Time) {
         self.last_change = now;
     }
 
-    /// Whether to ask a peer whose state differs, or to wait for news that is on its way.
-    pub(crate) fn differs(&mut self, now: Time) -> bool {
-        self.differences += 1;
-        let quiet = now.since(self.last_change) >= QUIET_SPAN;
-        quiet || self.differences > DIFFERENCES_MAX
+    pub(crate) fn members_changed(&mut self) {
+        self.members_changed = true;
     }
 
-    /// News was told that did not get around: a difference means that something is missing here.
-    pub(crate) fn distrust(&mut self) {
-        self.differences = DIFFERENCES_MAX;
-    }
-
-    /// Whether a peer that came back may be compared with at once; of many that come back together
-    /// a few are enough.
-    pub(crate) fn compares_at_once(&mut self, now: Time) -> bool {
-        let rested = now.since(self.last_greeting) >= FRESH_SPAN;
-        if rested {
-            self.last_greeting = now;
+    pub(crate) fn due(&self, state: &State) -> Time {
+        let compare = self.next_compare + COMPARE_WAITS;
+        match state.gossip_len() {
+            0 => compare,
+            _ => compare.min(self.last_gossip + GOSSIP_SPAN),
         }
-        rested
     }
 
-    /// What a peer was asked before it took this node for a member again may never be answered.
-    pub(crate) fn ask_anew(&mut self, peer: Option<&NodeKey>) {
-        let meant = |asked: &NodeKey| peer.is_none_or(|peer| peer == asked);
-        self.pulls
-            .retain(|asked, pull| pull.ticket.is_some() || !meant(asked));
-    }
-
-    pub(crate) fn is_the_same(&mut self) {
-        self.differences = 0;
-    }
-
-    /// Begins to pull from a peer. Whether to ask it now: not when that is under way, others are
-    /// enough, or one tells much.
-    pub(crate) fn begin_pull(&mut self, now: Time, peer: NodeKey, ticket: Option<Ticket>) -> bool {
-        if ticket.is_none() && (self.pulls.contains_key(&peer) || self.pulls.len() >= PULLS_MAX) {
+    /// Compares states with a peer if it is time. Returns whether it was.
+    pub(crate) fn tick(&mut self, shared: &mut Shared) -> bool {
+        let time = shared.now.time;
+        let rides = shared.outbox.datagram_peers().next().is_some();
+        let wait = if rides { Span::ZERO } else { COMPARE_WAITS };
+        if time < self.next_compare + wait {
             return false;
         }
-        let before = self.pulls.get(&peer).and_then(|pull| pull.ticket);
-        let waits = self.is_told_much(now);
-        self.pulls.insert(
-            peer,
-            Pull {
-                heard: now,
-                asked: now,
-                ticket: ticket.or(before),
-                waits,
-            },
-        );
+        self.pulls.retain(|_, pull| time.since(pull.answered) < PULL_SPAN_MAX);
+        for peer in self.take_repeats(time) {
+            ask(shared, peer);
+        }
+        if std::mem::take(&mut self.members_changed) {
+            self.nodes = shared.membership.members().count();
+        }
+        let jitter = Span::millis(shared.random.bits() % 100);
+        self.next_compare = time + COMPARE_SPAN + jitter;
+        // With a peer that gets a datagram anyway, if there is one.
+        let answers = |peer: &NodeKey| shared.membership.status(peer) == Some(Status::Alive);
+        let peer = shared.outbox.datagram_peers().find(answers);
+        let peers = match peer {
+            Some(peer) => vec![peer],
+            None => shared.membership.gossip_targets(1, |_| true),
+        };
+        for peer in peers {
+            compare(shared, peer);
+        }
+        true
+    }
+
+    /// Sends new writes to a few peers, at most once per [`GOSSIP_SPAN`].
+    pub(crate) fn send_gossip(&mut self, shared: &mut Shared) {
+        let time = shared.now.time;
+        if shared.state.gossip_len() == 0 || time < self.last_gossip + GOSSIP_SPAN {
+            return;
+        }
+        self.last_gossip = time;
+        let copies = gossip_copies(self.nodes);
+        let lacks_writes = |peer: &NodeKey| shared.state.has_gossip_for(peer);
+        let peers = shared.membership.gossip_targets(GOSSIP_PEERS, lacks_writes);
+        if peers.is_empty() && shared.membership.has_gossip_targets() {
+            return shared.state.repeat_gossip();
+        }
+        let mut waiting = &peers[..];
+        while !waiting.is_empty() {
+            let mut gossip = None;
+            if shared.state.gossip_len() <= WRITES_PER_DATAGRAM_MAX {
+                let small = shared.state.take_gossip(waiting, GOSSIP_BYTES, copies);
+                gossip = small.map(|small| (Delivery::Datagram, small));
+            }
+            if gossip.is_none() {
+                let large = shared.state.take_gossip(waiting, PART_BYTES, copies);
+                gossip = large.map(|large| (Delivery::Stream, large));
+            }
+            let Some((delivery, (delta, receivers))) = gossip else {
+                // The writes that the first receiver lacked have left the queue.
+                waiting = &waiting[1..];
+                continue;
+            };
+            let (now, later) = waiting.split_at(receivers);
+            let message = Message::Gossip(delta);
+            for peer in now {
+                shared.send(*peer, delivery, &message);
+            }
+            waiting = later;
+        }
+    }
+
+    /// A peer is alive again. Messages in both directions may have been lost meanwhile.
+    pub(crate) fn peer_returned(&mut self, shared: &mut Shared, peer: NodeKey) {
+        self.differences = DIFFERENCES_MAX;
+        self.forget_pull(&peer);
+        // If many peers return together, a few comparisons are enough.
+        let has_rested = shared.now.time.since(self.last_greeting) >= GOSSIP_SPAN;
+        if peer != shared.me && has_rested {
+            self.last_greeting = shared.now.time;
+            compare(shared, peer);
+        }
+    }
+
+    /// This node left quarantine.
+    pub(crate) fn returned(&mut self, now: Time) {
+        self.differences = DIFFERENCES_MAX;
+        self.pulls.retain(|_, pull| pull.attempt.is_some());
+        self.next_compare = now;
+    }
+
+    pub(crate) fn handle_compare(
+        &mut self,
+        shared: &mut Shared,
+        from: NodeKey,
+        (theirs, wall): (Summary, Wall),
+    ) {
+        let by = Span::millis(shared.now.wall.as_millis().abs_diff(wall.as_millis()));
+        if by > SKEW_SPAN_MAX && self.is_worth_reporting(shared.now.time, from) {
+            shared.publish(EventKind::ClockSkew { peer: from, by });
+        }
+        match shared.state.summary().compare(&theirs) {
+            Comparison::Same => {
+                self.differences = 0;
+                self.tidy.is_the_same(from);
+            }
+            Comparison::Different => {
+                self.differences += 1;
+                // Gossip under way may explain the first few differences.
+                let is_quiet = shared.now.time.since(self.last_change) >= QUIET_SPAN;
+                if is_quiet || self.differences > DIFFERENCES_MAX {
+                    self.pull(shared, from, None);
+                }
+            }
+            Comparison::Diverged => shared.publish(EventKind::Diverged { peer: from }),
+        }
+    }
+
+    /// Requests the writes that a peer has and this node lacks. `attempt` is set if membership
+    /// waits.
+    pub(crate) fn pull(
+        &mut self,
+        shared: &mut Shared,
+        peer: NodeKey,
+        attempt: Option<SyncAttempt>,
+    ) {
+        if self.begin_pull(shared.now.time, peer, attempt) {
+            ask(shared, peer);
+        }
+    }
+
+    /// Answers the pull of a peer.
+    pub(crate) fn handle_pull(
+        &mut self,
+        shared: &mut Shared,
+        from: NodeKey,
+        theirs: &Digest,
+    ) -> Result<(), StateError> {
+        self.tidy.received(from, theirs);
+        let lacks = shared.state.lacks_any_of(theirs)?;
+        let answer = match shared.state.delta(theirs, PART_BYTES) {
+            Ok(delta) => Message::Pulled(delta),
+            Err(StateError::PeerOutdated) => Message::Outdated,
+            Err(error) => return Err(error),
+        };
+        shared.send(from, Delivery::Stream, &answer);
+        if lacks {
+            self.pull(shared, from, None);
+        }
+        Ok(())
+    }
+
+    /// Whether this node has a pull from this peer. Call it before merging the answer.
+    pub(crate) fn is_answered(&mut self, now: Time, from: NodeKey) -> bool {
+        let pull = self.pulls.get_mut(&from);
+        pull.map(|pull| (pull.answered, pull.asked) = (now, now)).is_some()
+    }
+
+    /// The answer of a peer was merged. Returns the attempt that membership waits for, if it is
+    /// complete.
+    pub(crate) fn merged(
+        &mut self,
+        shared: &mut Shared,
+        from: NodeKey,
+        has_more: bool,
+    ) -> Option<SyncAttempt> {
+        let time = shared.now.time;
+        if has_more {
+            if self.goes_on(time, from) {
+                ask(shared, from);
+            }
+            return None;
+        }
+        let waited = self.has_sent_all(time, from);
+        for peer in &waited {
+            ask(shared, *peer);
+        }
+        match waited.contains(&from) {
+            true => None,
+            false => self.end_pull(from),
+        }
+    }
+
+    /// Lets the cluster forget writers without records.
+    pub(crate) fn tidy(&mut self, shared: &mut Shared) -> Option<Written> {
+        let members = shared.membership.members();
+        let members = members
+            .filter(|member| member.status() != Status::Left)
+            .map(|member| member.key)
+            .filter(|member| !shared.cluster.is_revoked(member))
+            .collect();
+        self.tidy.step(shared.now.time, &mut shared.state, &members).ok().flatten()
+    }
+
+    /// Begins a pull. Returns whether to send the request now: not if one is under way, other pulls
+    /// are enough, or a peer is sending a long state.
+    fn begin_pull(&mut self, now: Time, peer: NodeKey, attempt: Option<SyncAttempt>) -> bool {
+        if attempt.is_none() && (self.pulls.contains_key(&peer) || self.pulls.len() >= PULLS_MAX) {
+            return false;
+        }
+        let before = self.pulls.get(&peer).and_then(|pull| pull.attempt);
+        let waits = self.is_receiving_much(now);
+        let pull = Pull { answered: now, asked: now, attempt: attempt.or(before), waits };
+        self.pulls.insert(peer, pull);
         !waits
     }
 
-    fn is_told_much(&self, now: Time) -> bool {
-        let teller = self.teller.and_then(|teller| self.pulls.get(&teller));
-        teller.is_some_and(|pull| now.since(pull.heard) < PULL_REPEAT_SPAN)
+    fn is_receiving_much(&self, now: Time) -> bool {
+        let sender = self.sender.and_then(|sender| self.pulls.get(&sender));
+        sender.is_some_and(|pull| now.since(pull.answered) < PULL_REPEAT_SPAN)
     }
 
-    /// A peer has more to tell than came in this part. Whether it goes on: one does at a time.
-    pub(crate) fn has_more(&mut self, now: Time, peer: &NodeKey) -> bool {
-        if self.teller != Some(*peer) && self.is_told_much(now) {
-            if let Some(pull) = self.pulls.get_mut(peer) {
+    /// A peer has more to send. Returns whether to request it: only one peer at a time sends a long
+    /// state.
+    fn goes_on(&mut self, now: Time, peer: NodeKey) -> bool {
+        if self.sender != Some(peer) && self.is_receiving_much(now) {
+            if let Some(pull) = self.pulls.get_mut(&peer) {
                 pull.waits = true;
             }
             return false;
         }
-        self.teller = Some(*peer);
+        self.sender = Some(peer);
         true
     }
 
-    /// A peer has told all. Those that waited for it are to be asked now, perhaps itself among them:
-    /// whoever began to wait meanwhile wants to know what it knows since.
-    pub(crate) fn has_told_all(&mut self, now: Time, peer: &NodeKey) -> Vec<NodeKey> {
-        if self.teller != Some(*peer) {
+    /// A peer has sent its whole state. Returns the peers whose pulls waited. The peer itself may
+    /// be among them, because it may have new writes.
+    fn has_sent_all(&mut self, now: Time, peer: NodeKey) -> Vec<NodeKey> {
+        if self.sender != Some(peer) {
             return Vec::new();
         }
-        self.teller = None;
+        self.sender = None;
         self.take_waiting(now)
     }
 
     fn take_waiting(&mut self, now: Time) -> Vec<NodeKey> {
         let waiting = self.pulls.iter_mut().filter(|(_, pull)| pull.waits);
-        waiting
-            .map(|(peer, pull)| {
-                (pull.waits, pull.heard, pull.asked) = (false, now, now);
-                *peer
-            })
-            .collect()
+        let ask = |(peer, pull): (&NodeKey, &mut Pull)| {
+            (pull.waits, pull.answered, pull.asked) = (false, now, now);
+            *peer
+        };
+        waiting.map(ask).collect()
     }
 
-    /// A part came: the pull goes on.
-    pub(crate) fn heard_part(&mut self, now: Time, peer: &NodeKey) -> bool {
-        match self.pulls.get_mut(peer) {
-            Some(pull) => {
-                (pull.heard, pull.asked) = (now, now);
-                true
-            }
-            None => false,
-        }
-    }
-
-    /// The pull is done, unless it is to be asked again.
-    pub(crate) fn end_pull(&mut self, peer: &NodeKey) -> Option<Ticket> {
-        if self.pulls.get(peer).is_some_and(|pull| pull.waits) {
-            return None;
-        }
-        self.differences = 0;
-        self.pulls.remove(peer).and_then(|pull| pull.ticket)
-    }
-
-    /// The connection is gone, and with it what was asked. What somebody waits for is asked again.
-    pub(crate) fn lost(&mut self, peer: &NodeKey) {
-        self.pulls
-            .retain(|asked, pull| asked != peer || pull.ticket.is_some());
-    }
-
-    /// Whom to ask once more, because somebody waits and nothing came.
-    pub(crate) fn take_repeats(&mut self, now: Time) -> Vec<NodeKey> {
-        if self.is_told_much(now) {
+    /// Peers to ask again, because membership waits and no answer came.
+    fn take_repeats(&mut self, now: Time) -> Vec<NodeKey> {
+        if self.is_receiving_much(now) {
             return Vec::new();
         }
         let mut peers = self.take_waiting(now);
-        let stalled =
-            |pull: &Pull| pull.ticket.is_some() && now.since(pull.asked) >= PULL_REPEAT_SPAN;
-        for (peer, pull) in self.pulls.iter_mut().filter(|(_, pull)| stalled(pull)) {
-            pull.asked = now;
-            peers.push(*peer);
+        for (peer, pull) in &mut self.pulls {
+            if pull.attempt.is_some() && now.since(pull.asked) >= PULL_REPEAT_SPAN {
+                pull.asked = now;
+                peers.push(*peer);
+            }
         }
         peers
     }
 
-    pub(crate) fn give_up_old(&mut self, now: Time) {
-        self.pulls
-            .retain(|_, pull| now.since(pull.heard) < PULL_SPAN_MAX);
+    /// The pull is complete, unless it has to be repeated. Returns the attempt that membership
+    /// waits for.
+    fn end_pull(&mut self, peer: NodeKey) -> Option<SyncAttempt> {
+        if self.pulls.get(&peer).is_some_and(|pull| pull.waits) {
+            return None;
+        }
+        self.differences = 0;
+        self.pulls.remove(&peer).and_then(|pull| pull.attempt)
     }
 
-    /// Whether people are to be told that a peer's clock is far off.
-    pub(crate) fn tells_skew(&mut self, now: Time, peer: NodeKey) -> bool {
-        let told = self.skew_told.get(&peer);
-        let again = told.is_none_or(|told| now.since(*told) >= SKEW_TOLD_SPAN);
-        if again {
-            self.skew_told
-                .retain(|_, told| now.since(*told) < SKEW_TOLD_SPAN);
-            self.skew_told.insert(peer, now);
+    /// The answer of this peer may never come. Pulls that membership waits for are repeated.
+    pub(crate) fn forget_pull(&mut self, peer: &NodeKey) {
+        if self.pulls.get(peer).is_some_and(|pull| pull.attempt.is_none()) {
+            self.pulls.remove(peer);
         }
-        again
     }
+
+    /// Whether to report a problem with a peer, once in a while.
+    pub(crate) fn is_worth_reporting(&mut self, now: Time, peer: NodeKey) -> bool {
+        self.reported.retain(|_, reported| now.since(*reported) < REPORT_SPAN);
+        let is_new = !self.reported.contains_key(&peer);
+        if is_new {
+            self.reported.insert(peer, now);
+        }
+        is_new
+    }
+}
+
+fn compare(shared: &mut Shared, peer: NodeKey) {
+    let compare = Message::Compare { summary: shared.state.summary(), wall: shared.now.wall };
+    shared.send(peer, Delivery::Datagram, &compare);
+}
+
+fn ask(shared: &mut Shared, peer: NodeKey) {
+    shared.send(peer, Delivery::Stream, &Message::Pull(shared.state.digest()));
 }
 
 #[cfg(test)]
@@ -253,36 +420,36 @@ mod tests {
     }
 
     #[test]
-    fn one_peer_tells_much_and_the_others_are_asked_after_it() {
+    fn one_peer_sends_much_and_the_others_are_asked_after_it() {
         let (a, b, c) = (peer("a"), peer("b"), peer("c"));
         let mut sync = Sync::new(NOW);
-        let ticket = |n| Some(Ticket(n));
-        assert!(sync.begin_pull(NOW, a, None) && sync.begin_pull(NOW, b, ticket(1)));
-        assert!(sync.has_more(NOW, &a), "it was the first");
-        assert!(!sync.has_more(NOW, &b), "it would say the same");
-        assert!(!sync.begin_pull(NOW, c, ticket(1)));
-        // Whoever waits for this wants to know what was written until now.
-        assert!(!sync.begin_pull(NOW, a, ticket(1)));
-        assert!(sync.has_more(NOW, &a));
+        let attempt = |n| Some(SyncAttempt(n));
+        assert!(sync.begin_pull(NOW, a, None) && sync.begin_pull(NOW, b, attempt(1)));
+        assert!(sync.goes_on(NOW, a), "it was the first");
+        assert!(!sync.goes_on(NOW, b), "it would send the same");
+        assert!(!sync.begin_pull(NOW, c, attempt(1)));
+        // The new attempt also needs the writes since the pull began.
+        assert!(!sync.begin_pull(NOW, a, attempt(1)));
+        assert!(sync.goes_on(NOW, a));
 
         let mut all = vec![a, b, c];
         all.sort_unstable();
-        assert_eq!(sync.has_told_all(NOW, &a), all);
+        assert_eq!(sync.has_sent_all(NOW, a), all);
         for peer in all {
-            assert!(sync.has_told_all(NOW, &peer).is_empty());
-            assert_eq!(sync.end_pull(&peer), ticket(1));
+            assert!(sync.has_sent_all(NOW, peer).is_empty());
+            assert_eq!(sync.end_pull(peer), attempt(1));
         }
     }
 
     #[test]
-    fn a_teller_that_falls_silent_is_replaced() {
+    fn a_sender_that_falls_silent_is_replaced() {
         let (a, b) = (peer("a"), peer("b"));
         let mut sync = Sync::new(NOW);
-        assert!(sync.begin_pull(NOW, a, None) && sync.has_more(NOW, &a));
-        assert!(!sync.begin_pull(NOW, b, Some(Ticket(1))));
+        assert!(sync.begin_pull(NOW, a, None) && sync.goes_on(NOW, a));
+        assert!(!sync.begin_pull(NOW, b, Some(SyncAttempt(1))));
         assert!(sync.take_repeats(NOW).is_empty());
         let later = NOW + PULL_REPEAT_SPAN;
         assert_eq!(sync.take_repeats(later), [b]);
-        assert!(sync.has_more(later, &b));
+        assert!(sync.goes_on(later, b));
     }
 }

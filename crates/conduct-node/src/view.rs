@@ -1,217 +1,344 @@
-//! What a node knows, for people and programs to read.
+//! The view of a node: everything that it knows, for clients.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use conduct_model::{BundleId, Incarnation, InstanceId, NodeKey, Resources, Roles, Uid, Wall};
-use conduct_state::Summary;
-use conduct_wire::packet::Strangers;
-use serde::{Deserialize, Serialize};
+use conduct_membership::{Member, Status};
+use conduct_model::{BundleId, Generation, InstanceId, NodeKey, Now, Resources, Roles, Uid, Wall};
+use conduct_scheduler::{Assignment, Closed, ClusterView, Epoch, InstanceState, Version, why};
 
-use crate::command::{QuarantineReason, Quarantined};
-use crate::config::Duty;
-use crate::descriptor::Descriptor;
+use crate::cluster::{Descriptor, Duty, ListedInstance, LoadedBundle, Objects, SCALE_MAX};
+use crate::driver::Quarantined;
+use crate::event::QuarantineReason;
+use crate::node::Node;
 use crate::runtime::Ports;
 
 /// What a node knows at one moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct View {
-    /// The node that knows it.
     pub node: NodeKey,
-    /// Its life.
     pub uid: Uid,
     /// Why it accepts no changes, if so.
     pub quarantine: Option<Quarantined>,
-    /// The members, by key, this node among them.
     pub members: BTreeMap<NodeKey, MemberView>,
-    /// Who counts for a majority.
+    /// Nodes that were removed lately. Events and instances may still name them.
+    pub removed: BTreeMap<NodeKey, MemberView>,
     pub voters: Vec<NodeKey>,
-    /// The epoch of the voters.
     pub voters_epoch: u64,
-    /// What is loaded, by id.
     pub bundles: BTreeMap<BundleId, BundleView>,
-    /// Rises whenever active instances or endpoints change; a proxy that has applied this view
-    /// says so with [`Command::RoutingApplied`](crate::command::Command::RoutingApplied).
+    /// The objects that operators set.
+    pub objects: Objects,
+    /// Rises whenever active instances or endpoints change. A proxy that has applied this view
+    /// answers with [`Command::RoutingApplied`](crate::Command::RoutingApplied).
     pub routing_version: u64,
 }
 
 impl View {
-    /// Whether it rests on what was heard in this life of the node, and not only on what was left
-    /// on its disk. Whoever leads callers to instances waits for that after a start.
+    pub fn member_or_removed(&self, node: NodeKey) -> Option<&MemberView> {
+        self.members.get(&node).or_else(|| self.removed.get(&node))
+    }
+
+    /// Whether the view contains reports since the start of the daemon, and not only the records on
+    /// its disk. After a start proxies and the service locator wait for that.
     pub fn is_settled(&self) -> bool {
         let is_starting = self.quarantine.as_ref().is_some_and(|quarantined| {
-            matches!(
-                quarantined.reason,
-                QuarantineReason::Starting | QuarantineReason::Joining
-            )
+            matches!(quarantined.reason, QuarantineReason::Starting | QuarantineReason::Joining)
         });
         let is_adopting = |me: &MemberView| me.adopting;
-        let is_silent = |member: &MemberView| member.verdict == Verdict::Unreachable;
+        let is_silent = |member: &MemberView| member.status == Status::Unreachable;
         !is_starting
             && !self.members.get(&self.node).is_some_and(is_adopting)
             && !self.members.values().any(is_silent)
     }
 }
 
-/// Stands for a view without being one: while the mark of a node stays the same, so does its view.
+/// A short form of a view: two views of a node with the same mark are equal.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ViewMark {
-    pub(crate) life: Incarnation,
-    pub(crate) revision: u64,
-    pub(crate) routing_version: u64,
-    pub(crate) voters_epoch: Option<u64>,
-    pub(crate) quarantine: Option<Quarantined>,
-    pub(crate) adopting: bool,
-    pub(crate) members: Vec<conduct_gossip::Member>,
+    generation: Generation,
+    revision: u64,
+    routing_version: u64,
+    voters_epoch: u64,
+    quarantine: Option<Quarantined>,
+    adopting: bool,
+    members: Vec<MemberMark>,
+}
+
+/// The part of a member's view that is in no record.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct MemberMark {
+    key: NodeKey,
+    generation: Generation,
+    address: SocketAddr,
+    status: Status,
+    is_synced: bool,
+}
+
+impl MemberMark {
+    fn of(member: &Member) -> MemberMark {
+        MemberMark {
+            key: member.key,
+            generation: member.generation,
+            address: member.address(),
+            status: member.status(),
+            is_synced: member.is_synced(),
+        }
+    }
 }
 
 /// A member, as this node sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemberView {
-    /// Its life.
     pub uid: Uid,
-    /// Where its peers reach it.
+    /// The address for its peers.
     pub address: Option<SocketAddr>,
-    /// What it takes part in; unknown until its report came.
+    /// Its tasks; unknown until its report came.
     pub duty: Option<Duty>,
-    /// The roles that it offers.
     pub roles: Roles,
-    /// Whether it answers.
-    pub verdict: Verdict,
-    /// Whether it has caught up with the state since it joined.
+    pub status: Status,
+    /// Whether it has synced since it joined.
     pub ready: bool,
-    /// What it gives to instances, all together.
+    /// The resources for all its instances together.
     pub capacity: Resources,
-    /// What of it is not taken.
+    /// The resources that are free.
     pub free: Resources,
-    /// It gets no new instances, and its own are moved.
+    /// It gets no new instances, and its own move to other nodes.
     pub draining: bool,
-    /// It has started and is still asking its shims.
+    /// It has started, and waits for the answers of its shims.
     pub adopting: bool,
-    /// Its program's version.
     pub build: String,
-}
-
-/// What this node holds of a member.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Verdict {
-    /// It answers.
-    Reachable,
-    /// It does not answer; its instances get no calls, and still count.
-    Unreachable,
-    /// Its daemon is gone, its host answers; its instances go on.
-    Restarting,
-    /// A quorum declared it gone: its instances do not count.
-    Down,
-    /// It left of its own will.
-    Left,
 }
 
 /// A bundle, as this node sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BundleView {
-    /// What is known of it; `None` when its record cannot be read here.
+    /// `None` if its record is unreadable here.
     pub descriptor: Option<Arc<Descriptor>>,
-    /// Who loaded it and when.
+    /// The nodes that loaded it, and when.
     pub loads: Vec<(NodeKey, Wall)>,
-    /// Who holds all its archives.
+    /// The nodes that have its archives.
     pub installations: Vec<NodeKey>,
-    /// Its instances, by id.
-    pub executions: BTreeMap<InstanceId, ExecutionView>,
-    /// What is wished for, once somebody wished.
-    pub wish: Option<WishView>,
-    /// How often an instance was started again in place of one that failed.
-    pub reschedules: u64,
-    /// What is wrong with it.
+    /// The nodes that its owner has chosen for instances.
+    pub assigned: Vec<NodeKey>,
+    pub instances: BTreeMap<InstanceId, InstanceView>,
+    /// `None` until a client sets it.
+    pub desired: Option<DesiredView>,
+    /// How often an instance replaced one that failed.
+    pub restarts: u64,
     pub error: Option<String>,
 }
 
-/// What is wished for.
+/// The desired state of a bundle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct WishView {
-    /// How many instances, offsets included, and never less than none.
+pub struct DesiredView {
+    /// The desired number of instances, with all offsets.
     pub scale: u32,
-    /// Only where that bundle runs.
+    /// Only on nodes where this bundle runs.
     pub affinity: Option<BundleId>,
 }
 
-/// An instance.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ExecutionView {
-    /// Its node.
+pub struct InstanceView {
     pub node: NodeKey,
-    /// The address of its node.
     pub host: Option<IpAddr>,
-    /// Its main process.
     pub pid: Option<u32>,
     /// When its processes were started.
     pub since: Wall,
-    /// How far it is.
-    pub state: ExecutionState,
-    /// Whether callers are sent to it: healthy, not being stopped, its node reachable.
+    pub state: InstanceState,
+    /// Whether requests are sent to it: it is ready and healthy, and its node answers.
     pub active: bool,
-    /// Its ports, by endpoint.
     pub endpoints: BTreeMap<String, Ports>,
 }
 
-/// How far an instance is.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum ExecutionState {
-    /// Its archives are fetched and unpacked; no process exists.
-    Preparing,
-    /// It waits for its system's gate; no process exists.
-    Prepared,
-    /// It was forked and has not signalled yet.
-    Starting,
-    /// It is healthy.
-    Running,
-    /// It was healthy, and its checks failed as often as its bundle allows.
-    Unhealthy,
-    /// It is kept from callers, and then told to end.
-    Stopping,
-    /// No process of it is left.
-    Ended,
-}
-
-/// Why a wish is not met.
+/// Why fewer instances run than desired.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Why {
     /// How many instances are missing.
     pub missing: u32,
-    /// What stands against it as a whole.
+    /// The reason that concerns the whole bundle.
     pub overall: Option<String>,
-    /// What those that are missing wait for.
+    /// What the missing instances wait for.
     pub waits: Vec<String>,
-    /// How many of them no node can take as things are.
+    /// How many of them have no node with room for them now.
     pub unplaceable: u32,
-    /// Nobody can be given the archive.
+    /// The archive cannot be copied to any node.
     pub archive: Option<String>,
-    /// Per node, the first thing that stands against it, with its numbers.
+    /// Per node, the first reason against it, with its numbers.
     pub nodes: BTreeMap<NodeKey, String>,
 }
 
-/// Numbers of one node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Counts {
-    /// Records that are alive in its state.
-    pub records: usize,
-    /// Of those, that it does not understand.
-    pub unreadable: usize,
-    /// Pieces of news that wait to be told.
-    pub news: usize,
-    /// Writes that wait for a quorum.
-    pub confirming: usize,
-    /// Systems that it decides for.
-    pub owned_systems: usize,
-    /// Instances anywhere that hold the gate of their system.
-    pub starting: usize,
-    /// What it did not understand of what came.
-    pub strangers: Strangers,
-    /// Messages that it could not send, as they were too long.
-    pub dropped: u64,
-    /// Equal on nodes that know the same.
-    pub summary: Summary,
-    /// How many writes it has made under its present writer.
-    pub version: u64,
+impl Node {
+    /// Equal for two moments only if both views are equal. A view costs much more.
+    pub fn view_mark(&self) -> ViewMark {
+        let members = self.shared.membership.members();
+        ViewMark {
+            generation: self.shared.membership.generation(),
+            revision: self.revision,
+            routing_version: self.watch.routing_version(),
+            voters_epoch: self.shared.membership.voters().epoch,
+            quarantine: self.quarantined(),
+            adopting: self.instances.is_adopting(),
+            members: members.map(MemberMark::of).collect(),
+        }
+    }
+
+    pub fn view(&self) -> View {
+        let cluster = &self.shared.cluster;
+        let bundles = cluster.loaded_bundles();
+        let mut bundles: BTreeMap<BundleId, BundleView> =
+            bundles.map(|bundle| (bundle, self.bundle(bundle))).collect();
+        for (node, instance) in cluster.instances() {
+            if instance.scheduled.state.takes_room()
+                && self.shared.counts(&node)
+                && let Some(bundle) = bundles.get_mut(&instance.scheduled.bundle)
+            {
+                let view = self.instance(node, instance);
+                bundle.instances.insert(instance.id(), view);
+            }
+        }
+        let members = self.shared.membership.members();
+        let (removed, members) = members
+            .map(|it| (it.key, self.member(it)))
+            .partition(|(key, _)| self.shared.is_removed(key));
+        let voters = self.shared.membership.voters();
+        View {
+            node: self.shared.me,
+            uid: self.uid(),
+            quarantine: self.quarantined(),
+            members,
+            removed,
+            voters: voters.keys.iter().copied().collect(),
+            voters_epoch: voters.epoch,
+            bundles,
+            objects: cluster.objects.clone(),
+            routing_version: self.watch.routing_version(),
+        }
+    }
+
+    fn member(&self, member: &Member) -> MemberView {
+        let report = self.shared.report_of(member.key);
+        let offer = report.as_ref().map(|report| &report.offer);
+        let is_draining = offer.is_some_and(|offer| offer.closed == Some(Closed::Draining));
+        MemberView {
+            uid: member.key.uid(member.generation),
+            address: Some(member.address()),
+            duty: report.as_ref().map(|report| report.duty),
+            roles: offer.map_or_else(Roles::new, |offer| offer.roles.clone()),
+            status: member.status(),
+            ready: member.is_synced(),
+            capacity: offer.map(|offer| offer.capacity).unwrap_or_default(),
+            free: offer.map(|offer| offer.free).unwrap_or_default(),
+            draining: is_draining || self.shared.cluster.is_drained(&member.key),
+            // The record of this node itself may be from its last generation.
+            adopting: match member.key == self.shared.me {
+                true => self.instances.is_adopting(),
+                false => offer.is_some_and(|offer| offer.adopting),
+            },
+            build: report.map(|report| report.build.clone()).unwrap_or_default(),
+        }
+    }
+
+    fn bundle(&self, bundle: BundleId) -> BundleView {
+        let cluster = &self.shared.cluster;
+        let descriptor = cluster.descriptor(&bundle);
+        let assignment = descriptor.and_then(|it| cluster.assignments.get(&it.system));
+        let assigned = assignment.and_then(|it| it.bundles.get(&bundle));
+        let error = assigned.and_then(|it| match it {
+            _ if it.is_crash_loop() => Some(format!("{} starts failed", it.failed_starts)),
+            _ if it.missing > 0 => Some(format!("no node can take {} more", it.missing)),
+            _ => None,
+        });
+        let loads = self.shared.state.loads(bundle).iter().filter_map(|record| {
+            let load = self.shared.payload::<LoadedBundle>(record)?;
+            Some((load.by, load.at))
+        });
+        let replicas = cluster.nodes_with_archives(&bundle);
+        let slots = assigned.into_iter().flat_map(|it| it.slots.values());
+        BundleView {
+            descriptor: descriptor.cloned(),
+            loads: loads.collect(),
+            installations: replicas.filter(|node| self.shared.counts(node)).collect(),
+            assigned: slots.filter_map(|slot| Some(slot.assigned()?.node)).collect(),
+            instances: BTreeMap::new(),
+            desired: self.shared.state.scale(bundle).map(|scale| DesiredView {
+                scale: scale.desired.min(SCALE_MAX),
+                affinity: self.affinity(&bundle),
+            }),
+            restarts: assigned.map_or(0, |it| it.restarts),
+            error,
+        }
+    }
+
+    fn instance(&self, node: NodeKey, instance: &ListedInstance) -> InstanceView {
+        let address = instance.scheduled.address.iter();
+        let endpoints = address.flat_map(|seed| &seed.endpoints);
+        let endpoints = endpoints.map(|(name, endpoint)| {
+            let host = endpoint.port;
+            let bind = instance.bind_ports.get(name).copied().unwrap_or(host);
+            (name.clone(), Ports { bind, host })
+        });
+        let member = self.shared.membership.member(&node);
+        InstanceView {
+            node,
+            host: member.map(|member| member.address().ip()),
+            pid: instance.pid,
+            since: instance.since,
+            state: instance.scheduled.state.clone(),
+            active: instance.is_ready() && self.shared.serves(&node),
+            endpoints: endpoints.collect(),
+        }
+    }
+
+    /// Why there are fewer instances of a bundle than desired; `None` if there are enough.
+    pub fn why(&self, now: Now, bundle: BundleId) -> Option<Why> {
+        let known = self.shared.cluster.bundles.get(&bundle)?;
+        let descriptor = &known.loaded.descriptor;
+        let nothing = Assignment::empty(Version {
+            epoch: Epoch { number: 0, owner: self.shared.me },
+            sequence: 0,
+        });
+        let assignment = self.shared.cluster.assignments.get(&descriptor.system);
+        let assignment = assignment.map_or(&nothing, |assignment| &**assignment);
+        let desired = self.desired_state(&descriptor.system);
+        let why = why(&self.nodes_for_owners(now), &desired, assignment, bundle);
+        if why.is_met() {
+            return None;
+        }
+        let name = |node: NodeKey| {
+            let member = self.shared.membership.member(&node);
+            member.map_or_else(|| node.short(), |member| member.address().ip().to_string())
+        };
+        let mut replicas = self.shared.cluster.nodes_with_archives(&bundle);
+        let has_archive = replicas.any(|node| self.shared.serves(&node));
+        let waits = why.waits.iter().map(|wait| wait.sentence(&name));
+        Some(Why {
+            missing: why.desired - why.running,
+            overall: Some(why.headline(&name)),
+            waits: waits.collect(),
+            unplaceable: why.unplaceable(),
+            archive: (!has_archive).then(|| {
+                let name = &descriptor.name;
+                format!("no node that answers has the archive of {name}")
+            }),
+            nodes: why.nodes.into_iter().map(|(node, why)| (node, why.to_string())).collect(),
+        })
+    }
+
+    /// The nodes as owners see them. A node that is no voter computes that on request.
+    fn nodes_for_owners(&self, now: Now) -> ClusterView {
+        if self.shared.scheduler.is_voter() {
+            return self.shared.scheduler.cluster().clone();
+        }
+        let mut nodes = ClusterView::new(self.shared.config.role_matching);
+        for member in self.shared.membership.members() {
+            nodes.set_status(now.time, member.key, self.node_status(member.status()));
+            if let Some(report) = self.shared.report_of(member.key) {
+                let instances = self.shared.cluster.instances_on(&member.key);
+                let instances: Vec<_> = instances.map(|it| it.scheduled.clone()).collect();
+                nodes.report(member.key, &report.offer, &instances);
+            }
+        }
+        nodes
+    }
 }

@@ -1,5 +1,5 @@
-//! A daemon that is nothing but its runtime: for tests that kill daemons. It does what the lines of
-//! its standard input say, and tells what happens in lines.
+//! A minimal daemon for tests that kill daemons. It runs only the runtime, reads commands from
+//! standard input, and prints events, one per line.
 
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr};
@@ -8,31 +8,22 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use conduct_model::{InstanceId, Span, System};
-use conduct_node::descriptor::Descriptor;
+use conduct_node::Descriptor;
 use conduct_node::runtime::{Adopted, RuntimeEvent, RuntimeOrder, StartInstance};
-use conduct_runtime::{LimitPolicy, Runtime, RuntimeConfig, Service, mode_main};
+use conduct_runtime::{IsolationPolicy, LimitPolicy, Runtime, RuntimeConfig, Service, run_helper};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::mpsc;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let words: Vec<_> = std::env::args_os().collect();
-    if let Some(code) = mode_main(&words) {
-        std::process::exit(if code == std::process::ExitCode::SUCCESS {
-            0
-        } else {
-            1
-        });
+    let args: Vec<_> = std::env::args_os().collect();
+    if let Some(code) = run_helper(&args) {
+        std::process::exit(if code == std::process::ExitCode::SUCCESS { 0 } else { 1 });
     }
-    let mut words = std::env::args().skip(1);
-    let mut word = || {
-        words
-            .next()
-            .ok_or("folder, name and first port are missing")
-    };
-    let (folder, name, first_port) = (PathBuf::from(word()?), word()?, word()?.parse()?);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let mut args = std::env::args().skip(1);
+    let mut next_arg = || args.next().ok_or("folder, name and first port are missing");
+    let (folder, name, first_port) =
+        (PathBuf::from(next_arg()?), next_arg()?, next_arg()?.parse()?);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(serve(config(&folder, name, first_port)?))
 }
 
@@ -45,6 +36,7 @@ fn config(
     let service = |port| Service { ip, port };
     let archives = folder.join("archives");
     Ok(RuntimeConfig {
+        state: folder.to_owned(),
         runs: folder.join("runs"),
         program: std::env::current_exe()?,
         host_ip: ip,
@@ -52,42 +44,41 @@ fn config(
         control: service(9005),
         status: service(9007),
         locator: service(9008),
+        secrets: Box::new(|_| Box::pin(async { Err("this host has no secrets".to_owned()) })),
         archive: Box::new(move |digest| Some(archives.join(digest.to_string()))),
         name,
         volumes: folder.join("volumes"),
         runc: "runc".into(),
         docker: "docker".into(),
-        images: None,
+        images: folder.join("images"),
+        isolation: IsolationPolicy::default(),
         limits: LimitPolicy::default(),
     })
 }
 
 async fn serve(config: RuntimeConfig) -> Result<(), Box<dyn std::error::Error>> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let (sender, mut events) = mpsc::channel(4096);
     let runtime = Runtime::open(config, sender).await?;
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     loop {
         tokio::select! {
-            Some(event) = events.recv() => tell(&event, begun)?,
+            Some(event) = events.recv() => print_event(&event, started_at)?,
             line = lines.next_line() => match line? {
-                Some(line) => obey(&runtime, &line)?,
+                Some(line) => run_command(&runtime, &line)?,
                 None => return Ok(()),
             },
         }
     }
 }
 
-fn obey(runtime: &Runtime, line: &str) -> Result<(), Box<dyn std::error::Error>> {
-    let words: Vec<&str> = line.split(' ').collect();
+fn run_command(runtime: &Runtime, line: &str) -> Result<(), Box<dyn std::error::Error>> {
+    let args: Vec<&str> = line.split(' ').collect();
     let instance = |text: &str| text.parse::<InstanceId>();
-    match words[..] {
-        ["start", which, bundle] => {
-            let (instance, bundle) = (instance(which)?, bundle.parse()?);
-            let system = System {
-                name: "shop".parse()?,
-                version: "1".parse()?,
-            };
+    match args[..] {
+        ["start", id, bundle] => {
+            let (instance, bundle) = (instance(id)?, bundle.parse()?);
+            let system = System { name: "shop".parse()?, version: "1".parse()? };
             let descriptor = Arc::new(Descriptor::plain("shop", system));
             runtime.order(RuntimeOrder::Prepare {
                 instance,
@@ -99,23 +90,20 @@ fn obey(runtime: &Runtime, line: &str) -> Result<(), Box<dyn std::error::Error>>
                 bundle,
                 descriptor,
                 seeds: Vec::new(),
-                start_timeout: Span::secs(60),
                 lease: None,
             })));
         }
-        ["stop", which, millis] => runtime.order(RuntimeOrder::Stop {
-            instance: instance(which)?,
+        ["stop", id, millis] => runtime.order(RuntimeOrder::Stop {
+            instance: instance(id)?,
             grace: Span::millis(millis.parse()?),
         }),
-        ["forget", which] => runtime.order(RuntimeOrder::Forget {
-            instance: instance(which)?,
-        }),
-        _ => return Err(format!("not understood: {line}").into()),
+        ["forget", id] => runtime.order(RuntimeOrder::Forget { instance: instance(id)? }),
+        _ => return Err(format!("unknown command: {line}").into()),
     }
     Ok(())
 }
 
-fn tell(event: &RuntimeEvent, begun: Instant) -> std::io::Result<()> {
+fn print_event(event: &RuntimeEvent, started_at: Instant) -> std::io::Result<()> {
     let mut out = std::io::stdout();
     match event {
         RuntimeEvent::Adopted { instances } => {
@@ -126,7 +114,7 @@ fn tell(event: &RuntimeEvent, begun: Instant) -> std::io::Result<()> {
                     Adopted::Ended(exit) => writeln!(out, "ended {instance} {:?}", exit.status)?,
                 }
             }
-            writeln!(out, "adopted {}", begun.elapsed().as_millis())?;
+            writeln!(out, "adopted {}", started_at.elapsed().as_millis())?;
         }
         RuntimeEvent::Launched { instance, pid, .. } => {
             writeln!(out, "launched {instance} {pid}")?;

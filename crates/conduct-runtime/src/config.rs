@@ -1,52 +1,88 @@
-//! What the runtime is told about its node.
+//! Settings of the runtime: [`RuntimeConfig`], and the limits of instances, [`LimitPolicy`].
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::pin::Pin;
 
-use conduct_model::Digest;
+use conduct_model::{BundleId, BundleName, Digest};
 
-use crate::container::Images;
+use crate::secrets::SecretValue;
 
-/// The settings of a node's runtime.
+/// The values of a bundle's secrets, or a reason for people.
+pub type FetchSecrets = Pin<Box<dyn Future<Output = Result<Vec<SecretValue>, String>> + Send>>;
+
 pub struct RuntimeConfig {
-    /// Where run directories are made.
+    /// The daemon's state folder, which instances do not see.
+    pub state: PathBuf,
+    /// Folder that holds one run folder per instance.
     pub runs: PathBuf,
-    /// The program whose `shim` and `check` modes are used: the daemon's own.
+    /// The daemon's own binary, which also runs as `shim`, `check` and `container`.
     pub program: PathBuf,
-    /// The address by which callers reach instances.
+    /// Address under which instances are reachable.
     pub host_ip: IpAddr,
-    /// The ports that instances may be given.
+    /// Ports that endpoints can get.
     pub ports: RangeInclusive<u16>,
-    /// The control API, for instances that ask it.
+    /// Control API of this node.
     pub control: Service,
-    /// Where instances signal that they are healthy.
+    /// Status service, which receives the start signals of instances.
     pub status: Service,
     /// The service locator.
     pub locator: Service,
-    /// Finds an archive on the disk.
+    /// Returns the path of a verified archive.
     pub archive: Box<dyn Fn(Digest) -> Option<PathBuf> + Send + Sync>,
-    /// Sets this node's control groups apart from those of other nodes on the machine.
+    /// Called before each start of a bundle with secrets.
+    pub secrets: Box<dyn Fn(BundleId) -> FetchSecrets + Send + Sync>,
+    /// Name of this node's control groups. Several nodes can share a machine.
     pub name: String,
-    /// Where the volumes of containers are, by bundle, compatibility version and name.
+    /// Folder of the volumes: `<bundle>/<compatibility version>/<volume>`.
     pub volumes: PathBuf,
-    /// The program that runs containers, by its path or its name.
+    /// `runc`: a path, or a name that is searched in `PATH`.
     pub runc: PathBuf,
-    /// The program that asks an engine to run what a `Dockerfile` makes, by its path or its name.
+    /// `docker`: a path, or a name that is searched in `PATH`.
     pub docker: PathBuf,
-    /// What unpacks images; without it no component of type `oci-image` runs.
-    pub images: Option<Box<dyn Images>>,
-    /// What instances are held to.
+    /// Folder of the unpacked images.
+    pub images: PathBuf,
     pub limits: LimitPolicy,
+    pub isolation: IsolationPolicy,
 }
 
-/// What instances are held to, on machines that let the daemon do so.
+/// Exceptions from isolation. Only the operator of a node makes them.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct IsolationPolicy {
+    pub is_off: bool,
+    /// Names or whole ids of bundles that run with the daemon's rights.
+    pub exempt: Vec<String>,
+    /// Paths of the node that all instances see.
+    pub read_only_paths: Vec<PathBuf>,
+    pub writable_paths: Vec<PathBuf>,
+}
+
+impl IsolationPolicy {
+    /// Length of the id of a bundle without a configuration.
+    const ID_BYTES_MIN: usize = 32;
+
+    pub(crate) fn applies_to(&self, bundle: BundleId, name: &BundleName) -> bool {
+        let is_meant = |entry: &String| {
+            // A bundle must not become exempt by taking the id of another one as its name.
+            let is_id = entry.len() >= Self::ID_BYTES_MIN
+                && entry.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
+            if is_id { *entry == bundle.to_string() } else { entry == name.as_str() }
+        };
+        !self.is_off && !self.exempt.iter().any(is_meant)
+    }
+}
+
+/// Limits that the daemon enforces where the machine allows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LimitPolicy {
-    /// Whether an instance that uses more memory than its bundle asked for is killed.
     pub memory: MemoryLimit,
-    /// Processes and threads that an instance may have at once.
+    /// Maximum number of processes and threads of one instance.
     pub processes: u64,
+    /// Whether an instance is killed when it exceeds its `disk-space`.
+    pub is_disk_limited: bool,
+    /// Maximum size of all unpacked images together.
+    pub image_bytes: u64,
 }
 
 impl Default for LimitPolicy {
@@ -54,37 +90,36 @@ impl Default for LimitPolicy {
         LimitPolicy {
             memory: MemoryLimit::AsAsked,
             processes: 1024,
+            is_disk_limited: true,
+            image_bytes: 20 << 30,
         }
     }
 }
 
-/// What becomes of an instance that uses more memory than its bundle asked for.
+/// What happens when an instance uses more memory than its bundle requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MemoryLimit {
     /// The kernel kills it.
     AsAsked,
-    /// Nothing, until the machine has none left.
+    /// Memory is not limited.
     None,
 }
 
 impl MemoryLimit {
-    /// Less than this no program of any kind can live on: who asks for less does not know.
+    /// Smallest limit. No program works with less, so a smaller request is a mistake.
     pub const BYTES_MIN: u64 = 32 << 20;
 
-    /// The limit for an instance whose bundle asks for so much.
-    pub(crate) fn of(self, asked_bytes: u64) -> Option<u64> {
+    pub(crate) fn limit_bytes(self, requested_bytes: u64) -> Option<u64> {
         match self {
-            MemoryLimit::AsAsked => Some(asked_bytes.max(MemoryLimit::BYTES_MIN)),
+            MemoryLimit::AsAsked => Some(requested_bytes.max(MemoryLimit::BYTES_MIN)),
             MemoryLimit::None => None,
         }
     }
 }
 
-/// A service that instances are told of.
+/// Address of a service of this node. Instances get it in environment variables.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Service {
-    /// Its address.
     pub ip: IpAddr,
-    /// Its port.
     pub port: u16,
 }

@@ -1,53 +1,52 @@
-//! Components of type `docker`: built from their folder and run by the machine's engine.
+//! Components of type `docker`. [`build`] creates their image from a `Dockerfile`, [`docker_main`]
+//! checks the bundle's options and becomes `docker run`, [`remove`] deletes the container.
 //!
-//! The component's process is `docker run`, which takes signals on behalf of the container and ends
-//! as it does. What the container writes comes through it like any other component's output.
+//! The component's process is `docker run`. It forwards signals and output, and ends with the
+//! container's exit code.
 
+use std::convert::Infallible;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use conduct_model::{BindProtocol, Component, ComponentName, Word};
+use conduct_bundle::conf::{DOCKER_ARGS, docker_host_options};
+use conduct_model::ComponentName;
+use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Limits;
 use crate::container::wait;
-use crate::error::RuntimeError;
-use crate::folder::RunFolder;
+use crate::error::{RuntimeError, with_causes};
+use crate::expansion::{Expansion, ExpansionError, memory_file};
+use crate::folder::{RunFolder, read_json};
+use crate::processes::INSTANCE_VARIABLE;
+use crate::secrets::{CONTAINER_SECRETS, SECRETS_VARIABLE};
 
-/// An image is built within this, or it is not going to be.
+/// Time limit for building an image.
 const BUILD_MAX: Duration = Duration::from_secs(600);
 
-/// What is left of a container is removed within this.
+/// Time limit for removing a container.
 const REMOVE_MAX: Duration = Duration::from_secs(10);
 
-/// How much of what a build said is told as the reason that it failed.
+/// Maximum length of the build output in the error message.
 const REASON_BYTES_MAX: usize = 2000;
 
-/// The word that arguments of Docker begin with.
-const ARGUMENTS: &str = "dockerArgs";
-
-/// Builds a component's image under this name.
 pub(crate) fn build(
     docker: &Path,
     folder: &RunFolder,
     component: &ComponentName,
-    place: &Path,
+    context: &Path,
     image: &str,
 ) -> Result<(), RuntimeError> {
     let log = folder.path().join(format!("{component}.build.log"));
     let output = File::create(&log).map_err(RuntimeError::file("write", &log))?;
-    let failed = |why: String| RuntimeError::Component {
-        component: component.to_string(),
-        why,
-    };
-    let errors = output
-        .try_clone()
-        .map_err(RuntimeError::file("write", &log))?;
+    let failed = |why: String| RuntimeError::Component { component: component.to_string(), why };
+    let errors = output.try_clone().map_err(RuntimeError::file("write", &log))?;
     let mut child = Command::new(docker)
         .args(["build", "--tag", image])
-        .arg(place)
+        .arg(context)
         .stdin(Stdio::null())
         .stdout(output)
         .stderr(errors)
@@ -55,101 +54,124 @@ pub(crate) fn build(
         .map_err(RuntimeError::file("run", docker))?;
     match wait(&mut child, BUILD_MAX).map_err(RuntimeError::file("run", docker))? {
         Some(status) if status.success() => Ok(()),
-        Some(_) => Err(failed(format!(
-            "its image does not build: {}",
-            last_of(&log)
-        ))),
-        None => Err(failed(format!(
-            "its image took longer than {} s to build",
-            BUILD_MAX.as_secs()
-        ))),
+        Some(_) => Err(failed(format!("could not build the image: {}", last_lines(&log)))),
+        None => {
+            Err(failed(format!("building the image took longer than {} s", BUILD_MAX.as_secs())))
+        }
     }
 }
 
-fn last_of(log: &Path) -> String {
+fn last_lines(log: &Path) -> String {
     let mut bytes = Vec::new();
-    // Without the log there is still the failure.
+    // An unreadable log only makes the message shorter.
     let _ = File::open(log).and_then(|mut file| file.read_to_end(&mut bytes));
     let from = bytes.len().saturating_sub(REASON_BYTES_MAX);
     let text = String::from_utf8_lossy(&bytes[from..]);
-    let lines: Vec<&str> = text
-        .lines()
-        .map(str::trim)
-        .filter(|line| !line.is_empty())
-        .collect();
+    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     lines.join("; ")
 }
 
-/// The name of a component's image: the same for all instances of a bundle, so that it is built once.
+/// All instances of a bundle use the same image, so it is built once.
 pub(crate) fn image_name(bundle: &str, component: &ComponentName) -> String {
     format!("conduct/{bundle}-{component}").to_lowercase()
 }
 
-/// What a component is run with.
-pub(crate) struct Run<'a> {
-    pub(crate) docker: &'a Path,
-    pub(crate) container: &'a str,
-    pub(crate) image: &'a str,
-    pub(crate) component: &'a Component,
-    pub(crate) limits: &'a Limits,
-    /// The variable that marks every process of the instance.
-    pub(crate) mark: &'a str,
+/// Settings of one `docker run`, except for the expanded start command.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct DockerRun {
+    pub(crate) docker: PathBuf,
+    pub(crate) container: String,
+    pub(crate) image: String,
+    /// Values of `--publish`.
+    pub(crate) ports: Vec<String>,
+    pub(crate) limits: Limits,
+    /// Whether options with access to the node are refused.
+    pub(crate) is_isolated: bool,
+    pub(crate) secrets: Option<PathBuf>,
 }
 
-impl Run<'_> {
-    /// The words before those of the start command. Shells fill in what is in double quotes.
-    pub(crate) fn before(&self) -> Vec<String> {
-        let limits = self.limits;
-        let mut words = vec![
-            self.docker.display().to_string(),
-            "run".to_owned(),
-            "--rm".to_owned(),
-            "--name".to_owned(),
-            self.container.to_owned(),
-            "--env".to_owned(),
-            self.mark.to_owned(),
-            "--security-opt".to_owned(),
-            "no-new-privileges".to_owned(),
-            "--pids-limit".to_owned(),
-            limits.processes.to_string(),
-            "--cpu-shares".to_owned(),
-            (limits.cpu_millis.saturating_mul(1024) / 1000)
-                .max(2)
-                .to_string(),
-        ];
+#[derive(Debug, thiserror::Error)]
+enum RunError {
+    #[error(transparent)]
+    Files(#[from] RuntimeError),
+    #[error(transparent)]
+    Expansion(#[from] ExpansionError),
+    #[error(
+        "the docker option {0} gives access to the host; remove it, or ask the operator to add the \
+         bundle to conduct.isolation.exempt"
+    )]
+    HostOption(String),
+    #[error("the variable {0} has several lines, which a docker component cannot get; use a file")]
+    LineBreak(String),
+    #[error("could not run docker")]
+    Run(#[from] io::Error),
+}
+
+/// Runs the container of a component. The expanded start command comes from standard input.
+#[expect(clippy::print_stderr, reason = "its standard error is the instance's log")]
+pub(crate) fn docker_main(folder: PathBuf, component: &str) -> ExitCode {
+    let Err(why) = exec_docker(&RunFolder::at(folder), component);
+    eprintln!("conduct: could not start component {component}: {}", with_causes(&why));
+    ExitCode::FAILURE
+}
+
+fn exec_docker(folder: &RunFolder, component: &str) -> Result<Infallible, RunError> {
+    let run: DockerRun = read_json(&folder.container_plan(component))?
+        .ok_or_else(|| RuntimeError::Shim("the plan of the container is missing".to_owned()))?;
+    let Expansion { args, variables } = Expansion::read(io::stdin().lock())?;
+    let (options, command) = match args.split_first() {
+        Some((first, options)) if first == DOCKER_ARGS => (options, &[][..]),
+        _ => (&[][..], &args[..]),
+    };
+    if run.is_isolated
+        && let Some(option) = docker_host_options(options).into_iter().next()
+    {
+        return Err(RunError::HostOption(option));
+    }
+    // In the environment of `docker`, a variable such as LD_PRELOAD would act with the daemon's
+    // rights. In its arguments, every user could read the values.
+    let mut lines = String::new();
+    for (name, value) in variables {
+        if value.contains('\n') {
+            return Err(RunError::LineBreak(name));
+        }
+        lines.push_str(&format!("{name}={value}\n"));
+    }
+    let mut docker = Command::new(&run.docker);
+    docker.arg("run").args(options).args(run.options()).args(["--env-file", "/dev/stdin"]);
+    let mut variables = memory_file(lines.as_bytes())?;
+    // Docker opens the file again. With `--interactive`, the container must find no input.
+    variables.seek(SeekFrom::End(0))?;
+    Err(docker.arg(&run.image).args(command).stdin(variables).exec().into())
+}
+
+impl DockerRun {
+    /// They follow the options of the bundle, because the last value of an option counts.
+    fn options(&self) -> Vec<String> {
+        let mut options = vec!["--rm".to_owned()];
+        let mut add = |name: &str, value: &str| options.extend([name, value].map(str::to_owned));
+        let limits = &self.limits;
+        add("--name", &self.container);
+        add("--env", INSTANCE_VARIABLE);
+        add("--security-opt", "no-new-privileges");
+        add("--ulimit", "core=0");
+        add("--pids-limit", &limits.processes.to_string());
+        add("--cpu-shares", &(limits.cpu_millis.saturating_mul(1024) / 1000).max(2).to_string());
         if let Some(bytes) = limits.memory_bytes {
-            words.extend(["--memory".to_owned(), bytes.to_string()]);
+            add("--memory", &bytes.to_string());
         }
-        words
-    }
-
-    /// A port of the host for each endpoint, as an option that a shell fills in.
-    pub(crate) fn published(&self) -> Vec<String> {
-        let endpoints = self.component.endpoints.iter();
-        endpoints
-            .map(|(name, endpoint)| {
-                let prefix = name.env_prefix();
-                let protocol = match endpoint.bind_protocol {
-                    BindProtocol::Udp => "udp",
-                    BindProtocol::Http | BindProtocol::Tcp => "tcp",
-                };
-                format!(
-                    "\"${{BUNDLE_HOST_IP}}:${{{prefix}_HOST_PORT}}:${{{prefix}_BIND_PORT}}/{protocol}\""
-                )
-            })
-            .collect()
-    }
-
-    /// Arguments of Docker come before the image, a command of the container behind it.
-    pub(crate) fn words(&self) -> (&[Word], &[Word]) {
-        match self.component.start_command.split_first() {
-            Some((first, rest)) if first.as_str() == ARGUMENTS => (rest, &[]),
-            _ => (&[], &self.component.start_command),
+        if let Some(files) = &self.secrets {
+            add("--volume", &format!("{}:{CONTAINER_SECRETS}:ro", files.display()));
+            add("--env", &format!("{SECRETS_VARIABLE}={CONTAINER_SECRETS}"));
         }
+        for port in &self.ports {
+            add("--publish", port);
+        }
+        options
     }
 }
 
-/// Removes a container, whatever state it is in; one that is not there is fine.
+/// Removes a container in any state. A missing container is not an error.
 pub(crate) fn remove(docker: &PathBuf, container: &str) -> Result<(), RuntimeError> {
     let failed = || RuntimeError::file("run", docker);
     let mut child = Command::new(docker)
@@ -160,7 +182,7 @@ pub(crate) fn remove(docker: &PathBuf, container: &str) -> Result<(), RuntimeErr
         .spawn()
         .map_err(failed())?;
     match wait(&mut child, REMOVE_MAX).map_err(failed())? {
-        // An engine that knows nothing of it says so with an error.
+        // Docker reports a missing container as an error.
         Some(_) => Ok(()),
         None => Err(RuntimeError::Component {
             component: container.to_owned(),

@@ -1,71 +1,39 @@
-//! What can go wrong while an instance is made ready or started. People read it as the reason.
+//! Errors of preparing, starting and stopping instances. Users see them as the reason of a failure.
 
 use std::io;
 use std::path::PathBuf;
 
 use conduct_bundle::archive::ArchiveError;
 
-/// Why an instance could not be prepared, started or asked.
+pub(crate) type ImageFailure = Box<dyn std::error::Error + Send + Sync>;
+
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
-    /// An archive that was verified is not here any more.
     #[error("the archive {0} is not on this node")]
     NoArchive(String),
-    /// The archive does not unpack.
     #[error("could not unpack the bundle")]
     Unpack(#[source] ArchiveError),
-    /// The descriptor inside does not say what it has to.
-    #[error("the bundle's descriptor cannot be used: {0}")]
+    #[error("the bundle cannot be used: {0}")]
     Descriptor(String),
-    /// A file or folder.
     #[error("could not {what} {path}")]
-    File {
-        /// What was tried.
-        what: &'static str,
-        /// On what.
-        path: PathBuf,
-        /// What the kernel said.
-        source: io::Error,
-    },
-    /// All ports are taken.
+    File { what: &'static str, path: PathBuf, source: io::Error },
     #[error("no port from {first} to {last} is free on {ip}")]
-    NoPort {
-        /// The first of the range.
-        first: u16,
-        /// The last of the range.
-        last: u16,
-        /// Where it would have been bound.
-        ip: std::net::IpAddr,
-    },
-    /// A port that the bundle insists on.
+    NoPort { first: u16, last: u16, ip: std::net::IpAddr },
     #[error("port {port} for endpoint {endpoint} is taken by another program")]
-    PortTaken {
-        /// Which.
-        port: u16,
-        /// For what.
-        endpoint: String,
-    },
-    /// A kind of component that this node cannot run.
+    PortTaken { port: u16, endpoint: String },
     #[error("this node cannot run components of type {0}")]
     Kind(&'static str),
-    /// The root file system of a container.
-    #[error("component {component} has no image that can be run")]
-    Image {
-        /// Whose.
-        component: String,
-        /// What is wrong with it.
-        source: crate::ImageFailure,
-    },
-    /// A component of a container kind.
-    #[error("component {component} could not be started: {why}")]
-    Component {
-        /// Which.
-        component: String,
-        /// What its script, or runc, said.
-        why: String,
-    },
-    /// The shim did not come up.
-    #[error("the shim did not start: {0}")]
+    #[error("could not prepare the image of component {component}")]
+    Image { component: String, source: ImageFailure },
+    #[error("could not start component {component}: {why}")]
+    Component { component: String, why: String },
+    #[error("{0}; conductd doctor on the node says what isolation needs")]
+    Isolation(io::Error),
+    #[error("{0}")]
+    DiskSpace(String),
+    #[error("{0}")]
+    Secret(String),
+    #[error("could not start the instance: {0}")]
     Shim(String),
 }
 
@@ -78,19 +46,18 @@ impl RuntimeError {
         move |source| RuntimeError::File { what, path, source }
     }
 
-    /// The whole story in one line.
-    pub(crate) fn story(&self) -> String {
-        story(self)
+    pub(crate) fn with_causes(&self) -> String {
+        with_causes(self)
     }
 }
 
-/// An error with all its causes, in one line.
-pub(crate) fn story(error: &dyn std::error::Error) -> String {
-    let mut story = error.to_string();
+/// The error and its causes in one line.
+pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
+    let mut with_causes = error.to_string();
     let mut cause = error.source();
     while let Some(why) = cause {
-        story = format!("{story}: {why}");
+        with_causes = format!("{with_causes}: {why}");
         cause = why.source();
     }
-    story
+    with_causes
 }

@@ -1,42 +1,49 @@
-//! The files of one instance.
+//! The run folder of an instance, [`RunFolder`], and the record in it that the next daemon reads,
+//! [`Record`].
 //!
 //! ```text
 //! runs/<instance>/
-//!   record.json    what it is and how far it is: written before each step
-//!   bundle/ configuration/    unpacked
+//!   record.json    instance, bundle and stage, written before each step
+//!   bundle/ configuration/    unpacked archives
 //!   bin/check      the built-in command
-//!   <component>.sh generated
-//!   <component>.root.json      a container's root file system and what its image says
-//!   <component>.plan.json      what the container is allowed
-//!   <component>.oci/           what runc is given, and its log
-//!   <component>.pid <component>.why    the container's first process, or why there is none
-//!   runc/          what runc remembers of the containers
-//!   shim.json shim.sock shim.log
-//!   log/           what it wrote, in lines
-//!   exit.json      how it ended
+//!   tmp/ home/     the instance's /tmp and $HOME
+//!   disk.json      what counts towards disk-space
+//!   <component>.sh start script
+//!   <component>.root.json      root file system of a container, and settings of its image
+//!   <component>.rootfs/        root file system of an oci-bundle component
+//!   <component>.plan.json      settings of the container
+//!   <component>.oci/           config.json for runc, and runc's log
+//!   <component>.pid <component>.why    id of the container's first process, or the error
+//!   runc/          runc's state of the containers
+//!   shim.json shim.process shim.sock shim.log
+//!   secrets        link to a folder in memory
+//!   log/           output of the instance
+//!   exit.json      exit status
 //! ```
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use conduct_model::InstanceId;
-use serde::Serialize;
+use conduct_model::{BundleId, InstanceId};
+use conduct_node::runtime::Ports;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
+use crate::disk::remove_tree;
 use crate::error::RuntimeError;
 
-/// Only the daemon and what it runs look in here.
+/// Others may enter the folder but not list it.
 const FOLDER_MODE: u32 = 0o711;
 
-/// One instance's folder.
 #[derive(Clone, Debug)]
 pub(crate) struct RunFolder(PathBuf);
 
 impl RunFolder {
-    pub(crate) fn of(runs: &Path, instance: InstanceId) -> RunFolder {
+    pub(crate) fn for_instance(runs: &Path, instance: InstanceId) -> RunFolder {
         RunFolder(runs.join(format!("{:032x}", instance.as_u128())))
     }
 
@@ -44,16 +51,12 @@ impl RunFolder {
         RunFolder(path)
     }
 
-    /// All instances that have a folder.
     pub(crate) fn all(runs: &Path) -> Result<Vec<(InstanceId, RunFolder)>, RuntimeError> {
         let failed = || RuntimeError::file("list", runs);
         let mut found = Vec::new();
         for entry in fs::read_dir(runs).map_err(failed())? {
             let path = entry.map_err(failed())?.path();
-            let name = path
-                .file_name()
-                .and_then(|name| name.to_str())
-                .unwrap_or_default();
+            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             if let Ok(number) = u128::from_str_radix(name, 16)
                 && path.is_dir()
             {
@@ -77,12 +80,7 @@ impl RunFolder {
     }
 
     pub(crate) fn remove(&self) -> Result<(), RuntimeError> {
-        match fs::remove_dir_all(&self.0) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                Err(RuntimeError::file("remove", &self.0)(error))
-            }
-            _ => Ok(()),
-        }
+        remove_tree(&self.0).map_err(RuntimeError::file("remove", &self.0))
     }
 
     pub(crate) fn record(&self) -> PathBuf {
@@ -97,6 +95,27 @@ impl RunFolder {
         self.0.join("configuration")
     }
 
+    pub(crate) fn temporary(&self) -> PathBuf {
+        self.0.join("tmp")
+    }
+
+    pub(crate) fn home(&self) -> PathBuf {
+        self.0.join("home")
+    }
+
+    /// The folders that belong to the instance. Once it has started, their content cannot be trusted.
+    pub(crate) fn writable(&self) -> [PathBuf; 4] {
+        [self.bundle(), self.configuration(), self.temporary(), self.home()]
+    }
+
+    pub(crate) fn disk_limit(&self) -> PathBuf {
+        self.0.join("disk.json")
+    }
+
+    pub(crate) fn secrets(&self) -> PathBuf {
+        self.0.join("secrets")
+    }
+
     pub(crate) fn bin(&self) -> PathBuf {
         self.0.join("bin")
     }
@@ -105,17 +124,19 @@ impl RunFolder {
         self.0.join(format!("{component}.sh"))
     }
 
-    /// What an image was unpacked to.
     pub(crate) fn container_root(&self, component: &str) -> PathBuf {
         self.0.join(format!("{component}.root.json"))
     }
 
-    /// All that were.
     pub(crate) fn container_roots(&self) -> Vec<PathBuf> {
         let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
         let is_root = |name: &OsStr| name.to_string_lossy().ends_with(".root.json");
         let found = entries.filter(|entry| is_root(&entry.file_name()));
         found.map(|entry| entry.path()).collect()
+    }
+
+    pub(crate) fn container_rootfs(&self, component: &str) -> PathBuf {
+        self.0.join(format!("{component}.rootfs"))
     }
 
     pub(crate) fn container_plan(&self, component: &str) -> PathBuf {
@@ -130,7 +151,7 @@ impl RunFolder {
         self.0.join(format!("{component}.pid"))
     }
 
-    /// Why a container was not made, in words.
+    /// Error message of a container that could not be created.
     pub(crate) fn container_failure(&self, component: &str) -> PathBuf {
         self.0.join(format!("{component}.why"))
     }
@@ -141,6 +162,10 @@ impl RunFolder {
 
     pub(crate) fn shim_spec(&self) -> PathBuf {
         self.0.join("shim.json")
+    }
+
+    pub(crate) fn shim_pid(&self) -> PathBuf {
+        self.0.join("shim.process")
     }
 
     pub(crate) fn socket(&self) -> PathBuf {
@@ -160,9 +185,8 @@ impl RunFolder {
     }
 }
 
-/// Replaces a file so that a reader, and a process that dies, finds the old one or the new one whole.
-/// Nothing is forced to the disk: what is in these folders means nothing once the machine was started
-/// anew, and a start should not wait for disks.
+/// Replaces a file atomically: readers see the old or the new content. Nothing is synced to disk,
+/// because the folder is useless after a reboot and a start should not wait for disks.
 pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), RuntimeError> {
     let failed = || RuntimeError::file("write", path);
     let text = serde_json::to_vec(value).map_err(|error| failed()(error.into()))?;
@@ -171,14 +195,47 @@ pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Runt
     fs::rename(&part, path).map_err(failed())
 }
 
-/// Reads a file that [`write_json`] wrote; nothing when there is none.
+/// Returns `None` if the file does not exist.
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, RuntimeError> {
     let failed = || RuntimeError::file("read", path);
     match fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(failed()(error)),
-        Ok(text) => serde_json::from_slice(&text)
-            .map(Some)
-            .map_err(|error| failed()(error.into())),
+        Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|error| failed()(error.into())),
     }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) instance: InstanceId,
+    pub(crate) bundle: BundleId,
+    /// Boot of the machine in which the record was written. After a reboot the instance does not
+    /// run, and files can be incomplete.
+    pub(crate) boot: String,
+    pub(crate) stage: Stage,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Stage {
+    /// The folder is complete. No process was started yet.
+    Prepared,
+    /// The shim was started, or was about to be.
+    Started { ports: BTreeMap<String, Ports>, has_lease: bool },
+}
+
+impl Record {
+    pub(crate) fn write(&self, folder: &RunFolder) -> Result<(), RuntimeError> {
+        write_json(&folder.record(), self)
+    }
+
+    /// Returns `None` for an incomplete folder.
+    pub(crate) fn read(folder: &RunFolder) -> Result<Option<Record>, RuntimeError> {
+        read_json(&folder.record())
+    }
+}
+
+pub(crate) fn boot_id() -> String {
+    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    id.trim().to_owned()
 }

@@ -1,75 +1,87 @@
-//! From a prepared folder to a running shim.
+//! Starts instances. [`prepare`] unpacks a bundle into its run folder. [`Launcher`] allocates
+//! ports, writes the start scripts and starts the shim.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{File, Permissions};
 use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::RangeInclusive;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use conduct_bundle::archive::{self, Archive, extract};
+use conduct_bundle::conf::{Conf, Rules};
 use conduct_model::{
-    BundleId, Component, ComponentName, FileSystemType, InstanceId, Span, Time, Word,
+    BindProtocol, BundleId, Component, ComponentName, Descriptor, Digest, FileSystemType,
+    InstanceId, Part, Span, Time, Word,
 };
-use conduct_node::runtime::{Ports, StartInstance};
+use conduct_node::runtime::{Ports, Seed, StartInstance};
 use nix::unistd::setsid;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::cgroup::{Groups, Limits, Mounts};
-use crate::config::RuntimeConfig;
-use crate::contained::plan;
-use crate::container::CREATE_MAX;
-use crate::docker::{Run, image_name};
-use crate::environment::{INSTANCE_VARIABLE, Instance, environment};
+use crate::cgroup::{CgroupMounts, Cgroups, Limits};
+use crate::config::{RuntimeConfig, Service};
+use crate::container::{CREATE_MAX, plan_container, prepare_containers, volume_folders};
+use crate::disk::{DiskLimit, change_owner};
+use crate::docker::{DockerRun, image_name};
 use crate::error::RuntimeError;
-use crate::folder::{RunFolder, write_json};
-use crate::ports::PortPool;
-use crate::prepare::Prepared;
+use crate::expansion::{SCRIPT_END, SCRIPT_START};
+use crate::folder::{Record, RunFolder, Stage, boot_id, write_json};
+use crate::isolation::{Access, IsolationSpec, USER_NAME, user_of};
+use crate::processes::INSTANCE_VARIABLE;
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec, ShimStart};
-use crate::record::{Record, Stage, boot};
-use crate::script::{Ending, script};
+use crate::secrets::{
+    Reader, SECRETS_VARIABLE, copy_secrets, export_secrets, remove_secrets, secrets_folder,
+    write_secrets,
+};
 
-/// A shim says within this that its components run, or why not, if it only has to fork them.
-const SHIM_PATIENCE: Duration = Duration::from_secs(30);
+/// Time limit for a shim to start its components.
+const SHIM_START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a shim gets in addition for each container: the scripts before it, and two commands of runc.
-const CONTAINER_PATIENCE: Duration = Duration::from_secs(30).saturating_add(CREATE_MAX);
+/// Additional time for each container: its scripts, and two commands of runc.
+const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(30).saturating_add(CREATE_MAX);
 
-/// A shim that failed has ended after this.
-const END_PATIENCE: Duration = Duration::from_secs(15);
+/// Time limit for a shim to end after a failed start.
+const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What the rest of an instance gets when its main component has ended by itself.
+/// Time for the other components to end after the main component has ended.
 const GRACE_DEFAULT: Span = Span::secs(8);
 
-/// A shim that says it is ready.
+/// A started instance.
 pub(crate) struct Launched {
     pub(crate) pid: u32,
     pub(crate) ports: BTreeMap<String, Ports>,
-    /// Reaped by whoever watches the instance.
+    /// The caller must wait for this process.
     pub(crate) shim: Child,
 }
 
 pub(crate) struct Launcher<'a> {
     pub(crate) config: &'a RuntimeConfig,
     pub(crate) pool: &'a PortPool,
-    pub(crate) mounts: &'a Mounts,
+    pub(crate) mounts: &'a CgroupMounts,
 }
 
 impl Launcher<'_> {
-    /// Starts an instance. On failure no process of it is left, and its ports are free again.
+    /// Starts an instance. After an error none of its processes runs, and its ports are free.
     pub(crate) async fn launch(
         &self,
         folder: &RunFolder,
         prepared: &Prepared,
         start: &StartInstance,
     ) -> Result<Launched, RuntimeError> {
-        let ports = self.allot(prepared)?;
+        let ports = self.allocate_ports(prepared)?;
         let launched = self.launch_with(folder, prepared, start, &ports).await;
         match launched {
             Ok((pid, shim)) => Ok(Launched { pid, ports, shim }),
             Err(why) => {
-                give_back(self.pool, &ports);
+                release_ports(self.pool, &ports);
+                remove_secrets(folder);
                 Err(why)
             }
         }
@@ -82,21 +94,19 @@ impl Launcher<'_> {
         start: &StartInstance,
         ports: &BTreeMap<String, Ports>,
     ) -> Result<(u32, Child), RuntimeError> {
+        if !prepared.descriptor.secrets.is_empty() {
+            let values = (self.config.secrets)(start.bundle).await.map_err(RuntimeError::Secret)?;
+            let user = instance_user(self.config, start.bundle, &prepared.descriptor);
+            write_secrets(folder, &values, user.map_or(Reader::Daemon, Reader::User))?;
+        }
         let groups = self.groups(start.instance, prepared);
         let spec = self.spec(folder, prepared, start, ports, &groups)?;
         write_json(&folder.shim_spec(), &spec)?;
-        let stage = Stage::Started {
-            ports: ports.clone(),
-            has_lease: start.lease.is_some(),
-        };
-        // From here on a crash leaves something to look for.
-        Record {
-            instance: start.instance,
-            bundle: start.bundle,
-            boot: boot(),
-            stage,
-        }
-        .write(folder)?;
+        let stage = Stage::Started { ports: ports.clone(), has_lease: start.lease.is_some() };
+        // From here on a crash can leave processes. The record tells the next daemon to look for
+        // them.
+        Record { instance: start.instance, bundle: start.bundle, boot: boot_id(), stage }
+            .write(folder)?;
         match self.start_shim(folder, &spec).await {
             Ok(started) => Ok(started),
             Err(why) => {
@@ -107,14 +117,12 @@ impl Launcher<'_> {
         }
     }
 
-    fn groups(&self, instance: InstanceId, prepared: &Prepared) -> Groups {
+    fn groups(&self, instance: InstanceId, prepared: &Prepared) -> Cgroups {
         let limits = self.limits(prepared);
-        let groups = self
-            .mounts
-            .make(&self.config.name, &instance.to_string(), &limits);
-        if !groups.missing.is_empty() {
-            let missing = groups.missing.join(", ");
-            tracing::debug!(%missing, "limits that this machine does not let the daemon enforce");
+        let groups = self.mounts.create(&self.config.name, &instance.to_string(), &limits);
+        if !groups.unenforced.is_empty() {
+            let missing = groups.unenforced.join(", ");
+            tracing::debug!(%missing, "limits are not enforced on this machine");
         }
         groups
     }
@@ -123,7 +131,7 @@ impl Launcher<'_> {
         let needs = &prepared.descriptor.resources;
         let policy = &self.config.limits;
         Limits {
-            memory_bytes: policy.memory.of(needs.memory_bytes),
+            memory_bytes: policy.memory.limit_bytes(needs.memory_bytes),
             cpu_millis: needs.cpu_millis,
             processes: policy.processes,
         }
@@ -135,26 +143,41 @@ impl Launcher<'_> {
         prepared: &Prepared,
         start: &StartInstance,
         ports: &BTreeMap<String, Ports>,
-        groups: &Groups,
+        groups: &Cgroups,
     ) -> Result<ShimSpec, RuntimeError> {
         let descriptor = &prepared.descriptor;
-        let instance = Instance {
-            bundle: start.bundle,
-            descriptor,
-            ports,
-            seeds: &start.seeds,
-        };
+        let instance = Instance { bundle: start.bundle, descriptor, ports, seeds: &start.seeds };
         let mut environment = environment(self.config, &instance);
         environment.insert(INSTANCE_VARIABLE.to_owned(), start.instance.to_string());
+        if let Some(files) = secrets_folder(folder) {
+            environment.insert(SECRETS_VARIABLE.to_owned(), files.display().to_string());
+        }
         let path = environment.get("PATH").cloned().unwrap_or_default();
-        environment.insert(
-            "PATH".to_owned(),
-            format!("{}:{path}", folder.bin().display()),
-        );
+        environment.insert("PATH".to_owned(), format!("{}:{path}", folder.bin().display()));
+        let is_isolated = self.config.isolation.applies_to(start.bundle, &descriptor.name);
+        let isolation = is_isolated.then(|| self.isolation(folder, descriptor));
+        if let Some(isolation) = &isolation {
+            environment.remove("TMPDIR");
+            environment.insert("HOME".to_owned(), isolation.home.display().to_string());
+            environment.insert("USER".to_owned(), USER_NAME.to_owned());
+        }
         let mut components = Vec::new();
         for (name, component) in &descriptor.components {
-            let container = plan(self.config, folder, prepared, start.instance, groups, name)?;
-            let script = self.script(folder, prepared, start.bundle, name, container.as_ref())?;
+            let container =
+                plan_container(self.config, folder, prepared, start.instance, groups, name)?;
+            if let Some(ContainerSpec { id, engine: Engine::Docker(docker) }) = &container {
+                let run = DockerRun {
+                    docker: docker.clone(),
+                    container: id.clone(),
+                    image: image_name(&start.bundle.to_string(), name),
+                    ports: self.published_ports(component, ports),
+                    limits: self.limits(prepared),
+                    is_isolated,
+                    secrets: copy_secrets(folder, name.as_str(), Reader::Any)?,
+                };
+                write_json(&folder.container_plan(name.as_str()), &run)?;
+            }
+            let script = write_script(folder, prepared, name)?;
             components.push(ComponentSpec {
                 name: name.to_string(),
                 script,
@@ -165,64 +188,66 @@ impl Launcher<'_> {
         Ok(ShimSpec {
             components,
             environment,
-            root: prepared.root.clone(),
-            cgroups: groups.joined.clone(),
-            cgroups_aside: groups.aside.clone(),
+            isolation,
+            cgroups: groups.paths.clone(),
+            cgroups_aside: groups.runc_paths.clone(),
             memory_limit_bytes: self
                 .limits(prepared)
                 .memory_bytes
-                .filter(|_| !groups.missing.contains(&"memory")),
+                .filter(|_| !groups.unenforced.contains(&"memory")),
             lease_millis: start.lease.map(Time::as_millis),
             grace_millis: descriptor.stop_grace.unwrap_or(GRACE_DEFAULT).as_millis(),
         })
     }
 
-    /// Writes what a component's process begins as.
-    fn script(
-        &self,
-        folder: &RunFolder,
-        prepared: &Prepared,
-        bundle: BundleId,
-        name: &ComponentName,
-        container: Option<&ContainerSpec>,
-    ) -> Result<PathBuf, RuntimeError> {
-        let component = &prepared.descriptor.components[name];
-        let configs: Vec<_> = prepared.runtime_configs.iter().map(AsRef::as_ref).collect();
-        let words = words(component)?;
-        let script = |ending: &Ending<'_>| script(&prepared.root, &configs, ending, &words);
-        let text = match container.map(|container| (&container.id, &container.engine)) {
-            None => script(&Ending::Command),
-            Some((_, Engine::Runc(_))) => {
-                let program = self.config.program.display().to_string();
-                let place = folder.path().display().to_string();
-                script(&Ending::Before(&[
-                    &program,
-                    "container",
-                    &place,
-                    name.as_str(),
-                ]))
-            }
-            Some((id, Engine::Docker(docker))) => script(&Ending::Docker(&Run {
-                docker,
-                container: id,
-                image: &image_name(&bundle.to_string(), name),
-                component,
-                limits: &self.limits(prepared),
-                mark: INSTANCE_VARIABLE,
-            })),
-        };
-        let path = folder.script(name.as_str());
-        std::fs::write(&path, text).map_err(RuntimeError::file("write", &path))?;
-        Ok(path)
+    fn isolation(&self, folder: &RunFolder, descriptor: &Descriptor) -> IsolationSpec {
+        let policy = &self.config.isolation;
+        let (read, write) = (|path| (path, Access::Read), |path| (path, Access::Write));
+        let java = std::env::var_os("JAVA_HOME").map(PathBuf::from);
+        let java = java.filter(|path| path.is_absolute() && path.is_dir());
+        let read_only = policy.read_only_paths.iter().cloned().chain(java).map(read);
+        let mut shared: Vec<_> =
+            read_only.chain(policy.writable_paths.iter().cloned().map(write)).collect();
+        // A folder would cover what was mounted below it before.
+        shared.sort();
+        let scripts = descriptor.components.keys().map(|name| folder.script(name.as_str()));
+        let programs = scripts.chain([folder.bin(), self.config.program.clone()]).map(read);
+        let folders = folder.writable().into_iter().filter(|path| path.exists()).map(write);
+        IsolationSpec {
+            user: user_of(&descriptor.system),
+            temporary: Some(folder.temporary()),
+            shared,
+            hidden: Some(self.config.state.clone()),
+            own: programs.chain(folders).chain(secrets_folder(folder).map(read)).collect(),
+            home: folder.home(),
+        }
     }
 
-    /// The shim is its own session, so that nothing sent to the daemon's group reaches it.
+    /// The port mappings of a Docker component.
+    fn published_ports(
+        &self,
+        component: &Component,
+        ports: &BTreeMap<String, Ports>,
+    ) -> Vec<String> {
+        let mappings = component.endpoints.iter().map(|(name, endpoint)| {
+            let Ports { bind, host } = ports[name.as_str()];
+            let protocol = match endpoint.bind_protocol {
+                BindProtocol::Udp => "udp",
+                BindProtocol::Http | BindProtocol::Tcp => "tcp",
+            };
+            format!("{}:{bind}/{protocol}", SocketAddr::new(self.config.host_ip, host))
+        });
+        mappings.collect()
+    }
+
+    /// Starts the shim in a new session, so that signals to the daemon's process group do not reach
+    /// it.
     async fn start_shim(
         &self,
         folder: &RunFolder,
         spec: &ShimSpec,
     ) -> Result<(u32, Child), RuntimeError> {
-        let log = std::fs::File::create(folder.shim_log())
+        let log = File::create(folder.shim_log())
             .map_err(RuntimeError::file("write", folder.shim_log()))?;
         let mut command = std::process::Command::new(&self.config.program);
         command
@@ -240,28 +265,25 @@ impl Launcher<'_> {
         let mut child = Command::from(command)
             .spawn()
             .map_err(RuntimeError::file("start", &self.config.program))?;
-        let containers = spec
-            .components
-            .iter()
-            .filter_map(|one| one.container.as_ref());
-        let patience = SHIM_PATIENCE + CONTAINER_PATIENCE * containers.count() as u32;
-        match timeout(patience, first_word(&mut child)).await {
+        let containers = spec.components.iter().filter_map(|one| one.container.as_ref());
+        let limit = SHIM_START_TIMEOUT + CONTAINER_START_TIMEOUT * containers.count() as u32;
+        match timeout(limit, read_start_message(&mut child)).await {
             Ok(Ok(ShimStart::Ready { pid })) => Ok((pid, child)),
             Ok(Ok(ShimStart::Failed(why))) => {
-                // It ends what it had begun.
-                let _ = timeout(END_PATIENCE, child.wait()).await;
+                // The shim stops what it has started.
+                let _ = timeout(SHIM_EXIT_TIMEOUT, child.wait()).await;
                 Err(RuntimeError::Shim(why))
             }
             Ok(Err(error)) => Err(RuntimeError::Shim(error.to_string())),
             Err(_) => {
-                // It is ours and has done nothing yet that counts.
+                // The shim has reported nothing, so nothing relies on the instance yet.
                 let _ = child.start_kill();
-                Err(RuntimeError::Shim("it said nothing".to_owned()))
+                Err(RuntimeError::Shim("the supervisor process did not report in time".to_owned()))
             }
         }
     }
 
-    fn allot(&self, prepared: &Prepared) -> Result<BTreeMap<String, Ports>, RuntimeError> {
+    fn allocate_ports(&self, prepared: &Prepared) -> Result<BTreeMap<String, Ports>, RuntimeError> {
         let mut ports = BTreeMap::new();
         let components = prepared.descriptor.components.values();
         let endpoints = components.flat_map(|component| {
@@ -271,9 +293,9 @@ impl Launcher<'_> {
         });
         for (kind, name, bind) in endpoints {
             let host = match (kind, bind) {
-                // In a network of its own a container may bind whatever it likes.
-                (_, 0) | (FileSystemType::Docker, _) => self.pool.take(),
-                (_, fixed) => self.pool.take_fixed(fixed, name.as_str()).map(|()| fixed),
+                // A Docker container has its own network, so it can bind any port.
+                (_, 0) | (FileSystemType::Docker, _) => self.pool.allocate(),
+                (_, fixed) => self.pool.reserve(fixed, name.as_str()).map(|()| fixed),
             };
             match host {
                 Ok(host) => {
@@ -281,7 +303,7 @@ impl Launcher<'_> {
                     ports.insert(name.to_string(), Ports { bind, host })
                 }
                 Err(why) => {
-                    give_back(self.pool, &ports);
+                    release_ports(self.pool, &ports);
                     return Err(why);
                 }
             };
@@ -290,15 +312,33 @@ impl Launcher<'_> {
     }
 }
 
-/// The start command. How a check goes on after the start may stand beside the command, and is told
-/// to it as the options that say the same.
-fn words(component: &Component) -> Result<Vec<Word>, RuntimeError> {
+/// Writes the start script of a component.
+fn write_script(
+    folder: &RunFolder,
+    prepared: &Prepared,
+    name: &ComponentName,
+) -> Result<PathBuf, RuntimeError> {
+    let component = &prepared.descriptor.components[name];
+    let configs: Vec<_> = prepared.runtime_configs.iter().map(AsRef::as_ref).collect();
+    let kind = component.file_system_type;
+    let text = script(&prepared.root, &configs, kind, &start_command(component)?);
+    let text = export_secrets(&prepared.descriptor.secrets) + &text;
+    let path = folder.script(name.as_str());
+    std::fs::write(&path, text).map_err(RuntimeError::file("write", &path))?;
+    make_readable(&path)?;
+    Ok(path)
+}
+
+/// Lets the instance's user read a file or folder, whatever the daemon's umask is.
+fn make_readable(path: &Path) -> Result<(), RuntimeError> {
+    std::fs::set_permissions(path, Permissions::from_mode(0o755))
+        .map_err(RuntimeError::file("change", path))
+}
+
+/// The start command of a component. Liveness settings of a `check` are added as its options.
+fn start_command(component: &Component) -> Result<Vec<Word>, RuntimeError> {
     let mut words = component.start_command.clone();
-    if let Some(liveness) = component
-        .check
-        .as_ref()
-        .and_then(|check| check.liveness.as_ref())
-    {
+    if let Some(liveness) = component.check.as_ref().and_then(|check| check.liveness.as_ref()) {
         let seconds =
             |span: Span| format!("{}.{:03}", span.as_millis() / 1000, span.as_millis() % 1000);
         let options = [
@@ -309,26 +349,410 @@ fn words(component: &Component) -> Result<Vec<Word>, RuntimeError> {
             "--liveness-failures".to_owned(),
             liveness.failures.to_string(),
         ];
-        let wrong = |text: &String| RuntimeError::Descriptor(format!("{text:?} is no word"));
-        for (place, text) in options.iter().enumerate() {
-            words.insert(1 + place, text.parse().map_err(|_| wrong(text))?);
+        let wrong =
+            |text: &String| RuntimeError::Descriptor(format!("{text:?} is not a valid word"));
+        for (index, text) in options.iter().enumerate() {
+            words.insert(1 + index, text.parse().map_err(|_| wrong(text))?);
         }
     }
     Ok(words)
 }
 
-pub(crate) fn give_back(pool: &PortPool, ports: &BTreeMap<String, Ports>) {
+pub(crate) fn release_ports(pool: &PortPool, ports: &BTreeMap<String, Ports>) {
     for port in ports.values() {
-        pool.give_back(port.host);
+        pool.release(port.host);
     }
 }
 
-async fn first_word(child: &mut Child) -> io::Result<ShimStart> {
+async fn read_start_message(child: &mut Child) -> io::Result<ShimStart> {
     let output = child
         .stdout
         .take()
-        .ok_or_else(|| io::Error::other("it has no output"))?;
+        .ok_or_else(|| io::Error::other("the supervisor process has no output"))?;
     let mut line = String::new();
     BufReader::new(output).read_line(&mut line).await?;
-    serde_json::from_str(&line).map_err(|_| io::Error::other("it ended at once"))
+    serde_json::from_str(&line)
+        .map_err(|_| io::Error::other("the supervisor process ended at once"))
+}
+
+/// An unpacked bundle.
+pub(crate) struct Prepared {
+    pub(crate) descriptor: Descriptor,
+    /// Folder with `bundle.conf`, and working folder of all components.
+    pub(crate) root: PathBuf,
+    /// Scripts that are sourced before the start command, in this order.
+    pub(crate) runtime_configs: Vec<PathBuf>,
+}
+
+/// Unpacks the archives of a bundle into its run folder, and prepares its containers. The record is
+/// written last, so a folder without one is incomplete.
+pub(crate) fn prepare(
+    config: &RuntimeConfig,
+    folder: &RunFolder,
+    instance: InstanceId,
+    bundle: BundleId,
+) -> Result<Prepared, RuntimeError> {
+    // An earlier attempt may have left an incomplete folder.
+    folder.remove()?;
+    folder.create()?;
+    unpack(config, bundle.bundle, &folder.bundle())?;
+    if let Some(configuration) = bundle.configuration {
+        unpack(config, configuration, &folder.configuration())?;
+    }
+    for path in [folder.bin(), folder.temporary(), folder.home()] {
+        std::fs::create_dir(&path).map_err(RuntimeError::file("create", &path))?;
+        make_readable(&path)?;
+    }
+    let check = folder.bin().join("check");
+    symlink(&config.program, &check).map_err(RuntimeError::file("link", &check))?;
+    let prepared = read_prepared(folder, bundle)?;
+    prepare_containers(config, folder, bundle, &prepared)?;
+    if let Some(user) = instance_user(config, bundle, &prepared.descriptor) {
+        for path in folder.writable() {
+            change_owner(&path, user).map_err(RuntimeError::file("give away", &path))?;
+        }
+    }
+    Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared }.write(folder)?;
+    Ok(prepared)
+}
+
+/// `None`: the processes of the bundle have the daemon's user.
+fn instance_user(config: &RuntimeConfig, bundle: BundleId, descriptor: &Descriptor) -> Option<u32> {
+    user_of(&descriptor.system).filter(|_| config.isolation.applies_to(bundle, &descriptor.name))
+}
+
+/// Stores what counts towards the `disk-space` of a prepared instance. Fails if that is too much
+/// already.
+pub(crate) fn limit_disk(
+    config: &RuntimeConfig,
+    folder: &RunFolder,
+    descriptor: &Descriptor,
+    image_bytes: u64,
+) -> Result<(), RuntimeError> {
+    if !config.limits.is_disk_limited {
+        return Ok(());
+    }
+    let folders = folder.writable().into_iter().chain(volume_folders(config, descriptor)).collect();
+    let limit = DiskLimit { bytes_max: descriptor.resources.disk_bytes, image_bytes, folders };
+    match limit.violation(&[]).map_err(RuntimeError::file("measure", folder.path()))? {
+        Some(why) => Err(RuntimeError::DiskSpace(why)),
+        None => write_json(&folder.disk_limit(), &limit),
+    }
+}
+
+/// Reads a folder that [`prepare`] has completed, possibly in an earlier run of the daemon.
+pub(crate) fn read_prepared(
+    folder: &RunFolder,
+    bundle: BundleId,
+) -> Result<Prepared, RuntimeError> {
+    let root = find_root(&folder.bundle())?;
+    let conf = read_text(&root.join("bundle.conf"))?;
+    let mut runtime_configs = vec![root.join("runtime-config.sh")];
+    let mut overlay = None;
+    if bundle.configuration.is_some() {
+        let above = find_root(&folder.configuration())?;
+        runtime_configs.push(above.join("runtime-config.sh"));
+        let path = above.join("bundle.conf");
+        overlay = path.is_file().then(|| read_text(&path)).transpose()?;
+    }
+    runtime_configs.retain(|path| path.is_file());
+    let conf = Conf::parse(&conf, overlay.as_deref())
+        .map_err(|error| RuntimeError::Descriptor(error.to_string()))?;
+    let descriptor = conf.read(&Rules::default()).into_result().map_err(|wrong| {
+        let first = wrong.first().map(|diagnostic| diagnostic.message().to_owned());
+        RuntimeError::Descriptor(first.unwrap_or_default())
+    })?;
+    Ok(Prepared { descriptor: descriptor.0, root, runtime_configs })
+}
+
+fn unpack(config: &RuntimeConfig, digest: Digest, target: &Path) -> Result<(), RuntimeError> {
+    let path = (config.archive)(digest).ok_or_else(|| RuntimeError::NoArchive(digest.short()))?;
+    let file = File::open(&path).map_err(RuntimeError::file("open", &path))?;
+    let archive = Archive::open(file, archive::Limits::default()).map_err(RuntimeError::Unpack)?;
+    extract(&archive, target).map_err(RuntimeError::Unpack)?;
+    Ok(())
+}
+
+/// Finds the folder with `bundle.conf` or `runtime-config.sh`: the top one, or one directly below.
+fn find_root(unpacked: &Path) -> Result<PathBuf, RuntimeError> {
+    let holds = |folder: &Path| {
+        ["bundle.conf", "runtime-config.sh"].iter().any(|name| folder.join(name).is_file())
+    };
+    if holds(unpacked) {
+        return Ok(unpacked.to_owned());
+    }
+    let failed = || RuntimeError::file("list", unpacked);
+    for entry in std::fs::read_dir(unpacked).map_err(failed())? {
+        let path = entry.map_err(failed())?.path();
+        if holds(&path) {
+            return Ok(path);
+        }
+    }
+    Err(RuntimeError::Descriptor("there is no bundle.conf".to_owned()))
+}
+
+fn read_text(path: &Path) -> Result<String, RuntimeError> {
+    std::fs::read_to_string(path).map_err(RuntimeError::file("read", path))
+}
+
+/// Variables that instances inherit from the daemon. They inherit no others.
+const INHERITED: &[&str] = &["HOME", "LANG", "LC_ALL", "PATH", "TMPDIR", "TZ", "USER", "JAVA_HOME"];
+
+/// `PATH` if the daemon has none.
+const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+pub(crate) struct Instance<'a> {
+    pub(crate) bundle: BundleId,
+    pub(crate) descriptor: &'a Descriptor,
+    pub(crate) ports: &'a BTreeMap<String, Ports>,
+    pub(crate) seeds: &'a [Seed],
+}
+
+/// The environment variables of an instance.
+pub(crate) fn environment(
+    config: &RuntimeConfig,
+    instance: &Instance<'_>,
+) -> BTreeMap<String, String> {
+    let mut all: BTreeMap<String, String> = BTreeMap::new();
+    let mut set = |name: &str, value: String| {
+        all.insert(name.to_owned(), value);
+    };
+    let descriptor = instance.descriptor;
+    set("BUNDLE_ID", instance.bundle.to_string());
+    set("BUNDLE_NAME", descriptor.name.to_string());
+    set("BUNDLE_COMPATIBILITY_VERSION", descriptor.compatibility_version.to_string());
+    set("BUNDLE_SYSTEM", descriptor.system.name.to_string());
+    set("BUNDLE_SYSTEM_VERSION", descriptor.system.version.to_string());
+    let tags: Vec<String> = descriptor.tags.iter().map(ToString::to_string).collect();
+    set("BUNDLE_TAGS", tags.join(","));
+    set("BUNDLE_HOST_IP", config.host_ip.to_string());
+    set_service(&mut set, "CONDUCTR_CONTROL", config.control, "");
+    set_service(&mut set, "CONDUCTR_STATUS", config.status, "");
+    set_service(&mut set, "SERVICE_LOCATOR", config.locator, "/services");
+    set("SERVICE_PROXY_IP", config.host_ip.to_string());
+    let endpoints = descriptor.components.values().flat_map(|component| {
+        let kind = component.file_system_type;
+        let endpoints = component.endpoints.iter();
+        endpoints.map(move |(name, endpoint)| (kind, name, endpoint))
+    });
+    for (kind, name, endpoint) in endpoints {
+        // A Docker container has its own address, so it must listen on all.
+        let bind_ip = match kind {
+            FileSystemType::Docker => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            _ => config.host_ip,
+        };
+        let prefix = name.env_prefix();
+        let ports = instance.ports.get(name.as_str()).copied();
+        let ports = ports.unwrap_or(Ports { bind: 0, host: 0 });
+        let protocol = endpoint.bind_protocol.as_str();
+        set(&format!("{prefix}_PROTOCOL"), protocol.to_owned());
+        set(
+            &format!("{prefix}_HOST"),
+            format!("{protocol}://{}", SocketAddr::new(config.host_ip, ports.host)),
+        );
+        set(&format!("{prefix}_HOST_PORT"), ports.host.to_string());
+        set(&format!("{prefix}_BIND_IP"), bind_ip.to_string());
+        set(&format!("{prefix}_BIND_PORT"), ports.bind.to_string());
+        set_others(&mut set, &prefix, name.as_str(), instance.seeds);
+    }
+    // Containers get all variables of the instance, but not those of the host.
+    let names: Vec<&str> = all.keys().map(String::as_str).collect();
+    let container = names.join(":");
+    all.insert("CONTAINER_ENV".to_owned(), container);
+    for name in INHERITED {
+        if let Ok(value) = std::env::var(name) {
+            all.entry((*name).to_owned()).or_insert(value);
+        }
+    }
+    all.entry("PATH".to_owned()).or_insert_with(|| PATH_DEFAULT.to_owned());
+    all
+}
+
+fn set_service(set: &mut impl FnMut(&str, String), name: &str, service: Service, suffix: &str) {
+    set(name, format!("http://{}{suffix}", SocketAddr::new(service.ip, service.port)));
+    set(&format!("{name}_PROTOCOL"), "http".to_owned());
+    set(&format!("{name}_IP"), service.ip.to_string());
+    set(&format!("{name}_PORT"), service.port.to_string());
+}
+
+/// Addresses of the same endpoint at other instances of the system. If there are none, this
+/// instance is the first.
+fn set_others(set: &mut impl FnMut(&str, String), prefix: &str, endpoint: &str, seeds: &[Seed]) {
+    let found: Vec<_> =
+        seeds.iter().filter_map(|seed| Some((seed.host, seed.endpoints.get(endpoint)?))).collect();
+    let list =
+        |part: &dyn Fn(usize) -> String| (0..found.len()).map(part).collect::<Vec<_>>().join(":");
+    set(&format!("{prefix}_OTHER_PROTOCOLS"), list(&|at| found[at].1.protocol.clone()));
+    set(&format!("{prefix}_OTHER_IPS"), list(&|at| found[at].0.to_string()));
+    set(&format!("{prefix}_OTHER_PORTS"), list(&|at| found[at].1.port.to_string()));
+}
+
+/// The start script of a component. That of a container only prints its expanded command.
+pub(crate) fn script(
+    root: &Path,
+    runtime_configs: &[&Path],
+    kind: FileSystemType,
+    words: &[Word],
+) -> String {
+    let mut text = format!("cd {} || exit\n", shell_quoted(&root.display().to_string()));
+    for config in runtime_configs {
+        let config = shell_quoted(&config.display().to_string());
+        text.push_str(&format!(". {config} || exit\n"));
+    }
+    let words = words.iter().map(shell_word).collect::<Vec<_>>().join(" ");
+    match kind {
+        FileSystemType::Universal => format!("{text}exec {words}\n"),
+        _ => format!("{SCRIPT_START}{text}set -- {words}\n{SCRIPT_END}"),
+    }
+}
+
+/// Quotes a text so that the shell does not change it.
+fn shell_quoted(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+/// Writes a word for the shell. Variables and commands are in double quotes, so that their values
+/// are not split.
+fn shell_word(word: &Word) -> String {
+    let pieces = word.parts().map(|part| match part {
+        Part::Text(text) => shell_quoted(text),
+        Part::Variable(name) => format!("\"${{{name}}}\""),
+        Part::Command(command) => format!("\"$({command})\""),
+    });
+    let joined: String = pieces.collect();
+    if joined.is_empty() { shell_quoted("") } else { joined }
+}
+
+#[derive(Debug)]
+pub(crate) struct PortPool {
+    ip: IpAddr,
+    range: RangeInclusive<u16>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    next: u16,
+    used: BTreeSet<u16>,
+}
+
+impl PortPool {
+    pub(crate) fn new(ip: IpAddr, range: RangeInclusive<u16>) -> PortPool {
+        let state = Mutex::new(State { next: *range.start(), used: BTreeSet::new() });
+        PortPool { ip, range, state }
+    }
+
+    /// Returns the next free port.
+    pub(crate) fn allocate(&self) -> Result<u16, RuntimeError> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        for _ in self.range.clone() {
+            let port = state.next;
+            state.next = if port == *self.range.end() { *self.range.start() } else { port + 1 };
+            if !state.used.contains(&port) && self.is_free(port) {
+                state.used.insert(port);
+                return Ok(port);
+            }
+        }
+        let (first, last) = (*self.range.start(), *self.range.end());
+        Err(RuntimeError::NoPort { first, last, ip: self.ip })
+    }
+
+    /// Reserves a port that the bundle prescribes.
+    pub(crate) fn reserve(&self, port: u16, endpoint: &str) -> Result<(), RuntimeError> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.used.contains(&port) || !self.is_free(port) {
+            return Err(RuntimeError::PortTaken { port, endpoint: endpoint.to_owned() });
+        }
+        state.used.insert(port);
+        Ok(())
+    }
+
+    /// Marks the port of an adopted instance as used.
+    pub(crate) fn mark_used(&self, port: u16) {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).used.insert(port);
+    }
+
+    pub(crate) fn release(&self, port: u16) {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).used.remove(&port);
+    }
+
+    fn is_free(&self, port: u16) -> bool {
+        TcpListener::bind((self.ip, port)).is_ok() && UdpSocket::bind((self.ip, port)).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use conduct_tests::eventually;
+    use std::process::Command;
+
+    fn word(text: &str) -> Word {
+        text.parse().expect("a word")
+    }
+
+    /// Expands words with a shell, one per line.
+    fn run(words: &[&str]) -> Vec<String> {
+        let print = ["printf", "%s\\n"].iter().chain(words).map(|word| self::word(word));
+        let text =
+            script(Path::new("/"), &[], FileSystemType::Universal, &print.collect::<Vec<_>>());
+        let ran = Command::new("bash").args(["-c", &text]).env("PORT", "8080").output();
+        let output = ran.expect("bash runs").stdout;
+        String::from_utf8_lossy(&output).lines().map(ToOwned::to_owned).collect()
+    }
+
+    #[test]
+    fn the_shell_expands_variables_and_commands_only() {
+        assert_eq!(run(&["-p", "$PORT"]), ["-p", "8080"]);
+        assert_eq!(run(&["a b;  c", "*", "~", "x && y"]), ["a b;  c", "*", "~", "x && y"]);
+        assert_eq!(run(&["$(echo \"one  two\")"]), ["one  two"]);
+        assert_eq!(run(&["it's \"so\" `so` \\n"]), ["it's \"so\" `so` \\n"]);
+        assert_eq!(run(&["", "${PORT}0"]), ["", "80800"]);
+    }
+
+    #[test]
+    fn a_failing_runtime_config_fails_the_start() {
+        let folder = tempfile::tempdir().unwrap();
+        let config = folder.path().join("it's.sh");
+        std::fs::write(&config, "export WHO=world\nfalse\n").unwrap();
+        let text = script(
+            Path::new("/"),
+            &[&config],
+            FileSystemType::Universal,
+            &["echo", "hello $WHO"].map(word),
+        );
+        let ran = Command::new("bash").args(["-c", &text]).output().unwrap();
+        assert!(!ran.status.success() && ran.stdout.is_empty());
+        std::fs::write(&config, "export WHO=world\n").unwrap();
+        let ran = Command::new("bash").args(["-c", &text]).output().unwrap();
+        assert_eq!(ran.stdout, b"hello world\n");
+    }
+
+    const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 88, 0, 1));
+
+    #[test]
+    fn ports_are_allocated_in_turn_and_only_once() {
+        let pool = PortPool::new(LOOPBACK, 20000..=20002);
+        let first = pool.allocate().unwrap();
+        pool.release(first);
+        let second = pool.allocate().unwrap();
+        let third = pool.allocate().unwrap();
+        assert_eq!((first, second, third), (20000, 20001, 20002));
+        let again = eventually("a port is free", || pool.allocate().map_err(|it| it.to_string()));
+        assert_eq!(again, 20000);
+        let why = pool.allocate().unwrap_err().to_string();
+        assert_eq!(why, "no port from 20000 to 20002 is free on 127.88.0.1");
+    }
+
+    #[test]
+    fn ports_of_other_programs_are_skipped_or_refused() {
+        let other_program = TcpListener::bind((LOOPBACK, 20010)).unwrap();
+        let pool = PortPool::new(LOOPBACK, 20010..=20011);
+        assert_eq!(pool.allocate().unwrap(), 20011);
+        let why = pool.reserve(20010, "web").unwrap_err().to_string();
+        assert_eq!(why, "port 20010 for endpoint web is taken by another program");
+        drop(other_program);
+        // A process that another test starts has a copy of the socket until its `exec`.
+        eventually("the port is free", || pool.reserve(20010, "web").map_err(|it| it.to_string()));
+    }
 }

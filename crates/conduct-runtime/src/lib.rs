@@ -1,47 +1,41 @@
-//! Runs instances and watches over them.
+//! Runs instances. [`Runtime`] is the entry point.
 //!
-//! Every instance has a *shim*: a tiny process of the daemon's own binary that owns its output, its
-//! log files, its lease and its exit status. The daemon can be killed or replaced while instances go
-//! on; the next one asks the shims and adopts what lives. Nothing is ever recognised by its pid
-//! alone.
+//! Every instance has a supervisor process, the *shim*: the daemon's own binary in another mode. It
+//! owns the instance's output, log files, lease and exit status. So instances keep running while
+//! the daemon is stopped or replaced, and the next daemon connects to the shims. A process is never
+//! identified by its id alone.
 //!
-//! [`Runtime::order`] takes the brain's orders and never waits; what comes of them is told as
+//! [`Runtime::order`] takes orders and never blocks. Results arrive as
 //! [`RuntimeEvent`](conduct_node::runtime::RuntimeEvent)s.
 
-mod actor;
-mod adopt;
 mod cgroup;
 mod check;
-mod clear;
+mod cleanup;
 mod config;
-mod contained;
 mod container;
+mod disk;
 mod docker;
-mod environment;
 mod error;
+mod expansion;
 mod folder;
-mod house;
+mod instance;
+mod isolation;
 mod launch;
 mod logs;
-mod modes;
-mod ports;
-mod prepare;
 mod processes;
 mod protocol;
-mod record;
 mod runtime;
-mod script;
+mod seccomp;
+mod secrets;
 mod shim;
 pub mod socket;
-mod speaker;
 
-pub use clear::clear;
-pub use config::{LimitPolicy, MemoryLimit, RuntimeConfig, Service};
-pub use container::{
-    Abilities, Account, ContainerRoot, Ids, ImageFailure, ImageRequest, Images, Owner, abilities,
-};
+pub use cleanup::stop_all;
+pub use config::{FetchSecrets, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig, Service};
+pub use container::{ComponentSupport, detect_component_support};
 pub use error::RuntimeError;
-pub use logs::{LogLine, LogStream, instances_of, read_logs};
-pub use modes::mode_main;
-pub use runtime::Runtime;
-pub use speaker::{Speaker, speaker};
+pub use isolation::test_isolation;
+pub use logs::read_logs;
+pub use processes::connection_owner;
+pub use runtime::{Runtime, run_helper};
+pub use secrets::SecretValue;

@@ -1,92 +1,241 @@
-//! The log files of an instance: a line each, with its time and where it was written to.
+//! The log files of instances.
 //!
-//! `1700000000123 o text`: milliseconds since 1970, `o` or `e`, then the line as it was.
+//! Each instance has `output.log` and a few older files. A line is `1700000000123 o text`:
+//! milliseconds since 1970, `o` for standard output or `e` for standard error, and the text.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use conduct_api::{
+    LogLine, LogPage, LogPart, LogPosition, LogPositions, LogRequest, LogStream, Timestamp,
+};
 use conduct_model::{BundleId, InstanceId, Wall};
-use serde::{Deserialize, Serialize};
 
 use crate::error::RuntimeError;
-use crate::folder::{RunFolder, read_json};
-use crate::record::Record;
+use crate::folder::{Record, RunFolder, read_json};
 
 /// The newest file and those before it, and the size of each.
 pub(crate) const FILES_MAX: u32 = 5;
 pub(crate) const FILE_BYTES_MAX: u64 = 10 * 1024 * 1024;
 
-/// Where a line was written to.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum LogStream {
-    /// Standard output.
-    Stdout,
-    /// Standard error.
-    Stderr,
-}
+/// What is read at once. Lines are shorter.
+const BLOCK_BYTES: u64 = 64 * 1024;
+/// New lines in one page. As JSON they are up to ten times as long.
+const PAGE_BYTES_MAX: u64 = 256 * 1024;
+/// A reader that is further behind continues with the newest lines.
+const UNREAD_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// A line that an instance wrote.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LogLine {
-    /// When its end came.
-    pub at: Wall,
-    /// Where it was written to.
-    pub stream: LogStream,
-    /// What it says; bytes that are no text are replaced.
-    pub text: String,
-}
-
-/// The newest `count` lines of an instance, oldest first, also of one that has ended.
-pub fn read_logs(
-    runs: &Path,
-    instance: InstanceId,
-    count: usize,
-) -> Result<Vec<LogLine>, RuntimeError> {
-    let folder = RunFolder::of(runs, instance).logs();
-    let mut newest: Vec<LogLine> = Vec::new();
-    for number in 0..FILES_MAX {
-        let path = folder.join(file_name(number));
-        let file = match File::open(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => break,
-            opened => opened.map_err(RuntimeError::file("read", &path))?,
-        };
-        let mut lines = Vec::new();
-        for line in BufReader::new(file).split(b'\n') {
-            lines.extend(parse_line(
-                &line.map_err(RuntimeError::file("read", &path))?,
-            ));
-        }
-        lines.extend(newest);
-        newest = lines.split_off(lines.len().saturating_sub(count));
-        if newest.len() == count {
-            break;
-        }
-    }
-    Ok(newest)
-}
-
-/// The instances of a bundle that have run here and whose folders are still kept.
-pub fn instances_of(runs: &Path, bundle: BundleId) -> Result<Vec<InstanceId>, RuntimeError> {
-    let mut found = Vec::new();
+/// Reads what the instances of a bundle wrote, also those that have ended, as long as their folders
+/// are kept in `runs`.
+pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeError> {
+    let nothing = LogPositions::new();
+    let known = match &request.part {
+        LogPart::Newest(_) => &nothing,
+        LogPart::After(positions) => positions,
+    };
+    let mut page = LogPage::default();
+    let mut budget = PAGE_BYTES_MAX;
     for (instance, folder) in RunFolder::all(runs)? {
-        let record = match Record::read(&folder)? {
-            None => read_json(&folder.path().join("done.json"))?,
-            record => record,
+        let is_selected = match request.instance {
+            Some(selected) => selected == instance,
+            None => known.contains_key(&instance) || belongs_to(&folder, request.bundle)?,
         };
-        if record.is_some_and(|record| record.bundle == bundle) {
-            found.push(instance);
+        if !is_selected || request.except.contains(&instance) {
+            continue;
         }
+        let path = folder.logs();
+        let mut read = || {
+            let log = Log::open(&path, instance, request)?;
+            let end = match request.part {
+                LogPart::Newest(count) => log.newest(count, &mut page)?,
+                LogPart::After(_) => log.after(known.get(&instance), &mut budget, &mut page)?,
+            };
+            Ok(log.position(end))
+        };
+        let position = read().map_err(RuntimeError::file("read", &path))?;
+        page.positions.extend(position.map(|position| (instance, position)));
     }
-    Ok(found)
+    page.lines.sort_by_key(|line| line.timestamp);
+    if let LogPart::Newest(count) = request.part {
+        page.lines.drain(..page.lines.len().saturating_sub(count));
+    }
+    Ok(page)
+}
+
+fn belongs_to(folder: &RunFolder, bundle: BundleId) -> Result<bool, RuntimeError> {
+    let record = match Record::read(folder)? {
+        None => read_json(&folder.path().join("done.json"))?,
+        record => record,
+    };
+    Ok(record.is_some_and(|record| record.bundle == bundle))
+}
+
+/// The log of an instance: its files, read as if they were one.
+struct Log<'a> {
+    /// Oldest first.
+    files: Vec<LogFile>,
+    bytes: u64,
+    instance: InstanceId,
+    request: &'a LogRequest,
+}
+
+struct LogFile {
+    file: File,
+    /// When the first line was written. Unlike the name of the file, this does not change.
+    first: u64,
+    /// Where the file begins in the log.
+    start: u64,
+    bytes: u64,
+}
+
+impl Log<'_> {
+    fn open<'a>(
+        folder: &Path,
+        instance: InstanceId,
+        request: &'a LogRequest,
+    ) -> io::Result<Log<'a>> {
+        let mut files: Vec<LogFile> = Vec::new();
+        for number in 0..FILES_MAX {
+            let file = match File::open(folder.join(file_name(number))) {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                opened => opened?,
+            };
+            let mut line = [0; 20];
+            let read = file.read_at(&mut line, 0)?;
+            let first = parse_line(&line[..read]).map_or(0, |(at, ..)| at.as_millis());
+            // A file that is renamed meanwhile is found twice.
+            if read > 0 && files.iter().all(|other| other.first != first) {
+                files.push(LogFile { first, start: 0, bytes: file.metadata()?.len(), file });
+            }
+        }
+        files.reverse();
+        let mut bytes = 0;
+        for file in &mut files {
+            file.start = bytes;
+            bytes += file.bytes;
+        }
+        Ok(Log { files, bytes, instance, request })
+    }
+
+    fn position(&self, at: u64) -> Option<LogPosition> {
+        let file = self.files.iter().rfind(|file| file.start <= at)?;
+        Some(LogPosition { file: file.first, offset: at - file.start })
+    }
+
+    /// Adds the newest lines to the page. Returns where the last one ends.
+    fn newest(&self, count: usize, page: &mut LogPage) -> io::Result<u64> {
+        let mut newest: Vec<LogLine> = Vec::new();
+        let mut last_end = None;
+        let mut end = self.bytes;
+        while end > 0 && newest.len() < count {
+            let block = self.read(end.saturating_sub(BLOCK_BYTES), end)?;
+            last_end.get_or_insert(block.end);
+            let mut lines = self.selected(&block.text);
+            lines.append(&mut newest);
+            newest = lines;
+            let first = block.text.split(|byte| *byte == b'\n').find_map(parse_line);
+            if first.is_some_and(|(at, ..)| self.is_too_old(at)) {
+                break;
+            }
+            end = block.start;
+        }
+        page.lines.append(&mut newest);
+        Ok(last_end.unwrap_or(0))
+    }
+
+    /// Adds the lines after a position to the page. Returns where to continue.
+    fn after(
+        &self,
+        position: Option<&LogPosition>,
+        budget: &mut u64,
+        page: &mut LogPage,
+    ) -> io::Result<u64> {
+        let start = match position {
+            None => Some(0),
+            Some(position) => {
+                let file = self.files.iter().find(|file| file.first == position.file);
+                file.map(|file| file.start + position.offset)
+            }
+        };
+        let start = start.filter(|start| self.bytes.saturating_sub(*start) <= UNREAD_BYTES_MAX);
+        page.has_gap |= start.is_none();
+        let start = start.unwrap_or(self.bytes.saturating_sub(BLOCK_BYTES));
+        if start >= self.bytes {
+            return Ok(start);
+        }
+        if *budget == 0 {
+            page.has_more = true;
+            return Ok(start);
+        }
+        let end = self.bytes.min(start + BLOCK_BYTES.max(*budget));
+        let block = self.read(start, end)?;
+        *budget = budget.saturating_sub(end - start);
+        page.lines.append(&mut self.selected(&block.text));
+        if end == self.bytes {
+            return Ok(block.end);
+        }
+        page.has_more = true;
+        // Something that is no line may fill the whole block.
+        Ok(if block.end > start { block.end } else { end })
+    }
+
+    /// The complete lines in a part of the log.
+    fn read(&self, start: u64, end: u64) -> io::Result<Block> {
+        // A line begins at `start` when another one ends before it.
+        let from = start.saturating_sub(1);
+        let mut text = Vec::new();
+        for file in &self.files {
+            let range = from.max(file.start)..end.min(file.start + file.bytes);
+            if !range.is_empty() {
+                let filled = text.len();
+                text.resize(filled + (range.end - range.start) as usize, 0);
+                file.file.read_exact_at(&mut text[filled..], range.start - file.start)?;
+            }
+        }
+        let is_end = |byte: &u8| *byte == b'\n';
+        let last = text.iter().rposition(is_end).map_or(0, |at| at + 1);
+        text.truncate(last);
+        let first = match start {
+            0 => 0,
+            _ => text.iter().position(is_end).map_or(0, |at| at + 1),
+        };
+        text.drain(..first);
+        Ok(Block { start: from + first as u64, end: from + last as u64, text })
+    }
+
+    fn selected(&self, text: &[u8]) -> Vec<LogLine> {
+        let lines = text.split(|byte| *byte == b'\n').filter_map(parse_line);
+        let lines = lines.filter(|(at, stream, _)| {
+            !self.is_too_old(*at) && self.request.stream.is_none_or(|it| it == *stream)
+        });
+        let line = |(at, stream, message)| LogLine {
+            timestamp: Timestamp(at),
+            host: String::new(),
+            message,
+            stream,
+            instance: self.instance.to_string(),
+        };
+        lines.map(line).collect()
+    }
+
+    fn is_too_old(&self, at: Wall) -> bool {
+        self.request.since.is_some_and(|since| Timestamp(at) < since)
+    }
+}
+
+struct Block {
+    /// Where the text begins and ends in the log.
+    start: u64,
+    end: u64,
+    text: Vec<u8>,
 }
 
 pub(crate) fn file_name(number: u32) -> String {
-    if number == 0 {
-        "output.log".to_owned()
-    } else {
-        format!("output.log.{number}")
+    match number {
+        0 => "output.log".to_owned(),
+        _ => format!("output.log.{number}"),
     }
 }
 
@@ -101,8 +250,8 @@ pub(crate) fn format_line(at_millis: u64, stream: LogStream, text: &[u8]) -> Vec
     line
 }
 
-/// Nothing for what is no line, such as one that a full disk has cut.
-fn parse_line(line: &[u8]) -> Option<LogLine> {
+/// Returns `None` for a line that was cut off by a full disk.
+fn parse_line(line: &[u8]) -> Option<(Wall, LogStream, String)> {
     let text = String::from_utf8_lossy(line);
     let mut parts = text.splitn(3, ' ');
     let at = Wall::from_millis(parts.next()?.parse().ok()?);
@@ -111,57 +260,155 @@ fn parse_line(line: &[u8]) -> Option<LogLine> {
         "e" => LogStream::Stderr,
         _ => return None,
     };
-    Some(LogLine {
-        at,
-        stream,
-        text: parts.next()?.to_owned(),
-    })
+    Some((at, stream, parts.next()?.to_owned()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// An instance that has written lines, each with its number as time and text.
+    struct Writer {
+        runs: tempfile::TempDir,
+        bundle: BundleId,
+    }
+
+    const INSTANCE: InstanceId = InstanceId::from_u128(5);
+
+    impl Writer {
+        fn new() -> Writer {
+            let runs = tempfile::tempdir().unwrap();
+            let bundle =
+                BundleId { bundle: conduct_model::Digest::of(b"bundle"), configuration: None };
+            let folder = RunFolder::for_instance(runs.path(), INSTANCE);
+            std::fs::create_dir_all(folder.logs()).unwrap();
+            let record = Record {
+                instance: INSTANCE,
+                bundle,
+                boot: String::new(),
+                stage: crate::folder::Stage::Prepared,
+            };
+            record.write(&folder).unwrap();
+            Writer { runs, bundle }
+        }
+
+        fn path(&self, number: u32) -> std::path::PathBuf {
+            RunFolder::for_instance(self.runs.path(), INSTANCE).logs().join(file_name(number))
+        }
+
+        fn write(&self, lines: std::ops::Range<u64>) {
+            let line = |at: u64| format_line(at, LogStream::Stdout, at.to_string().as_bytes());
+            let text: Vec<u8> = lines.flat_map(line).collect();
+            let mut file = File::options().create(true).append(true).open(self.path(0)).unwrap();
+            io::Write::write_all(&mut file, &text).unwrap();
+        }
+
+        fn rotate(&self) {
+            for number in (0..FILES_MAX - 1).rev() {
+                let _ = std::fs::rename(self.path(number), self.path(number + 1));
+            }
+        }
+
+        fn read(&self, part: LogPart, since: Option<u64>) -> (Vec<u64>, LogPage) {
+            let request = LogRequest {
+                bundle: self.bundle,
+                instance: None,
+                except: Vec::new(),
+                since: since.map(|since| Timestamp(Wall::from_millis(since))),
+                stream: None,
+                part,
+            };
+            let page = read_logs(self.runs.path(), &request).unwrap();
+            let lines = page.lines.iter().map(|line| line.message.parse().unwrap());
+            (lines.collect(), page)
+        }
+    }
+
     #[test]
-    fn lines_read_back_whatever_they_hold() {
+    fn lines_are_read_as_they_were_written() {
         for text in ["", "plain", "1 o 2 e", "  spaces  "] {
             let line = format_line(17, LogStream::Stderr, text.as_bytes());
-            let read = parse_line(line.strip_suffix(b"\n").unwrap()).unwrap();
-            assert_eq!(
-                (read.at, read.stream),
-                (Wall::from_millis(17), LogStream::Stderr)
-            );
-            assert_eq!(read.text, text);
+            let read = parse_line(line.strip_suffix(b"\n").unwrap());
+            let expected = (Wall::from_millis(17), LogStream::Stderr, text.to_owned());
+            assert_eq!(read, Some(expected));
         }
         assert_eq!(parse_line(b"17 x text"), None);
         assert_eq!(parse_line(b"half a li"), None);
     }
 
     #[test]
-    fn the_newest_lines_come_from_as_many_files_as_it_takes() {
-        let runs = tempfile::tempdir().unwrap();
-        let instance = InstanceId::from_u128(5);
-        let folder = RunFolder::of(runs.path(), instance).logs();
-        std::fs::create_dir_all(&folder).unwrap();
-        let write = |number, times: std::ops::Range<u64>| {
-            let lines = times.flat_map(|at| format_line(at, LogStream::Stdout, b"x"));
-            std::fs::write(folder.join(file_name(number)), lines.collect::<Vec<_>>()).unwrap();
+    fn the_newest_lines_come_from_as_many_files_as_needed() {
+        let writer = Writer::new();
+        writer.write(1..20_000);
+        writer.rotate();
+        writer.write(20_000..20_005);
+        let newest = |count| writer.read(LogPart::Newest(count), None).0;
+        assert_eq!(newest(3), [20_002, 20_003, 20_004]);
+        assert_eq!(newest(7), (19_998..20_005).collect::<Vec<_>>());
+        assert_eq!(newest(15_000), (5_005..20_005).collect::<Vec<_>>());
+        assert_eq!(newest(100_000), (1..20_005).collect::<Vec<_>>());
+        let since = writer.read(LogPart::Newest(100_000), Some(19_000)).0;
+        assert_eq!(since, (19_000..20_005).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn a_reader_gets_every_line_once_although_files_are_renamed() {
+        let writer = Writer::new();
+        writer.write(1..10);
+        let (_, mut page) = writer.read(LogPart::Newest(1), None);
+        let mut next = 10;
+        for count in [0, 3, 0, 50_000, 1] {
+            writer.write(next..next + count);
+            writer.rotate();
+            writer.write(next + count..next + count + 2);
+            let mut lines = Vec::new();
+            loop {
+                let read;
+                (read, page) = writer.read(LogPart::After(page.positions), None);
+                lines.extend(read);
+                if !page.has_more {
+                    break;
+                }
+            }
+            assert_eq!(lines, (next..next + count + 2).collect::<Vec<_>>());
+            assert!(!page.has_gap);
+            next += count + 2;
+        }
+    }
+
+    #[test]
+    fn half_a_line_is_read_when_it_is_complete() {
+        let writer = Writer::new();
+        writer.write(1..3);
+        let append = |text: &[u8]| {
+            let mut file = File::options().append(true).open(writer.path(0)).unwrap();
+            io::Write::write_all(&mut file, text).unwrap();
         };
-        write(1, 0..10);
-        write(0, 10..15);
-        let times = |count| {
-            let lines = read_logs(runs.path(), instance, count).unwrap();
-            lines
-                .iter()
-                .map(|line| line.at.as_millis())
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(times(3), [12, 13, 14]);
-        assert_eq!(times(7), [8, 9, 10, 11, 12, 13, 14]);
-        assert_eq!(times(100).len(), 15);
-        assert_eq!(
-            read_logs(runs.path(), InstanceId::from_u128(6), 5).unwrap(),
-            []
-        );
+        append(b"3 o ");
+        let (lines, page) = writer.read(LogPart::Newest(10), None);
+        assert_eq!(lines, [1, 2]);
+        let (lines, page) = writer.read(LogPart::After(page.positions), None);
+        assert!(lines.is_empty());
+        append(b"3\n");
+        assert_eq!(writer.read(LogPart::After(page.positions), None).0, [3]);
+    }
+
+    #[test]
+    fn a_reader_that_is_far_behind_continues_with_the_newest_lines() {
+        let writer = Writer::new();
+        writer.write(1..2);
+        let (_, page) = writer.read(LogPart::Newest(1), None);
+        writer.write(2..400_000);
+        let (lines, page) = writer.read(LogPart::After(page.positions), None);
+        assert!(page.has_gap && !page.has_more);
+        assert_eq!(lines.last(), Some(&399_999));
+        let newest = 400_000..400_000 + u64::from(FILES_MAX);
+        for line in newest.clone() {
+            writer.rotate();
+            writer.write(line..line + 1);
+        }
+        let (lines, page) = writer.read(LogPart::After(page.positions), None);
+        assert!(page.has_gap);
+        assert_eq!(lines, newest.collect::<Vec<_>>());
     }
 }

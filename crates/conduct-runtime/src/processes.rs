@@ -1,45 +1,100 @@
-//! Finding processes by what they are, not by their numbers.
+//! Finds processes in `/proc`: those of an instance, its shim, and the owner of a connection.
 
 use std::fs;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use conduct_model::InstanceId;
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
-use crate::environment::INSTANCE_VARIABLE;
+use crate::folder::{RunFolder, read_json};
 
-/// Signals a process; one that has gone meanwhile is fine.
+/// Variable that marks all processes of an instance, so that they can be found. It proves nothing: any
+/// process can set it.
+pub(crate) const INSTANCE_VARIABLE: &str = "CONDUCT_INSTANCE";
+
+/// The kernel's table of connections can skip lines while it changes.
+const TABLE_READS_MAX: usize = 3;
+
+/// Control groups of Docker's containers. Only root can move a process there.
+const DOCKER_GROUPS: &[&str] = &["/docker/", "/system.slice/docker-"];
+
+/// A process that has ended is not an error.
 pub(crate) fn signal(pid: u32, signal: Signal) {
     let _ = kill(Pid::from_raw(pid as i32), signal);
 }
 
-/// The children of a process, also those that it inherited from others.
+/// The children of a process, including adopted ones.
 pub(crate) fn children(parent: u32) -> Vec<u32> {
-    all(|stat| stat.parent == parent)
+    find_processes(|stat| stat.parent == parent)
 }
 
-/// Every process that was started as part of an instance, wherever it has moved to since. The mark
-/// is in the environment that the process began with, which it cannot take out again.
-pub(crate) fn marked(instance: InstanceId) -> Vec<u32> {
+/// All processes of an instance, wherever they have moved. They are found by a variable in their
+/// initial environment, which a process cannot remove.
+pub(crate) fn processes_of(instance: InstanceId) -> Vec<u32> {
     let mark = format!("{INSTANCE_VARIABLE}={instance}");
     let is_marked = |stat: &Stat| {
         let text = fs::read(format!("/proc/{}/environ", stat.pid)).unwrap_or_default();
-        text.split(|byte| *byte == 0)
-            .any(|variable| variable == mark.as_bytes())
+        text.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes())
     };
-    all(is_marked)
+    find_processes(is_marked)
 }
 
-/// The shims that were started for the instance in this folder: one, or none.
+/// The shim of the instance in this folder, if it runs.
 pub(crate) fn shims_of(folder: &Path) -> Vec<u32> {
-    let is_shim = |stat: &Stat| {
-        let text = fs::read(format!("/proc/{}/cmdline", stat.pid)).unwrap_or_default();
-        let mut words = text.split(|byte| *byte == 0).skip(1);
-        words.next() == Some(b"shim") && words.next() == Some(folder.as_os_str().as_bytes())
+    find_processes(|stat| is_shim(stat.pid, folder))
+}
+
+fn is_shim(pid: u32, folder: &Path) -> bool {
+    let text = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let mut words = text.split(|byte| *byte == 0).skip(1);
+    words.next() == Some(b"shim") && words.next() == Some(folder.as_os_str().as_bytes())
+}
+
+/// All processes below the shim of an instance. The shim adopts orphans, so no process can leave this
+/// tree, and none can enter it.
+pub(crate) fn supervised(folder: &RunFolder) -> Vec<u32> {
+    let shim: Option<u32> = read_json(&folder.shim_pid()).ok().flatten();
+    let Some(shim) = shim.filter(|pid| is_shim(*pid, folder.path())) else {
+        return Vec::new();
     };
-    all(is_shim)
+    let mut found = listed_children(shim);
+    let mut next = 0;
+    while let Some(parent) = found.get(next) {
+        found.extend(listed_children(*parent));
+        next += 1;
+    }
+    found
+}
+
+/// The children of a process, without reading all processes if the kernel lists them. Then zombies
+/// are included.
+fn listed_children(parent: u32) -> Vec<u32> {
+    if !Path::new("/proc/thread-self/children").exists() {
+        return children(parent);
+    }
+    let threads = fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten();
+    let lists: String =
+        threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok()).collect();
+    lists.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
+}
+
+/// Reaps isolated processes that became children of the daemon because their shim was killed. The
+/// kernel keeps their namespace until then.
+pub(crate) fn reap_orphans() {
+    let namespaces = |pid: u32| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
+        ids.map_or(0, |ids| ids.split_whitespace().count())
+    };
+    let own = std::process::id();
+    for pid in listed_children(own).into_iter().filter(|pid| namespaces(*pid) > namespaces(own)) {
+        // A process that is still ending is reaped at the next call.
+        let _ = waitpid(Pid::from_raw(pid as i32), Some(WaitPidFlag::WNOHANG));
+    }
 }
 
 struct Stat {
@@ -47,7 +102,7 @@ struct Stat {
     parent: u32,
 }
 
-fn all(wanted: impl Fn(&Stat) -> bool) -> Vec<u32> {
+fn find_processes(wanted: impl Fn(&Stat) -> bool) -> Vec<u32> {
     let Ok(entries) = fs::read_dir("/proc") else {
         return Vec::new();
     };
@@ -58,13 +113,80 @@ fn all(wanted: impl Fn(&Stat) -> bool) -> Vec<u32> {
         .collect()
 }
 
-/// Zombies are nobody any more.
+/// Returns `None` for zombies.
 fn stat(path: &Path) -> Option<Stat> {
     let pid = path.file_name()?.to_str()?.parse().ok()?;
     let text = fs::read_to_string(path.join("stat")).ok()?;
-    // The name may hold anything, spaces and brackets included, so what counts is the last one.
+    // The process name can contain spaces and brackets, so the last bracket ends it.
     let mut after_name = text.rsplit_once(')')?.1.split_whitespace();
     let state = after_name.next()?;
     let parent = after_name.next()?.parse().ok()?;
     (state != "Z" && state != "X").then_some(Stat { pid, parent })
+}
+
+/// Finds the instance whose socket is bound to `remote` and connected to `local`, among some instances
+/// in `runs`. `None` also if the socket is closed already.
+pub fn connection_owner(
+    runs: &Path,
+    remote: SocketAddr,
+    local: SocketAddr,
+    among: &[InstanceId],
+) -> Option<InstanceId> {
+    let inode = (0..TABLE_READS_MAX).find_map(|_| socket_inode(remote, local))?;
+    let socket = format!("socket:[{inode}]");
+    let find = |processes: &dyn Fn(InstanceId) -> Vec<u32>| {
+        among.iter().copied().find(|it| processes(*it).iter().any(|pid| has_open(*pid, &socket)))
+    };
+    // A list of children can skip one while others end.
+    let below_shim = |_| find(&|instance| supervised(&RunFolder::for_instance(runs, instance)));
+    // Containers of Docker are children of its engine. Only exempt ones use the node's network.
+    let in_docker = |it| processes_of(it).into_iter().filter(|pid| is_in_docker(*pid)).collect();
+    (0..TABLE_READS_MAX).find_map(below_shim).or_else(|| find(&in_docker))
+}
+
+fn is_in_docker(pid: u32) -> bool {
+    let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    let mut groups = text.lines().filter_map(|line| line.splitn(3, ':').nth(2));
+    groups.any(|group| DOCKER_GROUPS.iter().any(|start| group.starts_with(start)))
+}
+
+fn has_open(pid: u32, file: &str) -> bool {
+    let open = fs::read_dir(format!("/proc/{pid}/fd"));
+    let mut open = open.into_iter().flatten().flatten();
+    open.any(|fd| fs::read_link(fd.path()).is_ok_and(|target| target == Path::new(file)))
+}
+
+/// The inode of a connected socket, from the kernel's table of connections.
+fn socket_inode(own: SocketAddr, peer: SocketAddr) -> Option<u64> {
+    ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
+        let text = fs::read_to_string(table).ok()?;
+        text.lines().skip(1).find_map(|line| {
+            let mut columns = line.split_whitespace().skip(1);
+            let (from, to) = (columns.next()?, columns.next()?);
+            if !is_address(from, own) || !is_address(to, peer) {
+                return None;
+            }
+            columns.nth(6)?.parse().ok().filter(|inode| *inode != 0)
+        })
+    })
+}
+
+/// Whether an entry of the table, such as `0100007F:1F90`, is this address. The table has words in
+/// the machine's byte order.
+fn is_address(text: &str, address: SocketAddr) -> bool {
+    let words: Vec<u8> = match address.ip() {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    };
+    let word = |bytes: &[u8]| {
+        let bytes = <[u8; 4]>::try_from(bytes).unwrap_or_default();
+        format!("{:08X}", u32::from_ne_bytes(bytes))
+    };
+    let plain: String = words.chunks(4).map(word).collect();
+    let mapped = match address.ip() {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets().chunks(4).map(word).collect(),
+        IpAddr::V6(_) => plain.clone(),
+    };
+    let port = format!("{:04X}", address.port());
+    text == format!("{plain}:{port}") || text == format!("{mapped}:{port}")
 }

@@ -1,101 +1,104 @@
-//! What a daemon and a shim say to each other: one JSON document a line, over the shim's socket.
+//! Messages between the daemon and a shim: one JSON document per line, over the shim's socket.
 //!
-//! A shim may be older or younger than the daemon that asks it, so fields are only ever added, and
-//! what is not understood is passed over.
+//! The shim can be older or newer than the daemon. So fields are only ever added, and unknown
+//! messages are ignored.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use conduct_model::ReloadSignal;
 use conduct_node::runtime::{ExitStatus, StopStage};
 use serde::{Deserialize, Serialize};
 
 use crate::container::Runc;
 use crate::docker::remove;
-use crate::error::story;
+use crate::error::with_causes;
+use crate::isolation::IsolationSpec;
 
-/// A line is never longer.
+/// Maximum length of a message.
 pub(crate) const LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// What a shim is started with.
+/// Settings of a shim, in `shim.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ShimSpec {
     pub(crate) components: Vec<ComponentSpec>,
     pub(crate) environment: BTreeMap<String, String>,
-    /// Where every component begins.
-    pub(crate) root: PathBuf,
+    /// `None`: the components have the daemon's rights.
+    pub(crate) isolation: Option<IsolationSpec>,
     /// Control groups that hold all components.
     pub(crate) cgroups: Vec<PathBuf>,
-    /// Groups that runc makes beside them, in trees that we have no use for.
+    /// Groups that runc creates in other hierarchies.
     #[serde(default)]
     pub(crate) cgroups_aside: Vec<PathBuf>,
-    /// How the machine counts what the instance uses at most, for messages.
+    /// The enforced memory limit, for messages.
     #[serde(default)]
     pub(crate) memory_limit_bytes: Option<u64>,
-    /// When the majority was last heard of, on the boot-time clock; without one there is no lease.
+    /// Last contact with a quorum, in milliseconds since boot. `None`: no lease.
     pub(crate) lease_millis: Option<u64>,
-    /// How long the rest has to end once a main component has ended by itself.
+    /// Time for the other components to end after a main component has ended.
     pub(crate) grace_millis: u64,
 }
 
-/// A component to start.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ComponentSpec {
     pub(crate) name: String,
     pub(crate) script: PathBuf,
-    /// Its end is the instance's end. Not so for checks.
+    /// The instance ends with this component. `false` for checks.
     pub(crate) main: bool,
-    /// The container that it runs in, if it does.
     #[serde(default)]
     pub(crate) container: Option<ContainerSpec>,
 }
 
-/// A container as its shim sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ContainerSpec {
     pub(crate) id: String,
     pub(crate) engine: Engine,
 }
 
-/// What runs a container.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Engine {
-    /// The component's script ends once the container runs, whose first process is then the shim's.
+    /// The helper ends when the container runs. The container's first process becomes a
+    /// child of the shim.
     Runc(Runc),
-    /// The component's script becomes this program, which stands for the container.
+    /// The helper becomes `docker run`, which represents the container.
     Docker(PathBuf),
 }
 
 impl ContainerSpec {
-    /// Removes it in whatever state it is.
+    /// Removes the container in any state.
     pub(crate) fn delete(&self) {
         let deleted = match &self.engine {
-            Engine::Runc(runc) => runc.delete(&self.id).map_err(|why| story(&why)),
-            Engine::Docker(docker) => remove(docker, &self.id).map_err(|why| why.story()),
+            Engine::Runc(runc) => runc.delete(&self.id).map_err(|why| with_causes(&why)),
+            Engine::Docker(docker) => remove(docker, &self.id).map_err(|why| why.with_causes()),
         };
         if let Err(why) = deleted {
-            tracing::warn!(container = self.id, why, "a container stays behind");
+            tracing::warn!(container = self.id, why, "could not remove a container");
         }
     }
 }
 
-/// What a daemon says.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// Messages to the shim.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum ToShim {
-    /// The majority was heard of at this moment of the boot-time clock.
+    /// The daemon had contact with a quorum at this time, in milliseconds since boot.
     Lease(u64),
-    /// End within so many milliseconds, by SIGTERM and then SIGKILL.
+    /// Stop the instance: SIGTERM, then SIGKILL after this many milliseconds.
     Stop(u64),
-    /// The instance signalled that it is healthy: remember it for the next daemon.
+    /// The instance has sent its start signal. The shim tells the next daemon.
     Started,
+    /// Kill the instance because of its `disk-space`, and log this reason.
+    OutOfDisk(String),
+    /// The file of a secret has changed.
+    Reload(ReloadSignal),
 }
 
-/// What a shim says.
+/// Messages to the daemon.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum FromShim {
-    /// The first line on every connection.
+    /// First message on every connection.
     Status {
         pid: u32,
         started: bool,
@@ -104,7 +107,7 @@ pub(crate) enum FromShim {
     ChildOutOfMemory,
 }
 
-/// The only line that a shim writes to its standard output.
+/// Result of the start, the only line on the shim's standard output.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum ShimStart {
@@ -112,13 +115,15 @@ pub(crate) enum ShimStart {
     Failed(String),
 }
 
-/// How an instance ended, as its shim leaves it on the disk.
+/// How an instance ended, in `exit.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ExitRecord {
     pub(crate) status: ExitStatus,
     pub(crate) out_of_memory: bool,
+    #[serde(default)]
+    pub(crate) out_of_disk: bool,
     pub(crate) at_millis: u64,
     pub(crate) by_lease: bool,
-    /// Bytes of output that came too fast to be kept.
+    /// Bytes of output that were dropped because of the rate limit.
     pub(crate) output_dropped_bytes: u64,
 }

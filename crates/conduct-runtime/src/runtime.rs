@@ -1,162 +1,155 @@
-//! The runtime: takes orders, hands each to the task of its instance.
+//! [`Runtime`] runs the instances of a node: it passes each order to the task of its instance.
+//! [`run_helper`] is the entry point of the helper processes.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use conduct_model::{BundleId, InstanceId};
-use conduct_node::runtime::{RuntimeEvent, RuntimeOrder, StartInstance};
+use conduct_model::InstanceId;
+use conduct_node::runtime::{RuntimeEvent, RuntimeOrder};
 use tokio::sync::mpsc;
 
-use crate::actor::{Actor, State};
-use crate::adopt;
-use crate::cgroup::Mounts;
+use crate::cgroup::CgroupMounts;
+use crate::check::check_main;
 use crate::config::RuntimeConfig;
+use crate::container::container_main;
+use crate::docker::docker_main;
 use crate::error::RuntimeError;
-use crate::house::House;
-use crate::ports::PortPool;
+use crate::instance::{Command, InstanceTask, Shared, State, adopt_instances};
+use crate::isolation::test_isolation_main;
+use crate::launch::PortPool;
+use crate::secrets::SecretValue;
+use crate::shim::shim_main;
 
-/// Orders that one instance may have before it; the brain gives a handful in a whole life.
-const ORDERS_MAX: usize = 256;
+/// Maximum number of waiting commands per instance. An instance gets only a handful in all.
+const COMMANDS_MAX: usize = 256;
 
-/// What an instance's task is told.
-#[derive(Debug)]
-pub(crate) enum Order {
-    Prepare(BundleId),
-    Start(Box<StartInstance>),
-    Stop { grace_millis: u64 },
-    Lease { millis: u64 },
-    Signalled,
-    Forget,
-}
-
-pub(crate) struct Shared {
-    pub(crate) config: RuntimeConfig,
-    pub(crate) pool: PortPool,
-    pub(crate) mounts: Mounts,
-    pub(crate) house: House,
-    pub(crate) events: mpsc::Sender<RuntimeEvent>,
-    actors: Mutex<BTreeMap<InstanceId, mpsc::Sender<Order>>>,
-}
-
-/// Runs instances. Clones share it; instances go on when it is dropped.
+/// Clones share the same state. Instances keep running when it is dropped.
 #[derive(Clone)]
 pub struct Runtime {
     shared: Arc<Shared>,
+    tasks: Arc<Mutex<BTreeMap<InstanceId, mpsc::Sender<Command>>>>,
 }
 
 impl Runtime {
-    /// Asks all shims of earlier lives, tells what was found as the first event, and takes orders.
+    /// Adopts the instances of an earlier daemon, and reports them as the first event.
     pub async fn open(
         config: RuntimeConfig,
         events: mpsc::Sender<RuntimeEvent>,
     ) -> Result<Runtime, RuntimeError> {
         std::fs::create_dir_all(&config.runs)
             .map_err(RuntimeError::file("create", &config.runs))?;
-        // What a dead shim leaves behind comes to us instead of vanishing from sight.
+        // Processes of a dead shim become children of this process, so that they can be found.
         if let Err(errno) = nix::sys::prctl::set_child_subreaper(true) {
-            tracing::warn!(%errno, "instances of shims that die cannot be watched any more");
+            tracing::warn!(%errno, "could not become a subreaper; processes of killed shims may stay unnoticed");
         }
         let shared = Arc::new(Shared {
             pool: PortPool::new(config.host_ip, config.ports.clone()),
-            mounts: Mounts::find(),
-            house: House::default(),
-            config,
+            mounts: CgroupMounts::find(),
+            cleanup: Arc::default(),
+            config: Arc::new(config),
             events,
-            actors: Mutex::default(),
         });
-        let runtime = Runtime { shared };
-        let found = adopt::adopt(&runtime.shared).await?;
+        let runtime = Runtime { shared, tasks: Arc::default() };
+        let found = adopt_instances(&runtime.shared).await?;
         let mut instances = BTreeMap::new();
         let mut states = Vec::new();
         for (instance, adopted, state) in found {
             instances.insert(instance, adopted);
             states.push((instance, state));
         }
-        // Nobody listens any more: then nobody will give orders either.
-        let _ = runtime
-            .shared
-            .events
-            .send(RuntimeEvent::Adopted { instances })
-            .await;
+        // Without a receiver there will be no orders either.
+        let _ = runtime.shared.events.send(RuntimeEvent::Adopted { instances }).await;
         for (instance, state) in states {
             runtime.spawn(instance, state);
         }
         Ok(runtime)
     }
 
-    /// Does what the brain says, in the order in which it is said about each instance.
+    /// Carries out an order, after earlier ones for the same instance. Never blocks.
     pub fn order(&self, order: RuntimeOrder) {
         match order {
-            RuntimeOrder::Prepare {
-                instance,
-                bundle,
-                descriptor: _,
-            } => {
-                self.tell(instance, Order::Prepare(bundle));
+            RuntimeOrder::Prepare { instance, bundle, descriptor: _ } => {
+                self.send(instance, Command::Prepare(bundle));
             }
-            RuntimeOrder::Start(start) => self.tell(start.instance, Order::Start(start)),
+            RuntimeOrder::Start(start) => self.send(start.instance, Command::Start(start)),
             RuntimeOrder::Stop { instance, grace } => {
-                self.tell(
-                    instance,
-                    Order::Stop {
-                        grace_millis: grace.as_millis(),
-                    },
-                );
+                self.send(instance, Command::Stop { grace_millis: grace.as_millis() });
             }
             RuntimeOrder::Lease { stamp } => {
-                for actor in self.actors().values() {
-                    // A task that has more before it than it can hold gets the next stamp.
-                    let _ = actor.try_send(Order::Lease {
-                        millis: stamp.as_millis(),
-                    });
+                for task in self.tasks().values() {
+                    // A task whose queue is full gets the next stamp.
+                    let _ = task.try_send(Command::Lease { millis: stamp.as_millis() });
                 }
             }
-            RuntimeOrder::Forget { instance } => self.tell(instance, Order::Forget),
+            RuntimeOrder::Forget { instance } => self.send(instance, Command::Forget),
         }
     }
 
-    /// Lets the instance's shim remember that it signalled, for the next life of the daemon.
-    pub fn signalled(&self, instance: InstanceId) {
-        if let Some(actor) = self.actors().get(&instance) {
-            let _ = actor.try_send(Order::Signalled);
+    /// Makes the instance's shim remember the start signal for the next daemon.
+    pub fn remember_start_signal(&self, instance: InstanceId) {
+        if let Some(task) = self.tasks().get(&instance) {
+            let _ = task.try_send(Command::StartSignalled);
         }
     }
 
-    /// Where run directories are.
+    /// Gives a running instance the present values of its secrets. Those that it has already have no
+    /// effect.
+    pub async fn update_secrets(&self, instance: InstanceId, values: Vec<SecretValue>) {
+        let task = self.tasks().get(&instance).cloned();
+        if let Some(task) = task {
+            // Fails only if the instance has ended meanwhile.
+            let _ = task.send(Command::Secrets(values)).await;
+        }
+    }
+
+    /// Folder that holds the run folders of all instances.
     pub fn runs(&self) -> &Path {
         &self.shared.config.runs
     }
 
-    fn actors(&self) -> MutexGuard<'_, BTreeMap<InstanceId, mpsc::Sender<Order>>> {
-        self.shared
-            .actors
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+    fn tasks(&self) -> MutexGuard<'_, BTreeMap<InstanceId, mpsc::Sender<Command>>> {
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell(&self, instance: InstanceId, order: Order) {
-        let known = self.actors().get(&instance).cloned();
-        let actor = known.unwrap_or_else(|| self.spawn(instance, State::New));
-        if let Err(error) = actor.try_send(order) {
-            tracing::error!(instance = %instance.short(), %error, "an order was lost");
+    fn send(&self, instance: InstanceId, command: Command) {
+        let known = self.tasks().get(&instance).cloned();
+        let task = known.unwrap_or_else(|| self.spawn(instance, State::New));
+        if let Err(error) = task.try_send(command) {
+            tracing::error!(instance = %instance.short(), %error, "could not queue a command for an instance");
         }
     }
 
-    fn spawn(&self, instance: InstanceId, state: State) -> mpsc::Sender<Order> {
-        let (sender, orders) = mpsc::channel(ORDERS_MAX);
-        self.actors().insert(instance, sender.clone());
-        let shared = Arc::clone(&self.shared);
+    fn spawn(&self, instance: InstanceId, state: State) -> mpsc::Sender<Command> {
+        let (sender, commands) = mpsc::channel(COMMANDS_MAX);
+        self.tasks().insert(instance, sender.clone());
+        let runtime = self.clone();
         tokio::spawn(async move {
-            Actor::new(Arc::clone(&shared), instance, state)
-                .run(orders)
-                .await;
-            shared
-                .actors
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .remove(&instance);
+            let task = InstanceTask::new(Arc::clone(&runtime.shared), instance, state);
+            task.run(commands).await;
+            runtime.tasks().remove(&instance);
         });
         sender
+    }
+}
+
+/// Runs a helper process of an instance if `args` ask for one: `check …` by the program's name,
+/// `shim FOLDER`, `container FOLDER COMPONENT`, `docker FOLDER COMPONENT` or `test-isolation`.
+/// `args` include the program's name.
+pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
+    let (name, args) = args.split_first()?;
+    if Path::new(name).file_name().is_some_and(|name| name == "check") {
+        let args: Vec<String> = args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
+        return Some(check_main(&args));
+    }
+    let (mode, args) = args.split_first()?;
+    match (mode.to_str()?, args) {
+        ("shim", [folder]) => Some(shim_main(PathBuf::from(folder))),
+        ("container", [folder, name]) => Some(container_main(folder.into(), name.to_str()?)),
+        ("docker", [folder, name]) => Some(docker_main(folder.into(), name.to_str()?)),
+        ("test-isolation", []) => Some(test_isolation_main()),
+        _ => None,
     }
 }

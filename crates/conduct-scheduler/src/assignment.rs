@@ -1,20 +1,92 @@
-//! What an owner decided for its system: which slot is filled by which instance on which node.
+//! What is desired of a system, and what its owner decided for it.
 //!
-//! An assignment is written by one owner at a time, as a whole, and a later version replaces an
-//! earlier one. It says what *should* be; what *is* stands in the reports of the nodes.
+//! One owner at a time writes the assignment of a system, as a whole, and a later version replaces
+//! an earlier one. It says what should run where; what does run is in the reports of the nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
 
-use conduct_model::{BundleId, InstanceId, NodeKey};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Resources, Roles, Span};
 use serde::{Deserialize, Serialize};
 
-use crate::epoch::Version;
-use crate::execution::Ending;
+/// What one instance of a bundle needs and how it is treated. Fixed with the bundle.
+///
+/// Orders carry it. A node of another version does not understand an order if a field was added or
+/// removed here, so such a change needs a new variant of `Action`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Requirements {
+    /// What people call the bundle.
+    pub name: Arc<str>,
+    /// What one instance takes.
+    pub resources: Resources,
+    pub roles: Roles,
+    /// The kinds of all its components.
+    pub kinds: ComponentKinds,
+    pub max_per_node: u32,
+    /// Never more instances than desired, not even across a cut.
+    pub exclusive: bool,
+    /// From the start of its process to its start signal.
+    pub start_timeout: Span,
+    /// From SIGTERM to SIGKILL.
+    pub stop_grace: Span,
+}
+
+/// How a component is run.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum ComponentKind {
+    /// A plain process.
+    Universal,
+    /// A container from an image's layers, by runc.
+    OciImage,
+    /// A container from an unpacked root, by runc.
+    OciBundle,
+    /// A container of a Docker engine.
+    Docker,
+}
+
+/// A set of [`ComponentKind`]s.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub struct ComponentKinds(u8);
+
+/// What users want of one loaded bundle.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Desired {
+    pub requirements: Arc<Requirements>,
+    /// How many instances, with all offsets counted.
+    pub scale: u32,
+    /// Only on nodes where this bundle runs.
+    pub affinity: Option<BundleId>,
+    /// Differs whenever somebody sets the scale: then failures are forgiven, and completed
+    /// instances run again.
+    pub request: u64,
+    /// Differs whenever somebody sets one of its secrets: then failed starts are forgiven.
+    pub secrets: u64,
+}
+
+/// The desired state of one system: an entry for each of its loaded bundles.
+pub type DesiredState = BTreeMap<BundleId, Desired>;
+
+/// One term of ownership of one system. Orders of earlier epochs are refused.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Epoch {
+    /// One more than the highest that the owner had seen when it claimed the system.
+    pub number: u64,
+    /// Tells apart two nodes that claimed the same number.
+    pub owner: NodeKey,
+}
+
+/// A decision of an owner.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Version {
+    pub epoch: Epoch,
+    /// Counts the owner's decisions from 1.
+    pub sequence: u64,
+}
 
 /// A place for one instance of a bundle.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct SlotId {
-    /// Of which bundle.
     pub bundle: BundleId,
     /// The lowest free number is taken first.
     pub number: u32,
@@ -23,268 +95,395 @@ pub struct SlotId {
 /// Everything decided for one system.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Assignment {
-    /// The decision that this is.
     pub version: Version,
-    /// The slots that are filled, completed, or wait out a back-off.
-    pub slots: BTreeMap<SlotId, Slot>,
-    /// What went wrong with a bundle lately. Bundles with nothing to tell have none.
-    pub accounts: BTreeMap<BundleId, Account>,
+    pub bundles: BTreeMap<BundleId, BundleAssignment>,
 }
 
-/// One slot.
+/// What is decided for one bundle, and what went wrong with it lately.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct BundleAssignment {
+    /// By number.
+    pub slots: BTreeMap<u32, Slot>,
+    /// As in [`Desired::request`]: another one begins anew.
+    pub request: u64,
+    /// Since the last start that succeeded.
+    pub failed_starts: u32,
+    /// Where the last of them failed, the latest last.
+    pub failed_on: Vec<NodeKey>,
+    pub last_failure: Option<Termination>,
+    /// How many instances fit on no node.
+    pub missing: u32,
+    /// How many instances were started in place of one that failed.
+    pub restarts: u64,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Slot {
-    /// The decision that last changed it.
-    pub version: Version,
-    /// What is in it.
     pub content: Content,
-    /// How often in a row an instance of this slot ended soon after it had been healthy: decides
-    /// the back-off, and whether another node is tried.
+    /// How many instances of this slot in a row became ready and ended soon after their start. It
+    /// decides the restart delay, and whether another node is tried.
     pub quick_ends: u32,
 }
 
-/// What is in a slot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Content {
-    /// Nothing: the next instance waits for its back-off or for a node.
-    Vacant {
-        /// Where the last one ran: where the archive is unpacked and the volumes are.
-        last: NodeKey,
+    /// The next instance waits for its restart delay or for a node.
+    Empty {
+        /// Where the last instance of this slot ran: the archive is on its disk.
+        last_node: NodeKey,
+        /// How long the next instance waits after this decision. If another owner takes over
+        /// meanwhile, it waits for the whole time once more.
+        delay: Span,
     },
-    /// An instance.
-    Filled(Filled),
-    /// Its instance finished its work and is left alone until somebody asks for a run again.
-    Completed {
-        /// The generation of the wish that it completed.
-        generation: u64,
-    },
+    Assigned(Assigned),
+    /// Its instance finished its work, and runs again when somebody sets the scale.
+    Completed,
 }
 
-/// The instance in a slot.
+/// An instance and its node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Filled {
-    /// Its node.
+pub struct Assigned {
     pub node: NodeKey,
-    /// Its name, never used again.
     pub instance: InstanceId,
-    /// How far its owner has let it go.
-    pub stage: Stage,
-    /// When it was last let further on its way up: what is newest is stopped first.
-    pub since: Version,
-    /// It is being replaced because its node is drained. It does not count towards the scale, and
-    /// ends when enough others are healthy.
+    pub phase: Phase,
+    /// Rises with the decisions that place an instance or let it start: the newest instance is
+    /// stopped first.
+    pub since: u64,
+    /// Its node is drained and another instance takes its place: it no longer counts, and ends
+    /// when enough others are ready.
     pub moving: bool,
 }
 
 /// How far an owner has let an instance go.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Stage {
-    /// Its node fetches and unpacks. No process exists before it is granted.
-    Placed,
-    /// It holds the gate of its system: it may fork, and nobody else of the system starts.
-    Granted,
-    /// It should have signalled or failed long ago, and its node is silent: it counts, but holds
-    /// the gate no longer.
+pub enum Phase {
+    /// Its node prepares it.
+    Pending,
+    /// It holds the start gate of its system: no other instance may start. It may not have a
+    /// process yet.
+    HoldsGate,
+    /// Its time to start is over and its node is silent: it counts, without the start gate.
     Overdue,
-    /// It signalled that it is healthy.
-    Started,
-    /// It is drained and told to end.
+    /// It signalled that it is ready.
+    Running,
     Stopping(StopReason),
 }
 
-/// Why an instance is stopped.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum StopReason {
-    /// Fewer are wished for.
     ScaledDown,
-    /// Its bundle is unloaded.
     Unloaded,
     /// Its node is drained.
     Moved,
     /// Its health check failed too often; another takes its place.
     Unhealthy,
-    /// It had not started when its bundle was given up for a while.
-    Parked,
+    /// It waited to start when its bundle was found in a crash loop.
+    CrashLoop,
     /// It did not signal in time, and its node did not say so.
     Overdue,
+    /// One of its secrets has changed; another takes its place.
+    Outdated,
 }
 
-/// What is remembered of a bundle beyond its slots.
+/// How an instance ended.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Account {
-    /// The decision that last changed it.
-    pub version: Version,
-    /// The wish that it belongs to; another one begins a new account.
-    pub generation: u64,
-    /// Failed starts since the last good one.
-    pub failed_starts: u32,
-    /// Where the last of them failed, the latest last.
-    pub failed_on: Vec<NodeKey>,
-    /// How the last failure ended.
-    pub last_failure: Option<Ending>,
-    /// How many instances no node can take.
-    pub missing: u32,
-    /// How often an instance was started in place of one that failed.
-    pub reschedules: u64,
+pub struct Termination {
+    pub cause: Cause,
+    /// Whether it had signalled that it is ready.
+    pub was_ready: bool,
+    /// Whether its daemon was away for a part of its start: a signal may have been lost.
+    pub daemon_away: bool,
+    /// From the start of its process to its end.
+    pub lasted: Span,
 }
 
-impl Account {
-    /// So many failed starts in a row, and a bundle is parked.
-    pub const FAILED_STARTS_MAX: u32 = 3;
+/// What ended an instance.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Cause {
+    Exited(i32),
+    /// A signal that this node did not send.
+    Killed(i32),
+    OutOfMemory,
+    /// It did not signal in time, and was killed for that.
+    StartTimedOut,
+    /// It could not be fetched, unpacked or launched.
+    NotLaunched(Arc<str>),
+    Stopped,
+    /// Its node had lost the majority.
+    LeaseEnded,
+    /// It is gone and nobody knows how, as after a reboot.
+    Lost,
+    /// Its archive was damaged on its node, which fetches another copy.
+    ArchiveDamaged,
+    /// It was killed because it exceeded its `disk-space`.
+    OutOfDisk,
+}
 
-    /// The longest that an account is when written: the keys of the nodes that failed, two digests,
-    /// a reason.
-    const BYTES_MAX: usize = 480;
+/// What follows from a [`Termination`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Outcome {
+    /// It did its work and is left alone.
+    Completed,
+    FailedStart,
+    /// It failed after it had been ready, or through no fault of its bundle.
+    Failed,
+    /// It is not to blame: it starts again at once. This is a restart, but no failure.
+    Interrupted,
+}
 
-    /// So many slots take as much room as an account does.
-    const SLOTS: usize = 2;
+impl ComponentKind {
+    const ALL: [ComponentKind; 4] = [
+        ComponentKind::Universal,
+        ComponentKind::OciImage,
+        ComponentKind::OciBundle,
+        ComponentKind::Docker,
+    ];
 
-    /// An account with nothing in it.
-    pub(crate) const fn new(version: Version, generation: u64) -> Account {
-        Account {
-            version,
-            generation,
-            failed_starts: 0,
-            failed_on: Vec::new(),
-            last_failure: None,
-            missing: 0,
-            reschedules: 0,
+    /// What a node lacks that cannot run this kind.
+    const fn tool(self) -> &'static str {
+        match self {
+            ComponentKind::Universal => "processes of its own",
+            ComponentKind::OciImage | ComponentKind::OciBundle => "runc",
+            ComponentKind::Docker => "a Docker engine",
+        }
+    }
+}
+
+impl ComponentKinds {
+    const fn has(self, kind: ComponentKind) -> bool {
+        self.0 & (1 << kind as u8) != 0
+    }
+
+    /// Those of `needed` that are not in this set.
+    pub const fn lacking(self, needed: ComponentKinds) -> ComponentKinds {
+        ComponentKinds(needed.0 & !self.0)
+    }
+
+    pub const fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+}
+
+impl FromIterator<ComponentKind> for ComponentKinds {
+    fn from_iter<I: IntoIterator<Item = ComponentKind>>(kinds: I) -> ComponentKinds {
+        let bits = kinds.into_iter().map(|kind| 1 << kind as u8);
+        ComponentKinds(bits.fold(0, |all, bit| all | bit))
+    }
+}
+
+impl fmt::Debug for ComponentKinds {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kinds = ComponentKind::ALL.iter().filter(|kind| self.has(**kind));
+        f.debug_set().entries(kinds).finish()
+    }
+}
+
+/// The tools that these kinds need: `runc and a Docker engine`.
+impl fmt::Display for ComponentKinds {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kinds = ComponentKind::ALL.into_iter().filter(|kind| self.has(*kind));
+        let mut tools: Vec<&str> = kinds.map(ComponentKind::tool).collect();
+        tools.dedup();
+        f.write_str(&tools.join(" and "))
+    }
+}
+
+impl Epoch {
+    /// Records are ordered by it and a part of the owner's key, in one word.
+    pub const NUMBER_MAX: u64 = (1 << 40) - 1;
+
+    /// A number further above what is known was made up, to leave none for later owners.
+    pub const JUMP_MAX: u64 = 1 << 20;
+
+    /// How far the word of one voter or node takes a candidate at once. Less than a voter accepts,
+    /// so what one of them made up does not take it beyond what the others promise.
+    pub(crate) const FOLLOW_MAX: u64 = Epoch::JUMP_MAX / 2;
+
+    /// The epoch that `owner` claims when `highest` is the highest that it has seen.
+    pub(crate) fn after(highest: Option<Epoch>, owner: NodeKey) -> Epoch {
+        Epoch { number: highest.map_or(0, |epoch| epoch.number).saturating_add(1), owner }
+    }
+
+    /// This epoch if it is likely, else one of `me` as far as is followed at once: that one is
+    /// nobody's and keeps nobody waiting.
+    pub(crate) fn followed(self, known: Option<Epoch>, me: NodeKey) -> Epoch {
+        match self.is_likely(known, Epoch::FOLLOW_MAX) {
+            true => self,
+            false => Epoch::furthest(known, Epoch::FOLLOW_MAX, me),
         }
     }
 
-    /// Whether the bundle was given up for a while: it is tried now and then.
-    pub const fn is_parked(&self) -> bool {
-        self.failed_starts >= Account::FAILED_STARTS_MAX
+    /// The furthest that `owner` gets at once. Whoever claims more and asks again gets there in a
+    /// few steps, as an honest node must that followed a lie.
+    pub fn furthest(known: Option<Epoch>, jump: u64, owner: NodeKey) -> Epoch {
+        let known = known.map_or(0, |epoch| epoch.number);
+        let number = known.saturating_add(jump).min(Epoch::NUMBER_MAX);
+        Epoch { number, owner }
     }
 
-    /// Whether something is wrong that people should see.
-    pub const fn has_error(&self) -> bool {
-        self.is_parked() || self.missing > 0
+    /// Whether this may come after `known` by at most `jump` owners.
+    pub fn is_likely(&self, known: Option<Epoch>, jump: u64) -> bool {
+        let known = known.map_or(0, |epoch| epoch.number);
+        self.number <= Epoch::NUMBER_MAX && self.number.saturating_sub(known) <= jump
+    }
+}
+
+impl Version {
+    /// One decision a millisecond for thousands of years.
+    const SEQUENCE_MAX: u64 = 1 << 48;
+
+    /// Whether an owner can have come this far.
+    pub const fn is_sound(&self) -> bool {
+        self.epoch.number <= Epoch::NUMBER_MAX && self.sequence <= Version::SEQUENCE_MAX
+    }
+
+    /// The next decision of the same owner.
+    pub(crate) const fn next(self) -> Version {
+        Version { epoch: self.epoch, sequence: self.sequence.saturating_add(1) }
+    }
+}
+
+impl Assigned {
+    /// Whether it counts towards the scale.
+    pub const fn counts(&self) -> bool {
+        !self.moving && !self.is_stopping()
+    }
+
+    pub const fn is_stopping(&self) -> bool {
+        matches!(self.phase, Phase::Stopping(_))
     }
 }
 
 impl Slot {
-    /// The longest that a slot is with its id when written: two digests, three keys, some numbers.
-    const BYTES_MAX: usize = 250;
-
-    /// The instance in it.
-    pub const fn filled(&self) -> Option<&Filled> {
+    pub const fn assigned(&self) -> Option<&Assigned> {
         match &self.content {
-            Content::Filled(filled) => Some(filled),
-            Content::Vacant { .. } | Content::Completed { .. } => None,
+            Content::Assigned(assigned) => Some(assigned),
+            Content::Empty { .. } | Content::Completed => None,
         }
     }
 }
 
-impl Filled {
-    /// Whether it counts as running or starting: it is neither on its way out nor being replaced.
-    pub const fn counts(&self) -> bool {
-        !self.moving && !matches!(self.stage, Stage::Stopping(_))
+impl BundleAssignment {
+    /// After this many failed starts in a row a bundle is in a crash loop.
+    pub(crate) const FAILED_STARTS_MAX: u32 = 3;
+
+    /// The entry of a bundle without its slots takes as many bytes as this many slots.
+    pub(crate) const OVERHEAD_SLOTS: usize = 2;
+
+    /// Whether the bundle is started only now and then, because its starts failed.
+    pub const fn is_crash_loop(&self) -> bool {
+        self.failed_starts >= BundleAssignment::FAILED_STARTS_MAX
     }
 
-    /// Whether it was told to end.
-    pub const fn is_stopping(&self) -> bool {
-        matches!(self.stage, Stage::Stopping(_))
+    pub(crate) fn instances(&self) -> impl Iterator<Item = &Assigned> {
+        self.slots.values().filter_map(Slot::assigned)
+    }
+
+    /// Whether nothing would be lost without it.
+    pub(crate) fn is_void(&self) -> bool {
+        self.slots.is_empty() && self.missing == 0 && self.restarts == 0
     }
 }
 
 impl Assignment {
-    /// So many slots one system can have, of which each of its bundles takes two for its account:
-    /// the assignment has to fit into one record, whatever happens to its instances.
+    /// At most this many slots per system, and each bundle counts as two more. The assignment has to
+    /// fit into one record, whatever happens to its instances.
     pub const SLOTS_MAX: usize = 1_024;
 
-    /// An assignment with nothing in it.
+    /// The longest slot: two keys and some numbers.
+    const SLOT_BYTES_MAX: usize = 200;
+
     pub const fn empty(version: Version) -> Assignment {
-        Assignment {
-            version,
-            slots: BTreeMap::new(),
-            accounts: BTreeMap::new(),
-        }
+        let bundles = BTreeMap::new();
+        Assignment { version, bundles }
     }
 
-    /// How many of [`Assignment::SLOTS_MAX`] are taken, if `cleared` are not any more.
-    pub(crate) fn slots_taken(&self, cleared: &BTreeSet<SlotId>) -> usize {
-        let slots = self.slots.keys().filter(|id| !cleared.contains(id));
-        let mut bundles: BTreeSet<BundleId> = self.accounts.keys().copied().collect();
-        bundles.extend(slots.clone().map(|id| id.bundle));
-        slots.count() + bundles.len() * Account::SLOTS
+    pub fn has_slots(&self) -> bool {
+        self.bundles.values().any(|bundle| !bundle.slots.is_empty())
     }
 
-    /// How many of them another slot of a bundle takes, with an account if it is the first.
-    pub(crate) fn slots_for(&self, bundle: BundleId) -> usize {
-        let known = self.accounts.contains_key(&bundle) || self.slots_of(bundle).next().is_some();
-        1 + if known { 0 } else { Account::SLOTS }
+    /// How many of [`Assignment::SLOTS_MAX`] are taken.
+    pub(crate) fn slots_taken(&self) -> usize {
+        let bundles = self.bundles.values();
+        bundles.map(|bundle| BundleAssignment::OVERHEAD_SLOTS + bundle.slots.len()).sum()
     }
 
-    /// The slots of a bundle.
-    pub fn slots_of(&self, bundle: BundleId) -> impl Iterator<Item = (SlotId, &Slot)> {
-        let all = SlotId { bundle, number: 0 }..=SlotId {
-            bundle,
-            number: u32::MAX,
-        };
-        self.slots.range(all).map(|(id, slot)| (*id, slot))
+    pub(crate) fn slot(&self, id: SlotId) -> Option<&Slot> {
+        self.bundles.get(&id.bundle)?.slots.get(&id.number)
     }
 
-    /// Every slot that holds an instance, with it.
-    pub fn filled(&self) -> impl Iterator<Item = (SlotId, &Filled)> {
-        self.slots
-            .iter()
-            .filter_map(|(id, slot)| Some((*id, slot.filled()?)))
+    pub(crate) fn slots(&self) -> impl Iterator<Item = (SlotId, &Slot)> {
+        self.bundles.iter().flat_map(|(bundle, it)| {
+            let slots = it.slots.iter();
+            slots.map(|(number, slot)| (SlotId { bundle: *bundle, number: *number }, slot))
+        })
     }
 
-    /// The slot that holds `instance`.
-    pub fn named(&self, instance: InstanceId) -> Option<&Filled> {
-        self.filled()
-            .map(|(_, filled)| filled)
-            .find(|filled| filled.instance == instance)
+    /// Every instance, with its slot.
+    pub fn instances(&self) -> impl Iterator<Item = (SlotId, &Assigned)> {
+        self.slots().filter_map(|(id, slot)| Some((id, slot.assigned()?)))
     }
 
-    /// How many instances of a bundle count as running or starting.
-    pub fn counted(&self, bundle: BundleId) -> u32 {
-        let counts = |(_, slot): &(SlotId, &Slot)| slot.filled().is_some_and(Filled::counts);
-        self.slots_of(bundle).filter(counts).count() as u32
+    pub fn find(&self, instance: InstanceId) -> Option<(SlotId, &Assigned)> {
+        self.instances().find(|(_, assigned)| assigned.instance == instance)
     }
 
-    /// Whether an owner can have decided this: no part of it was changed by a later decision than
-    /// the whole.
-    pub fn is_sound(&self) -> bool {
-        let within = |version: Version| version <= self.version && version.is_sound();
-        let slots = self.slots.values().all(|slot| {
-            let since = slot.filled().map(|filled| filled.since);
-            within(slot.version) && since.is_none_or(within)
-        });
-        let accounts = self.accounts.values();
-        self.version.is_sound() && slots && accounts.map(|account| account.version).all(within)
+    /// An upper bound of its bytes in a message.
+    pub(crate) fn size_hint(&self) -> usize {
+        self.slots_taken() * Assignment::SLOT_BYTES_MAX
     }
+}
 
-    /// About how many bytes it takes to tell it: an upper bound for planning messages.
-    pub fn size_hint(&self) -> usize {
-        64 + self.slots.len() * Slot::BYTES_MAX + self.accounts.len() * Account::BYTES_MAX
-    }
+impl Cause {
+    /// Reasons travel in every report and every assignment.
+    const WHY_BYTES_MAX: usize = 200;
 
-    /// What a new owner begins with that was told of two assignments.
-    ///
-    /// Each is complete, so the later one names everything that was decided up to its version:
-    /// what it does not name was removed. For what both name, the later entry holds.
-    #[must_use]
-    pub fn joined(mut self, mut other: Assignment) -> Assignment {
-        if self.version < other.version {
-            std::mem::swap(&mut self, &mut other);
-        }
-        for (id, slot) in other.slots {
-            if let Some(mine) = self.slots.get_mut(&id)
-                && mine.version < slot.version
-            {
-                *mine = slot;
+    /// The same with a reason of at most [`Cause::WHY_BYTES_MAX`].
+    pub fn shortened(self) -> Cause {
+        const CUT: &str = " …";
+        match self {
+            Cause::NotLaunched(why) if why.len() > Cause::WHY_BYTES_MAX => {
+                let end = why.floor_char_boundary(Cause::WHY_BYTES_MAX - CUT.len());
+                Cause::NotLaunched(format!("{}{CUT}", &why[..end]).into())
             }
+            cause => cause,
         }
-        for (bundle, account) in other.accounts {
-            if let Some(mine) = self.accounts.get_mut(&bundle)
-                && mine.version < account.version
-            {
-                *mine = account;
-            }
-        }
-        self
     }
+}
+
+impl Termination {
+    pub(crate) const fn outcome(&self) -> Outcome {
+        match self.cause {
+            Cause::Stopped | Cause::LeaseEnded | Cause::Lost => Outcome::Interrupted,
+            Cause::ArchiveDamaged => Outcome::Failed,
+            _ if self.daemon_away && !self.was_ready => Outcome::Interrupted,
+            Cause::Exited(0 | 143) | Cause::Killed(15) if self.was_ready => Outcome::Completed,
+            _ if self.was_ready => Outcome::Failed,
+            _ => Outcome::FailedStart,
+        }
+    }
+
+    pub(crate) fn shortened(self) -> Termination {
+        Termination { cause: self.cause.shortened(), ..self }
+    }
+}
+
+/// Spreads a number over all 64 bits (the finalizer of splitmix64). Ties are broken by hashes and
+/// not by chance, so that every node computes the same.
+pub(crate) const fn mix(number: u64) -> u64 {
+    let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    number ^ (number >> 31)
+}
+
+/// A key is a digest already.
+pub(crate) fn hash_of_node(node: &NodeKey) -> u64 {
+    first_bytes(node.digest())
+}
+
+pub(crate) fn first_bytes(digest: &Digest) -> u64 {
+    let mut first = [0; 8];
+    first.copy_from_slice(&digest.as_bytes()[..8]);
+    u64::from_be_bytes(first)
 }

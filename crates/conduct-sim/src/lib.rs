@@ -1,32 +1,44 @@
-//! A cluster in one thread, years of bad days in minutes.
+//! Simulates a cluster in one thread: hours of faults in seconds.
 //!
-//! The product's brain is a function from inputs to effects. Here it is driven by an event heap
-//! in virtual time instead of sockets, disks and processes, so everything that can happen to it
-//! can be made to happen, in any order, and again in exactly the same order:
+//! `conduct-node` decides without clocks, sockets, disks and threads. Here an event queue in
+//! virtual time drives it. So every situation of a cluster can be produced, and repeated in the
+//! same order. Only the binary uses the real clock and files.
 //!
-//! * [`engine`]: virtual time, the heap, seeded dice;
-//! * [`network`], [`machine`]: what lies between and under the nodes, and how it breaks;
-//! * [`clients`]: who asks for what, and the history of what they were told;
-//! * [`world`]: all of it together, and the truth that no node sees;
-//! * [`faults`]: what goes wrong in the world of a seed;
-//! * [`checkers`]: the rules, safety after every event and liveness after the healing;
-//! * [`watch`]: the timeline for people, the trace for programs, the fingerprint of a run;
-//! * [`mod@run`] plays one seed, [`Sim`] tells a story, [`history`] reads traces.
-//!
-//! There is no real clock, socket, file, thread or random number in here; the binary alone
-//! touches those.
+//! To read on: [`world`] has the cluster and its loop, [`faults`] the faults, [`checkers`] the
+//! rules, [`mod@run`] plays one seed, and [`Sim`] is for scenarios in tests.
 
+mod archives;
+mod bugs;
 pub mod checkers;
-pub mod clients;
-pub mod engine;
+mod clients;
+mod daemon;
+mod disk;
+mod fact;
 pub mod faults;
-pub mod history;
-pub mod machine;
-pub mod network;
+mod history;
+mod instance;
+mod machine;
+mod network;
+mod plan;
 pub mod run;
+mod runtime;
 mod scenario;
-pub mod watch;
+mod time;
+mod timeline;
+pub mod trace;
+mod transport;
+mod views;
 pub mod world;
 
-pub use engine::{Moment, hours, micros, millis, mins, secs};
-pub use scenario::{A_MOMENT, BundleSpec, Setup, Sim, bundle};
+pub use bugs::Bug;
+pub use disk::DiskFault;
+pub use fact::{Coverage, Decision, Line, Recording, Violation};
+pub use history::{OperationId, Outcome, Request};
+pub use instance::{Ending, Instance, Program, Start};
+pub use machine::{Machine, Pause, address_of};
+pub use network::Conditions;
+pub use plan::{Plan, descriptor};
+pub use scenario::{BundleSpec, Setup, Sim, bundle};
+pub use time::{Dice, Moment, PerMillion, hours, micros, millis, mins, secs};
+pub use views::{NodeView, Views};
+pub use world::World;

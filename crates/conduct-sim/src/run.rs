@@ -1,158 +1,127 @@
-//! One seed from beginning to end: things go wrong, then they stop, and all must be well.
+//! One seed from beginning to end: a time with faults, then a time without, after which all rules
+//! must hold.
 
 use std::time::Duration;
 
-use crate::checkers::{Decision, Liveness};
-use crate::engine::{Dice, Moment, PerMillion, secs};
-use crate::faults::{Bug, Kind, Plan};
+use conduct_model::TraceLine;
+
+use crate::bugs::Bug;
+use crate::checkers;
+use crate::fact::{Coverage, Decision, Line, Recording, Violation};
 use crate::machine::address_of;
-use crate::watch::{Coverage, Line, Recording, Violation, Watch};
+use crate::plan::Plan;
+use crate::time::{Dice, Moment, PerMillion, secs};
 use crate::world::World;
 
-/// How much is demanded after the healing.
+/// How long a run goes on after all faults ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Patience {
-    /// What is due within half a minute.
+    /// Until most rules are due.
     #[default]
     Brief,
-    /// Everything, replicas and slow gates included.
+    /// Until all rules are due, also those for copies of archives and slow starts.
     Full,
 }
 
-/// What came of a run.
 #[derive(Clone, Debug)]
-pub struct Outcome {
-    /// The rules that were broken; empty is what everybody hopes for.
+pub struct Report {
     pub violations: Vec<Violation>,
-    /// Two runs share it only if they were the same.
+    /// Equal for two runs only if everything in them was equal.
     pub fingerprint: u64,
-    /// What was reached.
     pub coverage: Coverage,
-    /// What was decided.
     pub decisions: Vec<Decision>,
-    /// When a command first met wall clocks that are far apart: from then on another exchange may
-    /// have been needed.
-    pub stamped_apart: Option<Moment>,
-    /// The timeline, if it was recorded.
-    pub lines: Vec<Line>,
-    /// The trace, if it was recorded.
-    pub trace: Vec<conduct_model::TraceLine>,
-    /// How often nodes were stepped.
+    /// When a request first met wall clocks that are far apart. From then on the run may have
+    /// needed another exchange of messages.
+    pub clocks_apart: Option<Moment>,
+    pub timeline: Vec<Line>,
+    pub trace: Vec<TraceLine>,
     pub steps: u64,
-    /// How much time passed in the simulation, for all nodes together.
+    /// The simulated time of all nodes together.
     pub node_time: Duration,
-    /// How long after the healing each liveness rule first held.
-    pub met: Vec<(&'static str, Option<Moment>)>,
-    /// Verdicts against nodes that nothing ailed but packets that got lost.
-    pub false_downs: u64,
 }
 
-/// Up to so many nodes join one after the other.
-const JOINING_MAX: usize = 12;
-/// A cluster has so long to come together before anything goes wrong.
-const GATHER_MAX: Moment = secs(20);
-/// After the healing, most of what is demanded is due within this.
+/// At most this many nodes join one after the other. Larger clusters begin as members.
+const JOINING_NODES_MAX: usize = 12;
+const GATHER_TIMEOUT: Moment = secs(20);
+/// Clients repeat requests with an unknown outcome this long after all faults ended, and once more
+/// when all of these have an answer.
+const REPEAT_AFTER: Moment = secs(6);
+const REPEAT_AGAIN_AFTER: Moment = secs(22);
 const BRIEF: Moment = secs(32);
-/// And everything within this.
 const FULL: Moment = secs(80);
-/// Clients ask again for what they do not know, so long after the healing,
-const RESOLVE_AFTER: Moment = secs(6);
-/// and so long after that, when everything has an answer or none that was asked before.
-const RESOLVE_AGAIN: Moment = secs(16);
 
-/// Runs a plan.
-pub fn run(plan: &Plan, patience: Patience, recording: Recording, bug: Option<Bug>) -> Outcome {
-    let mut world = World::new(plan.seed, plan.nodes, Watch::new(plan.nodes, recording));
+pub fn run(plan: &Plan, patience: Patience, recording: Recording, bug: Option<Bug>) -> Report {
+    let mut world = World::new(plan.seed, plan.nodes, checkers::all());
+    world.recording = recording;
     if let Some(bug) = bug {
         world.plant(bug);
     }
-    let mut dice = Dice::of(plan.seed, "run", 0);
-    gather(&mut world);
-    for (descriptor, program) in &plan.bundles {
-        world.publish(descriptor.clone(), program.clone());
-    }
+    world.gather();
     world.follow(plan);
-    let begun = world.now();
-    if world.run_until(begun + plan.safety) {
-        liven(&mut world, plan, patience, &mut dice);
+    if world.run_until(world.now + plan.lasts) {
+        recover(&mut world, patience);
     }
     world.finish();
-    outcome(&world)
+    Report {
+        fingerprint: world.fingerprint.0,
+        steps: world.steps,
+        node_time: Duration::from_micros(world.now.as_micros() * world.machines.len() as u64),
+        violations: world.violations,
+        coverage: world.coverage,
+        decisions: world.decisions,
+        clocks_apart: world.clocks_apart,
+        timeline: world.timeline,
+        trace: world.trace,
+    }
 }
 
-/// All machines become one cluster: small ones by joining, large ones as if they had long been
-/// one.
-pub fn gather(world: &mut World) {
-    let hosts = world.machines().len();
-    if hosts > JOINING_MAX {
-        world.start_settled();
-    } else {
-        for host in 0..hosts {
-            if host != 0 {
-                world.set_seeds(host, vec![address_of(0)]);
-            }
-            world.start_daemon(host);
+/// Ends all faults, heals a majority or all machines, and gives them time.
+fn recover(world: &mut World, patience: Patience) {
+    let mut dice = Dice::of(world.seed, "run", 0);
+    let all = dice.hits(PerMillion::percent(60));
+    let mut core = world.staying();
+    if !all {
+        dice.shuffle(&mut core);
+        let quorum = (1..core.len()).find(|n| world.is_quorum(core[..*n].iter().copied()));
+        core.truncate(quorum.unwrap_or(core.len()));
+        core.sort_unstable();
+    }
+    world.end_all_faults(&core, all);
+    let healed = world.now;
+    for repeat_after in [REPEAT_AFTER, REPEAT_AGAIN_AFTER] {
+        if world.run_until(healed + repeat_after) {
+            world.repeat_unknown(core[0]);
         }
     }
-    let limit = world.now() + GATHER_MAX;
-    let gathered = world.run_until_fact(limit, World::is_gathered);
-    // Whoever loses its disk finds the others again, the first one too.
-    world.set_seeds(0, (1..hosts.min(4)).map(address_of).collect());
-    if !gathered && world.watch().is_content() {
-        world.object("gather", "the nodes did not become one cluster".to_owned());
-    }
+    world.run_until(match patience {
+        Patience::Brief => healed + BRIEF,
+        Patience::Full => healed + FULL,
+    });
 }
 
-/// Stops all faults, heals some majority, or all, and demands that all be well.
-fn liven(world: &mut World, plan: &Plan, patience: Patience, dice: &mut Dice) {
-    let all = dice.hits(PerMillion::percent(60));
-    let core = if all {
-        world.staying()
-    } else {
-        world.some_quorum(dice)
-    };
-    world.heal(&core, all);
-    world.demand_liveness(&core);
-    let since = world.now();
-    if !world.run_until(since + RESOLVE_AFTER) {
-        return;
+impl World {
+    /// Starts all daemons and waits until they are one cluster. In a small cluster the nodes join
+    /// one after the other. In a large one they begin as members.
+    pub fn gather(&mut self) {
+        let nodes = self.machines.len();
+        if nodes > JOINING_NODES_MAX {
+            self.start_settled();
+        } else {
+            for node in 0..nodes {
+                if node != 0 {
+                    self.machines[node].config.seeds = vec![address_of(0)];
+                }
+                self.start_daemon(node);
+            }
+        }
+        let is_gathered = self.run_until_fact(self.now + GATHER_TIMEOUT, World::is_gathered);
+        // The first node needs seeds too, in case it loses its disk.
+        self.machines[0].config.seeds = (1..nodes.min(4)).map(address_of).collect();
+        if !is_gathered && self.violations.is_empty() {
+            self.object(
+                "nodes that start become one cluster",
+                "the nodes did not become one cluster".to_owned(),
+            );
+        }
     }
-    world.resolve_unknowns(core[0]);
-    let long = match patience {
-        Patience::Brief => BRIEF,
-        Patience::Full => FULL.max(Liveness::longest(plan.nodes)),
-    };
-    if world.run_until(since + RESOLVE_AFTER + RESOLVE_AGAIN) {
-        world.resolve_unknowns(core[0]);
-        world.run_until(since + long);
-    }
-}
-
-fn outcome(world: &World) -> Outcome {
-    let watch = world.watch();
-    let nodes = world.machines().len() as u64;
-    let hosts = world.machines().len();
-    let checkers = watch.checkers();
-    Outcome {
-        violations: watch.violations().to_vec(),
-        fingerprint: watch.fingerprint(),
-        coverage: watch.coverage().clone(),
-        decisions: checkers.decisions().to_vec(),
-        stamped_apart: checkers.stamped_apart(),
-        lines: watch.record().lines().to_vec(),
-        trace: watch.record().trace().to_vec(),
-        steps: world.steps(),
-        node_time: Duration::from_micros(world.now().as_micros() * nodes),
-        met: checkers
-            .liveness()
-            .map(|l| l.met(hosts).collect())
-            .unwrap_or_default(),
-        false_downs: checkers.false_downs(),
-    }
-}
-
-/// Whether a plan sets wall clocks.
-pub fn sets_wall_clocks(plan: &Plan) -> bool {
-    plan.happening()
-        .any(|(_, fault)| matches!(fault.kind, Kind::WallJump(..)))
 }

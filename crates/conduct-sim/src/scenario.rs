@@ -1,44 +1,294 @@
-//! Scenarios: a small cluster, a few sentences of what happens to it, and what must be true then.
+//! Scenarios for tests: a small cluster, a few faults or requests, and assertions.
 //!
 //! ```no_run
-//! use conduct_sim::{Sim, bundle, secs};
+//! use conduct_sim::{Request, Sim, bundle, secs};
 //!
-//! let mut sim = Sim::with_seed(7).nodes(5).settled();
-//! let web = sim.load(bundle("web").scale(4));
+//! let mut sim = Sim::with_seed(7).nodes(5).start();
+//! let web = sim.load(bundle("web").scale(4).per_node(2));
 //!
 //! sim.cut(&[0, 1], &[2, 3, 4]);
-//! sim.run(secs(15));
-//! assert_eq!(sim.executions_on(&[0, 1], web), 0);
-//! assert_eq!(sim.executions_on(&[2, 3, 4], web), 4);
+//! sim.run(secs(16));
+//! assert_eq!(sim.processes_on(&[0, 1], web), 0);
+//! assert_eq!(sim.ready_on(&[2, 3, 4], web), 4);
+//!
+//! sim.heal();
+//! sim.ok(1, web, Request::Scale(2));
+//! sim.until_ready(web, 2, secs(20));
 //! ```
+//!
+//! A scenario is a [`World`] with more methods, so all faults are methods too: `sim.power_off(2)`,
+//! `sim.kill_daemon(0)`, `sim.break_disk(1, DiskFault::Full)`.
+
+use std::ops::{Deref, DerefMut};
 
 use conduct_model::{BundleId, Happening, InstanceId, Span};
-use conduct_node::config::Config;
-use conduct_node::descriptor::{Descriptor, OnQuarantine};
-use conduct_node::view::{Verdict, View};
+use conduct_node::{Command, Config, Descriptor, Node, OnQuarantine, Reply, Status};
 
-use crate::checkers::Opinion;
-use crate::clients::{OperationId, Outcome, Wish};
-use crate::engine::{Moment, millis, secs};
-use crate::faults::descriptor;
-use crate::machine::{Pause, Program, address_of, index_of};
-use crate::run::gather;
-use crate::watch::{Recording, Watch, peek};
+use crate::checkers;
+use crate::fact::Recording;
+use crate::history::{ClientKind, OperationId, Outcome, Request};
+use crate::instance::Program;
+use crate::machine::{Pause, index_of};
+use crate::plan::descriptor;
+use crate::time::{Moment, millis, secs};
 use crate::world::World;
 
-/// A scenario that is being set up.
+/// A cluster that is being set up.
 #[derive(Clone, Debug)]
 pub struct Setup {
     seed: u64,
     nodes: usize,
-    change: Vec<fn(usize, &mut Config)>,
+    changes: Vec<fn(usize, &mut Config)>,
 }
 
-/// A cluster to tell a story with. Every rule is checked all the while; the first that is broken
-/// ends the story with the timeline.
+/// A cluster for a scenario. All rules are checked all the time. The first violation ends the
+/// scenario, and prints its timeline.
 pub struct Sim {
     world: World,
-    forgiving: bool,
+    allows_violations: bool,
+}
+
+/// How long a scenario waits without a limit of its own.
+const PATIENCE: Moment = secs(60);
+
+impl Setup {
+    #[must_use]
+    pub fn nodes(mut self, nodes: usize) -> Setup {
+        self.nodes = nodes;
+        self
+    }
+
+    /// Changes the settings of every node; the function is given its number.
+    #[must_use]
+    pub fn config(mut self, change: fn(usize, &mut Config)) -> Setup {
+        self.changes.push(change);
+        self
+    }
+
+    /// Starts all nodes, and waits until they are one cluster.
+    pub fn start(self) -> Sim {
+        let mut sim = self.stopped();
+        sim.gather();
+        // Young clusters still change their voters and their connections.
+        sim.run(secs(2));
+        sim
+    }
+
+    /// Machines whose daemons were not started.
+    pub fn stopped(self) -> Sim {
+        let mut world = World::new(self.seed, self.nodes, checkers::all());
+        world.recording = Recording::Everything;
+        for (node, machine) in world.machines.iter_mut().enumerate() {
+            self.changes.iter().for_each(|change| change(node, &mut machine.config));
+        }
+        Sim { world, allows_violations: false }
+    }
+}
+
+impl Sim {
+    /// Three nodes by default.
+    pub fn with_seed(seed: u64) -> Setup {
+        Setup { seed, nodes: 3, changes: Vec::new() }
+    }
+
+    /// The scenario continues when a rule is broken.
+    #[must_use]
+    pub fn allowing_violations(mut self) -> Sim {
+        self.allows_violations = true;
+        self
+    }
+
+    // Time.
+
+    pub fn run(&mut self, long: Moment) {
+        self.world.run_until(self.world.now + long);
+        self.check_rules();
+    }
+
+    /// Runs until `is_so` returns true. Returns how long that took.
+    ///
+    /// # Panics
+    ///
+    /// If it takes longer than `limit`.
+    pub fn until(
+        &mut self,
+        limit: Moment,
+        what: &str,
+        is_so: impl FnMut(&World) -> bool,
+    ) -> Moment {
+        let begun = self.world.now;
+        let is_so = self.world.run_until_fact(begun + limit, is_so);
+        self.check_rules();
+        assert!(is_so, "not within {limit} s: {what}\n{}", self.timeline());
+        self.world.now - begun
+    }
+
+    /// Runs until this many instances of a bundle are ready.
+    pub fn until_ready(&mut self, bundle: BundleId, count: usize, limit: Moment) -> Moment {
+        let what = format!("{count} ready instances");
+        self.until(limit, &what, |world| world.ready(bundle) == count)
+    }
+
+    /// Runs until all nodes are one cluster that accepts changes.
+    pub fn until_gathered(&mut self, limit: Moment) -> Moment {
+        self.until(limit, "one cluster", World::is_gathered)
+    }
+
+    // Requests.
+
+    /// Loads a bundle through the first node, starts its instances, and waits until they are ready.
+    pub fn load(&mut self, spec: BundleSpec) -> BundleId {
+        let (scale, is_sound) = (spec.scale, spec.program.is_sound());
+        let bundle = self.add_bundle(spec);
+        self.ok(0, bundle, Request::Load);
+        if scale > 0 {
+            self.ok(0, bundle, Request::Scale(scale));
+        }
+        if is_sound {
+            self.until_ready(bundle, scale as usize, PATIENCE);
+        }
+        bundle
+    }
+
+    /// Makes a bundle known to clients without loading it.
+    pub fn add_bundle(&mut self, spec: BundleSpec) -> BundleId {
+        self.world.publish(spec.descriptor, spec.program)
+    }
+
+    /// Sends a request and waits until it is acknowledged.
+    pub fn ok(&mut self, node: usize, bundle: BundleId, request: Request) -> OperationId {
+        let operation = self.request(node, bundle, request);
+        let outcome = self.wait_for(operation);
+        let is_ok = outcome == Outcome::Ok;
+        assert!(is_ok, "{request:?} through n{node}: {outcome}\n{}", self.timeline());
+        operation
+    }
+
+    /// Waits until the client knows the outcome of its request.
+    pub fn wait_for(&mut self, operation: OperationId) -> Outcome {
+        self.until(PATIENCE + PATIENCE, "an outcome", |world| {
+            world.history.get(operation).outcome != Outcome::Pending
+        });
+        self.outcome(operation)
+    }
+
+    pub fn outcome(&self, operation: OperationId) -> Outcome {
+        self.world.history.get(operation).outcome.clone()
+    }
+
+    /// Sends any command once and waits for the reply. The rules ignore it.
+    pub fn command(&mut self, node: usize, command: Command) -> Reply {
+        let client = self.world.send_command(node, millis(1), ClientKind::Driver, command);
+        self.until(PATIENCE, "a reply", |world| world.clients.reply_to(client).is_some());
+        let reply = self.world.clients.reply_to(client).cloned();
+        reply.expect("the reply was just there")
+    }
+
+    // Faults of machines.
+
+    /// Stops a daemon for a while.
+    pub fn pause_for(&mut self, node: usize, long: Moment) {
+        self.pause(node, Pause::Daemon);
+        self.run(long);
+        self.resume(node);
+    }
+
+    /// Suspends all machines for a while.
+    pub fn suspend_all_for(&mut self, long: Moment) {
+        let nodes = 0..self.machines.len();
+        nodes.clone().for_each(|node| self.pause(node, Pause::Machine));
+        self.run(long);
+        nodes.for_each(|node| self.resume(node));
+    }
+
+    // Queries.
+
+    pub fn ready_on(&self, nodes: &[usize], bundle: BundleId) -> usize {
+        let running = self.world.running_of(bundle);
+        let here = running.filter(|(_, i)| i.is_ready() && nodes.contains(&i.node));
+        here.count()
+    }
+
+    /// How many instances have a process.
+    pub fn processes_on(&self, nodes: &[usize], bundle: BundleId) -> usize {
+        self.instances_on(nodes, bundle).len()
+    }
+
+    /// The instances that have processes, with their nodes.
+    pub fn instances_on(&self, nodes: &[usize], bundle: BundleId) -> Vec<(usize, InstanceId)> {
+        let running = self.world.running_of(bundle);
+        let here = running.filter(|(_, instance)| nodes.contains(&instance.node));
+        here.map(|(id, instance)| (instance.node, id)).collect()
+    }
+
+    /// The nodes on which an instance was started, in that order.
+    pub fn starts(&self, bundle: BundleId) -> Vec<usize> {
+        let is_start = |what: &Happening| matches!(what, Happening::Forked { bundle: started, .. } if *started == bundle);
+        let starts = self.world.trace.iter().filter(|line| is_start(&line.what));
+        starts.map(|line| index_of(line.node)).collect()
+    }
+
+    /// The nodes that published an event of this name, once for each event.
+    pub fn events(&self, name: &str) -> Vec<usize> {
+        let is_event =
+            |what: &Happening| matches!(what, Happening::Published { event, .. } if event == name);
+        let events = self.world.trace.iter().filter(|line| is_event(&line.what));
+        events.map(|line| index_of(line.node)).collect()
+    }
+
+    /// Whether a node accepts no changes.
+    pub fn is_quarantined(&self, node: usize) -> bool {
+        self.world.views.of(node).quarantined
+    }
+
+    /// The status that a node reports for another one.
+    pub fn verdict(&self, node: usize, about: usize) -> Option<Status> {
+        self.world.views.of(node).verdict(about)
+    }
+
+    /// The desired scale, as a node knows it.
+    pub fn desired_scale(&self, node: usize, bundle: BundleId) -> Option<u32> {
+        let view = self.world.view(node)?;
+        Some(view.bundles.get(&bundle)?.desired?.scale)
+    }
+
+    pub fn knows(&self, node: usize, bundle: BundleId) -> bool {
+        let view = self.world.view(node);
+        view.is_some_and(|view| view.bundles.contains_key(&bundle))
+    }
+
+    /// About how many bytes of records a node keeps, and how many its digest has.
+    pub fn state_bytes(&self, node: usize) -> (usize, usize) {
+        let state = self.world.node(node).map(Node::state);
+        state.map(checkers::state_bytes).unwrap_or_default()
+    }
+
+    /// The timeline so far.
+    pub fn timeline(&self) -> String {
+        self.world.timeline.iter().map(|line| format!("{line}\n")).collect()
+    }
+
+    fn check_rules(&self) {
+        if let Some(violation) = self.world.violations.first()
+            && !self.allows_violations
+        {
+            let (rule, at, what) = (violation.rule, violation.at, &violation.what);
+            panic!("broken at {at} s: {rule}\n  {what}\n{}", self.timeline());
+        }
+    }
+}
+
+impl Deref for Sim {
+    type Target = World;
+    fn deref(&self) -> &World {
+        &self.world
+    }
+}
+
+impl DerefMut for Sim {
+    fn deref_mut(&mut self) -> &mut World {
+        &mut self.world
+    }
 }
 
 /// A bundle for a scenario.
@@ -49,399 +299,57 @@ pub struct BundleSpec {
     scale: u32,
 }
 
-/// A story waits for its facts at most so long.
-const PATIENCE: Moment = secs(60);
-
-/// A bundle that is to run once and behaves well.
+/// A bundle with one instance without errors.
 pub fn bundle(name: &str) -> BundleSpec {
-    BundleSpec {
-        descriptor: descriptor(name, name),
-        program: Program::default(),
-        scale: 1,
-    }
+    BundleSpec { descriptor: descriptor(name, name), program: Program::default(), scale: 1 }
 }
 
 impl BundleSpec {
-    /// It is to run so often.
     #[must_use]
     pub fn scale(mut self, scale: u32) -> BundleSpec {
         self.scale = scale;
         self
     }
 
-    /// It belongs to this system, and so starts one after the other with all of that system.
+    /// Instances of one system start one after the other. By default each bundle is a system of its
+    /// own.
     #[must_use]
-    pub fn system(mut self, system: &str) -> BundleSpec {
-        let name = self.descriptor.name.clone();
-        self.descriptor.system = descriptor(&name, system).system;
-        self
+    pub fn system(self, system: &str) -> BundleSpec {
+        let system = descriptor(&self.descriptor.name, system).system;
+        self.describe(|descriptor| descriptor.system = system)
     }
 
-    /// It never runs more often than asked, not even across a cut.
     #[must_use]
-    pub fn exclusive(mut self) -> BundleSpec {
-        self.descriptor.exclusive = true;
-        self
+    pub fn exclusive(self) -> BundleSpec {
+        self.describe(|descriptor| descriptor.exclusive = true)
     }
 
-    /// Its instances go on where the majority is lost.
+    /// The instances continue on a node without a quorum.
     #[must_use]
-    pub fn kept_in_quarantine(mut self) -> BundleSpec {
-        self.descriptor.on_quarantine = OnQuarantine::Keep;
-        self
+    pub fn kept_in_quarantine(self) -> BundleSpec {
+        self.describe(|descriptor| descriptor.on_quarantine = OnQuarantine::Keep)
     }
 
-    /// So many instances may share a node.
     #[must_use]
-    pub fn per_node(mut self, max: u32) -> BundleSpec {
-        self.descriptor.max_per_node = max;
-        self
+    pub fn per_node(self, max: u32) -> BundleSpec {
+        self.describe(|descriptor| descriptor.max_per_node = max)
     }
 
-    /// An instance may take so long to signal.
     #[must_use]
-    pub fn start_timeout(mut self, limit: Span) -> BundleSpec {
-        self.descriptor.start_timeout = Some(limit);
-        self
+    pub fn start_timeout(self, limit: Span) -> BundleSpec {
+        self.describe(|descriptor| descriptor.start_timeout = Some(limit))
     }
 
-    /// Its instances behave like this.
+    /// Changes how the instances behave.
     #[must_use]
     pub fn program(mut self, change: impl FnOnce(&mut Program)) -> BundleSpec {
         change(&mut self.program);
         self
     }
 
-    /// Its descriptor is changed.
     #[must_use]
-    pub fn described(mut self, change: impl FnOnce(&mut Descriptor)) -> BundleSpec {
+    pub fn describe(mut self, change: impl FnOnce(&mut Descriptor)) -> BundleSpec {
         change(&mut self.descriptor);
         self
     }
 }
-
-impl Setup {
-    /// So many nodes.
-    #[must_use]
-    pub fn nodes(mut self, nodes: usize) -> Setup {
-        self.nodes = nodes;
-        self
-    }
-
-    /// Nodes with other settings.
-    #[must_use]
-    pub fn configured(mut self, change: fn(usize, &mut Config)) -> Setup {
-        self.change.push(change);
-        self
-    }
-
-    /// The nodes have found each other and are one cluster.
-    pub fn settled(self) -> Sim {
-        let mut sim = self.gathered();
-        // Young clusters still change their voters and their connections.
-        sim.run(secs(2));
-        sim
-    }
-
-    /// Machines whose daemons were not started.
-    pub fn off(self) -> Sim {
-        let watch = Watch::new(self.nodes, Recording::Everything);
-        let mut world = World::new(self.seed, self.nodes, watch);
-        for host in 0..self.nodes {
-            self.change
-                .iter()
-                .for_each(|change| world.configure(host, *change));
-        }
-        Sim {
-            world,
-            forgiving: false,
-        }
-    }
-
-    fn gathered(self) -> Sim {
-        let mut sim = self.off();
-        gather(&mut sim.world);
-        sim.must_hold();
-        sim
-    }
-}
-
-impl Sim {
-    /// A scenario with this seed and three nodes.
-    pub fn with_seed(seed: u64) -> Setup {
-        Setup {
-            seed,
-            nodes: 3,
-            change: Vec::new(),
-        }
-    }
-
-    /// The world itself, for whatever has no sentence of its own.
-    pub fn world(&mut self) -> &mut World {
-        &mut self.world
-    }
-
-    /// The moment that it is.
-    pub const fn now(&self) -> Moment {
-        self.world.now()
-    }
-
-    /// Time passes.
-    pub fn run(&mut self, long: Moment) {
-        let end = self.world.now() + long;
-        self.world.run_until(end);
-        self.must_hold();
-    }
-
-    /// Time passes until something is so. How long that took.
-    ///
-    /// # Panics
-    /// If it is not so within `limit`.
-    pub fn until(&mut self, limit: Moment, what: &str, fact: impl FnMut(&World) -> bool) -> Moment {
-        let begun = self.world.now();
-        let came = self.world.run_until_fact(begun + limit, fact);
-        self.must_hold();
-        assert!(
-            came,
-            "{what} did not come true within {limit} s\n{}",
-            self.timeline()
-        );
-        self.world.now() - begun
-    }
-
-    /// Loads a bundle through the first node and waits until it runs as often as it should.
-    pub fn load(&mut self, spec: BundleSpec) -> BundleId {
-        let (scale, sound) = (spec.scale, spec.program.is_sound());
-        let bundle = self.publish(spec);
-        self.ok(0, bundle, Wish::Load);
-        if scale > 0 {
-            self.ok(0, bundle, Wish::Scale(scale, None));
-        }
-        if sound {
-            self.until(PATIENCE, "the scale", |world| {
-                running(world, &all(world), bundle) == scale as usize
-            });
-        }
-        bundle
-    }
-
-    /// Clients have the bundle, and have not loaded it.
-    pub fn publish(&mut self, spec: BundleSpec) -> BundleId {
-        self.world.publish(spec.descriptor, spec.program)
-    }
-
-    /// A client asks a node for something.
-    pub fn ask(&mut self, host: usize, bundle: BundleId, wish: Wish) -> OperationId {
-        self.world.ask(host, bundle, wish)
-    }
-
-    /// A client asks a node for something and gets it.
-    pub fn ok(&mut self, host: usize, bundle: BundleId, wish: Wish) -> OperationId {
-        let operation = self.ask(host, bundle, wish);
-        let outcome = self.wait_for(operation);
-        assert_eq!(
-            outcome,
-            Outcome::Ok,
-            "{wish:?} through n{host}\n{}",
-            self.timeline()
-        );
-        operation
-    }
-
-    /// Waits until the client knows what came of it.
-    pub fn wait_for(&mut self, operation: OperationId) -> Outcome {
-        self.until(PATIENCE + PATIENCE, "an outcome", |world| {
-            world.clients().get(operation).outcome != Outcome::Open
-        });
-        self.outcome(operation)
-    }
-
-    /// What the client knows of it by now.
-    pub fn outcome(&self, operation: OperationId) -> Outcome {
-        self.world.clients().get(operation).outcome.clone()
-    }
-
-    /// Cuts all links between the two groups.
-    pub fn cut(&mut self, one: &[usize], other: &[usize]) {
-        self.world.cut(one, other);
-    }
-
-    /// Opens every link again.
-    pub fn heal(&mut self) {
-        self.world.mend();
-    }
-
-    /// All of it is one cluster again, and accepts changes, within `limit`. How long it took.
-    pub fn gathers_within(&mut self, limit: Moment) -> Moment {
-        self.until(limit, "one cluster", World::is_gathered)
-    }
-
-    /// How many instances of the bundle are healthy and not told to end, on these machines.
-    pub fn executions_on(&self, hosts: &[usize], bundle: BundleId) -> usize {
-        running(&self.world, hosts, bundle)
-    }
-
-    /// How many have any process left, on these machines.
-    pub fn processes_on(&self, hosts: &[usize], bundle: BundleId) -> usize {
-        let live = self.world.truth().live();
-        live.filter(|(_, real)| real.bundle == bundle && hosts.contains(&real.host))
-            .count()
-    }
-
-    /// How many run anywhere.
-    pub fn executions(&self, bundle: BundleId) -> usize {
-        running(&self.world, &all(&self.world), bundle)
-    }
-
-    /// The instances of the bundle that have processes on these machines.
-    pub fn instances_on(&self, hosts: &[usize], bundle: BundleId) -> Vec<(usize, InstanceId)> {
-        let live = self.world.truth().live();
-        live.filter(|(_, real)| real.bundle == bundle && hosts.contains(&real.host))
-            .map(|(instance, real)| (real.host, instance))
-            .collect()
-    }
-
-    /// The daemon of a machine stands still for so long, while time passes.
-    pub fn freeze(&mut self, host: usize, long: Moment) {
-        self.world.pause(host, Pause::Daemon);
-        self.run(long);
-        self.world.resume(host);
-    }
-
-    /// All machines are suspended for so long, while time passes.
-    pub fn sleeps(&mut self, long: Moment) {
-        let hosts = self.world.machines().len();
-        (0..hosts).for_each(|host| self.world.pause(host, Pause::Machine));
-        self.run(long);
-        (0..hosts).for_each(|host| self.world.resume(host));
-    }
-
-    /// A new machine joins by way of these. Which it is.
-    pub fn joins_beside(&mut self, hosts: &[usize]) -> usize {
-        let newcomer = self.world.add_machine();
-        let seeds = hosts.iter().map(|host| address_of(*host)).collect();
-        self.world.set_seeds(newcomer, seeds);
-        self.world.start_daemon(newcomer);
-        newcomer
-    }
-
-    /// About how many bytes of records a node keeps, and how many its digest has.
-    pub fn state_bytes(&self, host: usize) -> (usize, usize) {
-        let daemon = self.world.machines()[host].daemon.as_ref();
-        daemon
-            .and_then(|daemon| peek::state_bytes(&daemon.node))
-            .unwrap_or_default()
-    }
-
-    /// The machines on which the bundle was ever forked, in the order of the forks.
-    pub fn forked_on(&self, bundle: BundleId) -> Vec<usize> {
-        let record = self.world.watch().record().trace();
-        record
-            .iter()
-            .filter(|line| {
-                matches!(&line.what, Happening::Forked { bundle: forked, .. } if *forked == bundle)
-            })
-            .map(|line| index_of(line.node))
-            .collect()
-    }
-
-    /// The story goes on even when a rule is broken; somebody wants to see which.
-    #[must_use]
-    pub fn whatever_happens(mut self) -> Sim {
-        self.forgiving = true;
-        self
-    }
-
-    /// How often an instance of the bundle was ever forked.
-    pub fn forks(&self, bundle: BundleId) -> usize {
-        self.forked_on(bundle).len()
-    }
-
-    /// What a node knows.
-    ///
-    /// # Panics
-    /// If its daemon does not run.
-    pub fn view(&self, host: usize) -> View {
-        self.world.view(host).expect("the daemon runs")
-    }
-
-    /// Whether a node accepts no changes.
-    pub fn is_quarantined(&self, host: usize) -> bool {
-        self.opinion(host).quarantined
-    }
-
-    /// What a node holds of another.
-    pub fn verdict(&self, host: usize, of: usize) -> Option<Verdict> {
-        self.opinion(host)
-            .members
-            .get(&of)
-            .map(|(_, verdict)| *verdict)
-    }
-
-    /// What a node holds of everything.
-    pub fn opinion(&self, host: usize) -> &Opinion {
-        self.world.watch().checkers().opinions().of(host)
-    }
-
-    /// How often any node published an event of this name.
-    pub fn published(&self, name: &str) -> usize {
-        let record = self.world.watch().record().trace();
-        record
-            .iter()
-            .filter(|line| {
-                matches!(&line.what, Happening::Published { event, .. }
-                    if event == name)
-            })
-            .count()
-    }
-
-    /// How often this node published an event of this name.
-    pub fn published_by(&self, host: usize, name: &str) -> usize {
-        let record = self.world.watch().record().trace();
-        record
-            .iter()
-            .filter(|line| index_of(line.node) == host)
-            .filter(|line| {
-                matches!(&line.what, Happening::Published { event, .. }
-                    if event == name)
-            })
-            .count()
-    }
-
-    /// The story so far.
-    pub fn timeline(&self) -> String {
-        let lines = self.world.watch().record().lines();
-        lines.iter().map(|line| format!("{line}\n")).collect()
-    }
-
-    /// Whatever must hold always, holds.
-    fn must_hold(&self) {
-        if let Some(violation) = self.world.watch().violations().first()
-            && !self.forgiving
-        {
-            panic!(
-                "{} at {}: {}\n{}",
-                violation.checker,
-                violation.at,
-                violation.what,
-                self.timeline()
-            );
-        }
-    }
-}
-
-fn all(world: &World) -> Vec<usize> {
-    (0..world.machines().len()).collect()
-}
-
-fn running(world: &World, hosts: &[usize], bundle: BundleId) -> usize {
-    world
-        .truth()
-        .live()
-        .filter(|(_, real)| real.bundle == bundle && hosts.contains(&real.host))
-        .filter(|(_, real)| real.started.is_some() && real.told_to_end.is_none())
-        .count()
-}
-
-/// A while in which nothing in particular is expected.
-pub const A_MOMENT: Moment = millis(500);

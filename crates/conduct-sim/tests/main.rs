@@ -1,4 +1,4 @@
-//! Stories, seeds and planted bugs.
+//! Scenarios, seeds and planted bugs.
 
 mod planted;
 mod scenarios;

@@ -1,101 +1,82 @@
-//! Seeds that once failed, and a handful of others.
+//! Worlds that once failed, and that a seed is always the same run.
 
 use std::process::Command;
 
-use conduct_sim::checkers::{same_decisions, same_run};
-use conduct_sim::faults::{Family, Kind, Plan, draw};
-use conduct_sim::run::{Patience, run, sets_wall_clocks};
-use conduct_sim::watch::Recording;
-use conduct_sim::{mins, secs};
+use conduct_sim::checkers::compare_decisions;
+use conduct_sim::faults::FaultKind;
+use conduct_sim::run::{Patience, Report, run};
+use conduct_sim::{Plan, Recording, mins, secs};
 
-/// One line for each world that ever failed: seed, nodes, seconds of faults.
+/// A line for each world that once failed: seed, nodes, seconds with faults, kinds of faults.
 const ONCE_FAILED: &str = include_str!("../seeds.txt");
 
+fn play(plan: &Plan, patience: Patience) -> Report {
+    run(plan, patience, Recording::Nothing, None)
+}
+
 #[test]
-fn no_seed_that_once_failed_fails_again() {
+fn no_world_that_once_failed_fails_again() {
     for line in ONCE_FAILED.lines().filter(|line| !line.starts_with('#')) {
-        let numbers: Vec<u64> = line
-            .split_whitespace()
-            .take(3)
-            .map(|word| word.parse().expect(line))
-            .collect();
-        let [seed, nodes, safety] = numbers[..] else {
-            panic!("{line:?} has not three numbers")
+        let [seed, nodes, seconds, kinds] = line.split(' ').collect::<Vec<&str>>()[..] else {
+            panic!("{line:?} has not four words")
         };
-        let plan = draw(seed, nodes as usize, secs(safety), None);
-        let outcome = run(&plan, Patience::Full, Recording::Nothing, None);
-        assert_eq!(outcome.violations, [], "seed {seed}");
+        let [seed, nodes, seconds] = [seed, nodes, seconds].map(|it| it.parse().expect(line));
+        let kinds = kinds.split(',').map(|name| FaultKind::named(name).expect(line));
+        let kinds: Vec<FaultKind> = kinds.collect();
+        let plan = Plan::draw(seed, nodes as usize, secs(seconds), Some(&kinds));
+        assert_eq!(play(&plan, Patience::Full).violations, [], "seed {seed}");
     }
 }
 
-#[test]
-fn a_seed_is_the_same_run_every_time() {
-    for seed in [3, 7] {
-        let plan = draw(seed, 5, mins(1), None);
-        let play = || run(&plan, Patience::Brief, Recording::Nothing, None).fingerprint;
-        assert_eq!(same_run(seed, play(), play()), Ok(()));
-    }
-}
-
-/// The same plan without what is asked once a clock was set: of commands at the same time clocks
-/// decide, of everything else they do not.
-pub(crate) fn commands_before_clocks(mut plan: Plan) -> Plan {
-    let set = |kind: &Kind| matches!(kind, Kind::WallJump(..));
-    let jumps = plan.happening().filter(|(_, fault)| set(&fault.kind));
-    let first = jumps.map(|(_, fault)| fault.at).min();
-    let first = first.expect("a clock is set");
-    plan.operations
-        .retain(|operation| operation.at + secs(10) < first);
-    plan
-}
-
-/// The fingerprint that a process of its own comes to.
+/// The fingerprint that another process prints.
 fn in_a_process(seed: u64) -> String {
     let seed = seed.to_string();
-    let words = ["--nodes", "5", "--minutes", "1", "--quiet", "--seed", &seed];
     let output = Command::new(env!("CARGO_BIN_EXE_conduct-sim"))
-        .args(words)
+        .args(["--nodes", "5", "--minutes", "1", "--quiet", "--seed", &seed])
         .output()
         .expect("the simulator starts");
-    let said = String::from_utf8_lossy(&output.stdout);
-    let (_, rest) = said
-        .split_once("Fingerprint ")
-        .unwrap_or_else(|| panic!("no fingerprint in {said:?}"));
+    let output = String::from_utf8_lossy(&output.stdout);
+    let (_, rest) = output.split_once("Fingerprint ").expect("there is a fingerprint");
     rest.chars().take_while(char::is_ascii_hexdigit).collect()
 }
 
 #[test]
-fn a_seed_is_the_same_run_in_every_process() {
-    for seed in [7, 12] {
-        let plan = draw(seed, 5, mins(1), None);
-        let here = run(&plan, Patience::Full, Recording::Nothing, None).fingerprint;
-        let here = format!("{here:016x}");
+fn a_seed_is_the_same_run_in_every_process_and_another_seed_is_another_run() {
+    let fingerprints = [7, 12].map(|seed| {
+        let plan = Plan::draw(seed, 5, mins(1), None);
+        let here = format!("{:016x}", play(&plan, Patience::Full).fingerprint);
         assert_eq!([in_a_process(seed), in_a_process(seed)], [&*here, &*here]);
-    }
+        here
+    });
+    assert_ne!(fingerprints[0], fingerprints[1]);
 }
 
 #[test]
 fn what_is_recorded_changes_nothing_of_what_happens() {
-    let plan = draw(11, 3, mins(1), None);
+    let plan = Plan::draw(11, 3, mins(1), None);
     let with = run(&plan, Patience::Brief, Recording::Everything, None);
-    let without = run(&plan, Patience::Brief, Recording::Nothing, None);
+    let without = play(&plan, Patience::Brief);
     assert_eq!(with.fingerprint, without.fingerprint);
-    assert!(!with.lines.is_empty() && without.lines.is_empty());
+    assert!(!with.timeline.is_empty() && without.timeline.is_empty());
+}
+
+/// A plan with jumping wall clocks, without what is asked once a clock was set: of commands at the
+/// same time clocks decide, of everything else they do not.
+pub(crate) fn jumping_clocks(seed: u64, minutes: u64, others: &[&str]) -> Plan {
+    let kinds = [&["clock"], others].concat();
+    let kinds = kinds.into_iter().map(|name| FaultKind::named(name).expect(name));
+    let mut plan = Plan::draw(seed, 3, mins(minutes), Some(&kinds.collect::<Vec<_>>()));
+    let jumps = plan.faults.iter().filter(|fault| fault.kind == "clock");
+    let first = jumps.map(|fault| fault.at).min().expect("a clock is set");
+    plan.requests.retain(|asked| asked.at + secs(10) < first);
+    plan
 }
 
 #[test]
-fn f4_jumping_wall_clocks_change_no_decision() {
-    let plan = draw(5, 3, mins(2), Some(&[Family::Clock, Family::Kill]));
-    let plan = commands_before_clocks(plan);
-    let jumping = run(&plan, Patience::Brief, Recording::Nothing, None);
-    assert!(sets_wall_clocks(&plan) && jumping.stamped_apart.is_none());
-    assert!(jumping.decisions.len() > 10, "{:?}", jumping.decisions);
-    let calm = run(
-        &plan.without_wall_jumps(),
-        Patience::Brief,
-        Recording::Nothing,
-        None,
-    );
-    let same = same_decisions(&calm.decisions, &jumping.decisions, jumping.stamped_apart);
-    assert_eq!(same, Ok(()));
+fn jumping_wall_clocks_change_no_decision() {
+    let plan = jumping_clocks(5, 2, &["kill"]);
+    let jumping = play(&plan, Patience::Brief);
+    assert!(jumping.clocks_apart.is_none() && jumping.decisions.len() > 10);
+    let calm = play(&plan.without_wall_clocks(), Patience::Brief);
+    assert_eq!(compare_decisions(&calm.decisions, &jumping.decisions, None), Ok(()));
 }

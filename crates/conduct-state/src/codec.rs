@@ -1,220 +1,253 @@
-//! Bytes: numbers of seven bits a byte, chunks with their length before them. Nothing is taken on
-//! trust: every length is held against what is there before anything is allocated.
+//! The one encoding of values, on disks and between nodes: bincode, where fields go by position.
+//!
+//! Because of that `skip_serializing_if`, `flatten` and `untagged` corrupt what follows, and
+//! `default` does nothing. What a type may change without a new format number:
+//!
+//! * An enum of messages gets new variants at its end. A node that does not know one skips it.
+//! * The payload of a record gets new fields at its end ([`decode_record`]).
 
-use crate::StateError;
-use crate::record::VERSION_MAX;
+use bincode::config::{Configuration, Limit, LittleEndian, Varint};
+use bytes::Bytes;
+use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-#[derive(Default)]
-pub(crate) struct Encoder {
-    bytes: Vec<u8>,
+/// The longest datagram: what a connection surely carries before it has probed its path.
+pub const DATAGRAM_BYTES_MAX: usize = 1_100;
+
+/// The longest packet on a stream, and the longest encoded value.
+pub const FRAME_BYTES_MAX: usize = 1 << 20;
+
+/// The first byte of a packet. It changes when older nodes could decode messages wrongly.
+pub const PACKET_FORMAT: u8 = 1;
+
+/// Flag beside the format: the rest of the packet is compressed.
+const COMPRESSED: u8 = 0x80;
+
+/// Compressing shorter packets saves too little.
+const COMPRESSED_BYTES_MIN: usize = 16 << 10;
+
+/// Room for most values, so that few grow while they are encoded.
+const USUAL_BYTES: usize = 128;
+
+/// Payloads of older versions may lack this many bytes at their end.
+const ADDED_BYTES_MAX: usize = 32;
+
+/// Why bytes are refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CodecError {
+    #[error("malformed: {0}")]
+    Malformed(String),
+    #[error("{0} bytes follow the value")]
+    Trailing(usize),
+    #[error("format {0} is unknown")]
+    Format(u8),
 }
 
-pub(crate) struct Decoder<'a> {
-    bytes: &'a [u8],
-    at: usize,
+const fn config() -> Configuration<LittleEndian, Varint, Limit<FRAME_BYTES_MAX>> {
+    bincode::config::standard().with_limit::<FRAME_BYTES_MAX>()
 }
 
-impl Encoder {
-    /// With room for so many bytes before it has to grow.
-    pub(crate) fn with_room(bytes: usize) -> Encoder {
-        Encoder {
-            bytes: Vec::with_capacity(bytes),
-        }
-    }
+/// # Panics
+///
+/// If the value is longer than [`FRAME_BYTES_MAX`]. Callers limit their values.
+pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(USUAL_BYTES);
+    append(&mut bytes, value);
+    bytes
+}
 
-    pub(crate) fn len(&self) -> usize {
-        self.bytes.len()
-    }
+/// Appends a value, and returns how many bytes it takes.
+fn append<T: Serialize + ?Sized>(bytes: &mut Vec<u8>, value: &T) -> usize {
+    let taken = bincode::serde::encode_into_std_write(value, bytes, bincode::config::standard())
+        .expect("every type that is sent or stored can be encoded");
+    assert!(taken <= FRAME_BYTES_MAX, "{taken} bytes");
+    taken
+}
 
-    pub(crate) fn cut(&mut self, len: usize) {
-        self.bytes.truncate(len);
-    }
-
-    /// Overwrites one byte that was written before its value was known.
-    pub(crate) fn patch(&mut self, at: usize, byte: u8) {
-        self.bytes[at] = byte;
-    }
-
-    pub(crate) fn byte(&mut self, byte: u8) {
-        self.bytes.push(byte);
-    }
-
-    pub(crate) fn raw(&mut self, bytes: &[u8]) {
-        self.bytes.extend_from_slice(bytes);
-    }
-
-    pub(crate) fn fixed(&mut self, number: u64) {
-        self.raw(&number.to_be_bytes());
-    }
-
-    pub(crate) fn number(&mut self, mut number: u64) {
-        while number >= 0x80 {
-            self.byte((number & 0x7f) as u8 | 0x80);
-            number >>= 7;
-        }
-        self.byte(number as u8);
-    }
-
-    pub(crate) fn signed(&mut self, number: i64) {
-        self.number(((number << 1) ^ (number >> 63)) as u64);
-    }
-
-    pub(crate) fn chunk(&mut self, bytes: &[u8]) {
-        self.number(bytes.len() as u64);
-        self.raw(bytes);
-    }
-
-    pub(crate) fn finish(self) -> Vec<u8> {
-        self.bytes
-    }
-
-    pub(crate) fn as_slice(&self) -> &[u8] {
-        &self.bytes
+/// Decodes a value that takes all of `bytes`. Needs no more memory than a small multiple of the
+/// longest value, even if `bytes` contain wrong lengths.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    let (value, taken) = decode_first(bytes)?;
+    match bytes.len() - taken {
+        0 => Ok(value),
+        trailing => Err(CodecError::Trailing(trailing)),
     }
 }
 
-impl<'a> Decoder<'a> {
-    pub(crate) fn new(bytes: &'a [u8]) -> Decoder<'a> {
-        Decoder { bytes, at: 0 }
-    }
+/// Decodes the value at the beginning of `bytes`, and returns how many bytes it takes.
+pub fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), CodecError> {
+    bincode::serde::decode_from_slice(bytes, config())
+        .map_err(|error| CodecError::Malformed(error.to_string()))
+}
 
-    pub(crate) fn refuse<T>(&self, what: &'static str) -> Result<T, StateError> {
-        Err(StateError::Malformed { what, at: self.at })
-    }
+/// Decodes a value of another version, whose type had fewer or more fields at its end. Missing
+/// fields are read as zeros: `None`, `false`, 0, or an empty list.
+pub fn decode_record<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    let padded = [bytes, &[0; ADDED_BYTES_MAX]].concat();
+    decode_first(&padded).map(|(value, _)| value)
+}
 
-    pub(crate) fn left(&self) -> usize {
-        self.bytes.len() - self.at
-    }
+/// A packet without messages.
+pub fn new_packet() -> Vec<u8> {
+    let mut packet = Vec::with_capacity(USUAL_BYTES);
+    packet.push(PACKET_FORMAT);
+    packet
+}
 
-    pub(crate) fn take(&mut self, len: usize, what: &'static str) -> Result<&'a [u8], StateError> {
-        if len > self.left() {
-            return self.refuse(what);
+/// Appends a message with its length before it, so that a reader can skip unknown messages.
+pub fn append_message<T: Serialize>(packet: &mut Vec<u8>, message: &T) {
+    let start = packet.len();
+    let length = append(packet, message);
+    // The length is known after the message is encoded, but belongs before it.
+    let taken = append(packet, &(length as u32));
+    packet[start..].rotate_right(taken);
+}
+
+/// Compresses a long packet. The records that a joining node gets are very similar to each other.
+pub fn finish_packet(packet: Vec<u8>) -> Bytes {
+    if packet.len() < COMPRESSED_BYTES_MIN {
+        return packet.into();
+    }
+    // No compressed packet is longer than this, so one call is enough.
+    let mut compressed = Vec::with_capacity(packet.len() / 8 * 9 + 64);
+    compressed.push(PACKET_FORMAT | COMPRESSED);
+    let status = Compress::new(Compression::default(), false).compress_vec(
+        &packet[1..],
+        &mut compressed,
+        FlushCompress::Finish,
+    );
+    match status {
+        Ok(Status::StreamEnd) if compressed.len() < packet.len() => compressed.into(),
+        _ => packet.into(),
+    }
+}
+
+/// The messages of a packet, still encoded; an error if their lengths do not fit the packet.
+pub fn messages(packet: &Bytes) -> Result<Vec<Bytes>, CodecError> {
+    let mut rest = match packet.first() {
+        Some(&PACKET_FORMAT) => packet.slice(1..),
+        Some(&format) if format == PACKET_FORMAT | COMPRESSED => decompressed(&packet[1..])?,
+        Some(&format) => return Err(CodecError::Format(format)),
+        None => return Err(CodecError::Malformed("an empty packet".to_owned())),
+    };
+    let mut messages = Vec::new();
+    while !rest.is_empty() {
+        let (length, taken) = decode_first::<u32>(&rest)?;
+        let mut message = rest.split_off(taken);
+        if length as usize > message.len() {
+            return Err(CodecError::Malformed("a message is cut off".to_owned()));
         }
-        let taken = &self.bytes[self.at..self.at + len];
-        self.at += len;
-        Ok(taken)
+        rest = message.split_off(length as usize);
+        messages.push(message);
     }
+    Ok(messages)
+}
 
-    pub(crate) fn byte(&mut self, what: &'static str) -> Result<u8, StateError> {
-        Ok(self.take(1, what)?[0])
+fn decompressed(bytes: &[u8]) -> Result<Bytes, CodecError> {
+    let malformed = |why: &str| CodecError::Malformed(why.to_owned());
+    let mut decompress = Decompress::new(false);
+    let mut row = Vec::with_capacity(FRAME_BYTES_MAX + 1);
+    let status = decompress
+        .decompress_vec(bytes, &mut row, FlushDecompress::Finish)
+        .map_err(|error| CodecError::Malformed(error.to_string()))?;
+    if status != Status::StreamEnd || row.len() > FRAME_BYTES_MAX {
+        return Err(malformed("a compressed packet is cut off or too long"));
     }
-
-    pub(crate) fn array<const N: usize>(
-        &mut self,
-        what: &'static str,
-    ) -> Result<[u8; N], StateError> {
-        let mut array = [0; N];
-        array.copy_from_slice(self.take(N, what)?);
-        Ok(array)
-    }
-
-    pub(crate) fn fixed(&mut self, what: &'static str) -> Result<u64, StateError> {
-        Ok(u64::from_be_bytes(self.array(what)?))
-    }
-
-    /// Only the shortest writing of a number is one, so that equal values have equal bytes.
-    pub(crate) fn number(&mut self, what: &'static str) -> Result<u64, StateError> {
-        let mut number = 0u64;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte(what)?;
-            let bits = u64::from(byte & 0x7f);
-            if (bits << shift) >> shift != bits {
-                return self.refuse(what);
-            }
-            number |= bits << shift;
-            if byte < 0x80 {
-                let shortest = byte != 0 || shift == 0;
-                return if shortest {
-                    Ok(number)
-                } else {
-                    self.refuse(what)
-                };
-            }
-        }
-        self.refuse(what)
-    }
-
-    /// How far a writer is.
-    pub(crate) fn version(&mut self) -> Result<u64, StateError> {
-        match self.number("version")? {
-            version if version <= VERSION_MAX => Ok(version),
-            _ => self.refuse("version"),
-        }
-    }
-
-    pub(crate) fn signed(&mut self, what: &'static str) -> Result<i64, StateError> {
-        let number = self.number(what)?;
-        Ok((number >> 1) as i64 ^ -((number & 1) as i64))
-    }
-
-    /// A count of things of which each takes at least one byte.
-    pub(crate) fn count(&mut self, what: &'static str) -> Result<usize, StateError> {
-        let count = self.number(what)?;
-        if count > self.left() as u64 {
-            return self.refuse(what);
-        }
-        Ok(count as usize)
-    }
-
-    pub(crate) fn chunk(&mut self, max: usize, what: &'static str) -> Result<&'a [u8], StateError> {
-        let len = self.count(what)?;
-        if len > max {
-            return self.refuse(what);
-        }
-        self.take(len, what)
-    }
-
-    pub(crate) fn flag(&mut self, what: &'static str) -> Result<bool, StateError> {
-        match self.byte(what)? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => self.refuse(what),
-        }
-    }
-
-    pub(crate) fn end(&self) -> Result<(), StateError> {
-        if self.left() == 0 {
-            Ok(())
-        } else {
-            self.refuse("end")
-        }
+    match decompress.total_in() == bytes.len() as u64 {
+        true => Ok(row.into()),
+        false => Err(malformed("something follows a compressed packet")),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use proptest::collection::vec;
     use proptest::prelude::*;
+
+    use super::*;
+
+    type Message = (u64, Option<String>, Vec<(u16, Vec<u8>)>);
+
+    fn packet(messages: &[Message]) -> Bytes {
+        let mut packet = new_packet();
+        for message in messages {
+            append_message(&mut packet, message);
+        }
+        finish_packet(packet)
+    }
 
     proptest! {
         #[test]
-        fn numbers_read_back(number: u64, signed: i64) {
-            let mut encoder = Encoder::default();
-            encoder.number(number);
-            encoder.signed(signed);
-            let bytes = encoder.finish();
-            let mut decoder = Decoder::new(&bytes);
-            prop_assert_eq!(decoder.number("number"), Ok(number));
-            prop_assert_eq!(decoder.signed("number"), Ok(signed));
-            prop_assert!(decoder.end().is_ok());
+        fn a_packet_reads_back_at_every_length(
+            messages in vec(any::<Message>(), 0..4), long in 0..40_000usize,
+        ) {
+            let mut sent = messages;
+            sent.push((7, Some("endpoint ".repeat(long / 9)), Vec::new()));
+            let read: Vec<Message> = super::messages(&packet(&sent))
+                .unwrap()
+                .iter()
+                .map(|message| decode(message).unwrap())
+                .collect();
+            prop_assert_eq!(read, sent);
+        }
+
+        #[test]
+        fn any_bytes_are_refused_or_read_without_harm(
+            mut bytes in vec(any::<u8>(), 0..300), format in prop::sample::select(vec![1, 0x81]),
+        ) {
+            if let Some(first) = bytes.first_mut() {
+                *first = format;
+            }
+            if let Ok(messages) = messages(&bytes.into()) {
+                messages.iter().for_each(|message| drop(decode::<Message>(message)));
+            }
         }
     }
 
     #[test]
-    fn a_number_has_only_one_writing() {
-        for bytes in [&[0x80, 0x00][..], &[0xff; 10], &[0x80], &[]] {
-            assert!(Decoder::new(bytes).number("number").is_err(), "{bytes:?}");
+    fn a_packet_that_is_cut_has_no_message_at_all() {
+        let whole = packet(&[(1, None, Vec::new()), (2, Some("web".to_owned()), Vec::new())]);
+        let first = packet(&[(1, None, Vec::new())]).len();
+        for cut in (2..whole.len()).filter(|cut| *cut != first) {
+            assert!(messages(&whole.slice(..cut)).is_err(), "cut at {cut}");
         }
     }
 
     #[test]
-    fn a_length_is_held_against_what_is_there() {
-        let mut encoder = Encoder::default();
-        encoder.number(u64::MAX);
-        assert!(
-            Decoder::new(encoder.as_slice())
-                .chunk(usize::MAX, "chunk")
-                .is_err()
-        );
+    fn another_format_is_refused_by_its_number() {
+        let mut bytes = packet(&[]).to_vec();
+        bytes[0] = PACKET_FORMAT + 1;
+        let refused = messages(&bytes.into()).err();
+        assert_eq!(refused, Some(CodecError::Format(PACKET_FORMAT + 1)));
+    }
+
+    #[test]
+    fn a_compressed_packet_that_would_fill_the_memory_is_refused() {
+        let mut packet = new_packet();
+        packet.extend(vec![7; 20 * FRAME_BYTES_MAX]);
+        let bomb = finish_packet(packet);
+        assert!(bomb.len() < FRAME_BYTES_MAX);
+        assert!(messages(&bomb).is_err());
+    }
+
+    #[test]
+    fn a_length_that_claims_gigabytes_takes_no_memory() {
+        // The marker of an eight-byte number, then a length of 2^63 - 1.
+        let claim = [0xfd, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
+        assert!(decode::<Vec<u64>>(&claim).is_err());
+        assert!(decode::<String>(&claim).is_err());
+        assert!(matches!(decode::<u8>(&[7, 0]), Err(CodecError::Trailing(1))));
+    }
+
+    #[test]
+    fn a_record_may_have_got_fields_at_its_end_since_or_lack_some() {
+        type Older = (u64, String);
+        type Newer = (u64, String, Option<u64>, Vec<u8>, bool);
+        let older: Older = (7, "web".to_owned());
+        let newer: Newer = (7, "web".to_owned(), Some(9), vec![1, 2], true);
+        assert_eq!(decode_record::<Older>(&encode(&newer)), Ok(older.clone()));
+        let read = decode_record::<Newer>(&encode(&older));
+        assert_eq!(read, Ok((7, "web".to_owned(), None, Vec::new(), false)));
     }
 }

@@ -1,334 +1,277 @@
-//! What one node tells another so that it catches up, as bytes.
-//!
-//! Either single events, in an order in which they can be applied one by one; or, for a node that
-//! is further behind than the events that are still remembered, a *jump*: records, and at its end
-//! what else is alive. Records of a jump are only held by the receiver. It takes nothing as known
-//! before the closing part has come, and then everything at once: a record that is missing from
-//! one part may have been removed by a write that stands in a later one.
+//! Messages between states: the latest writes one by one, or all records that the receiver lacks if
+//! it is further behind.
 
-mod write;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
-pub(crate) use write::DeltaWriter;
+use serde::{Deserialize, Serialize};
 
-use std::collections::BTreeSet;
+use crate::clock::{Vector, WriteId, WriterId};
+use crate::codec::CodecError;
+use crate::record::{Record, RecordKey, key_bytes};
 
-use serde::de::{Error, Visitor};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+/// This many of the latest writes are remembered one by one. Tests use a small number, so that
+/// short histories exceed it.
+const RECENT_MAX: usize = if cfg!(test) { 8 } else { 512 };
 
-use crate::codec::Decoder;
-use crate::event::{Event, KILLS_MAX};
-use crate::record::VERSION_MAX;
-use crate::state::Standing;
-use crate::wire::{DecodeTables, Unverified};
-use crate::{Dot, Hlc, Kind, Pool, RecordKey, StateError, WriterId};
+/// At most this many records are replaced or removed by one write.
+pub(crate) const REMOVES_MAX: usize = 4096;
 
-/// How bytes are laid out; a node drops what carries another number.
-pub(crate) const LAYOUT_VERSION: u8 = 1;
+/// A member must know at most this many writes about forgotten writers.
+pub(crate) const REQUIRED_MAX: usize = 64;
 
-/// What one node tells another so that it catches up. Made by [`State::fresh`](crate::State::fresh),
-/// [`State::push`](crate::State::push) and [`State::delta`](crate::State::delta), read by
-/// [`State::apply`](crate::State::apply).
-#[derive(Clone, PartialEq, Eq)]
-pub struct Delta(Vec<u8>);
+/// Size of an event without its record, and the largest size of each id in it.
+const EVENT_BYTES: usize = 24;
+const WRITE_ID_BYTES: usize = 18;
 
-/// In one piece, where a list of numbers would be written one by one. The bytes are the same.
-impl Serialize for Delta {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&self.0)
-    }
+/// One write: at most one new record, and the records that it removes. A node can apply the write
+/// when it knows the writer's earlier writes and all writes that this one removes. So nodes that
+/// know the same writes have the same records.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Event {
+    pub(crate) write: Write,
+    pub(crate) removes: BTreeSet<WriteId>,
 }
 
-impl<'de> Deserialize<'de> for Delta {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Delta, D::Error> {
-        struct Whole;
-
-        impl<'de> Visitor<'de> for Whole {
-            type Value = Delta;
-
-            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("the bytes of a delta")
-            }
-
-            fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Delta, E> {
-                Ok(Delta(bytes.to_vec()))
-            }
-
-            fn visit_byte_buf<E: Error>(self, bytes: Vec<u8>) -> Result<Delta, E> {
-                Ok(Delta(bytes))
-            }
-        }
-
-        deserializer.deserialize_byte_buf(Whole)
-    }
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Write {
+    Record(Arc<Record>),
+    Removal(WriteId),
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
-    Events = 1,
-    Piece = 2,
-    Closing = 3,
+/// The writes or records that a node sends to another one that lacks them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Delta {
+    /// Checksum of all records in it. It finds errors of the connection and of the sender's memory.
+    pub(crate) checksum: u64,
+    pub(crate) content: Content,
 }
 
-pub(crate) enum Parts {
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Content {
+    /// In an order in which they can be applied.
     Events {
-        events: Vec<RawEvent>,
-        /// Those that are no news to the reader.
-        known: Vec<Dot>,
+        events: Vec<Event>,
         more: bool,
     },
-    Jump {
-        standing: Standing,
-        groups: Vec<Group>,
-        closing: Option<Vec<Claim>>,
-    },
+    Part(Part),
 }
 
-pub(crate) struct RawEvent {
-    pub(crate) dot: Dot,
-    record: Option<Unverified>,
-    kills: Box<[Dot]>,
+/// A part of all records that a node lacks, in the order of their keys. The receiver stores the
+/// parts, but changes its version vector only after the last one: a record that one part lacks may
+/// have been removed by a write that only the next part contains.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Part {
+    pub(crate) forget_round: ForgetRound,
+    /// The part begins after this record.
+    pub(crate) after: Option<Cursor>,
+    pub(crate) records: Vec<Arc<Record>>,
+    pub(crate) end: End,
 }
 
-/// All records of one writer that are alive at the sender with versions in (from, to].
-pub(crate) struct Group {
-    pub(crate) writer: WriterId,
-    pub(crate) from: u64,
-    pub(crate) to: u64,
-    pub(crate) records: Vec<Unverified>,
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum End {
+    /// More parts follow. The sender had this vector when it made the part.
+    More(Vector),
+    /// This was the last part. These are all writers that the sender knows.
+    All(Vec<KnownWriter>),
 }
 
-/// How far the sender knows a writer, and which of the writes that the receiver has already are
-/// alive.
-pub(crate) struct Claim {
-    pub(crate) writer: WriterId,
-    pub(crate) version: u64,
-    pub(crate) alive: Vec<u64>,
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct KnownWriter {
+    pub(crate) last: WriteId,
+    /// The writes that have a record which is not in the last part, each as the distance from the
+    /// previous one.
+    pub(crate) records: Vec<u64>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct Cursor {
+    #[serde(with = "key_bytes")]
+    pub(crate) key: RecordKey,
+    pub(crate) id: WriteId,
+}
+
+/// Which records of an unfinished transfer have arrived.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    /// All records up to this one, of the writes in `of`, have arrived.
+    pub(crate) upto: Option<Cursor>,
+    pub(crate) of: Vector,
+}
+
+/// The parts of an unfinished transfer.
+#[derive(Clone, Default)]
+pub(crate) struct Held {
+    pub(crate) records: BTreeMap<WriteId, Arc<Record>>,
+    pub(crate) progress: Progress,
+}
+
+/// The records about forgotten writers that a state has applied.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ForgetRound {
+    /// The number of the last record.
+    pub(crate) round: u64,
+    /// The records that it replaced.
+    pub(crate) required: Vec<WriteId>,
+}
+
+/// The version vector of a node. A peer that gets it answers with the writes that the node lacks.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Digest {
+    pub(crate) known: Vector,
+    pub(crate) held: Progress,
+    pub(crate) forget_round: ForgetRound,
+    /// Whether the node knows no writes of others. Then it cannot bring back removed records.
+    pub(crate) clean: bool,
+}
+
+/// Two hashes. Nodes compare them to find out whether they know the same writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Summary {
+    pub vector: u64,
+    pub records: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Comparison {
+    Same,
+    Different,
+    /// Both nodes know the same writes, but have different records. Only broken memory or code
+    /// causes that.
+    Diverged,
+}
+
+/// The latest events, in the order in which they were applied here.
+#[derive(Clone, Default)]
+pub(crate) struct Recent {
+    pub(crate) events: VecDeque<Arc<Event>>,
+    counts: BTreeMap<WriterId, u64>,
+}
+
+impl Event {
+    pub(crate) fn new(
+        id: WriteId,
+        record: Option<Arc<Record>>,
+        removes: BTreeSet<WriteId>,
+    ) -> Event {
+        let write = record.map_or(Write::Removal(id), Write::Record);
+        Event { write, removes }
+    }
+
+    pub(crate) fn id(&self) -> WriteId {
+        match &self.write {
+            Write::Record(record) => record.id(),
+            Write::Removal(id) => *id,
+        }
+    }
+
+    pub(crate) fn record(&self) -> Option<&Arc<Record>> {
+        match &self.write {
+            Write::Record(record) => Some(record),
+            Write::Removal(_) => None,
+        }
+    }
+
+    /// An upper bound.
+    pub(crate) fn bytes(&self) -> usize {
+        let record = self.record().map_or(0, |record| record.as_bytes().len());
+        EVENT_BYTES + record + self.removes.len() * WRITE_ID_BYTES
+    }
+
+    pub(crate) fn check(&self) -> Result<(), CodecError> {
+        let id = self.id();
+        let is_later =
+            |removed: &WriteId| removed.writer == id.writer && removed.version >= id.version;
+        match self.removes.len() > REMOVES_MAX || self.removes.iter().any(is_later) {
+            true => Err(malformed("an event that cannot be")),
+            false => Ok(()),
+        }
+    }
+}
+
+pub(crate) fn malformed(why: &str) -> CodecError {
+    CodecError::Malformed(why.to_owned())
+}
+
+impl Recent {
+    pub(crate) fn push(&mut self, event: Arc<Event>) {
+        if self.events.len() == RECENT_MAX
+            && let Some(oldest) = self.events.pop_front()
+            && let Some(count) = self.counts.get_mut(&oldest.id().writer)
+        {
+            *count -= 1;
+        }
+        *self.counts.entry(event.id().writer).or_default() += 1;
+        self.events.push_back(event);
+    }
+
+    /// Whether the last `missing` writes of a writer are all remembered.
+    pub(crate) fn reaches(&self, writer: WriterId, missing: u64) -> bool {
+        missing <= self.counts.get(&writer).copied().unwrap_or(0)
+    }
+
+    /// Some writes of these writers were skipped, so the remembered ones have gaps.
+    pub(crate) fn forget(&mut self, skipped: &BTreeSet<WriterId>) {
+        self.events.retain(|e| !skipped.contains(&e.id().writer));
+        self.counts.retain(|writer, _| !skipped.contains(writer));
+    }
+}
+
+impl Progress {
+    pub(crate) fn has(&self, record: &Record) -> bool {
+        self.upto.as_ref().is_some_and(|upto| {
+            (record.key(), record.id()) <= (&upto.key, upto.id) && self.of.covers(record.id())
+        })
+    }
+}
+
+impl ForgetRound {
+    pub(crate) fn add(&mut self, other: &ForgetRound) {
+        if other.round > self.round {
+            self.clone_from(other);
+        } else if other.round == self.round {
+            self.required.extend(&other.required);
+            self.required.truncate(REQUIRED_MAX);
+        }
+    }
+
+    /// Whether this state lacks writes that a state at `later` must know. A state at the same or a
+    /// later round may have forgotten the writers of an earlier record.
+    pub(crate) fn is_short_of(&self, later: &ForgetRound, knows: impl Fn(WriteId) -> bool) -> bool {
+        later.round > self.round && !later.required.iter().all(|id| knows(*id))
+    }
+}
+
+impl Digest {
+    pub fn vector(&self) -> &Vector {
+        &self.known
+    }
+}
+
+impl Summary {
+    pub fn compare(&self, other: &Summary) -> Comparison {
+        match (self.vector == other.vector, self.records == other.records) {
+            (false, _) => Comparison::Different,
+            (true, false) => Comparison::Diverged,
+            (true, true) => Comparison::Same,
+        }
+    }
 }
 
 impl Delta {
-    /// Takes bytes as they came from a peer; whether they mean anything is seen when they are
-    /// applied.
-    pub fn from_bytes(bytes: Vec<u8>) -> Delta {
-        Delta(bytes)
-    }
-
-    /// The bytes to send.
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    /// The bytes to send.
-    pub fn into_bytes(self) -> Vec<u8> {
-        self.0
-    }
-
-    /// The latest stamp of a wish in it, for a node that is asked to confirm what it says and
-    /// [refuses](Hlc::admit) what is too far ahead. Loads are not asked for theirs: it decides
-    /// nothing between them.
-    pub fn latest_stamp(&self) -> Result<Option<Hlc>, StateError> {
-        let stamp = |record: &Unverified| match record.key().kind() {
-            Kind::BUNDLE => None,
-            _ => record.rank().stamp().map(|stamp| stamp.hlc),
-        };
-        Ok(match self.parse()? {
-            Parts::Events { events, .. } => events
-                .iter()
-                .filter_map(|event| event.record.as_ref().and_then(stamp))
-                .max(),
-            Parts::Jump { groups, .. } => groups
-                .iter()
-                .flat_map(|group| &group.records)
-                .filter_map(stamp)
-                .max(),
-        })
-    }
-
-    pub(crate) fn parse(&self) -> Result<Parts, StateError> {
-        self.parse_news(|_| true)
-    }
-
-    /// As [`Delta::parse`] for a reader to whom not every event is news: most are told more than
-    /// once. The others are read over.
-    pub(crate) fn parse_news(&self, is_news: impl Fn(Dot) -> bool) -> Result<Parts, StateError> {
-        let mut decoder = Decoder::new(&self.0);
-        let layout = decoder.byte("layout")?;
-        if layout != LAYOUT_VERSION {
-            return Err(StateError::Layout(layout));
-        }
-        let mut tables = DecodeTables::default();
-        let mode = decoder.byte("mode")?;
-        let parts = if mode == Mode::Events as u8 {
-            parse_events(&mut tables, &mut decoder, is_news)?
-        } else if mode == Mode::Piece as u8 || mode == Mode::Closing as u8 {
-            let standing = Standing::decode(&mut decoder)?;
-            let groups = parse_groups(&mut tables, &mut decoder)?;
-            let closing = match mode == Mode::Closing as u8 {
-                true => Some(parse_claims(&mut tables, &mut decoder)?),
-                false => None,
-            };
-            Parts::Jump {
-                standing,
-                groups,
-                closing,
-            }
-        } else {
-            return decoder.refuse("mode");
-        };
-        decoder.end()?;
-        Ok(parts)
+    pub(crate) fn new(content: Content) -> Delta {
+        let checksum = content.checksum();
+        Delta { checksum, content }
     }
 }
 
-impl std::fmt::Debug for Delta {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Delta({} bytes)", self.0.len())
-    }
-}
-
-impl Parts {
-    /// Whether taking it in twice is taking it in once, whoever made it up. It is not where a
-    /// writer says two things under one dot, and where it is about who is remembered at all, which
-    /// rests on what peers confirmed.
-    pub(crate) fn can_be_repeated(&self) -> bool {
-        let remembers = |record: &Unverified| *record.key() != RecordKey::Forgotten;
+impl Content {
+    pub(crate) fn checksum(&self) -> u64 {
+        let sum = |sum: u64, record: &Arc<Record>| sum.wrapping_add(record.checksum());
         match self {
-            Parts::Events { events, .. } => {
-                let dots: BTreeSet<Dot> = events.iter().map(|event| event.dot).collect();
-                let mut records = events.iter().filter_map(|event| event.record.as_ref());
-                dots.len() == events.len() && records.all(remembers)
-            }
-            Parts::Jump { groups, .. } => groups
-                .iter()
-                .flat_map(|group| &group.records)
-                .all(remembers),
+            Content::Events { events, .. } => events.iter().filter_map(Event::record).fold(0, sum),
+            Content::Part(part) => part.records.iter().fold(0, sum),
         }
     }
-}
-
-impl RawEvent {
-    /// The event, if its record is what its writer sealed.
-    pub(crate) fn verify(self, pool: Option<&Pool>) -> Result<Event, StateError> {
-        let record = self.record.map(|record| record.verify(pool)).transpose()?;
-        Ok(Event {
-            dot: self.dot,
-            record,
-            kills: self.kills,
-        })
-    }
-}
-
-fn parse_events(
-    tables: &mut DecodeTables,
-    decoder: &mut Decoder<'_>,
-    is_news: impl Fn(Dot) -> bool,
-) -> Result<Parts, StateError> {
-    let (mut events, mut known) = (Vec::new(), Vec::new());
-    while decoder.flag("event mark")? {
-        let dot = tables.dot(decoder)?;
-        tables.reads_over = !is_news(dot);
-        let record = match decoder.flag("record mark")? {
-            true => Some(tables.record(dot, decoder)?),
-            false => None,
-        };
-        let kills = parse_kills(tables, decoder, dot)?;
-        match tables.reads_over {
-            true => known.push(dot),
-            false => events.push(RawEvent { dot, record, kills }),
-        }
-    }
-    Ok(Parts::Events {
-        events,
-        known,
-        more: decoder.flag("more")?,
-    })
-}
-
-/// What the write `dot` takes out, unless it is read over.
-fn parse_kills(
-    tables: &mut DecodeTables,
-    decoder: &mut Decoder<'_>,
-    dot: Dot,
-) -> Result<Box<[Dot]>, StateError> {
-    let count = decoder.count("dots")?;
-    if count > KILLS_MAX {
-        return decoder.refuse("dots");
-    }
-    let mut kills = Vec::with_capacity(if tables.reads_over { 0 } else { count });
-    for _ in 0..count {
-        let kill = tables.dot(decoder)?;
-        if kill.writer == dot.writer && kill.version >= dot.version {
-            return decoder.refuse("version");
-        }
-        if !tables.reads_over {
-            kills.push(kill);
-        }
-    }
-    match dot.version {
-        0 => decoder.refuse("version"),
-        _ => Ok(kills.into_boxed_slice()),
-    }
-}
-
-/// The next version above `previous`, which is written as the distance.
-fn next_version(previous: u64, decoder: &mut Decoder<'_>) -> Result<u64, StateError> {
-    let version = previous.saturating_add(decoder.version()?);
-    match version > previous && version <= VERSION_MAX {
-        true => Ok(version),
-        false => decoder.refuse("version"),
-    }
-}
-
-fn parse_groups(
-    tables: &mut DecodeTables,
-    decoder: &mut Decoder<'_>,
-) -> Result<Vec<Group>, StateError> {
-    let mut groups = Vec::new();
-    while decoder.flag("group mark")? {
-        let writer = tables.writer(decoder)?;
-        let from = decoder.version()?;
-        let mut last = from;
-        let mut records = Vec::new();
-        while decoder.flag("record mark")? {
-            last = next_version(last, decoder)?;
-            records.push(tables.record(Dot::new(writer, last), decoder)?);
-        }
-        let to = decoder.version()?;
-        if to < last {
-            return decoder.refuse("version");
-        }
-        groups.push(Group {
-            writer,
-            from,
-            to,
-            records,
-        });
-    }
-    Ok(groups)
-}
-
-fn parse_claims(
-    tables: &mut DecodeTables,
-    decoder: &mut Decoder<'_>,
-) -> Result<Vec<Claim>, StateError> {
-    let count = decoder.count("claims")?;
-    let mut claims = Vec::new();
-    for _ in 0..count {
-        let writer = tables.writer(decoder)?;
-        let version = decoder.version()?;
-        let mut last = 0;
-        let mut alive = Vec::new();
-        for _ in 0..decoder.count("versions")? {
-            last = next_version(last, decoder)?;
-            alive.push(last);
-        }
-        if last > version {
-            return decoder.refuse("version");
-        }
-        claims.push(Claim {
-            writer,
-            version,
-            alive,
-        });
-    }
-    Ok(claims)
 }

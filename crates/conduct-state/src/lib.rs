@@ -1,57 +1,67 @@
-//! What the cluster agrees on, and how its nodes come to agree on it without asking anyone.
+//! The replicated state: records that all nodes have without any agreement, and how they spread.
+//! See "Replicated state" in `docs/protocol.md`.
 //!
-//! * Everything is a [`Record`]: a header that every version can merge and a payload that only
-//!   its readers understand. Each write is named by a [`Dot`]: the how manieth of which writer.
-//! * A [`State`] is the set of records that are alive, and a [`Vector`] that says which writes are
-//!   known at all. A write that is known and whose record is not there was removed or replaced; so
-//!   removal leaves nothing behind, and what was removed never comes back, however long a node
-//!   was away.
-//! * An event is one write with what it takes out. States that cover the same writes are equal,
-//!   byte for byte, whatever way the writes came: by news on the gossip ticks
-//!   ([`State::fresh`]), or by comparing [`Summary`] and [`Digest`] with a peer and sending it the
-//!   [`Delta`] that it lacks.
-//! * Concurrent words on one subject stand side by side until the next word takes them out; the
-//!   one with the highest [`Rank`] is read. Wishes are made against loads and void without them.
-//! * Own writes are seen here at once, and by others when they are [stored](State::stored).
-//!   What a step changed, and what belongs on disk because of it, is in [`Applied`].
-//! * [`View`] reads payloads; [`Tidy`] forgets writers of which nothing is left.
+//! * All data are [`Record`]s, each under a [`RecordKey`]. Each write has a [`WriteId`]. A [`State`] has the
+//!   records, and a version vector with all known writes. If a write is known and has no record, the
+//!   record was removed. So removed records never return, however long a node was away.
+//! * States that know the same writes have the same records, whether the writes came by gossip
+//!   ([`State::take_gossip`]), or because two nodes compared their states ([`State::summary`],
+//!   [`State::digest`], [`State::delta`]).
+//! * Of concurrent records with one key the one with the highest [`Rank`] counts.
+//! * A node sees its own writes at once. Other nodes get a write after it is on disk
+//!   ([`State::stored`]).
+//!
+//! [`codec`] is the one encoding, for records, disks and packets.
 
-mod codec;
+mod clock;
+pub mod codec;
 mod delta;
-mod error;
-mod event;
-pub mod fuzz;
-mod key;
-mod known;
-#[cfg(any(test, debug_assertions))]
-mod lattice;
-mod leaf;
-mod pool;
+mod forget;
+mod gossip;
 mod record;
-mod stamp;
+mod registers;
 mod state;
 mod store;
-mod tidy;
-mod vector;
-mod view;
-mod wire;
+mod sync;
+#[cfg(test)]
+mod tests;
 
-pub use delta::Delta;
-pub use error::StateError;
-pub use event::{FRESH_EVENTS_MAX, KILLS_MAX, RECENT_EVENTS_MAX, copies_of_news};
-pub use key::{Kind, OtherKey, RecordKey};
-pub use known::KnownRecords;
-pub use pool::Pool;
-pub use record::{
-    AGAINST_DOTS_MAX, Dot, Draft, EXTRA_BYTES_MAX, PAYLOAD_BYTES_MAX, Rank, Record, VERSION_MAX,
-    WriterId,
-};
-pub use stamp::{Hlc, Reading, STAMP_AHEAD_MAX, Stamp, StampAhead};
-pub use state::{
-    Applied, Change, Comparison, Damage, Digest, EARLY_EVENTS_MAX, FORGOTTEN_WRITERS_MAX,
-    LOADS_PER_BUNDLE_MAX, Lost, LostTo, OFFSET_REPEATED_WITHIN, OFFSETS_PER_BUNDLE_MAX,
-    OFFSETS_UNFOLDED_MAX, RECORDS_MAX, Restored, Salvage, Scale, State, Summary, Writes, Written,
-};
-pub use tidy::{TIDY_PAUSE, Tidy};
-pub use vector::Vector;
-pub use view::{Payload, Unreadable, View};
+pub use clock::{Hlc, Reading, STAMP_AHEAD_MAX, Stamp, VERSION_MAX, Vector, WriteId, WriterId};
+pub use delta::{Comparison, Delta, Digest, Summary};
+pub use forget::Tidy;
+pub use gossip::gossip_copies;
+pub use record::{Draft, OfBundle, OfNode, Pool, Rank, Record, RecordKey, Unreadable};
+pub use registers::Scale;
+pub use state::{Applied, Damage, Lost, LostTo, Restored, Salvage, State, Writes, Written};
+pub use store::Change;
+
+/// Why the state refuses bytes, a peer, or a write. A refusal changes nothing.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StateError {
+    #[error(transparent)]
+    Malformed(#[from] codec::CodecError),
+    /// A peer knows more writes of this daemon than the daemon itself, because its machine was
+    /// reset to an earlier moment. The daemon must continue as another writer
+    /// ([`State::renew_writer`]).
+    #[error("peers know version {theirs} of our writes, this daemon only {ours}")]
+    OwnWriterAhead { theirs: u64, ours: u64 },
+    /// Writers were forgotten while this node was not a member. The node must begin with an empty
+    /// state and a new writer.
+    #[error("this state is from before its node was removed from the cluster")]
+    Outdated,
+    #[error("the peer's state is from before its node was removed from the cluster")]
+    PeerOutdated,
+    /// The last part of a state refers to a record that did not arrive. Request all parts again.
+    #[error("the last part of a state names record {0}, which did not arrive")]
+    Incomplete(WriteId),
+    #[error("bundle {} is not loaded", .0.short())]
+    NotLoaded(conduct_model::BundleId),
+    #[error("a record with a higher rank is there already: {0}")]
+    Outranked(WriteId),
+    #[error("there are {1} {0} already")]
+    Full(&'static str, usize),
+    #[error("a payload of this kind has at most {max} bytes, this has {bytes}")]
+    Payload { bytes: usize, max: usize },
+    #[error("own writes are still on their way to the disk")]
+    Unstored,
+}

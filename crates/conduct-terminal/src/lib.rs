@@ -1,10 +1,7 @@
-//! How the programs that people type speak.
-//!
-//! A [`Screen`](screen::Screen) takes results and talk, a [`Failure`](exit::Failure) says what went
-//! wrong and what to do next, and an [`Exit`](exit::Exit) is the number that scripts rely on. What
-//! the words are is decided by the commands.
+//! What `conduct`, `bndl`, `shazar` and `sandbox` have in common: how they print, fail and exit.
 
-pub mod exit;
-pub mod plain;
-pub mod screen;
-pub mod table;
+mod errors;
+mod output;
+
+pub use errors::{Exit, Failure, OrFail};
+pub use output::{Output, Progress, Table, binary_size, count, decimal_size, plain, run, seconds};

@@ -14,20 +14,14 @@ fn a_cut_splits_the_network_until_it_is_healed() {
     let world = World::new();
     world.must("run");
     let cut = world.must("cut 3");
-    assert!(
-        cut.stderr.contains("The network is split: 1 2 | 3"),
-        "{cut:#?}"
-    );
+    assert!(cut.stderr.contains("The network is split: 1 2 | 3"), "{cut:#?}");
     world.until("the minority takes no changes", || !node(&world, 3).0);
     world.until("the majority goes on without it", || {
         let (ready, reachable) = node(&world, 1);
         ready && reachable == Some(2)
     });
     let healed = world.must("heal");
-    assert!(
-        healed.stderr.contains("The network is whole."),
-        "{healed:#?}"
-    );
+    assert!(healed.stderr.contains("The network is whole."), "{healed:#?}");
     world.until("all are one cluster again", || {
         (1..=3).all(|number| node(&world, number) == (true, Some(3)))
     });
@@ -55,9 +49,7 @@ fn a_paused_node_is_lost_and_comes_back_when_it_is_resumed() {
     assert!(world.must("ps").stdout.contains("paused"));
     world.until("the others lose it", || node(&world, 1).1 == Some(2));
     world.must("resume");
-    world.until("it is back", || {
-        (1..=3).all(|number| node(&world, number) == (true, Some(3)))
-    });
+    world.until("it is back", || (1..=3).all(|number| node(&world, number) == (true, Some(3))));
     // One that is paused hears no SIGTERM.
     world.must("pause 1");
     world.must("stop");

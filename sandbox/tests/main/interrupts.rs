@@ -59,7 +59,7 @@ fn a_sandbox_whose_daemons_died_is_cleaned_up_by_the_next_command() {
         kill(Pid::from_raw(pid), Signal::SIGKILL).expect("it is ours");
     }
     world.until("the daemons are gone", || world.processes().is_empty());
-    assert!(world.must("ps").stderr.contains("cleaned up"));
+    assert!(world.must("ps").stderr.contains("Cleaned up"));
     world.assert_empty();
     assert_eq!(world.sandbox("status").code, 3);
 }
@@ -78,7 +78,7 @@ fn a_sandbox_in_the_foreground_goes_with_its_program() {
     world.until("it runs", || world.sandbox("status").code == 0);
     send(&child, Signal::SIGKILL);
     child.wait().expect("it ended");
-    assert!(world.must("ps").stderr.contains("cleaned up"));
+    assert!(world.must("ps").stderr.contains("Cleaned up"));
     world.assert_empty();
 
     let child = started(&world, "run -n 1 --foreground");

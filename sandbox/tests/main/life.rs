@@ -11,15 +11,12 @@ fn three_nodes_are_ready_are_found_and_leave_nothing() {
     let run = world.must("run");
     let lines: Vec<&str> = run.stdout.lines().collect();
     assert_eq!(lines.len(), 4, "{run:#?}");
-    assert!(
-        lines[0].contains("IP") && lines[0].contains("CONTROL API"),
-        "{run:#?}"
-    );
+    assert!(lines[0].contains("ADDRESS") && lines[0].contains("CONTROL API"), "{run:#?}");
     for (node, line) in (1..=3).zip(&lines[1..]) {
         assert!(line.contains(&world.address(node)), "{run:#?}");
     }
-    assert!(run.stderr.contains("3 nodes up after"), "{run:#?}");
-    assert!(run.stderr.contains("conduct info"), "{run:#?}");
+    assert!(run.stderr.contains("3 nodes ready after"), "{run:#?}");
+    assert!(run.stderr.contains("conduct load"), "{run:#?}");
 
     let members = world.conduct("members");
     assert_eq!(members.code, 0, "{members:#?}");
@@ -28,10 +25,7 @@ fn three_nodes_are_ready_are_found_and_leave_nothing() {
     let processes = world.must("ps");
     assert!(processes.stdout.starts_with("PID "), "{processes:#?}");
     assert_eq!(world.must("ps -q").stdout.lines().count(), 3);
-    let mode = fs::metadata(world.folder("default"))
-        .expect("there")
-        .permissions()
-        .mode();
+    let mode = fs::metadata(world.folder("default")).expect("there").permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
 
     world.must("stop");
@@ -39,10 +33,7 @@ fn three_nodes_are_ready_are_found_and_leave_nothing() {
     let again = world.must("stop");
     assert_eq!((again.stdout.as_str(), again.stderr.as_str()), ("", ""));
     assert_eq!(world.must("ps -q").stdout, "");
-    assert!(
-        world.must("logs").stdout.contains("node"),
-        "the diary stays"
-    );
+    assert!(world.must("logs").stdout.contains("node"), "the diary stays");
 }
 
 #[test]
@@ -60,9 +51,7 @@ fn instances_and_their_shims_end_with_the_sandbox() {
     assert_eq!(run.code, 0, "{run:#?}");
     let sleeping = |world: &World| {
         let all = world.processes();
-        all.iter()
-            .filter(|process| process.contains("sleep 1000"))
-            .count()
+        all.iter().filter(|process| process.contains("sleep 1000")).count()
     };
     world.until("both instances run", || sleeping(&world) == 4);
     world.must("stop");
@@ -75,25 +64,10 @@ fn a_run_replaces_what_runs_and_begins_empty() {
     let archive = world.bundle("shop", "sleep 1000\n");
     world.must("run -n 1");
     let first = world.must("ps -q").stdout;
-    assert_eq!(
-        world
-            .conduct(&format!("load -q {}", archive.display()))
-            .code,
-        0
-    );
+    assert_eq!(world.conduct(&format!("load -q {}", archive.display())).code, 0);
     let second = world.must("run 2.1.4 -n 2 -i image -f visualization");
-    assert!(
-        second.stderr.contains("2.1.4 is passed over"),
-        "{second:#?}"
-    );
-    assert!(
-        second.stderr.contains("Image image is passed over"),
-        "{second:#?}"
-    );
-    assert!(
-        second.stderr.contains("feature visualization"),
-        "{second:#?}"
-    );
+    assert!(second.stderr.contains("Ignored the version and the image"), "{second:#?}");
+    assert!(second.stderr.contains("Feature visualization"), "{second:#?}");
     let pids = world.must("ps -q").stdout;
     assert_eq!(pids.lines().count(), 2);
     assert!(pids.lines().all(|pid| pid != first.trim()));
@@ -101,7 +75,7 @@ fn a_run_replaces_what_runs_and_begins_empty() {
     assert_eq!(info.stdout.trim(), "[]", "{info:#?}");
 
     let restarted = world.must("restart");
-    assert!(restarted.stderr.contains("2 nodes up"), "{restarted:#?}");
+    assert!(restarted.stderr.contains("2 nodes ready"), "{restarted:#?}");
     world.must("stop --purge");
     world.assert_empty();
     assert!(!world.folder("default").exists());
@@ -139,12 +113,7 @@ fn a_sandbox_that_cannot_start_says_why_and_leaves_nothing() {
     assert!(run.stderr.contains(&port), "{run:#?}");
     drop(held);
 
-    for (words, code) in [
-        ("run -n 0", 2),
-        ("run -f nonsense", 1),
-        ("restart", 1),
-        ("status", 3),
-    ] {
+    for (words, code) in [("run -n 0", 2), ("run -f nonsense", 1), ("restart", 1), ("status", 3)] {
         let fresh = World::new();
         let ran = fresh.sandbox(words);
         assert_eq!(ran.code, code, "{words}: {ran:#?}");

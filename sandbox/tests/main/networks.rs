@@ -9,10 +9,7 @@ use nix::unistd::Pid;
 use crate::world::{World, ran};
 
 /// Whether networks can be made here; where not, that is said, and what is refused is tried instead.
-#[expect(
-    clippy::print_stderr,
-    reason = "whoever reads a run has to see what it left out"
-)]
+#[expect(clippy::print_stderr, reason = "whoever reads a run has to see what it left out")]
 fn is_allowed(world: &World) -> bool {
     if !nix::unistd::geteuid().is_root() {
         eprintln!("left out: networks of their own for nodes need root");
@@ -84,17 +81,13 @@ fn links_are_cut_and_joined_and_nothing_of_a_network_stays() {
         let ended = command.stdin(Stdio::null()).stderr(Stdio::null()).status();
         ended.expect("it runs").success()
     };
-    world.until("nodes reach each other", || {
-        connects(1, 3) && connects(3, 2)
-    });
+    world.until("nodes reach each other", || connects(1, 3) && connects(3, 2));
     let cut = world.must("cut 3");
     assert!(cut.stderr.contains("split: 1 2 | 3"), "{cut:#?}");
     assert!(!connects(1, 3) && !connects(3, 2), "the wire is cut");
     assert!(connects(1, 2), "the other side is whole");
     world.until("the minority takes no changes", || !node(&world, 3).0);
-    world.until("the majority goes on", || {
-        node(&world, 1) == (true, Some(2))
-    });
+    world.until("the majority goes on", || node(&world, 1) == (true, Some(2)));
     // A third side; one that would have to be on two at once is refused.
     world.must("cut 1");
     assert!(!connects(1, 2));

@@ -13,24 +13,11 @@ fn sandboxes_run_side_by_side_and_conduct_speaks_with_the_last() {
     };
     assert_ne!(host("one"), host("two"));
     assert_eq!(world.must("ps --all -q").stdout.lines().count(), 2);
-    let told = || world.conduct("members --output json").stdout;
-    assert!(
-        told().contains(host("two").trim_end_matches(":9005")),
-        "{}",
-        told()
-    );
+    let shown = || world.conduct("members --output json").stdout;
+    assert!(shown().contains(host("two").trim_end_matches(":9005")), "{}", shown());
     let stopped = world.must("stop --name two");
-    assert!(
-        stopped
-            .stderr
-            .contains("conduct speaks with sandbox one now"),
-        "{stopped:#?}"
-    );
-    assert!(
-        told().contains(host("one").trim_end_matches(":9005")),
-        "{}",
-        told()
-    );
+    assert!(stopped.stderr.contains("conduct uses sandbox one now"), "{stopped:#?}");
+    assert!(shown().contains(host("one").trim_end_matches(":9005")), "{}", shown());
     world.must("stop --all");
     world.assert_empty();
 }

@@ -224,8 +224,7 @@ fn groups(beginning: &str) -> Vec<PathBuf> {
     let trees = mounts.lines().filter_map(|line| {
         let mut parts = line.split(' ').skip(1);
         let (path, kind) = (parts.next()?, parts.next()?);
-        kind.starts_with("cgroup")
-            .then(|| Path::new(path).join("conduct"))
+        kind.starts_with("cgroup").then(|| Path::new(path).join("conduct"))
     });
     let nodes = trees.flat_map(|tree| fs::read_dir(tree).into_iter().flatten().flatten());
     nodes

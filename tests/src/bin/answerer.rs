@@ -1,7 +1,7 @@
-//! A service for tests: it answers every request at once with its release and its process, and keeps
-//! connections. One file without an interpreter, so that hundreds of requests a second cost little.
+//! A fast web server for tests. It responds with its release and instance, and keeps connections
+//! open.
 //!
-//! `GET /…/slow` takes a second, for requests that are under way when something happens.
+//! `GET /…/slow` takes a second.
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Write};
@@ -18,31 +18,29 @@ fn main() -> Result<(), Box<dyn Error>> {
     let port = std::env::var("WEB_BIND_PORT")?;
     let release = std::env::args().nth(1).unwrap_or_default();
     let listener = TcpListener::bind(format!("{ip}:{port}"))?;
-    say_started()?;
-    let text = format!("{release} {}\n", std::process::id());
+    signal_start()?;
+    let text = format!("{release} {}\n", std::env::var("CONDUCT_INSTANCE")?);
     for stream in listener.incoming() {
         let (stream, text) = (stream?, text.clone());
-        // Whoever hangs up is not answered.
+        // Errors mean that the client has closed the connection.
         thread::spawn(move || serve(stream, &text));
     }
     Ok(())
 }
 
-fn say_started() -> Result<(), Box<dyn Error>> {
+fn signal_start() -> Result<(), Box<dyn Error>> {
     let status = std::env::var("CONDUCTR_STATUS")?;
     let id = std::env::var("BUNDLE_ID")?;
     let place = status.trim_start_matches("http://");
     let (host, below) = place.split_once('/').unwrap_or((place, ""));
-    let below = if below.is_empty() {
-        String::new()
-    } else {
-        format!("/{below}")
-    };
+    let below = if below.is_empty() { String::new() } else { format!("/{below}") };
     let path = format!("{below}/bundles/{id}?isStarted=true");
-    let answer = http::request(host.parse()?, "PUT", &path, &[], b"")?;
-    match answer.status {
+    let response = http::request(host.parse()?, "PUT", &path, &[], b"")?;
+    match response.status {
         200..300 => Ok(()),
-        status => Err(format!("the start signal was answered {status}: {}", answer.text()).into()),
+        status => {
+            Err(format!("the start signal was refused with {status}: {}", response.text()).into())
+        }
     }
 }
 
@@ -62,7 +60,7 @@ fn serve(stream: TcpStream, text: &str) -> std::io::Result<()> {
             thread::sleep(SLOW);
         }
         let length = text.len();
-        let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{text}");
-        reader.get_mut().write_all(answer.as_bytes())?;
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{text}");
+        reader.get_mut().write_all(response.as_bytes())?;
     }
 }

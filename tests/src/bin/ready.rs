@@ -1,5 +1,4 @@
-//! The smallest instance there is: says that it is ready and does nothing from then on. What is
-//! measured with it is the daemon.
+//! The smallest possible instance: it signals its start and then does nothing.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;

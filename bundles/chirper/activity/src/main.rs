@@ -1,23 +1,50 @@
-//! What those say whom a user follows: keeps nothing, asks friend and chirp through the locator.
+//! What the users say whom somebody follows. Keeps no data: asks the services `friend` and `chirp`.
 
-mod api;
-mod frames;
-mod live;
+use axum::extract::{Path, Query, State};
+use axum::routing::get;
+use axum::{Json, Router};
+use chirper_common::{CHIRP, Error, FRIEND, Service, Services, check_user};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use chirper_common::call::Services;
-use chirper_common::service::{Start, named};
+#[derive(Deserialize)]
+struct Page {
+    before: Option<String>,
+    limit: Option<usize>,
+}
 
-const SERVICE: &str = "activity";
-const PORT: u16 = 8103;
+#[derive(Deserialize)]
+struct User {
+    friends: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Activity {
+    friends: Vec<String>,
+    chirps: Vec<Value>,
+}
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> anyhow::Result<()> {
-    let start = Start::of(SERVICE, env!("CARGO_PKG_VERSION"), PORT)?;
-    let services = Services::new(&start.environment);
-    let routes = api::routes(services, start.ending.clone());
-    let routes = named(routes, &start.identity);
-    let serving = start.serve(routes).await?;
-    serving.started().await;
-    serving.until_told_to_end().await?;
-    Ok(())
+    let service = Service::new("activity", 8103)?;
+    let services = Services::new(&service.environment);
+    let routes = Router::new().route("/api/activity/{user}", get(activity));
+    service.run(routes.with_state(services)).await
+}
+
+async fn activity(
+    State(services): State<Services>,
+    Path(user): Path<String>,
+    Query(page): Query<Page>,
+) -> Result<Json<Activity>, Error> {
+    check_user(&user)?;
+    let User { friends } = services.get(FRIEND, &format!("/api/users/{user}")).await?;
+    let limit = page.limit.unwrap_or(50);
+    let users = friends.join(",");
+    let mut path = format!("/api/chirps?limit={limit}&users={user},{users}");
+    if let Some(before) = page.before {
+        path = format!("{path}&before={before}");
+    }
+    let chirps = services.get(CHIRP, &path).await?;
+    Ok(Json(Activity { friends, chirps }))
 }

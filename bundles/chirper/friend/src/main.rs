@@ -1,39 +1,144 @@
-//! Chirper's users and who follows whom.
-//!
-//! What happens is written to a disk here and at every other instance; see `chirper_common::replica`.
+//! Chirper's users, and who follows whom.
 
-mod api;
-mod friends;
+use std::collections::{BTreeMap, BTreeSet};
 
-use std::time::Duration;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::{get, put};
+use axum::{Json, Router};
+use chirper_common::{Error, Event, Replica, Service, check_user};
+use serde::{Deserialize, Serialize};
 
-use chirper_common::call::Services;
-use chirper_common::replica::{Peers, Store};
-use chirper_common::service::{Start, named};
+const NAME_LETTERS_MAX: usize = 40;
+const LISTED_MAX: usize = 200;
 
-const SERVICE: &str = "friend";
-const PORT: u16 = 8101;
+/// What can happen.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Change {
+    SignUp { id: String, name: String },
+    Follow { id: String, friend: String },
+    Unfollow { id: String, friend: String },
+}
 
-/// How long the last instance to end waits for another one to have everything.
-const HAND_OVER_PATIENCE: Duration = Duration::from_secs(1);
+#[derive(Clone, Serialize)]
+struct User {
+    id: String,
+    name: String,
+    /// Whom the user follows.
+    friends: BTreeSet<String>,
+    followers: usize,
+    /// Milliseconds since 1970.
+    since: u64,
+}
+
+#[derive(Deserialize)]
+struct SignUp {
+    id: String,
+    #[serde(default)]
+    name: String,
+}
+
+type Changes = State<Replica<Change>>;
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> anyhow::Result<()> {
-    let start = Start::of(SERVICE, env!("CARGO_PKG_VERSION"), PORT)?;
-    let services = Services::new(&start.environment);
-    let store = Store::open(&start.data_folder()?)?;
-    let is_managed = start.environment.is_managed();
-    let peers = Peers::of(store.clone(), SERVICE, start.identity.address, is_managed);
+    let service = Service::new("friend", 8101)?;
+    let changes = Replica::join(&service).await?;
+    let routes = Router::new()
+        .route("/api/users", get(list).post(sign_up))
+        .route("/api/users/{id}", get(show))
+        .route("/api/users/{id}/friends/{friend}", put(follow).delete(unfollow))
+        .with_state(changes.clone());
+    service.run(routes.merge(changes.routes())).await
+}
 
-    let routes = api::routes(store, peers.clone()).merge(peers.routes());
-    let routes = named(routes, &start.identity);
-    let others = start.others.clone();
-    let serving = start.serve(routes).await?;
+async fn list(State(changes): Changes) -> Json<Vec<User>> {
+    let mut latest: Vec<User> = changes.read(users).into_values().collect();
+    latest.sort_by_key(|user| std::cmp::Reverse(user.since));
+    latest.truncate(LISTED_MAX);
+    Json(latest)
+}
 
-    peers.catch_up(&others).await?;
-    tokio::spawn(peers.clone().discover(services.locator().clone()));
-    serving.started().await;
-    serving.until_told_to_end().await?;
-    peers.hand_over(HAND_OVER_PATIENCE).await;
-    Ok(())
+async fn show(State(changes): Changes, Path(id): Path<String>) -> Result<Json<User>, Error> {
+    user(&changes, &id).map(Json)
+}
+
+async fn sign_up(
+    State(changes): Changes,
+    Json(SignUp { id, name }): Json<SignUp>,
+) -> Result<(StatusCode, Json<User>), Error> {
+    check_user(&id)?;
+    if name.chars().count() > NAME_LETTERS_MAX {
+        let message = format!("a name has at most {NAME_LETTERS_MAX} letters");
+        return Err(Error::bad_request(message));
+    }
+    if user(&changes, &id).is_ok() {
+        return Err(Error(StatusCode::CONFLICT, format!("{id} is taken")));
+    }
+    let name = if name.trim().is_empty() { id.clone() } else { name };
+    changes.add(Change::SignUp { id: id.clone(), name }).await?;
+    Ok((StatusCode::CREATED, Json(user(&changes, &id)?)))
+}
+
+async fn follow(
+    State(changes): Changes,
+    Path((id, friend)): Path<(String, String)>,
+) -> Result<Json<User>, Error> {
+    user(&changes, &id)?;
+    user(&changes, &friend)?;
+    if id == friend {
+        return Err(Error::bad_request("users cannot follow themselves"));
+    }
+    changes.add(Change::Follow { id: id.clone(), friend }).await?;
+    user(&changes, &id).map(Json)
+}
+
+async fn unfollow(
+    State(changes): Changes,
+    Path((id, friend)): Path<(String, String)>,
+) -> Result<Json<User>, Error> {
+    user(&changes, &id)?;
+    changes.add(Change::Unfollow { id: id.clone(), friend }).await?;
+    user(&changes, &id).map(Json)
+}
+
+fn user(changes: &Replica<Change>, id: &str) -> Result<User, Error> {
+    let not_found = || Error(StatusCode::NOT_FOUND, format!("there is no user {id}"));
+    changes.read(users).remove(id).ok_or_else(not_found)
+}
+
+/// Applies all changes, the earliest first. If two users took the same id while the network was
+/// split, the first has it.
+fn users(changes: &BTreeSet<Event<Change>>) -> BTreeMap<String, User> {
+    let mut users = BTreeMap::<String, User>::new();
+    for event in changes {
+        match event.what.clone() {
+            Change::SignUp { id, name } => {
+                users.entry(id.clone()).or_insert(User {
+                    id,
+                    name,
+                    friends: BTreeSet::new(),
+                    followers: 0,
+                    since: event.at,
+                });
+            }
+            Change::Follow { id, friend } => {
+                if let Some(user) = users.get_mut(&id) {
+                    user.friends.insert(friend);
+                }
+            }
+            Change::Unfollow { id, friend } => {
+                if let Some(user) = users.get_mut(&id) {
+                    user.friends.remove(&friend);
+                }
+            }
+        }
+    }
+    let followed: Vec<String> = users.values().flat_map(|user| user.friends.clone()).collect();
+    for friend in followed {
+        if let Some(user) = users.get_mut(&friend) {
+            user.followers += 1;
+        }
+    }
+    users
 }

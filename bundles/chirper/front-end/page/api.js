@@ -71,11 +71,9 @@ export async function greet() {
 // The key makes a chirp that is sent again the same one.
 export const chirp = (id, text) => post("/api/chirps", { user: id, text, key: key() });
 
-export async function activity(id, before) {
+export function activity(id, before) {
   const page = before ? `&before=${encodeURIComponent(before)}` : "";
-  const found = await call(`/api/activity/${encodeURIComponent(id)}?limit=30${page}`);
-  for (const served of found.asked) note(served);
-  return found;
+  return call(`/api/activity/${encodeURIComponent(id)}?limit=30${page}`);
 }
 
 function key() {

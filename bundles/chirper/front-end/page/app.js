@@ -101,9 +101,9 @@ function leave() {
 
 function call() {
   hangUp?.();
-  hangUp = listen(me.id, {
+  hangUp = listen({
     open: loadChirps,
-    chirp: (chirp) => put([chirp], true),
+    chirp: (chirp) => (chirp.user === me.id || me.friends.includes(chirp.user)) && put([chirp], true),
     state(isLive) {
       $("line").classList.toggle("live", isLive);
       $("line").textContent = isLive ? "live" : "reconnecting";
@@ -203,7 +203,7 @@ async function press(person, button) {
     me = await api.follow(me.id, person.id, follows);
     drawMe();
     drawPeople();
-    call();
+    loadChirps();
   } catch (error) {
     button.disabled = false;
     button.textContent = "Again";

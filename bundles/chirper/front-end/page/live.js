@@ -1,12 +1,12 @@
-// The live line: server-sent events that are opened again whenever they end or fall silent.
+// New chirps as server-sent events. The connection is opened again when it ends or falls silent.
 
 const SILENCE_MS = 12_000;
 const PAUSE_MS = 500;
 const PAUSE_MAX_MS = 5_000;
 
-// Tells `on.open` whenever everything has to be read again, `on.chirp` what is said, and `on.state`
-// whether the line stands. Gives a function that ends it.
-export function listen(id, on) {
+// Calls `on.open` when chirps may have been missed and must be loaded, `on.chirp` for each new one,
+// and `on.state` when the connection opens or breaks. Returns a function that closes it.
+export function listen(on) {
   let source = null;
   let timer = 0;
   let pause = PAUSE_MS;
@@ -27,15 +27,16 @@ export function listen(id, on) {
   }
 
   function open() {
-    source = new EventSource(`/api/activity/${encodeURIComponent(id)}/live`);
+    source = new EventSource("/api/chirps/live");
     source.onerror = again;
-    source.addEventListener("refresh", () => {
+    source.addEventListener("open", (event) => {
+      // The browser's own event for an open connection has no data.
+      if (!event.data) return;
       pause = PAUSE_MS;
       alive();
       on.state(true);
       on.open();
     });
-    source.addEventListener("open", alive);
     source.addEventListener("beat", alive);
     source.addEventListener("chirp", (event) => {
       alive();

@@ -1,25 +1,67 @@
-//! Chirper's page. It is in the binary: nothing has to be found, built or fetched.
+//! Chirper's page. Its files are part of the program.
 //!
-//! At the ingress, the page's requests go to the other services directly, because they stand in the
-//! access rules of those. Where no ingress is, they come here and are handed on.
+//! In a cluster, the ingress sends the page's requests to the other services directly. Without an
+//! ingress they arrive here and are forwarded.
 
-mod page;
-mod relay;
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
+use axum::response::Response;
+use axum::routing::{any, get};
+use chirper_common::{ACTIVITY, CHIRP, Callee, Error, FRIEND, Service, Services};
+use futures_util::StreamExt as _;
+use tokio_util::sync::CancellationToken;
 
-use chirper_common::call::Services;
-use chirper_common::service::{Start, named};
+/// The browser loads nothing from elsewhere and runs no script that is not a file of the page.
+const SECURITY_POLICY: &str =
+    "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-const SERVICE: &str = "front-end";
-const PORT: u16 = 8100;
+const HTML: &str = "text/html; charset=utf-8";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+const FILES: &[(&str, &str, &str)] = &[
+    ("/", HTML, include_str!("../page/index.html")),
+    ("/style.css", "text/css", include_str!("../page/style.css")),
+    ("/icon.svg", "image/svg+xml", include_str!("../page/icon.svg")),
+    ("/app.js", SCRIPT, include_str!("../page/app.js")),
+    ("/api.js", SCRIPT, include_str!("../page/api.js")),
+    ("/live.js", SCRIPT, include_str!("../page/live.js")),
+    ("/view.js", SCRIPT, include_str!("../page/view.js")),
+];
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> anyhow::Result<()> {
-    let start = Start::of(SERVICE, env!("CARGO_PKG_VERSION"), PORT)?;
-    let services = Services::new(&start.environment);
-    let routes = page::routes().merge(relay::routes(&services, &start.ending));
-    let routes = named(routes, &start.identity);
-    let serving = start.serve(routes).await?;
-    serving.started().await;
-    serving.until_told_to_end().await?;
-    Ok(())
+    let service = Service::new("front-end", 8100)?;
+    let mut routes = Router::new();
+    for (path, content_type, text) in FILES {
+        let headers = [
+            (CONTENT_TYPE, *content_type),
+            // A new version of the page is used at once.
+            (CACHE_CONTROL, "no-cache"),
+            (CONTENT_SECURITY_POLICY, SECURITY_POLICY),
+        ];
+        routes = routes.route(path, get(async move || (headers, *text)));
+    }
+    for (path, callee) in
+        [("/api/users", FRIEND), ("/api/chirps", CHIRP), ("/api/activity", ACTIVITY)]
+    {
+        let services = Services::new(&service.environment);
+        let forwarded = Router::new()
+            .route(path, any(forward))
+            .route(&format!("{path}/{{*rest}}"), any(forward))
+            .with_state((services, callee, service.ending.clone()));
+        routes = routes.merge(forwarded);
+    }
+    service.run(routes).await
+}
+
+async fn forward(
+    State((services, callee, ending)): State<(Services, Callee, CancellationToken)>,
+    request: Request,
+) -> Result<Response, Error> {
+    let response = services.send(callee, request).await?;
+    // A stream would otherwise keep this instance from ending.
+    let until_end = |body: Body| body.into_data_stream().take_until(ending.cancelled_owned());
+    Ok(response.map(|body| Body::from_stream(until_end(body))))
 }

@@ -1,36 +1,34 @@
 use conduct_bundle_lib::{Environment, Locator, LookupError};
 
-use crate::node::{Node, answer};
+use crate::node::{Node, response};
 
 const FALLBACK: &str = "http://127.0.0.1:1";
 
 fn redirect(to: &str, age: &str) -> String {
     let headers = format!("location: {to}\r\ncache-control: private=\"Location\"{age}\r\n");
-    answer("307 Temporary Redirect", &headers, "")
+    response("307 Temporary Redirect", &headers, "")
 }
 
 #[tokio::test]
-async fn a_location_is_asked_for_once_and_shared_until_it_is_old() {
+async fn a_location_is_requested_once_and_cached_until_it_expires() {
     let here = redirect("http://10.0.0.1:10001", ", max-age=60");
-    let node = Node::saying(&[&here]).await;
+    let node = Node::with_responses(&[&here]).await;
     let locator = Locator::new(&node.environment());
-    let (one, two) = tokio::join!(
-        locator.lookup("friend", FALLBACK),
-        locator.lookup("/friend", FALLBACK)
-    );
+    let (one, two) =
+        tokio::join!(locator.lookup("friend", FALLBACK), locator.lookup("/friend", FALLBACK));
     assert_eq!(one, Ok(Some("http://10.0.0.1:10001".to_owned())));
     assert_eq!(two, one);
     assert_eq!(locator.lookup("friend", FALLBACK).await, one);
-    let heard = node.heard();
-    assert_eq!(heard.len(), 1, "{heard:?}");
-    assert!(heard[0].starts_with("GET /services/friend HTTP/1.1\r\n"));
+    let requests = node.requests();
+    assert_eq!(requests.len(), 1, "{requests:?}");
+    assert!(requests[0].starts_with("GET /services/friend HTTP/1.1\r\n"));
 }
 
 #[tokio::test]
-async fn a_location_that_led_nowhere_is_asked_for_again() {
+async fn an_evicted_location_is_requested_again() {
     let one = redirect("http://10.0.0.1:10001", ", max-age=60");
     let two = redirect("http://10.0.0.2:10001", ", max-age=60");
-    let node = Node::saying(&[&one, &two]).await;
+    let node = Node::with_responses(&[&one, &two]).await;
     let locator = Locator::new(&node.environment());
     locator.lookup("friend", FALLBACK).await.expect("found");
     locator.evict("/friend");
@@ -39,31 +37,37 @@ async fn a_location_that_led_nowhere_is_asked_for_again() {
 }
 
 #[tokio::test]
-async fn what_has_no_age_or_no_instance_is_not_kept() {
-    let ageless = redirect("http://10.0.0.1:10001", "");
+async fn only_locations_with_a_time_are_cached() {
+    let without_age = redirect("http://10.0.0.1:10001", "");
     let old = redirect("http://10.0.0.2:10001", ", max-age=0");
-    let node = Node::saying(&[&ageless, &answer("404 Not Found", "", ""), &old, &ageless]).await;
+    let node = Node::with_responses(&[
+        &without_age,
+        &response("404 Not Found", "", ""),
+        &old,
+        &without_age,
+    ])
+    .await;
     let locator = Locator::new(&node.environment());
     let mut found = Vec::new();
     for _ in 0..2 {
-        found.push(locator.lookup("friend", FALLBACK).await.expect("answered"));
+        found.push(locator.lookup("friend", FALLBACK).await.expect("responded"));
     }
     assert_eq!(found, [Some("http://10.0.0.1:10001".to_owned()), None]);
-    assert_eq!(node.heard().len(), 2);
-    locator.lookup("friend", FALLBACK).await.expect("answered");
+    assert_eq!(node.requests().len(), 2);
+    locator.lookup("friend", FALLBACK).await.expect("responded");
 }
 
 #[tokio::test]
-async fn an_error_is_told_and_not_kept() {
-    let strange = answer("200 OK", "", "hello");
-    let lost = answer("307 Temporary Redirect", "", "");
+async fn an_error_is_returned_and_not_cached() {
+    let strange = response("200 OK", "", "hello");
+    let lost = response("307 Temporary Redirect", "", "");
     let found = redirect("tcp://10.0.0.7:10121", ", max-age=60");
-    let node = Node::saying(&[&strange, &lost, &found]).await;
+    let node = Node::with_responses(&[&strange, &lost, &found]).await;
     let locator = Locator::new(&node.environment());
     for status in [200, 307] {
         let error = locator.lookup("jms", FALLBACK).await.expect_err("no place");
         assert!(
-            matches!(&error, LookupError::Answer { status: it, .. } if *it == status),
+            matches!(&error, LookupError::Response { status: it, .. } if *it == status),
             "{error}"
         );
     }
@@ -72,30 +76,27 @@ async fn an_error_is_told_and_not_kept() {
 }
 
 #[tokio::test]
-async fn all_hosts_are_listed_beside_the_redirects() {
+async fn all_instances_of_a_service_are_listed() {
     let list = r#"[{"protocol":"http","port":10001,"ipv4Host":"10.0.0.1"}]"#;
-    let node = Node::saying(&[&answer("200 OK", "", list)]).await;
+    let node = Node::with_responses(&[&response("200 OK", "", list)]).await;
     let locator = Locator::new(&node.environment());
     let hosts = locator.hosts("friend").await.expect("a list");
     assert_eq!(hosts[0].url().as_deref(), Some("http://10.0.0.1:10001"));
-    assert!(node.heard()[0].starts_with("GET /v2/service-hosts/friend "));
+    assert!(node.requests()[0].starts_with("GET /v2/service-hosts/friend "));
 }
 
 #[tokio::test]
-async fn outside_a_cluster_nobody_is_asked() {
+async fn without_a_node_lookups_return_the_fallback() {
     let alone = Environment::from_pairs([("SERVICE_LOCATOR", "http://127.0.0.1:1/services")]);
     let locator = Locator::new(&alone);
     let found = locator.lookup("friend", FALLBACK).await;
     assert_eq!(found, Ok(Some(FALLBACK.to_owned())));
     assert_eq!(locator.hosts("friend").await, Ok(Vec::new()));
-    assert_eq!(
-        locator.lookup_url("friend", FALLBACK),
-        Ok(FALLBACK.to_owned())
-    );
+    assert_eq!(locator.lookup_url("friend", FALLBACK), Ok(FALLBACK.to_owned()));
 }
 
 #[tokio::test]
-async fn a_bundle_without_a_locator_says_which_variable_is_missing() {
+async fn a_missing_locator_is_an_error() {
     let locator = Locator::new(&Environment::from_pairs([("BUNDLE_ID", "01dd0af")]));
     let error = locator.lookup("friend", FALLBACK).await.expect_err("none");
     assert_eq!(error, LookupError::NoLocator);

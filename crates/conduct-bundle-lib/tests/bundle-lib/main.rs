@@ -1,4 +1,4 @@
-//! The crate against a node that is played by a socket.
+//! Tests with a simulated node.
 
 mod locator;
 mod node;

@@ -1,4 +1,4 @@
-//! A node of a few lines: answers requests in the order of its script and writes down what it heard.
+//! A simulated node. It sends prepared responses and records the requests.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -9,20 +9,20 @@ use tokio::net::TcpListener;
 
 pub(crate) struct Node {
     pub(crate) address: SocketAddr,
-    heard: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl Node {
-    /// Answers the first request with the first of these, and so on; the last answer stays.
-    pub(crate) async fn saying(script: &[&str]) -> Node {
+    /// Sends the responses in their order, and then repeats the last one.
+    pub(crate) async fn with_responses(responses: &[&str]) -> Node {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        Node::on(listener, script)
+        Node::on(listener, responses)
     }
 
-    pub(crate) fn on(listener: TcpListener, script: &[&str]) -> Node {
+    pub(crate) fn on(listener: TcpListener, responses: &[&str]) -> Node {
         let address = listener.local_addr().expect("bound");
-        let heard = Arc::<Mutex<Vec<String>>>::default();
-        let (all, script) = (Arc::clone(&heard), owned(script));
+        let requests = Arc::<Mutex<Vec<String>>>::default();
+        let (all, responses) = (Arc::clone(&requests), owned(responses));
         tokio::spawn(async move {
             loop {
                 let (mut stream, _) = listener.accept().await.expect("a connection");
@@ -31,19 +31,19 @@ impl Node {
                     let read = stream.read_buf(&mut request).await.expect("a request");
                     assert!(read > 0, "the request is cut off");
                 }
-                let answer = {
-                    let mut heard = all.lock().expect("whole");
-                    heard.push(String::from_utf8(request).expect("text"));
-                    script[(heard.len() - 1).min(script.len() - 1)].clone()
+                let response = {
+                    let mut requests = all.lock().expect("whole");
+                    requests.push(String::from_utf8(request).expect("text"));
+                    responses[(requests.len() - 1).min(responses.len() - 1)].clone()
                 };
-                stream.write_all(answer.as_bytes()).await.expect("heard");
+                stream.write_all(response.as_bytes()).await.expect("requests");
             }
         });
-        Node { address, heard }
+        Node { address, requests }
     }
 
-    pub(crate) fn heard(&self) -> Vec<String> {
-        self.heard.lock().expect("whole").clone()
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.requests.lock().expect("whole").clone()
     }
 
     pub(crate) fn environment(&self) -> Environment {
@@ -56,11 +56,11 @@ impl Node {
     }
 }
 
-fn owned(script: &[&str]) -> Vec<String> {
-    script.iter().map(|answer| (*answer).to_owned()).collect()
+fn owned(responses: &[&str]) -> Vec<String> {
+    responses.iter().map(|response| (*response).to_owned()).collect()
 }
 
-pub(crate) fn answer(status: &str, headers: &str, body: &str) -> String {
+pub(crate) fn response(status: &str, headers: &str, body: &str) -> String {
     let length = body.len();
     format!(
         "HTTP/1.1 {status}\r\n{headers}content-length: {length}\r\nconnection: close\r\n\r\n{body}"

@@ -1,77 +1,55 @@
-//! What can be wrong with an archive, and what its rules are.
+//! Errors and limits of archives.
 
 use std::io;
 use std::path::PathBuf;
 
 use conduct_model::Digest;
 
-/// Why an archive was not read, written or unpacked.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
-    /// One entry breaks a rule; nothing of the archive was kept.
+    /// An entry breaks a rule. Nothing was unpacked.
     #[error("the archive is refused because of {entry}: {rule}")]
     Entry {
-        /// The entry as it calls itself, quoted, shortened, without control characters.
+        /// Its name: quoted, shortened, without control characters.
         entry: String,
-        /// What it breaks.
         rule: Rule,
     },
-    /// The archive as a whole is broken or too large.
     #[error("the archive is refused: {0}")]
     Archive(Defect),
-    /// Its bytes are others than its name promised.
-    #[error(
-        "the archive is not what its name says: expected {expected}, contents hash to {actual}"
-    )]
-    Digest {
-        /// What the name or the sender said.
-        expected: Digest,
-        /// What the bytes came to.
-        actual: Digest,
-    },
-    /// The machine failed while reading the archive itself.
+    /// The archive has another digest than its name or its sender stated.
+    #[error("the archive has the digest {actual}, expected {expected}")]
+    Digest { expected: Digest, actual: Digest },
     #[error("could not read the archive")]
     Read(#[source] io::Error),
-    /// The machine failed while writing the archive.
     #[error("could not write the archive")]
     Write(#[source] io::Error),
-    /// A file that should go into an archive, or come out of one, failed.
+    /// A file that is packed or unpacked.
     #[error("could not {doing} {path}", path = path.display())]
     File {
-        /// What was tried, as a verb: `read`, `create` …
+        /// A verb: `read`, `create` …
         doing: &'static str,
-        /// With which file.
         path: PathBuf,
-        /// Why not.
         source: io::Error,
     },
-    /// What is packed has other bytes at the second look than at the first.
+    /// A file changed while it was packed.
     #[error("{entry} changed while it was packed")]
-    Changed {
-        /// The entry that it was packed as.
-        entry: String,
-    },
+    Changed { entry: String },
 }
 
-/// What an entry has to keep to. Each is a way in which archives have been used to do harm.
+/// Rules for entries. Attacks with archives have used each of them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Rule {
-    /// A name of no bytes.
     #[error("its name is empty")]
     NameEmpty,
-    /// A name that no file system takes, or a path without end.
     #[error("its name is too long: {bytes} bytes, at most {max}")]
     NameLong {
-        /// The length.
         bytes: usize,
-        /// The bound for a path or one part of it.
+        /// The limit for a path or one of its parts.
         max: usize,
     },
-    /// Another encoding than UTF-8.
-    #[error("its name is no UTF-8")]
+    #[error("its name is not UTF-8")]
     NameEncoding,
-    /// NUL, newline, escape and the like.
-    #[error("its name holds the control character {0:?}")]
+    #[error("its name contains the control character {0:?}")]
     NameControl(char),
     /// `/etc/passwd`.
     #[error("its name is absolute")]
@@ -79,139 +57,105 @@ pub enum Rule {
     /// `C:\Windows`.
     #[error("its name begins with a drive letter")]
     Drive,
-    /// `a\b`, which is one name here and a path elsewhere.
-    #[error("its name holds a backslash")]
+    /// `a\b`: one name on Linux, a path on Windows.
+    #[error("its name contains a backslash")]
     Backslash,
     /// `a/../../b`.
-    #[error("its name leads outside with ..")]
+    #[error("its name contains ..")]
     Outside,
-    /// `a//b` or `./a`, a second spelling of one path.
+    /// `a//b` or `./a`: other spellings of a path.
     #[error("its name has an empty part or a lone dot")]
     EmptyPart,
-    /// Folders in folders in folders.
     #[error("it is {depth} levels deep, at most {max} are allowed")]
-    Deep {
-        /// How many parts its path has.
-        depth: usize,
-        /// The limit.
-        max: usize,
-    },
-    /// Two entries with one name.
+    Deep { depth: usize, max: usize },
     #[error("its name occurs twice")]
     Twice,
-    /// `README` and `readme`: one file on some machines, two on others.
+    /// `README` and `readme`: the same file on some file systems.
     #[error("its name differs from {0} only in upper and lower case")]
     Twin(String),
-    /// `a` as a file beside `a/b`.
+    /// The file `a` and the file `a/b`.
     #[error("it is a file and a folder at once")]
     FileAndFolder,
-    /// A symbolic link, or a hard one where the format has them.
+    /// A symbolic or hard link.
     #[error("it is a link, and links are not allowed in bundles")]
     Link,
-    /// A folder that contains itself by way of a link.
-    #[error("it is a link to a folder that it is in")]
+    /// A folder that contains itself through a link.
+    #[error("it is a link to a folder that contains it")]
     Loop,
-    /// A device node, FIFO or socket.
     #[error("it is a {0}, only files and folders are allowed in bundles")]
     Special(&'static str),
-    /// A folder that has bytes of its own.
     #[error("it is a folder with content")]
     FolderContent,
-    /// A password would be needed.
     #[error("it is encrypted")]
     Encrypted,
-    /// Neither stored nor deflated.
+    /// Only uncompressed and deflated entries are supported.
     #[error("its compression method {0} is not supported")]
     Method(u16),
-    /// Bytes shared with another entry or with the directory, which makes bombs.
-    #[error("its bytes overlap those of another entry")]
+    /// Bytes that several entries share. Such archives can unpack to any size.
+    #[error("its content overlaps another entry")]
     Overlap,
-    /// The two places that describe an entry disagree.
-    #[error("its own header and the directory disagree about its {0}")]
+    /// An entry is described in two places, which must agree.
+    #[error("its header and the directory disagree about its {0}")]
     Disagree(&'static str),
-    /// The size in the directory is a lie.
-    #[error("it holds {found} than the {said} bytes that it claims")]
+    /// The directory states another size.
+    #[error("it has {found} than the {stated} bytes that the directory states")]
     Size {
-        /// `more` or `less`.
+        /// `more` or `fewer`.
         found: &'static str,
-        /// What the directory says.
-        said: u64,
+        stated: u64,
     },
-    /// The checksum does not fit the bytes.
     #[error("its checksum is wrong")]
     Checksum,
-    /// The compressed bytes are no deflate stream.
-    #[error("its compressed bytes are damaged")]
+    #[error("its compressed content is damaged")]
     Damaged,
-    /// Too many bytes from too few.
     #[error("it unpacks to more than {0} times its size")]
     Ratio(u64),
-    /// It is, or with it the archive becomes, larger than allowed.
-    #[error("with it the archive unpacks to more than {0} bytes")]
+    /// The total size of the unpacked archive, up to this entry.
+    #[error("the archive unpacks to more than {0} bytes")]
     Total(u64),
-    /// More than a caller wanted to hold in memory.
+    /// More than the caller reads into memory.
     #[error("it has more than {0} bytes")]
     Large(u64),
 }
 
-/// What can be wrong with an archive as a whole.
+/// Errors of the archive as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Defect {
-    /// No end record.
     #[error("it is not a zip file")]
     NoZip,
-    /// Two end records, so two readers may see two archives.
+    /// Readers could use different end records.
     #[error("it has more than one end record")]
     Ambiguous,
-    /// In several parts.
-    #[error("it is one of several disks")]
+    #[error("it is split into several parts")]
     Disks,
-    /// Records that are cut off or point outside.
     #[error("its {0} is damaged")]
     Damaged(&'static str),
-    /// More entries than allowed, folders that are only implied included.
+    /// Counts also folders without an entry.
     #[error("it has more than {0} files and folders")]
     Entries(u64),
-    /// A directory that would not fit into memory.
     #[error("its directory has {bytes} bytes, at most {max} are allowed")]
-    Directory {
-        /// The size.
-        bytes: u64,
-        /// The limit.
-        max: u64,
-    },
-    /// Neither a descriptor …
-    #[error("it holds no bundle.conf")]
+    Directory { bytes: u64, max: u64 },
+    #[error("it has no bundle.conf")]
     NoConf,
-    /// … nor one that is text.
-    #[error("its bundle.conf is no UTF-8")]
+    #[error("its bundle.conf is not UTF-8")]
     ConfEncoding,
 }
 
 impl ArchiveError {
-    /// A refusal that names `entry` and `rule`.
     pub(crate) fn entry(entry: &[u8], rule: Rule) -> ArchiveError {
-        ArchiveError::Entry {
-            entry: quoted(entry),
-            rule,
-        }
+        ArchiveError::Entry { entry: quoted(entry), rule }
     }
 
-    /// A failure of the machine with one file.
     pub(crate) fn file(
         doing: &'static str,
         path: impl Into<PathBuf>,
     ) -> impl FnOnce(io::Error) -> ArchiveError {
         let path = path.into();
-        move |source| ArchiveError::File {
-            doing,
-            path,
-            source,
-        }
+        move |source| ArchiveError::File { doing, path, source }
     }
 }
 
-/// Names come from strangers and end on terminals and in logs.
+/// Quotes and shortens a name, since names from strangers appear on terminals and in logs.
 pub(crate) fn quoted(name: &[u8]) -> String {
     const SHOWN_CHARS_MAX: usize = 120;
     let text = String::from_utf8_lossy(name);
@@ -220,4 +164,77 @@ pub(crate) fn quoted(name: &[u8]) -> String {
     }
     let start: String = text.chars().take(SHOWN_CHARS_MAX).collect();
     format!("{start:?}…")
+}
+
+/// Limits for reading and unpacking an archive. Sizes are checked against the real content; the
+/// stated sizes only allow to refuse earlier.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Limits {
+    /// Total size of all files.
+    pub total_bytes: u64,
+    /// Unpacked bytes per packed byte, for each file and for the archive. Does not apply to the
+    /// first [`Limits::RATIO_FREE_BYTES`].
+    pub ratio: u64,
+    /// Files and folders, including folders without an entry.
+    pub entries: u64,
+    /// Parts of a path. At most [`super::EntryPath::DEPTH_MAX`].
+    pub depth: usize,
+    /// Size of the archive's directory, which is read into memory.
+    pub directory_bytes: u64,
+    /// Size of `bundle.conf`.
+    pub conf_bytes: u64,
+}
+
+impl Limits {
+    /// Small files can compress to any ratio.
+    pub const RATIO_FREE_BYTES: u64 = 1024 * 1024;
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits {
+            total_bytes: 4 << 30,
+            ratio: 200,
+            entries: 100_000,
+            depth: super::EntryPath::DEPTH_MAX,
+            directory_bytes: 16 << 20,
+            conf_bytes: 64 * 1024,
+        }
+    }
+}
+
+/// Counts packed and unpacked bytes of one entry or of all.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Meter {
+    pub(crate) packed: u64,
+    pub(crate) unpacked: u64,
+}
+
+impl Meter {
+    pub(crate) fn check(&self, limits: &Limits) -> Result<(), Rule> {
+        if self.unpacked > limits.total_bytes {
+            return Err(Rule::Total(limits.total_bytes));
+        }
+        let allowed = self.packed.saturating_mul(limits.ratio).max(Limits::RATIO_FREE_BYTES);
+        if self.unpacked > allowed {
+            return Err(Rule::Ratio(limits.ratio));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_large_content_with_a_high_compression_ratio_is_refused() {
+        let limits = Limits::default();
+        let check = |packed, unpacked| Meter { packed, unpacked }.check(&limits);
+        assert_eq!(check(1000, 1 << 20), Ok(()));
+        assert_eq!(check(1000, (1 << 20) + 1), Err(Rule::Ratio(200)));
+        assert_eq!(check(10_000, 2_000_000), Ok(()));
+        assert_eq!(check(u64::MAX, 4 << 30), Ok(()));
+        assert_eq!(check(u64::MAX, (4 << 30) + 1), Err(Rule::Total(4 << 30)));
+    }
 }

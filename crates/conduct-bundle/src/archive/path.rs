@@ -1,45 +1,46 @@
-//! Names in an archive: the one check that writing and reading share.
+//! Names in archives, and names of archives. Reading and writing use the same checks.
 
 use std::borrow::Borrow;
 use std::fmt;
 use std::str::FromStr;
 
-use super::error::Rule;
+use conduct_model::{Digest, DigestError};
 
-/// Where an entry stands in an archive: relative, UTF-8, `/` between its parts, and never leading
-/// outside, on whatever system it is unpacked.
+use crate::archive::error::Rule;
+
+/// The path of an entry: relative, UTF-8, separated by `/`. It leads out of the target folder on no
+/// system.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct EntryPath(String);
 
 impl EntryPath {
-    /// Longest path.
+    /// Maximum length of a path.
     pub const BYTES_MAX: usize = 1024;
-    /// Longest part of a path: what the usual file systems take.
+    /// Maximum length of one part, as in common file systems.
     pub const PART_BYTES_MAX: usize = 255;
-    /// Parts of a path, the file's own name included.
+    /// Maximum number of parts, including the file name.
     pub const DEPTH_MAX: usize = 32;
 
-    /// The path as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Its parts, from the outermost folder to its own name.
+    /// From the outermost folder to the file name.
     pub fn parts(&self) -> impl Iterator<Item = &str> {
         self.0.split('/')
     }
 
-    /// Its last part.
+    /// The last part.
     pub fn name(&self) -> &str {
         self.0.rsplit('/').next().unwrap_or(&self.0)
     }
 
-    /// The folder it stands in; none at the top.
+    /// `None` at the top level.
     pub fn folder(&self) -> Option<&str> {
         self.0.rsplit_once('/').map(|(folder, _)| folder)
     }
 
-    /// What is left of it below `folder`, where an empty folder is the top.
+    /// The path relative to `folder`. An empty folder means the top level.
     pub fn below(&self, folder: &str) -> Option<&str> {
         if folder.is_empty() {
             return Some(&self.0);
@@ -47,11 +48,9 @@ impl EntryPath {
         self.0.strip_prefix(folder)?.strip_prefix('/')
     }
 
-    /// Takes the bytes of a name as an archive has them.
+    /// Parses a name of an archive.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Result<EntryPath, Rule> {
-        std::str::from_utf8(bytes)
-            .map_err(|_| Rule::NameEncoding)?
-            .parse()
+        std::str::from_utf8(bytes).map_err(|_| Rule::NameEncoding)?.parse()
     }
 }
 
@@ -63,10 +62,7 @@ impl FromStr for EntryPath {
             return Err(Rule::NameEmpty);
         }
         if text.len() > EntryPath::BYTES_MAX {
-            return Err(Rule::NameLong {
-                bytes: text.len(),
-                max: EntryPath::BYTES_MAX,
-            });
+            return Err(Rule::NameLong { bytes: text.len(), max: EntryPath::BYTES_MAX });
         }
         if let Some(control) = text.chars().find(|c| c.is_control()) {
             return Err(Rule::NameControl(control));
@@ -83,10 +79,7 @@ impl FromStr for EntryPath {
         text.split('/').try_for_each(check_part)?;
         let depth = text.split('/').count();
         if depth > EntryPath::DEPTH_MAX {
-            return Err(Rule::Deep {
-                depth,
-                max: EntryPath::DEPTH_MAX,
-            });
+            return Err(Rule::Deep { depth, max: EntryPath::DEPTH_MAX });
         }
         Ok(EntryPath(text.to_owned()))
     }
@@ -96,22 +89,21 @@ fn check_part(part: &str) -> Result<(), Rule> {
     match part {
         ".." => Err(Rule::Outside),
         "" | "." => Err(Rule::EmptyPart),
-        long if long.len() > EntryPath::PART_BYTES_MAX => Err(Rule::NameLong {
-            bytes: long.len(),
-            max: EntryPath::PART_BYTES_MAX,
-        }),
+        long if long.len() > EntryPath::PART_BYTES_MAX => {
+            Err(Rule::NameLong { bytes: long.len(), max: EntryPath::PART_BYTES_MAX })
+        }
         _ => Ok(()),
     }
 }
 
-/// Windows takes `c:x` for a drive, and `x:y` for a hidden stream of the file `x`.
+/// On Windows, `c:x` names a drive and `x:y` a hidden stream of the file `x`.
 fn has_drive(text: &str) -> bool {
     let bytes = text.as_bytes();
     let drive = bytes.len() >= 2 && bytes[0].is_ascii_alphabetic() && bytes[1] == b':';
     drive || (cfg!(windows) && text.contains(':'))
 }
 
-/// Lets a map of paths be searched by text; equal and ordered as the text is.
+/// For searching maps by text.
 impl Borrow<str> for EntryPath {
     fn borrow(&self) -> &str {
         &self.0
@@ -124,25 +116,23 @@ impl fmt::Display for EntryPath {
     }
 }
 
-/// One entry for [`check_names`].
+/// An entry for [`check_names`].
 pub(crate) struct Named<'a> {
     pub(crate) path: &'a EntryPath,
     pub(crate) is_folder: bool,
 }
 
-/// Refuses names that could not all exist side by side on every file system: the same name twice,
-/// names that differ in case only, a file where another entry needs a folder. Gives the number of
-/// files and folders, those included that are only implied by what is in them.
+/// Refuses names that cannot exist together on every file system: equal names, names that differ
+/// only in case, and a file where another entry needs a folder. Returns the number of files and
+/// folders, including folders without an entry.
 ///
-/// Sorted by folded parts, entries that share the beginning of their paths are neighbours, so each
-/// needs to be compared with the one before it only, and no table of all folders is kept.
+/// After sorting by lower-case parts, entries with the same parent folders are neighbours. So each
+/// is compared only with the one before it, and no table of folders is needed.
 pub(crate) fn check_names<'a>(
     entries: impl IntoIterator<Item = Named<'a>>,
 ) -> Result<u64, (&'a EntryPath, Rule)> {
-    let mut sorted: Vec<(String, Named<'a>)> = entries
-        .into_iter()
-        .map(|entry| (folded(entry.path), entry))
-        .collect();
+    let mut sorted: Vec<(String, Named<'a>)> =
+        entries.into_iter().map(|entry| (folded(entry.path), entry)).collect();
     sorted.sort_by(|(a, _), (b, _)| a.cmp(b));
 
     let mut count = 0;
@@ -158,7 +148,7 @@ pub(crate) fn check_names<'a>(
     Ok(count)
 }
 
-/// How many parts two neighbours share, or why they cannot live together.
+/// The number of parts that two neighbours share.
 fn compare(before: &(String, Named<'_>), current: &(String, Named<'_>)) -> Result<usize, Rule> {
     let folded_parts = before.0.split(SEPARATOR).zip(current.0.split(SEPARATOR));
     let shared = folded_parts.take_while(|(a, b)| a == b).count();
@@ -178,12 +168,60 @@ fn compare(before: &(String, Named<'_>), current: &(String, Named<'_>)) -> Resul
     Ok(shared)
 }
 
-/// Sorts before every character of a name, so that a folder comes right before what is in it.
+/// Sorts before every character of a name, so that a folder comes right before its content.
 const SEPARATOR: char = '\0';
 
 fn folded(path: &EntryPath) -> String {
     path.as_str().to_lowercase().replace('/', "\0")
 }
+
+/// The file name of an archive: `<label>-<digest>.zip` or `<digest>.zip`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ArchiveName {
+    /// Text before the digest. Can be empty.
+    pub label: String,
+    pub digest: Digest,
+}
+
+/// Why a file name contains no digest.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ArchiveNameError {
+    #[error("the file name does not end in .zip")]
+    Ending,
+    #[error("the file name has no digest before .zip")]
+    Digest(#[source] DigestError),
+}
+
+impl ArchiveName {
+    pub fn new(label: impl Into<String>, digest: Digest) -> ArchiveName {
+        ArchiveName { label: label.into(), digest }
+    }
+}
+
+impl FromStr for ArchiveName {
+    type Err = ArchiveNameError;
+
+    fn from_str(text: &str) -> Result<ArchiveName, ArchiveNameError> {
+        let stem = text.strip_suffix(".zip").ok_or(ArchiveNameError::Ending)?;
+        let (label, digest) = stem.rsplit_once('-').unwrap_or(("", stem));
+        let digest = digest.parse().map_err(ArchiveNameError::Digest)?;
+        Ok(ArchiveName::new(label, digest))
+    }
+}
+
+impl fmt::Display for ArchiveName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.label.is_empty() {
+            write!(f, "{}-", self.label)?;
+        }
+        write!(f, "{}.zip", self.digest)
+    }
+}
+
+/// File name of the descriptor. It also marks the root of a bundle.
+pub const CONF_NAME: &str = "bundle.conf";
+/// The script that runs before a start.
+pub const SCRIPT_NAME: &str = "runtime-config.sh";
 
 #[cfg(test)]
 mod tests {
@@ -192,22 +230,14 @@ mod tests {
     fn names(all: &[&str]) -> Result<u64, Rule> {
         let paths: Vec<(EntryPath, bool)> = all
             .iter()
-            .map(|text| {
-                (
-                    text.trim_end_matches('/').parse().unwrap(),
-                    text.ends_with('/'),
-                )
-            })
+            .map(|text| (text.trim_end_matches('/').parse().unwrap(), text.ends_with('/')))
             .collect();
-        check_names(paths.iter().map(|(path, is_folder)| Named {
-            path,
-            is_folder: *is_folder,
-        }))
-        .map_err(|(_, rule)| rule)
+        check_names(paths.iter().map(|(path, is_folder)| Named { path, is_folder: *is_folder }))
+            .map_err(|(_, rule)| rule)
     }
 
     #[test]
-    fn a_path_that_could_lead_outside_is_refused() {
+    fn a_path_that_can_leave_the_target_folder_is_refused() {
         let cases = [
             ("", Rule::NameEmpty),
             ("/etc/passwd", Rule::Absolute),
@@ -226,33 +256,43 @@ mod tests {
         for (text, rule) in cases {
             assert_eq!(text.parse::<EntryPath>(), Err(rule), "{text:?}");
         }
-        assert!(
-            "a/".repeat(40)
-                .trim_end_matches('/')
-                .parse::<EntryPath>()
-                .is_err()
-        );
+        assert!("a/".repeat(40).trim_end_matches('/').parse::<EntryPath>().is_err());
         assert!("x".repeat(256).parse::<EntryPath>().is_err());
         assert!("x/".repeat(600).parse::<EntryPath>().is_err());
         assert!("shop/lib/a b…c.jar".parse::<EntryPath>().is_ok());
     }
 
     #[test]
-    fn names_that_cannot_live_side_by_side_are_refused() {
+    fn names_that_cannot_exist_together_are_refused() {
         assert_eq!(names(&["a", "b", "a"]), Err(Rule::Twice));
         assert_eq!(names(&["a/", "a"]), Err(Rule::Twice));
-        assert_eq!(
-            names(&["a/README", "b", "a/readme"]),
-            Err(Rule::Twin("\"README\"".into()))
-        );
+        assert_eq!(names(&["a/README", "b", "a/readme"]), Err(Rule::Twin("\"README\"".into())));
         assert_eq!(names(&["A/x", "a/y"]), Err(Rule::Twin("\"A\"".into())));
         assert_eq!(names(&["ä/x", "Ä/y"]), Err(Rule::Twin("\"ä\"".into())));
         assert_eq!(names(&["a/b", "a", "a!"]), Err(Rule::FileAndFolder));
     }
 
     #[test]
-    fn implied_folders_are_counted_once() {
+    fn folders_without_an_entry_are_counted_once() {
         assert_eq!(names(&["a/b/c", "a/b/d", "a/e", "a/"]), Ok(5));
         assert_eq!(names(&[]), Ok(0));
+    }
+
+    #[test]
+    fn the_digest_follows_the_last_dash() {
+        let digest = Digest::of(b"shop");
+        for label in ["shop", "shop-1.4.0", "shop-v1", "a-b-c", ""] {
+            let name = ArchiveName::new(label, digest);
+            assert_eq!(name.to_string().parse(), Ok(name));
+        }
+    }
+
+    #[test]
+    fn a_name_without_digest_is_refused() {
+        assert_eq!("shop".parse::<ArchiveName>(), Err(ArchiveNameError::Ending));
+        for text in ["shop.zip", "shop-1.zip", ".zip"] {
+            let parsed = text.parse::<ArchiveName>();
+            assert!(matches!(parsed, Err(ArchiveNameError::Digest(_))), "{text}");
+        }
     }
 }

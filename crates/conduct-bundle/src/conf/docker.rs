@@ -1,93 +1,85 @@
-//! What a start command asks of Docker that reaches out of the container.
+//! Refuses Docker options that give a bundle access to the host.
 //!
-//! A bundle may say how its container is run, but not that it gets the host's files, devices or
-//! network: that is for whoever operates the host, in a configuration. Options that are known to
-//! be harmless pass, any other is taken for a privilege.
+//! A bundle can set options of its own container. Access to files, devices or the network of the
+//! host needs a configuration, and a node that exempts the bundle from isolation. Options that are
+//! not known to be harmless count as access to the host.
 
-use conduct_hocon::{Diagnostic, Span, Value};
+use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{FileSystemType, Part, Word};
 
-use super::reader::Reader;
+use crate::conf::values::Reader;
 
-/// Something that a bundle asks for and only an operator can grant.
-#[derive(Clone, Debug)]
-pub struct Privilege {
-    /// The option of Docker, as far as it matters.
-    pub option: String,
-    /// Where it is asked for.
-    pub span: Span,
-    /// Whether the configuration asks, and not the bundle.
-    pub by_configuration: bool,
-}
+/// Start commands of Docker components begin with this word if they contain options.
+pub const DOCKER_ARGS: &str = "dockerArgs";
 
-/// The word that arguments of Docker begin with in a component of that kind.
-const DOCKER_ARGS: &str = "dockerArgs";
-
-/// Notes the privileges that `command`, written at `value`, asks for.
-pub(crate) fn judge(
+/// Reports options of `command` that only a configuration can set. `value` is the place of the
+/// command.
+pub(crate) fn check_options(
     reader: &mut Reader<'_>,
     value: &Value,
     kind: FileSystemType,
     command: &[Word],
 ) {
     let at = |index: usize| command.get(index).map_or("", Word::as_str);
-    let asked = match kind {
+    if reader.is_overlay(value.span()) {
+        return;
+    }
+    let options = match kind {
         FileSystemType::Docker if at(0) == DOCKER_ARGS => {
-            privileges(command.get(1..).unwrap_or_default(), true)
+            host_options(command.get(1..).unwrap_or_default(), true)
         }
         FileSystemType::Universal if (at(0), at(1)) == ("docker", "run") => {
-            privileges(command.get(2..).unwrap_or_default(), false)
+            host_options(command.get(2..).unwrap_or_default(), false)
         }
         _ => return,
     };
-    for option in asked {
-        let by_configuration = reader.is_overlay(value.span());
-        if !by_configuration {
-            let message = format!(
-                "start-command asks docker for {option}, which reaches out of the container"
-            );
-            let help = "leave it to a configuration of whoever runs the host";
-            reader.report(Diagnostic::error(value.span(), message).help(help));
-        }
-        let span = value.span().clone();
-        reader.privileges.push(Privilege {
-            option,
-            span,
-            by_configuration,
-        });
+    for option in options {
+        let message = format!("the docker option {option} gives access to the host");
+        let help = "only a configuration can set it, for a bundle in conduct.isolation.exempt";
+        reader.report(Diagnostic::error(value.span(), message).help(help));
     }
 }
 
-/// The options among `args` that are not known to be harmless. Where there are `only_options`, a
-/// word that is none would be taken for the image to run.
-fn privileges(args: &[Word], only_options: bool) -> Vec<String> {
-    let mut asked = Vec::new();
-    let mut args = args.iter();
-    while let Some(arg) = args.next() {
-        let text = arg.as_str();
-        // What the shell puts here may be any option, though never more than one word.
-        let is_open = matches!(
-            arg.parts().next(),
-            Some(Part::Variable(_) | Part::Command(_))
-        );
-        if is_open || (only_options && !text.starts_with('-')) {
-            asked.push(text.to_owned());
+/// The options with access to the host among the words after `dockerArgs`, once the shell has
+/// expanded them.
+pub fn docker_host_options(args: &[String]) -> Vec<String> {
+    find_host_options(args.iter().map(|arg| (arg.as_str(), false)), true)
+}
+
+fn host_options(args: &[Word], only_options: bool) -> Vec<String> {
+    let is_open =
+        |arg: &Word| matches!(arg.parts().next(), Some(Part::Variable(_) | Part::Command(_)));
+    find_host_options(args.iter().map(|arg| (arg.as_str(), is_open(arg))), only_options)
+}
+
+/// The options in `args` that are not known to be harmless. Each word comes with whether the shell can
+/// still turn it into any option. With `only_options`, any other word counts too, because Docker would
+/// use it as the image.
+fn find_host_options<'a>(
+    mut args: impl Iterator<Item = (&'a str, bool)>,
+    only_options: bool,
+) -> Vec<String> {
+    let mut found = Vec::new();
+    while let Some((text, is_open)) = args.next() {
+        let is_option = text.starts_with('-') && text != "-" && text != "--";
+        if is_open || (only_options && !is_option) {
+            found.push(text.to_owned());
             continue;
         }
-        if !text.starts_with('-') || text == "--" {
+        if !is_option {
             break;
         }
-        let mut next = || args.next().map(Word::as_str);
-        let found = match text.strip_prefix("--") {
-            Some(long) => judge_long(long, &mut next),
-            None => judge_short(&text[1..], &mut next),
+        let mut next = || args.next().map(|(text, _)| text);
+        let option = match text.strip_prefix("--") {
+            Some(long) => check_long(long, &mut next),
+            None => check_short(&text[1..], &mut next),
         };
-        asked.extend(found);
+        found.extend(option);
     }
-    asked
+    found
 }
 
-fn judge_long<'a>(long: &'a str, next: &mut dyn FnMut() -> Option<&'a str>) -> Option<String> {
+fn check_long<'a>(long: &'a str, next: &mut dyn FnMut() -> Option<&'a str>) -> Option<String> {
     let (name, attached) = match long.split_once('=') {
         Some((name, value)) => (name, Some(value)),
         None => (long, None),
@@ -99,8 +91,8 @@ fn judge_long<'a>(long: &'a str, next: &mut dyn FnMut() -> Option<&'a str>) -> O
     (!is_harmless(name, value)).then(|| format!("--{name} {value}").trim_end().to_owned())
 }
 
-/// Flags may stand together behind one dash, and the last of them may be an option with its value.
-fn judge_short<'a>(letters: &'a str, next: &mut dyn FnMut() -> Option<&'a str>) -> Option<String> {
+/// One dash can combine several flags. The last letter can be an option with a value.
+fn check_short<'a>(letters: &'a str, next: &mut dyn FnMut() -> Option<&'a str>) -> Option<String> {
     for (at, letter) in letters.char_indices() {
         let Some((_, name)) = SHORT.iter().find(|(short, _)| *short == letter) else {
             return Some(format!("-{letter}"));
@@ -108,11 +100,10 @@ fn judge_short<'a>(letters: &'a str, next: &mut dyn FnMut() -> Option<&'a str>) 
         if FLAGS.contains(name) {
             continue;
         }
-        let rest = letters[at + 1..].trim_start_matches('=');
-        let value = if rest.is_empty() {
-            next().unwrap_or_default()
-        } else {
-            rest
+        let value = match &letters[at + 1..] {
+            "" => next().unwrap_or_default(),
+            // Also after `-l=`, Docker reads the next word as another option.
+            attached => attached.strip_prefix('=').unwrap_or(attached),
         };
         return (!is_harmless(name, value)).then(|| format!("-{letter} {value}"));
     }
@@ -120,16 +111,8 @@ fn judge_short<'a>(letters: &'a str, next: &mut dyn FnMut() -> Option<&'a str>) 
 }
 
 /// Options without a value that concern only the container.
-const FLAGS: &[&str] = &[
-    "detach",
-    "init",
-    "interactive",
-    "no-healthcheck",
-    "publish-all",
-    "read-only",
-    "rm",
-    "tty",
-];
+const FLAGS: &[&str] =
+    &["detach", "init", "interactive", "no-healthcheck", "publish-all", "read-only", "rm", "tty"];
 
 /// Options that concern only the container, whatever their value.
 const HARMLESS: &[&str] = &[
@@ -186,20 +169,20 @@ fn is_harmless(name: &str, value: &str) -> bool {
     match name {
         "volume" => is_named_volume(value),
         "mount" => is_mount_of_volume(value),
-        "network" | "net" => !value.contains('$') && value != "host" && !value.contains(':'),
-        "security-opt" => value.starts_with("no-new-privileges"),
+        "network" | "net" => value != "host" && !value.contains(['$', ':', '=']),
+        "security-opt" => {
+            matches!(value.strip_prefix("no-new-privileges"), Some("" | ":true" | "=true"))
+        }
         _ => HARMLESS.contains(&name),
     }
 }
 
-/// `data:/var/lib/data`, or `/var/lib/data` for one without a name; a path of the host before the
-/// colon is none.
+/// `data:/var/lib/data`, or `/var/lib/data` without a name. A path before the colon would be a path
+/// of the host.
 fn is_named_volume(value: &str) -> bool {
     let is_name = |text: &str| {
         !text.is_empty()
-            && text
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+            && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
             && !text.starts_with('.')
     };
     match value.split_once(':') {
@@ -225,25 +208,25 @@ fn is_mount_of_volume(value: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn asked(line: &str) -> Vec<String> {
+    fn options(line: &str) -> Vec<String> {
         let words: Vec<Word> = line.split(' ').map(|word| word.parse().unwrap()).collect();
-        privileges(&words, false)
+        host_options(&words, false)
     }
 
     #[test]
-    fn what_concerns_only_the_container_passes() {
+    fn options_of_the_container_are_allowed() {
         for line in [
             "--name $BUNDLE_ID-$BUNDLE_NAME --rm -p $BUNDLE_HOST_IP:$WEB_HOST_PORT:80 nginx",
             "-it -e A=b -eC=d --memory=1g -v data:/var/lib/data -v /cache redis --privileged",
             "--mount type=volume,source=data,target=/x --network back --read-only=true x",
             "--security-opt no-new-privileges:true -- --privileged",
         ] {
-            assert!(asked(line).is_empty(), "{line}: {:?}", asked(line));
+            assert!(options(line).is_empty(), "{line}: {:?}", options(line));
         }
     }
 
     #[test]
-    fn what_reaches_the_host_is_a_privilege_however_it_is_written() {
+    fn options_with_access_to_the_host_are_found_in_any_spelling() {
         for (line, option) in [
             ("--privileged x", "--privileged x"),
             ("-v /:/host x", "-v /:/host"),
@@ -257,27 +240,25 @@ mod tests {
                 "--mount type=bind,source=/,target=/host x",
                 "--mount type=bind,source=/,target=/host",
             ),
-            (
-                "--mount source=d,volume-opt=device=/ x",
-                "--mount source=d,volume-opt=device=/",
-            ),
+            ("--mount source=d,volume-opt=device=/ x", "--mount source=d,volume-opt=device=/"),
             ("--pid host x", "--pid host"),
             ("--cap-add=ALL x", "--cap-add ALL"),
-            (
-                "--security-opt seccomp=unconfined x",
-                "--security-opt seccomp=unconfined",
-            ),
+            ("--security-opt seccomp=unconfined x", "--security-opt seccomp=unconfined"),
             ("--env-file /etc/shadow x", "--env-file /etc/shadow"),
             ("$OPTIONS x", "$OPTIONS"),
+            ("-l= --pid=host x", "--pid host"),
+            ("--network name=host x", "--network name=host"),
+            ("--security-opt no-new-privileges=false x", "--security-opt no-new-privileges=false"),
             ("-X x", "-X"),
         ] {
-            assert_eq!(asked(line), [option], "{line}");
+            assert_eq!(options(line), [option], "{line}");
         }
     }
 
     #[test]
-    fn a_word_that_would_replace_the_image_is_a_privilege() {
+    fn a_word_that_would_replace_the_image_is_refused() {
         let words: Vec<Word> = vec!["--rm".parse().unwrap(), "evil".parse().unwrap()];
-        assert_eq!(privileges(&words, true), ["evil"]);
+        assert_eq!(host_options(&words, true), ["evil"]);
+        assert_eq!(docker_host_options(&["--".to_owned(), "evil".to_owned()]), ["--", "evil"]);
     }
 }

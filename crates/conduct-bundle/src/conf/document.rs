@@ -1,39 +1,36 @@
-//! One or two texts as one value in which every key is spelled in one way.
+//! Merges the texts of a bundle and its configuration, and replaces old spellings of keys.
 
 use std::sync::Arc;
 
 use conduct_hocon::{Document, HoconError, Limits, Object, Source, Span, Value};
 
-use super::keys::{Alias, COMPONENT_SERVED, ENDPOINT_ALIASES, TOP_ALIASES};
-use super::reader::{Reading, Rules};
-use super::top;
+use crate::conf::descriptor;
+use crate::conf::values::{
+    Alias, COMPONENT_SERVED, ENDPOINT_ALIASES, Reading, Rules, TOP_ALIASES, is_same,
+};
 
-/// What the text of a bundle is called in messages, unless the caller knows better.
+/// The default name of a bundle's text in messages.
 pub const CONF_SOURCE: &str = "bundle.conf";
-/// What the text laid over it is called.
+/// The default name of a configuration's text in messages.
 pub const CONFIGURATION_SOURCE: &str = "configuration/bundle.conf";
 
-/// A `bundle.conf`, perhaps with that of a configuration laid over it: objects merged field by
-/// field, all else replaced.
+/// A `bundle.conf` with the text of a configuration laid over it: objects are merged field by
+/// field, anything else is replaced.
 #[derive(Clone, Debug)]
 pub struct Conf {
     value: Value,
-    /// The text on top, if there are two: what it says was not said by the bundle.
+    /// The text of the configuration.
     overlay: Option<Arc<Source>>,
 }
 
 impl Conf {
-    /// Reads a bundle's text, and lays a configuration's over it. What that one appends to or
-    /// refers to may be in either.
+    /// Parses the text of a bundle and lays `overlay`, the text of a configuration, over it. The
+    /// overlay can refer to values of the bundle.
     pub fn parse(conf: &str, overlay: Option<&str>) -> Result<Conf, HoconError> {
-        Conf::parse_named(
-            CONF_SOURCE,
-            conf,
-            overlay.map(|text| (CONFIGURATION_SOURCE, text)),
-        )
+        Conf::parse_named(CONF_SOURCE, conf, overlay.map(|text| (CONFIGURATION_SOURCE, text)))
     }
 
-    /// The same with other names for the texts in messages, such as their paths.
+    /// Like [`Conf::parse`], with names of the texts for messages.
     pub fn parse_named(
         name: &str,
         conf: &str,
@@ -48,34 +45,34 @@ impl Conf {
         Ok(Conf::new(document.resolve(&limits)?, overlay))
     }
 
-    /// Takes a value that has been read or made elsewhere.
+    /// Uses a value that was parsed or built elsewhere.
     pub fn from_value(value: Value) -> Conf {
         Conf::new(value, None)
     }
 
     fn new(mut value: Value, overlay: Option<Arc<Source>>) -> Conf {
         if let Some(object) = value.object_mut() {
-            spell(object, TOP_ALIASES, overlay.as_deref());
+            rename_old_keys(object, TOP_ALIASES, overlay.as_deref());
         }
         each_object_in(value.get_mut("components"), &mut |component| {
             each_object_in(component.get_mut("endpoints"), &mut |endpoint| {
-                spell(endpoint, ENDPOINT_ALIASES, overlay.as_deref());
+                rename_old_keys(endpoint, ENDPOINT_ALIASES, overlay.as_deref());
             });
         });
         Conf { value, overlay }
     }
 
-    /// Everything that it says, keys as they are spelled today.
+    /// The merged value with current spellings of all keys.
     pub fn value(&self) -> &Value {
         &self.value
     }
 
-    /// Reads it into types.
+    /// Reads the descriptor.
     pub fn read(&self, rules: &Rules) -> Reading {
-        top::read(&self.value, *rules, self.overlay.as_deref())
+        descriptor::read(&self.value, *rules, self.overlay.as_deref())
     }
 
-    /// Writes it as one text, in which every component has the keys that clients rely on.
+    /// Writes it as one text. Every component gets the keys that clients need.
     pub fn render(&self) -> String {
         let mut value = self.value.clone();
         each_object_in(value.get_mut("components"), &mut |component| {
@@ -98,22 +95,22 @@ fn served_default(key: &str) -> Value {
     }
 }
 
-/// Changes every object that is a field of `holder`.
-fn each_object_in(holder: Option<&mut Value>, change: &mut dyn FnMut(&mut Object)) {
-    let Some(holder) = holder.and_then(Value::object_mut) else {
+/// Changes every object that is a field of `parent`.
+fn each_object_in(parent: Option<&mut Value>, change: &mut dyn FnMut(&mut Object)) {
+    let Some(parent) = parent.and_then(Value::object_mut) else {
         return;
     };
-    let keys: Vec<String> = holder.keys().map(str::to_owned).collect();
+    let keys: Vec<String> = parent.keys().map(str::to_owned).collect();
     for key in keys {
-        if let Some(object) = holder.get_mut(&key).and_then(Value::object_mut) {
+        if let Some(object) = parent.get_mut(&key).and_then(Value::object_mut) {
             change(object);
         }
     }
 }
 
-/// Gives old keys their name of today. Where both are there, what was laid on top wins, and within
-/// one text today's.
-fn spell(object: &mut Object, aliases: &[Alias], overlay: Option<&Source>) {
+/// Renames old keys. If both spellings exist, the overlay wins, and within one text the current
+/// spelling.
+fn rename_old_keys(object: &mut Object, aliases: &[Alias], overlay: Option<&Source>) {
     for Alias { key, old } in aliases {
         if object.rename(old, key) || object.get(old).is_none() {
             continue;
@@ -128,16 +125,11 @@ fn spell(object: &mut Object, aliases: &[Alias], overlay: Option<&Source>) {
     }
 }
 
-/// How far on top a key was set: by the bundle, by the configuration, by the program.
+/// The layer that has set a key: 0 the bundle, 1 the configuration, 2 the program.
 fn level(span: &Span, overlay: Option<&Source>) -> u8 {
     match span.source() {
         Some(source) if is_same(source, overlay) => 1,
         Some(_) => 0,
         None => 2,
     }
-}
-
-/// Whether a source is the one of the overlay, and not only one with the same name.
-pub(crate) fn is_same(source: &Source, overlay: Option<&Source>) -> bool {
-    overlay.is_some_and(|overlay| std::ptr::eq(source, overlay))
 }

@@ -1,43 +1,36 @@
-//! What components listen on.
+//! Reads the endpoints of components and their ACLs.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 
 use conduct_hocon::{Diagnostic, Entry, Span, Value};
-use conduct_model::{BindProtocol, Endpoint, EndpointName, ServiceName};
+use conduct_model::{
+    Acl, BindProtocol, Endpoint, EndpointName, HostPattern, HttpRule, Method, PathMatch, PathRegex,
+    Rewrite, ServiceName, UriPath,
+};
 
-use super::acls;
-use super::components::name;
-use super::keys::ENDPOINT;
-use super::reader::{Fields, Reader, refusal};
-use super::values::{choice, text};
+use crate::conf::values::{
+    ACL, ENDPOINT, Fields, HTTP_RULE, REQUESTS, Reader, Refusal, choice, name, refusal, text, wrong,
+};
 
-/// The endpoints of all components so far: their names, and the variables made of these, are a
-/// bundle's own.
+/// The endpoints so far. Their names, and the environment variables made of them, must be unique in
+/// a bundle.
 #[derive(Default)]
 pub(crate) struct Names {
     by_prefix: BTreeMap<String, String>,
 }
 
-/// What variables that every instance has begin with: an endpoint must not shadow those.
-const PREFIXES_TAKEN: &[&str] = &[
-    "BUNDLE",
-    "CONDUCTR",
-    "CONDUCTR_CONTROL",
-    "CONDUCTR_STATUS",
-    "SERVICE_LOCATOR",
-];
+/// Prefixes of variables that every instance gets. An endpoint must not replace them.
+const PREFIXES_TAKEN: &[&str] =
+    &["BUNDLE", "CONDUCTR", "CONDUCTR_CONTROL", "CONDUCTR_STATUS", "SERVICE_LOCATOR"];
 
-/// Reads the endpoints of one component; nothing if one of them has something wrong.
+/// Reads the endpoints of one component. `None` if one of them is wrong.
 pub(crate) fn read(
     reader: &mut Reader<'_>,
     fields: Fields<'_>,
     names: &mut Names,
 ) -> Option<BTreeMap<EndpointName, Endpoint>> {
-    let Some(value) = fields
-        .object
-        .get("endpoints")
-        .filter(|value| !value.is_null())
-    else {
+    let Some(value) = fields.object.get("endpoints").filter(|value| !value.is_null()) else {
         return Some(BTreeMap::new());
     };
     let object = match value.as_object() {
@@ -50,9 +43,7 @@ pub(crate) fn read(
     let mut all = Some(BTreeMap::new());
     for entry in object.entries().filter(|entry| !entry.value.is_null()) {
         let name = name::<EndpointName>(reader, entry);
-        let is_new = name
-            .as_ref()
-            .is_none_or(|name| names.add(reader, name, entry.key_span));
+        let is_new = name.as_ref().is_none_or(|name| names.add(reader, name, entry.key_span));
         let endpoint = endpoint(reader, entry);
         match (name, endpoint, &mut all) {
             (Some(name), Some(endpoint), Some(all)) if is_new => {
@@ -65,7 +56,7 @@ pub(crate) fn read(
 }
 
 impl Names {
-    /// Notes a name; `false` if it cannot be.
+    /// Adds a name. Reports it and returns `false` if it conflicts with another one.
     fn add(&mut self, reader: &mut Reader<'_>, name: &EndpointName, span: &Span) -> bool {
         let prefix = name.env_prefix();
         if PREFIXES_TAKEN.contains(&prefix.as_str()) {
@@ -91,16 +82,12 @@ fn endpoint(reader: &mut Reader<'_>, entry: Entry<'_>) -> Option<Endpoint> {
     let bind_protocol = reader.required(fields, "bind-protocol", |value| {
         choice::<BindProtocol>("bind-protocol", BindProtocol::WORDS, value)
     });
-    let bind_port = reader.required(fields, "bind-port", |value| {
-        value.as_whole(0..=65_535).map_err(refusal)
-    });
-    let has_service_name = fields
-        .object
-        .get("service-name")
-        .is_some_and(|it| !it.is_null());
+    let bind_port =
+        reader.required(fields, "bind-port", |value| value.as_whole(0..=65_535).map_err(refusal));
+    let has_service_name = fields.object.get("service-name").is_some_and(|it| !it.is_null());
     let service_name = reader.optional(fields, "service-name", text::<ServiceName>);
-    let acls = acls::read(reader, fields);
-    judge_services(reader, fields);
+    let acls = read_acls(reader, fields);
+    check_services(reader, fields);
     if has_service_name && service_name.is_none() {
         return None;
     }
@@ -112,38 +99,138 @@ fn endpoint(reader: &mut Reader<'_>, entry: Entry<'_>) -> Option<Endpoint> {
     })
 }
 
-/// Addresses of the kind that came before ACLs are not read any more. Samples still have an empty
-/// list of them.
-fn judge_services(reader: &mut Reader<'_>, fields: Fields<'_>) {
-    let Some(value) = fields
-        .object
-        .get("services")
-        .filter(|value| !value.is_null())
-    else {
+/// `services` came before ACLs and is not supported any more. Sample bundles still have an empty
+/// list.
+fn check_services(reader: &mut Reader<'_>, fields: Fields<'_>) {
+    let Some(value) = fields.object.get("services").filter(|value| !value.is_null()) else {
         return;
     };
     let is_empty = value.as_list().is_ok_and(|services| services.is_empty());
-    let has_acls = fields
-        .object
-        .get("acls")
-        .is_some_and(|acls| !acls.is_null());
+    let has_acls = fields.object.get("acls").is_some_and(|acls| !acls.is_null());
     if is_empty {
         return;
     }
     if has_acls {
-        reader.error(value.span(), "services and acls exclude each other");
+        reader.error(value.span(), "services and acls cannot be combined");
     } else {
-        let message = "services is not read any more";
-        let help = "name the service with service-name, let requests in with acls";
+        let message = "services is not supported any more";
+        let help = "use service-name and acls instead";
         reader.report(Diagnostic::warning(value.span(), message).help(help));
     }
 }
 
-/// Whether a value is an object of a kind; used for lists of them.
+/// Reads a list.
 pub(crate) fn items<'v>(
     reader: &mut Reader<'_>,
     key: &str,
     value: &'v Value,
 ) -> Option<Vec<&'v Value>> {
     reader.kept(value.as_list().map_err(|error| refusal(error.named(key))))
+}
+
+/// Reads the ACLs of an endpoint. `None` if one of them is wrong.
+fn read_acls(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Vec<Acl>> {
+    let Some(value) = fields.object.get("acls").filter(|value| !value.is_null()) else {
+        return Some(Vec::new());
+    };
+    // Reads all of them first, to report all mistakes.
+    let acls: Vec<Option<Acl>> =
+        items(reader, "acls", value)?.into_iter().map(|value| acl(reader, value)).collect();
+    acls.into_iter().collect()
+}
+
+fn acl(reader: &mut Reader<'_>, value: &Value) -> Option<Acl> {
+    let fields = reader.fields("an item of acls", value, ACL)?;
+    if !ACL.iter().any(|family| fields.object.get(family).is_some()) {
+        reader.error(value.span(), "an item of acls must have http, tcp or udp");
+        return None;
+    }
+    let http = family(reader, fields, "http", http_rule);
+    let tcp = family(reader, fields, "tcp", port);
+    let udp = family(reader, fields, "udp", port);
+    Some(Acl { http: http?, tcp: tcp?, udp: udp? })
+}
+
+/// Reads `family { requests = […] }`.
+fn family<T>(
+    reader: &mut Reader<'_>,
+    fields: Fields<'_>,
+    family: &str,
+    read: fn(&mut Reader<'_>, &Value) -> Option<T>,
+) -> Option<Vec<T>> {
+    let Some(value) = fields.object.get(family).filter(|value| !value.is_null()) else {
+        return Some(Vec::new());
+    };
+    let inner = reader.fields(family, value, REQUESTS)?;
+    let Some(requests) = inner.object.get("requests") else {
+        let missing = Diagnostic::error(value.span(), format!("{family} has no requests"));
+        let example = if family == "http" { "{ path-beg = \"/\" }" } else { "7000" };
+        reader.report(missing.help(format!("add requests = [{example}]")));
+        return None;
+    };
+    let requests: Vec<Option<T>> = items(reader, "requests", requests)?
+        .into_iter()
+        .map(|request| read(reader, request))
+        .collect();
+    requests.into_iter().collect()
+}
+
+fn port(reader: &mut Reader<'_>, value: &Value) -> Option<NonZeroU16> {
+    let port = value.as_whole(1..=65_535).map_err(|error| refusal(error.named("a port")));
+    let port = reader.kept(port)?;
+    u16::try_from(port).ok().and_then(NonZeroU16::new)
+}
+
+fn http_rule(reader: &mut Reader<'_>, value: &Value) -> Option<HttpRule> {
+    let fields = reader.fields("a request of http", value, HTTP_RULE)?;
+    let matcher = matcher(reader, fields);
+    let method = maybe(reader, fields, "method", method);
+    let host = maybe(reader, fields, "host", text::<HostPattern>);
+    let rewrite = maybe(reader, fields, "rewrite", text::<Rewrite>);
+    let (host, rewrite) = (host?, rewrite?);
+    let rule = HttpRule::new(matcher?, method?, rewrite);
+    let place = fields.object.get("rewrite").unwrap_or(value);
+    let rule = reader.kept(rule.map_err(|error| wrong(place, &error)))?;
+    Some(rule.at_host(host))
+}
+
+/// Reads an optional field. The outer `None` means that it exists and is wrong.
+fn maybe<T>(
+    reader: &mut Reader<'_>,
+    fields: Fields<'_>,
+    key: &str,
+    read: fn(&Value) -> Result<T, Refusal>,
+) -> Option<Option<T>> {
+    let is_there = fields.object.get(key).is_some_and(|value| !value.is_null());
+    let read = reader.optional(fields, key, read);
+    if is_there && read.is_none() { None } else { Some(read) }
+}
+
+fn method(value: &Value) -> Result<Method, Refusal> {
+    let word = value.as_str().map_err(refusal)?;
+    word.to_ascii_uppercase().parse().map_err(|error| wrong(value, &error))
+}
+
+fn matcher(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<PathMatch> {
+    let found: Vec<&str> = ["path", "path-beg", "path-regex"]
+        .into_iter()
+        .filter(|key| fields.object.get(key).is_some_and(|value| !value.is_null()))
+        .collect();
+    match found.as_slice() {
+        [] => {
+            let missing = "a request must have path, path-beg or path-regex";
+            reader.report(Diagnostic::error(fields.span, missing).help("add path-beg = \"/\""));
+            None
+        }
+        ["path"] => reader.optional(fields, "path", text::<UriPath>).map(PathMatch::Exact),
+        ["path-beg"] => reader.optional(fields, "path-beg", text::<UriPath>).map(PathMatch::Prefix),
+        ["path-regex"] => {
+            reader.optional(fields, "path-regex", text::<PathRegex>).map(PathMatch::Regex)
+        }
+        several => {
+            let message = format!("a request can have only one of {}", several.join(" and "));
+            reader.error(fields.span, message);
+            None
+        }
+    }
 }

@@ -1,41 +1,23 @@
-//! `bundle.conf`: from text to a [`conduct_model::Descriptor`], with everything that is wrong with
-//! it told at once.
+//! Reads `bundle.conf` into a [`conduct_model::Descriptor`] and reports all mistakes at once.
 //!
-//! A bundle's text and that of the configuration laid over it are read as one ([`Conf`]), brought
-//! to one spelling of every key, and then read into types key by key. Whoever finds something
-//! wrong reports it with its place and goes on, so that one look shows all there is to mend.
+//! The texts of a bundle and of its configuration are merged ([`Conf`]), old spellings of keys are
+//! replaced, and then the values are read key by key. A wrong value is reported with its place, and
+//! reading goes on.
 
-mod acls;
-mod components;
+mod descriptor;
 mod docker;
 mod document;
 mod endpoints;
-mod keys;
-mod reader;
-mod top;
 mod values;
 
-pub use docker::Privilege;
+pub use docker::{DOCKER_ARGS, docker_host_options};
 pub use document::{CONF_SOURCE, CONFIGURATION_SOURCE, Conf};
-pub use reader::{ConfKind, Reading, Rules};
+pub use values::{ConfKind, Reading, Rules, SECRET_KEYS};
 
-/// Reads the text of a bundle's `bundle.conf`, with that of a configuration laid over it if there
-/// is one.
+/// Reads a `bundle.conf`, with the text of a configuration laid over it.
 pub fn read(conf: &str, overlay: Option<&str>) -> Reading {
     match Conf::parse(conf, overlay) {
         Ok(conf) => conf.read(&Rules::default()),
-        Err(error) => Reading::refused(error.into()),
-    }
-}
-
-/// Reads the text of a configuration by itself: whatever it says has to be right, but it need not
-/// say everything.
-pub fn read_configuration(conf: &str) -> Reading {
-    match Conf::parse_named(CONFIGURATION_SOURCE, conf, None) {
-        Ok(conf) => conf.read(&Rules {
-            kind: ConfKind::Configuration,
-            ..Rules::default()
-        }),
         Err(error) => Reading::refused(error.into()),
     }
 }

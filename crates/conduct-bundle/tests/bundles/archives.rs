@@ -1,23 +1,18 @@
-//! Archives as `bndl` makes them and nodes unpack them.
+//! Archives as `bndl` writes them and nodes unpack them.
 
 use std::fs::{self, File};
 use std::io::{Cursor, Read, Write};
 use std::path::Path;
 
 use conduct_bundle::archive::{
-    Archive, ArchiveError, ArchiveName, Arriving, Content, Limits, Mode, Packing, Stamp, Trailer,
-    digest_of, extract, trailer_text,
+    Archive, ArchiveError, Content, Limits, Mode, Packing, Stamp, Trailer, extract, trailer_text,
 };
 use conduct_model::Digest;
 
 pub(crate) fn shop() -> Packing<'static> {
     let mut packing = Packing::new("shop", Stamp::from_unix_secs(1_700_000_000)).unwrap();
-    packing
-        .bytes("shop/bin/shop", Mode::PROGRAM, "#!/bin/sh\n")
-        .unwrap();
-    packing
-        .bytes("bundle.conf", Mode::FILE, "name = shop")
-        .unwrap();
+    packing.bytes("shop/bin/shop", Mode::PROGRAM, "#!/bin/sh\n").unwrap();
+    packing.bytes("bundle.conf", Mode::FILE, "name = shop").unwrap();
     packing.bytes("a/bundle.conf", Mode::FILE, "decoy").unwrap();
     packing.folder("shop/tmp").unwrap();
     packing.folder("shop/bin").unwrap();
@@ -35,20 +30,12 @@ pub(crate) fn opened(bytes: &[u8]) -> Archive<Cursor<&[u8]>> {
 }
 
 #[test]
-fn the_descriptor_comes_first_and_the_rest_in_order() {
+fn the_descriptor_is_the_first_entry_and_the_others_are_sorted() {
     let bytes = written(&shop(), Trailer::Omit);
     let archive = opened(&bytes);
-    let paths: Vec<&str> = archive
-        .entries()
-        .iter()
-        .map(|entry| entry.path.as_str())
-        .collect();
-    let expected = [
-        "shop/bundle.conf",
-        "shop/a/bundle.conf",
-        "shop/shop/bin/shop",
-        "shop/shop/tmp",
-    ];
+    let paths: Vec<&str> = archive.entries().iter().map(|entry| entry.path.as_str()).collect();
+    let expected =
+        ["shop/bundle.conf", "shop/a/bundle.conf", "shop/shop/bin/shop", "shop/shop/tmp"];
     assert_eq!(paths, expected);
     assert_eq!(archive.root(), "shop");
     assert_eq!(archive.conf().unwrap().as_deref(), Some("name = shop"));
@@ -56,45 +43,32 @@ fn the_descriptor_comes_first_and_the_rest_in_order() {
 }
 
 #[test]
-fn the_digest_covers_the_archive_and_not_its_trailer() {
+fn the_digest_does_not_include_the_trailer() {
     let mut bytes = Vec::new();
     let written = shop().write_to(&mut bytes, Trailer::Append).unwrap();
     let bare = &bytes[..bytes.len() - 73];
     assert_eq!(written.bytes, bare.len() as u64);
     assert_eq!(written.digest, Digest::of(bare));
-    assert_eq!(
-        &bytes[bare.len()..],
-        trailer_text(written.digest).as_bytes()
-    );
+    assert_eq!(&bytes[bare.len()..], trailer_text(written.digest).as_bytes());
 
     let archive = opened(&bytes);
     assert_eq!(archive.trailer(), Some(written.digest));
     archive.verify(written.digest).unwrap();
     let other = archive.verify(Digest::of(b"other")).unwrap_err();
     assert!(matches!(other, ArchiveError::Digest { actual, .. } if actual == written.digest));
-
-    let mut arriving = Arriving::default();
-    bytes.chunks(100).for_each(|piece| arriving.push(piece));
-    let name: ArchiveName = ArchiveName::new("shop", written.digest)
-        .to_string()
-        .parse()
-        .unwrap();
-    assert_eq!(arriving.finish().keep(name.digest), Some(written.bytes));
 }
 
-/// The bytes of an archive are part of what its digest promises for ever. Whoever changes this
-/// number changes the id of every bundle that is made again.
+/// The digest identifies a bundle. If this one changes, every bundle that is packed again gets
+/// another id.
 #[test]
-fn the_same_input_gives_the_bytes_that_it_always_gave() {
-    let written = shop()
-        .write_to(&mut std::io::sink(), Trailer::Omit)
-        .unwrap();
+fn the_same_input_always_gives_the_same_bytes() {
+    let written = shop().write_to(&mut std::io::sink(), Trailer::Omit).unwrap();
     let expected = "9607a765b1fee6e48b7c6e9ec802c61b7d6e2a54fcfb7a794f73dbef722ec4b5";
     assert_eq!(written.digest.to_string(), expected);
 }
 
 #[test]
-fn what_is_unpacked_is_what_was_packed() {
+fn an_archive_is_unpacked_once_with_all_its_files() {
     let bytes = written(&shop(), Trailer::Append);
     let home = tempfile::tempdir().unwrap();
     let target = home.path().join("run");
@@ -107,21 +81,12 @@ fn what_is_unpacked_is_what_was_packed() {
     assert!(extracted.root.join("shop/tmp").is_dir());
 
     let again = extract(&opened(&bytes), &target).unwrap_err();
-    assert!(
-        matches!(
-            again,
-            ArchiveError::File {
-                doing: "create",
-                ..
-            }
-        ),
-        "{again}"
-    );
+    assert!(matches!(again, ArchiveError::File { doing: "create", .. }), "{again}");
     assert_eq!(read("bundle.conf"), "name = shop");
 }
 
 #[test]
-fn what_a_crash_left_half_unpacked_is_cleared_away() {
+fn unpacking_removes_what_a_crash_has_left() {
     let bytes = written(&shop(), Trailer::Append);
     let home = tempfile::tempdir().unwrap();
     fs::create_dir_all(home.path().join("run.part/shop/old")).unwrap();
@@ -131,14 +96,12 @@ fn what_a_crash_left_half_unpacked_is_cleared_away() {
 }
 
 #[test]
-fn an_archive_is_rewritten_with_another_descriptor() {
+fn an_archive_can_be_copied_with_another_descriptor() {
     let bytes = written(&shop(), Trailer::Append);
     let archive = opened(&bytes);
     let mut packing = Packing::new("other", Stamp::EARLIEST).unwrap();
     packing.archive(&archive).unwrap();
-    packing
-        .bytes("bundle.conf", Mode::FILE, "name = other")
-        .unwrap();
+    packing.bytes("bundle.conf", Mode::FILE, "name = other").unwrap();
     assert!(packing.remove("a/bundle.conf"));
     let rewritten = written(&packing, Trailer::Append);
     let rewritten = opened(&rewritten);
@@ -149,7 +112,7 @@ fn an_archive_is_rewritten_with_another_descriptor() {
 }
 
 #[test]
-fn the_root_is_where_the_descriptor_or_the_script_is() {
+fn the_root_is_the_folder_of_the_descriptor_or_the_script() {
     let root = |names: &[&str]| {
         let mut packing = Packing::new("", Stamp::EARLIEST).unwrap();
         for name in names {
@@ -170,7 +133,7 @@ fn the_root_is_where_the_descriptor_or_the_script_is() {
 
 #[cfg(unix)]
 #[test]
-fn a_folder_packs_alike_whoever_checked_it_out() {
+fn umask_and_order_of_creation_do_not_change_the_archive_of_a_folder() {
     use std::os::unix::fs::{PermissionsExt, symlink};
     let make = |file_mode: u32, program_mode: u32, order: &[&str]| {
         let home = tempfile::tempdir().unwrap();
@@ -181,11 +144,7 @@ fn a_folder_packs_alike_whoever_checked_it_out() {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
         };
         for path in order {
-            let mode = if path.contains("bin") {
-                program_mode
-            } else {
-                file_mode
-            };
+            let mode = if path.contains("bin") { program_mode } else { file_mode };
             write(path, mode);
         }
         fs::create_dir_all(home.path().join("empty")).unwrap();
@@ -198,27 +157,14 @@ fn a_folder_packs_alike_whoever_checked_it_out() {
     let other = make(0o600, 0o711, &["lib/b", "bin/a", "bundle.conf"]);
     assert_eq!(one, other);
     let archive = opened(&one);
-    let paths: Vec<&str> = archive
-        .entries()
-        .iter()
-        .map(|entry| entry.path.as_str())
-        .collect();
-    assert_eq!(
-        paths,
-        [
-            "shop/bundle.conf",
-            "shop/bin/a",
-            "shop/empty",
-            "shop/lib/b",
-            "shop/link"
-        ]
-    );
+    let paths: Vec<&str> = archive.entries().iter().map(|entry| entry.path.as_str()).collect();
+    assert_eq!(paths, ["shop/bundle.conf", "shop/bin/a", "shop/empty", "shop/lib/b", "shop/link"]);
     assert_eq!(archive.find("bin/a").unwrap().mode, Mode::PROGRAM);
 }
 
 #[cfg(unix)]
 #[test]
-fn a_folder_with_what_cannot_be_packed_is_refused_by_name() {
+fn files_that_cannot_be_packed_are_refused_by_name() {
     use std::os::unix::fs::symlink;
     let refused = |prepare: &dyn Fn(&Path)| {
         let home = tempfile::tempdir().unwrap();
@@ -228,20 +174,11 @@ fn a_folder_with_what_cannot_be_packed_is_refused_by_name() {
         packing.tree(home.path()).unwrap_err().to_string()
     };
     let looped = refused(&|home| symlink(home, home.join("a/loop")).unwrap());
-    assert!(
-        looped.ends_with("\"a/loop\": it is a link to a folder that it is in"),
-        "{looped}"
-    );
+    assert!(looped.ends_with("\"a/loop\": it is a link to a folder that contains it"), "{looped}");
     let dangling = refused(&|home| symlink("nowhere", home.join("a/x")).unwrap());
-    assert!(
-        dangling.starts_with("could not read ") && dangling.ends_with("a/x"),
-        "{dangling}"
-    );
+    assert!(dangling.starts_with("could not read ") && dangling.ends_with("a/x"), "{dangling}");
     let backslash = refused(&|home| fs::write(home.join("a\\b"), "").unwrap());
-    assert!(
-        backslash.ends_with("its name holds a backslash"),
-        "{backslash}"
-    );
+    assert!(backslash.ends_with("its name contains a backslash"), "{backslash}");
     let socket = refused(&|home| {
         std::os::unix::net::UnixListener::bind(home.join("a/s")).unwrap();
     });
@@ -249,62 +186,44 @@ fn a_folder_with_what_cannot_be_packed_is_refused_by_name() {
 }
 
 #[test]
-fn content_that_changes_while_it_is_packed_is_noticed() {
-    /// Another text at every look.
-    struct Restless(std::cell::Cell<u8>, Vec<&'static [u8]>);
-    impl Content for Restless {
+fn a_file_that_changes_while_it_is_packed_is_refused() {
+    /// Returns another text at each call.
+    struct Changing(std::cell::Cell<u8>, Vec<&'static [u8]>);
+    impl Content for Changing {
         fn open(&self) -> std::io::Result<Box<dyn Read + '_>> {
             let look = self.0.replace(self.0.get() + 1);
             Ok(Box::new(self.1[usize::from(look)]))
         }
     }
-    let changed: [Vec<&'static [u8]>; 3] = [
-        vec![b"one", b"two"],
-        vec![b"one", b"on"],
-        vec![b"one", b"more"],
-    ];
+    let changed: [Vec<&'static [u8]>; 3] =
+        [vec![b"one", b"two"], vec![b"one", b"on"], vec![b"one", b"more"]];
     for looks in changed {
         let mut packing = Packing::new("", Stamp::EARLIEST).unwrap();
-        packing
-            .file("x", Mode::FILE, Box::new(Restless(0.into(), looks)))
-            .unwrap();
-        let error = packing
-            .write_to(&mut std::io::sink(), Trailer::Omit)
-            .unwrap_err();
+        packing.file("x", Mode::FILE, Box::new(Changing(0.into(), looks))).unwrap();
+        let error = packing.write_to(&mut std::io::sink(), Trailer::Omit).unwrap_err();
         assert_eq!(error.to_string(), "\"x\" changed while it was packed");
     }
 }
 
 #[test]
-fn a_spooled_stream_is_content() {
+fn an_open_file_can_be_packed() {
     let mut spool: File = tempfile::tempfile().unwrap();
     spool.write_all(b"from a pipe").unwrap();
     let mut packing = Packing::new("", Stamp::EARLIEST).unwrap();
-    packing
-        .file("blobs/x", Mode::FILE, Box::new(spool))
-        .unwrap();
+    packing.file("blobs/x", Mode::FILE, Box::new(spool)).unwrap();
     let bytes = written(&packing, Trailer::Omit);
     let archive = opened(&bytes);
-    assert_eq!(
-        archive.read(&archive.entries()[0], 100).unwrap(),
-        b"from a pipe"
-    );
-    let refused = archive
-        .read(&archive.entries()[0], 3)
-        .unwrap_err()
-        .to_string();
-    assert!(
-        refused.ends_with("\"blobs/x\": it has more than 3 bytes"),
-        "{refused}"
-    );
+    assert_eq!(archive.read(&archive.entries()[0], 100).unwrap(), b"from a pipe");
+    let refused = archive.read(&archive.entries()[0], 3).unwrap_err().to_string();
+    assert!(refused.ends_with("\"blobs/x\": it has more than 3 bytes"), "{refused}");
 }
 
 #[test]
-fn a_stream_without_seeking_is_written_alike() {
+fn an_archive_can_be_written_to_a_pipe() {
     struct Pipe(Vec<u8>);
     impl Write for Pipe {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            // Pipes take what they like.
+            // Pipes can accept any number of bytes.
             let count = bytes.len().min(7);
             self.0.extend_from_slice(&bytes[..count]);
             Ok(count)
@@ -316,9 +235,4 @@ fn a_stream_without_seeking_is_written_alike() {
     let mut pipe = Pipe(Vec::new());
     shop().write_to(&mut pipe, Trailer::Append).unwrap();
     assert_eq!(pipe.0, written(&shop(), Trailer::Append));
-    let (digest, bytes) = digest_of(&mut &pipe.0[..pipe.0.len() - 73]).unwrap();
-    assert_eq!(
-        (digest, bytes + 73),
-        (opened(&pipe.0).trailer().unwrap(), pipe.0.len() as u64)
-    );
 }

@@ -1,28 +1,21 @@
-//! What is said about a wrong `bundle.conf`.
+//! Messages about mistakes in a `bundle.conf`.
 
 use std::time::Duration;
 
 use conduct_bundle::conf::read;
 
-use crate::conf::LEAST;
-use crate::effort::effort;
+use crate::conf::MINIMAL;
+use crate::processor_time;
 
-/// All problems of the least conf with `more` behind it, a line each, without their places.
+/// Messages, without places, about the minimal conf followed by `more`.
 fn problems(more: &str) -> Vec<String> {
-    let reading = read(&format!("{LEAST}\n{more}"), None);
-    assert_eq!(
-        reading.descriptor.is_none(),
-        reading.errors().next().is_some()
-    );
-    reading
-        .diagnostics
-        .iter()
-        .map(|it| it.message().to_owned())
-        .collect()
+    let reading = read(&format!("{MINIMAL}\n{more}"), None);
+    assert_eq!(reading.descriptor.is_none(), reading.errors().next().is_some());
+    reading.diagnostics.iter().map(|it| it.message().to_owned()).collect()
 }
 
 #[test]
-fn all_problems_are_told_at_once_in_the_order_of_the_text() {
+fn all_mistakes_are_reported_at_once_in_the_order_of_the_text() {
     let conf = r#"
 name = "my shop"
 nr-of-cpu = 0.1
@@ -38,13 +31,9 @@ components {
 }
 "#;
     let reading = read(conf, None);
-    let told: Vec<String> = reading
-        .diagnostics
-        .iter()
-        .map(ToString::to_string)
-        .collect();
+    let messages: Vec<String> = reading.diagnostics.iter().map(ToString::to_string).collect();
     assert_eq!(
-        told,
+        messages,
         [
             "bundle.conf:2:1: version is missing",
             "bundle.conf:2:1: compatibility-version is missing",
@@ -73,35 +62,18 @@ components {
 }
 
 #[test]
-fn every_mistake_has_its_words() {
+fn each_mistake_has_its_own_message() {
     let component = |fields: &str| format!("components.shop {{ {fields} }}");
     let endpoint = |fields: &str| {
-        component(&format!(
-            "endpoints.web {{ bind-protocol = http, bind-port = 0, {fields} }}"
-        ))
+        component(&format!("endpoints.web {{ bind-protocol = http, bind-port = 0, {fields} }}"))
     };
     let http = |fields: &str| endpoint(&format!("acls = [{{ http.requests = [{{ {fields} }}] }}]"));
     let cases = [
-        (
-            "nr-of-cpus = -1",
-            "nr-of-cpus must be a number from 0 to 1000, found the number -1",
-        ),
-        (
-            "nr-of-cpus = two",
-            "nr-of-cpus must be a number, found the string \"two\"",
-        ),
-        (
-            "memory = 2000 PiB",
-            "memory must be at most 1 PiB, found the string \"2000 PiB\"",
-        ),
-        (
-            "exclusive = maybe",
-            "exclusive must be true or false, found the string \"maybe\"",
-        ),
-        (
-            "on-quarantine = keeep",
-            "on-quarantine must be one of stop, keep, not \"keeep\"",
-        ),
+        ("nr-of-cpus = -1", "nr-of-cpus must be a number from 0 to 1000, found the number -1"),
+        ("nr-of-cpus = two", "nr-of-cpus must be a number, found the string \"two\""),
+        ("memory = 2000 PiB", "memory must be at most 1 PiB, found the string \"2000 PiB\""),
+        ("exclusive = maybe", "exclusive must be true or false, found the string \"maybe\""),
+        ("on-quarantine = keeep", "on-quarantine must be one of stop, keep, not \"keeep\""),
         (
             "exclusive = true, on-quarantine = keep",
             "on-quarantine = keep cannot go with exclusive = true: a cut-off instance would run \
@@ -119,41 +91,28 @@ fn every_mistake_has_its_words() {
             "max-per-node = 0",
             "max-per-node must be a whole number from 1 to 1000, found the number 0",
         ),
-        (
-            "secrets = [\"A=b\"]",
-            "the name of a variable cannot hold '='",
-        ),
-        (
-            "roles = [\"a b\"]",
-            "a role is 1 to 64 letters, digits, dashes, dots or underscores, this is \"a b\"",
-        ),
+        ("secrets.a.file = \"../b\"", "a secret's name cannot hold '/'"),
+        ("secrets { a.env = X, b.env = X }", "a and b have the same file or variable"),
+        ("secrets.a.env = \"A=b\"", "the name of a variable cannot hold '='"),
+        ("roles = [\"a b\"]", "a role cannot hold ' '"),
         ("name = \"\"", "a bundle's name cannot be empty"),
         ("system = \"a\\nb\"", "a name cannot hold '\\n'"),
         ("components = null", "components is missing"),
         (
             "components = null, components {}",
-            "components is empty: a bundle has at least one",
+            "components is empty, but a bundle needs at least one",
         ),
-        (
-            "components = [x]",
-            "components must be an object, found a list",
-        ),
+        ("components = [x]", "components must be an object, found a list"),
         (
             &component("start-command = []"),
-            "start-command is empty, and there is no image that says what to run",
+            "start-command is empty, but only images have a default command",
         ),
         (
             &component("start-command = [\"a\\nb\"]"),
             "a word of a command cannot hold the control character '\\n'",
         ),
-        (
-            &component("start-command = [\"$(a\"]"),
-            "the command that begins with $( has no end",
-        ),
-        (
-            &component("start-command = [check, --fast, x]"),
-            "check has no option --fast",
-        ),
+        (&component("start-command = [\"$(a\"]"), "the command that begins with $( has no end"),
+        (&component("start-command = [check, --fast, x]"), "check has no option --fast"),
         (
             &component("start-command = [check, \"ftp://x\"]"),
             "\"ftp://x\" is no address to check: it begins with none of $NAME, http:// and tcp://",
@@ -162,26 +121,17 @@ fn every_mistake_has_its_words() {
             &component("start-command = [check, \"$WEB_HOST\"]"),
             "no endpoint of this bundle sets WEB_HOST",
         ),
-        (
-            &component("liveness {}"),
-            "liveness belongs to a component that runs check",
-        ),
-        (
-            &component("volumes {}, file-system-type = docker"),
-            "volumes is empty",
-        ),
+        (&component("liveness {}"), "liveness needs a start-command that runs check"),
+        (&component("volumes {}, file-system-type = docker"), "volumes is empty"),
         (
             &component("volumes.data = /x"),
-            "volumes mean nothing to a component that is no container",
+            "volumes have no effect, because this component is not a container",
         ),
         (
             &component("volumes.data = \"/x:ro\", file-system-type = docker"),
             "a mount point cannot hold ':'",
         ),
-        (
-            &component("description = \"a\\u001b[2J\""),
-            "description cannot hold '\\u{1b}'",
-        ),
+        (&component("description = \"a\\u001b[2J\""), "description cannot hold '\\u{1b}'"),
         (
             &component(
                 "endpoints { a-b { bind-protocol = tcp, bind-port = 1 }, a_b { bind-protocol = tcp, bind-port = 1 } }",
@@ -196,56 +146,29 @@ fn every_mistake_has_its_words() {
             &component("endpoints.\"we b\" { bind-protocol = tcp, bind-port = 1 }"),
             "an endpoint's name cannot hold ' '",
         ),
-        (
-            &endpoint("service-name = \"a/b\""),
-            "a service name cannot hold '/'",
-        ),
-        (
-            &endpoint("service-name = \"\""),
-            "a service name cannot be empty",
-        ),
-        (
-            &endpoint("services = [\"http://:80/x\"]"),
-            "services is not read any more",
-        ),
+        (&endpoint("service-name = \"a/b\""), "a service name cannot hold '/'"),
+        (&endpoint("service-name = \"\""), "a service name cannot be empty"),
+        (&endpoint("services = [\"http://:80/x\"]"), "services is not supported any more"),
         (
             &endpoint("services = [\"http://:80/x\"], acls = []"),
-            "services and acls exclude each other",
+            "services and acls cannot be combined",
         ),
-        (
-            &endpoint("acls = [{}]"),
-            "an item of acls has http, tcp or udp",
-        ),
+        (&endpoint("acls = [{}]"), "an item of acls must have http, tcp or udp"),
         (&endpoint("acls = [{ http {} }]"), "http has no requests"),
         (
             &endpoint("acls = [{ tcp.requests = [0] }]"),
             "a port must be a whole number from 1 to 65535, found the number 0",
         ),
-        (
-            &http(""),
-            "a request has one of path, path-beg and path-regex",
-        ),
+        (&http(""), "a request must have path, path-beg or path-regex"),
         (
             &http("path = \"/a\", path-beg = \"/b\""),
-            "a request has only one of path and path-beg",
+            "a request can have only one of path and path-beg",
         ),
         (&http("path = a"), "a path begins with /"),
-        (
-            &http("path-beg = \"/a b\""),
-            "a path cannot hold ' '; write it as %XX",
-        ),
-        (
-            &http("path-beg = \"/a\\nb\""),
-            "a path cannot hold '\\n'; write it as %XX",
-        ),
-        (
-            &http("path = \"/{\""),
-            "a path cannot hold '{'; write it as %XX",
-        ),
-        (
-            &http("path-regex = \"(\""),
-            "it is no regular expression: unclosed group",
-        ),
+        (&http("path-beg = \"/a b\""), "a path cannot hold ' '; write it as %XX"),
+        (&http("path-beg = \"/a\\nb\""), "a path cannot hold '\\n'; write it as %XX"),
+        (&http("path = \"/{\""), "a path cannot hold '{'; write it as %XX"),
+        (&http("path-regex = \"(\""), "it is no regular expression: unclosed group"),
         (
             &http("path-regex = \"{ src 0.0.0.0 }\""),
             "an expression cannot hold ' '; a path has it as %XX, if at all",
@@ -269,29 +192,21 @@ fn every_mistake_has_its_words() {
 }
 
 #[test]
-fn the_place_of_a_mistake_in_an_overlay_is_in_the_overlay() {
-    let reading = read(LEAST, Some("\nmemory = much"));
-    let told = reading.diagnostics[0].to_string();
-    assert!(
-        told.starts_with("configuration/bundle.conf:2:10: memory must be"),
-        "{told}"
-    );
+fn a_mistake_in_a_configuration_is_reported_with_its_place_there() {
+    let reading = read(MINIMAL, Some("\nmemory = much"));
+    let messages = reading.diagnostics[0].to_string();
+    assert!(messages.starts_with("configuration/bundle.conf:2:10: memory must be"), "{messages}");
 }
 
 #[test]
-fn a_text_that_is_no_hocon_is_refused_with_the_place() {
+fn text_that_is_not_hocon_is_refused_with_a_place() {
     let reading = read("name = [1, 2", None);
     assert!(reading.descriptor.is_none());
-    assert!(
-        reading.diagnostics[0]
-            .to_string()
-            .starts_with("bundle.conf:1:"),
-        "{reading:?}"
-    );
+    assert!(reading.diagnostics[0].to_string().starts_with("bundle.conf:1:"), "{reading:?}");
 }
 
 #[test]
-fn hostile_texts_are_refused_within_a_tenth_of_a_second() {
+fn hostile_texts_are_refused_quickly() {
     let cycle = "a = ${b}, b = ${a}".to_owned();
     let deep = format!("a = {}", "[".repeat(10_000));
     let large = format!("a = \"{}\"", "x".repeat(10 << 20));
@@ -302,16 +217,12 @@ fn hostile_texts_are_refused_within_a_tenth_of_a_second() {
     let environment = "name = ${HOME}".to_owned();
     let unknown: String = (0..6000).map(|n| format!("nam{n}=1\n")).collect();
     for text in [cycle, deep, large, laughs, include, environment, unknown] {
-        let (reading, took) = effort(|| read(&text, None));
+        let (reading, took) = processor_time(|| read(&text, None));
         assert!(reading.descriptor.is_none());
         assert!(reading.errors().next().is_some());
         assert!(reading.diagnostics.len() <= 201);
         // Builds without optimisation get more time.
         let allowed = if cfg!(debug_assertions) { 500 } else { 100 };
-        assert!(
-            took < Duration::from_millis(allowed),
-            "{took:?}: {}",
-            &text[..40.min(text.len())]
-        );
+        assert!(took < Duration::from_millis(allowed), "{took:?}: {}", &text[..40.min(text.len())]);
     }
 }

@@ -1,4 +1,4 @@
-//! Laws over random trees, random texts and random damage.
+//! Properties for random folders, texts and damage.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,30 +8,26 @@ use conduct_bundle::archive::{Archive, Limits, Mode, Packing, Stamp, Trailer, ex
 use conduct_bundle::fuzz;
 use proptest::prelude::*;
 
-use crate::conf::LEAST;
+use crate::conf::MINIMAL;
 use crate::raw_zip::{Raw, zip};
 
 type Tree = BTreeMap<String, (u32, Vec<u8>)>;
 
-/// Files in folders, without names that could not live side by side.
+/// Files in folders, without names that cannot exist together.
 fn trees() -> impl Strategy<Value = Tree> {
     let path = prop::collection::vec("[a-c]{1,2}", 1..4).prop_map(|parts| parts.join("/"));
     let content = prop::collection::vec(any::<u8>(), 0..2000);
     prop::collection::btree_map(path, (0u32..0o1000, content), 0..20).prop_map(|tree| {
         let paths: Vec<String> = tree.keys().cloned().collect();
         let is_folder = |path: &str| paths.iter().any(|it| it.starts_with(&format!("{path}/")));
-        tree.into_iter()
-            .filter(|(path, _)| !is_folder(path))
-            .collect()
+        tree.into_iter().filter(|(path, _)| !is_folder(path)).collect()
     })
 }
 
 fn packed<'a>(files: impl IntoIterator<Item = (&'a String, &'a (u32, Vec<u8>))>) -> Vec<u8> {
     let mut packing = Packing::new("top", Stamp::from_unix_secs(1_600_000_001)).unwrap();
     for (path, (mode, content)) in files {
-        packing
-            .bytes(path, Mode::from_unix(*mode), content.clone())
-            .unwrap();
+        packing.bytes(path, Mode::from_unix(*mode), content.clone()).unwrap();
     }
     let mut bytes = Vec::new();
     packing.write_to(&mut bytes, Trailer::Append).unwrap();
@@ -42,7 +38,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn a_tree_comes_out_as_it_went_in(tree in trees()) {
+    fn unpacked_files_equal_the_packed_ones(tree in trees()) {
         let bytes = packed(&tree);
         let archive = Archive::open(Cursor::new(&bytes), Limits::default()).unwrap();
         let home = tempfile::tempdir().unwrap();
@@ -62,7 +58,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_in_which_files_are_added_does_not_matter(
+    fn the_order_of_added_files_does_not_change_the_archive(
         tree in trees(),
         keys in prop::collection::vec(any::<u64>(), 20),
     ) {
@@ -73,13 +69,13 @@ proptest! {
     }
 
     #[test]
-    fn any_damage_is_noticed_or_harmless(
+    fn a_damaged_archive_is_refused_or_read_safely(
         tree in trees(),
-        wounds in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
+        damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
         cut in prop::option::of(any::<prop::sample::Index>()),
     ) {
         let mut bytes = packed(&tree);
-        for (place, value) in wounds {
+        for (place, value) in damage {
             let place = place.index(bytes.len());
             bytes[place] = value;
         }
@@ -97,12 +93,12 @@ proptest! {
     }
 
     #[test]
-    fn a_compressed_archive_is_read_as_safely(
+    fn a_damaged_compressed_archive_is_refused_or_read_safely(
         content in prop::collection::vec(0u8..4, 0..5000),
-        wounds in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..3),
+        damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..3),
     ) {
         let mut bytes = zip(&[Raw::deflated("a/b", &content), Raw::deflated("c", b"x")]);
-        for (place, value) in wounds {
+        for (place, value) in damage {
             let place = place.index(bytes.len());
             bytes[place] = value;
         }
@@ -110,18 +106,18 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_read_to_an_end(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+    fn random_bytes_never_cause_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         fuzz::archive(&bytes);
         fuzz::conf(&bytes);
     }
 
     #[test]
-    fn any_change_to_a_conf_is_read_to_an_end(
+    fn a_changed_conf_never_causes_a_panic(
         at in any::<prop::sample::Index>(),
         removed in 0usize..30,
         inserted in "[ä日 -~\\n\\x00\\x1b$\\{\\}\\[\\]=,\"]{0,20}",
     ) {
-        let text = format!("{LEAST}\0{LEAST}");
+        let text = format!("{MINIMAL}\0{MINIMAL}");
         let at = at.index(text.len());
         let end = (at + removed).min(text.len());
         fuzz::conf(format!("{}{inserted}{}", &text[..at], &text[end..]).as_bytes());

@@ -1,23 +1,22 @@
-//! Zip files byte by byte, with every field open to lies.
+//! Writes zip files in which every field can be wrong.
 
 use flate2::Crc;
 
-/// An entry, and what is said about it in the two places.
+/// An entry, as described in the directory and in its local header.
 #[derive(Clone)]
 pub(crate) struct Raw {
     pub(crate) name: Vec<u8>,
-    /// What stands in the archive.
+    /// As stored in the archive.
     pub(crate) content: Vec<u8>,
     pub(crate) flags: u16,
     pub(crate) method: u16,
     pub(crate) crc: u32,
     pub(crate) packed: u32,
     pub(crate) bytes: u32,
-    /// The upper half of the attributes.
     pub(crate) unix_mode: u32,
-    /// The local header, where it differs.
+    /// The local header, if it differs.
     pub(crate) local: Option<Box<Raw>>,
-    /// Where the directory says that it begins, if not where it does.
+    /// The position in the directory, if it is wrong.
     pub(crate) offset: Option<u32>,
 }
 
@@ -47,21 +46,16 @@ impl Raw {
         encoder.write_all(content).unwrap();
         let packed = encoder.finish().unwrap();
         let plain = Raw::stored(name, content);
-        Raw {
-            method: 8,
-            packed: packed.len() as u32,
-            content: packed,
-            ..plain
-        }
+        Raw { method: 8, packed: packed.len() as u32, content: packed, ..plain }
     }
 
-    /// Changes what the directory and the local header say alike.
+    /// Changes the directory and the local header.
     pub(crate) fn with(mut self, change: impl FnOnce(&mut Raw)) -> Raw {
         change(&mut self);
         self
     }
 
-    /// Changes what the local header says.
+    /// Changes only the local header.
     pub(crate) fn local(mut self, change: impl FnOnce(&mut Raw)) -> Raw {
         let mut local = self.clone();
         change(&mut local);
@@ -81,10 +75,10 @@ impl Raw {
     }
 
     fn local_bytes(&self) -> Vec<u8> {
-        let said = self.local.as_deref().unwrap_or(self);
+        let header = self.local.as_deref().unwrap_or(self);
         let mut out = b"PK\x03\x04".to_vec();
-        said.common(&mut out);
-        out.extend(&said.name);
+        header.common(&mut out);
+        out.extend(&header.name);
         out.extend(&self.content);
         out
     }
@@ -100,7 +94,6 @@ impl Raw {
     }
 }
 
-/// The archive of these entries.
 pub(crate) fn zip(entries: &[Raw]) -> Vec<u8> {
     let mut out = Vec::new();
     let mut directory = Vec::new();
@@ -110,16 +103,10 @@ pub(crate) fn zip(entries: &[Raw]) -> Vec<u8> {
     }
     let offset = out.len() as u32;
     out.extend(&directory);
-    out.extend(end(
-        entries.len() as u16,
-        directory.len() as u32,
-        offset,
-        b"",
-    ));
+    out.extend(end(entries.len() as u16, directory.len() as u32, offset, b""));
     out
 }
 
-/// An end record.
 pub(crate) fn end(entries: u16, bytes: u32, offset: u32, comment: &[u8]) -> Vec<u8> {
     let mut out = b"PK\x05\x06\0\0\0\0".to_vec();
     out.extend(entries.to_le_bytes());

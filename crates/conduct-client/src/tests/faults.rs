@@ -7,7 +7,7 @@ use crate::{Client, ClientError};
 fn bundles(answer: &str) -> Result<usize, ClientError> {
     let fake = Fake::new(&format!("> GET /v2/bundles\n{answer}"));
     let bundles = run(client(&fake).bundles());
-    bundles.map(|bundles| bundles.value.len())
+    bundles.map(|bundles| bundles.len())
 }
 
 #[test]
@@ -17,32 +17,20 @@ fn each_way_to_fail_is_told_apart() {
             "< 200 application/json\n{\"not\": \"a list\"}",
             "cannot be understood as a list of bundles",
         ),
-        (
-            "< 200 application/json\n[{]",
-            "cannot be understood as a list of bundles",
-        ),
-        (
-            "< 200 application/json\n",
-            "cannot be understood as a list of bundles",
-        ),
+        ("< 200 application/json\n[{]", "cannot be understood as a list of bundles"),
+        ("< 200 application/json\n", "cannot be understood as a list of bundles"),
         ("< broken\n[", "broke off"),
         ("< silence", "no answer within 0 s"),
         ("< raw\n", "no node answers at"),
         ("< raw\nGARBAGE", "no node answers at"),
         ("< endless", "is larger than 1048576 bytes"),
-        (
-            "< 500 text/plain\nit hurts",
-            "answered 500 Internal Server Error: it hurts",
-        ),
+        ("< 500 text/plain\nit hurts", "answered 500 Internal Server Error: it hurts"),
     ];
-    for (answer, told) in cases {
+    for (answer, message) in cases {
         let error = bundles(answer).expect_err(answer).to_string();
-        assert!(error.contains(told), "{answer}: {error}");
+        assert!(error.contains(message), "{answer}: {error}");
     }
-    assert_eq!(
-        bundles("< 200 application/json\n[{\"bundleId\": \"0a\"}]").ok(),
-        Some(1)
-    );
+    assert_eq!(bundles("< 200 application/json\n[{\"bundleId\": \"0a\"}]").ok(), Some(1));
 }
 
 #[test]
@@ -51,11 +39,7 @@ fn a_node_that_is_not_there_is_passed_over() {
     let client = Client::new([nobody(), target(&fake), nobody()], limits());
     run(async {
         client.bundles().await.expect("the second answers");
-        assert_eq!(
-            client.target(),
-            &target(&fake).0,
-            "it is asked first from now on"
-        );
+        assert_eq!(client.target(), &target(&fake), "it is asked first from now on");
         client.bundles().await.expect("again");
     });
     assert_eq!(fake.lines().len(), 2);
@@ -80,18 +64,15 @@ fn a_change_goes_on_to_a_node_that_accepts_it_under_the_same_name() {
     let taking = "> PUT /v2/bundles/a?scale=1\n< 200 application/json\n{\"bundleId\": \"0a\"}";
     let (cut_off, able) = (Fake::new(refusing), Fake::new(taking));
     let client = Client::new([target(&cut_off), target(&able)], limits());
-    let accepted = run(client.scale("a", 1, None)).expect("accepted").value;
+    let accepted = run(client.scale("a", 1, None, false)).expect("accepted");
     assert_eq!(accepted.bundle_id, "0a");
     let name = |fake: &Fake| fake.seen()[0].headers["idempotency-key"].clone();
     assert_eq!(name(&cut_off), name(&able));
     assert_eq!(cut_off.seen()[0].headers["content-length"], "0");
 
     let alone = Client::new([target(&cut_off)], limits());
-    let error = run(alone.scale("a", 1, None)).expect_err("cut off");
-    assert_eq!(
-        (error.status(), error.code()),
-        (Some(503), Some("quarantined"))
-    );
+    let error = run(alone.scale("a", 1, None, false)).expect_err("cut off");
+    assert_eq!((error.status(), error.code()), (Some(503), Some("quarantined")));
 }
 
 #[test]
@@ -105,10 +86,7 @@ fn what_a_person_types_stays_one_segment_of_the_path() {
         }
         for reference in ["", ".", ".."] {
             let error = client.why(reference).await.expect_err("it names nothing");
-            assert!(
-                matches!(error, ClientError::Url { .. }),
-                "{reference:?}: {error}"
-            );
+            assert!(matches!(error, ClientError::Url { .. }), "{reference:?}: {error}");
         }
     });
     let expected = [

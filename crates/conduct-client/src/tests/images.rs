@@ -4,8 +4,8 @@ use conduct_model::Digest;
 
 use super::run;
 use crate::fake::Fake;
-use crate::registry::{ImageCache, ImageName, Pull, Pulled, Wanted};
-use crate::{Credentials, Passed};
+use crate::registry::{ImageCache, ImageName, Platform, Pull, Pulled};
+use crate::{ByteCounter, ClientError, Credentials};
 
 const CONFIG: &str = "{\"architecture\":\"amd64\",\"os\":\"linux\"}";
 const LAYER: &str = "a layer";
@@ -18,10 +18,7 @@ struct Image {
 fn image() -> Image {
     let pointer = |kind: &str, text: &str| {
         let digest = Digest::of(text.as_bytes());
-        format!(
-            "\"mediaType\":\"{kind}\",\"digest\":\"sha256:{digest}\",\"size\":{}",
-            text.len()
-        )
+        format!("\"mediaType\":\"{kind}\",\"digest\":\"sha256:{digest}\",\"size\":{}", text.len())
     };
     let manifest = format!(
         "{{\"schemaVersion\":2,\"config\":{{{}}},\"layers\":[{{{1}}},{{{1}}}]}}",
@@ -55,17 +52,21 @@ fn script(image: &Image, layer: &str) -> String {
     )
 }
 
-fn wanted(architecture: &str) -> Wanted {
-    Wanted {
-        os: "linux".to_owned(),
-        architecture: architecture.to_owned(),
-        variant: None,
-    }
+fn wanted(architecture: &str) -> Platform {
+    Platform { os: "linux".to_owned(), architecture: architecture.to_owned(), variant: None }
 }
 
 fn named(fake: &Fake) -> ImageName {
     let text = format!("{}/team/feed:4.2", fake.address());
     text.parse().expect("a name")
+}
+
+fn offline(
+    name: &ImageName,
+    architecture: &str,
+    cache: &ImageCache,
+) -> Result<Pulled, ClientError> {
+    run(Pull::offline(name, cache).run(&wanted(architecture), &ByteCounter::default()))
 }
 
 #[test]
@@ -84,42 +85,23 @@ fn an_image_is_fetched_once_with_a_token_and_is_there_offline() {
     let fake = Fake::new(&text);
     let folder = tempfile::tempdir().expect("a folder");
     let (name, cache) = (named(&fake), ImageCache::new(folder.path().join("cache")));
-    let credentials = Credentials {
-        username: "me".to_owned(),
-        password: "secret".to_owned(),
-    };
+    let credentials = Credentials { username: "me".to_owned(), password: "secret".to_owned() };
     let pull = Pull::new(&name, &cache, Some(credentials)).expect("ready");
-    let (mut total, passed) = (0, Passed::default());
-    let pulled = run(pull.run(&wanted("amd64"), |bytes| total = bytes, &passed)).expect("fetched");
+    let counter = ByteCounter::default();
+    let pulled = run(pull.run(&wanted("amd64"), &counter)).expect("fetched");
     assert_eq!(pulled.digest, Digest::of(image.manifest.as_bytes()));
-    assert_eq!(passed.bytes(), (CONFIG.len() + LAYER.len()) as u64);
-    assert_eq!(
-        tokens.seen()[0].headers["authorization"],
-        "Basic bWU6c2VjcmV0"
-    );
+    assert_eq!(counter.bytes(), (CONFIG.len() + LAYER.len()) as u64);
+    assert_eq!(tokens.seen()[0].headers["authorization"], "Basic bWU6c2VjcmV0");
     let asked = fake.seen();
-    assert_eq!(
-        asked.len(),
-        5,
-        "a layer that is there twice comes once: {asked:?}"
-    );
-    assert!(
-        asked[1..]
-            .iter()
-            .all(|it| it.headers["authorization"] == "Bearer t0ken")
-    );
+    assert_eq!(asked.len(), 5, "a layer that is there twice comes once: {asked:?}");
+    assert!(asked[1..].iter().all(|it| it.headers["authorization"] == "Bearer t0ken"));
 
     let layout = folder.path().join("layout");
     pulled.lay_out(&cache, &layout).expect("laid out");
-    let blob = layout
-        .join("blobs/sha256")
-        .join(Digest::of(LAYER.as_bytes()).to_string());
+    let blob = layout.join("blobs/sha256").join(Digest::of(LAYER.as_bytes()).to_string());
     assert_eq!(std::fs::read(blob).expect("there"), LAYER.as_bytes());
-    assert_eq!(
-        Pulled::kept(&name, &wanted("amd64"), &cache).expect("kept"),
-        pulled
-    );
-    let other = Pulled::kept(&name, &wanted("arm64"), &cache).expect_err("not fetched");
+    assert_eq!(offline(&name, "amd64", &cache).expect("in the cache"), pulled);
+    let other = offline(&name, "arm64", &cache).expect_err("not fetched");
     assert!(other.to_string().contains("never fetched"), "{other}");
 }
 
@@ -133,21 +115,18 @@ fn a_layer_that_is_something_else_is_refused_and_not_kept() {
     let folder = tempfile::tempdir().expect("a folder");
     let (name, cache) = (named(&fake), ImageCache::new(folder.path()));
     let pull = Pull::new(&name, &cache, None).expect("ready");
-    let error = run(pull.run(&wanted("amd64"), |_| {}, &Passed::default()));
+    let error = run(pull.run(&wanted("amd64"), &ByteCounter::default()));
     let error = error.expect_err("damaged").to_string();
     assert!(error.contains("is not what its name says"), "{error}");
-    assert!(Pulled::kept(&name, &wanted("amd64"), &cache).is_err());
+    assert!(offline(&name, "amd64", &cache).is_err());
     let none = pull_error(&fake, &cache, "riscv64");
-    assert!(
-        none.contains("it is made for linux/arm64, linux/amd64"),
-        "{none}"
-    );
+    assert!(none.contains("it is made for linux/arm64, linux/amd64"), "{none}");
 }
 
 fn pull_error(fake: &Fake, cache: &ImageCache, architecture: &str) -> String {
     let name = named(fake);
     let pull = Pull::new(&name, cache, None).expect("ready");
-    let error = run(pull.run(&wanted(architecture), |_| {}, &Passed::default()));
+    let error = run(pull.run(&wanted(architecture), &ByteCounter::default()));
     error.expect_err("not for this machine").to_string()
 }
 
@@ -155,6 +134,6 @@ fn pull_error(fake: &Fake, cache: &ImageCache, architecture: &str) -> String {
 fn an_image_that_is_not_there_is_told() {
     let fake = Fake::new("");
     let folder = tempfile::tempdir().expect("a folder");
-    let told = pull_error(&fake, &ImageCache::new(folder.path()), "amd64");
-    assert!(told.ends_with("the registry has no such image"), "{told}");
+    let message = pull_error(&fake, &ImageCache::new(folder.path()), "amd64");
+    assert!(message.ends_with("the registry has no such image"), "{message}");
 }

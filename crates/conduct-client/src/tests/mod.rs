@@ -9,7 +9,7 @@ mod waits;
 use std::time::Duration;
 
 use crate::fake::Fake;
-use crate::{Access, Client, Limits, Target};
+use crate::{Client, Limits, Target};
 
 /// Short enough for tests, long enough for a busy machine.
 fn limits() -> Limits {
@@ -23,19 +23,15 @@ fn limits() -> Limits {
     }
 }
 
-fn target(fake: &Fake) -> (Target, Access) {
-    let target = Target::new(&fake.address().to_string()).expect("an address");
-    (target, Access::default())
+fn target(fake: &Fake) -> Target {
+    Target::new(&fake.address().to_string()).expect("an address")
 }
 
 /// A port where nobody listens.
-fn nobody() -> (Target, Access) {
+fn nobody() -> Target {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
-    (
-        Target::new(&address).expect("an address"),
-        Access::default(),
-    )
+    Target::new(&address).expect("an address")
 }
 
 fn client(fake: &Fake) -> Client {
@@ -43,9 +39,7 @@ fn client(fake: &Fake) -> Client {
 }
 
 fn run<T>(future: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async {
         let limit = Duration::from_secs(20);
         let done = tokio::time::timeout(limit, future).await;

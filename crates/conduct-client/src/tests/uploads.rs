@@ -4,10 +4,11 @@ use std::io::Write as _;
 
 use super::{client, limits, nobody, run, target};
 use crate::fake::Fake;
-use crate::{Client, ClientError, Part, Passed, Upload};
+use crate::{ByteCounter, Client, ClientError, Part, Upload};
 
 fn upload(file: &tempfile::NamedTempFile, bytes: u64) -> Upload {
     Upload {
+        take_over: false,
         parts: vec![
             Part::Text {
                 name: "bundleConf",
@@ -37,23 +38,16 @@ const ACCEPTING: &str = "> POST /v2/bundles\n< 200 application/json\n\
 fn parts_say_what_they_are_called_and_nothing_else() {
     let fake = Fake::new(ACCEPTING);
     let archive = file(b"archive\nsha-256/trailer");
-    let passed = Passed::default();
+    let counter = ByteCounter::default();
     let client = Client::new([nobody(), target(&fake)], limits());
-    let accepted = run(client.load(&upload(&archive, 7), &passed)).expect("accepted");
-    assert_eq!(accepted.value.durability, Some(2));
-    assert_eq!(passed.bytes(), 7);
+    let accepted = run(client.load(&upload(&archive, 7), &counter)).expect("accepted");
+    assert_eq!(accepted.durability, 2);
+    assert_eq!(counter.bytes(), 7);
 
     let seen = fake.seen().remove(0);
     let length = seen.headers["content-length"].parse::<usize>();
-    assert_eq!(
-        length,
-        Ok(seen.body.len()),
-        "old servers want to know the length"
-    );
-    let boundary = seen.headers["content-type"]
-        .split_once("boundary=")
-        .expect("one")
-        .1;
+    assert_eq!(length, Ok(seen.body.len()), "old servers want to know the length");
+    let boundary = seen.headers["content-type"].split_once("boundary=").expect("one").1;
     let body = String::from_utf8(seen.body.clone()).expect("text");
     let expected = format!(
         "--{boundary}\r\nContent-Disposition: form-data; name=\"bundleConf\"; \
@@ -67,9 +61,9 @@ fn parts_say_what_they_are_called_and_nothing_else() {
 fn a_server_that_takes_all_and_says_nothing_is_told_apart() {
     let fake = Fake::new("> POST /v2/bundles\n< silence");
     let archive = file(b"archive");
-    let error = run(client(&fake).load(&upload(&archive, 7), &Passed::default()));
+    let error = run(client(&fake).load(&upload(&archive, 7), &ByteCounter::default()));
     let error = error.expect_err("nothing was said");
-    assert!(matches!(error, ClientError::NoVerdict { .. }), "{error}");
+    assert!(matches!(error, ClientError::NoResponse { .. }), "{error}");
 }
 
 #[test]
@@ -78,7 +72,7 @@ fn a_file_that_is_gone_is_told_before_anything_is_sent() {
     let archive = file(b"archive");
     let upload = upload(&archive, 7);
     drop(archive);
-    let error = run(client(&fake).load(&upload, &Passed::default())).expect_err("gone");
+    let error = run(client(&fake).load(&upload, &ByteCounter::default())).expect_err("gone");
     assert!(error.to_string().starts_with("could not read "), "{error}");
     assert!(fake.seen().is_empty());
 }
@@ -88,15 +82,10 @@ fn a_refusal_is_told_in_the_words_of_the_server() {
     let fake =
         Fake::new("> POST /v2/bundles\n< 403 text/plain conduct-error=no-room\nno node has room");
     let archive = file(b"archive");
-    let error = run(client(&fake).load(&upload(&archive, 7), &Passed::default()));
+    let error = run(client(&fake).load(&upload(&archive, 7), &ByteCounter::default()));
     let error = error.expect_err("refused");
     assert_eq!((error.status(), error.code()), (Some(403), Some("no-room")));
-    assert!(
-        error
-            .to_string()
-            .ends_with("403 Forbidden: no node has room"),
-        "{error}"
-    );
+    assert!(error.to_string().ends_with("403 Forbidden: no node has room"), "{error}");
 }
 
 #[test]
@@ -106,21 +95,18 @@ fn a_download_is_whole_or_an_error() {
     let path = folder.path().join("x");
     run(async {
         let root = format!("http://{}", fake.address());
-        let (mut total, passed) = (None, Passed::default());
+        let counter = ByteCounter::default();
         let url = format!("{root}/a.zip");
-        let got = crate::download::download(&url, &path, |it| total = it, &passed).await;
-        assert_eq!(
-            (got.expect("whole"), total, passed.bytes()),
-            (3, Some(3), 3)
-        );
+        let got = crate::download(&url, &path, &counter).await;
+        assert_eq!((got.expect("whole"), counter.bytes()), (3, 3));
         assert_eq!(std::fs::read(&path).expect("there"), b"abc");
-        for (file, told) in [("b.zip", "broke off"), ("c.zip", "404 Not Found")] {
+        for (file, message) in [("b.zip", "broke off"), ("c.zip", "404 Not Found")] {
             let url = format!("{root}/{file}");
-            let error = crate::download::download(&url, &path, |_| {}, &passed).await;
+            let error = crate::download(&url, &path, &counter).await;
             let error = error.expect_err(file).to_string();
-            assert!(error.contains(told), "{error}");
+            assert!(error.contains(message), "{error}");
         }
-        let error = crate::download::download("http://a b/", &path, |_| {}, &passed).await;
+        let error = crate::download("http://a b/", &path, &counter).await;
         assert!(matches!(error, Err(ClientError::Url { .. })));
     });
 }

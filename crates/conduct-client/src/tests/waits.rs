@@ -37,20 +37,12 @@ fn each_event_leads_to_a_look() {
         let mut watch = client.watch();
         let mut seen = Vec::new();
         while seen.last() != Some(&(1, true)) {
-            let bundles = watch
-                .next(soon(5))
-                .await
-                .expect("answers")
-                .expect("in time");
+            let bundles = watch.next(soon(5)).await.expect("answers").expect("in time");
             seen.push((bundles.len(), bundles.iter().any(|it| it.has_error)));
         }
         assert_eq!(seen, [(0, false), (1, false), (1, true)]);
     });
-    assert_eq!(
-        fake.lines()[0],
-        "GET /v2/bundles/events",
-        "the stream comes first"
-    );
+    assert_eq!(fake.lines()[0], "GET /v2/bundles/events", "the stream comes first");
 }
 
 #[test]
@@ -92,13 +84,7 @@ fn a_stream_that_ends_is_opened_again() {
     let client = client(&fake);
     run(async {
         let mut watch = client.watch();
-        while fake
-            .lines()
-            .iter()
-            .filter(|it| it.ends_with("/events"))
-            .count()
-            < 2
-        {
+        while fake.lines().iter().filter(|it| it.ends_with("/events")).count() < 2 {
             assert!(watch.next(soon(5)).await.expect("answers").is_some());
         }
     });
@@ -134,19 +120,12 @@ fn an_event_is_an_event_whatever_heartbeats_look_like() {
     });
     let headers = &fake.seen()[0].headers;
     assert_eq!(headers["last-event-id"], "1-0");
-    assert!(
-        headers["accept"].starts_with("text/event-stream"),
-        "it is asked for once"
-    );
+    assert!(headers["accept"].starts_with("text/event-stream"), "it is asked for once");
 }
 
 #[test]
 fn what_is_no_stream_is_refused() {
     let fake = Fake::new("> GET /v2/events/stream\n< 200 application/json\n[]");
     let error = run(client(&fake).follow_events(None)).expect_err("no stream");
-    assert!(
-        error
-            .to_string()
-            .contains("with application/json, not with text/event-stream")
-    );
+    assert!(error.to_string().contains("with application/json, not with text/event-stream"));
 }

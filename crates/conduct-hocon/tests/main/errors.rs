@@ -1,8 +1,8 @@
-//! The words of every refusal: where, what was expected, what was found, and what to do about it.
+//! All error messages: position, expected and found text, and help.
 
 use conduct_hocon::{HoconError, parse_named};
 
-/// A text, and its refusal: the line that `Display` gives, and the help, if there is one.
+/// A text, its error as shown by `Display`, and the help text.
 const REFUSALS: &[(&str, &str, &str)] = &[
     (
         "a = 1 }",
@@ -24,11 +24,7 @@ const REFUSALS: &[(&str, &str, &str)] = &[
         "x.conf:1:5: expected \"=\", \":\", \"+=\" or \"{\" after the key name, found the end of the line",
         "",
     ),
-    (
-        "a [1]",
-        "x.conf:1:3: expected \"=\", \":\", \"+=\" or \"{\" after the key a, found '['",
-        "",
-    ),
+    ("a [1]", "x.conf:1:3: expected \"=\", \":\", \"+=\" or \"{\" after the key a, found '['", ""),
     (
         "\"a b\".c",
         "x.conf:1:8: expected \"=\", \":\", \"+=\" or \"{\" after the key \"a b\".c, found the end of the text",
@@ -38,26 +34,14 @@ const REFUSALS: &[(&str, &str, &str)] = &[
     ("a = ]", "x.conf:1:5: expected a value, found ']'", ""),
     ("= 1", "x.conf:1:1: expected a key, found '='", ""),
     ("a = 1,, b = 2", "x.conf:1:7: expected a key, found ','", ""),
-    (
-        "a = [1,, 2]",
-        "x.conf:1:8: expected an item or \"]\", found ','",
-        "",
-    ),
+    ("a = [1,, 2]", "x.conf:1:8: expected an item or \"]\", found ','", ""),
     (
         "a = [1, 2}",
         "x.conf:1:10: expected a comma, a new line or \"]\" after an item, found '}'",
         "",
     ),
-    (
-        "a {} b {}",
-        "x.conf:1:6: expected a comma or a new line after an object, found \"b\"",
-        "",
-    ),
-    (
-        "a = [1] x",
-        "x.conf:1:9: expected a comma or a new line after a list, found \"x\"",
-        "",
-    ),
+    ("a {} b {}", "x.conf:1:6: expected a comma or a new line after an object, found \"b\"", ""),
+    ("a = [1] x", "x.conf:1:9: expected a comma or a new line after a list, found \"x\"", ""),
     (
         "url = http://x.org",
         "x.conf:1:11: expected a comma or a new line after the value, found ':'",
@@ -78,11 +62,7 @@ const REFUSALS: &[(&str, &str, &str)] = &[
         "x.conf:1:8: expected \"}\" at the end of the substitution, found the end of the text",
         "",
     ),
-    (
-        "a = ${}",
-        "x.conf:1:7: expected the path of a value, found '}'",
-        "",
-    ),
+    ("a = ${}", "x.conf:1:7: expected the path of a value, found '}'", ""),
     (
         "a..b = 1",
         "x.conf:1:3: expected a name between the dots of a path, found two dots in a row",
@@ -103,11 +83,7 @@ const REFUSALS: &[(&str, &str, &str)] = &[
         "x.conf:1:5: expected a closing quote on the same line, found the end of the line",
         "a line break is written \\n, or put the text into \"\"\"three quotes\"\"\"",
     ),
-    (
-        "a = \"\"\"x\ny",
-        "x.conf:1:5: expected a closing \"\"\", found the end of the text",
-        "",
-    ),
+    ("a = \"\"\"x\ny", "x.conf:1:5: expected a closing \"\"\", found the end of the text", ""),
     (
         r#"a = "C:\dir""#,
         r#"x.conf:1:8: expected one of " \ / b f n r t u after a backslash, found "dir""#,
@@ -167,23 +143,17 @@ const REFUSALS: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn every_refusal_says_where_what_was_expected_and_what_was_found() {
+fn every_error_shows_its_position_and_the_expected_and_found_text() {
     assert!(REFUSALS.len() >= 25);
     let mut wrong = Vec::new();
     for (text, line, help) in REFUSALS {
         let error = parse_named("x.conf", text).expect_err(text);
         let diagnostic = error.diagnostic();
         if error.to_string() != *line || diagnostic.help_text().unwrap_or("") != *help {
-            wrong.push(format!(
-                "{text:?}\n  {error}\n  help: {:?}",
-                diagnostic.help_text()
-            ));
+            wrong.push(format!("{text:?}\n  {error}\n  help: {:?}", diagnostic.help_text()));
         }
         if matches!(error, HoconError::Malformed(_)) {
-            assert!(
-                diagnostic.expected().is_some() && diagnostic.found().is_some(),
-                "{error}"
-            );
+            assert!(diagnostic.expected().is_some() && diagnostic.found().is_some(), "{error}");
         }
         assert!(diagnostic.line_text().is_some(), "{error}");
     }
@@ -191,16 +161,13 @@ fn every_refusal_says_where_what_was_expected_and_what_was_found() {
 }
 
 #[test]
-fn bytes_that_are_no_text_are_refused_with_their_place() {
+fn bytes_that_are_not_utf8_are_refused_with_their_position() {
     let error = conduct_hocon::Source::from_bytes("x.conf", b"a = 1\nb = \xff").unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "x.conf:2:5: expected text in UTF-8, found the byte 0xff"
-    );
+    assert_eq!(error.to_string(), "x.conf:2:5: expected text in UTF-8, found the byte 0xff");
 }
 
 #[test]
-fn values_of_another_type_are_refused_at_their_own_place() {
+fn a_value_of_the_wrong_type_is_reported_with_its_position() {
     let conf = parse_named(
         "x.conf",
         "list = [1]\ntext = lots\nobject {}\nnone = null\nminus = -5\nhalf = 0.5\nlong = 300 us\nhuge = 99 EiB",
@@ -208,22 +175,13 @@ fn values_of_another_type_are_refused_at_their_own_place() {
     .unwrap();
     let at = |path: &str| conf.at(path).unwrap();
     for (error, expected) in [
-        (
-            at("list").as_str().unwrap_err(),
-            "x.conf:1:8: expected a string, found a list",
-        ),
-        (
-            at("object").as_list().unwrap_err(),
-            "x.conf:3:8: expected a list, found an object",
-        ),
+        (at("list").as_str().unwrap_err(), "x.conf:1:8: expected a string, found a list"),
+        (at("object").as_list().unwrap_err(), "x.conf:3:8: expected a list, found an object"),
         (
             at("text").as_object().unwrap_err(),
             "x.conf:2:8: expected an object, found the string \"lots\"",
         ),
-        (
-            at("none").as_str().unwrap_err(),
-            "x.conf:4:8: expected a string, found null",
-        ),
+        (at("none").as_str().unwrap_err(), "x.conf:4:8: expected a string, found null"),
         (
             at("text").as_bool().unwrap_err(),
             "x.conf:2:8: expected true or false, found the string \"lots\"",
@@ -275,17 +233,11 @@ fn values_of_another_type_are_refused_at_their_own_place() {
 }
 
 #[test]
-fn the_sample_of_an_error_reads_as_people_know_it() {
+fn a_rendered_error_shows_the_line_with_a_mark() {
     let text = "components.shop {\n    file-system-type = universal\n    start-command = \"bin/shop -v\"\n}";
     let conf = parse_named("shop/bundle.conf", text).unwrap();
-    let error = conf
-        .at("components.shop.start-command")
-        .unwrap()
-        .as_strings()
-        .unwrap_err();
-    let error = error
-        .named("start-command")
-        .help("write [\"bin/shop\", \"-v\"]");
+    let error = conf.at("components.shop.start-command").unwrap().as_strings().unwrap_err();
+    let error = error.named("start-command").help("write [\"bin/shop\", \"-v\"]");
     assert_eq!(
         error.render(),
         "error: shop/bundle.conf:3:21: start-command must be a list of strings, found the string \"bin/shop -v\"\n    \

@@ -1,6 +1,6 @@
-//! The language by its rules, its errors by their words, its limits by the clock.
+//! The rules of the language, error messages, limits, and the values of real files.
 
-mod comparison;
+mod corpus;
 mod documents;
 mod errors;
 mod hostile;

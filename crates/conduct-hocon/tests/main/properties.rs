@@ -1,4 +1,4 @@
-//! What holds for any text and any value.
+//! Properties for random texts and values.
 
 use conduct_hocon::fuzz::{check_print, fuzz_parse};
 use conduct_hocon::{Object, Value};
@@ -24,14 +24,8 @@ fn any_scalar() -> impl Strategy<Value = Value> {
             .prop_map(|text| Value::number(&text).expect("the pattern is that of numbers")),
         any::<String>().prop_map(Value::from),
         "[ -~\n\t\r]{0,12}".prop_map(Value::from),
-        prop_oneof![
-            Just("true"),
-            Just("null"),
-            Just("1.0"),
-            Just("${a}"),
-            Just("\"\"\"")
-        ]
-        .prop_map(Value::from),
+        prop_oneof![Just("true"), Just("null"), Just("1.0"), Just("${a}"), Just("\"\"\"")]
+            .prop_map(Value::from),
     ]
 }
 
@@ -53,7 +47,7 @@ fn any_document() -> impl Strategy<Value = Value> {
     ]
 }
 
-/// Text that is nearly HOCON: its words in any order.
+/// Nearly HOCON: its tokens in random order.
 fn any_words() -> impl Strategy<Value = String> {
     let words = prop::sample::select(vec![
         "a",
@@ -103,7 +97,7 @@ fn any_words() -> impl Strategy<Value = String> {
     vec(words, 0..40).prop_map(|words| words.concat())
 }
 
-/// Documents that refer to themselves a lot, line by line.
+/// Lines of a document with many substitutions.
 fn any_lines() -> impl Strategy<Value = Vec<String>> {
     let path = prop::sample::select(vec!["a", "b", "c", "a.x", "a.y", "b.x", "b.x.y", "c.z"]);
     let reference = (path.clone(), prop::bool::weighted(0.8))
@@ -120,10 +114,7 @@ fn any_lines() -> impl Strategy<Value = Vec<String>> {
         1 => (reference.clone(), reference.clone()).prop_map(|(one, two)| format!("{one} {two}")),
         1 => reference.prop_map(|it| format!("[{it}]")),
     ];
-    vec(
-        (path, value).prop_map(|(path, value)| format!("{path} = {value}")),
-        0..9,
-    )
+    vec((path, value).prop_map(|(path, value)| format!("{path} = {value}")), 0..9)
 }
 
 fn paths(value: &Value, prefix: &str, found: &mut Vec<String>) {
@@ -140,32 +131,32 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_printed_reads_back_as_the_same(value in any_document()) {
+    fn a_printed_value_parses_to_the_same_value(value in any_document()) {
         check_print(&value);
     }
 
     #[test]
-    fn any_bytes_are_read_or_refused_with_a_place(bytes in vec(any::<u8>(), 0..200)) {
+    fn random_bytes_are_parsed_or_refused_with_a_position(bytes in vec(any::<u8>(), 0..200)) {
         fuzz_parse(&bytes);
     }
 
     #[test]
-    fn any_text_is_read_or_refused_with_a_place(text in any::<String>()) {
+    fn random_text_is_parsed_or_refused_with_a_position(text in any::<String>()) {
         fuzz_parse(text.as_bytes());
     }
 
     #[test]
-    fn words_of_the_language_in_any_order_are_read_or_refused(text in any_words()) {
+    fn random_tokens_are_parsed_or_refused_with_a_position(text in any_words()) {
         fuzz_parse(text.as_bytes());
     }
 
     #[test]
-    fn real_descriptors_with_something_cut_out_are_read_or_refused(
+    fn descriptors_with_missing_parts_are_parsed_or_refused(
         which in any::<prop::sample::Index>(),
         from in any::<prop::sample::Index>(),
         length in 0_usize..40,
     ) {
-        let corpus = super::comparison::corpus();
+        let corpus = super::corpus::corpus();
         let (_, text) = &corpus[which.index(corpus.len())];
         let mut bytes = text.clone().into_bytes();
         let from = from.index(bytes.len());
@@ -175,7 +166,7 @@ proptest! {
     }
 
     #[test]
-    fn a_substitution_finds_what_a_reader_finds_at_its_path(lines in any_lines()) {
+    fn a_substitution_equals_the_value_at_its_path(lines in any_lines()) {
         let text = lines.join("\n");
         if let Ok(value) = conduct_hocon::parse(&text) {
             let mut all = Vec::new();
@@ -188,7 +179,7 @@ proptest! {
     }
 
     #[test]
-    fn one_document_over_another_is_one_text_after_the_other(lines in any_lines(), cut in 0_usize..9) {
+    fn an_overlay_equals_the_second_text_appended_to_the_first(lines in any_lines(), cut in 0_usize..9) {
         let limits = conduct_hocon::Limits::default();
         let (first, second) = lines.split_at(cut.min(lines.len()));
         let read = |lines: &[String]| {
@@ -204,7 +195,7 @@ proptest! {
     }
 
     #[test]
-    fn laying_over_is_the_same_before_and_after_printing(below in any_document(), over in any_document()) {
+    fn overlays_give_the_same_result_before_and_after_printing(below in any_document(), over in any_document()) {
         let mut direct = below.clone();
         direct.overlay(over.clone());
         let as_text = format!("a {}\na {}", wrapped(&below), wrapped(&over));
@@ -214,7 +205,7 @@ proptest! {
 }
 
 fn wrapped(value: &Value) -> String {
-    let mut holder = Value::object();
-    holder.set(&["v"], value.clone());
-    holder.to_line()
+    let mut parent = Value::object();
+    parent.set(&["v"], value.clone());
+    parent.to_line()
 }

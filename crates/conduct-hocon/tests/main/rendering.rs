@@ -1,9 +1,9 @@
-//! How values and messages look.
+//! Printed values and messages.
 
 use conduct_hocon::{Diagnostic, Severity, Value, parse, parse_named};
 
 #[test]
-fn values_are_printed_one_to_a_line_in_the_order_of_the_text() {
+fn a_value_is_printed_with_one_field_per_line_in_the_order_of_the_text() {
     let conf = parse(
         "version = \"1\", n = 0.1, on = true, none = null, roles = [web, \"a b\"], empty = [], annotations {}, \
          components { \"my.web\" { include = 1, \"include\" = 2 }, w = [[1], { x = 2 }] }"
@@ -42,7 +42,7 @@ components {
 }
 
 #[test]
-fn strings_are_printed_so_that_nothing_in_them_is_lost() {
+fn printed_strings_keep_all_characters() {
     let text = "a\"b\\c\n\t\r\u{0}\u{1b}\u{7f}\u{85}é😀${x}$HOME";
     let mut conf = Value::object();
     conf.set(&["key with \"quotes\".and dots"], text);
@@ -56,7 +56,7 @@ fn strings_are_printed_so_that_nothing_in_them_is_lost() {
 }
 
 #[test]
-fn a_warning_points_at_its_place() {
+fn a_warning_shows_its_line_with_a_mark() {
     let conf = parse_named("shop/bundle.conf", "name = x\nnr-of-cpu = 1").unwrap();
     let entry = conf.as_object().unwrap().entries().nth(1).unwrap();
     let warning = Diagnostic::warning(
@@ -78,20 +78,12 @@ fn a_warning_points_at_its_place() {
 }
 
 #[test]
-fn a_message_about_a_value_without_a_text_stands_alone() {
+fn a_message_about_a_built_value_shows_no_line() {
     let mut conf = Value::object();
     conf.set(&["roles"], "web");
-    let error = conf
-        .at("roles")
-        .unwrap()
-        .as_list()
-        .unwrap_err()
-        .named("roles")
-        .help("write [\"web\"]");
-    assert_eq!(
-        error.to_string(),
-        "roles must be a list, found the string \"web\""
-    );
+    let error =
+        conf.at("roles").unwrap().as_list().unwrap_err().named("roles").help("write [\"web\"]");
+    assert_eq!(error.to_string(), "roles must be a list, found the string \"web\"");
     assert_eq!(
         error.render(),
         "error: roles must be a list, found the string \"web\"\n  write [\"web\"]"
@@ -99,7 +91,7 @@ fn a_message_about_a_value_without_a_text_stands_alone() {
 }
 
 #[test]
-fn marks_stand_below_their_place_in_lines_of_any_kind() {
+fn the_mark_is_below_its_position_in_any_line() {
     let marked = |text: &str, path: &str| {
         let conf = parse_named("f", text).unwrap();
         let shown = Diagnostic::error(conf.at(path).unwrap().span(), "here").render();
@@ -115,25 +107,19 @@ fn marks_stand_below_their_place_in_lines_of_any_kind() {
     assert_eq!(marked("größe = ß, b = [1, 2]", "b"), "[1, 2]");
     assert_eq!(marked("a = [1,\n 2]", "a"), "[1,");
     assert_eq!(marked("a = \"x\"\r\nb = y\r\n", "b"), "y");
-    let long = format!(
-        "x = \"{}\", a = here, y = \"{}\"",
-        "x".repeat(500),
-        "y".repeat(500)
-    );
+    let long = format!("x = \"{}\", a = here, y = \"{}\"", "x".repeat(500), "y".repeat(500));
     assert_eq!(marked(&long, "a"), "here");
     let wide = format!("a = \"{}\"", "w".repeat(500));
     assert_eq!(marked(&wide, "a").chars().count(), 116);
 }
 
 #[test]
-fn nothing_in_a_text_can_play_tricks_on_a_terminal() {
+fn control_characters_of_a_text_never_reach_the_terminal() {
     let error = parse("a = \"\u{1b}[2J\" ]").unwrap_err();
     let spoof = parse("x = \u{202e}y, a = \u{7} ]").unwrap_err();
     for shown in [error.render(), spoof.render(), spoof.to_string()] {
         assert!(
-            !shown
-                .chars()
-                .any(|c| (c.is_control() && c != '\n') || c == '\u{202e}'),
+            !shown.chars().any(|c| (c.is_control() && c != '\n') || c == '\u{202e}'),
             "{shown:?}"
         );
     }

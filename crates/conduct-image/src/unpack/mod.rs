@@ -1,125 +1,284 @@
-//! Turns the layers of an image into a root file system.
+//! Unpacks images to root file systems.
 //!
-//! Layers are other people's tars, and this runs with the rights of the daemon. So no name of an
-//! entry is ever handed to the kernel as a path from outside: every folder on the way is opened
-//! below the root with `openat2` and `RESOLVE_IN_ROOT`, which follows links as if the root were `/`,
-//! and what is made, replaced or removed is one name inside a folder that is already open. Links
-//! that change while all this happens change nothing.
+//! Layers come from strangers and are unpacked with the rights of the daemon. So no name in a layer
+//! reaches the kernel as a path of the host: every folder is opened below the root with `openat2`
+//! and `RESOLVE_IN_ROOT`, which follows links as if the root were `/`. Files are created, replaced
+//! and removed by a single name in an open folder. Links that change meanwhile have no effect.
 //!
-//! Modes, owners and times are kept as [`Options`] say; extended attributes are not, since those
-//! that matter give rights that a container here does not have anyway.
+//! Modes and times are kept. Setuid bits, devices and extended attributes are dropped, since
+//! containers get none of the rights that they stand for.
 
-mod accounts;
-mod budget;
-mod cache;
-mod layer;
-mod names;
-mod owners;
+mod layers;
 mod root;
-mod rooted;
 #[cfg(test)]
 mod tests;
-mod whiteout;
 
-use std::path::Path;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-pub use accounts::Account;
-pub use cache::{clean_cache, keep_only, unpack_cached};
-pub use owners::{IdRange, Owners};
-pub use root::open_in_root;
-pub use rooted::{Mounted, Rooted, Wanted, owners_from, root_of};
+use conduct_model::Digest;
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, open, openat};
+use nix::sys::stat::{Mode, fstat};
+use nix::unistd::syncfs;
+use serde::{Deserialize, Serialize};
 
-use crate::{ImageError, Layer};
-use budget::Budget;
-use root::Root;
+use crate::{Files, ImageError, Layer, Layout, Platform, RunConfig};
+use root::{Root, open_in_root, split_path};
 
-/// How much an image may unpack to. What it claims does not count, only what really comes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// All files together.
-    pub bytes_max: u64,
-    /// Entries of all layers together.
-    pub entries_max: u64,
-    /// Parts of a path.
-    pub depth_max: usize,
-    /// Unpacked bytes for each byte of a layer, once more than [`Limits::RATIO_FROM_BYTES`] came out.
-    pub ratio_max: u64,
+pub use layers::{Limits, unpack_layers};
+
+/// The largest `/etc/passwd` or `/etc/group` that is read.
+const ACCOUNTS_BYTES_MAX: u64 = 1 << 20;
+
+/// User and group ids of the host that the users of a container are mapped to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct IdRange {
+    /// Host id of user 0 in the container.
+    pub first: u32,
+    /// 1 without root: then all files belong to the user who unpacks them.
+    pub count: u32,
 }
 
-impl Limits {
-    /// Up to here a layer may be as hollow as it likes: files of zeros are honest.
-    pub const RATIO_FROM_BYTES: u64 = 256 << 20;
+#[derive(Clone, Copy, Debug)]
+pub struct ImageRequest<'a> {
+    /// Folder of the OCI image layout.
+    pub layout: &'a Path,
+    /// `None`: the only or first image.
+    pub tag: Option<&'a str>,
+    /// Ids that own the files.
+    pub ids: IdRange,
+    /// Folders to create as mount points.
+    pub folders: &'a [String],
+    /// Files to create as mount points.
+    pub files: &'a [&'a str],
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
-            bytes_max: 16 << 30,
-            entries_max: 1_000_000,
-            depth_max: 128,
-            ratio_max: 200,
+#[derive(Clone, Debug)]
+pub struct UnpackedImage {
+    /// Several containers use this folder, so nothing may change it.
+    pub rootfs: PathBuf,
+    pub config: RunConfig,
+    pub account: Account,
+    /// Owners of the requested mount points.
+    pub owners: Vec<Owner>,
+}
+
+/// User and groups of a container's process, as ids inside the container.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Account {
+    pub user: u32,
+    pub group: u32,
+    pub groups: Vec<u32>,
+}
+
+/// Owner and permission bits of a folder, as ids of the host.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Owner {
+    pub user: u32,
+    pub group: u32,
+    pub mode: u32,
+}
+
+/// Unpacks an image below `cache` unless it is there already. Refuses images for other platforms.
+pub fn unpack_image(cache: &Path, request: &ImageRequest<'_>) -> Result<UnpackedImage, ImageError> {
+    let layout = Layout::open(Files::folder(request.layout))?;
+    let image = layout.resolve(request.tag, Some(&Platform::here()))?;
+    let rootfs = unpack_cached(&image.layers()?, cache, request.ids)?;
+    let root = Root::open(&rootfs, Limits::default().depth_max)?;
+    let owners = request.folders.iter().map(|folder| create_folder(&root, folder));
+    let owners = owners.collect::<Result<_, _>>()?;
+    for file in request.files {
+        create_file(&root, file)?;
+    }
+    let read = |path: &str| read_accounts(&rootfs, Path::new(path));
+    let account = account(&image.config.config.user, &read("/etc/passwd")?, &read("/etc/group")?)?;
+    Ok(UnpackedImage { rootfs, config: image.config.config, account, owners })
+}
+
+fn create_folder(root: &Root, path: &str) -> Result<Owner, ImageError> {
+    let parts = split_path(path.as_bytes(), usize::MAX)?;
+    let folder = root.create_folder(&parts)?;
+    let found = fstat(&folder.fd).map_err(root.failed(&parts))?;
+    Ok(Owner { user: found.st_uid, group: found.st_gid, mode: found.st_mode & 0o7777 })
+}
+
+/// Creates an empty file, unless the name exists. An existing link is not followed.
+fn create_file(root: &Root, path: &str) -> Result<(), ImageError> {
+    let parts = split_path(path.as_bytes(), usize::MAX)?;
+    let Some((name, above)) = parts.split_last() else {
+        return Ok(());
+    };
+    let folder = root.create_folder(above)?;
+    let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
+    match openat(&folder.fd, name.as_os_str(), flags, Mode::from_bits_truncate(0o644)) {
+        Ok(_) | Err(Errno::EEXIST) => Ok(()),
+        Err(errno) => Err(root.failed(&parts)(errno)),
+    }
+}
+
+/// Images need no `/etc/passwd` or `/etc/group`; a missing file counts as empty.
+fn read_accounts(rootfs: &Path, path: &Path) -> Result<String, ImageError> {
+    let Ok(file) = open_in_root(rootfs, path) else {
+        return Ok(String::new());
+    };
+    let mut bytes = Vec::new();
+    file.take(ACCOUNTS_BYTES_MAX)
+        .read_to_end(&mut bytes)
+        .map_err(ImageError::read(path.display().to_string()))?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// A line of `/etc/passwd`.
+struct User<'a> {
+    name: &'a str,
+    id: u32,
+    group: u32,
+}
+
+/// A line of `/etc/group`.
+struct Group<'a> {
+    name: &'a str,
+    id: u32,
+    members: &'a str,
+}
+
+/// Finds the account for an image's `User`: `user` or `user:group`, names or ids. Empty means root.
+fn account(text: &str, passwd: &str, group: &str) -> Result<Account, ImageError> {
+    let (user_text, group_text) = match text.split_once(':') {
+        Some((user, group)) => (user, Some(group)),
+        None => (text, None),
+    };
+    let user_text = if user_text.is_empty() { "0" } else { user_text };
+    let number = user_text.parse::<u32>().ok();
+    let user = users(passwd).find(|user| user.name == user_text || Some(user.id) == number);
+    let id = match (&user, number) {
+        (Some(user), _) => user.id,
+        (None, Some(number)) => number,
+        (None, None) => return Err(no_account("user", user_text)),
+    };
+    let name = user.as_ref().map(|user| user.name);
+    let Some(group_text) = group_text.filter(|text| !text.is_empty()) else {
+        let is_member =
+            |group: &Group<'_>| group.members.split(',').any(|member| Some(member) == name);
+        let further = groups(group).filter(is_member).map(|group| group.id);
+        return Ok(Account {
+            user: id,
+            group: user.map_or(0, |user| user.group),
+            groups: further.collect(),
+        });
+    };
+    let number = group_text.parse::<u32>().ok();
+    let found = groups(group).find(|group| group.name == group_text || Some(group.id) == number);
+    let group = match (found, number) {
+        (Some(group), _) => group.id,
+        (None, Some(number)) => number,
+        (None, None) => return Err(no_account("group", group_text)),
+    };
+    // A named group replaces the further groups of the user.
+    Ok(Account { user: id, group, groups: Vec::new() })
+}
+
+fn no_account(kind: &str, name: &str) -> ImageError {
+    ImageError::Unsupported {
+        what: format!("{kind} {name:?}"),
+        why: format!("the image must run as this {kind} but does not define it"),
+    }
+}
+
+fn users(passwd: &str) -> impl Iterator<Item = User<'_>> {
+    passwd.lines().filter_map(|line| {
+        let mut fields = line.split(':');
+        Some(User {
+            name: fields.next()?,
+            id: fields.nth(1)?.parse().ok()?,
+            group: fields.next()?.parse().ok()?,
+        })
+    })
+}
+
+fn groups(group: &str) -> impl Iterator<Item = Group<'_>> {
+    group.lines().filter_map(|line| {
+        let mut fields = line.split(':');
+        Some(Group {
+            name: fields.next()?,
+            id: fields.nth(1)?.parse().ok()?,
+            members: fields.next().unwrap_or_default(),
+        })
+    })
+}
+
+/// Name prefix of folders that are still being unpacked or removed.
+const UNFINISHED: &str = ".unpacking-";
+
+/// Returns the folder below `cache` that holds the root file system of these layers, and unpacks
+/// them if it is missing. Callers at the same time, also from other processes, get the same folder.
+fn unpack_cached(layers: &[Layer], cache: &Path, ids: IdRange) -> Result<PathBuf, ImageError> {
+    let target = cache.join(cache_key(layers, ids).to_string());
+    if target.is_dir() {
+        return Ok(target);
+    }
+    fs::create_dir_all(cache).map_err(ImageError::write(cache))?;
+    let scratch = tempfile::Builder::new().prefix(UNFINISHED).tempdir_in(cache);
+    let scratch = scratch.map_err(ImageError::write(cache))?;
+    let rootfs = scratch.path().join("rootfs");
+    unpack_layers(layers, &rootfs, ids, Limits::default())?;
+    // After a power failure the folder must not exist with empty files.
+    sync(&rootfs).map_err(ImageError::write(&rootfs))?;
+    match fs::rename(&rootfs, &target) {
+        Ok(()) => sync(cache).map_err(ImageError::write(cache))?,
+        // Another caller was faster and unpacked the same content.
+        Err(_) if target.is_dir() => {}
+        Err(source) => return Err(ImageError::write(&target)(source)),
+    }
+    Ok(target)
+}
+
+/// The root file systems below `cache` that are complete.
+pub fn unpacked_images(cache: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(cache) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?.collect::<io::Result<Vec<_>>>()?,
+    };
+    let is_complete =
+        |it: &&fs::DirEntry| !it.file_name().to_string_lossy().starts_with(UNFINISHED);
+    Ok(entries.iter().filter(is_complete).map(fs::DirEntry::path).collect())
+}
+
+/// Removes all unpacked images except for `used`, and what killed daemons left half unpacked. No
+/// image may be unpacked meanwhile.
+pub fn remove_unused(cache: &Path, used: &[PathBuf]) -> Result<(), ImageError> {
+    let entries = match fs::read_dir(cache) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries.map_err(ImageError::write(cache))?,
+    };
+    for entry in entries {
+        let mut path = entry.map_err(ImageError::write(cache))?.path();
+        if used.contains(&path) {
+            continue;
         }
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if !name.starts_with(UNFINISHED) {
+            // After a crash in the middle, the rest must not count as an unpacked image.
+            let removed = cache.join(format!("{UNFINISHED}{name}"));
+            fs::rename(&path, &removed).map_err(ImageError::write(&path))?;
+            path = removed;
+        }
+        fs::remove_dir_all(&path).map_err(ImageError::write(&path))?;
     }
+    Ok(())
 }
 
-/// What becomes of the bits that give a program its owner's rights.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum SpecialBits {
-    /// Setuid, setgid and sticky bits of files are dropped.
-    #[default]
-    Strip,
-    /// They stay.
-    Keep,
-}
-
-/// What becomes of devices, pipes and sockets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Devices {
-    /// They are left out; whoever runs the container makes the few that it needs.
-    #[default]
-    Skip,
-    /// An image that has any is refused.
-    Refuse,
-}
-
-/// How to unpack.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Options {
-    /// How much at most.
-    pub limits: Limits,
-    /// Setuid and its like.
-    pub special_bits: SpecialBits,
-    /// Devices and their like.
-    pub devices: Devices,
-    /// Who owns the files.
-    pub owners: Owners,
-}
-
-/// What was unpacked.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Unpacked {
-    /// Entries of all layers.
-    pub entries: u64,
-    /// Content of all files.
-    pub bytes: u64,
-    /// Devices and their like that were left out.
-    pub skipped: u64,
-}
-
-/// Unpacks `layers`, lowest first, into the folder `rootfs`, which is made if it is not there.
-///
-/// After an error the folder holds some part of the image and should be thrown away; see
-/// [`unpack_cached`] for all or nothing.
-pub fn unpack_layers(
-    layers: &[Layer],
-    rootfs: &Path,
-    options: &Options,
-) -> Result<Unpacked, ImageError> {
-    let mut budget = Budget::new(options.limits);
-    let mut root = Root::open(rootfs, options.limits.depth_max)?;
+fn cache_key(layers: &[Layer], ids: IdRange) -> Digest {
+    let mut text = format!("{ids:?}\n");
     for layer in layers {
-        layer::apply(layer, &mut root, options, &mut budget)?;
+        text += &format!("{}\n", layer.digest());
     }
-    root.finish()?;
-    Ok(budget.spent())
+    Digest::of(text.as_bytes())
+}
+
+fn sync(folder: &Path) -> io::Result<()> {
+    let fd = open(folder, OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
+    Ok(syncfs(fd)?)
 }

@@ -1,73 +1,63 @@
-//! The folder that an image is unpacked into, and the only ways to touch what is in it.
+//! The root folder of an unpacked image, and safe access to the files below it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 
+use nix::dir::Dir;
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2, readlink, readlinkat};
-use nix::sys::stat::{Mode, fchmod, fstat, futimens, mkdirat};
+use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat2, readlink, readlinkat};
+use nix::sys::stat::{Mode, SFlag, fchmod, fstat, fstatat, futimens, mkdirat};
 use nix::sys::time::{TimeSpec, TimeValLike as _};
+use nix::unistd::{UnlinkatFlags, unlinkat};
 
-use super::names;
 use crate::ImageError;
 
-/// How many links may lead from one to the next on the way to a folder that has to be made.
+/// Links that are followed on the way to a folder that must be created.
 const LINKS_MAX: usize = 40;
 
-/// How often a look-up is repeated that a rename disturbed.
+/// Attempts to open a path while something renames its parts.
 const TRIES_MAX: usize = 8;
 
 const FOLDER: OFlag = OFlag::O_DIRECTORY.union(OFlag::O_CLOEXEC);
 
-/// The root, open.
 #[derive(Debug)]
 pub(super) struct Root {
     fd: OwnedFd,
     path: PathBuf,
     depth_max: usize,
-    /// What folders should look like when nothing is added to them any more: until then they must
-    /// be writable, and what is added changes their time.
+    /// Mode and time of folders, set at the end: until then folders must be writable, and each new
+    /// file changes their time.
     folders: BTreeMap<Vec<OsString>, (u32, i64)>,
 }
 
-/// A folder somewhere below the root, open.
+/// An open folder below the root.
 #[derive(Debug)]
 pub(super) struct Folder {
     pub(super) fd: OwnedFd,
-    /// Its number in the file system: its name, whatever links led to it.
+    /// Identifies the folder, whatever links led to it.
     pub(super) inode: u64,
 }
 
 impl Root {
     pub(super) fn open(path: &Path, depth_max: usize) -> Result<Root, ImageError> {
-        let failed = |source| ImageError::Write {
-            path: path.to_owned(),
-            source,
-        };
+        let failed = |source| ImageError::Write { path: path.to_owned(), source };
         fs::create_dir_all(path).map_err(failed)?;
         let path = path.canonicalize().map_err(failed)?;
         let fd = open(&path, FOLDER, Mode::empty()).map_err(|errno| failed(errno.into()))?;
-        Ok(Root {
-            fd,
-            path,
-            depth_max,
-            folders: BTreeMap::new(),
-        })
+        Ok(Root { fd, path, depth_max, folders: BTreeMap::new() })
     }
 
-    /// Where something lies, for messages.
-    pub(super) fn shown(&self, parts: &[OsString]) -> PathBuf {
-        parts
-            .iter()
-            .fold(self.path.clone(), |path, part| path.join(part))
+    /// Path on the host, for messages.
+    pub(super) fn host_path(&self, parts: &[OsString]) -> PathBuf {
+        parts.iter().fold(self.path.clone(), |path, part| path.join(part))
     }
 
-    /// Opens a folder, if there is one.
+    /// Opens a folder. `None` if it is missing or not a folder.
     pub(super) fn folder(&self, parts: &[OsString]) -> Result<Option<Folder>, ImageError> {
         let opened = open_below(&self.fd, parts, FOLDER).and_then(Folder::new);
         match opened {
@@ -77,53 +67,56 @@ impl Root {
         }
     }
 
-    /// Opens a folder; where it is missing, makes it and those above it. Layers need not name them.
-    pub(super) fn make_folder(&self, parts: &[OsString]) -> Result<Folder, ImageError> {
-        self.make(parts.to_vec(), LINKS_MAX)
+    /// Opens a folder. Creates it and its parents if they are missing, since layers need not list
+    /// them.
+    pub(super) fn create_folder(&self, parts: &[OsString]) -> Result<Folder, ImageError> {
+        self.create_following_links(parts.to_vec(), LINKS_MAX)
     }
 
-    fn make(&self, parts: Vec<OsString>, links: usize) -> Result<Folder, ImageError> {
+    fn create_following_links(
+        &self,
+        parts: Vec<OsString>,
+        links: usize,
+    ) -> Result<Folder, ImageError> {
         if let Some(folder) = self.folder(&parts)? {
             return Ok(folder);
         }
         let (name, above) = parts.split_last().expect("the root itself is there");
-        let parent = self.make(above.to_vec(), links)?;
-        match self.make_in(&parent, name, 0o755) {
-            Ok(()) => self.make(parts, links),
-            // A link whose target was not made yet, or something that is no folder at all.
+        let parent = self.create_following_links(above.to_vec(), links)?;
+        match self.create_in(&parent, name, 0o755) {
+            Ok(()) => self.create_following_links(parts, links),
+            // A link whose target is missing, or not a folder.
             Err(Errno::EEXIST) if links > 0 => match readlinkat(&parent.fd, name.as_os_str()) {
-                Ok(target) => self.make(beside(above, &target), links - 1),
+                Ok(target) => self.create_following_links(resolve_link(above, &target), links - 1),
                 Err(_) => Err(self.failed(&parts)(Errno::ENOTDIR)),
             },
             Err(errno) => Err(self.failed(&parts)(errno)),
         }
     }
 
-    /// Makes one folder in another. Links can stack folders deeper than any name says, so what
-    /// counts is how deep the parent really lies.
-    pub(super) fn make_in(&self, parent: &Folder, name: &OsStr, mode: u32) -> Result<(), Errno> {
+    /// Creates a folder in another. The real depth of the parent counts, because links can nest
+    /// folders deeper than their names show.
+    pub(super) fn create_in(&self, parent: &Folder, name: &OsStr, mode: u32) -> Result<(), Errno> {
         let path = readlink(format!("/proc/self/fd/{}", raw(&parent.fd)).as_str())?;
-        let below = Path::new(&path)
-            .strip_prefix(&self.path)
-            .map_err(|_| Errno::EXDEV)?;
+        let below = Path::new(&path).strip_prefix(&self.path).map_err(|_| Errno::EXDEV)?;
         if below.components().count() >= self.depth_max {
             return Err(Errno::ELOOP);
         }
         mkdirat(&parent.fd, name, Mode::from_bits_truncate(mode))
     }
 
-    /// Remembers how a folder should look in the end.
-    pub(super) fn remember(&mut self, parts: Vec<OsString>, mode: u32, modified: i64) {
+    /// Sets mode and time of a folder at the end.
+    pub(super) fn remember_attributes(&mut self, parts: Vec<OsString>, mode: u32, modified: i64) {
         self.folders.insert(parts, (mode, modified));
     }
 
-    /// Gives the folders their modes and times, the deepest first.
-    pub(super) fn finish(&mut self) -> Result<(), ImageError> {
+    /// Sets mode and time of all folders, the deepest first.
+    pub(super) fn set_folder_attributes(&mut self) -> Result<(), ImageError> {
         for (parts, (mode, modified)) in std::mem::take(&mut self.folders).into_iter().rev() {
             let flags = FOLDER | OFlag::O_NOFOLLOW;
             let folder = match open_below(&self.fd, &parts, flags) {
                 Ok(folder) => folder,
-                // A later layer removed it or put something else there.
+                // A later layer removed or replaced it.
                 Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => continue,
                 Err(errno) => return Err(self.failed(&parts)(errno)),
             };
@@ -135,13 +128,10 @@ impl Root {
         Ok(())
     }
 
-    /// An error at some place below the root.
+    /// Creates the error for a path below the root.
     pub(super) fn failed(&self, parts: &[OsString]) -> impl FnOnce(Errno) -> ImageError {
-        let path = self.shown(parts);
-        move |errno| ImageError::Write {
-            path,
-            source: errno.into(),
-        }
+        let path = self.host_path(parts);
+        move |errno| ImageError::Write { path, source: errno.into() }
     }
 }
 
@@ -151,43 +141,36 @@ impl Folder {
         Ok(Folder { fd, inode })
     }
 
-    /// Opens a folder in this one, unless it is a link to one.
+    /// Opens a folder in this one. Does not follow links.
     pub(super) fn inner(&self, name: &OsStr) -> Result<Folder, Errno> {
         nix::fcntl::openat(&self.fd, name, FOLDER | OFlag::O_NOFOLLOW, Mode::empty())
             .and_then(Folder::new)
     }
 }
 
-/// Opens a file of an unpacked image for reading, following links as the container would.
-pub fn open_in_root(root: &Path, path: &Path) -> Result<File, ImageError> {
+/// Opens a file of an unpacked image. Links are followed as in the container.
+pub(super) fn open_in_root(root: &Path, path: &Path) -> Result<File, ImageError> {
     let failed = |source: io::Error| {
-        let path = root
-            .join(path.strip_prefix("/").unwrap_or(path))
-            .display()
-            .to_string();
+        let path = root.join(path.strip_prefix("/").unwrap_or(path)).display().to_string();
         ImageError::Read { path, source }
     };
-    let parts = names::parts(path.as_os_str().as_bytes(), usize::MAX)?;
+    let parts = split_path(path.as_os_str().as_bytes(), usize::MAX)?;
     let root = open(root, FOLDER, Mode::empty()).map_err(|errno| failed(errno.into()))?;
-    // A pipe would wait for a writer that never comes.
+    // Opening a pipe must not wait for a writer.
     let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
     let fd = open_below(&root, &parts, flags).map_err(|errno| failed(errno.into()))?;
     let file = File::from(fd);
     match file.metadata() {
         Ok(metadata) if metadata.is_file() => Ok(file),
-        Ok(_) => Err(failed(io::Error::new(
-            io::ErrorKind::InvalidInput,
-            "this is no plain file",
-        ))),
+        Ok(_) => Err(failed(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"))),
         Err(source) => Err(failed(source)),
     }
 }
 
-/// The one place where names of an image become a path for the kernel.
+/// The only place where names of an image become a path for the kernel.
 fn open_below(root: &OwnedFd, parts: &[OsString], flags: OFlag) -> Result<OwnedFd, Errno> {
-    let path: PathBuf = std::iter::once(OsStr::new("."))
-        .chain(parts.iter().map(AsRef::as_ref))
-        .collect();
+    let path: PathBuf =
+        std::iter::once(OsStr::new(".")).chain(parts.iter().map(AsRef::as_ref)).collect();
     let how = OpenHow::new()
         .flags(flags)
         .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
@@ -200,13 +183,9 @@ fn open_below(root: &OwnedFd, parts: &[OsString], flags: OFlag) -> Result<OwnedF
     }
 }
 
-/// Where a link in the folder `above` leads, never further up than the root.
-fn beside(above: &[OsString], target: &OsStr) -> Vec<OsString> {
-    let mut parts = if target.as_bytes().starts_with(b"/") {
-        Vec::new()
-    } else {
-        above.to_vec()
-    };
+/// Resolves the target of a link in the folder `above`. `..` never leaves the root.
+fn resolve_link(above: &[OsString], target: &OsStr) -> Vec<OsString> {
+    let mut parts = if target.as_bytes().starts_with(b"/") { Vec::new() } else { above.to_vec() };
     for part in target.as_bytes().split(|&byte| byte == b'/') {
         match part {
             b"" | b"." => {}
@@ -221,4 +200,179 @@ fn beside(above: &[OsString], target: &OsStr) -> Vec<OsString> {
 
 fn raw(fd: &OwnedFd) -> i32 {
     std::os::fd::AsRawFd::as_raw_fd(fd)
+}
+
+/// The longest path that the kernel accepts.
+const PATH_BYTES_MAX: usize = 4095;
+
+/// Splits a path into names. A leading slash means the root of the image. Refuses `..`.
+pub(super) fn split_path(name: &[u8], depth_max: usize) -> Result<Vec<OsString>, ImageError> {
+    let refuse = |why: &str| {
+        let entry = String::from_utf8_lossy(&name[..name.len().min(200)]).into_owned();
+        Err(ImageError::Refused { entry, why: why.to_owned() })
+    };
+    if name.contains(&0) {
+        return refuse("its path contains a zero byte");
+    }
+    if name.len() > PATH_BYTES_MAX {
+        return refuse("its path is too long");
+    }
+    let parts = name.split(|&byte| byte == b'/').filter(|part| !matches!(part, [] | [b'.']));
+    let parts: Vec<OsString> = parts.map(|part| OsString::from_vec(part.to_vec())).collect();
+    if parts.iter().any(|part| part == "..") {
+        return refuse("its path contains ..");
+    }
+    if parts.len() > depth_max {
+        return refuse(&format!("it lies deeper than {depth_max} folders"));
+    }
+    Ok(parts)
+}
+
+const WHITEOUT_PREFIX: &[u8] = b".wh.";
+const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
+const AUFS_PREFIX: &[u8] = b".wh..wh.";
+
+/// The last part of an entry's path, which can be a whiteout.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum EntryName<'a> {
+    /// The name of a file, folder or link.
+    Plain,
+    /// Hides this name of lower layers.
+    Whiteout(&'a OsStr),
+    /// Hides everything that lower layers have in this folder.
+    OpaqueFolder,
+    /// Internal data of the union file system AUFS.
+    Internal,
+    /// A whiteout for a name that cannot exist.
+    Invalid,
+}
+
+impl EntryName<'_> {
+    pub(super) fn parse(name: &OsStr) -> EntryName<'_> {
+        let bytes = name.as_bytes();
+        match bytes.strip_prefix(WHITEOUT_PREFIX) {
+            None => EntryName::Plain,
+            Some(_) if bytes == OPAQUE_WHITEOUT => EntryName::OpaqueFolder,
+            Some(_) if bytes.starts_with(AUFS_PREFIX) => EntryName::Internal,
+            Some(b"" | b"." | b"..") => EntryName::Invalid,
+            Some(hidden) => EntryName::Whiteout(OsStr::from_bytes(hidden)),
+        }
+    }
+}
+
+/// Names that the current layer has written, each with the inode of its folder. Paths would not
+/// identify them, since links give a folder several paths.
+#[derive(Debug, Default)]
+pub(super) struct Written(BTreeSet<(u64, OsString)>);
+
+impl Written {
+    pub(super) fn insert(&mut self, folder: &Folder, name: &OsStr) {
+        self.0.insert((folder.inode, name.to_owned()));
+    }
+
+    fn contains(&self, folder: &Folder, name: &OsStr) -> bool {
+        self.0.contains(&(folder.inode, name.to_owned()))
+    }
+
+    /// Call this for a removed folder: a new folder can get the same inode.
+    fn forget(&mut self, inode: u64) {
+        let from = (inode, OsString::new());
+        let gone: Vec<_> =
+            self.0.range(from..).take_while(|(folder, _)| *folder == inode).cloned().collect();
+        for name in gone {
+            self.0.remove(&name);
+        }
+    }
+}
+
+/// What [`remove`] keeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Keep {
+    /// Everything that the current layer has written.
+    Written,
+    /// Nothing, since another entry replaces it.
+    Nothing,
+}
+
+/// Removes `name` and everything below it. Returns whether something was kept.
+pub(super) fn remove(
+    folder: &Folder,
+    name: &OsStr,
+    written: &mut Written,
+    keep: Keep,
+) -> Result<bool, Errno> {
+    let kind = match fstatat(&folder.fd, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
+        Err(Errno::ENOENT) => return Ok(false),
+        stat => SFlag::from_bits_truncate(stat?.st_mode) & SFlag::S_IFMT,
+    };
+    let kept = keep == Keep::Written && written.contains(folder, name);
+    if kind != SFlag::S_IFDIR {
+        if !kept {
+            unlinkat(&folder.fd, name, UnlinkatFlags::NoRemoveDir)?;
+        }
+        return Ok(kept);
+    }
+    let inner = folder.inner(name)?;
+    let kept_any = remove_content(&inner, written, keep)? || kept;
+    if !kept_any {
+        unlinkat(&folder.fd, name, UnlinkatFlags::RemoveDir)?;
+        written.forget(inner.inode);
+    }
+    Ok(kept_any)
+}
+
+/// Removes the content of `folder`. Returns whether something was kept.
+pub(super) fn remove_content(
+    folder: &Folder,
+    written: &mut Written,
+    keep: Keep,
+) -> Result<bool, Errno> {
+    let mut kept_any = false;
+    for name in names(folder)? {
+        kept_any |= remove(folder, &name, written, keep)?;
+    }
+    Ok(kept_any)
+}
+
+fn names(folder: &Folder) -> Result<Vec<OsString>, Errno> {
+    let flags = OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+    let mut listing = Dir::openat(&folder.fd, ".", flags, Mode::empty())?;
+    let mut names = Vec::new();
+    for entry in listing.iter() {
+        let entry = entry?;
+        let name = entry.file_name().to_bytes();
+        if name != b"." && name != b".." {
+            names.push(OsStr::from_bytes(name).to_owned());
+        }
+    }
+    Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_that_leaves_the_root_or_is_too_long_is_refused() {
+        let plain = |name: &str| split_path(name.as_bytes(), 4).map(|parts| parts.len());
+        assert_eq!(plain("etc/passwd").ok(), Some(2));
+        assert_eq!(plain("/etc//./passwd/").ok(), Some(2));
+        assert_eq!(plain("./").ok(), Some(0));
+        for name in ["../etc", "a/../../b", "a/..", "a\0b", "a/b/c/d/e", &"x".repeat(5000)] {
+            assert!(plain(name).is_err(), "{name:?}");
+        }
+    }
+
+    #[test]
+    fn a_whiteout_cannot_hide_its_own_folder_or_the_parent() {
+        let parsed = |name: &'static str| EntryName::parse(OsStr::new(name));
+        assert_eq!(parsed("passwd"), EntryName::Plain);
+        assert_eq!(parsed(".wh.passwd"), EntryName::Whiteout(OsStr::new("passwd")));
+        assert_eq!(parsed(".wh..hidden"), EntryName::Whiteout(OsStr::new(".hidden")));
+        assert_eq!(parsed(".wh..wh..opq"), EntryName::OpaqueFolder);
+        assert_eq!(parsed(".wh..wh.plnk"), EntryName::Internal);
+        for name in [".wh.", ".wh..", ".wh..."] {
+            assert_eq!(parsed(name), EntryName::Invalid, "{name}");
+        }
+    }
 }

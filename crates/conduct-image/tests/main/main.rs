@@ -1,4 +1,4 @@
-//! Images as a whole: hand-made ones for what tools seldom write, and real ones from real tools.
+//! Whole images: written by hand for rare cases, and by real tools.
 #![cfg(unix)]
 
 mod layouts;

@@ -1,4 +1,4 @@
-//! Makes images: by hand, and with the tools that people use.
+//! Builds images by hand and with real tools.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,16 +11,13 @@ use conduct_model::Digest;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// A folder to make images in.
 pub(crate) struct Workshop {
     home: TempDir,
 }
 
 impl Workshop {
     pub(crate) fn new() -> Workshop {
-        Workshop {
-            home: tempfile::tempdir().expect("a folder"),
-        }
+        Workshop { home: tempfile::tempdir().expect("a folder") }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -33,14 +30,14 @@ impl Workshop {
         fs::write(path, bytes).expect("write");
     }
 
-    /// Writes a blob into a layout and gives its descriptor.
+    /// Writes a blob into a layout and returns its descriptor.
     pub(crate) fn blob(&self, layout: &str, media_type: &str, bytes: &[u8]) -> Value {
         let digest = Digest::of(bytes);
         self.write(&format!("{layout}/blobs/sha256/{digest}"), bytes);
         json!({ "mediaType": media_type, "digest": format!("sha256:{digest}"), "size": bytes.len() })
     }
 
-    /// An image with one layer of one file `arch` that holds the architecture.
+    /// An image with one layer. Its file `arch` contains the architecture.
     pub(crate) fn image(&self, layout: &str, architecture: &str) -> Value {
         let tar = tar_of(&[("arch", architecture)]);
         let layer = self.blob(layout, "application/vnd.oci.image.layer.v1.tar", &tar);
@@ -55,7 +52,7 @@ impl Workshop {
         self.blob(layout, media_type, manifest.to_string().as_bytes())
     }
 
-    /// Runs a tool in the workshop and returns what it printed.
+    /// Runs a tool in this folder and returns its output.
     pub(crate) fn run(&self, tool: &str, arguments: &[&str]) -> String {
         let output = Command::new(tool)
             .args(arguments)
@@ -99,23 +96,18 @@ pub(crate) fn tar_of(files: &[(&str, &str)]) -> Vec<u8> {
         header.set_size(content.len() as u64);
         header.set_mode(0o644);
         header.set_cksum();
-        builder
-            .append_data(&mut header, name, content.as_bytes())
-            .expect("in memory");
+        builder.append_data(&mut header, name, content.as_bytes()).expect("in memory");
     }
     builder.into_inner().expect("in memory")
 }
 
-/// Writes an export into a folder, as a bundle would hold it.
+/// Writes an export into a folder.
 pub(crate) fn write_out(export: &Export, folder: &Path) {
     for file in &export.files {
         let path = folder.join(&file.path);
         fs::create_dir_all(path.parent().expect("not the root")).expect("a folder");
         let mut bytes = Vec::new();
-        file.open()
-            .expect("there")
-            .read_to_end(&mut bytes)
-            .expect("sound");
+        file.open().expect("there").read_to_end(&mut bytes).expect("sound");
         assert_eq!(bytes.len() as u64, file.size, "{}", file.path);
         fs::write(path, bytes).expect("write");
     }
@@ -128,26 +120,16 @@ pub(crate) fn contents(folder: &Path) -> BTreeMap<String, String> {
     while let Some(path) = open.pop() {
         for entry in fs::read_dir(path).expect("a folder") {
             let path = entry.expect("an entry").path();
-            let name = path
-                .strip_prefix(folder)
-                .expect("below")
-                .display()
-                .to_string();
+            let name = path.strip_prefix(folder).expect("below").display().to_string();
             let metadata = fs::symlink_metadata(&path).expect("there");
             let mode = std::os::unix::fs::PermissionsExt::mode(&metadata.permissions()) & 0o777;
             let what = if metadata.is_dir() {
                 open.push(path.clone());
                 format!("folder {mode:o}")
             } else if metadata.is_symlink() {
-                format!(
-                    "link to {}",
-                    fs::read_link(&path).expect("a link").display()
-                )
+                format!("link to {}", fs::read_link(&path).expect("a link").display())
             } else {
-                format!(
-                    "file {mode:o} {}",
-                    Digest::of(&fs::read(&path).expect("a file"))
-                )
+                format!("file {mode:o} {}", Digest::of(&fs::read(&path).expect("a file")))
             };
             found.insert(name, what);
         }

@@ -25,9 +25,7 @@ pub(crate) struct Answer {
 impl Answer {
     /// The line that begins so, without its beginning.
     pub(crate) fn line(&self, beginning: &str) -> Option<&str> {
-        self.text
-            .lines()
-            .find_map(|line| line.strip_prefix(beginning))
+        self.text.lines().find_map(|line| line.strip_prefix(beginning))
     }
 
     /// Whether this is a line of it.
@@ -37,9 +35,7 @@ impl Answer {
 }
 
 pub(crate) async fn within<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, what)
-        .await
-        .expect("it happens in time")
+    tokio::time::timeout(PATIENCE, what).await.expect("it happens in time")
 }
 
 /// Asks on a connection of its own.
@@ -95,10 +91,7 @@ pub(crate) async fn send_second(
 pub(crate) async fn whole(response: Response<Incoming>) -> Answer {
     let status = response.status();
     let text = response.into_body().collect().await.unwrap().to_bytes();
-    Answer {
-        status,
-        text: String::from_utf8_lossy(&text).into_owned(),
-    }
+    Answer { status, text: String::from_utf8_lossy(&text).into_owned() }
 }
 
 /// How a connection was left.

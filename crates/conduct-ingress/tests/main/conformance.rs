@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use conduct_model::{BundleId, Digest};
 use http_body_util::Full;
 use hyper::Request;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -11,7 +10,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::client::{Ending, ask, get, head, raw, send, send_second, within};
 use crate::instance::Instance;
-use crate::proxy::{both, first, free_port, offer, second};
+use crate::proxy::{both_proxies, embedded_proxy, free_port, haproxy};
+use crate::samples::endpoint;
 
 #[tokio::test]
 async fn requests_go_where_the_most_specific_rule_says_with_the_path_that_it_says() {
@@ -29,11 +29,8 @@ async fn requests_go_where_the_most_specific_rule_says_with_the_path_that_it_say
         "path-beg=/ host=*.example.com method=GET rewrite=/below/",
     ];
     let feeds = ["path-beg=/feed", "path-regex=^/f-([0-9]+)$ rewrite=/n/\\1"];
-    let offers = [
-        offer("shop", &rules, &[shop.at]),
-        offer("feed", &feeds, &[feed.at]),
-    ];
-    for proxy in both(&offers).await {
+    let endpoints = [endpoint("shop", &rules, &[shop.at]), endpoint("feed", &feeds, &[feed.at])];
+    for proxy in both_proxies(&endpoints).await {
         for (method, host, path, instance, seen) in [
             ("GET", "a", "/", "shop", "/"),
             ("GET", "a", "/feed?x=1", "feed", "/feed?x=1"),
@@ -41,41 +38,23 @@ async fn requests_go_where_the_most_specific_rule_says_with_the_path_that_it_say
             ("GET", "a", "/f-12?q", "feed", "/n/12?q"),
             ("GET", "a", "/f-x", "shop", "/f-x"),
             ("GET", "a", "/orders", "shop", "/"),
-            (
-                "PUT",
-                "a",
-                "/orders/7?a=/orders/b",
-                "shop",
-                "/7?a=/orders/b",
-            ),
+            ("PUT", "a", "/orders/7?a=/orders/b", "shop", "/7?a=/orders/b"),
             ("GET", "a", "/orders/old/7", "shop", "/archive/7"),
             ("GET", "a", "/a.b(c)*/x", "shop", "/plain/x"),
             ("GET", "a", "/aXb(c)*/x", "shop", "/aXb(c)*/x"),
-            (
-                "GET",
-                "a",
-                "/health?deep=1",
-                "shop",
-                "/status%20page?deep=1",
-            ),
+            ("GET", "a", "/health?deep=1", "shop", "/status%20page?deep=1"),
             ("POST", "a", "/health", "shop", "/health"),
             ("GET", "a", "/u/me/f/a/b.txt", "shop", "/files/a/b.txt-me"),
             ("GET", "a", "/x/IMG/png/b", "shop", "/png"),
             ("GET", "SHOP.example.com:9000", "/feed", "shop", "/one/feed"),
             ("GET", "b.example.com", "/feed", "shop", "/below/feed"),
             ("POST", "b.example.com", "/feed", "feed", "/feed"),
-            (
-                "GET",
-                "a",
-                "/a/../feed//%2e%2E/x",
-                "shop",
-                "/a/../feed//%2e%2E/x",
-            ),
+            ("GET", "a", "/a/../feed//%2e%2E/x", "shop", "/a/../feed//%2e%2E/x"),
         ] {
             let answer = ask(proxy.http, method, host, path).await;
-            let told = format!("{} {method} {host} {path}: {answer:?}", proxy.name);
-            assert_eq!(answer.line("instance "), Some(instance), "{told}");
-            assert!(answer.says(&format!("{method} {seen}")), "{told}");
+            let context = format!("{} {method} {host} {path}: {answer:?}", proxy.name);
+            assert_eq!(answer.line("instance "), Some(instance), "{context}");
+            assert!(answer.says(&format!("{method} {seen}")), "{context}");
         }
     }
 }
@@ -83,19 +62,15 @@ async fn requests_go_where_the_most_specific_rule_says_with_the_path_that_it_say
 #[tokio::test]
 async fn what_nobody_claims_is_not_found() {
     let shop = Instance::start("shop").await;
-    let idle = offer("idle", &["path-beg=/"], &[]);
-    let offers = [offer("shop", &["path-beg=/a method=GET"], &[shop.at]), idle];
-    for proxy in both(&offers).await {
+    let idle = endpoint("idle", &["path-beg=/"], &[]);
+    let endpoints = [endpoint("shop", &["path-beg=/a method=GET"], &[shop.at]), idle];
+    for proxy in both_proxies(&endpoints).await {
         assert_eq!(get(proxy.http, "/b").await.status, 404, "{}", proxy.name);
         let answer = ask(proxy.http, "POST", "a", "/a").await;
         assert_eq!(answer.status, 404, "{}", proxy.name);
         let connect = b"CONNECT a:80 HTTP/1.1\r\nHost: a:80\r\n\r\n";
         let (answer, _) = raw(proxy.http, connect).await;
-        assert!(
-            answer.starts_with("HTTP/1.1 405"),
-            "{} {answer}",
-            proxy.name
-        );
+        assert!(answer.starts_with("HTTP/1.1 405"), "{} {answer}", proxy.name);
     }
     assert_eq!(shop.seen(), Vec::<String>::new());
 }
@@ -103,10 +78,9 @@ async fn what_nobody_claims_is_not_found() {
 #[tokio::test]
 async fn instances_of_all_releases_take_turns() {
     let (one, two) = (Instance::start("one").await, Instance::start("two").await);
-    let mut new = offer("shop", &["path-beg=/"], &[two.at]);
-    new.bundle = BundleId::plain(Digest::of(b"new"));
+    let mut new = endpoint("shop", &["path-beg=/"], &[two.at]);
     new.system.version = "2".parse().unwrap();
-    for proxy in both(&[offer("shop", &["path-beg=/"], &[one.at]), new]).await {
+    for proxy in both_proxies(&[endpoint("shop", &["path-beg=/"], &[one.at]), new]).await {
         let mut counts: BTreeMap<String, usize> = BTreeMap::new();
         for _ in 0..20 {
             let answer = get(proxy.http, "/").await;
@@ -121,7 +95,7 @@ async fn instances_of_all_releases_take_turns() {
 #[tokio::test]
 async fn instances_learn_who_called_and_nobody_can_pretend_to_be_another() {
     let shop = Instance::start("shop").await;
-    for proxy in both(&[offer("shop", &["path-beg=/"], &[shop.at])]).await {
+    for proxy in both_proxies(&[endpoint("shop", &["path-beg=/"], &[shop.at])]).await {
         let request = Request::get("/")
             .header("host", "shop.example.com:9000")
             .header("x-forwarded-for", "1.2.3.4")
@@ -149,7 +123,9 @@ async fn instances_learn_who_called_and_nobody_can_pretend_to_be_another() {
 #[tokio::test]
 async fn a_web_socket_carries_both_ways() {
     let shop = Instance::start("shop").await;
-    for proxy in both(&[offer("shop", &["path-beg=/chat rewrite=/ws"], &[shop.at])]).await {
+    for proxy in
+        both_proxies(&[endpoint("shop", &["path-beg=/chat rewrite=/ws"], &[shop.at])]).await
+    {
         within(async {
             let mut socket = TcpStream::connect(proxy.http).await.unwrap();
             let hello = "GET /chat HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Upgrade\r\n\
@@ -162,12 +138,7 @@ async fn a_web_socket_carries_both_ways() {
                 socket.write_all(piece.as_bytes()).await.unwrap();
                 let mut echo = vec![0; piece.len()];
                 socket.read_exact(&mut echo).await.unwrap();
-                assert_eq!(
-                    echo,
-                    piece.to_ascii_uppercase().as_bytes(),
-                    "{}",
-                    proxy.name
-                );
+                assert_eq!(echo, piece.to_ascii_uppercase().as_bytes(), "{}", proxy.name);
             }
         })
         .await;
@@ -179,12 +150,8 @@ async fn a_web_socket_carries_both_ways() {
 #[tokio::test]
 async fn http_2_is_spoken_with_callers_that_begin_with_it() {
     let shop = Instance::start("shop").await;
-    for proxy in both(&[offer(
-        "shop",
-        &["path-beg=/ host=shop.example.com"],
-        &[shop.at],
-    )])
-    .await
+    for proxy in
+        both_proxies(&[endpoint("shop", &["path-beg=/ host=shop.example.com"], &[shop.at])]).await
     {
         let request = |number: usize| {
             let uri = format!("http://shop.example.com/{number}?q={number}");
@@ -193,10 +160,10 @@ async fn http_2_is_spoken_with_callers_that_begin_with_it() {
         };
         let answers = send_second(proxy.http, (0..20).map(request).collect()).await;
         for (number, answer) in answers.iter().enumerate() {
-            let told = format!("{} {answer:?}", proxy.name);
-            assert!(answer.says(&format!("POST /{number}?q={number}")), "{told}");
-            assert!(answer.says(&format!("content {}", number * 1000)), "{told}");
-            assert_eq!(answer.line("host: "), Some("shop.example.com"), "{told}");
+            let context = format!("{} {answer:?}", proxy.name);
+            assert!(answer.says(&format!("POST /{number}?q={number}")), "{context}");
+            assert!(answer.says(&format!("content {}", number * 1000)), "{context}");
+            assert_eq!(answer.line("host: "), Some("shop.example.com"), "{context}");
         }
     }
 }
@@ -204,7 +171,7 @@ async fn http_2_is_spoken_with_callers_that_begin_with_it() {
 #[tokio::test]
 async fn one_connection_carries_one_request_after_the_other() {
     let shop = Instance::start("shop").await;
-    for proxy in both(&[offer("shop", &["path-beg=/"], &[shop.at])]).await {
+    for proxy in both_proxies(&[endpoint("shop", &["path-beg=/"], &[shop.at])]).await {
         let requests = "GET /1 HTTP/1.1\r\nHost: a\r\n\r\n\
                         POST /2 HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc\
                         POST /3 HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n\
@@ -213,12 +180,12 @@ async fn one_connection_carries_one_request_after_the_other() {
                         GET /empty HTTP/1.1\r\nHost: a\r\n\r\n\
                         GET /5 HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
         let (answers, ending) = raw(proxy.http, requests.as_bytes()).await;
-        let told = format!("{} {answers}", proxy.name);
-        assert_eq!(answers.matches("HTTP/1.1 200").count(), 5, "{told}");
-        assert_eq!(answers.matches("HTTP/1.1 204").count(), 1, "{told}");
-        assert_eq!(answers.matches("content 3").count(), 2, "{told}");
-        assert!(answers.contains("GET /5"), "{told}");
-        assert_eq!(ending, Ending::Closed, "{told}");
+        let context = format!("{} {answers}", proxy.name);
+        assert_eq!(answers.matches("HTTP/1.1 200").count(), 5, "{context}");
+        assert_eq!(answers.matches("HTTP/1.1 204").count(), 1, "{context}");
+        assert_eq!(answers.matches("content 3").count(), 2, "{context}");
+        assert!(answers.contains("GET /5"), "{context}");
+        assert_eq!(ending, Ending::Closed, "{context}");
     }
 }
 
@@ -240,11 +207,11 @@ async fn a_tcp_port_leads_to_the_instances_in_turn_and_passes_on_that_one_side_h
         });
     }
     let ports = [free_port(), free_port()];
-    let offers = ports.map(|port| {
+    let endpoints = ports.map(|port| {
         let rule = format!("tcp={}", port.port());
-        [offer("raw", &[&rule], &instances)]
+        [endpoint("raw", &[&rule], &instances)]
     });
-    let proxies = [Some(first(&offers[0]).await), second(&offers[1]).await];
+    let proxies = [Some(embedded_proxy(&endpoints[0]).await), haproxy(&endpoints[1]).await];
     for (proxy, port) in proxies.iter().zip(ports) {
         let Some(proxy) = proxy else {
             continue;

@@ -13,7 +13,8 @@ use tokio::net::TcpStream;
 
 use crate::client::{connect, head, whole, within};
 use crate::instance::Instance;
-use crate::proxy::{both, offer};
+use crate::proxy::both_proxies;
+use crate::samples::endpoint;
 
 type Content = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -33,7 +34,7 @@ fn content(pieces: usize, piece: usize, pause: Duration) -> Content {
 #[tokio::test]
 async fn large_and_slow_contents_come_through_whole_in_both_directions() {
     let shop = Instance::start("shop").await;
-    for proxy in both(&[offer("shop", &["path-beg=/"], &[shop.at])]).await {
+    for proxy in both_proxies(&[endpoint("shop", &["path-beg=/"], &[shop.at])]).await {
         within(async {
             let mut sender = connect::<Content>(proxy.http).await;
             for (pieces, piece, millis) in [(512, 64 * 1024, 0), (20, 100, 20)] {
@@ -57,7 +58,7 @@ async fn large_and_slow_contents_come_through_whole_in_both_directions() {
 #[tokio::test]
 async fn an_event_is_passed_on_when_it_comes_and_not_when_the_stream_ends() {
     let shop = Instance::start("shop").await;
-    for proxy in both(&[offer("shop", &["path-beg=/"], &[shop.at])]).await {
+    for proxy in both_proxies(&[endpoint("shop", &["path-beg=/"], &[shop.at])]).await {
         within(async {
             let mut socket = TcpStream::connect(proxy.http).await.unwrap();
             let request = b"GET /events HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -74,7 +75,7 @@ async fn an_event_is_passed_on_when_it_comes_and_not_when_the_stream_ends() {
 #[tokio::test]
 async fn a_caller_that_asks_first_whether_it_may_go_on_is_told_so() {
     let shop = Instance::start("shop").await;
-    for proxy in both(&[offer("shop", &["path-beg=/"], &[shop.at])]).await {
+    for proxy in both_proxies(&[endpoint("shop", &["path-beg=/"], &[shop.at])]).await {
         within(async {
             let mut socket = TcpStream::connect(proxy.http).await.unwrap();
             let request = "PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\

@@ -8,19 +8,20 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::client::{ask, get, head, within};
 use crate::instance::Instance;
-use crate::proxy::{embedded, free_port, offer, settings, untold};
+use crate::proxy::{embedded, embedded_without_routes, free_port, settings};
+use crate::samples::endpoint;
 
 #[tokio::test]
 async fn a_new_instance_gets_requests_at_once_and_one_that_left_gets_none() {
     let (one, two) = (Instance::start("one").await, Instance::start("two").await);
-    let ingress = embedded(&[offer("shop", &["path-beg=/"], &[one.at])], settings()).await;
+    let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[one.at])], settings()).await;
     assert_eq!(get(ingress.http, "/").await.line("instance "), Some("one"));
     // What the machine does besides is not what is measured: of some changes the quickest counts.
     let mut quickest = Duration::MAX;
     for (version, instance) in (2..).zip([&two, &one, &two, &one, &two]) {
         let begun = Instant::now();
-        ingress.tell(version, &[offer("shop", &["path-beg=/"], &[instance.at])]);
-        ingress.applies(version).await;
+        ingress.publish(version, &[endpoint("shop", &["path-beg=/"], &[instance.at])]);
+        ingress.wait_until_applied(version).await;
         quickest = quickest.min(begun.elapsed());
     }
     assert!(quickest < Duration::from_millis(200), "{quickest:?}");
@@ -39,12 +40,12 @@ async fn callers_that_come_before_the_first_routing_wait_for_it() {
     left.set_nonblocking(true).unwrap();
     let ports = PortSockets::default();
     ports.put(port.port().try_into().unwrap(), left);
-    let ingress = untold(settings(), ports).await;
+    let ingress = embedded_without_routes(settings(), ports).await;
     assert_eq!(get(ingress.status, "/status").await.status, 503);
     let early = [ingress.http, port].map(|at| tokio::spawn(get(at, "/")));
     let tcp = format!("tcp={}", port.port());
     let rules = ["path-beg=/", &tcp];
-    ingress.tell(1, &[offer("shop", &rules, &[one.at])]);
+    ingress.publish(1, &[endpoint("shop", &rules, &[one.at])]);
     for caller in early {
         assert_eq!(within(caller).await.unwrap().line("instance "), Some("one"));
     }
@@ -54,7 +55,7 @@ async fn callers_that_come_before_the_first_routing_wait_for_it() {
 #[tokio::test]
 async fn it_is_said_that_an_instance_is_out_once_its_last_request_is_answered() {
     let (one, two) = (Instance::start("one").await, Instance::start("two").await);
-    let ingress = embedded(&[offer("shop", &["path-beg=/"], &[one.at])], settings()).await;
+    let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[one.at])], settings()).await;
     let at = ingress.http;
     let slow = tokio::spawn(async move { get(at, "/slow").await });
     within(async {
@@ -63,35 +64,25 @@ async fn it_is_said_that_an_instance_is_out_once_its_last_request_is_answered() 
         }
     })
     .await;
-    ingress.tell(2, &[offer("shop", &["path-beg=/"], &[two.at])]);
+    ingress.publish(2, &[endpoint("shop", &["path-beg=/"], &[two.at])]);
     within(async { while get(at, "/").await.line("instance ") != Some("two") {} }).await;
-    assert_eq!(
-        *ingress.ingress.applied().borrow(),
-        1,
-        "its request is not answered yet"
-    );
-    ingress.applies(2).await;
+    assert_eq!(*ingress.ingress.applied().borrow(), 1, "its request is not answered yet");
+    ingress.wait_until_applied(2).await;
     assert!(slow.is_finished() || slow.await.unwrap().status == 200);
 }
 
 #[tokio::test]
 async fn a_stream_without_end_does_not_keep_an_instance_for_ever() {
     let (one, two) = (Instance::start("one").await, Instance::start("two").await);
-    let ingress = embedded(&[offer("shop", &["path-beg=/"], &[one.at])], settings()).await;
+    let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[one.at])], settings()).await;
     let mut socket = TcpStream::connect(ingress.http).await.unwrap();
-    socket
-        .write_all(b"GET /events HTTP/1.1\r\nHost: a\r\n\r\n")
-        .await
-        .unwrap();
+    socket.write_all(b"GET /events HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
     head(&mut socket).await;
     let begun = Instant::now();
-    ingress.tell(2, &[offer("shop", &["path-beg=/"], &[two.at])]);
-    ingress.applies(2).await;
+    ingress.publish(2, &[endpoint("shop", &["path-beg=/"], &[two.at])]);
+    ingress.wait_until_applied(2).await;
     let waited = begun.elapsed();
-    assert!(
-        waited > Duration::from_secs(1) && waited < Duration::from_secs(2),
-        "{waited:?}"
-    );
+    assert!(waited > Duration::from_secs(1) && waited < Duration::from_secs(2), "{waited:?}");
 }
 
 #[tokio::test]
@@ -100,11 +91,8 @@ async fn no_request_fails_while_instances_come_and_go() {
     for name in ["a", "b", "c", "d"] {
         instances.push(Instance::start(name).await);
     }
-    let ingress = embedded(
-        &[offer("shop", &["path-beg=/"], &[instances[0].at])],
-        settings(),
-    )
-    .await;
+    let ingress =
+        embedded(&[endpoint("shop", &["path-beg=/"], &[instances[0].at])], settings()).await;
     let at = ingress.http;
     let callers = (0..4).map(|number| {
         tokio::spawn(async move {
@@ -121,8 +109,8 @@ async fn no_request_fails_while_instances_come_and_go() {
         let count = 1 + (version as usize) % 4;
         let from = (version as usize) % (5 - count);
         let servers: Vec<_> = instances[from..from + count].iter().map(|i| i.at).collect();
-        ingress.tell(version, &[offer("shop", &["path-beg=/"], &servers)]);
-        ingress.applies(version).await;
+        ingress.publish(version, &[endpoint("shop", &["path-beg=/"], &servers)]);
+        ingress.wait_until_applied(version).await;
         version += 1;
     }
     for caller in callers {
@@ -136,20 +124,11 @@ async fn a_port_opens_and_closes_with_its_rule_and_one_that_is_taken_is_told_and
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (port, rival) = (free_port(), taken.local_addr().unwrap());
     let one = Instance::start("one").await;
-    let rules = [
-        format!("tcp={}", port.port()),
-        format!("tcp={}", rival.port()),
-    ];
+    let rules = [format!("tcp={}", port.port()), format!("tcp={}", rival.port())];
     let rules: Vec<&str> = rules.iter().map(String::as_str).collect();
-    let ingress = embedded(&[offer("raw", &rules, &[one.at])], settings()).await;
-    within(async {
-        while get(ingress.status, "/status")
-            .await
-            .text
-            .contains("\"ports\":[]")
-        {}
-    })
-    .await;
+    let ingress = embedded(&[endpoint("raw", &rules, &[one.at])], settings()).await;
+    within(async { while get(ingress.status, "/status").await.text.contains("\"ports\":[]") {} })
+        .await;
     assert_eq!(get(port, "/").await.line("instance "), Some("one"));
     let status = get(ingress.status, "/status").await;
     let failed = format!("\"failedPorts\":[{{\"port\":{}", rival.port());
@@ -161,7 +140,7 @@ async fn a_port_opens_and_closes_with_its_rule_and_one_that_is_taken_is_told_and
         }
     })
     .await;
-    ingress.tell(2, &[offer("raw", &["path-beg=/"], &[one.at])]);
+    ingress.publish(2, &[endpoint("raw", &["path-beg=/"], &[one.at])]);
     within(async {
         while TcpStream::connect(port).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -173,20 +152,17 @@ async fn a_port_opens_and_closes_with_its_rule_and_one_that_is_taken_is_told_and
 #[tokio::test]
 async fn the_status_tells_load_balancers_that_there_are_routes_and_what_clashes() {
     let one = Instance::start("one").await;
-    let offers = [
-        offer("early", &["path-beg=/a"], &[one.at]),
-        offer("late", &["path-beg=/a"], &[one.at]),
+    let endpoints = [
+        endpoint("early", &["path-beg=/a"], &[one.at]),
+        endpoint("late", &["path-beg=/a"], &[one.at]),
     ];
-    let ingress = embedded(&offers, settings()).await;
+    let ingress = embedded(&endpoints, settings()).await;
     let status = get(ingress.status, "/status").await;
     assert_eq!(status.status, 200);
     assert!(status.text.contains("\"configured\":true"), "{status:?}");
-    assert!(status.text.contains("not to web of late"), "{status:?}");
+    assert!(status.text.contains("not to late/web"), "{status:?}");
     assert_eq!(get(ingress.status, "/").await.status, 404);
-    assert_eq!(
-        ask(ingress.status, "POST", "a", "/status").await.status,
-        405
-    );
+    assert_eq!(ask(ingress.status, "POST", "a", "/status").await.status, 405);
 }
 
 #[tokio::test]
@@ -195,16 +171,16 @@ async fn the_proxy_protocol_tells_who_called_and_passes_it_on_where_that_is_aske
     let raw = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = free_port();
     let rule = format!("tcp={}", port.port());
-    let offers = [
-        offer("shop", &["path-beg=/"], &[one.at]),
-        offer("raw", &[&rule], &[raw.local_addr().unwrap()]),
+    let endpoints = [
+        endpoint("shop", &["path-beg=/"], &[one.at]),
+        endpoint("raw", &[&rule], &[raw.local_addr().unwrap()]),
     ];
     let settings = Settings {
         accept_proxy: true,
         send_proxy: [port.port().try_into().unwrap()].into(),
         ..settings()
     };
-    let ingress = embedded(&offers, settings).await;
+    let ingress = embedded(&endpoints, settings).await;
     within(async {
         let header = b"PROXY TCP4 203.0.113.7 203.0.113.1 50000 443\r\n";
         let mut socket = TcpStream::connect(ingress.http).await.unwrap();
@@ -233,12 +209,9 @@ async fn the_proxy_protocol_tells_who_called_and_passes_it_on_where_that_is_aske
         let (mut instance, _) = raw.accept().await.unwrap();
         let mut seen = vec![0; 28 + 5];
         instance.read_exact(&mut seen).await.unwrap();
-        let told = conduct_proxy::proxy_protocol::read(&seen).unwrap().unwrap();
-        assert_eq!(
-            told.ends.unwrap().source,
-            "203.0.113.7:50000".parse().unwrap()
-        );
-        assert_eq!(&seen[told.bytes..], b"hello");
+        let parsed = conduct_listener::proxy_protocol::parse(&seen).unwrap().unwrap();
+        assert_eq!(parsed.ends.unwrap().source, "203.0.113.7:50000".parse().unwrap());
+        assert_eq!(&seen[parsed.bytes..], b"hello");
     })
     .await;
 }
@@ -247,8 +220,8 @@ async fn the_proxy_protocol_tells_who_called_and_passes_it_on_where_that_is_aske
 async fn what_is_under_way_when_the_daemon_stops_is_answered() {
     let one = Instance::start("one").await;
     let mut settings = settings();
-    settings.limits.farewell_time_max = Duration::from_secs(5);
-    let ingress = embedded(&[offer("shop", &["path-beg=/"], &[one.at])], settings).await;
+    settings.limits.shutdown_time_max = Duration::from_secs(5);
+    let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[one.at])], settings).await;
     let at = ingress.http;
     let slow = tokio::spawn(async move { get(at, "/slow").await });
     within(async {

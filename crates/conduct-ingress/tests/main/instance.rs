@@ -49,11 +49,7 @@ impl Instance {
                 tokio::spawn(connection);
             }
         });
-        Instance {
-            at,
-            seen,
-            _serving: AbortOnDropHandle::new(serving),
-        }
+        Instance { at, seen, _serving: AbortOnDropHandle::new(serving) }
     }
 
     /// What it was asked, in order.
@@ -77,10 +73,8 @@ async fn answer(name: &'static str, mut request: Request<Incoming>) -> Response<
         }
         _ => {}
     }
-    let mut lines = vec![
-        format!("instance {name}"),
-        format!("{} {}", request.method(), request.uri()),
-    ];
+    let mut lines =
+        vec![format!("instance {name}"), format!("{} {}", request.method(), request.uri())];
     for (name, value) in request.headers() {
         lines.push(format!("{name}: {}", value.to_str().unwrap_or("?")));
     }

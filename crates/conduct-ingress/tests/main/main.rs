@@ -9,5 +9,7 @@ mod draining;
 mod instance;
 mod proxy;
 mod retry;
+#[path = "../../../conduct-routing/tests/samples/mod.rs"]
+mod samples;
 mod smuggling;
 mod tls;

@@ -11,7 +11,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::client::{ask, get, raw, within};
 use crate::instance::Instance;
-use crate::proxy::{both, embedded, first, free_port, offer, settings};
+use crate::proxy::{both_proxies, embedded, embedded_proxy, free_port, settings};
+use crate::samples::endpoint;
 
 /// A server that reads a request and goes away without an answer; and how many it has read.
 async fn deserter() -> (SocketAddr, Arc<AtomicUsize>) {
@@ -34,15 +35,10 @@ async fn deserter() -> (SocketAddr, Arc<AtomicUsize>) {
 async fn an_instance_that_takes_no_connection_costs_no_request_of_any_method() {
     let shop = Instance::start("shop").await;
     let nobody = free_port();
-    for proxy in both(&[offer("shop", &["path-beg=/"], &[nobody, shop.at])]).await {
+    for proxy in both_proxies(&[endpoint("shop", &["path-beg=/"], &[nobody, shop.at])]).await {
         for method in ["GET", "POST", "GET", "POST"] {
             let answer = ask(proxy.http, method, "a", "/").await;
-            assert_eq!(
-                answer.line("instance "),
-                Some("shop"),
-                "{} {answer:?}",
-                proxy.name
-            );
+            assert_eq!(answer.line("instance "), Some("shop"), "{} {answer:?}", proxy.name);
         }
     }
 }
@@ -52,24 +48,15 @@ async fn a_request_that_may_be_repeated_is_asked_of_another_instance_and_no_othe
     let shop = Instance::start("shop").await;
     for kind in 0..2 {
         let (at, count) = deserter().await;
-        let proxies = both(&[offer("shop", &["path-beg=/"], &[at, shop.at])]).await;
+        let proxies = both_proxies(&[endpoint("shop", &["path-beg=/"], &[at, shop.at])]).await;
         let Some(proxy) = proxies.get(kind) else {
             continue;
         };
         for _ in 0..4 {
             let answer = get(proxy.http, "/").await;
-            assert_eq!(
-                answer.line("instance "),
-                Some("shop"),
-                "{} {answer:?}",
-                proxy.name
-            );
+            assert_eq!(answer.line("instance "), Some("shop"), "{} {answer:?}", proxy.name);
         }
-        assert!(
-            count.load(Ordering::SeqCst) > 0,
-            "{}: it was tried",
-            proxy.name
-        );
+        assert!(count.load(Ordering::SeqCst) > 0, "{}: it was tried", proxy.name);
         let mut statuses = Vec::new();
         for _ in 0..4 {
             let answer = ask(proxy.http, "POST", "a", "/").await;
@@ -82,8 +69,8 @@ async fn a_request_that_may_be_repeated_is_asked_of_another_instance_and_no_othe
 
 #[tokio::test]
 async fn with_nobody_left_callers_are_told_so_at_once() {
-    let offers = [offer("shop", &["path-beg=/"], &[free_port(), free_port()])];
-    for proxy in both(&offers).await {
+    let endpoints = [endpoint("shop", &["path-beg=/"], &[free_port(), free_port()])];
+    for proxy in both_proxies(&endpoints).await {
         let answer = get(proxy.http, "/").await;
         assert_eq!(answer.status, 503, "{}", proxy.name);
     }
@@ -103,7 +90,7 @@ async fn an_instance_that_closes_kept_connections_costs_no_request() {
             }
         }
     });
-    let proxy = first(&[offer("shop", &["path-beg=/"], &[at])]).await;
+    let proxy = embedded_proxy(&[endpoint("shop", &["path-beg=/"], &[at])]).await;
     for number in 0..50 {
         let method = if number % 2 == 0 { "GET" } else { "DELETE" };
         let answer = ask(proxy.http, method, "a", "/").await;
@@ -126,7 +113,7 @@ fn hasty() -> Settings {
 #[tokio::test]
 async fn an_instance_that_does_not_answer_is_given_up() {
     let shop = Instance::start("shop").await;
-    let ingress = embedded(&[offer("shop", &["path-beg=/"], &[shop.at])], hasty()).await;
+    let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[shop.at])], hasty()).await;
     assert_eq!(get(ingress.http, "/slow").await.status, 504);
     assert_eq!(get(ingress.http, "/").await.status, 200);
 }
@@ -134,7 +121,7 @@ async fn an_instance_that_does_not_answer_is_given_up() {
 #[tokio::test]
 async fn a_caller_that_does_not_go_on_is_given_up() {
     let shop = Instance::start("shop").await;
-    let ingress = embedded(&[offer("shop", &["path-beg=/"], &[shop.at])], hasty()).await;
+    let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[shop.at])], hasty()).await;
     within(async {
         for beginning in ["", "G", "GET / HTTP/1.1\r\nHost:", "PRI * HTTP/2.0\r\n\r\n"] {
             let mut socket = TcpStream::connect(ingress.http).await.unwrap();
@@ -153,20 +140,12 @@ async fn a_caller_that_does_not_go_on_is_given_up() {
 #[tokio::test]
 async fn callers_beyond_the_bound_wait_for_a_place() {
     let shop = Instance::start("shop").await;
-    let settings = Settings {
-        limits: Limits {
-            connections_max: 2,
-            ..settings().limits
-        },
-        ..settings()
-    };
-    let ingress = embedded(&[offer("shop", &["path-beg=/"], &[shop.at])], settings).await;
+    let settings =
+        Settings { limits: Limits { connections_max: 2, ..settings().limits }, ..settings() };
+    let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[shop.at])], settings).await;
     let slow = (0..6).map(|_| get(ingress.http, "/slow"));
     let begun = std::time::Instant::now();
     let answers = futures_util::future::join_all(slow).await;
     assert!(answers.iter().all(|answer| answer.status == 200));
-    assert!(
-        begun.elapsed() >= Duration::from_millis(1700),
-        "two at a time"
-    );
+    assert!(begun.elapsed() >= Duration::from_millis(1700), "two at a time");
 }

@@ -6,7 +6,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::client::{Ending, get, raw};
 use crate::instance::Instance;
-use crate::proxy::{both, first, offer};
+use crate::proxy::{both_proxies, embedded_proxy};
+use crate::samples::endpoint;
 
 /// What hides in a content; all are equally long.
 fn hidden(number: usize) -> String {
@@ -60,10 +61,7 @@ const CHUNKED: &str = "Transfer-Encoding: chunked\r\n";
 fn requests(name: &str) -> Vec<String> {
     let lengths = TWO_LENGTHS.iter().map(|lines| (*lines, "0\r\n\r\n"));
     let more = TAKEN_BY_HAPROXY.iter().filter(|_| name == "embedded");
-    let ends = TWO_ENDS
-        .iter()
-        .chain(more)
-        .map(|content| (CHUNKED, *content));
+    let ends = TWO_ENDS.iter().chain(more).map(|content| (CHUNKED, *content));
     let numbered = lengths.chain(ends).enumerate();
     let request = |(number, (lines, content)): (usize, (&str, &str))| {
         let hidden = hidden(number);
@@ -75,18 +73,16 @@ fn requests(name: &str) -> Vec<String> {
 #[tokio::test]
 async fn no_request_ever_becomes_two() {
     let shop = Instance::start("shop").await;
-    for proxy in both(&[offer("shop", &["path-beg=/"], &[shop.at])]).await {
+    for proxy in both_proxies(&[endpoint("shop", &["path-beg=/"], &[shop.at])]).await {
         let requests = requests(proxy.name);
-        let sent = requests
-            .iter()
-            .map(|request| raw(proxy.http, request.as_bytes()));
+        let sent = requests.iter().map(|request| raw(proxy.http, request.as_bytes()));
         let answers = futures_util::future::join_all(sent).await;
         for (request, (answer, ending)) in requests.iter().zip(answers) {
-            let told = format!("{} {request:?}\n{answer}", proxy.name);
-            assert!(answer.matches("HTTP/1.1 ").count() <= 1, "{told}");
+            let context = format!("{} {request:?}\n{answer}", proxy.name);
+            assert!(answer.matches("HTTP/1.1 ").count() <= 1, "{context}");
             if proxy.name == "embedded" {
-                assert!(answer.starts_with("HTTP/1.1 400"), "{told}");
-                assert_eq!(ending, Ending::Closed, "{told}");
+                assert!(answer.starts_with("HTTP/1.1 400"), "{context}");
+                assert_eq!(ending, Ending::Closed, "{context}");
             }
         }
         // Nor does any next caller get anything of them.
@@ -109,36 +105,27 @@ async fn behind_a_refused_switch_of_protocols_comes_no_other_request() {
         while let Ok((mut socket, _)) = listener.accept().await {
             let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nno";
             let mut head = [0; 2048];
-            if tokio::io::AsyncReadExt::read(&mut socket, &mut head)
-                .await
-                .is_ok()
-            {
+            if tokio::io::AsyncReadExt::read(&mut socket, &mut head).await.is_ok() {
                 socket.write_all(answer).await.unwrap();
             }
         }
     });
-    let proxy = first(&[offer("shop", &["path-beg=/"], &[plain])]).await;
+    let proxy = embedded_proxy(&[endpoint("shop", &["path-beg=/"], &[plain])]).await;
     let request = format!(
         "GET /chat HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n{}",
         hidden(0)
     );
     let (answer, ending) = raw(proxy.http, request.as_bytes()).await;
     assert_eq!(answer.matches("HTTP/1.1 ").count(), 1, "{answer}");
-    assert!(
-        answer.to_ascii_lowercase().contains("connection: close"),
-        "{answer}"
-    );
+    assert!(answer.to_ascii_lowercase().contains("connection: close"), "{answer}");
     assert_eq!(ending, Ending::Closed);
 }
 
 #[tokio::test]
 async fn a_head_without_end_is_refused_and_not_kept() {
     let shop = Instance::start("shop").await;
-    for proxy in both(&[offer("shop", &["path-beg=/"], &[shop.at])]).await {
-        let long = format!(
-            "GET / HTTP/1.1\r\nHost: a\r\nA: {}\r\n\r\n",
-            "x".repeat(64 << 10)
-        );
+    for proxy in both_proxies(&[endpoint("shop", &["path-beg=/"], &[shop.at])]).await {
+        let long = format!("GET / HTTP/1.1\r\nHost: a\r\nA: {}\r\n\r\n", "x".repeat(64 << 10));
         let (answer, _) = raw(proxy.http, long.as_bytes()).await;
         let is_refused = answer.is_empty() || answer.starts_with("HTTP/1.1 4");
         assert!(is_refused, "{} {answer}", proxy.name);
@@ -149,7 +136,7 @@ async fn a_head_without_end_is_refused_and_not_kept() {
 #[tokio::test]
 async fn a_request_without_a_host_is_refused() {
     let shop = Instance::start("shop").await;
-    let proxy = first(&[offer("shop", &["path-beg=/"], &[shop.at])]).await;
+    let proxy = embedded_proxy(&[endpoint("shop", &["path-beg=/"], &[shop.at])]).await;
     let (answer, _) = raw(proxy.http, b"GET / HTTP/1.1\r\n\r\n").await;
     assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
     assert!(TcpStream::connect(proxy.http).await.is_ok());

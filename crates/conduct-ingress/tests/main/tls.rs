@@ -4,7 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conduct_ingress::{IngressError, Listeners, PortSockets, Settings, TlsFiles};
+use conduct_ingress::{PortSockets, Settings};
+use conduct_tls::{TlsError, TlsFiles};
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -16,7 +17,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::within;
 use crate::instance::Instance;
-use crate::proxy::{embedded, offer, routing, settings};
+use crate::proxy::{embedded, settings, sockets};
+use crate::samples::endpoint;
 
 /// Writes a certificate and its key to one file; answers the certificate.
 fn certificate(path: &Path) -> CertificateDer<'static> {
@@ -30,10 +32,7 @@ fn certificate(path: &Path) -> CertificateDer<'static> {
 
 fn with_file(path: &Path) -> Settings {
     Settings {
-        tls: Some(TlsFiles {
-            certificate: path.to_owned(),
-            key: path.to_owned(),
-        }),
+        tls: vec![TlsFiles { certificate: path.to_owned(), key: path.to_owned() }],
         ..settings()
     }
 }
@@ -52,9 +51,7 @@ async fn shake(
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     let socket = TcpStream::connect(at).await.unwrap();
     let name = ServerName::try_from("shop.example.com").unwrap();
-    TlsConnector::from(Arc::new(config))
-        .connect(name, socket)
-        .await
+    TlsConnector::from(Arc::new(config)).connect(name, socket).await
 }
 
 #[tokio::test]
@@ -63,8 +60,8 @@ async fn https_is_served_and_a_new_certificate_is_used_once_its_file_is_there() 
     let pem = folder.path().join("cert.pem");
     let first = certificate(&pem);
     let shop = Instance::start("shop").await;
-    let offers = [offer("shop", &["path-beg=/"], &[shop.at])];
-    let ingress = embedded(&offers, with_file(&pem)).await;
+    let endpoints = [endpoint("shop", &["path-beg=/"], &[shop.at])];
+    let ingress = embedded(&endpoints, with_file(&pem)).await;
     let https = ingress.https.unwrap();
     within(async {
         let mut socket = shake(https, &first, &[b"h2", b"http/1.1"]).await.unwrap();
@@ -114,26 +111,18 @@ async fn a_caller_that_speaks_no_tls_and_one_that_says_nothing_disturb_nobody() 
 async fn files_that_do_not_serve_are_named() {
     let folder = tempfile::tempdir().unwrap();
     let pem = folder.path().join("cert.pem");
-    let serve = |settings: Settings| {
-        let (_told, routing) = watch::channel(routing(1, &[]));
-        let none = Listeners {
-            http: Vec::new(),
-            https: Vec::new(),
-            status: None,
-            ports: PortSockets::default(),
-        };
-        conduct_ingress::serve(settings, none, routing, CancellationToken::new())
+    let serve = async |settings: Settings| {
+        let sockets = sockets(&settings, PortSockets::default()).await;
+        let (_sender, routing) = watch::channel(None);
+        conduct_ingress::serve(settings, sockets, routing, &CancellationToken::new())
     };
-    let refused = serve(with_file(&pem)).unwrap_err();
-    assert_eq!(
-        refused.to_string(),
-        format!("could not read {}", pem.display())
-    );
+    let refused = serve(with_file(&pem)).await.unwrap_err();
+    assert_eq!(refused.to_string(), format!("could not read {}", pem.display()));
     std::fs::write(&pem, "nonsense").unwrap();
-    let refused = serve(with_file(&pem)).unwrap_err();
-    assert!(matches!(refused, IngressError::Pem { .. }), "{refused}");
+    let refused = serve(with_file(&pem)).await.unwrap_err();
+    assert!(matches!(refused, TlsError::Empty { .. }), "{refused}");
     let made = rcgen::generate_simple_self_signed(["a".to_owned()]).unwrap();
     std::fs::write(&pem, made.cert.pem()).unwrap();
-    let refused = serve(with_file(&pem)).unwrap_err();
+    let refused = serve(with_file(&pem)).await.unwrap_err();
     assert!(refused.to_string().contains("no private key"), "{refused}");
 }

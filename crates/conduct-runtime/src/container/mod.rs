@@ -1,23 +1,17 @@
-//! Containers, through `runc`.
+//! Components of the types `oci-image` and `oci-bundle`, run as containers by `runc`.
 //!
-//! A container begins as any component does: a script in the instance's session, whose output the
-//! shim takes. Instead of the program the script ends with the daemon's own binary in the mode
-//! `container`, which writes what the container may do, makes it and lets it run. The container's
-//! first process is then a child of the shim, like any other component.
+//! The shim runs the component's start script in the instance's isolation, and beside it the daemon's
+//! own binary in the mode `container`. This helper reads the expanded command from the script, writes
+//! the container's `config.json`, creates the container and starts it. The container's first process
+//! is then a child of the shim.
 
-mod foreign;
-mod kinds;
-mod make;
+mod config;
 mod plan;
+mod prepare;
 mod runc;
-mod seccomp;
-mod spec;
 
-pub use kinds::{Abilities, abilities};
-pub use plan::{Account, ContainerRoot, Ids, ImageFailure, ImageRequest, Images, Owner};
+pub use runc::{ComponentSupport, detect_component_support};
 
-pub(crate) use foreign::read as read_foreign;
-pub(crate) use make::container_main;
-pub(crate) use plan::{Plan, Volume};
-pub(crate) use runc::{CREATE_MAX, Runc, found, wait};
-pub(crate) use spec::{FOLDERS, HOST_FILES};
+pub(crate) use plan::ContainerRoot;
+pub(crate) use prepare::{plan_container, prepare_containers, volume_folders};
+pub(crate) use runc::{CREATE_MAX, Runc, container_main, wait};

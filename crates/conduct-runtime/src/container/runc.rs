@@ -1,31 +1,48 @@
-//! Running the `runc` binary: seven commands, never for longer than a limit.
+//! The program `runc`. [`Runc`] runs its commands with a time limit, [`container_main`] creates and
+//! starts the container of a component, [`detect_component_support`] finds out which components
+//! this machine can run.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
+use std::fmt;
+use std::fs::File;
 use std::io::{self, Read};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Command, ExitCode, ExitStatus, Stdio};
+use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use conduct_model::FileSystemType;
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
 use serde::{Deserialize, Serialize};
 
-/// A container is made and started within this, or it is not going to be.
+use crate::RuntimeError;
+use crate::cgroup::{CgroupMounts, Limits};
+use crate::container::config::{Process, config};
+use crate::container::plan::Plan;
+use crate::expansion::{Expansion, ExpansionError, memory_file};
+use crate::folder::{RunFolder, read_json};
+use crate::secrets::{CONTAINER_SECRETS, SECRETS_VARIABLE};
+
+/// Time limit for creating and for starting a container.
 pub(crate) const CREATE_MAX: Duration = Duration::from_secs(10);
 
-/// What is left of a container is removed within this.
+/// Time limit for removing a container.
 const DELETE_MAX: Duration = Duration::from_secs(10);
 
-/// How often a command that runs is looked at.
-const LOOK: Duration = Duration::from_millis(2);
+/// Time between two checks whether a command has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What runc keeps about containers of one instance.
+/// `runc` with the state folder of one instance.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Runc {
     pub(crate) program: PathBuf,
-    /// Its folder of states: one for each instance, so that nothing is shared and nothing is lost.
     pub(crate) states: PathBuf,
 }
 
-/// Why a command of runc did not do what it should.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RuncError {
     #[error("could not run {program}")]
@@ -37,8 +54,8 @@ pub(crate) enum RuncError {
 }
 
 impl Runc {
-    /// Makes a container from a folder with a `config.json`, up to the moment before its program
-    /// runs. Its output is that of the caller.
+    /// Creates a container from a folder with a `config.json`, without starting its program. The
+    /// container inherits the caller's output.
     pub(crate) fn create(&self, id: &str, bundle: &Path, pid_file: &Path) -> Result<(), RuncError> {
         let log = bundle.join("runc.log");
         let mut command = self.command();
@@ -51,10 +68,10 @@ impl Runc {
             .arg(pid_file)
             .arg(id);
         let status = run(&self.program, command, "create", CREATE_MAX)?;
-        told(status, "create", &log)
+        check_status(status, "create", &log)
     }
 
-    /// Lets the program of a container that was made run.
+    /// Starts the program of a created container.
     pub(crate) fn start(&self, id: &str, bundle: &Path) -> Result<(), RuncError> {
         let log = bundle.join("runc.log");
         let mut command = self.command();
@@ -64,27 +81,21 @@ impl Runc {
             .args(["--log-format", "json", "start", id])
             .stdout(Stdio::null());
         let status = run(&self.program, command, "start", CREATE_MAX)?;
-        told(status, "start", &log)
+        check_status(status, "start", &log)
     }
 
-    /// Removes a container, whatever state it is in; one that is not there is fine.
+    /// Removes a container in any state. A missing container is not an error.
     pub(crate) fn delete(&self, id: &str) -> Result<(), RuncError> {
         if !self.states.join(id).exists() {
             return Ok(());
         }
         let mut command = self.command();
-        command
-            .args(["delete", "--force", id])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
+        command.args(["delete", "--force", id]).stdout(Stdio::null()).stderr(Stdio::null());
         let status = run(&self.program, command, "delete", DELETE_MAX)?;
         if status.success() {
             return Ok(());
         }
-        Err(RuncError::Failed {
-            what: "delete",
-            why: status.to_string(),
-        })
+        Err(RuncError::Failed { what: "delete", why: status.to_string() })
     }
 
     fn command(&self) -> Command {
@@ -94,46 +105,30 @@ impl Runc {
     }
 }
 
-/// What a program prints about itself, if it does so soon.
-pub(crate) fn printed(
+/// Runs a program with a time limit and returns its output.
+pub(crate) fn output_of(
     program: &Path,
-    words: &[&str],
+    args: &[&str],
     limit: Duration,
 ) -> Result<String, RuncError> {
-    let failed = |source| RuncError::Run {
-        program: program.to_owned(),
-        source,
-    };
+    let failed = |source| RuncError::Run { program: program.to_owned(), source };
     let mut command = Command::new(program);
-    command
-        .args(words)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null());
+    command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().map_err(failed)?;
     let output = child.stdout.take();
     let status = wait(&mut child, limit).map_err(failed)?;
     match status {
         Some(status) if status.success() => {}
         Some(status) => {
-            return Err(RuncError::Failed {
-                what: "--version",
-                why: status.to_string(),
-            });
+            return Err(RuncError::Failed { what: "--version", why: status.to_string() });
         }
         None => {
-            return Err(RuncError::Slow {
-                what: "--version",
-                limit,
-            });
+            return Err(RuncError::Slow { what: "--version", limit });
         }
     }
     let mut text = String::new();
     if let Some(output) = output {
-        output
-            .take(64 * 1024)
-            .read_to_string(&mut text)
-            .map_err(failed)?;
+        output.take(64 * 1024).read_to_string(&mut text).map_err(failed)?;
     }
     Ok(text)
 }
@@ -144,44 +139,38 @@ fn run(
     what: &'static str,
     limit: Duration,
 ) -> Result<ExitStatus, RuncError> {
-    let failed = |source| RuncError::Run {
-        program: program.to_owned(),
-        source,
-    };
+    let failed = |source| RuncError::Run { program: program.to_owned(), source };
     let mut child = command.spawn().map_err(failed)?;
     let status = wait(&mut child, limit).map_err(failed)?;
     status.ok_or(RuncError::Slow { what, limit })
 }
 
-/// Nothing if it had to be killed.
+/// Kills the process after `limit`, and then returns `None`.
 pub(crate) fn wait(
     child: &mut std::process::Child,
     limit: Duration,
 ) -> io::Result<Option<ExitStatus>> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
         }
-        if begun.elapsed() > limit {
+        if started_at.elapsed() > limit {
             child.kill()?;
             child.wait()?;
             return Ok(None);
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// The last thing that runc said in its log, if it failed.
-fn told(status: ExitStatus, what: &'static str, log: &Path) -> Result<(), RuncError> {
+/// Turns a failed command into an error with the last message of runc's log.
+fn check_status(status: ExitStatus, what: &'static str, log: &Path) -> Result<(), RuncError> {
     if status.success() {
         return Ok(());
     }
     let text = std::fs::read_to_string(log).unwrap_or_default();
-    Err(RuncError::Failed {
-        what,
-        why: last_error(&text).unwrap_or_else(|| status.to_string()),
-    })
+    Err(RuncError::Failed { what, why: last_error(&text).unwrap_or_else(|| status.to_string()) })
 }
 
 #[derive(Deserialize)]
@@ -198,41 +187,423 @@ fn last_error(log: &str) -> Option<String> {
         .map(|line| line.msg)
 }
 
-/// A program that was named without its folder is looked for where programs are.
-pub(crate) fn found(program: &Path) -> Option<PathBuf> {
+/// Searches a program in `PATH` if it has no folder.
+pub(crate) fn find_program(program: &Path) -> Option<PathBuf> {
     let is_program = |path: &PathBuf| path.is_file();
     if program.components().count() > 1 {
         return Some(program.to_owned()).filter(is_program);
     }
-    let folders = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
-    std::env::split_paths(OsStr::new(&folders))
-        .map(|folder| folder.join(program))
-        .find(is_program)
+    let folders = std::env::var_os("PATH").unwrap_or_else(|| PATH_DEFAULT.into());
+    std::env::split_paths(OsStr::new(&folders)).map(|folder| folder.join(program)).find(is_program)
 }
 
-const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// `PATH` if neither the environment nor the image sets it.
+const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Possible mount points for the root file system: these folders exist on every machine, and every
+/// user may enter them.
+const MOUNT_POINTS: &[&str] = &["/mnt", "/media", "/srv", "/opt", "/var/tmp", "/tmp"];
+
+#[derive(Debug, thiserror::Error)]
+enum CreateError {
+    #[error(transparent)]
+    Files(#[from] RuntimeError),
+    #[error("neither the start command nor the image names a program to run")]
+    NoCommand,
+    #[error(transparent)]
+    Expansion(#[from] ExpansionError),
+    #[error("the working folder {0} is not allowed")]
+    WorkingFolder(String),
+    #[error("could not mount the root file system for runc")]
+    MountRootfs(#[source] io::Error),
+    #[error(transparent)]
+    Runc(#[from] RuncError),
+}
+
+/// Creates and starts the container of a component. The expanded start command comes from standard
+/// input. If it is empty, the image's command is used.
+pub(crate) fn container_main(folder: PathBuf, component: &str) -> ExitCode {
+    let folder = RunFolder::at(folder);
+    let Err(why) = create_container(&folder, component) else {
+        return ExitCode::SUCCESS;
+    };
+    let why = crate::error::with_causes(&why);
+    // The shim reports this file as the reason. Without it, it reports the exit code.
+    let _ = std::fs::write(folder.container_failure(component), why);
+    ExitCode::FAILURE
+}
+
+fn create_container(folder: &RunFolder, component: &str) -> Result<(), CreateError> {
+    let plan: Plan = read_json(&folder.container_plan(component))?
+        .ok_or_else(|| RuntimeError::Shim("the plan of the container is missing".to_owned()))?;
+    let Expansion { args, variables } = Expansion::read(io::stdin().lock())?;
+    let process =
+        Process { args: command_line(args, &plan)?, environment: environment(&plan, variables) };
+    let plan = with_checked_working_folder(plan)?;
+    let bundle = folder.container_bundle(component);
+    std::fs::create_dir_all(&bundle).map_err(RuntimeError::file("create", &bundle))?;
+    let rootfs = visible_rootfs(&plan, folder.path())?;
+    let host_name = nix::unistd::gethostname().unwrap_or_default();
+    let config = config(&plan, &process, &rootfs, &host_name.to_string_lossy());
+    let path = bundle.join("config.json");
+    let text = serde_json::to_vec_pretty(&config).map_err(io::Error::from);
+    let _in_memory = text
+        .and_then(|text| write_config(&plan, &path, &text))
+        .map_err(RuntimeError::file("write", &path))?;
+
+    let runc = Runc { program: plan.runc.clone(), states: folder.container_states() };
+    let created = runc
+        .create(&plan.id, &bundle, &folder.container_pid(component))
+        .and_then(|()| runc.start(&plan.id, &bundle));
+    if let Err(why) = created {
+        // The first error is the useful one.
+        let _ = runc.delete(&plan.id);
+        return Err(why.into());
+    }
+    Ok(())
+}
+
+/// Variables and arguments can contain secrets. Then `path` is only a link to the returned file in
+/// memory, which must stay open until runc has read it.
+fn write_config(plan: &Plan, path: &Path, text: &[u8]) -> io::Result<Option<File>> {
+    if plan.secrets.is_none() {
+        return std::fs::write(path, text).map(|()| None);
+    }
+    let file = memory_file(text)?;
+    symlink(format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()), path)?;
+    Ok(Some(file))
+}
+
+fn command_line(args: Vec<String>, plan: &Plan) -> Result<Vec<String>, CreateError> {
+    let args = if args.is_empty() { plan.root.args.clone() } else { args };
+    if args.is_empty() { Err(CreateError::NoCommand) } else { Ok(args) }
+}
+
+/// Variables of the image, and those of the bundle that `CONTAINER_ENV` names.
+fn environment(plan: &Plan, of_bundle: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut all: BTreeMap<String, String> = plan.root.environment.iter().cloned().collect();
+    all.entry("PATH".to_owned()).or_insert_with(|| PATH_DEFAULT.to_owned());
+    all.extend(of_bundle);
+    if plan.secrets.is_some() {
+        all.insert(SECRETS_VARIABLE.to_owned(), CONTAINER_SECRETS.to_owned());
+    }
+    let (name, value) = &plan.mark;
+    all.insert(name.clone(), value.clone());
+    all
+}
+
+/// Refuses working folders that can be open files of runc. Old versions let containers escape that
+/// way (CVE-2024-21626).
+fn with_checked_working_folder(mut plan: Plan) -> Result<Plan, CreateError> {
+    let folder = &mut plan.root.working_folder;
+    if folder.is_empty() {
+        "/".clone_into(folder);
+    }
+    let path = Path::new(folder.as_str());
+    let is_odd = !path.is_absolute()
+        || path.starts_with("/proc")
+        || path.components().any(|part| part.as_os_str() == "..");
+    if is_odd {
+        return Err(CreateError::WorkingFolder(folder.clone()));
+    }
+    Ok(plan)
+}
+
+/// Returns the path under which runc can read the root file system. Root in a container is an
+/// unprivileged user outside, who may not enter the daemon's folders. So the root file system is
+/// mounted at a public path, visible only to this process and its children.
+fn visible_rootfs(plan: &Plan, folder: &Path) -> Result<PathBuf, CreateError> {
+    if plan.ids.count == 1 {
+        return Ok(plan.root.rootfs.clone());
+    }
+    let mount_point = free_mount_point(plan, folder).ok_or_else(|| {
+        let why = format!("none of {} can be used as mount point", MOUNT_POINTS.join(", "));
+        CreateError::MountRootfs(io::Error::other(why))
+    })?;
+    let none: Option<&str> = None;
+    let mounted = unshare(CloneFlags::CLONE_NEWNS)
+        .and_then(|()| mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none))
+        .and_then(|()| mount(Some(&plan.root.rootfs), mount_point, none, MsFlags::MS_BIND, none));
+    mounted.map_err(|errno| CreateError::MountRootfs(errno.into()))?;
+    Ok(mount_point.to_owned())
+}
+
+/// Returns a mount point that hides no folder that the container needs.
+fn free_mount_point(plan: &Plan, folder: &Path) -> Option<&'static Path> {
+    let sources = plan.volumes.iter().map(|volume| volume.source.as_path());
+    let needed: Vec<&Path> =
+        sources.chain([plan.root.rootfs.as_path(), &plan.runc, folder]).collect();
+    let may_pass = |path: &Path| {
+        std::fs::metadata(path)
+            .is_ok_and(|found| found.is_dir() && found.permissions().mode() & 0o001 != 0)
+    };
+    MOUNT_POINTS.iter().map(Path::new).find(|mount_point| {
+        may_pass(mount_point) && needed.iter().all(|path| !path.starts_with(mount_point))
+    })
+}
+
+/// Time limit for a program to print its version.
+const VERSION_MAX: Duration = Duration::from_secs(5);
+
+/// Component types that this machine can run.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ComponentSupport {
+    pub kinds: BTreeSet<FileSystemType>,
+    /// Missing programs, missing limits and known vulnerabilities, one sentence each.
+    pub warnings: Vec<String>,
+}
+
+/// Asks `runc` and `docker` for their versions. This takes a few seconds at most. A program that
+/// does not respond counts as missing.
+pub fn detect_component_support(runc: &Path, docker: &Path) -> ComponentSupport {
+    let mut support = ComponentSupport::default();
+    support.kinds.insert(FileSystemType::Universal);
+    match detect_runc(runc) {
+        Ok(version) => {
+            support.kinds.insert(FileSystemType::OciImage);
+            support.kinds.insert(FileSystemType::OciBundle);
+            support.warnings.extend(version.warning());
+        }
+        Err(why) => support
+            .warnings
+            .push(format!("cannot run components of type oci-image and oci-bundle: {why}")),
+    }
+    match detect_docker(docker) {
+        Ok(()) => {
+            support.kinds.insert(FileSystemType::Docker);
+        }
+        Err(why) => support.warnings.push(format!("cannot run components of type docker: {why}")),
+    }
+    support.warnings.extend(unenforced_limits());
+    support
+}
+
+/// Names the limits that this machine cannot enforce.
+fn unenforced_limits() -> Option<String> {
+    let limits = Limits { memory_bytes: Some(1 << 30), cpu_millis: 1000, processes: 1024 };
+    let name = format!("look-{}", std::process::id());
+    let groups = CgroupMounts::find().create(&name, "once", &limits);
+    groups.remove();
+    for group in groups.paths.iter().filter_map(|group| group.parent()) {
+        // The name is unique, so no other process uses this group.
+        let _ = std::fs::remove_dir(group);
+    }
+    if groups.unenforced.is_empty() {
+        return None;
+    }
+    let missing = groups.unenforced.join(", ");
+    let why = if groups.paths.is_empty() {
+        "conductd has no permission to create control groups; run it as root"
+    } else {
+        "the kernel has no controllers for them"
+    };
+    Some(format!("instances are not limited in {missing}: {why}"))
+}
+
+fn detect_runc(runc: &Path) -> Result<Version, String> {
+    user_namespaces(Path::new("/proc"))?;
+    let program = find_program(runc).ok_or_else(|| not_installed(runc))?;
+    let text = output_of(&program, &["--version"], VERSION_MAX).map_err(|why| why.to_string())?;
+    let version = runc_version(&text)
+        .ok_or_else(|| format!("{} does not print its version", program.display()))?;
+    if version < VERSION_MIN {
+        return Err(format!(
+            "{} has version {version}, at least {VERSION_MIN} is required",
+            program.display()
+        ));
+    }
+    Ok(version)
+}
+
+fn detect_docker(docker: &Path) -> Result<(), String> {
+    let program = find_program(docker).ok_or_else(|| not_installed(docker))?;
+    let asked = output_of(&program, &["version", "--format", "{{.Server.Version}}"], VERSION_MAX);
+    match asked {
+        Ok(_) => Ok(()),
+        Err(_) => Err(format!(
+            "{} is installed, but the Docker engine does not respond",
+            program.display()
+        )),
+    }
+}
+
+fn not_installed(program: &Path) -> String {
+    format!("{} is not installed", program.display())
+}
+
+/// Fails if user namespaces are disabled. Without them, root in a container would be root on the
+/// host.
+fn user_namespaces(proc: &Path) -> Result<(), String> {
+    let limit = std::fs::read_to_string(proc.join("sys/user/max_user_namespaces"));
+    match limit.map(|text| text.trim().parse::<u64>()) {
+        Ok(Ok(0)) => {
+            Err("user namespaces are disabled (sysctl user.max_user_namespaces is 0)".to_owned())
+        }
+        Ok(Ok(_)) => Ok(()),
+        _ => Err("the kernel does not support user namespaces".to_owned()),
+    }
+}
+
+/// Version of runc. Release candidates sort before their release.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Version {
+    major: u32,
+    minor: u32,
+    patch: u32,
+    /// `u32::MAX` for a release.
+    candidate: u32,
+}
+
+const VERSION_MIN: Version = Version::of(1, 1, 0);
+
+impl Version {
+    const fn of(major: u32, minor: u32, patch: u32) -> Version {
+        Version { major, minor, patch, candidate: u32::MAX }
+    }
+
+    const fn candidate(self, candidate: u32) -> Version {
+        Version { candidate, ..self }
+    }
+
+    /// Known vulnerabilities of this version.
+    fn vulnerabilities(self) -> Vec<&'static str> {
+        let of_minor_version =
+            |fixed: &&Version| (fixed.major, fixed.minor) == (self.major, self.minor);
+        let has = |vulnerability: &&Vulnerability| {
+            let newest = vulnerability.fixed.last();
+            match vulnerability.fixed.iter().find(of_minor_version) {
+                Some(fixed) => self < *fixed,
+                // A minor version without any fix is vulnerable if it is older than the newest
+                // fixed one.
+                None => newest.is_some_and(|newest| self < *newest),
+            }
+        };
+        VULNERABILITIES.iter().filter(has).map(|vulnerability| vulnerability.name).collect()
+    }
+
+    fn warning(self) -> Option<String> {
+        let vulnerabilities = self.vulnerabilities();
+        if vulnerabilities.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "runc {self} is vulnerable to {}, unless its distributor has fixed it: update runc \
+             (containers still run, isolated by user namespaces)",
+            vulnerabilities.join(", ")
+        ))
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.major, self.minor, self.patch)?;
+        if self.candidate != u32::MAX {
+            write!(f, "-rc.{}", self.candidate)?;
+        }
+        Ok(())
+    }
+}
+
+/// A container escape, and the first fixed version of each minor version, oldest first.
+struct Vulnerability {
+    name: &'static str,
+    fixed: &'static [Version],
+}
+
+const VULNERABILITIES: &[Vulnerability] = &[
+    Vulnerability { name: "CVE-2024-21626", fixed: &[Version::of(1, 1, 12)] },
+    Vulnerability {
+        name: "CVE-2024-45310",
+        fixed: &[Version::of(1, 1, 14), Version::of(1, 2, 0).candidate(3)],
+    },
+    Vulnerability { name: "CVE-2025-31133", fixed: MASK_FIXES },
+    Vulnerability { name: "CVE-2025-52565", fixed: MASK_FIXES },
+    Vulnerability { name: "CVE-2025-52881", fixed: MASK_FIXES },
+];
+
+const MASK_FIXES: &[Version] =
+    &[Version::of(1, 2, 8), Version::of(1, 3, 3), Version::of(1, 4, 0).candidate(3)];
+
+/// Parses the first line of `runc --version`, such as `runc version 1.1.5+ds1`.
+fn runc_version(text: &str) -> Option<Version> {
+    let word = text.lines().next()?.strip_prefix("runc version ")?;
+    word.trim().parse().ok()
+}
+
+impl FromStr for Version {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Version, ()> {
+        // Distributors append their own version after `+`, `~` or a space.
+        let text = text.split(['+', '~', ' ']).next().unwrap_or_default();
+        let (numbers, rest) = text.split_once('-').unwrap_or((text, ""));
+        let mut parts = numbers.split('.').map(|part| part.parse().map_err(drop));
+        let mut part = || parts.next().unwrap_or(Err(()));
+        let version = Version::of(part()?, part()?, part()?);
+        match rest.strip_prefix("rc") {
+            None => Ok(version),
+            Some(number) => {
+                let number = number.trim_start_matches('.').parse().map_err(drop)?;
+                Ok(version.candidate(number))
+            }
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_last_error_of_a_log_is_the_reason() {
+    fn the_reason_of_a_failure_is_the_last_error_in_the_log() {
         let log = r#"{"level":"warning","msg":"a","time":"x"}
             {"level":"error","msg":"runc create failed: no such file","time":"x"}
             half a line"#;
-        assert_eq!(
-            last_error(log).as_deref(),
-            Some("runc create failed: no such file")
-        );
+        assert_eq!(last_error(log).as_deref(), Some("runc create failed: no such file"));
         assert_eq!(last_error(""), None);
     }
 
     #[test]
     fn a_program_that_hangs_is_killed() {
-        let begun = Instant::now();
-        let slow = printed(Path::new("sleep"), &["100"], Duration::from_millis(50));
+        let started_at = Instant::now();
+        let slow = output_of(Path::new("sleep"), &["100"], Duration::from_millis(50));
         assert!(matches!(slow, Err(RuncError::Slow { .. })), "{slow:?}");
-        assert!(begun.elapsed() < Duration::from_secs(5));
+        assert!(started_at.elapsed() < Duration::from_secs(5));
+    }
+
+    fn version(text: &str) -> Version {
+        text.parse().expect(text)
+    }
+
+    #[test]
+    fn version_suffixes_of_distributors_are_ignored() {
+        let text = "runc version 1.1.5+ds1\ncommit: 1.1.5+ds1-1+deb12u1\n";
+        assert_eq!(runc_version(text), Some(Version::of(1, 1, 5)));
+        assert!(version("1.4.0-rc.2") < version("1.4.0-rc.3"));
+        assert!(version("1.4.0-rc.3") < version("1.4.0"));
+        assert_eq!(version("1.0.0-rc93"), Version::of(1, 0, 0).candidate(93));
+        assert_eq!(runc_version("runc version unknown"), None);
+        assert_eq!(runc_version("crun version 1.8"), None);
+    }
+
+    #[test]
+    fn a_version_is_vulnerable_until_its_minor_version_is_fixed() {
+        let all = [
+            "CVE-2024-21626",
+            "CVE-2024-45310",
+            "CVE-2025-31133",
+            "CVE-2025-52565",
+            "CVE-2025-52881",
+        ];
+        assert_eq!(version("1.1.5").vulnerabilities(), all);
+        assert_eq!(version("1.1.12").vulnerabilities(), all[1..]);
+        assert_eq!(version("1.1.15").vulnerabilities(), all[2..]);
+        assert_eq!(version("1.2.7").vulnerabilities(), all[2..]);
+        for fixed in ["1.2.8", "1.3.3", "1.4.0-rc.3", "1.4.0", "1.5.1", "2.0.0"] {
+            assert_eq!(version(fixed).vulnerabilities(), [""; 0], "{fixed}");
+        }
+        assert_eq!(version("1.3.0").vulnerabilities(), all[2..]);
+        let warning = version("1.3.0").warning().unwrap();
+        assert!(warning.contains("runc 1.3.0 is vulnerable to CVE-2025-31133, "), "{warning}");
     }
 }

@@ -1,32 +1,33 @@
-//! The components of an instance as processes.
+//! [`Children`]: the processes of an instance's components, from their start to their exit.
 
-use std::fs::File;
 use std::io;
+use std::os::unix::fs::fchown;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 use conduct_node::runtime::ExitStatus;
 use nix::errno::Errno;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::setsid;
 
-use crate::cgroup::Groups;
-use crate::check::DEAD_CODE;
+use crate::cgroup::Cgroups;
+use crate::check::EXIT_NOT_ALIVE;
 use crate::error::RuntimeError;
 use crate::folder::RunFolder;
-use crate::processes::signal;
+use crate::isolation::Isolation;
+use crate::processes::{INSTANCE_VARIABLE, signal};
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec};
 use crate::shim::INSTANCE_OOM_SCORE;
 use crate::shim::output::Output;
 
-/// What a process of a component is.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// Its program, or what becomes it.
+    /// Runs the component's program.
     Program,
-    /// Makes a container and ends.
-    Maker,
+    /// Creates the component's container, then ends.
+    ContainerSetup,
 }
 
 struct Child {
@@ -40,11 +41,10 @@ struct Child {
 pub(super) struct Ended {
     pub(super) main: bool,
     pub(super) status: Status,
-    /// It never ran, for this reason.
+    /// Why the component never ran.
     pub(super) failure: Option<RuntimeError>,
 }
 
-/// What the kernel said.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Status {
     Exited(i32),
@@ -56,8 +56,8 @@ impl Status {
         matches!(self, Status::Exited(0))
     }
 
-    pub(super) fn says_dead(self) -> bool {
-        matches!(self, Status::Exited(code) if code == i32::from(DEAD_CODE))
+    pub(super) fn reports_not_alive(self) -> bool {
+        matches!(self, Status::Exited(code) if code == i32::from(EXIT_NOT_ALIVE))
     }
 
     pub(super) fn exit(self) -> ExitStatus {
@@ -67,30 +67,34 @@ impl Status {
         }
     }
 
-    fn words(self) -> String {
+    fn describe(self) -> String {
         match self {
-            Status::Exited(code) => format!("its script ended with {code}"),
-            Status::Signaled(number) => format!("its script was ended by signal {number}"),
+            Status::Exited(code) => {
+                format!("the process that creates its container exited with status {code}")
+            }
+            Status::Signaled(number) => {
+                format!("the process that creates its container was killed by signal {number}")
+            }
         }
     }
 }
 
-/// All components.
 pub(super) struct Children {
     main_pid: u32,
     alive: Vec<Child>,
     containers: Vec<ContainerSpec>,
-    /// Ends of processes that may turn out to be the first ones of containers.
-    strangers: Vec<(u32, Status)>,
+    /// Exits of unknown processes. They can be first processes of containers that are still being
+    /// created.
+    unclaimed_exits: Vec<(u32, Status)>,
 }
 
 impl Children {
-    /// Starts every component. If one cannot be started, none is left running.
+    /// Starts all components. After an error none of them runs.
     pub(super) fn start(
-        spec: &ShimSpec,
-        groups: &Groups,
+        starter: &Starter<'_>,
         output: &mut Output,
     ) -> Result<Children, RuntimeError> {
+        let spec = starter.spec;
         let mut children = Children {
             main_pid: 0,
             alive: Vec::new(),
@@ -99,16 +103,16 @@ impl Children {
                 .iter()
                 .filter_map(|component| component.container.clone())
                 .collect(),
-            strangers: Vec::new(),
+            unclaimed_exits: Vec::new(),
         };
         for component in &spec.components {
-            match start(spec, component, groups, output) {
+            match starter.start(component, output) {
                 Ok(pid) => {
                     if component.main && children.main_pid == 0 {
                         children.main_pid = pid;
                     }
-                    let role = if is_maker(component) {
-                        Role::Maker
+                    let role = if creates_container(component) {
+                        Role::ContainerSetup
                     } else {
                         Role::Program
                     };
@@ -128,21 +132,21 @@ impl Children {
         Ok(children)
     }
 
-    /// The first main component's process: what people are shown.
+    /// Process of the first main component, which users see.
     pub(super) fn main_pid(&self) -> u32 {
         self.main_pid
     }
 
-    /// Whether every container that was to be made was.
-    pub(super) fn are_made(&self) -> bool {
+    /// Whether all containers have been created.
+    pub(super) fn containers_are_created(&self) -> bool {
         self.alive.iter().all(|child| child.role == Role::Program)
     }
 
-    pub(super) fn are_gone(&self) -> bool {
+    pub(super) fn have_ended(&self) -> bool {
         self.alive.is_empty()
     }
 
-    /// Signals each component with all that stayed in its session's first group.
+    /// Signals the process group of each component.
     pub(super) fn signal(&self, number: Signal) {
         for child in &self.alive {
             if nix::sys::signal::killpg(nix::unistd::Pid::from_raw(child.pid as i32), number)
@@ -153,7 +157,14 @@ impl Children {
         }
     }
 
-    /// Takes the ends of components, and of whatever they left behind.
+    /// Signals the first process of each main component, but not its children.
+    pub(super) fn signal_programs(&self, number: Signal) {
+        for child in self.alive.iter().filter(|child| child.main && child.role == Role::Program) {
+            signal(child.pid, number);
+        }
+    }
+
+    /// Collects the exits of components, and of processes that they left.
     pub(super) fn reap(&mut self, folder: &RunFolder) -> Vec<Ended> {
         let mut ended = Vec::new();
         loop {
@@ -165,17 +176,17 @@ impl Children {
             };
             let pid = pid.as_raw() as u32;
             match self.alive.iter().position(|child| child.pid == pid) {
-                None if !self.are_made() => self.strangers.push((pid, status)),
+                None if !self.containers_are_created() => self.unclaimed_exits.push((pid, status)),
                 None => {}
                 Some(at) => {
                     let child = self.alive.swap_remove(at);
                     match child.role {
-                        Role::Program => ended.push(Ended {
-                            main: child.main,
-                            status,
-                            failure: None,
-                        }),
-                        Role::Maker => ended.extend(self.made(child, status, folder)),
+                        Role::Program => {
+                            ended.push(Ended { main: child.main, status, failure: None });
+                        }
+                        Role::ContainerSetup => {
+                            ended.extend(self.container_created(child, status, folder));
+                        }
                     }
                 }
             }
@@ -183,98 +194,122 @@ impl Children {
         ended
     }
 
-    /// A container was made, or not. If it was, its first process is the component from now on, and
-    /// may be at its end already.
-    fn made(&mut self, maker: Child, status: Status, folder: &RunFolder) -> Option<Ended> {
-        let pid = std::fs::read_to_string(folder.container_pid(&maker.name));
+    /// Handles the end of a process that creates a container. The container's first process then
+    /// represents the component. It can have ended already.
+    fn container_created(
+        &mut self,
+        setup: Child,
+        status: Status,
+        folder: &RunFolder,
+    ) -> Option<Ended> {
+        let pid = std::fs::read_to_string(folder.container_pid(&setup.name));
         let pid = pid.ok().and_then(|text| text.trim().parse().ok());
         let Some(pid) = pid.filter(|_| status.is_success()) else {
-            let told = std::fs::read_to_string(folder.container_failure(&maker.name));
+            let reason = std::fs::read_to_string(folder.container_failure(&setup.name));
             return Some(Ended {
-                main: maker.main,
+                main: setup.main,
                 status,
                 failure: Some(RuntimeError::Component {
-                    component: maker.name,
-                    why: told.unwrap_or_else(|_| status.words()),
+                    component: setup.name,
+                    why: reason.unwrap_or_else(|_| status.describe()),
                 }),
             });
         };
-        if maker.pid == self.main_pid {
+        if setup.pid == self.main_pid {
             self.main_pid = pid;
         }
-        if let Some(at) = self
-            .strangers
-            .iter()
-            .position(|(stranger, _)| *stranger == pid)
+        if let Some(at) = self.unclaimed_exits.iter().position(|(exited_pid, _)| *exited_pid == pid)
         {
-            let (_, status) = self.strangers.swap_remove(at);
-            return Some(Ended {
-                main: maker.main,
-                status,
-                failure: None,
-            });
+            let (_, status) = self.unclaimed_exits.swap_remove(at);
+            return Some(Ended { main: setup.main, status, failure: None });
         }
-        self.alive.push(Child {
-            pid,
-            role: Role::Program,
-            ..maker
-        });
+        self.alive.push(Child { pid, role: Role::Program, ..setup });
         None
     }
 
-    /// Removes what engines keep of the containers, once nobody is left in them.
+    /// Removes all containers. Their processes must have ended.
     pub(super) fn delete_containers(&self) {
         self.containers.iter().for_each(ContainerSpec::delete);
     }
 }
 
-/// Whether a component's script makes a container and ends, instead of becoming the program.
-fn is_maker(component: &ComponentSpec) -> bool {
-    let engine = component
-        .container
-        .as_ref()
-        .map(|container| &container.engine);
+/// Whether the component's first process creates a container and ends.
+fn creates_container(component: &ComponentSpec) -> bool {
+    let engine = component.container.as_ref().map(|container| &container.engine);
     matches!(engine, Some(Engine::Runc(_)))
 }
 
-fn start(
-    spec: &ShimSpec,
-    component: &ComponentSpec,
-    groups: &Groups,
-    output: &mut Output,
-) -> io::Result<u32> {
-    let (stdout, stderr) = output.pipes()?;
-    let groups = groups.clone();
-    // Whoever makes a container needs rights that the container does not get.
-    let is_program = !is_maker(component);
-    let mut command = Command::new("bash");
-    command
-        .arg(&component.script)
-        .env_clear()
-        .envs(&spec.environment)
-        .current_dir(&spec.root)
-        .stdin(Stdio::from(File::open("/dev/null")?))
-        .stdout(stdout)
-        .stderr(stderr);
+/// Too small for a core dump, which would contain secrets. Unlike 0, this value also stops dumps that
+/// the kernel would pass to a program.
+const CORE_BYTES_MAX: u64 = 1;
+
+/// Starts the processes of components.
+pub(super) struct Starter<'a> {
+    pub(super) folder: &'a RunFolder,
+    pub(super) spec: &'a ShimSpec,
+    pub(super) groups: &'a Cgroups,
+    pub(super) isolation: Option<&'a Isolation>,
+}
+
+impl Starter<'_> {
+    fn start(&self, component: &ComponentSpec, output: &mut Output) -> io::Result<u32> {
+        let mut script = Command::new("bash");
+        script.arg(&component.script).env_clear().envs(&self.spec.environment);
+        let Some(container) = &component.container else {
+            script.stdin(Stdio::null());
+            return self.spawn(script, self.isolation, output);
+        };
+        let (from_script, to_helper) = io::pipe()?;
+        script.stdin(to_helper);
+        self.spawn(script, self.isolation, output)?;
+
+        // The helper has the daemon's rights, so it gets no variable that a bundle can choose.
+        let is_safe = |name: &str| ["PATH", "HOME"].contains(&name);
+        let variables = std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_safe));
+        let mode = match container.engine {
+            Engine::Runc(_) => "container",
+            Engine::Docker(_) => "docker",
+        };
+        let mut helper = Command::new("/proc/self/exe");
+        helper.arg(mode).arg(self.folder.path()).arg(&component.name).stdin(from_script);
+        helper.env_clear().envs(variables);
+        helper.envs(self.spec.environment.get_key_value(INSTANCE_VARIABLE));
+        self.spawn(helper, None, output)
+    }
+
     #[expect(
         unsafe_code,
         reason = "a child must be in its groups before it runs a line of its own"
     )]
-    // SAFETY: the shim has one thread, so nothing can hold a lock that the child would wait for;
-    // what is called here is safe after such a fork.
-    unsafe {
-        command.pre_exec(move || {
+    fn spawn(
+        &self,
+        mut command: Command,
+        isolation: Option<&Isolation>,
+        output: &mut Output,
+    ) -> io::Result<u32> {
+        let (stdout, stderr) = output.pipes()?;
+        // Only the owner of a pipe can open it again as /dev/stdout.
+        let user = isolation.and_then(Isolation::user);
+        fchown(&stdout, user, user).and_then(|()| fchown(&stderr, user, user))?;
+        command.stdout(stdout).stderr(stderr);
+        let groups = self.groups.clone();
+        let limit = move || {
+            groups.add_process(std::process::id())?;
+            // Without the privilege to change the score, the child keeps its own.
+            let _ = std::fs::write("/proc/self/oom_score_adj", INSTANCE_OOM_SCORE.to_string());
+            let core_bytes = getrlimit(Resource::RLIMIT_CORE)?.1.min(CORE_BYTES_MAX);
+            Ok(setrlimit(Resource::RLIMIT_CORE, core_bytes, core_bytes)?)
+        };
+        let detach = || {
             SigSet::empty().thread_set_mask()?;
-            setsid()?;
-            groups.join(std::process::id())?;
-            if is_program {
-                nix::sys::prctl::set_no_new_privs()?;
-            }
-            // Without the right to be preferred less, the child stays as it is.
-            let score = INSTANCE_OOM_SCORE.to_string();
-            let _ = std::fs::write("/proc/self/oom_score_adj", score);
-            Ok(())
-        });
+            Ok(setsid().map(drop)?)
+        };
+        // SAFETY: the shim has one thread, so nothing can hold a lock that the child would wait for.
+        unsafe { command.pre_exec(detach) };
+        match isolation {
+            Some(isolation) => isolation.spawn(command, limit),
+            // SAFETY: as above.
+            None => Ok(unsafe { command.pre_exec(limit) }.spawn()?.id()),
+        }
     }
-    Ok(command.spawn()?.id())
 }

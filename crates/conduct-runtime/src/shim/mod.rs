@@ -1,42 +1,45 @@
-//! The shim: one thread, no runtime, a few hundred kilobytes. It must outlive everything but its
-//! instance, so it does little and needs nothing but its folder.
+//! [`Shim`], the supervisor process of one instance. It must outlive the daemon, so it has one
+//! thread, no async runtime, and needs only its run folder.
 
-mod children;
-mod lease;
-mod output;
-mod talk;
-
-use std::io::Write;
-use std::os::fd::AsFd;
-use std::path::PathBuf;
+use std::io::{ErrorKind, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use children::{Children, Ended, Starter};
+use conduct_model::ReloadSignal;
 use conduct_node::runtime::{ExitStatus, StopStage};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::time::{ClockId, clock_gettime};
+use output::Output;
 
-use crate::cgroup::Groups;
+use crate::cgroup::Cgroups;
 use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json, write_json};
-use crate::protocol::{ExitRecord, FromShim, ShimSpec, ShimStart, ToShim};
-use children::{Children, Ended};
-use lease::{Lease, boot_millis};
-use output::Output;
-use talk::Talk;
+use crate::isolation::Isolation;
+use crate::protocol::{ExitRecord, FromShim, LINE_BYTES_MAX, ShimSpec, ShimStart, ToShim};
+use crate::secrets::remove_secrets;
+use crate::socket;
 
-/// How often the kernel's count of memory kills is looked at.
-const MEMORY_LOOK_MILLIS: u64 = 1000;
+mod children;
+mod output;
 
-/// The kernel's out-of-memory killer takes instances before it takes shims, and shims before the
-/// daemon. A shim that is not root stays as it was born.
+/// Time between two checks of the kernel's count of out-of-memory kills.
+const MEMORY_CHECK_MILLIS: u64 = 1000;
+
+/// When memory runs out, the kernel should kill instances before shims, and shims before the
+/// daemon. Without root a shim keeps its score.
 pub(crate) const INSTANCE_OOM_SCORE: i32 = 300;
 const SHIM_OOM_SCORE: i32 = -800;
 
-/// How often SIGKILL is repeated until nobody is left.
-const KILL_AGAIN_MILLIS: u64 = 50;
+/// Time between two SIGKILLs, until all processes have ended.
+const KILL_RETRY_MILLIS: u64 = 50;
 
-/// An end that was begun.
+/// A stop in progress.
 #[derive(Clone, Copy)]
 struct Stopping {
     kill_at: u64,
@@ -46,18 +49,19 @@ struct Stopping {
 /// Runs the instance in this folder to its end.
 pub(crate) fn shim_main(folder: PathBuf) -> ExitCode {
     let folder = RunFolder::at(folder);
-    match Shim::begin(folder) {
+    match Shim::start(folder) {
         Ok(shim) => shim.run(),
         Err(why) => {
-            say(&ShimStart::Failed(why.story()));
+            report_start(&ShimStart::Failed(why.with_causes()));
             ExitCode::FAILURE
         }
     }
 }
 
-/// If the daemon died at this very moment the instance goes on, and the next one asks.
-fn say(word: &ShimStart) {
-    let Ok(mut line) = serde_json::to_vec(word) else {
+/// Reports the result of the start to the daemon. If the daemon has died, the next one connects to
+/// the socket.
+fn report_start(message: &ShimStart) {
+    let Ok(mut line) = serde_json::to_vec(message) else {
         return;
     };
     line.push(b'\n');
@@ -67,113 +71,118 @@ fn say(word: &ShimStart) {
 
 struct Shim {
     folder: RunFolder,
-    groups: Groups,
+    groups: Cgroups,
+    isolation: Option<Isolation>,
     children: Children,
     output: Output,
-    talk: Talk,
+    daemons: DaemonConnections,
     signals: SignalFd,
     lease: Option<Lease>,
     stopping: Option<Stopping>,
     grace_millis: u64,
     started: bool,
-    /// Whether the daemon was told that everything runs, or that it does not.
-    is_said: bool,
+    /// Whether the result of the start was reported.
+    start_is_reported: bool,
     by_lease: bool,
+    is_out_of_disk: bool,
     memory_limit_bytes: Option<u64>,
-    /// The first main component that ended, and how.
-    verdict: Option<(ExitStatus, u64)>,
+    /// Exit status of the component that ended the instance, and when.
+    first_exit: Option<(ExitStatus, u64)>,
     memory_kills: u64,
-    memory_suspect: Option<u64>,
-    memory_look: u64,
+    last_memory_kills: Option<u64>,
+    memory_checked_at: u64,
 }
 
 impl Shim {
-    fn begin(folder: RunFolder) -> Result<Shim, RuntimeError> {
+    fn start(folder: RunFolder) -> Result<Shim, RuntimeError> {
         let spec: ShimSpec = read_json(&folder.shim_spec())?
-            .ok_or_else(|| RuntimeError::Shim("its folder has no shim.json".to_owned()))?;
+            .ok_or_else(|| RuntimeError::Shim("shim.json is missing".to_owned()))?;
         let failed = |what| RuntimeError::file(what, folder.path());
         let signals = block_signals().map_err(failed("watch signals for"))?;
         nix::sys::prctl::set_child_subreaper(true)
             .map_err(|errno| failed("become the reaper of")(errno.into()))?;
         let _ = std::fs::write("/proc/self/oom_score_adj", SHIM_OOM_SCORE.to_string());
-        let groups = Groups::of(spec.cgroups.clone(), spec.cgroups_aside.clone());
-        let talk = Talk::listen(&folder.socket())?;
+        let groups = Cgroups::from_paths(spec.cgroups.clone(), spec.cgroups_aside.clone());
+        write_json(&folder.shim_pid(), &std::process::id())?;
+        // Init is a copy of this process. It must not inherit the socket and the log.
+        let isolation = spec.isolation.as_ref().map(Isolation::create).transpose();
+        let isolation = isolation.map_err(RuntimeError::Isolation)?;
+        let daemons = DaemonConnections::listen(&folder.socket())?;
         let mut output = Output::open(&folder.logs())?;
-        let children = Children::start(&spec, &groups, &mut output)?;
+        let starter = Starter {
+            folder: &folder,
+            spec: &spec,
+            groups: &groups,
+            isolation: isolation.as_ref(),
+        };
+        let children = Children::start(&starter, &mut output)?;
         Ok(Shim {
             memory_kills: groups.out_of_memory_kills(),
             folder,
             groups,
+            isolation,
             children,
             output,
-            talk,
+            daemons,
             signals,
             lease: spec.lease_millis.map(Lease::from),
             stopping: None,
             grace_millis: spec.grace_millis,
             started: false,
-            is_said: false,
+            start_is_reported: false,
             by_lease: false,
+            is_out_of_disk: false,
             memory_limit_bytes: spec.memory_limit_bytes,
-            verdict: None,
-            memory_suspect: None,
-            memory_look: 0,
+            first_exit: None,
+            last_memory_kills: None,
+            memory_checked_at: 0,
         })
     }
 
     fn run(mut self) -> ExitCode {
-        self.say_ready();
+        self.report_ready();
         loop {
             self.wait();
             let now = boot_millis();
-            self.output.pump(now);
+            self.output.read_pipes(now);
             self.reap(now);
-            // Also of what has ended again already.
-            self.say_ready();
-            for word in self.talk.hear() {
-                self.obey(word, now);
+            // Also report a start whose components have ended already.
+            self.report_ready();
+            for message in self.daemons.receive() {
+                self.handle(message, now);
             }
-            // What a daemon said before it died is part of what the next one hears first.
+            // A new daemon must see the effect of messages that an earlier one sent.
             let status = self.status();
-            self.talk.welcome(&status);
+            self.daemons.accept(&status);
 
-            self.watch_lease(now);
-            self.watch_memory(now);
-            if self.push_to_the_end(now) {
+            self.check_lease(now);
+            self.check_memory(now);
+            if self.continue_stop(now) {
                 return self.finish();
             }
         }
     }
 
-    /// Tells the daemon once that all components run.
-    fn say_ready(&mut self) {
-        if !self.is_said && self.children.are_made() {
-            self.is_said = true;
-            say(&ShimStart::Ready {
-                pid: self.children.main_pid(),
-            });
+    /// Reports once that all components run.
+    fn report_ready(&mut self) {
+        if !self.start_is_reported && self.children.containers_are_created() {
+            self.start_is_reported = true;
+            report_start(&ShimStart::Ready { pid: self.children.main_pid() });
         }
     }
 
     fn status(&self) -> FromShim {
-        FromShim::Status {
-            pid: self.children.main_pid(),
-            started: self.started,
-        }
+        FromShim::Status { pid: self.children.main_pid(), started: self.started }
     }
 
-    /// Sleeps until something happens or is due.
+    /// Waits for input, signals, or the next timer.
     fn wait(&mut self) {
         let due = self.due().saturating_sub(boot_millis());
         let mut fds = vec![PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
-        fds.extend(
-            self.output
-                .fds()
-                .map(|fd| PollFd::new(fd, PollFlags::POLLIN)),
-        );
-        fds.extend(self.talk.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
+        fds.extend(self.output.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
+        fds.extend(self.daemons.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
         let timeout = PollTimeout::try_from(due.min(60_000)).unwrap_or(PollTimeout::MAX);
-        // Interrupted or not: whoever is ready is looked at next.
+        // An interrupted call needs no special handling: all sources are read next.
         let _ = poll(&mut fds, timeout);
         drop(fds);
         while matches!(self.signals.read_signal(), Ok(Some(_))) {}
@@ -181,8 +190,8 @@ impl Shim {
 
     fn due(&self) -> u64 {
         let mut due = self.output.due().unwrap_or(u64::MAX);
-        if !self.groups.joined.is_empty() && self.verdict.is_none() {
-            due = due.min(self.memory_look + MEMORY_LOOK_MILLIS);
+        if !self.groups.paths.is_empty() && self.first_exit.is_none() {
+            due = due.min(self.memory_checked_at + MEMORY_CHECK_MILLIS);
         }
         if let Some(lease) = self.lease.as_ref().filter(|_| !self.by_lease) {
             due = due.min(lease.due());
@@ -190,7 +199,7 @@ impl Shim {
         if let Some(stopping) = self.stopping {
             due = due.min(match stopping.stage {
                 StopStage::Terminating => stopping.kill_at,
-                StopStage::Killing => boot_millis() + KILL_AGAIN_MILLIS,
+                StopStage::Killing => boot_millis() + KILL_RETRY_MILLIS,
             });
         }
         due
@@ -198,33 +207,33 @@ impl Shim {
 
     fn reap(&mut self, now: u64) {
         for ended in self.children.reap(&self.folder) {
-            self.say_failure(&ended);
-            // A check that gives up before the start fails the start; later it has done its work,
-            // unless it says that what it watches is dead.
+            self.report_failure(&ended);
+            // A check that fails before the start signal fails the start. Later its end does not
+            // matter, unless it reports that the component is dead.
             let is_good = ended.status.is_success() && ended.failure.is_none();
             let failed = !self.started && !is_good;
-            let decides = ended.main || failed || ended.status.says_dead();
-            if decides && self.verdict.is_none() {
-                self.verdict = Some((ended.status.exit(), wall_millis()));
+            let decides = ended.main || failed || ended.status.reports_not_alive();
+            if decides && self.first_exit.is_none() {
+                self.first_exit = Some((ended.status.exit(), wall_millis()));
                 self.stop(self.grace_millis, now);
             }
         }
     }
 
-    /// A component that never ran is a reason to tell, in the log as well.
-    fn say_failure(&mut self, ended: &Ended) {
-        let Some(why) = ended.failure.as_ref().map(RuntimeError::story) else {
+    /// Reports a component that could not start, also in the log.
+    fn report_failure(&mut self, ended: &Ended) {
+        let Some(why) = ended.failure.as_ref().map(RuntimeError::with_causes) else {
             return;
         };
-        self.output.say(&why);
-        if !self.is_said {
-            self.is_said = true;
-            say(&ShimStart::Failed(why));
+        self.output.log(&why);
+        if !self.start_is_reported {
+            self.start_is_reported = true;
+            report_start(&ShimStart::Failed(why));
         }
     }
 
-    fn obey(&mut self, word: ToShim, now: u64) {
-        match word {
+    fn handle(&mut self, message: ToShim, now: u64) {
+        match message {
             ToShim::Lease(stamp) => {
                 if let Some(lease) = &mut self.lease {
                     lease.renew(stamp);
@@ -232,26 +241,35 @@ impl Shim {
             }
             ToShim::Stop(grace) => self.stop(grace, now),
             ToShim::Started => self.started = true,
+            // An instance that is ending anyway keeps its grace period and its reason.
+            ToShim::OutOfDisk(_) if self.stopping.is_some() => {}
+            ToShim::OutOfDisk(why) => {
+                self.output.log(&why);
+                self.is_out_of_disk = true;
+                self.stop(0, now);
+            }
+            ToShim::Reload(signal) => self.children.signal_programs(match signal {
+                ReloadSignal::Hup => Signal::SIGHUP,
+                ReloadSignal::Usr1 => Signal::SIGUSR1,
+                ReloadSignal::Usr2 => Signal::SIGUSR2,
+            }),
         }
     }
 
-    /// SIGTERM now, SIGKILL after the grace. A second order can only shorten the first.
+    /// SIGTERM now, SIGKILL after `grace` milliseconds. Another call can only shorten this.
     fn stop(&mut self, grace: u64, now: u64) {
         let kill_at = now.saturating_add(grace);
         match &mut self.stopping {
             Some(stopping) => stopping.kill_at = stopping.kill_at.min(kill_at),
             None => {
-                self.stopping = Some(Stopping {
-                    kill_at,
-                    stage: StopStage::Terminating,
-                });
+                self.stopping = Some(Stopping { kill_at, stage: StopStage::Terminating });
                 self.children.signal(Signal::SIGTERM);
-                self.talk.tell(&FromShim::Stopping(StopStage::Terminating));
+                self.daemons.send(&FromShim::Stopping(StopStage::Terminating));
             }
         }
     }
 
-    fn watch_lease(&mut self, now: u64) {
+    fn check_lease(&mut self, now: u64) {
         let Some(lease) = &self.lease else { return };
         let (ends, kill_at) = (lease.has_ended(now), lease.kill_at());
         if ends && !self.by_lease {
@@ -260,82 +278,83 @@ impl Shim {
         }
     }
 
-    fn watch_memory(&mut self, now: u64) {
-        if now < self.memory_look + MEMORY_LOOK_MILLIS {
+    fn check_memory(&mut self, now: u64) {
+        if now < self.memory_checked_at + MEMORY_CHECK_MILLIS {
             return;
         }
-        self.memory_look = now;
-        if self.verdict.is_some() {
+        self.memory_checked_at = now;
+        if self.first_exit.is_some() {
             return;
         }
-        // The kernel counts before it kills: only when the main process is there a look later was
-        // it a child.
+        // The kernel counts a kill before the process ends. Only if the main process still runs at
+        // the next check was it a child.
         let kills = self.groups.out_of_memory_kills();
-        if self
-            .memory_suspect
-            .is_some_and(|suspect| suspect > self.memory_kills)
-        {
+        if self.last_memory_kills.is_some_and(|last| last > self.memory_kills) {
             self.memory_kills = kills;
-            self.talk.tell(&FromShim::ChildOutOfMemory);
+            self.daemons.send(&FromShim::ChildOutOfMemory);
         }
-        self.memory_suspect = Some(kills);
+        self.last_memory_kills = Some(kills);
     }
 
-    /// Moves a stop forward; answers whether nobody is left.
-    fn push_to_the_end(&mut self, now: u64) -> bool {
+    /// Continues a stop. Returns whether all processes have ended.
+    fn continue_stop(&mut self, now: u64) -> bool {
         let Some(stopping) = self.stopping else {
             return false;
         };
-        let rest = self.rest();
-        if rest.is_empty() && self.children.are_gone() {
+        let remaining = self.remaining();
+        if remaining.is_empty() && self.children.have_ended() {
             return true;
         }
-        if now >= stopping.kill_at || self.children.are_gone() {
+        if now >= stopping.kill_at || self.children.have_ended() {
             if stopping.stage == StopStage::Terminating {
-                self.stopping = Some(Stopping {
-                    stage: StopStage::Killing,
-                    ..stopping
-                });
-                self.talk.tell(&FromShim::Stopping(StopStage::Killing));
+                self.stopping = Some(Stopping { stage: StopStage::Killing, ..stopping });
+                self.daemons.send(&FromShim::Stopping(StopStage::Killing));
             }
             self.groups.kill();
-            for pid in rest {
+            for pid in remaining {
                 crate::processes::signal(pid, Signal::SIGKILL);
             }
         }
         false
     }
 
-    /// Everybody who belongs to the instance: in its groups, or inherited from its processes.
-    fn rest(&self) -> Vec<u32> {
-        let mut rest = self.groups.members();
-        rest.extend(crate::processes::children(std::process::id()));
-        rest.sort_unstable();
-        rest.dedup();
-        rest
+    /// All processes of the instance: those in its groups, and adopted ones.
+    fn remaining(&self) -> Vec<u32> {
+        let mut remaining = self.groups.pids();
+        remaining.extend(crate::processes::children(std::process::id()));
+        let init = self.isolation.as_ref().map(Isolation::init_pid);
+        remaining.retain(|pid| Some(*pid) != init);
+        remaining.sort_unstable();
+        remaining.dedup();
+        remaining
     }
 
-    /// Leaves the exit on the disk, where the daemon finds it now or later.
+    /// Writes the exit record, where the daemon finds it now or later.
     fn finish(mut self) -> ExitCode {
-        let (status, at_millis) = self.verdict.unwrap_or((ExitStatus::Unknown, wall_millis()));
+        if let Some(isolation) = self.isolation.take() {
+            isolation.end();
+        }
+        let (status, at_millis) = self.first_exit.unwrap_or((ExitStatus::Unknown, wall_millis()));
         let killed = matches!(status, ExitStatus::Signal(9) | ExitStatus::Code(137));
         let out_of_memory = killed && self.groups.out_of_memory_kills() > self.memory_kills;
         if out_of_memory {
-            self.say_out_of_memory();
+            self.log_out_of_memory();
         }
         self.output.finish();
         let exit = ExitRecord {
             status,
             out_of_memory,
+            out_of_disk: self.is_out_of_disk,
             at_millis,
             by_lease: self.by_lease,
             output_dropped_bytes: self.output.dropped_bytes(),
         };
         self.children.delete_containers();
         self.groups.remove();
+        remove_secrets(&self.folder);
         let written = write_json(&self.folder.exit(), &exit);
-        // The daemon takes the end of the connection for the end of the instance.
-        drop(self.talk);
+        // The daemon reads the exit record when this connection ends.
+        drop(self.daemons);
         let _ = std::fs::remove_file(self.folder.socket());
         match written {
             Ok(()) => ExitCode::SUCCESS,
@@ -345,19 +364,18 @@ impl Shim {
 }
 
 impl Shim {
-    /// For whoever reads its last lines.
-    fn say_out_of_memory(&mut self) {
+    /// Adds the reason to the instance's log.
+    fn log_out_of_memory(&mut self) {
         let mebibytes = |bytes: u64| format!("{} MiB", bytes >> 20);
         let limit = match self.memory_limit_bytes {
             Some(bytes) => format!("its limit is {}", mebibytes(bytes)),
             None => "it had no limit".to_owned(),
         };
         let peak = self.groups.memory_peak_bytes();
-        let peak = peak.map_or_else(String::new, |bytes| {
-            format!(", it used {}", mebibytes(bytes))
-        });
-        let text = format!("it ran out of memory and was killed by the kernel: {limit}{peak}");
-        self.output.say(&text);
+        let peak = peak.map_or_else(String::new, |bytes| format!(", it used {}", mebibytes(bytes)));
+        let text =
+            format!("the instance ran out of memory and was killed by the kernel: {limit}{peak}");
+        self.output.log(&text);
     }
 }
 
@@ -366,21 +384,159 @@ fn wall_millis() -> u64 {
     since.unwrap_or_default().as_millis() as u64
 }
 
-/// Children's ends come as something to read; what would end a shim is ignored, it ends with its
-/// instance.
+/// Turns signals into a readable file. SIGTERM and the like are ignored, because the shim ends with
+/// its instance.
 fn block_signals() -> std::io::Result<SignalFd> {
     let mut mask = SigSet::empty();
-    for signal in [
-        Signal::SIGCHLD,
-        Signal::SIGTERM,
-        Signal::SIGINT,
-        Signal::SIGHUP,
-    ] {
+    for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP] {
         mask.add(signal);
     }
     mask.thread_block()?;
-    Ok(SignalFd::with_flags(
-        &mask,
-        SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC,
-    )?)
+    Ok(SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?)
+}
+
+/// Time from the last contact with a quorum to SIGTERM, and to SIGKILL. Replacements can start
+/// earlier, except those of exclusive bundles.
+const TERM_MILLIS: u64 = 12_000;
+const KILL_MILLIS: u64 = 15_000;
+
+#[derive(Debug)]
+pub(super) struct Lease {
+    stamp: u64,
+}
+
+impl From<u64> for Lease {
+    fn from(stamp: u64) -> Lease {
+        Lease { stamp }
+    }
+}
+
+impl Lease {
+    /// Ignores older stamps, which can arrive late.
+    pub(super) fn renew(&mut self, stamp: u64) {
+        self.stamp = self.stamp.max(stamp);
+    }
+
+    pub(super) fn has_ended(&self, now: u64) -> bool {
+        now >= self.due()
+    }
+
+    pub(super) fn due(&self) -> u64 {
+        self.stamp.saturating_add(TERM_MILLIS)
+    }
+
+    pub(super) fn kill_at(&self) -> u64 {
+        self.stamp.saturating_add(KILL_MILLIS)
+    }
+}
+
+/// Milliseconds since boot, including suspend.
+pub(super) fn boot_millis() -> u64 {
+    clock_gettime(ClockId::CLOCK_BOOTTIME)
+        .or_else(|_| clock_gettime(ClockId::CLOCK_MONOTONIC))
+        .map_or(0, |time| time.tv_sec() as u64 * 1000 + time.tv_nsec() as u64 / 1_000_000)
+}
+
+/// Maximum number of connections: a daemon, its successor, and some reserve.
+const CONNECTIONS_MAX: usize = 4;
+
+struct Connection {
+    stream: UnixStream,
+    received: Vec<u8>,
+}
+
+pub(super) struct DaemonConnections {
+    listener: UnixListener,
+    connections: Vec<Connection>,
+}
+
+impl DaemonConnections {
+    pub(super) fn listen(path: &Path) -> Result<DaemonConnections, RuntimeError> {
+        let failed = || RuntimeError::file("listen at", path);
+        // An earlier attempt may have left the socket.
+        let _ = std::fs::remove_file(path);
+        let listener = socket::listen(path).map_err(failed())?;
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).map_err(failed())?;
+        listener.set_nonblocking(true).map_err(failed())?;
+        Ok(DaemonConnections { listener, connections: Vec::new() })
+    }
+
+    pub(super) fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        let connections = self.connections.iter().map(|connection| connection.stream.as_fd());
+        std::iter::once(self.listener.as_fd()).chain(connections)
+    }
+
+    pub(super) fn receive(&mut self) -> Vec<ToShim> {
+        let mut messages = Vec::new();
+        self.connections.retain_mut(|connection| connection.receive(&mut messages));
+        messages
+    }
+
+    /// Accepts new connections, and sends `status` as the first message.
+    pub(super) fn accept(&mut self, status: &FromShim) {
+        while let Ok((stream, _)) = self.listener.accept() {
+            if self.connections.len() == CONNECTIONS_MAX {
+                self.connections.remove(0);
+            }
+            if stream.set_nonblocking(true).is_ok() {
+                let mut connection = Connection { stream, received: Vec::new() };
+                if connection.send(status) {
+                    self.connections.push(connection);
+                }
+            }
+        }
+    }
+
+    /// Sends a message to all daemons. A connection that does not accept it is closed.
+    pub(super) fn send(&mut self, message: &FromShim) {
+        self.connections.retain_mut(|connection| connection.send(message));
+    }
+}
+
+impl Connection {
+    fn send(&mut self, message: &FromShim) -> bool {
+        let Ok(mut line) = serde_json::to_vec(message) else {
+            return true;
+        };
+        line.push(b'\n');
+        self.stream.write_all(&line).is_ok()
+    }
+
+    /// Reads messages. Returns whether the connection is still open.
+    fn receive(&mut self, messages: &mut Vec<ToShim>) -> bool {
+        let mut chunk = [0; 4096];
+        let is_open = loop {
+            match self.stream.read(&mut chunk) {
+                Ok(0) => break false,
+                Ok(read) => self.received.extend_from_slice(&chunk[..read]),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => break true,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(_) => break false,
+            }
+            if self.received.len() > LINE_BYTES_MAX {
+                break false;
+            }
+        };
+        while let Some(end) = self.received.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = self.received.drain(..=end).collect();
+            // A newer daemon can send unknown messages.
+            messages.extend(serde_json::from_slice::<ToShim>(&line).ok());
+        }
+        is_open
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_ends_twelve_seconds_after_the_newest_stamp() {
+        let mut lease = Lease::from(1_000);
+        assert!(!lease.has_ended(12_999) && lease.has_ended(13_000));
+        lease.renew(5_000);
+        lease.renew(2_000);
+        assert!(!lease.has_ended(16_999) && lease.has_ended(17_000));
+        assert_eq!(lease.kill_at(), 20_000);
+    }
 }

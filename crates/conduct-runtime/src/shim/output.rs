@@ -1,36 +1,36 @@
-//! What components write: taken line by line, bounded in rate, size and age of files.
+//! [`Output`] reads what components write, and stores it as log lines, with limits for rate, size
+//! and number of files.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use conduct_api::LogStream;
 use nix::fcntl::OFlag;
 use nix::unistd::pipe2;
 
 use crate::error::RuntimeError;
-use crate::logs::{FILE_BYTES_MAX, FILES_MAX, LogStream, file_name, format_line};
-use crate::shim::lease::boot_millis;
+use crate::logs::{FILE_BYTES_MAX, FILES_MAX, file_name, format_line};
+use crate::shim::boot_millis;
 
-/// A longer line is cut into lines.
+/// Longer lines are split.
 const LINE_BYTES_MAX: usize = 16 * 1024;
 
-/// What is read at once.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// What an instance may write for good, and what it may write in a burst. The rest is read, so that
-/// nobody blocks on a full pipe, counted, and let go.
+/// Long-term and burst limit of an instance's output. The rest is read, so that the instance does
+/// not block on a full pipe, but dropped and counted.
 const BYTES_PER_SECOND_MAX: u64 = 2 * 1024 * 1024;
 const BURST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// What a line costs besides its bytes: its time, and the work on it. Who writes nothing but ends of
-/// lines writes as much as who writes a lot.
+/// Extra cost of a line, so that many empty lines also count as much output.
 const LINE_COST_BYTES: u64 = 64;
 
-/// Lines are put together to so much before they are written.
+/// Lines are collected up to this size before they are written.
 const WRITE_BYTES: usize = 64 * 1024;
 
-/// A line that never ends is written out after so long.
+/// Time after which an incomplete line is written.
 const LINE_AGE_MILLIS_MAX: u64 = 500;
 
 struct Pipe {
@@ -40,18 +40,17 @@ struct Pipe {
     since: u64,
 }
 
-/// The output of all components.
 pub(super) struct Output {
     folder: PathBuf,
     file: File,
     written: u64,
-    /// Lines that are still to be written.
+    /// Lines that are not written yet.
     pending: Vec<u8>,
     pipes: Vec<Pipe>,
     budget: u64,
     filled_at: u64,
     dropped: u64,
-    dropped_unsaid: u64,
+    dropped_unreported: u64,
 }
 
 impl Output {
@@ -69,23 +68,18 @@ impl Output {
             budget: BURST_BYTES_MAX,
             filled_at: boot_millis(),
             dropped: 0,
-            dropped_unsaid: 0,
+            dropped_unreported: 0,
         })
     }
 
-    /// The ends that a component writes to.
+    /// Creates the pipes for standard output and standard error of a component.
     pub(super) fn pipes(&mut self) -> io::Result<(OwnedFd, OwnedFd)> {
         let mut make = |stream| {
             let (source, sink) = pipe2(OFlag::O_CLOEXEC)?;
             let flags = OFlag::O_NONBLOCK;
             nix::fcntl::fcntl(&source, nix::fcntl::FcntlArg::F_SETFL(flags))?;
             let source = File::from(source);
-            self.pipes.push(Pipe {
-                source,
-                stream,
-                line: Vec::new(),
-                since: 0,
-            });
+            self.pipes.push(Pipe { source, stream, line: Vec::new(), since: 0 });
             Ok::<OwnedFd, io::Error>(sink)
         };
         Ok((make(LogStream::Stdout)?, make(LogStream::Stderr)?))
@@ -95,7 +89,7 @@ impl Output {
         self.pipes.iter().map(|pipe| pipe.source.as_fd())
     }
 
-    /// When an unfinished line is to be written.
+    /// When the next incomplete line must be written.
     pub(super) fn due(&self) -> Option<u64> {
         let open = self.pipes.iter().filter(|pipe| !pipe.line.is_empty());
         open.map(|pipe| pipe.since + LINE_AGE_MILLIS_MAX).min()
@@ -105,9 +99,9 @@ impl Output {
         self.dropped
     }
 
-    /// Takes what is there, a chunk of each, so that no component starves the others.
-    pub(super) fn pump(&mut self, now: u64) {
-        self.fill(now);
+    /// Reads one chunk of each component, so that none can starve the others.
+    pub(super) fn read_pipes(&mut self, now: u64) {
+        self.refill_budget(now);
         let mut pipes = std::mem::take(&mut self.pipes);
         let mut chunk = [0; CHUNK_BYTES];
         pipes.retain_mut(|pipe| match pipe.source.read(&mut chunk) {
@@ -116,14 +110,11 @@ impl Output {
                 false
             }
             Ok(read) => {
-                self.take(pipe, &chunk[..read], now);
+                self.add(pipe, &chunk[..read], now);
                 true
             }
             Err(error) => {
-                matches!(
-                    error.kind(),
-                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
-                )
+                matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
             }
         });
         for pipe in &mut pipes {
@@ -135,37 +126,37 @@ impl Output {
         self.flush();
     }
 
-    /// Something that is not the instance's own, but belongs to its story.
-    pub(super) fn say(&mut self, text: &str) {
+    /// Adds a line of our own to the instance's log.
+    pub(super) fn log(&mut self, text: &str) {
         self.write(LogStream::Stderr, format!("conduct: {text}").as_bytes());
     }
 
-    /// The last of it.
+    /// Reads and writes what is left.
     pub(super) fn finish(&mut self) {
-        self.pump(boot_millis());
+        self.read_pipes(boot_millis());
         for mut pipe in std::mem::take(&mut self.pipes) {
             self.write_line(&mut pipe);
         }
-        self.say_dropped();
+        self.log_dropped();
         self.flush();
     }
 
-    fn fill(&mut self, now: u64) {
+    fn refill_budget(&mut self, now: u64) {
         let millis = now.saturating_sub(self.filled_at);
         self.filled_at = now;
         self.budget = (self.budget + millis * BYTES_PER_SECOND_MAX / 1000).min(BURST_BYTES_MAX);
-        if self.dropped_unsaid > 0 && self.budget == BURST_BYTES_MAX {
-            self.say_dropped();
+        if self.dropped_unreported > 0 && self.budget == BURST_BYTES_MAX {
+            self.log_dropped();
         }
     }
 
-    fn take(&mut self, pipe: &mut Pipe, bytes: &[u8], now: u64) {
+    fn add(&mut self, pipe: &mut Pipe, bytes: &[u8], now: u64) {
         let length = bytes.len() as u64;
         let ends = bytes.iter().filter(|byte| **byte == b'\n').count() as u64;
         let cost = length + ends * LINE_COST_BYTES;
         if cost > self.budget {
             self.dropped += length;
-            self.dropped_unsaid += length;
+            self.dropped_unreported += length;
             pipe.line.clear();
             return;
         }
@@ -194,8 +185,7 @@ impl Output {
     }
 
     fn write(&mut self, stream: LogStream, text: &[u8]) {
-        self.pending
-            .extend(format_line(super::wall_millis(), stream, text));
+        self.pending.extend(format_line(super::wall_millis(), stream, text));
         if self.pending.len() >= WRITE_BYTES {
             self.flush();
         }
@@ -217,17 +207,19 @@ impl Output {
         self.pending.clear();
     }
 
-    fn say_dropped(&mut self) {
-        let dropped = std::mem::take(&mut self.dropped_unsaid);
+    fn log_dropped(&mut self) {
+        let dropped = std::mem::take(&mut self.dropped_unreported);
         if dropped > 0 {
-            let text = format!("conduct: {dropped} bytes of output came too fast and were dropped");
+            let text = format!(
+                "conduct: {dropped} bytes of output exceeded the rate limit and were dropped"
+            );
             self.write(LogStream::Stderr, text.as_bytes());
         }
     }
 
     fn rotate(&mut self) {
         for number in (0..FILES_MAX - 1).rev() {
-            // The oldest makes room; gaps are fine.
+            // This overwrites the oldest file. Missing files are fine.
             let _ = std::fs::rename(
                 self.folder.join(file_name(number)),
                 self.folder.join(file_name(number + 1)),

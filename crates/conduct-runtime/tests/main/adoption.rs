@@ -1,105 +1,92 @@
-//! Daemons die, instances go on.
+//! Instances keep running without a daemon, and the next daemon adopts them.
 
 use conduct_node::runtime::{Adopted, ExitStatus};
 
-use crate::host::{Host, kill_hard};
-use crate::tools::{alive, eventually, parent_of};
+use crate::host::{Host, sigkill};
+use crate::tools::{alive, eventually, host_pid, parent_of};
 
 #[tokio::test]
-async fn a_new_daemon_adopts_what_lives_under_the_same_pid() {
+async fn a_new_daemon_adopts_running_instances_with_their_pids() {
     let mut host = Host::new().await;
     let bundle = host.bundle("echo up; exec sleep 1000", "");
     let (first, first_pid, ports) = host.start(bundle).await;
     let (second, second_pid, _) = host.start(bundle).await;
-    host.runtime.signalled(first);
+    host.runtime.remember_start_signal(first);
     let mut host = host.reopen().await;
-    // The word may still have been on its way.
+    // The signal may still be on its way to the shim.
     while !matches!(host.adopted[&first], Adopted::Alive { started: true, .. }) {
         host = host.reopen().await;
     }
 
     assert_eq!(
         host.adopted[&first],
-        Adopted::Alive {
-            pid: first_pid,
-            ports,
-            started: true
-        },
+        Adopted::Alive { pid: first_pid, ports, started: true },
         "the start signal is remembered"
     );
     assert!(matches!(
         host.adopted[&second],
         Adopted::Alive { pid, started: false, .. } if pid == second_pid
     ));
-    // It is held as firmly as before.
-    kill_hard(first_pid);
+    // The new daemon notices the exit of an adopted instance.
+    sigkill(first_pid);
     assert_eq!(host.ended(first).await.status, ExitStatus::Signal(9));
-    assert_eq!(host.finish(second).await.status, ExitStatus::Signal(15));
+    assert_eq!(host.stop_and_wait(second).await.status, ExitStatus::Signal(15));
 }
 
 #[tokio::test]
-async fn what_ended_while_no_daemon_was_there_is_told_with_its_code() {
+async fn an_exit_while_no_daemon_ran_is_reported_with_its_status() {
     let mut host = Host::new().await;
-    let go = host.folder.path().join("go");
-    let wait = format!("until [ -e {} ]; do sleep 0.01; done; exit 5", go.display());
-    let bundle = host.bundle(&wait, "");
+    let bundle = host.bundle("until [ -e /tmp/go ]; do sleep 0.01; done; exit 5", "");
     let (instance, ..) = host.start(bundle).await;
-    let headless = host.close();
-    std::fs::write(&go, "").unwrap();
-    let exit_file = headless.folder.of(instance, "exit.json");
+    let stopped = host.close();
+    std::fs::write(stopped.folder.of(instance, "tmp/go"), "").unwrap();
+    let exit_file = stopped.folder.of(instance, "exit.json");
     eventually("its shim writes it down", || exit_file.exists()).await;
-    let host = headless.open().await;
-    let Adopted::Ended(exit) = host.adopted[&instance] else {
-        panic!("{:?}", host.adopted)
-    };
+    let host = stopped.open().await;
+    let Adopted::Ended(exit) = host.adopted[&instance] else { panic!("{:?}", host.adopted) };
     assert_eq!((exit.status, exit.while_away), (ExitStatus::Code(5), true));
 }
 
 #[tokio::test]
-async fn an_instance_without_its_shim_is_ended_whoever_finds_it() {
+async fn an_instance_whose_shim_was_killed_is_stopped() {
     let mut host = Host::new().await;
     let bundle = host.bundle("setsid sleep 1000 & echo $!; exec sleep 1000", "");
     let (instance, pid, _) = host.start(bundle).await;
-    let child: u32 = host.lines(instance, 1).await[0].1.parse().unwrap();
-    kill_hard(parent_of(pid));
+    let child = host_pid(pid, &host.lines(instance, 1).await[0].1);
+    sigkill(parent_of(pid));
     assert_eq!(host.ended(instance).await.status, ExitStatus::Unknown);
     assert!(!alive(pid) && !alive(child));
 
     let (instance, pid, _) = host.start(bundle).await;
-    let child: u32 = host.lines(instance, 1).await[0].1.parse().unwrap();
+    let child = host_pid(pid, &host.lines(instance, 1).await[0].1);
     let shim = parent_of(pid);
-    let headless = host.close();
-    kill_hard(shim);
+    let stopped = host.close();
+    sigkill(shim);
     eventually("the shim dies", || !alive(shim)).await;
-    let host = headless.open().await;
-    let Adopted::Ended(exit) = host.adopted[&instance] else {
-        panic!("{:?}", host.adopted)
-    };
+    let host = stopped.open().await;
+    let Adopted::Ended(exit) = host.adopted[&instance] else { panic!("{:?}", host.adopted) };
     assert_eq!((exit.status, exit.while_away), (ExitStatus::Unknown, true));
     assert!(!alive(pid) && !alive(child));
 }
 
 #[tokio::test]
-async fn a_shim_of_another_boot_is_nobody_whatever_runs_under_its_number() {
+async fn after_a_reboot_a_reused_process_id_is_not_adopted() {
     let mut host = Host::new().await;
     let bundle = host.bundle("exec sleep 1000", "");
     let (instance, pid, _) = host.start(bundle).await;
-    let mut stranger = std::process::Command::new("sleep")
-        .arg("1000")
-        .spawn()
-        .unwrap();
+    let mut stranger = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
     let shim = parent_of(pid);
-    let headless = host.close();
-    kill_hard(shim);
-    kill_hard(pid);
+    let stopped = host.close();
+    // The instance ends with its shim.
+    sigkill(shim);
     eventually("both die", || !alive(shim) && !alive(pid)).await;
-    // As if the machine had been started anew, and its numbers given to others.
-    let record = headless.folder.of(instance, "record.json");
+    // Pretend that the machine was rebooted and that it reuses process ids.
+    let record = stopped.folder.of(instance, "record.json");
     let text = std::fs::read_to_string(&record).unwrap();
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let text = text.replace(boot.trim(), "another-boot");
     std::fs::write(&record, text).unwrap();
-    let host = headless.open().await;
+    let host = stopped.open().await;
     assert!(matches!(host.adopted[&instance], Adopted::Ended(_)));
     assert!(alive(stranger.id()), "a stranger is never signalled");
     stranger.kill().unwrap();

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use conduct_bundle::archive::{Mode, Packing};
 use conduct_model::{BundleId, FileSystemType};
 use conduct_node::runtime::{Adopted, ExitStatus, RuntimeEvent};
-use conduct_runtime::abilities;
+use conduct_runtime::detect_component_support;
 use serde_json::{Value, json};
 
-use crate::host::{CONF, Host, kill_hard, next_instance, orders, packing};
+use crate::host::{CONF, Host, Setup, next_instance, orders, packing, sigkill};
 use crate::image::{pack_image, pack_runtime_bundle};
 use crate::tools::{alive, eventually, groups_of, have_containers, parent_of};
 
@@ -29,9 +29,7 @@ fn conf(kind: &str, words: &[&str], more: &str) -> String {
 
 fn with_conf(conf: &str) -> Packing<'static> {
     let mut packing = packing();
-    packing
-        .bytes("bundle.conf", Mode::FILE, conf)
-        .expect("a path");
+    packing.bytes("bundle.conf", Mode::FILE, conf).expect("a path");
     packing
 }
 
@@ -54,7 +52,7 @@ fn foreign(host: &Host, config: &Value) -> BundleId {
 }
 
 #[tokio::test]
-async fn a_container_has_no_rights_and_can_write_nowhere_but_where_it_may() {
+async fn a_container_has_no_capabilities_and_a_read_only_root() {
     if !have_containers() {
         return;
     }
@@ -69,7 +67,7 @@ async fn a_container_has_no_rights_and_can_write_nowhere_but_where_it_may() {
     let bundle = image(&host, script, "");
     let (instance, ..) = host.start(bundle).await;
     assert_eq!(host.ended(instance).await.status, ExitStatus::Code(7));
-    let said = host.said(instance);
+    let output = host.output(instance);
     for line in [
         "CapEff:\t0000000000000000",
         "CapBnd:\t0000000000000000",
@@ -81,11 +79,9 @@ async fn a_container_has_no_rights_and_can_write_nowhere_but_where_it_may() {
         "no mounts",
         "1",
     ] {
-        assert!(said.iter().any(|found| found == line), "{line}: {said:#?}");
+        assert!(output.iter().any(|found| found == line), "{line}: {output:#?}");
     }
-    let errors = [
-        "touch:", "unshare:", "mount:", "CapEff", "CapBnd", "NoNew", "Seccomp",
-    ];
+    let errors = ["touch:", "unshare:", "mount:", "CapEff", "CapBnd", "NoNew", "Seccomp"];
     let known = |line: &&String| {
         errors.iter().any(|start| line.starts_with(start))
             || line.starts_with("root is")
@@ -93,32 +89,29 @@ async fn a_container_has_no_rights_and_can_write_nowhere_but_where_it_may() {
             || line.starts_with("no ")
             || *line == "1"
     };
-    let rest: Vec<_> = said.iter().filter(|line| !known(line)).collect();
+    let rest: Vec<_> = output.iter().filter(|line| !known(line)).collect();
     assert!(rest.is_empty(), "what is masked is empty: {rest:?}");
 }
 
 #[tokio::test]
-async fn root_in_a_container_is_nobody_outside() {
+async fn root_in_a_container_is_an_unprivileged_user_on_the_host() {
     if !have_containers() || !nix::unistd::geteuid().is_root() {
         return;
     }
     let mut host = Host::new().await;
     let bundle = image(&host, "id; exec sleep 1000", "");
     let (instance, pid, _) = host.start(bundle).await;
-    let said = host.lines(instance, 1).await;
-    assert!(said[0].1.starts_with("uid=0(root)"), "{said:?}");
+    let output = host.lines(instance, 1).await;
+    assert!(output[0].1.starts_with("uid=0(root)"), "{output:?}");
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let users = status
-        .lines()
-        .find_map(|line| line.strip_prefix("Uid:\t"))
-        .unwrap();
+    let users = status.lines().find_map(|line| line.strip_prefix("Uid:\t")).unwrap();
     let user: u32 = users.split('\t').next().unwrap().parse().unwrap();
     assert!(user >= 0x8_0000, "{user}");
-    host.finish_now(instance).await;
+    host.kill_and_wait(instance).await;
 }
 
 #[tokio::test]
-async fn an_image_runs_as_it_says_with_its_variables_and_the_bundles() {
+async fn an_image_runs_with_its_own_settings_and_the_bundles_variables() {
     if !have_containers() {
         return;
     }
@@ -131,29 +124,17 @@ async fn an_image_runs_as_it_says_with_its_variables_and_the_bundles() {
     });
     let bundle = image_as_it_is(&host, &run, "");
     let (instance, _, ports) = host.start(bundle).await;
-    let said: Vec<String> = host
-        .lines(instance, 4)
-        .await
-        .into_iter()
-        .map(|(_, text)| text)
-        .collect();
+    let output: Vec<String> =
+        host.lines(instance, 4).await.into_iter().map(|(_, text)| text).collect();
     let port = ports["web"].host;
     let own = nix::unistd::geteuid().is_root();
     let (user, group) = if own { ("7", "8") } else { ("0", "0") };
-    assert_eq!(
-        said,
-        [
-            &format!("image http://127.0.0.1:{port} shop []"),
-            user,
-            group,
-            "/data"
-        ]
-    );
-    host.finish_now(instance).await;
+    assert_eq!(output, [&format!("image http://127.0.0.1:{port} shop []"), user, group, "/data"]);
+    host.kill_and_wait(instance).await;
 }
 
 #[tokio::test]
-async fn words_are_filled_in_on_the_host_and_scripts_decide_what_is_let_in() {
+async fn isolated_scripts_expand_the_command_and_choose_the_containers_variables() {
     if !have_containers() {
         return;
     }
@@ -163,26 +144,21 @@ async fn words_are_filled_in_on_the_host_and_scripts_decide_what_is_let_in() {
         "-c",
         "echo $0 $1; env; echo done; exec sleep 1000",
         "$WEB_BIND_PORT",
-        "$(echo on the host)",
+        "$(echo as process $$)",
     ];
     let mut packing = with_conf(&conf("oci-image", &words, ""));
     pack_image(&mut packing, "web", &json!({}));
     let script = "export MINE=mine KEPT=kept CONTAINER_ENV=$CONTAINER_ENV:MINE";
-    packing
-        .bytes("runtime-config.sh", Mode::FILE, script)
-        .unwrap();
+    packing.bytes("runtime-config.sh", Mode::FILE, script).unwrap();
     let bundle = BundleId::plain(host.folder.store(&packing));
     let (instance, _, ports) = host.start(bundle).await;
-    let is_done = || host.said(instance).iter().any(|line| line == "done");
+    let is_done = || host.output(instance).iter().any(|line| line == "done");
     eventually("it has told all", is_done).await;
-    let said = host.said(instance);
-    assert_eq!(said[0], format!("{} on the host", ports["web"].bind));
-    assert!(said.contains(&"MINE=mine".to_owned()), "{said:?}");
-    assert!(
-        !said.iter().any(|line| line.starts_with("KEPT=")),
-        "{said:?}"
-    );
-    host.finish_now(instance).await;
+    let output = host.output(instance);
+    assert_eq!(output[0], format!("{} as process 2", ports["web"].bind));
+    assert!(output.contains(&"MINE=mine".to_owned()), "{output:?}");
+    assert!(!output.iter().any(|line| line.starts_with("KEPT=")), "{output:?}");
+    host.kill_and_wait(instance).await;
 }
 
 #[tokio::test]
@@ -197,41 +173,27 @@ async fn a_volume_outlives_its_instances_and_is_shared_by_compatible_releases_on
     let volume = "components.web.volumes { files = /data }";
     let releases = [
         (format!("{volume}, tags = [first]"), vec!["written"]),
-        (
-            format!("{volume}, tags = [second]"),
-            vec!["from first", "written"],
-        ),
-        (
-            format!("{volume}, tags = [third], compatibility-version = 2"),
-            vec!["written"],
-        ),
+        (format!("{volume}, tags = [second]"), vec!["from first", "written"]),
+        (format!("{volume}, tags = [third], compatibility-version = 2"), vec!["written"]),
     ];
     for (more, expected) in releases {
         let bundle = image_as_it_is(&host, &run(""), &more);
         let (instance, ..) = host.start(bundle).await;
-        assert_eq!(
-            host.ended(instance).await.status,
-            ExitStatus::Code(0),
-            "{more}"
-        );
-        let mut said = host.said(instance);
-        said.retain(|line| !line.contains("No such file"));
-        assert_eq!(said, expected, "{more}");
+        assert_eq!(host.ended(instance).await.status, ExitStatus::Code(0), "{more}");
+        let mut output = host.output(instance);
+        output.retain(|line| !line.contains("No such file"));
+        assert_eq!(output, expected, "{more}");
     }
     let folder = host.folder.path().join("volumes/shop/1/files");
     let found = std::fs::metadata(folder).unwrap();
     if nix::unistd::geteuid().is_root() {
-        assert_eq!(
-            found.uid() % 0x1_0000,
-            7,
-            "it belongs to whom the image says"
-        );
+        assert_eq!(found.uid() % 0x1_0000, 7, "it belongs to whom the image says");
         assert_eq!(found.mode() & 0o777, 0o700);
     }
 }
 
 #[tokio::test]
-async fn an_image_is_unpacked_once_however_often_it_runs() {
+async fn an_image_is_unpacked_only_once() {
     if !have_containers() {
         return;
     }
@@ -246,7 +208,7 @@ async fn an_image_is_unpacked_once_however_often_it_runs() {
 }
 
 #[tokio::test]
-async fn a_runtime_bundle_runs_its_program_with_our_rights() {
+async fn a_runtime_bundle_cannot_choose_its_capabilities() {
     if !have_containers() {
         return;
     }
@@ -266,20 +228,81 @@ async fn a_runtime_bundle_runs_its_program_with_our_rights() {
     let bundle = foreign(&host, &config);
     let (instance, _, ports) = host.start(bundle).await;
     assert_eq!(host.ended(instance).await.status, ExitStatus::Code(3));
-    let said = host.said(instance);
-    assert!(
-        said.contains(&"CapEff:\t0000000000000000".to_owned()),
-        "{said:?}"
-    );
-    assert!(
-        said.contains(&format!("own {}", ports["web"].bind)),
-        "{said:?}"
-    );
-    assert!(said.contains(&"read-only".to_owned()), "{said:?}");
+    let output = host.output(instance);
+    assert!(output.contains(&"CapEff:\t0000000000000000".to_owned()), "{output:?}");
+    assert!(output.contains(&format!("own {}", ports["web"].bind)), "{output:?}");
+    assert!(output.contains(&"read-only".to_owned()), "{output:?}");
 }
 
 #[tokio::test]
-async fn a_runtime_bundle_that_wants_the_host_is_refused_with_the_reason() {
+async fn the_script_of_a_container_changes_neither_the_node_nor_the_root_of_the_container() {
+    if !have_containers() {
+        return;
+    }
+    let mut host = Host::new().await;
+    let mark = host.folder.path().join("escaped");
+    let mut packing = with_conf(&conf("oci-bundle", &["/bin/busybox", "ls", "/bin"], ""));
+    pack_runtime_bundle(&mut packing, "web", &json!({ "process": { "cwd": "/" } }));
+    let script = format!(
+        "exec 2> /dev/null; touch {mark:?}; echo > ../../web.plan.json
+         mv web/rootfs web/old; ln -s / web/rootfs; export LD_PRELOAD=/missing.so"
+    );
+    packing.bytes("runtime-config.sh", Mode::FILE, script).unwrap();
+    let (instance, ..) = host.start(BundleId::plain(host.folder.store(&packing))).await;
+    host.ended(instance).await;
+    assert_eq!(host.output(instance), ["busybox"]);
+    assert!(!mark.exists());
+}
+
+async fn prepare_error(host: &mut Host, bundle: BundleId) -> String {
+    let instance = next_instance();
+    let [prepare, _] = orders(instance, bundle, None, Vec::new());
+    host.runtime.order(prepare);
+    host.failed(instance).await
+}
+
+#[tokio::test]
+async fn images_count_as_disk_space_and_the_least_recently_used_one_makes_room() {
+    if !have_containers() {
+        return;
+    }
+    let image_bytes = std::fs::metadata("/bin/busybox").unwrap().len();
+    let mut setup = Setup::default();
+    setup.limits.image_bytes = image_bytes * 5 / 2;
+    let mut host = Host::with(setup).await;
+    // The archive alone would fit.
+    let tight = image(&host, "exit 0", &format!("disk-space = {}", image_bytes * 3 / 2));
+    let why = prepare_error(&mut host, tight).await;
+    assert!(why.contains("raise disk-space"), "{why}");
+    if !nix::unistd::geteuid().is_root() {
+        return;
+    }
+
+    // With root, each name has its own user ids, and so its own copy of the image.
+    let [a, b, c] =
+        ["a", "b", "c"].map(|name| image(&host, "exec sleep 1000", &format!("name = {name}")));
+    let mut roots = Vec::new();
+    for bundle in [a, b, a, c] {
+        let (instance, ..) = host.start(bundle).await;
+        host.kill_and_wait(instance).await;
+        let root = std::fs::read(host.folder.of(instance, "web.root.json")).unwrap();
+        let root: Value = serde_json::from_slice(&root).unwrap();
+        roots.push(std::path::PathBuf::from(root["rootfs"].as_str().unwrap()));
+    }
+    let kept = || roots.iter().map(|root| root.exists()).collect::<Vec<_>>();
+    assert_eq!(kept(), [true, false, true, true]);
+
+    let running = [host.start(a).await.0, host.start(c).await.0];
+    let why = prepare_error(&mut host, b).await;
+    assert!(why.contains("but conduct.limits.images is"), "{why}");
+    assert!(roots[0].exists() && roots[3].exists());
+    for instance in running {
+        host.kill_and_wait(instance).await;
+    }
+}
+
+#[tokio::test]
+async fn a_runtime_bundle_with_host_mounts_is_refused() {
     if !have_containers() {
         return;
     }
@@ -290,14 +313,14 @@ async fn a_runtime_bundle_that_wants_the_host_is_refused_with_the_reason() {
             "mounts": [{ "destination": "/host", "type": "bind", "source": "/", "options": ["rbind"] }] }),
     );
     assert_eq!(
-        host.refused(bundle).await,
-        "component web has no image that can be run: \
-         config.json asks for / of the host, which only volumes give"
+        host.start_error(bundle).await,
+        "could not prepare the image of component web: \
+         config.json mounts / of the host; only volumes may be mounted"
     );
 }
 
 #[tokio::test]
-async fn an_image_that_is_none_and_a_program_that_is_not_in_it_are_named() {
+async fn an_invalid_image_and_a_missing_program_are_reported() {
     if !have_containers() {
         return;
     }
@@ -305,25 +328,19 @@ async fn an_image_that_is_none_and_a_program_that_is_not_in_it_are_named() {
     let mut packing = with_conf(&conf("oci-image", &["/bin/sh"], ""));
     packing.bytes("web/readme", Mode::FILE, "nothing").unwrap();
     let bundle = BundleId::plain(host.folder.store(&packing));
-    let why = host.refused(bundle).await;
-    assert!(
-        why.starts_with("component web has no image that can be run: "),
-        "{why}"
-    );
+    let why = host.start_error(bundle).await;
+    assert!(why.starts_with("could not prepare the image of component web: "), "{why}");
 
     let mut packing = with_conf(&conf("oci-image", &["/bin/nowhere"], ""));
     pack_image(&mut packing, "web", &json!({}));
     let bundle = BundleId::plain(host.folder.store(&packing));
-    let why = host.refused(bundle).await;
-    assert!(
-        why.contains("/bin/nowhere") && why.contains("no such file"),
-        "{why}"
-    );
-    host.nothing_is_left().await;
+    let why = host.start_error(bundle).await;
+    assert!(why.contains("/bin/nowhere") && why.contains("no such file"), "{why}");
+    host.wait_until_nothing_is_left().await;
 }
 
 #[tokio::test]
-async fn a_container_that_does_not_listen_is_killed_with_all_that_is_in_it() {
+async fn a_container_that_ignores_sigterm_is_killed_with_its_processes() {
     if !have_containers() {
         return;
     }
@@ -335,11 +352,11 @@ async fn a_container_that_does_not_listen_is_killed_with_all_that_is_in_it() {
     host.stop(instance, conduct_model::Span::millis(200));
     assert_eq!(host.ended(instance).await.status, ExitStatus::Signal(9));
     assert!(!alive(pid));
-    host.nothing_is_left().await;
+    host.wait_until_nothing_is_left().await;
 }
 
 #[tokio::test]
-async fn a_container_goes_on_without_its_daemon_and_is_adopted() {
+async fn a_container_keeps_running_without_a_daemon_and_is_adopted() {
     if !have_containers() {
         return;
     }
@@ -349,20 +366,13 @@ async fn a_container_goes_on_without_its_daemon_and_is_adopted() {
     let (instance, pid, ports) = host.start(bundle).await;
     host.lines(instance, 1).await;
     let mut host = host.reopen().await;
-    assert_eq!(
-        host.adopted[&instance],
-        Adopted::Alive {
-            pid,
-            ports,
-            started: false
-        }
-    );
-    assert_eq!(host.finish(instance).await.status, ExitStatus::Code(9));
-    host.nothing_is_left().await;
+    assert_eq!(host.adopted[&instance], Adopted::Alive { pid, ports, started: false });
+    assert_eq!(host.stop_and_wait(instance).await.status, ExitStatus::Code(9));
+    host.wait_until_nothing_is_left().await;
 }
 
 #[tokio::test]
-async fn a_container_without_its_shim_is_ended_and_forgotten_by_runc() {
+async fn a_container_whose_shim_was_killed_is_removed() {
     if !have_containers() {
         return;
     }
@@ -370,26 +380,26 @@ async fn a_container_without_its_shim_is_ended_and_forgotten_by_runc() {
     let bundle = image(&host, "exec sleep 1000", "");
     let (instance, pid, _) = host.start(bundle).await;
     let shim = parent_of(pid);
-    kill_hard(shim);
+    sigkill(shim);
     assert_eq!(host.ended(instance).await.status, ExitStatus::Unknown);
     assert!(!alive(pid));
     let states = host.folder.of(instance, "runc");
     assert_eq!(std::fs::read_dir(states).unwrap().count(), 0);
-    host.nothing_is_left().await;
+    host.wait_until_nothing_is_left().await;
 }
 
 #[test]
-fn a_machine_with_runc_runs_containers_and_one_without_says_so() {
+fn containers_are_supported_only_with_runc() {
     if !have_containers() {
         return;
     }
     let none = std::path::Path::new("/nowhere/docker");
-    let found = abilities("runc".as_ref(), none);
+    let found = detect_component_support("runc".as_ref(), none);
     assert!(found.kinds.contains(&FileSystemType::OciImage), "{found:?}");
-    let found = abilities("/nowhere/runc".as_ref(), none);
+    let found = detect_component_support("/nowhere/runc".as_ref(), none);
     assert_eq!(found.kinds, [FileSystemType::Universal].into());
     assert!(
-        found.notes[0].contains("oci-image and oci-bundle: there is no /nowhere/runc"),
+        found.warnings[0].contains("oci-image and oci-bundle: /nowhere/runc is not installed"),
         "{found:?}"
     );
 }
@@ -399,7 +409,7 @@ fn a_machine_with_runc_runs_containers_and_one_without_says_so() {
 const OVERHEAD_MAX: Duration = Duration::from_millis(100);
 
 #[tokio::test]
-async fn making_a_container_takes_little_longer_than_runc_takes() {
+async fn starting_a_container_takes_little_longer_than_runc_itself() {
     if !have_containers() {
         return;
     }
@@ -417,23 +427,17 @@ async fn making_a_container_takes_little_longer_than_runc_takes() {
         let instance = next_instance();
         let [prepare, start] = orders(instance, bundle, None, Vec::new());
         host.runtime.order(prepare);
-        host.wait(|event| matches!(event, RuntimeEvent::Prepared { .. }).then_some(()))
-            .await;
-        let begun = Instant::now();
+        host.wait(|event| matches!(event, RuntimeEvent::Prepared { .. }).then_some(())).await;
+        let started_at = Instant::now();
         host.runtime.order(start);
         host.launched(instance).await;
-        ours = ours.min(begun.elapsed());
-        host.finish_now(instance).await;
+        ours = ours.min(started_at.elapsed());
+        host.kill_and_wait(instance).await;
 
         let place = host.folder.of(instance, "web.oci");
         let path = place.join("config.json");
         let mut config: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
-        let rootfs = std::fs::read_dir(&images)
-            .unwrap()
-            .next()
-            .unwrap()
-            .unwrap()
-            .path();
+        let rootfs = std::fs::read_dir(&images).unwrap().next().unwrap().unwrap().path();
         config["root"]["path"] = json!(rootfs);
         config["linux"]["cgroupsPath"] =
             json!(format!("/conduct/{}/plain-{round}", host.folder.name));
@@ -449,22 +453,19 @@ async fn making_a_container_takes_little_longer_than_runc_takes() {
                 .status();
             assert!(status.unwrap().success(), "{words:?}");
         };
-        let begun = Instant::now();
+        let started_at = Instant::now();
         runc(&["create", "plain"]);
         runc(&["start", "plain"]);
-        runcs = runcs.min(begun.elapsed());
+        runcs = runcs.min(started_at.elapsed());
         runc(&["delete", "--force", "plain"]);
     }
     println!("a container: {ours:?}, of which runc takes {runcs:?}");
-    assert!(
-        ours <= runcs + OVERHEAD_MAX.max(runcs),
-        "{ours:?} against {runcs:?}"
-    );
+    assert!(ours <= runcs + OVERHEAD_MAX.max(runcs), "{ours:?} against {runcs:?}");
 }
 
 impl Host {
     /// No process, no group, no container.
-    pub(crate) async fn nothing_is_left(&self) {
+    pub(crate) async fn wait_until_nothing_is_left(&self) {
         let folder = &self.folder;
         eventually("no process is left", || folder.processes().is_empty()).await;
         eventually("no group is left", || groups_of(&folder.name).is_empty()).await;

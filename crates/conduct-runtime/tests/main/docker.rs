@@ -1,17 +1,17 @@
-//! What an engine is asked to do. A script stands for the `docker` command: the machines that tests
-//! run on have no engine.
+//! Arguments of the `docker` command. A script replaces it, since test machines have no Docker
+//! engine.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use conduct_bundle::archive::Mode;
 use conduct_model::{BundleId, FileSystemType};
-use conduct_runtime::abilities;
+use conduct_runtime::detect_component_support;
 
 use crate::host::{CONF, Host, Setup, packing};
 use crate::tools::eventually;
 
-/// Writes down what it is called with; `run` stays until it is stopped.
+/// Writes its arguments to a file. `run` stays until it is stopped.
 fn engine(folder: &Path, at_build: &str) -> Setup {
     let path = folder.join("docker");
     let text = format!(
@@ -20,16 +20,13 @@ fn engine(folder: &Path, at_build: &str) -> Setup {
         case $1 in
           build) {at_build} ;;
           version) echo 1.0 ;;
-          run) echo "$GREETING"; exec sleep 1000 ;;
+          run) echo "$(grep -E '^(GREETING|WEB_BIND_PORT)=' /dev/stdin | xargs) [$GREETING]"; exec sleep 1000 ;;
         esac"#,
         folder.display()
     );
     std::fs::write(&path, text).expect("write");
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).expect("its mode");
-    Setup {
-        docker: path,
-        ..Setup::default()
-    }
+    Setup { docker: path, ..Setup::default() }
 }
 
 fn bundle(host: &Host, words: &str) -> BundleId {
@@ -41,10 +38,7 @@ fn bundle(host: &Host, words: &str) -> BundleId {
     let mut file = |name, text: &str| packing.bytes(name, Mode::FILE, text).expect("a path");
     file("bundle.conf", &conf);
     file("web/Dockerfile", "FROM scratch");
-    file(
-        "runtime-config.sh",
-        "export GREETING=hello CONTAINER_ENV=$CONTAINER_ENV:GREETING",
-    );
+    file("runtime-config.sh", "export GREETING=hello CONTAINER_ENV=$CONTAINER_ENV:GREETING");
     BundleId::plain(host.folder.store(&packing))
 }
 
@@ -61,63 +55,80 @@ async fn an_image_is_built_run_with_its_ports_and_variables_and_removed() {
     let (instance, _, ports) = host.start(bundle).await;
     assert_eq!(ports["web"].bind, 80);
     assert!(ports["web"].host >= host.first_port);
-    assert_eq!(host.lines(instance, 1).await[0].1, "hello");
+    assert_eq!(
+        host.lines(instance, 1).await[0].1,
+        "GREETING=hello WEB_BIND_PORT=80 []",
+        "only the container gets variables"
+    );
     let place = host.folder.of(instance, "bundle/shop/web");
     let image = format!("conduct/{bundle}-web");
-    let said = calls(folder.path());
-    assert_eq!(said[0], format!("build --tag {image} {}", place.display()));
-    let run = &said[1];
+    let output = calls(folder.path());
+    assert_eq!(output[0], format!("build --tag {image} {}", place.display()));
+    let run = &output[1];
     for part in [
-        format!("run --rm --name {instance}-web "),
+        format!("run --label a b --rm --name {instance}-web "),
         format!(" --publish 127.0.0.1:{}:80/tcp ", ports["web"].host),
         " --env CONDUCT_INSTANCE ".to_owned(),
-        " --env WEB_BIND_PORT ".to_owned(),
-        " --env GREETING ".to_owned(),
         " --security-opt no-new-privileges ".to_owned(),
         " --memory 67108864 ".to_owned(),
-        format!(" --label a b {image}"),
+        format!(" --env-file /dev/stdin {image}"),
     ] {
         assert!(format!("{run} ").contains(&part), "{part}: {run}");
     }
-    host.finish(instance).await;
+    host.stop_and_wait(instance).await;
     let removed = format!("rm --force {instance}-web");
     eventually("it is removed", || calls(folder.path()).contains(&removed)).await;
 }
 
 #[tokio::test]
-async fn an_image_that_does_not_build_fails_the_start_with_what_the_build_said() {
+async fn an_option_that_reaches_the_host_after_its_expansion_needs_an_exempt_bundle() {
+    let folder = tempfile::tempdir().unwrap();
+    let words = r#"[dockerArgs, "-v", "/$(echo etc-/host | tr - '\\072')"]"#;
+    let is_run = || calls(folder.path()).iter().any(|call| call.starts_with("run -v /etc:/host"));
+    let mut host = Host::with(engine(folder.path(), "true")).await;
+    let bundle = bundle(&host, words);
+    let (instance, ..) = host.start(bundle).await;
+    host.ended(instance).await;
+    let output = host.output(instance).join("\n");
+    assert!(output.contains("-v /etc:/host gives access to the host") && !is_run(), "{output}");
+
+    host.setup.isolation.exempt.push("shop".to_owned());
+    let mut host = host.reopen().await;
+    host.start(bundle).await;
+    eventually("docker runs", is_run).await;
+}
+
+#[tokio::test]
+async fn a_failed_image_build_fails_the_start_with_the_build_output() {
     let folder = tempfile::tempdir().unwrap();
     let failing = "echo step 1; echo 'no such base' >&2; exit 1";
     let mut host = Host::with(engine(folder.path(), failing)).await;
     let bundle = bundle(&host, "[]");
     assert_eq!(
-        host.refused(bundle).await,
-        "component web could not be started: its image does not build: step 1; no such base"
+        host.start_error(bundle).await,
+        "could not start component web: could not build the image: step 1; no such base"
     );
 }
 
 #[tokio::test]
-async fn without_docker_such_a_bundle_is_refused_by_name() {
-    let setup = Setup {
-        docker: "/nowhere/docker".into(),
-        ..Setup::default()
-    };
+async fn without_docker_a_docker_component_does_not_start() {
+    let setup = Setup { docker: "/nowhere/docker".into(), ..Setup::default() };
     let mut host = Host::with(setup).await;
     let bundle = bundle(&host, "[]");
-    let why = host.refused(bundle).await;
+    let why = host.start_error(bundle).await;
     assert!(why.starts_with("could not find /nowhere/docker"), "{why}");
 }
 
 #[test]
-fn a_machine_whose_engine_answers_runs_docker_components_and_others_say_why_not() {
+fn docker_components_are_supported_only_if_the_engine_responds() {
     let folder = tempfile::tempdir().unwrap();
     let setup = engine(folder.path(), "true");
     let none = Path::new("/nowhere/runc");
-    let found = abilities(none, &setup.docker);
+    let found = detect_component_support(none, &setup.docker);
     assert!(found.kinds.contains(&FileSystemType::Docker), "{found:?}");
-    // The command is there, and nobody answers it.
-    let found = abilities(none, Path::new("false"));
+    // The command exists, but no engine responds.
+    let found = detect_component_support(none, Path::new("false"));
     assert!(!found.kinds.contains(&FileSystemType::Docker));
-    let told = |note: &String| note.contains("no engine answers");
-    assert!(found.notes.iter().any(told), "{found:?}");
+    let told = |note: &String| note.contains("engine does not respond");
+    assert!(found.warnings.iter().any(told), "{found:?}");
 }

@@ -1,4 +1,4 @@
-//! A daemon in a process of its own, so that it can be killed.
+//! A daemon in its own process, so that tests can kill it.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use conduct_model::{BundleId, InstanceId};
 
 use crate::host::{Folder, program};
-use crate::tools::PATIENCE;
+use crate::tools::TIMEOUT;
 
 pub(crate) struct Driver {
     child: Child,
@@ -16,15 +16,15 @@ pub(crate) struct Driver {
     lines: Receiver<String>,
 }
 
-/// What a daemon found when it began.
-pub(crate) struct Begun {
+/// The instances that a daemon found at its start.
+pub(crate) struct Adoption {
     pub(crate) took: Duration,
     pub(crate) alive: Vec<(InstanceId, u32)>,
     pub(crate) others: Vec<String>,
 }
 
 impl Driver {
-    /// Starts a daemon over a folder; `before` are the words of a program that runs it.
+    /// `before` is the command line of a program that runs the daemon.
     pub(crate) fn start(folder: &Folder, first_port: u16, before: &[String]) -> Driver {
         let daemon = program("host").display().to_string();
         let place = folder.path().display().to_string();
@@ -46,53 +46,45 @@ impl Driver {
             }
         });
         let orders = child.stdin.take();
-        Driver {
-            child,
-            orders,
-            lines,
-        }
+        Driver { child, orders, lines }
     }
 
-    /// The daemon itself, or whatever runs it.
+    /// The daemon, or the program that runs it.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Its next line; nothing once it is dead.
+    /// Returns `None` when the daemon is dead.
     pub(crate) fn line(&self) -> Option<String> {
         use std::sync::mpsc::RecvTimeoutError::{Disconnected, Timeout};
-        match self.lines.recv_timeout(PATIENCE) {
+        match self.lines.recv_timeout(TIMEOUT) {
             Ok(line) => Some(line),
             Err(Disconnected) => None,
             Err(Timeout) => panic!("the daemon says nothing"),
         }
     }
 
-    /// Waits until it has told what it adopted. Nothing if it died before.
-    pub(crate) fn begun(&self) -> Option<Begun> {
-        let mut begun = Begun {
-            took: Duration::ZERO,
-            alive: Vec::new(),
-            others: Vec::new(),
-        };
+    /// Waits until the daemon has reported the adopted instances. Returns `None` if it died before.
+    pub(crate) fn adoption(&self) -> Option<Adoption> {
+        let mut adoption = Adoption { took: Duration::ZERO, alive: Vec::new(), others: Vec::new() };
         loop {
             let line = self.line()?;
             let words: Vec<&str> = line.split(' ').collect();
             match words[..] {
                 ["adopted", millis] => {
-                    begun.took = Duration::from_millis(millis.parse().expect("a number"));
-                    return Some(begun);
+                    adoption.took = Duration::from_millis(millis.parse().expect("a number"));
+                    return Some(adoption);
                 }
-                ["alive", instance, pid] => begun.alive.push((
-                    instance.parse().expect("an instance"),
-                    pid.parse().expect("a number"),
-                )),
-                _ => begun.others.push(line),
+                ["alive", instance, pid] => adoption
+                    .alive
+                    .push((instance.parse().expect("an instance"), pid.parse().expect("a number"))),
+                _ => adoption.others.push(line),
             }
         }
     }
 
-    /// Waits for a line that begins so; answers the rest of it. Nothing if it died before.
+    /// Waits for a line with this prefix and returns the rest. Returns `None` if the daemon died
+    /// before.
     pub(crate) fn until(&self, start: &str) -> Option<String> {
         loop {
             let line = self.line()?;
@@ -103,7 +95,7 @@ impl Driver {
     }
 
     pub(crate) fn order(&mut self, line: &str) {
-        // One that is dead already does nothing more.
+        // A dead daemon ignores it.
         if let Some(orders) = &mut self.orders {
             let _ = orders.write_all(format!("{line}\n").as_bytes());
         }

@@ -1,4 +1,4 @@
-//! A runc that is missing, old, slow, or does half of what it should.
+//! A runc that is old, slow, or fails.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use conduct_model::FileSystemType;
 use conduct_node::runtime::Adopted;
-use conduct_runtime::abilities;
+use conduct_runtime::detect_component_support;
 
 use crate::containers::image;
-use crate::host::{Host, Setup, kill_hard};
+use crate::host::{Host, Setup, sigkill};
 use crate::tools::{eventually, have_containers, until};
 
 /// A program in place of runc.
@@ -20,7 +20,7 @@ fn script(folder: &Path, text: &str) -> PathBuf {
     path
 }
 
-/// Puts a program before the real runc that does something of its own at one of its commands.
+/// Runs `what` instead of one of runc's commands.
 fn instead_of(folder: &Path, command: &str, what: &str) -> PathBuf {
     let text = format!(
         r#"for word; do if [ "$word" = {command} ]; then {what}; fi; done; exec runc "$@""#
@@ -29,15 +29,12 @@ fn instead_of(folder: &Path, command: &str, what: &str) -> PathBuf {
 }
 
 async fn host_with(runc: PathBuf) -> Host {
-    let setup = Setup {
-        runc,
-        ..Setup::default()
-    };
+    let setup = Setup { runc, ..Setup::default() };
     Host::with(setup).await
 }
 
 #[tokio::test]
-async fn a_runc_that_hangs_is_given_up_after_ten_seconds_and_leaves_nothing() {
+async fn a_start_fails_after_ten_seconds_if_runc_hangs() {
     if !have_containers() {
         return;
     }
@@ -45,19 +42,15 @@ async fn a_runc_that_hangs_is_given_up_after_ten_seconds_and_leaves_nothing() {
     let runc = instead_of(folder.path(), "create", "exec sleep 1000");
     let mut host = host_with(runc).await;
     let bundle = image(&host, "exit 0", "");
-    let begun = Instant::now();
-    let why = host.refused(bundle).await;
+    let started_at = Instant::now();
+    let why = host.start_error(bundle).await;
     assert!(why.contains("runc create took longer than 10 s"), "{why}");
-    assert!(
-        begun.elapsed() < Duration::from_secs(15),
-        "{:?}",
-        begun.elapsed()
-    );
-    host.nothing_is_left().await;
+    assert!(started_at.elapsed() < Duration::from_secs(15), "{:?}", started_at.elapsed());
+    host.wait_until_nothing_is_left().await;
 }
 
 #[tokio::test]
-async fn a_runc_that_fails_is_quoted_and_leaves_nothing() {
+async fn an_error_of_runc_fails_the_start_with_its_message() {
     if !have_containers() {
         return;
     }
@@ -68,16 +61,13 @@ async fn a_runc_that_fails_is_quoted_and_leaves_nothing() {
     let runc = instead_of(folder.path(), "create", log);
     let mut host = host_with(runc).await;
     let bundle = image(&host, "exit 0", "");
-    let why = host.refused(bundle).await;
-    assert!(
-        why.contains("runc create failed: the moon is full"),
-        "{why}"
-    );
-    host.nothing_is_left().await;
+    let why = host.start_error(bundle).await;
+    assert!(why.contains("runc create failed: the moon is full"), "{why}");
+    host.wait_until_nothing_is_left().await;
 }
 
 #[tokio::test]
-async fn a_container_that_was_made_and_does_not_start_is_deleted() {
+async fn a_created_container_that_does_not_start_is_deleted() {
     if !have_containers() {
         return;
     }
@@ -88,13 +78,13 @@ async fn a_container_that_was_made_and_does_not_start_is_deleted() {
     let instance = host.order_start(bundle, None, Vec::new());
     let why = host.failed(instance).await;
     assert!(why.contains("runc start failed"), "{why}");
-    host.nothing_is_left().await;
+    host.wait_until_nothing_is_left().await;
     let states = host.folder.of(instance, "runc");
     assert_eq!(std::fs::read_dir(states).unwrap().count(), 0);
 }
 
 #[tokio::test]
-async fn a_container_between_making_and_starting_goes_with_its_shim_and_daemon() {
+async fn a_created_container_is_removed_if_shim_and_daemon_die_before_its_start() {
     if !have_containers() {
         return;
     }
@@ -108,20 +98,17 @@ async fn a_container_between_making_and_starting_goes_with_its_shim_and_daemon()
     eventually("the container is made", || mark.exists()).await;
     let states = host.folder.of(instance, "runc");
     assert_eq!(std::fs::read_dir(&states).unwrap().count(), 1);
-    let headless = host.close();
-    let shim = headless.folder.processes().into_iter().find(|pid| {
-        let words = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        words.split(|byte| *byte == 0).nth(1) == Some(b"shim")
-    });
-    kill_hard(shim.expect("a shim"));
-    let host = headless.open().await;
+    let stopped = host.close();
+    let shim = std::fs::read_to_string(stopped.folder.of(instance, "shim.process")).unwrap();
+    sigkill(shim.parse().unwrap());
+    let host = stopped.open().await;
     assert!(matches!(host.adopted[&instance], Adopted::Ended(_)));
-    host.nothing_is_left().await;
+    host.wait_until_nothing_is_left().await;
     assert_eq!(std::fs::read_dir(&states).unwrap().count(), 0);
 }
 
 #[test]
-fn an_old_runc_and_one_that_does_not_answer_are_not_used_and_a_flawed_one_is_named() {
+fn only_recent_responding_versions_of_runc_are_used_and_vulnerable_ones_reported() {
     let folder = tempfile::tempdir().unwrap();
     let docker = Path::new("/nowhere/docker");
     let of = |text: &str| {
@@ -137,29 +124,26 @@ fn an_old_runc_and_one_that_does_not_answer_are_not_used_and_a_flawed_one_is_nam
                 })
                 .is_ok()
         });
-        abilities(&runc, docker)
+        detect_component_support(&runc, docker)
     };
     let containers = FileSystemType::OciImage;
     for (text, told) in [
-        (
-            "echo runc version 1.0.3",
-            "1.1.0 is the oldest that can be used",
-        ),
-        ("echo crun version 1.8", "does not say which version it is"),
+        ("echo runc version 1.0.3", "at least 1.1.0 is required"),
+        ("echo crun version 1.8", "does not print its version"),
         ("exit 3", "runc --version failed"),
         ("exec sleep 1000", "took longer"),
     ] {
         let found = of(text);
         assert!(!found.kinds.contains(&containers), "{text}: {found:?}");
-        assert!(found.notes[0].contains(told), "{text}: {found:?}");
+        assert!(found.warnings[0].contains(told), "{text}: {found:?}");
     }
     let found = of("echo runc version 1.3.0");
     assert!(found.kinds.contains(&containers), "{found:?}");
     assert!(
-        found.notes[0].contains("CVE-2025-31133, CVE-2025-52565, CVE-2025-52881"),
+        found.warnings[0].contains("CVE-2025-31133, CVE-2025-52565, CVE-2025-52881"),
         "{found:?}"
     );
     let found = of("echo runc version 1.4.0");
     assert!(found.kinds.contains(&containers));
-    assert_eq!(found.notes.len(), 1, "only docker is missing: {found:?}");
+    assert_eq!(found.warnings.len(), 1, "only docker is missing: {found:?}");
 }

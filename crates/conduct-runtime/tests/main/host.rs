@@ -1,4 +1,4 @@
-//! A node's folder with bundles in it, and the runtime over it, which can be started anew.
+//! [`Host`]: the runtime over a temporary folder with bundles. It can be stopped and reopened.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::Instant;
 
+use conduct_api::{LogPart, LogRequest, LogStream};
 use conduct_bundle::archive::{Mode, Packing, Stamp, Trailer};
 use conduct_model::{BundleId, Digest, InstanceId, Span, System, Time};
-use conduct_node::descriptor::Descriptor;
+use conduct_node::Descriptor;
 use conduct_node::runtime::{
     Adopted, Exit, Ports, RuntimeEvent, RuntimeOrder, Seed, StartInstance,
 };
-use conduct_runtime::{LimitPolicy, LogStream, Runtime, RuntimeConfig, Service, read_logs};
+use conduct_runtime::{IsolationPolicy, LimitPolicy, Runtime, RuntimeConfig, Service, read_logs};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::image::Unpacker;
-use crate::tools::{PATIENCE, groups_of, kill, places_of, processes_that_name};
+use crate::tools::{TIMEOUT, groups_of, kill, places_of, processes_that_name};
 
-/// A folder that takes every instance with it that was started in it.
+/// Stops all instances that were started in it when it is dropped.
 pub(crate) struct Folder {
     folder: tempfile::TempDir,
     pub(crate) name: String,
@@ -43,22 +43,17 @@ impl Folder {
         self.path().join("runs")
     }
 
-    /// Whatever of an instance's files.
+    /// Path of a file in an instance's run folder.
     pub(crate) fn of(&self, instance: InstanceId, name: &str) -> PathBuf {
         let folder = format!("{:032x}", instance.as_u128());
         self.runs().join(folder).join(name)
     }
 
-    /// Keeps an archive; answers its digest.
+    /// Stores an archive and returns its digest.
     pub(crate) fn store(&self, packing: &Packing<'_>) -> Digest {
         let mut bytes = Vec::new();
-        let written = packing
-            .write_to(&mut bytes, Trailer::Omit)
-            .expect("it packs");
-        let path = self
-            .path()
-            .join("archives")
-            .join(written.digest.to_string());
+        let written = packing.write_to(&mut bytes, Trailer::Omit).expect("it packs");
+        let path = self.path().join("archives").join(written.digest.to_string());
         std::fs::write(path, bytes).expect("it is kept");
         written.digest
     }
@@ -71,16 +66,14 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        let begun = Instant::now();
-        while begun.elapsed() < PATIENCE {
+        let started_at = Instant::now();
+        while started_at.elapsed() < TIMEOUT {
             for group in groups_of(&self.name) {
                 let _ = std::fs::write(group.join("cgroup.kill"), "1");
             }
             let left = self.processes();
             for pid in &left {
-                let _ = std::process::Command::new("kill")
-                    .args(["-9", &pid.to_string()])
-                    .status();
+                let _ = std::process::Command::new("kill").args(["-9", &pid.to_string()]).status();
             }
             if left.is_empty() {
                 break;
@@ -98,10 +91,11 @@ impl Drop for Folder {
     }
 }
 
-/// What a test wants to be different.
+/// Settings that tests change.
 pub(crate) struct Setup {
     pub(crate) status_port: u16,
     pub(crate) limits: LimitPolicy,
+    pub(crate) isolation: IsolationPolicy,
     pub(crate) runc: PathBuf,
     pub(crate) docker: PathBuf,
 }
@@ -111,6 +105,7 @@ impl Default for Setup {
         Setup {
             status_port: 9007,
             limits: LimitPolicy::default(),
+            isolation: IsolationPolicy::default(),
             runc: "runc".into(),
             docker: "docker".into(),
         }
@@ -127,7 +122,7 @@ pub(crate) struct Host {
 }
 
 /// A node whose daemon is dead.
-pub(crate) struct Headless {
+pub(crate) struct StoppedHost {
     pub(crate) folder: Folder,
     setup: Setup,
     pub(crate) first_port: u16,
@@ -136,36 +131,31 @@ pub(crate) struct Headless {
 /// The program that shims, checks and containers are modes of.
 pub(crate) fn program(name: &str) -> PathBuf {
     let own = std::env::current_exe().expect("a test is a program");
-    let folder = own
-        .parent()
-        .and_then(Path::parent)
-        .expect("it lies in target/…/deps");
+    let folder = own.parent().and_then(Path::parent).expect("it lies in target/…/deps");
     folder.join("examples").join(name)
 }
 
-/// What a runtime over this folder is told.
+/// Settings of a runtime over this folder.
 pub(crate) fn config(folder: &Folder, setup: &Setup, first_port: u16) -> RuntimeConfig {
     let ip = IpAddr::V4(Ipv4Addr::LOCALHOST);
     let archives = folder.path().join("archives");
     RuntimeConfig {
+        state: folder.path().to_owned(),
         runs: folder.runs(),
-        program: program("hands"),
+        program: program("helper"),
         host_ip: ip,
         ports: first_port..=first_port + 19,
         control: Service { ip, port: 9005 },
-        status: Service {
-            ip,
-            port: setup.status_port,
-        },
+        status: Service { ip, port: setup.status_port },
         locator: Service { ip, port: 9008 },
+        secrets: Box::new(|_| Box::pin(async { Err("this host has no secrets".to_owned()) })),
         archive: Box::new(move |digest: Digest| Some(archives.join(digest.to_string()))),
         name: folder.name.clone(),
         volumes: folder.path().join("volumes"),
         runc: setup.runc.clone(),
         docker: setup.docker.clone(),
-        images: Some(Box::new(Unpacker {
-            cache: folder.path().join("images"),
-        })),
+        images: folder.path().join("images"),
+        isolation: setup.isolation.clone(),
         limits: setup.limits,
     }
 }
@@ -186,13 +176,9 @@ pub(crate) fn next_instance() -> InstanceId {
     InstanceId::from_u128(u128::from(std::process::id()) << 64 | u128::from(number))
 }
 
-impl Headless {
+impl StoppedHost {
     pub(crate) async fn open(self) -> Host {
-        let Headless {
-            folder,
-            setup,
-            first_port,
-        } = self;
+        let StoppedHost { folder, setup, first_port } = self;
         let (sender, mut events) = mpsc::channel(4096);
         let runtime = Runtime::open(config(&folder, &setup, first_port), sender)
             .await
@@ -200,14 +186,7 @@ impl Headless {
         let Some(RuntimeEvent::Adopted { instances }) = events.recv().await else {
             panic!("the first event tells what was adopted");
         };
-        Host {
-            folder,
-            setup,
-            first_port,
-            runtime,
-            events,
-            adopted: instances,
-        }
+        Host { folder, setup, first_port, runtime, events, adopted: instances }
     }
 }
 
@@ -219,27 +198,14 @@ impl Host {
     pub(crate) async fn with(setup: Setup) -> Host {
         let folder = Folder::new();
         let first_port = ports();
-        let headless = Headless {
-            folder,
-            setup,
-            first_port,
-        };
-        headless.open().await
+        let stopped = StoppedHost { folder, setup, first_port };
+        stopped.open().await
     }
 
     /// The daemon dies.
-    pub(crate) fn close(self) -> Headless {
-        let Host {
-            folder,
-            setup,
-            first_port,
-            ..
-        } = self;
-        Headless {
-            folder,
-            setup,
-            first_port,
-        }
+    pub(crate) fn close(self) -> StoppedHost {
+        let Host { folder, setup, first_port, .. } = self;
+        StoppedHost { folder, setup, first_port }
     }
 
     /// The daemon dies and another one takes its place.
@@ -276,13 +242,13 @@ impl Host {
         (instance, pid, ports)
     }
 
-    /// Starts something that cannot be started; answers why.
-    pub(crate) async fn refused(&mut self, bundle: BundleId) -> String {
+    /// Starts a bundle that cannot start, and returns the error.
+    pub(crate) async fn start_error(&mut self, bundle: BundleId) -> String {
         let instance = self.order_start(bundle, None, Vec::new());
         self.failed(instance).await
     }
 
-    /// Waits until an instance could not be started; answers why.
+    /// Waits until the start fails, and returns the error.
     pub(crate) async fn failed(&mut self, which: InstanceId) -> String {
         let failed = async {
             loop {
@@ -295,7 +261,7 @@ impl Host {
                 }
             }
         };
-        timeout(PATIENCE, failed).await.expect("it fails in time")
+        timeout(TIMEOUT, failed).await.expect("it fails in time")
     }
 
     /// Waits for the first event that `wanted` turns into something.
@@ -309,16 +275,14 @@ impl Host {
                 assert!(!matches!(event, RuntimeEvent::Failed { .. }), "{event:?}");
             }
         };
-        timeout(PATIENCE, found).await.expect("it happens in time")
+        timeout(TIMEOUT, found).await.expect("it happens in time")
     }
 
     pub(crate) async fn launched(&mut self, which: InstanceId) -> (u32, BTreeMap<String, Ports>) {
         self.wait(|event| match event {
-            RuntimeEvent::Launched {
-                instance,
-                pid,
-                ports,
-            } if *instance == which => Some((*pid, ports.clone())),
+            RuntimeEvent::Launched { instance, pid, ports } if *instance == which => {
+                Some((*pid, ports.clone()))
+            }
             _ => None,
         })
         .await
@@ -340,24 +304,36 @@ impl Host {
     ) -> Vec<(LogStream, String)> {
         let read = async {
             loop {
-                let lines = read_logs(self.runtime.runs(), instance, 1000).expect("logs are read");
+                let lines = self.log(instance);
                 if lines.len() >= count {
-                    return lines
-                        .into_iter()
-                        .map(|line| (line.stream, line.text))
-                        .collect();
+                    return lines;
                 }
                 tokio::task::yield_now().await;
             }
         };
-        let read = timeout(PATIENCE, read).await;
-        read.unwrap_or_else(|_| panic!("the lines come in time; so far: {:?}", self.said(instance)))
+        let read = timeout(TIMEOUT, read).await;
+        read.unwrap_or_else(|_| {
+            panic!("the lines come in time; so far: {:?}", self.output(instance))
+        })
     }
 
     /// All that the instance has written so far.
-    pub(crate) fn said(&self, instance: InstanceId) -> Vec<String> {
-        let lines = read_logs(self.runtime.runs(), instance, 1000).expect("logs are read");
-        lines.into_iter().map(|line| line.text).collect()
+    pub(crate) fn output(&self, instance: InstanceId) -> Vec<String> {
+        self.log(instance).into_iter().map(|(_, line)| line).collect()
+    }
+
+    fn log(&self, instance: InstanceId) -> Vec<(LogStream, String)> {
+        let request = LogRequest {
+            bundle: BundleId { bundle: Digest::of(b"any"), configuration: None },
+            instance: Some(instance),
+            except: Vec::new(),
+            since: None,
+            stream: None,
+            part: LogPart::Newest(1000),
+        };
+        let page = read_logs(self.runtime.runs(), &request).expect("logs are read");
+        let lines = page.lines.into_iter();
+        lines.map(|line| (line.stream, line.message)).collect()
     }
 
     pub(crate) fn stop(&self, instance: InstanceId, grace: Span) {
@@ -365,20 +341,20 @@ impl Host {
     }
 
     /// Stops an instance and waits for its end.
-    pub(crate) async fn finish(&mut self, instance: InstanceId) -> Exit {
+    pub(crate) async fn stop_and_wait(&mut self, instance: InstanceId) -> Exit {
         self.stop(instance, Span::secs(5));
         self.ended(instance).await
     }
 
-    /// Stops an instance that does not listen.
-    pub(crate) async fn finish_now(&mut self, instance: InstanceId) -> Exit {
+    /// Kills an instance and waits for its end.
+    pub(crate) async fn kill_and_wait(&mut self, instance: InstanceId) -> Exit {
         self.stop(instance, Span::millis(0));
         self.ended(instance).await
     }
 }
 
-/// Ends a process for good.
-pub(crate) fn kill_hard(pid: u32) {
+/// Kills a process with SIGKILL.
+pub(crate) fn sigkill(pid: u32) {
     kill(pid, "-9");
 }
 
@@ -388,7 +364,7 @@ pub(crate) fn packing() -> Packing<'static> {
 
 /// What every descriptor here begins with.
 pub(crate) const CONF: &str = r#"version = 1, name = shop, compatibility-version = 1, system = shop
-    system-version = 1, nr-of-cpus = 1, memory = 64 MiB, disk-space = 1, roles = []
+    system-version = 1, nr-of-cpus = 1, memory = 64 MiB, disk-space = 16 MiB, roles = []
 "#;
 
 /// A component that is a shell script.
@@ -402,12 +378,8 @@ pub(crate) fn script_of(packing: &mut Packing<'_>, script: &str, more: &str) {
         }}
         {more}"#
     );
-    packing
-        .bytes("bundle.conf", Mode::FILE, conf)
-        .expect("a path");
-    packing
-        .bytes("shop/run.sh", Mode::PROGRAM, script)
-        .expect("a path");
+    packing.bytes("bundle.conf", Mode::FILE, conf).expect("a path");
+    packing.bytes("shop/run.sh", Mode::PROGRAM, script).expect("a path");
 }
 
 /// Prepare and start.
@@ -418,24 +390,10 @@ pub(crate) fn orders(
     seeds: Vec<Seed>,
 ) -> [RuntimeOrder; 2] {
     let name = |text: &str| text.parse().expect("a name");
-    let system = System {
-        name: name("shop"),
-        version: name("1"),
-    };
+    let system = System { name: name("shop"), version: name("1") };
     let descriptor = Arc::new(Descriptor::plain("shop", system));
     [
-        RuntimeOrder::Prepare {
-            instance,
-            bundle,
-            descriptor: Arc::clone(&descriptor),
-        },
-        RuntimeOrder::Start(Box::new(StartInstance {
-            instance,
-            bundle,
-            descriptor,
-            seeds,
-            start_timeout: Span::secs(60),
-            lease,
-        })),
+        RuntimeOrder::Prepare { instance, bundle, descriptor: Arc::clone(&descriptor) },
+        RuntimeOrder::Start(Box::new(StartInstance { instance, bundle, descriptor, seeds, lease })),
     ]
 }

@@ -1,4 +1,4 @@
-//! What instances are held to.
+//! Limits for memory and processes.
 
 use conduct_node::runtime::{ExitStatus, RuntimeEvent};
 use conduct_runtime::{LimitPolicy, MemoryLimit};
@@ -17,7 +17,7 @@ fn status_of(pid: u32, name: &str) -> String {
 }
 
 #[tokio::test]
-async fn an_instance_that_the_kernel_kills_for_memory_is_told_so_with_limit_and_peak() {
+async fn an_out_of_memory_kill_is_reported_with_limit_and_peak() {
     if !have_groups() {
         return;
     }
@@ -27,31 +27,25 @@ async fn an_instance_that_the_kernel_kills_for_memory_is_told_so_with_limit_and_
     let bundle = host.bundle(script, "");
     let (instance, ..) = host.start(bundle).await;
     let exit = host.ended(instance).await;
-    assert_eq!(
-        (exit.status, exit.out_of_memory),
-        (ExitStatus::Signal(9), true)
-    );
-    let said = host.said(instance);
+    assert_eq!((exit.status, exit.out_of_memory), (ExitStatus::Signal(9), true));
+    let output = host.output(instance);
     let told = |line: &String| {
         line.contains("ran out of memory") && line.contains("its limit is 64 MiB, it used 6")
     };
-    assert!(said.iter().any(told), "{said:?}");
+    assert!(output.iter().any(told), "{output:?}");
 }
 
 #[tokio::test]
-async fn a_kill_that_is_not_for_memory_is_not_called_so() {
+async fn other_kills_are_not_reported_as_out_of_memory() {
     let mut host = Host::new().await;
     let bundle = host.bundle("kill -9 $$", "");
     let (instance, ..) = host.start(bundle).await;
     let exit = host.ended(instance).await;
-    assert_eq!(
-        (exit.status, exit.out_of_memory),
-        (ExitStatus::Signal(9), false)
-    );
+    assert_eq!((exit.status, exit.out_of_memory), (ExitStatus::Signal(9), false));
 }
 
 #[tokio::test]
-async fn a_child_that_runs_out_of_memory_is_told_and_the_instance_lives() {
+async fn an_instance_survives_an_out_of_memory_kill_of_a_child() {
     if !have_groups() {
         return;
     }
@@ -64,11 +58,11 @@ async fn a_child_that_runs_out_of_memory_is_told_and_the_instance_lives() {
     };
     assert_eq!(host.wait(is_it).await, instance);
     assert!(alive(pid));
-    host.finish(instance).await;
+    host.stop_and_wait(instance).await;
 }
 
 #[tokio::test]
-async fn a_container_that_runs_out_of_memory_is_told_from_one_that_was_killed() {
+async fn an_out_of_memory_kill_in_a_container_is_reported() {
     if !have_groups() || !have_containers() {
         return;
     }
@@ -76,23 +70,13 @@ async fn a_container_that_runs_out_of_memory_is_told_from_one_that_was_killed() 
     let bundle = image(&host, "exec tail /dev/zero", "");
     let (instance, ..) = host.start(bundle).await;
     let exit = host.ended(instance).await;
-    assert_eq!(
-        (exit.status, exit.out_of_memory),
-        (ExitStatus::Signal(9), true)
-    );
+    assert_eq!((exit.status, exit.out_of_memory), (ExitStatus::Signal(9), true));
 }
 
 #[tokio::test]
 async fn without_a_memory_limit_an_instance_may_use_more_than_it_asked_for() {
-    let limits = LimitPolicy {
-        memory: MemoryLimit::None,
-        ..LimitPolicy::default()
-    };
-    let mut host = Host::with(Setup {
-        limits,
-        ..Setup::default()
-    })
-    .await;
+    let limits = LimitPolicy { memory: MemoryLimit::None, ..LimitPolicy::default() };
+    let mut host = Host::with(Setup { limits, ..Setup::default() }).await;
     let script = "exec python3 -c 'x = bytearray(100_000_000); print(len(x))'";
     let bundle = host.bundle(script, "");
     let (instance, ..) = host.start(bundle).await;
@@ -100,19 +84,12 @@ async fn without_a_memory_limit_an_instance_may_use_more_than_it_asked_for() {
 }
 
 #[tokio::test]
-async fn a_fork_bomb_ends_at_the_limit_and_goes_with_its_instance() {
+async fn a_fork_bomb_stops_at_the_process_limit() {
     if !have_groups() {
         return;
     }
-    let limits = LimitPolicy {
-        processes: 64,
-        ..LimitPolicy::default()
-    };
-    let mut host = Host::with(Setup {
-        limits,
-        ..Setup::default()
-    })
-    .await;
+    let limits = LimitPolicy { processes: 64, ..LimitPolicy::default() };
+    let mut host = Host::with(Setup { limits, ..Setup::default() }).await;
     let bomb = "exec python3 -c '
 import os, time
 children = 0
@@ -129,12 +106,12 @@ time.sleep(1000)'";
     assert_eq!(lines[0].1, "Resource temporarily unavailable");
     let children: u32 = lines[1].1.parse().unwrap();
     assert!((32..64).contains(&children), "{children}");
-    host.finish(instance).await;
-    host.nothing_is_left().await;
+    host.stop_and_wait(instance).await;
+    host.wait_until_nothing_is_left().await;
 }
 
 #[tokio::test]
-async fn the_kernel_prefers_instances_to_shims_when_memory_runs_out() {
+async fn the_kernel_kills_instances_before_shims_when_memory_runs_out() {
     let mut host = Host::new().await;
     let bundle = host.bundle("exec sleep 1000", "");
     let (instance, pid, _) = host.start(bundle).await;
@@ -152,11 +129,11 @@ async fn the_kernel_prefers_instances_to_shims_when_memory_runs_out() {
     if may.unwrap().success() {
         assert_eq!(score(parent_of(pid)), -800);
     }
-    host.finish(instance).await;
+    host.stop_and_wait(instance).await;
 }
 
 #[tokio::test]
-async fn a_shim_is_small() {
+async fn a_shim_needs_at_most_4_mib_and_one_thread() {
     let mut host = Host::new().await;
     let bundle = host.bundle("exec sleep 1000", "");
     let (instance, pid, _) = host.start(bundle).await;
@@ -165,5 +142,5 @@ async fn a_shim_is_small() {
     let kib: u64 = anonymous.trim_end_matches(" kB").parse().unwrap();
     assert!(kib <= 4096, "{kib} KiB");
     assert_eq!(status_of(shim, "Threads:"), "1");
-    host.finish(instance).await;
+    host.stop_and_wait(instance).await;
 }

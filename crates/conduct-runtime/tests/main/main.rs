@@ -9,6 +9,7 @@ mod driver;
 mod failing_runc;
 mod host;
 mod image;
+mod isolation;
 mod limits;
 mod many;
 mod output;

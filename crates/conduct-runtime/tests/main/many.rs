@@ -11,7 +11,7 @@ use crate::tools::alive;
 const MANY: usize = 200;
 
 #[tokio::test]
-async fn two_hundred_instances_run_at_once_and_end_without_a_trace() {
+async fn two_hundred_instances_run_at_once_and_leave_nothing() {
     let mut host = Host::new().await;
     // They have no endpoint: a test has but twenty ports.
     let conf = format!(
@@ -20,11 +20,9 @@ async fn two_hundred_instances_run_at_once_and_end_without_a_trace() {
         crate::host::CONF
     );
     let mut packing = crate::host::packing();
-    packing
-        .bytes("bundle.conf", conduct_bundle::archive::Mode::FILE, conf)
-        .unwrap();
+    packing.bytes("bundle.conf", conduct_bundle::archive::Mode::FILE, conf).unwrap();
     let bundle = conduct_model::BundleId::plain(host.folder.store(&packing));
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut waiting = BTreeSet::new();
     for _ in 0..MANY {
         let instance = next_instance();
@@ -45,17 +43,16 @@ async fn two_hundred_instances_run_at_once_and_end_without_a_trace() {
         waiting.remove(&instance);
         pids.push(pid);
     }
-    println!("{MANY} instances launched in {:?}", begun.elapsed());
+    println!("{MANY} instances launched in {:?}", started_at.elapsed());
     assert!(pids.iter().all(|pid| alive(*pid)));
     for instance in &all {
         host.stop(*instance, conduct_model::Span::secs(5));
     }
-    let begun = Instant::now();
+    let started_at = Instant::now();
     for _ in &all {
-        host.wait(|event| matches!(event, RuntimeEvent::Ended { .. }).then_some(()))
-            .await;
+        host.wait(|event| matches!(event, RuntimeEvent::Ended { .. }).then_some(())).await;
     }
-    println!("{MANY} instances ended in {:?}", begun.elapsed());
+    println!("{MANY} instances ended in {:?}", started_at.elapsed());
     assert!(!pids.into_iter().any(alive));
-    host.nothing_is_left().await;
+    host.wait_until_nothing_is_left().await;
 }

@@ -1,18 +1,18 @@
-//! What an instance is given, and what fails before there is one.
+//! Environment of instances, and starts that fail.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, TcpListener};
 
+use conduct_api::LogStream;
 use conduct_bundle::archive::{Mode, Packing, Stamp};
 use conduct_model::BundleId;
 use conduct_node::runtime::{ExitStatus, Seed, SeedEndpoint};
-use conduct_runtime::LogStream;
 
 use crate::host::{CONF, Host, packing};
 use crate::tools::alive;
 
 #[tokio::test]
-async fn an_instance_gets_its_words_variables_and_ports_and_its_output_is_kept() {
+async fn an_instance_gets_its_command_variables_and_ports_and_its_output_is_stored() {
     let mut host = Host::new().await;
     let bundle = host.bundle(
         r#"echo "port $1, then $2"; echo "others [$WEB_OTHER_IPS] [$WEB_OTHER_PORTS]" >&2
@@ -23,10 +23,7 @@ async fn an_instance_gets_its_words_variables_and_ports_and_its_output_is_kept()
         host: IpAddr::from([10, 0, 0, last]),
         endpoints: BTreeMap::from([(
             "web".to_owned(),
-            SeedEndpoint {
-                protocol: "http".to_owned(),
-                port,
-            },
+            SeedEndpoint { protocol: "http".to_owned(), port },
         )]),
     };
     let instance = host.order_start(bundle, None, vec![seed(1, 70), seed(2, 80)]);
@@ -47,61 +44,46 @@ async fn an_instance_gets_its_words_variables_and_ports_and_its_output_is_kept()
                     root.display()
                 )
             ),
-            (
-                LogStream::Stderr,
-                "others [10.0.0.1:10.0.0.2] [70:80]".to_owned()
-            ),
+            (LogStream::Stderr, "others [10.0.0.1:10.0.0.2] [70:80]".to_owned()),
         ]
     );
-    assert_eq!(host.finish(instance).await.status, ExitStatus::Signal(15));
+    assert_eq!(host.stop_and_wait(instance).await.status, ExitStatus::Signal(15));
     assert!(!alive(pid));
 }
 
 #[tokio::test]
-async fn a_configuration_is_laid_over_and_its_script_is_sourced() {
+async fn a_configuration_overrides_the_bundle_and_its_script_is_sourced() {
     let mut host = Host::new().await;
-    let plain = host.bundle(
-        "echo \"$GREETING from $BUNDLE_SYSTEM\"; exec sleep 1000",
-        "",
-    );
+    let plain = host.bundle("echo \"$GREETING from $BUNDLE_SYSTEM\"; exec sleep 1000", "");
     let mut packing = Packing::new("prod", Stamp::from_unix_secs(0)).unwrap();
+    packing.bytes("bundle.conf", Mode::FILE, "system = prod").unwrap();
     packing
-        .bytes("bundle.conf", Mode::FILE, "system = prod")
-        .unwrap();
-    packing
-        .bytes(
-            "runtime-config.sh",
-            Mode::FILE,
-            "export GREETING=\"hello $(echo you)\"\n",
-        )
+        .bytes("runtime-config.sh", Mode::FILE, "export GREETING=\"hello $(echo you)\"\n")
         .unwrap();
     let configured = BundleId::configured(plain.bundle, host.folder.store(&packing));
     let (instance, ..) = host.start(configured).await;
     let line = (LogStream::Stdout, "hello you from prod".to_owned());
     assert_eq!(host.lines(instance, 1).await, [line]);
-    host.finish(instance).await;
+    host.stop_and_wait(instance).await;
 }
 
 #[tokio::test]
-async fn a_bundle_that_cannot_run_here_fails_with_the_reason_and_holds_no_port() {
+async fn a_failed_start_names_the_reason_and_releases_its_ports() {
     let mut host = Host::new().await;
     let stranger = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = stranger.local_addr().unwrap().port();
     let fixed =
         format!("components.shop.endpoints.fixed {{ bind-protocol = tcp, bind-port = {port} }}");
     let bundle = host.bundle("exec sleep 1000", &fixed);
-    let why = host.refused(bundle).await;
-    assert_eq!(
-        why,
-        format!("port {port} for endpoint fixed is taken by another program")
-    );
+    let why = host.start_error(bundle).await;
+    assert_eq!(why, format!("port {port} for endpoint fixed is taken by another program"));
     drop(stranger);
     let (instance, ..) = host.start(bundle).await;
-    host.finish(instance).await;
+    host.stop_and_wait(instance).await;
 }
 
 #[tokio::test]
-async fn a_port_that_a_stranger_took_is_passed_over() {
+async fn ports_of_other_programs_are_skipped() {
     let mut host = Host::new().await;
     let taken: Vec<_> = (0..3)
         .map(|step| TcpListener::bind(("127.0.0.1", host.first_port + step)).unwrap())
@@ -110,11 +92,11 @@ async fn a_port_that_a_stranger_took_is_passed_over() {
     let (instance, _, ports) = host.start(bundle).await;
     assert_eq!(ports["web"].bind, host.first_port + 3);
     drop(taken);
-    host.finish(instance).await;
+    host.stop_and_wait(instance).await;
 }
 
 #[tokio::test]
-async fn a_command_that_is_not_there_or_no_program_is_named_and_ends_the_instance_soon() {
+async fn an_instance_with_an_invalid_program_ends_with_the_reason_in_its_log() {
     let mut host = Host::new().await;
     let cases = [
         ("shop/nowhere", "No such file", 127),
@@ -131,17 +113,13 @@ async fn a_command_that_is_not_there_or_no_program_is_named_and_ends_the_instanc
         file("bundle.conf", Mode::FILE, conf.as_bytes());
         file("shop/data", Mode::FILE, b"data");
         // A program of a machine that does not exist.
-        file(
-            "shop/odd",
-            Mode::PROGRAM,
-            b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x02\0\xff\xff",
-        );
+        file("shop/odd", Mode::PROGRAM, b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x02\0\xff\xff");
         let bundle = BundleId::plain(host.folder.store(&packing));
         let (instance, ..) = host.start(bundle).await;
         assert_eq!(host.ended(instance).await.status, ExitStatus::Code(code));
-        let said = host.said(instance);
+        let output = host.output(instance);
         let is_told = |line: &String| line.contains(command) && line.contains(told);
-        assert!(said.iter().any(is_told), "{said:?}");
+        assert!(output.iter().any(is_told), "{output:?}");
     }
 }
 
@@ -155,41 +133,31 @@ async fn all_components_run_with_the_variables_of_all_endpoints_and_end_together
     let script = "echo first $OTHER_ONE_HOST; trap 'exit 4' TERM; while :; do sleep 0.01; done";
     let bundle = host.bundle(script, more);
     let (instance, pid, ports) = host.start(bundle).await;
-    let mut lines: Vec<String> = host
-        .lines(instance, 2)
-        .await
-        .into_iter()
-        .map(|(_, text)| text)
-        .collect();
+    let mut lines: Vec<String> =
+        host.lines(instance, 2).await.into_iter().map(|(_, text)| text).collect();
     lines.sort();
     let (web, other) = (ports["web"].host, ports["other-one"].host);
-    assert_eq!(
-        lines,
-        [
-            format!("first tcp://127.0.0.1:{other}"),
-            format!("second {web}")
-        ]
-    );
+    assert_eq!(lines, [format!("first tcp://127.0.0.1:{other}"), format!("second {web}")]);
     let processes = host.folder.processes();
-    host.finish(instance).await;
+    host.stop_and_wait(instance).await;
     assert!(!alive(pid));
     assert!(!processes.into_iter().any(alive));
 }
 
 #[tokio::test]
-async fn every_variable_that_instances_are_promised_is_there() {
+async fn instances_get_all_documented_variables() {
     let mut host = Host::new().await;
     let bundle = host.bundle("env; echo done; exec sleep 1000", "tags = [one, two]");
     let (instance, _, ports) = host.start(bundle).await;
     let port = ports["web"].bind;
     let count = loop {
-        let said = host.said(instance);
-        if said.iter().any(|line| line == "done") {
-            break said.len();
+        let output = host.output(instance);
+        if output.iter().any(|line| line == "done") {
+            break output.len();
         }
         tokio::task::yield_now().await;
     };
-    let said: BTreeMap<String, String> = host
+    let output: BTreeMap<String, String> = host
         .lines(instance, count)
         .await
         .iter()
@@ -229,19 +197,17 @@ async fn every_variable_that_instances_are_promised_is_there() {
         ("WEB_OTHER_PORTS", ""),
     ];
     for (name, value) in expected {
-        assert_eq!(said.get(name).map(String::as_str), Some(value), "{name}");
-        let let_in = said["CONTAINER_ENV"].split(':').any(|one| one == name);
+        assert_eq!(output.get(name).map(String::as_str), Some(value), "{name}");
+        let let_in = output["CONTAINER_ENV"].split(':').any(|one| one == name);
         assert!(let_in, "{name} is kept from containers");
     }
-    let own = said["CONTAINER_ENV"]
-        .split(':')
-        .find(|name| ["PATH", "HOME"].contains(name));
+    let own = output["CONTAINER_ENV"].split(':').find(|name| ["PATH", "HOME"].contains(name));
     assert_eq!(own, None, "what is the host's own stays there");
-    host.finish(instance).await;
+    host.stop_and_wait(instance).await;
 }
 
 #[tokio::test]
-async fn of_a_bundle_the_newest_two_run_directories_are_kept() {
+async fn the_newest_two_run_folders_of_a_bundle_are_kept() {
     let mut host = Host::new().await;
     let bundle = host.bundle("exit 0", "");
     let mut instances = Vec::new();

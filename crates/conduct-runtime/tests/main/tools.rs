@@ -1,19 +1,20 @@
-//! Whether the programs that a test needs are here, and small questions to the machine.
+//! Checks which tools a test can use, and reads processes and control groups.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+pub(crate) use conduct_tests::host_pid;
 pub(crate) use conduct_tests::tools::have;
 
-/// Nothing takes longer on a machine that is busy with other tests.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+/// Time limit for all conditions. Machines that run tests are busy.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Whether containers can be made here: with runc, and with a busybox to put into them.
+/// Whether `runc` and a static busybox are installed.
 pub(crate) fn have_containers() -> bool {
     have("runc", "runc") && have("busybox", "busybox-static")
 }
 
-/// Whether this machine lets us make control groups with limits.
+/// Whether the test may create control groups with limits.
 pub(crate) fn have_groups() -> bool {
     std::fs::read_to_string("/proc/self/mounts")
         .expect("there is /proc")
@@ -24,57 +25,42 @@ pub(crate) fn have_groups() -> bool {
 
 pub(crate) fn alive(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ")
-        .is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
+    stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
 }
 
 pub(crate) fn kill(pid: u32, signal: &str) {
-    let status = std::process::Command::new("kill")
-        .args([signal, &pid.to_string()])
-        .status();
+    let status = std::process::Command::new("kill").args([signal, &pid.to_string()]).status();
     assert!(status.expect("kill runs").success());
 }
 
-/// The process that a process is a child of.
 pub(crate) fn parent_of(pid: u32) -> u32 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it lives");
-    let parent = stat
-        .rsplit_once(") ")
-        .expect("a stat line")
-        .1
-        .split(' ')
-        .nth(1);
-    parent
-        .and_then(|parent| parent.parse().ok())
-        .expect("it has a parent")
+    let parent = stat.rsplit_once(") ").expect("a stat line").1.split(' ').nth(1);
+    parent.and_then(|parent| parent.parse().ok()).expect("it has a parent")
 }
 
-/// Waits for a condition.
 pub(crate) fn until(what: &str, condition: impl Fn() -> bool) {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     while !condition() {
-        assert!(begun.elapsed() < PATIENCE, "never happened: {what}");
+        assert!(started_at.elapsed() < TIMEOUT, "never happened: {what}");
         std::thread::yield_now();
     }
 }
 
-/// Waits for a condition without standing in the way of other tasks.
+/// Waits for a condition without blocking other tasks.
 pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     while !condition() {
-        assert!(begun.elapsed() < PATIENCE, "never happened: {what}");
+        assert!(started_at.elapsed() < TIMEOUT, "never happened: {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
-/// Processes whose command line or first environment names this text.
+/// Processes with this text in their command line or initial environment.
 pub(crate) fn processes_that_name(mark: &str) -> Vec<u32> {
     let own = std::process::id();
     let mut found = Vec::new();
-    for entry in std::fs::read_dir("/proc")
-        .expect("there is /proc")
-        .flatten()
-    {
+    for entry in std::fs::read_dir("/proc").expect("there is /proc").flatten() {
         let Ok(pid) = entry.file_name().to_string_lossy().parse::<u32>() else {
             continue;
         };
@@ -89,7 +75,7 @@ pub(crate) fn processes_that_name(mark: &str) -> Vec<u32> {
     found
 }
 
-/// Where a node's control groups are, in each tree that the machine has.
+/// Folders for the control groups of a node, one for each hierarchy.
 pub(crate) fn places_of(node: &str) -> Vec<PathBuf> {
     let text = std::fs::read_to_string("/proc/self/mounts").expect("there is /proc");
     let trees = text.lines().filter_map(|line| {
@@ -97,12 +83,10 @@ pub(crate) fn places_of(node: &str) -> Vec<PathBuf> {
         let (path, kind) = (parts.next()?, parts.next()?);
         kind.starts_with("cgroup").then_some(path)
     });
-    trees
-        .map(|tree| Path::new(tree).join("conduct").join(node))
-        .collect()
+    trees.map(|tree| Path::new(tree).join("conduct").join(node)).collect()
 }
 
-/// All control groups of a node, wherever the machine has them.
+/// All control groups of a node in all hierarchies.
 pub(crate) fn groups_of(node: &str) -> Vec<PathBuf> {
     places_of(node)
         .into_iter()

@@ -1,5 +1,5 @@
-//! Daemons and shims of different versions. What the first ones say stands here as they say it: it
-//! is understood for as long as instances may be that old.
+//! Daemons and shims of different versions. The messages of the first version are written out here:
+//! they must work as long as instances can be that old.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +13,17 @@ use crate::host::{Host, next_instance};
 const EXIT: &str = r#"{"status":{"Code":5},"out_of_memory":false,"at_millis":1000,"by_lease":false,"output_dropped_bytes":0}"#;
 
 #[tokio::test]
-async fn a_shim_of_the_first_version_is_adopted_told_what_it_understands_and_heard() {
-    let headless = Host::new().await.close();
+async fn a_shim_of_the_first_version_works_with_this_daemon() {
+    let stopped = Host::new().await.close();
     let instance = next_instance();
-    let place = |name: &str| headless.folder.of(instance, name);
+    let place = |name: &str| stopped.folder.of(instance, name);
     std::fs::create_dir_all(place("")).unwrap();
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let record = format!(
         r#"{{"instance":"{instance}","bundle":"{}","boot":"{}","stage":{{"started":{{"ports":{{"web":{{"bind":80,"host":{}}}}},"has_lease":true}}}}}}"#,
         "17".repeat(32),
         boot.trim(),
-        headless.first_port,
+        stopped.first_port,
     );
     std::fs::write(place("record.json"), record).unwrap();
     let listener = UnixListener::bind(place("shim.sock")).unwrap();
@@ -42,11 +42,8 @@ async fn a_shim_of_the_first_version_is_adopted_told_what_it_understands_and_hea
         heard
     });
 
-    let mut host = headless.open().await;
-    let ports = Ports {
-        bind: 80,
-        host: host.first_port,
-    };
+    let mut host = stopped.open().await;
+    let ports = Ports { bind: 80, host: host.first_port };
     assert_eq!(
         host.adopted[&instance],
         Adopted::Alive {
@@ -57,18 +54,15 @@ async fn a_shim_of_the_first_version_is_adopted_told_what_it_understands_and_hea
     );
     let stamp = Time::from_millis(1234);
     host.runtime.order(RuntimeOrder::Lease { stamp });
-    host.runtime.signalled(instance);
+    host.runtime.remember_start_signal(instance);
     host.stop(instance, Span::secs(8));
     assert_eq!(host.ended(instance).await.status, ExitStatus::Code(5));
     let heard = shim.await.unwrap();
-    assert_eq!(
-        heard,
-        [r#"{"lease":1234}"#, r#""started""#, r#"{"stop":8000}"#]
-    );
+    assert_eq!(heard, [r#"{"lease":1234}"#, r#""started""#, r#"{"stop":8000}"#]);
 }
 
 #[tokio::test]
-async fn a_daemon_of_the_first_version_is_understood_and_one_that_knows_more_does_no_harm() {
+async fn a_shim_understands_the_first_daemon_and_ignores_unknown_messages() {
     let mut host = Host::new().await;
     let script = "trap 'exit 7' TERM; echo up; while :; do sleep 0.1; done";
     let bundle = host.bundle(script, "");

@@ -1,108 +1,147 @@
 //! Disks and what is on them.
 
-use conduct_sim::clients::{Outcome, Wish};
-use conduct_sim::machine::DiskFault;
-use conduct_sim::{Sim, bundle, millis, mins, secs};
+use conduct_sim::{DiskFault, Outcome, Request, Sim, address_of, bundle, millis, mins, secs};
 
 #[test]
-fn g1_a_full_disk_refuses_commands_and_nothing_else() {
-    let mut sim = Sim::with_seed(1).nodes(3).settled();
+fn a_full_disk_refuses_commands_and_nothing_else() {
+    let mut sim = Sim::with_seed(1).start();
     let web = sim.load(bundle("web").scale(3));
-    sim.world().break_disk(0, DiskFault::Full);
+    sim.break_disk(0, DiskFault::Full);
     sim.run(secs(20));
-    assert_eq!(sim.published("memberUnreachable"), 0);
-    assert_eq!(sim.forks(web), 3);
-    sim.world().break_disk(0, DiskFault::None);
+    assert!(sim.events("memberUnreachable").is_empty());
+    assert_eq!(sim.starts(web).len(), 3);
+    sim.break_disk(0, DiskFault::None);
     sim.run(secs(5));
-    sim.ok(0, web, Wish::Scale(2, None));
+    sim.ok(0, web, Request::Scale(2));
 }
 
 #[test]
-fn g3_a_disk_whose_syncs_fail_acknowledges_nothing_by_itself() {
-    let mut sim = Sim::with_seed(3).nodes(3).settled();
-    let web = sim.load(bundle("web").scale(1));
-    for host in 0..3 {
-        sim.world().break_disk(host, DiskFault::Broken);
-    }
-    let scale = sim.ask(0, web, Wish::Scale(2, None));
+fn nodes_whose_disks_fail_acknowledge_nothing() {
+    let mut sim = Sim::with_seed(3).start();
+    let web = sim.load(bundle("web"));
+    (0..3).for_each(|node| sim.break_disk(node, DiskFault::Broken));
+    let scale = sim.request(0, web, Request::Scale(2));
     sim.run(secs(12));
     assert_ne!(sim.outcome(scale), Outcome::Ok);
-    for host in 0..3 {
-        sim.world().break_disk(host, DiskFault::None);
-    }
+    (0..3).for_each(|node| sim.break_disk(node, DiskFault::None));
     sim.run(secs(10));
-    sim.ok(1, web, Wish::Scale(3, None));
+    sim.ok(1, web, Request::Scale(3));
 }
 
 #[test]
-fn g6_a_node_with_a_new_disk_comes_back_and_its_copies_are_made_again() {
-    let mut sim = Sim::with_seed(6).nodes(3).settled();
+fn a_disk_that_stalls_delays_commands_and_no_heartbeats() {
+    let mut sim = Sim::with_seed(6).start();
+    let web = sim.load(bundle("web"));
+    let until = sim.now + secs(5);
+    (0..3).for_each(|node| sim.break_disk(node, DiskFault::Stalled(until)));
+    let scale = sim.request(0, web, Request::Scale(2));
+    sim.run(secs(4));
+    assert_eq!(sim.outcome(scale), Outcome::Pending, "nothing was synced");
+    assert!(sim.events("memberUnreachable").is_empty());
+    assert_eq!(sim.wait_for(scale), Outcome::Ok);
+}
+
+#[test]
+fn a_node_with_a_new_disk_comes_back_and_gets_its_archives_again() {
+    let mut sim = Sim::with_seed(6).start();
     let web = sim.load(bundle("web").scale(2));
     sim.run(secs(10));
-    sim.world().kill_daemon(2);
-    sim.world().wipe_disk(2);
+    sim.kill_daemon(2);
+    sim.wipe_disk(2);
     sim.run(secs(3));
-    let seeds = vec![conduct_sim::machine::address_of(0)];
-    sim.world().set_seeds(2, seeds);
-    sim.world().start_daemon(2);
-    sim.gathers_within(secs(20));
-    sim.until(mins(1), "three copies", |world| {
-        world
-            .machines()
-            .iter()
-            .filter(|machine| machine.archives.is_good(web.bundle))
-            .count()
-            == 3
-    });
+    sim.machines[2].config.seeds = vec![address_of(0)];
+    sim.start_daemon(2);
+    sim.until_gathered(secs(20));
+    sim.until(mins(1), "three copies", |world| world.good_archives(web) == 3);
 }
 
 #[test]
-fn g7_a_rotten_archive_is_never_run_and_is_replaced_by_a_good_one() {
-    let mut sim = Sim::with_seed(7).nodes(3).settled();
-    let web = sim.publish(bundle("web"));
-    sim.ok(0, web, Wish::Load);
-    sim.until(mins(1), "three copies", |world| {
-        world
-            .machines()
-            .iter()
-            .filter(|machine| machine.archives.is_good(web.bundle))
-            .count()
-            == 3
-    });
-    sim.world().rot_archive(0);
-    sim.world().rot_archive(1);
-    sim.ok(2, web, Wish::Scale(3, None));
-    sim.until(mins(1), "three good copies", |world| {
-        world
-            .machines()
-            .iter()
-            .filter(|machine| machine.archives.is_good(web.bundle))
-            .count()
-            == 3
-    });
-    sim.until(secs(30), "three instances", |world| {
-        let live = world.truth().live().filter(|(_, real)| real.bundle == web);
-        live.filter(|(_, real)| real.started.is_some()).count() == 3
-    });
+fn a_damaged_archive_is_never_run_and_is_replaced_by_a_good_one() {
+    let mut sim = Sim::with_seed(7).start();
+    let web = sim.add_bundle(bundle("web"));
+    sim.ok(0, web, Request::Load);
+    sim.until(mins(1), "three copies", |world| world.good_archives(web) == 3);
+    sim.rot_archive(0);
+    sim.rot_archive(1);
+    sim.ok(2, web, Request::Scale(3));
+    sim.until(mins(1), "three good copies", |world| world.good_archives(web) == 3);
+    sim.until_ready(web, 3, secs(30));
 }
 
 #[test]
-fn g10_an_old_copy_of_the_state_brings_nothing_back() {
-    let mut sim = Sim::with_seed(10).nodes(3).settled();
-    let web = sim.load(bundle("web").scale(1));
+fn an_old_copy_of_the_state_brings_nothing_back() {
+    let mut sim = Sim::with_seed(10).start();
+    let web = sim.load(bundle("web"));
     sim.run(secs(5));
-    sim.world().back_up(2);
-    sim.ok(0, web, Wish::Scale(0, None));
+    sim.back_up(2);
+    sim.ok(0, web, Request::Scale(0));
     sim.run(secs(15));
-    sim.ok(0, web, Wish::Unload);
+    sim.ok(0, web, Request::Unload);
     sim.run(secs(5));
-    sim.world().kill_daemon(2);
-    sim.world().restore_backup(2);
+    sim.kill_daemon(2);
+    sim.restore_backup(2);
     sim.run(millis(500));
-    sim.world().start_daemon(2);
-    sim.gathers_within(secs(10));
+    sim.start_daemon(2);
+    sim.until_gathered(secs(10));
     sim.run(secs(10));
-    for host in 0..3 {
-        assert!(!sim.view(host).bundles.contains_key(&web), "n{host}");
+    assert!((0..3).all(|node| !sim.knows(node, web)));
+}
+
+#[test]
+fn a_voter_whose_disk_stalls_is_replaced_by_the_next() {
+    let mut sim = Sim::with_seed(11).start();
+    let web = sim.load(bundle("web"));
+    for node in [1, 2] {
+        let until = sim.now + secs(4);
+        sim.break_disk(node, DiskFault::Stalled(until));
+        let scale = sim.request(0, web, Request::Scale(1));
+        sim.until(secs(3), "an acknowledgement", |world| {
+            world.history.get(scale).outcome == Outcome::Ok
+        });
+        sim.run(secs(5));
     }
+}
+
+#[test]
+fn no_instance_ends_because_of_a_decision_that_a_crash_could_undo() {
+    let mut sim = Sim::with_seed(12).nodes(1).start();
+    let web = sim.load(bundle("web"));
+    let until = sim.now + secs(3);
+    sim.break_disk(0, DiskFault::Stalled(until));
+    let stop = sim.request(0, web, Request::Scale(0));
+    sim.run(millis(2_900));
+    assert_eq!(sim.ready(web), 1, "the new scale is not on disk");
+    assert_eq!(sim.wait_for(stop), Outcome::Ok);
+    sim.until(secs(10), "an end", |world| world.running_of(web).next().is_none());
+}
+
+#[test]
+fn an_archive_stays_for_a_minute_after_its_bundle_was_unloaded() {
+    let mut sim = Sim::with_seed(13).start();
+    let web = sim.add_bundle(bundle("web"));
+    sim.ok(0, web, Request::Load);
+    sim.until(mins(1), "three copies", |world| world.good_archives(web) == 3);
+    sim.ok(1, web, Request::Unload);
+    sim.run(secs(55));
+    assert_eq!(sim.good_archives(web), 3);
+    sim.run(secs(10));
+    assert_eq!(sim.good_archives(web), 0);
+}
+
+#[test]
+fn of_five_nodes_three_have_an_archive_and_a_lost_copy_is_replaced() {
+    let mut sim = Sim::with_seed(14).nodes(5).start();
+    let web = sim.add_bundle(bundle("web"));
+    sim.ok(0, web, Request::Load);
+    sim.until(mins(1), "three copies", |world| world.good_archives(web) == 3);
+    sim.run(secs(10));
+    assert_eq!(sim.good_archives(web), 3, "and no more");
+    let has_copy = |node: &usize| sim.machines[*node].has_good_archive(web.bundle);
+    let lost = (1..5).find(has_copy).expect("another node has one");
+    sim.power_off(lost);
+    sim.until(mins(1), "another copy", |world| {
+        let view = world.view(0).expect("its daemon runs");
+        let replicas = &view.bundles[&web].installations;
+        replicas.len() == 3 && !replicas.contains(&world.machines[lost].config.key)
+    });
 }

@@ -1,230 +1,214 @@
-//! What bundles' processes do, and what becomes of them.
+//! Starts, failures and ends of instances.
+
+use std::collections::BTreeSet;
 
 use conduct_model::Span;
 use conduct_node::runtime::{ExitStatus, Health};
-use conduct_sim::clients::{Outcome, Wish};
-use conduct_sim::machine::{Opening, Plot};
-use conduct_sim::{A_MOMENT, Sim, bundle, millis, mins, secs};
+use conduct_sim::{Ending, Outcome, Request, Sim, Start, bundle, millis, mins, secs};
 
 const ALL: [usize; 3] = [0, 1, 2];
 
 #[test]
-fn a4_an_instance_that_ends_well_after_its_start_is_left_alone() {
-    let mut sim = Sim::with_seed(4).nodes(3).settled();
-    let report = sim.publish(
-        bundle("report").program(|p| p.plot = Plot::Ends(secs(2)..secs(3), ExitStatus::Code(0))),
-    );
-    sim.ok(0, report, Wish::Load);
-    sim.ok(0, report, Wish::Scale(1, None));
+fn an_instance_that_completes_is_left_alone() {
+    let mut sim = Sim::with_seed(4).start();
+    let exits = Some((secs(2)..secs(3), Ending::Code(0)));
+    let report = sim.add_bundle(bundle("report").program(|p| p.exits = exits));
+    sim.ok(0, report, Request::Load);
+    sim.ok(0, report, Request::Scale(1));
     sim.run(mins(2));
-    assert_eq!(sim.forks(report), 1);
-    assert_eq!(
-        sim.view(1).bundles[&report].wish.map(|wish| wish.scale),
-        Some(1)
-    );
+    assert_eq!(sim.starts(report).len(), 1);
+    assert_eq!(sim.desired_scale(1, report), Some(1));
 }
 
 #[test]
-fn a5_an_instance_that_fails_after_its_start_is_replaced_at_once_and_then_less_and_less_often() {
-    let mut sim = Sim::with_seed(5).nodes(3).settled();
-    let web = sim.publish(
-        bundle("web")
-            .program(|p| p.plot = Plot::Ends(millis(300)..millis(400), ExitStatus::Code(1))),
-    );
-    sim.ok(0, web, Wish::Load);
-    sim.ok(0, web, Wish::Scale(1, None));
-    sim.until(secs(5), "a first end", |world| {
-        world.truth().failed_at(web).is_some()
-    });
-    let back = sim.until(secs(2), "a second start", |world| {
-        world.truth().live().any(|(_, real)| real.bundle == web)
-    });
-    assert!(back <= millis(600), "{back}");
+fn an_instance_that_fails_is_replaced_at_once_and_then_less_and_less_often() {
+    let mut sim = Sim::with_seed(5).start();
+    let exits = Some((millis(300)..millis(400), Ending::Code(1)));
+    let web = sim.add_bundle(bundle("web").program(|p| p.exits = exits));
+    sim.ok(0, web, Request::Load);
+    sim.ok(0, web, Request::Scale(1));
+    sim.until(secs(5), "a first end", |world| world.failed_at(web).is_some());
+    let took = sim.until(secs(2), "a second start", |world| world.running_of(web).next().is_some());
+    assert!(took <= millis(600), "{took}");
     sim.run(mins(2));
-    let forks = sim.forks(web);
-    assert!(
-        (4..15).contains(&forks),
-        "{forks} starts within two minutes"
-    );
+    let starts = sim.starts(web).len();
+    assert!((4..15).contains(&starts), "{starts} starts within two minutes");
 }
 
 #[test]
-fn a6_an_instance_that_ends_before_its_signal_is_tried_three_times_and_parked() {
-    let mut sim = Sim::with_seed(6).nodes(3).settled();
-    let opening = Opening::Ends(millis(50)..millis(100), ExitStatus::Code(0));
-    let shop = sim.publish(
-        bundle("shop")
-            .system("common")
-            .program(|p| p.opening = opening),
-    );
-    sim.ok(0, shop, Wish::Load);
-    sim.ok(0, shop, Wish::Scale(1, None));
+fn an_instance_that_ends_before_it_is_ready_is_tried_three_times_and_blocks_no_other() {
+    let mut sim = Sim::with_seed(6).start();
+    let start = Start::Exits(millis(50)..millis(100), ExitStatus::Code(0));
+    let shop = sim.add_bundle(bundle("shop").system("common").program(|p| p.start = start));
+    sim.ok(0, shop, Request::Load);
+    sim.ok(0, shop, Request::Scale(1));
     sim.run(mins(1));
-    assert_eq!(sim.forks(shop), 3);
-    assert!(sim.published("parked") >= 1);
-    assert!(sim.view(2).bundles[&shop].error.is_some());
+    assert_eq!(sim.starts(shop).len(), 3);
+    assert!(!sim.events("crashLoop").is_empty());
+    assert!(sim.view(2).is_some_and(|view| view.bundles[&shop].error.is_some()));
 
-    // Its gate is free for the others of its system.
     let mail = sim.load(bundle("mail").system("common"));
-    assert_eq!(sim.executions(mail), 1);
+    assert_eq!(sim.ready(mail), 1);
     sim.run(mins(6));
-    assert!(sim.forks(shop) > 3, "it is tried again every five minutes");
+    assert!(sim.starts(shop).len() > 3, "it is tried again every five minutes");
 }
 
 #[test]
-fn a7_a_start_that_fails_is_tried_on_other_nodes_and_not_more_than_three_times_a_minute() {
-    let mut sim = Sim::with_seed(7).nodes(3).settled();
-    let opening = Opening::Ends(millis(50)..millis(100), ExitStatus::Code(1));
-    let shop = sim.publish(bundle("shop").program(|p| p.opening = opening));
-    sim.ok(0, shop, Wish::Load);
-    sim.ok(0, shop, Wish::Scale(2, None));
+fn a_start_that_fails_is_tried_on_other_nodes_and_at_most_three_times_a_minute() {
+    let mut sim = Sim::with_seed(7).start();
+    let start = Start::Exits(millis(50)..millis(100), ExitStatus::Code(1));
+    let shop = sim.add_bundle(bundle("shop").program(|p| p.start = start));
+    sim.ok(0, shop, Request::Load);
+    sim.ok(0, shop, Request::Scale(2));
     let mut last = 0;
     for _ in 0..4 {
         sim.run(mins(1));
-        let forks = sim.forks(shop);
-        assert!(forks - last <= 3, "{forks} after {last}");
-        last = forks;
+        let starts = sim.starts(shop).len();
+        assert!(starts - last <= 3, "{starts} after {last}");
+        last = starts;
     }
-    let tried: std::collections::BTreeSet<_> = sim.forked_on(shop).into_iter().collect();
+    let tried: BTreeSet<usize> = sim.starts(shop).into_iter().collect();
     assert!(tried.len() > 1, "all tries on {tried:?}");
 }
 
 #[test]
-fn a8_an_instance_that_never_signals_is_ended_at_its_time_and_the_next_of_its_system_starts() {
-    let mut sim = Sim::with_seed(8).nodes(3).settled();
-    let hangs = bundle("shop")
-        .system("common")
-        .start_timeout(Span::secs(10))
-        .program(|p| p.opening = Opening::Hangs);
-    let shop = sim.publish(hangs);
-    let mail = sim.publish(bundle("mail").system("common"));
-    sim.ok(0, shop, Wish::Load);
-    sim.ok(0, mail, Wish::Load);
-    sim.ok(0, shop, Wish::Scale(1, None));
-    sim.until(secs(5), "a start", |world| {
-        world.truth().live().any(|(_, real)| real.bundle == shop)
+fn an_instance_that_never_becomes_ready_is_stopped_in_time_and_the_next_of_its_system_starts() {
+    let mut sim = Sim::with_seed(8).start();
+    let hangs = bundle("shop").system("common").start_timeout(Span::secs(10));
+    let shop = sim.add_bundle(hangs.program(|p| p.start = Start::NeverReady));
+    let mail = sim.add_bundle(bundle("mail").system("common"));
+    sim.ok(0, shop, Request::Load);
+    sim.ok(0, mail, Request::Load);
+    sim.ok(0, shop, Request::Scale(1));
+    sim.until(secs(5), "a start", |world| world.running_of(shop).next().is_some());
+    sim.ok(0, mail, Request::Scale(1));
+    let stopped = sim.until(secs(12), "a stop", |world| {
+        world.running_of(shop).all(|(_, instance)| instance.stopping.is_some())
     });
-    sim.ok(0, mail, Wish::Scale(1, None));
-    let ended = sim.until(secs(12), "an end", |world| {
-        world
-            .truth()
-            .live()
-            .all(|(_, real)| real.bundle != shop || real.told_to_end.is_some())
-    });
-    assert!(ended >= secs(9), "{ended}");
-    let next = sim.until(secs(13), "the next", |world| {
-        world.truth().live().any(|(_, real)| real.bundle == mail)
-    });
-    assert!(next <= secs(12), "{next}");
+    assert!(stopped >= secs(9), "{stopped}");
+    sim.until(secs(12), "the next", |world| world.running_of(mail).next().is_some());
 }
 
 #[test]
-fn a19_of_instances_whose_check_fails_one_stays_while_the_others_are_replaced() {
-    let mut sim = Sim::with_seed(19).nodes(3).settled();
+fn of_instances_whose_health_check_fails_one_stays_while_the_others_are_replaced() {
+    let mut sim = Sim::with_seed(19).start();
     let web = sim.load(bundle("web").scale(2));
-    let sick = sim.instances_on(&ALL, web);
-    for (host, instance) in &sick {
-        sim.world().check_says(*host, *instance, Health::Bad);
+    for (node, instance) in sim.instances_on(&ALL, web) {
+        sim.report_health(node, instance, Health::Bad);
     }
-    let mut least = 2;
     for _ in 0..100 {
         sim.run(millis(100));
-        least = least.min(sim.processes_on(&ALL, web));
+        assert!(sim.processes_on(&ALL, web) > 0, "all were stopped at once");
     }
-    assert!(least >= 1, "all of them were ended at once");
-    sim.until(secs(20), "both again", |world| {
-        let live = world.truth().live().filter(|(_, real)| real.bundle == web);
-        live.filter(|(_, real)| real.started.is_some() && real.told_to_end.is_none())
-            .count()
-            == 2
-    });
+    sim.until_ready(web, 2, secs(20));
 }
 
 #[test]
-fn b1_a_daemon_that_is_back_soon_finds_its_instances_as_it_left_them() {
-    let mut sim = Sim::with_seed(1).nodes(3).settled();
+fn a_daemon_that_is_back_soon_finds_its_instances_as_it_left_them() {
+    let mut sim = Sim::with_seed(1).start();
     let web = sim.load(bundle("web").scale(3));
     for _ in 0..5 {
-        sim.world().kill_daemon(1);
+        sim.kill_daemon(1);
         sim.run(secs(4));
-        sim.world().start_daemon(1);
+        sim.start_daemon(1);
         sim.run(secs(12));
     }
-    assert_eq!(sim.forks(web), 3);
-    assert_eq!(sim.executions(web), 3);
+    assert_eq!((sim.starts(web).len(), sim.ready(web)), (3, 3));
 }
 
 #[test]
-fn b2_a_daemon_that_stays_away_is_replaced_and_has_nothing_too_many_when_it_is_back() {
-    let mut sim = Sim::with_seed(2).nodes(3).settled();
+fn a_daemon_that_stays_away_is_replaced_and_has_no_surplus_when_it_is_back() {
+    let mut sim = Sim::with_seed(2).start();
     let web = sim.load(bundle("web").scale(3).per_node(2));
-    sim.world().kill_daemon(1);
+    sim.kill_daemon(1);
     sim.run(secs(10));
-    assert_eq!(
-        sim.processes_on(&[1], web),
-        1,
-        "its instance goes on under its lease"
-    );
-    sim.until(secs(20), "its replacement", |world| {
-        let live = world
-            .truth()
-            .live()
-            .filter(|(_, real)| real.bundle == web && real.host != 1);
-        live.filter(|(_, real)| real.started.is_some()).count() == 3
+    assert_eq!(sim.processes_on(&[1], web), 1, "its instance goes on under its lease");
+    sim.until(secs(20), "the replacement", |world| {
+        let elsewhere = world.running_of(web).filter(|(_, instance)| instance.node != 1);
+        elsewhere.filter(|(_, instance)| instance.ready.is_some()).count() == 3
     });
     sim.run(mins(2));
-    sim.world().start_daemon(1);
+    sim.start_daemon(1);
     sim.run(secs(15));
-    assert_eq!(sim.executions(web), 3);
-    assert_eq!(sim.processes_on(&ALL, web), 3);
+    assert_eq!((sim.ready(web), sim.processes_on(&ALL, web)), (3, 3));
 }
 
 #[test]
-fn b12_a_record_that_crashes_whoever_reads_it_is_skipped_and_nothing_else_suffers() {
-    let mut sim = Sim::with_seed(12).nodes(3).settled();
+fn a_record_that_crashes_its_readers_is_skipped_and_nothing_else_suffers() {
+    let mut sim = Sim::with_seed(12).start();
     let web = sim.load(bundle("web").scale(3));
-    sim.world().poison("poison");
-    let poison = sim.publish(bundle("poison"));
-    let load = sim.ask(0, poison, Wish::Load);
+    sim.poison("poison");
+    let poison = sim.add_bundle(bundle("poison"));
+    let load = sim.request(0, poison, Request::Load);
     sim.run(mins(1));
-    assert_ne!(sim.outcome(load), Outcome::Open);
-    assert!(sim.published("poisonSkipped") >= 1);
-    assert_eq!(sim.forks(web), 3, "no lease ended because of it");
-    sim.gathers_within(secs(10));
-    let mail = sim.load(bundle("mail").scale(2));
-    assert_eq!(sim.executions(mail), 2);
+    assert_ne!(sim.outcome(load), Outcome::Pending);
+    assert!(!sim.events("poisonSkipped").is_empty());
+    assert_eq!(sim.starts(web).len(), 3, "no lease expired because of it");
+    sim.until_gathered(secs(10));
+    sim.load(bundle("mail").scale(2));
 }
 
 #[test]
-fn b13_after_a_reboot_nothing_is_taken_for_alive_that_is_not() {
-    let mut sim = Sim::with_seed(13).nodes(3).settled();
+fn after_a_reboot_lost_instances_are_started_again() {
+    let mut sim = Sim::with_seed(13).start();
     let web = sim.load(bundle("web").scale(3));
-    sim.world().power_off(2);
+    sim.power_off(2);
     sim.run(secs(2));
-    sim.world().power_on(2);
-    sim.until(secs(20), "all three", |world| {
-        let live = world.truth().live().filter(|(_, real)| real.bundle == web);
-        live.filter(|(_, real)| real.started.is_some()).count() == 3
-    });
-    sim.run(A_MOMENT);
-    assert_eq!(sim.forks(web), 4);
+    sim.power_on(2);
+    sim.until_ready(web, 3, secs(20));
+    sim.run(millis(500));
+    assert_eq!(sim.starts(web).len(), 4);
 }
 
 #[test]
-fn b14_a_node_that_is_drained_hands_its_instances_over_before_it_stops_them() {
-    let mut sim = Sim::with_seed(14).nodes(3).settled();
+fn a_node_that_is_drained_hands_its_instances_over_before_it_stops_them() {
+    let mut sim = Sim::with_seed(14).start();
     let web = sim.load(bundle("web").scale(2));
-    let host = sim.instances_on(&ALL, web)[0].0;
-    sim.ask((host + 1) % 3, web, Wish::Drain(host));
-    let mut least = 2;
+    let node = sim.instances_on(&ALL, web)[0].0;
+    sim.request((node + 1) % 3, web, Request::Drain(node));
     for _ in 0..200 {
         sim.run(millis(100));
-        least = least.min(sim.executions(web));
+        assert!(sim.ready(web) >= 2, "the replacement was not ready before");
     }
-    assert_eq!(sim.processes_on(&[host], web), 0);
-    assert_eq!(sim.executions(web), 2);
-    assert_eq!(
-        least, 2,
-        "the replacement was healthy before the old one was told to end"
-    );
+    assert_eq!(sim.processes_on(&[node], web), 0);
+}
+
+#[test]
+fn a_node_that_restarts_while_it_is_cut_off_knows_what_ended_on_it() {
+    let mut sim = Sim::with_seed(15).start();
+    let web = sim.load(bundle("web").scale(3));
+    sim.run(secs(1));
+    sim.kill_daemon(2);
+    sim.cut(&[2], &[0, 1]);
+    sim.start_daemon(2);
+    sim.run(secs(1));
+    let (_, instance) = sim.instances_on(&[2], web)[0];
+    let is_active = |sim: &Sim| {
+        let view = sim.view(2).expect("its daemon runs");
+        let shown = view.bundles[&web].instances.get(&instance);
+        shown.map(|instance| instance.active)
+    };
+    assert_eq!(is_active(&sim), Some(true), "its node still sends it requests");
+    sim.kill_instance(2, instance);
+    sim.run(millis(500));
+    assert!(sim.is_quarantined(2));
+    assert_eq!(is_active(&sim), None);
+}
+
+#[test]
+fn instances_with_an_old_secret_restart_one_at_a_time_on_their_nodes() {
+    let mut sim = Sim::with_seed(31).nodes(5).start();
+    let web = sim.load(bundle("web").scale(3));
+    let everywhere = sim.everyone();
+    let before = sim.instances_on(&everywhere, web);
+    sim.change_secrets();
+    for _ in 0..1_500 {
+        sim.run(millis(20));
+        assert!(sim.ready(web) >= 2, "{}", sim.timeline());
+    }
+    let after = sim.instances_on(&everywhere, web);
+    let nodes = |all: &[(usize, _)]| all.iter().map(|(node, _)| *node).collect::<BTreeSet<_>>();
+    assert_eq!(nodes(&after), nodes(&before));
+    assert!(after.iter().all(|instance| !before.contains(instance)));
+    assert_eq!(sim.starts(web).len(), 6);
 }

@@ -1,10 +1,11 @@
-//! The fault matrix, told row by row. Every rule is checked all the while.
+//! What a cluster must survive. All rules are checked in every scenario.
 
 mod clocks;
 mod commands;
 mod disks;
 mod instances;
 mod joining;
+mod membership;
 mod packets;
 mod partitions;
 mod pauses;

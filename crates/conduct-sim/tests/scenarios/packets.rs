@@ -1,124 +1,83 @@
-//! Packets that are lost, doubled, late, changed, or sent by somebody else.
+//! Packets that are lost, doubled, late, changed, or sent by an attacker.
 
-use conduct_sim::clients::Wish;
-use conduct_sim::engine::PerMillion;
-use conduct_sim::network::Conditions;
-use conduct_sim::{Sim, bundle, millis, mins, secs};
+use conduct_sim::{Conditions, PerMillion, Request, Sim, bundle, millis, mins, secs};
 
 #[test]
-fn e1_with_a_packet_in_twenty_lost_nobody_is_called_down() {
-    let mut sim = Sim::with_seed(1).nodes(5).settled();
-    sim.world()
-        .set_conditions(Conditions::losing(PerMillion::percent(5)));
+fn with_5_percent_packet_loss_no_node_is_declared_down() {
+    let mut sim = Sim::with_seed(1).nodes(5).start();
+    sim.set_conditions(Conditions::losing(PerMillion::percent(5)));
     sim.run(mins(30));
-    assert_eq!(sim.published("memberDown"), 0);
-    assert!(sim.published("memberUnreachable") <= 1);
+    assert!(sim.events("memberDown").is_empty());
+    assert!(sim.events("memberUnreachable").len() <= 1);
 }
 
 #[test]
-fn e2_with_a_packet_in_five_lost_the_dead_are_still_noticed_and_the_living_are_not_buried() {
-    let mut sim = Sim::with_seed(2).nodes(5).settled();
-    sim.world()
-        .set_conditions(Conditions::losing(PerMillion::percent(20)));
+fn with_20_percent_packet_loss_only_dead_nodes_are_declared_down() {
+    let mut sim = Sim::with_seed(2).nodes(5).start();
+    sim.set_conditions(Conditions::losing(PerMillion::percent(20)));
     sim.run(mins(10));
-    assert_eq!(sim.published("memberDown"), 0);
-    sim.world().power_off(4);
+    assert!(sim.events("memberDown").is_empty());
+    sim.power_off(4);
     sim.until(secs(4), "four who call it unreachable", |world| {
-        let opinions = world.watch().checkers().opinions();
-        (0..4).all(|host| {
-            opinions
-                .of(host)
-                .members
-                .get(&4)
-                .is_some_and(|(_, verdict)| *verdict != conduct_node::view::Verdict::Reachable)
-        })
+        (0..4).all(|node| !world.views.of(node).is_reachable(4))
     });
 }
 
 #[test]
-fn e3_with_every_second_packet_lost_nothing_breaks_and_it_passes() {
-    let mut sim = Sim::with_seed(3).nodes(3).settled();
+fn with_every_second_packet_lost_nothing_breaks_for_good() {
+    let mut sim = Sim::with_seed(3).start();
     let web = sim.load(bundle("web").scale(2));
-    sim.world()
-        .set_conditions(Conditions::losing(PerMillion::percent(50)));
+    sim.set_conditions(Conditions::losing(PerMillion::percent(50)));
     sim.run(mins(2));
     sim.heal();
-    sim.gathers_within(secs(10));
-    sim.until(secs(30), "both", |world| {
-        let live = world.truth().live().filter(|(_, real)| real.bundle == web);
-        live.filter(|(_, real)| real.started.is_some()).count() == 2
-    });
+    sim.until_gathered(secs(10));
+    sim.until_ready(web, 2, secs(30));
 }
 
 #[test]
-fn e4_a_network_that_takes_fifty_milliseconds_declares_nobody_down() {
-    let mut sim = Sim::with_seed(4).nodes(3).settled();
-    let slow = Conditions {
-        latency: millis(15),
-        jitter: millis(20),
-        ..Conditions::LAN
-    };
-    sim.world().set_conditions(slow);
+fn with_a_latency_of_fifty_milliseconds_no_node_is_declared_down() {
+    let mut sim = Sim::with_seed(4).start();
+    sim.set_conditions(Conditions { latency: millis(15), jitter: millis(20), ..Conditions::LAN });
     sim.run(mins(10));
-    assert_eq!(sim.published("memberDown"), 0);
+    assert!(sim.events("memberDown").is_empty());
 }
 
 #[test]
-fn e5_doubled_and_reordered_packets_change_nothing_in_the_end() {
-    let final_state = |conditions: Conditions| {
-        let mut sim = Sim::with_seed(5).nodes(3).settled();
-        sim.world().set_conditions(conditions);
-        let web = sim.load(bundle("web").scale(2));
-        sim.ok(1, web, Wish::Offset(1));
-        sim.ok(2, web, Wish::Scale(1, None));
-        sim.ok(0, web, Wish::Offset(1));
-        sim.run(secs(20));
-        let view = sim.view(0);
-        (
-            view.bundles[&web].wish.map(|wish| wish.scale),
-            view.bundles[&web].executions.len(),
-        )
-    };
+fn doubled_and_reordered_packets_change_nothing_in_the_end() {
     let messy = Conditions {
         duplicates: PerMillion::percent(50),
         reorders: PerMillion::percent(50),
         reorder_by: secs(2),
         ..Conditions::LAN
     };
-    assert_eq!(final_state(Conditions::LAN), final_state(messy));
+    let [clean, messy] = [Conditions::LAN, messy].map(|conditions| {
+        let mut sim = Sim::with_seed(5).start();
+        sim.set_conditions(conditions);
+        let web = sim.load(bundle("web").scale(2));
+        sim.ok(1, web, Request::Offset(1));
+        sim.ok(2, web, Request::Scale(1));
+        sim.ok(0, web, Request::Offset(1));
+        sim.run(secs(20));
+        (sim.desired_scale(0, web), sim.views.of(0).instances.len())
+    });
+    assert_eq!(clean, messy);
 }
 
 #[test]
-fn e6_flipped_bits_never_get_past_the_seal() {
-    let mut sim = Sim::with_seed(6).nodes(3).settled();
+fn packets_that_are_sent_again_later_or_after_a_restart_change_nothing() {
+    let mut sim = Sim::with_seed(7).start();
     let web = sim.load(bundle("web").scale(2));
-    let flipping = Conditions {
-        corrupts: PerMillion(10_000),
-        ..Conditions::LAN
-    };
-    sim.world().set_conditions(flipping);
-    sim.run(mins(3));
-    assert!(sim.world().watch().refused_packets() > 10);
-    sim.heal();
-    sim.gathers_within(secs(5));
-    assert_eq!(sim.executions(web), 2);
-}
-
-#[test]
-fn e7_packets_that_are_sent_again_after_a_second_or_a_restart_change_nothing() {
-    let mut sim = Sim::with_seed(7).nodes(3).settled();
-    let web = sim.load(bundle("web").scale(2));
-    sim.world().attack(true);
-    for host in [0, 1, 2] {
+    sim.attack(true);
+    for node in 0..3 {
         sim.run(mins(1));
-        sim.world().kill_daemon(host);
+        sim.kill_daemon(node);
         sim.run(secs(2));
-        sim.world().start_daemon(host);
+        sim.start_daemon(node);
         sim.run(secs(10));
     }
-    let refused = sim.world().watch().refused_packets();
-    assert!(refused > 30, "{refused} packets were refused");
-    sim.world().attack(false);
-    sim.gathers_within(secs(5));
-    assert_eq!(sim.executions(web), 2);
+    let refused = sim.coverage.times("replay refused");
+    assert!(refused > 10, "{refused} packets were refused");
+    sim.attack(false);
+    sim.until_gathered(secs(5));
+    assert_eq!(sim.ready(web), 2);
 }

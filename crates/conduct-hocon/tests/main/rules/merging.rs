@@ -1,4 +1,4 @@
-//! Keys that are said more than once.
+//! Keys that are set several times.
 
 use super::check;
 
@@ -9,10 +9,7 @@ fn later_values_replace_earlier_ones_and_objects_merge() {
         ("a = 1, b = 2, a = 3", r#"{"a":3,"b":2}"#),
         ("a { b = 1 }, a { c = 2 }", r#"{"a":{"b":1,"c":2}}"#),
         ("a { b = 1 }, a { b = 2 }", r#"{"a":{"b":2}}"#),
-        (
-            "a { b { c = 1 } }, a { b { d = 2 } }",
-            r#"{"a":{"b":{"c":1,"d":2}}}"#,
-        ),
+        ("a { b { c = 1 } }, a { b { d = 2 } }", r#"{"a":{"b":{"c":1,"d":2}}}"#),
         ("a { b = 1 }, a = null, a { c = 2 }", r#"{"a":{"c":2}}"#),
         ("a { b = 1 }, a = 5, a { c = 2 }", r#"{"a":{"c":2}}"#),
         ("a { b = 1 }, a = [1], a { c = 2 }", r#"{"a":{"c":2}}"#),
@@ -23,10 +20,7 @@ fn later_values_replace_earlier_ones_and_objects_merge() {
         ("a.b.c = 1, a.b = 2", r#"{"a":{"b":2}}"#),
         ("a = [1, 2], a = [3]", r#"{"a":[3]}"#),
         ("a { b = 1 }, a {}", r#"{"a":{"b":1}}"#),
-        (
-            r#"a.b = 1, "a" { "b" = 2, c = 3 }"#,
-            r#"{"a":{"b":2,"c":3}}"#,
-        ),
+        (r#"a.b = 1, "a" { "b" = 2, c = 3 }"#, r#"{"a":{"b":2,"c":3}}"#),
     ]);
 }
 
@@ -45,22 +39,10 @@ fn plus_equals_adds_an_item() {
         ("a = ${b}, a += 2, b = [1]", r#"{"a":[1,2],"b":[1]}"#),
         ("a = [{ b += 1, b += 2 }]", r#"{"a":[{"b":[1,2]}]}"#),
         ("a { 0 = x }, a += y", r#"{"a":["x","y"]}"#),
-        (
-            "x { b = [1] }, a = ${x}, a.b += 2",
-            r#"{"x":{"b":[1]},"a":{"b":[1,2]}}"#,
-        ),
-        (
-            "a = 1, a += 2",
-            "error: expected a list to put together with a list, found the number 1",
-        ),
-        (
-            "a { b = 1 }, a += 2",
-            "error: to put together with a list, found an object",
-        ),
-        (
-            "a = null, a += 2",
-            "error: to put together with a list, found null",
-        ),
+        ("x { b = [1] }, a = ${x}, a.b += 2", r#"{"x":{"b":[1]},"a":{"b":[1,2]}}"#),
+        ("a = 1, a += 2", "error: expected a list to put together with a list, found the number 1"),
+        ("a { b = 1 }, a += 2", "error: to put together with a list, found an object"),
+        ("a = null, a += 2", "error: to put together with a list, found null"),
         ("a + = 2", "error: after the key a, found '+'"),
     ]);
 }

@@ -1,5 +1,5 @@
-//! The rules of the HOCON specification, one table per chapter: what a text says, as one line of JSON,
-//! or the words of the refusal.
+//! The rules of the HOCON specification, one table per chapter: a text, and its value as JSON or a
+//! part of its error.
 
 mod merging;
 mod paths;
@@ -9,7 +9,7 @@ mod values;
 
 use conduct_hocon::parse;
 
-/// A text and what it says; an expectation that begins with `error:` is part of a refusal.
+/// A text and its value. `error: …` expects an error that contains this text.
 type Case = (&'static str, &'static str);
 
 #[track_caller]

@@ -3,7 +3,7 @@
 use super::check;
 
 #[test]
-fn a_dotted_key_makes_objects() {
+fn a_dotted_key_creates_nested_objects() {
     check(&[
         ("a.b = 1", r#"{"a":{"b":1}}"#),
         ("a.b.c = 1", r#"{"a":{"b":{"c":1}}}"#),
@@ -27,10 +27,7 @@ fn a_dotted_key_makes_objects() {
         ("  a . b  = 1", r#"{"a ":{" b":1}}"#),
         ("a-b_c.d/e = 1", r#"{"a-b_c":{"d/e":1}}"#),
         ("1e5 = x", r#"{"1e5":"x"}"#),
-        (
-            "a..b = 1",
-            "error: expected a name between the dots of a path, found two dots in a row",
-        ),
+        ("a..b = 1", "error: expected a name between the dots of a path, found two dots in a row"),
         (".a = 1", "error: found a dot at the beginning"),
         ("a. = 1", "error: found the end of the path"),
         ("a. .b = 1", "error: found two dots in a row"),
@@ -41,36 +38,15 @@ fn a_dotted_key_makes_objects() {
 }
 
 #[test]
-fn include_is_refused_where_it_is_special_and_a_word_elsewhere() {
+fn include_is_refused_as_a_statement_and_allowed_as_text() {
     check(&[
-        (
-            r#"include "x.conf""#,
-            "error: found an include, which is not supported",
-        ),
-        (
-            r#"include file("/etc/passwd")"#,
-            "error: found an include, which is not supported",
-        ),
-        (
-            r#"include url("http://x")"#,
-            "error: found an include, which is not supported",
-        ),
-        (
-            r#"include classpath("x")"#,
-            "error: found an include, which is not supported",
-        ),
-        (
-            r#"include required("x")"#,
-            "error: found an include, which is not supported",
-        ),
-        (
-            "a { include \"x\" }",
-            "error: found an include, which is not supported",
-        ),
-        (
-            "include = 1",
-            "error: found an include, which is not supported",
-        ),
+        (r#"include "x.conf""#, "error: found an include, which is not supported"),
+        (r#"include file("/etc/passwd")"#, "error: found an include, which is not supported"),
+        (r#"include url("http://x")"#, "error: found an include, which is not supported"),
+        (r#"include classpath("x")"#, "error: found an include, which is not supported"),
+        (r#"include required("x")"#, "error: found an include, which is not supported"),
+        ("a { include \"x\" }", "error: found an include, which is not supported"),
+        ("include = 1", "error: found an include, which is not supported"),
         (r#""include" = 1"#, r#"{"include":1}"#),
         ("includes = 1", r#"{"includes":1}"#),
         ("foo include = 1", r#"{"foo include":1}"#),

@@ -1,9 +1,9 @@
-//! Strings, numbers, and what stands side by side.
+//! Strings, numbers, and concatenation.
 
 use super::check;
 
 #[test]
-fn text_without_quotes_is_taken_as_it_is() {
+fn unquoted_text_is_literal() {
     check(&[
         ("a = hello", r#"{"a":"hello"}"#),
         ("a = hello world", r#"{"a":"hello world"}"#),
@@ -26,10 +26,7 @@ fn text_without_quotes_is_taken_as_it_is() {
         ("a = größe", r#"{"a":"größe"}"#),
         ("a = include", r#"{"a":"include"}"#),
         ("a = [include]", r#"{"a":["include"]}"#),
-        (
-            "a = C:/x",
-            "error: expected a comma or a new line after the value, found ':'",
-        ),
+        ("a = C:/x", "error: expected a comma or a new line after the value, found ':'"),
         ("a = http://x", "error: found ':'"),
         ("a = $HOME", "error: expected a value or ${path}, found '$'"),
         ("a = x$y", "error: expected a value or ${path}, found '$'"),
@@ -46,7 +43,7 @@ fn text_without_quotes_is_taken_as_it_is() {
 }
 
 #[test]
-fn numbers_keep_the_text_that_they_were_written_with() {
+fn numbers_keep_their_text() {
     check(&[
         ("a = 1", r#"{"a":1}"#),
         ("a = -1", r#"{"a":-1}"#),
@@ -58,10 +55,7 @@ fn numbers_keep_the_text_that_they_were_written_with() {
         ("a = .5", r#"{"a":".5"}"#),
         ("a = 1.", r#"{"a":"1."}"#),
         ("a = 1e", r#"{"a":"1e"}"#),
-        (
-            "a = 123456789012345678901234567890",
-            r#"{"a":123456789012345678901234567890}"#,
-        ),
+        ("a = 123456789012345678901234567890", r#"{"a":123456789012345678901234567890}"#),
         ("a = 1e5 x", r#"{"a":"1e5 x"}"#),
         ("a = 1 2 3", r#"{"a":"1 2 3"}"#),
         ("a = [1 2 3]", r#"{"a":["1 2 3"]}"#),
@@ -69,7 +63,7 @@ fn numbers_keep_the_text_that_they_were_written_with() {
 }
 
 #[test]
-fn quoted_strings_are_those_of_json() {
+fn quoted_strings_use_the_escapes_of_json() {
     check(&[
         (r#"a = "x""#, r#"{"a":"x"}"#),
         (r#"a = """#, r#"{"a":""}"#),
@@ -79,72 +73,42 @@ fn quoted_strings_are_those_of_json() {
         (r#"a = "A\u00e9""#, r#"{"a":"Aé"}"#),
         (r#"a = "\ud83d\ude00""#, r#"{"a":"😀"}"#),
         (r#"a = "\uD83D\uDE00!""#, r#"{"a":"😀!"}"#),
-        (
-            r#"a = "\ud83d""#,
-            "error: expected both halves of a surrogate pair",
-        ),
-        (
-            r#"a = "\ude00""#,
-            "error: expected both halves of a surrogate pair",
-        ),
-        (
-            r#"a = "\ud83dA""#,
-            "error: expected both halves of a surrogate pair",
-        ),
-        (
-            r#"a = "\u12""#,
-            "error: expected four hexadecimal digits after \\u",
-        ),
-        (
-            r#"a = "\u12g4""#,
-            "error: expected four hexadecimal digits after \\u",
-        ),
+        (r#"a = "\ud83d""#, "error: expected both halves of a surrogate pair"),
+        (r#"a = "\ude00""#, "error: expected both halves of a surrogate pair"),
+        (r#"a = "\ud83dA""#, "error: expected both halves of a surrogate pair"),
+        (r#"a = "\u12""#, "error: expected four hexadecimal digits after \\u"),
+        (r#"a = "\u12g4""#, "error: expected four hexadecimal digits after \\u"),
         (r#"a = "\x""#, "error: after a backslash, found \"x\""),
         (
             "a = \"x\ny\"",
             "error: expected a closing quote on the same line, found the end of the line",
         ),
-        (
-            "a = \"x",
-            "error: expected a closing quote on the same line, found the end of the text",
-        ),
-        (
-            "a = \"x\\",
-            "error: after a backslash, found the end of the text",
-        ),
-        (
-            "a = \"x\ty\"",
-            "error: expected the escape \\u0009, found the control character U+0009",
-        ),
+        ("a = \"x", "error: expected a closing quote on the same line, found the end of the text"),
+        ("a = \"x\\", "error: after a backslash, found the end of the text"),
+        ("a = \"x\ty\"", "error: expected the escape \\u0009, found the control character U+0009"),
     ]);
 }
 
 #[test]
-fn three_quotes_hold_anything() {
+fn three_quotes_can_contain_any_text() {
     check(&[
         (r#"a = """x""""#, r#"{"a":"x"}"#),
         ("a = \"\"\"x\ny\"\"\"", r#"{"a":"x\ny"}"#),
         ("a = \"\"\"\n  x\n\"\"\"", r#"{"a":"\n  x\n"}"#),
-        (
-            r#"a = """a "b" c \u0041""""#,
-            r#"{"a":"a \"b\" c \\u0041"}"#,
-        ),
+        (r#"a = """a "b" c \u0041""""#, r#"{"a":"a \"b\" c \\u0041"}"#),
         (r#"a = """""""#, r#"{"a":""}"#),
         (r#"a = """x"""""#, r#"{"a":"x\""}"#),
         (r#"a = """x""""""#, r#"{"a":"x\"\""}"#),
         (r#"a = """${b}""""#, r#"{"a":"${b}"}"#),
         (r#"a = """x""" y"#, r#"{"a":"x y"}"#),
-        (
-            r#"a = """x"#,
-            r#"error: expected a closing """, found the end of the text"#,
-        ),
+        (r#"a = """x"#, r#"error: expected a closing """, found the end of the text"#),
         (r#"a = """x"""#, r#"error: expected a closing """"#),
         (r#""""a b""" = 1"#, r#"{"a b":1}"#),
     ]);
 }
 
 #[test]
-fn values_side_by_side_become_one_text() {
+fn values_on_a_line_are_concatenated_to_text() {
     check(&[
         (r#"a = "x" "y""#, r#"{"a":"x y"}"#),
         (r#"a = "x""y""#, r#"{"a":"xy"}"#),
@@ -159,7 +123,7 @@ fn values_side_by_side_become_one_text() {
 }
 
 #[test]
-fn lists_join_lists_and_objects_join_objects_on_a_line() {
+fn lists_and_objects_on_a_line_are_concatenated() {
     check(&[
         ("a = [1, 2] [3, 4]", r#"{"a":[1,2,3,4]}"#),
         ("a = [1][2] [3]", r#"{"a":[1,2,3]}"#),
@@ -179,21 +143,9 @@ fn lists_join_lists_and_objects_join_objects_on_a_line() {
             "a = { b = 1 } [1]",
             "error: expected a comma or a new line after an object, found a list",
         ),
-        (
-            "a = [1] x",
-            "error: expected a comma or a new line after a list, found \"x\"",
-        ),
-        (
-            "a = x [1]",
-            "error: expected a comma or a new line after text, found a list",
-        ),
-        (
-            "a = x { b = 1 }",
-            "error: expected a comma or a new line after text, found an object",
-        ),
-        (
-            "a = \"\" [1]",
-            "error: expected a comma or a new line after text, found a list",
-        ),
+        ("a = [1] x", "error: expected a comma or a new line after a list, found \"x\""),
+        ("a = x [1]", "error: expected a comma or a new line after text, found a list"),
+        ("a = x { b = 1 }", "error: expected a comma or a new line after text, found an object"),
+        ("a = \"\" [1]", "error: expected a comma or a new line after text, found a list"),
     ]);
 }

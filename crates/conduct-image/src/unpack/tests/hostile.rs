@@ -1,12 +1,13 @@
-//! Layers that want out.
+//! Layers that try to change files outside of their root.
 
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::super::{Devices, Options, open_in_root, unpack_layers};
-use super::{World, listing};
+use super::super::root::open_in_root;
+use super::super::{Limits, unpack_layers};
+use super::{OWN_IDS, World, listing};
 use crate::ImageError;
 
 fn refusal(error: &ImageError) -> (&str, &str) {
@@ -17,48 +18,35 @@ fn refusal(error: &ImageError) -> (&str, &str) {
 }
 
 #[test]
-fn a_name_that_leads_upwards_is_refused_and_told() {
-    for name in [
-        "../outside/x",
-        "a/../../outside/x",
-        "..",
-        "a/..",
-        "/../outside/x",
-    ] {
+fn a_path_that_contains_dot_dot_is_refused() {
+    for name in ["../outside/x", "a/../../outside/x", "..", "a/..", "/../outside/x"] {
         let world = World::new();
         let layer = world.layer(|tar| {
             tar.file(name, "x");
         });
         let error = world.unpack(&[layer]).expect_err(name);
-        assert_eq!(refusal(&error), (name, "its name leads upwards"));
+        assert_eq!(refusal(&error), (name, "its path contains .."));
         assert!(world.rootfs().is_empty());
     }
 }
 
 #[test]
-fn writing_through_a_link_stays_inside() {
+fn writing_through_a_link_stays_below_the_root() {
     let world = World::new();
     let outside = world.outside();
     let layer = world.layer(|tar| {
-        tar.link("absolute", &outside)
-            .file("absolute/victim", "dead")
-            .file("absolute/new", "x");
-        tar.link("upwards", "../../../outside")
-            .file("upwards/victim", "dead");
+        tar.link("absolute", &outside).file("absolute/victim", "dead").file("absolute/new", "x");
+        tar.link("upwards", "../../../outside").file("upwards/victim", "dead");
         tar.link("self", "/proc/self/root").file("self/tmp/x", "x");
     });
     world.unpack(&[layer]).expect("harmless inside of its root");
     assert_eq!(world.read("outside/victim"), "dead");
     assert_eq!(world.read(&format!("{}/new", &outside[1..])), "x");
-    assert_eq!(
-        world.read("proc/self/root/tmp/x"),
-        "x",
-        "inside, proc is a folder like any other"
-    );
+    assert_eq!(world.read("proc/self/root/tmp/x"), "x", "inside, proc is a folder like any other");
 }
 
 #[test]
-fn a_file_over_a_link_takes_its_place_and_does_not_go_through() {
+fn a_file_replaces_a_link_of_its_name_instead_of_following_it() {
     let world = World::new();
     let victim = world.path("outside/victim").display().to_string();
     let layer = world.layer(|tar| {
@@ -69,7 +57,7 @@ fn a_file_over_a_link_takes_its_place_and_does_not_go_through() {
 }
 
 #[test]
-fn a_hard_link_reaches_nothing_outside() {
+fn a_hard_link_cannot_point_to_a_file_outside() {
     let victim = |world: &World| world.path("outside/victim").display().to_string();
     for upwards in ["../outside/victim", "/../outside/victim"] {
         let world = World::new();
@@ -83,33 +71,23 @@ fn a_hard_link_reaches_nothing_outside() {
     let direct = world.layer(|tar| {
         tar.hard_link("h", &target);
     });
-    let error = world
-        .unpack(&[direct])
-        .expect_err("there is no such file inside");
+    let error = world.unpack(&[direct]).expect_err("there is no such file inside");
     assert_eq!(refusal(&error).0, "h");
     let through = world.layer(|tar| {
-        tar.link("l", &outside)
-            .hard_link("h", "l/victim")
-            .file("h", "dead");
+        tar.link("l", &outside).hard_link("h", "l/victim").file("h", "dead");
     });
-    world
-        .unpack(&[through])
-        .expect_err("there is no such file inside");
+    world.unpack(&[through]).expect_err("there is no such file inside");
 }
 
 #[test]
-fn a_whiteout_removes_nothing_outside() {
+fn a_whiteout_cannot_remove_a_file_outside() {
     let world = World::new();
     let outside = world.outside();
     let layer = world.layer(|tar| {
-        tar.link("l", &outside)
-            .file("l/.wh.victim", "")
-            .file("l/.wh..wh..opq", "");
+        tar.link("l", &outside).file("l/.wh.victim", "").file("l/.wh..wh..opq", "");
         tar.link("gone", &outside).file(".wh.gone", "");
     });
-    world
-        .unpack(&[layer])
-        .expect("there is nothing to hide inside");
+    world.unpack(&[layer]).expect("there is nothing to hide inside");
     for name in [".wh..", ".wh...", "a/.wh...", ".wh."] {
         let world = World::new();
         let lower = world.layer(|tar| {
@@ -125,7 +103,7 @@ fn a_whiteout_removes_nothing_outside() {
 }
 
 #[test]
-fn links_that_change_while_a_layer_is_unpacked_lead_nowhere_else() {
+fn links_that_change_during_unpacking_do_not_lead_outside() {
     let world = World::new();
     let layer = world.layer(|tar| {
         for number in 0..3000 {
@@ -139,7 +117,7 @@ fn links_that_change_while_a_layer_is_unpacked_lead_nowhere_else() {
             let (folder, aside) = (root.join("d"), root.join("aside"));
             let up = Path::new("../../outside");
             while !done.load(Ordering::Relaxed) {
-                // Any of these may find that the other side was faster; that is the point.
+                // Each of these can fail when the other thread is faster.
                 let _ = fs::rename(&folder, &aside);
                 let _ = symlink(world.path("outside"), &folder);
                 let _ = fs::remove_file(&folder);
@@ -149,8 +127,9 @@ fn links_that_change_while_a_layer_is_unpacked_lead_nowhere_else() {
             }
         });
         for _ in 0..3 {
-            // Whether it succeeds depends on who was where; where it wrote does not.
-            let _ = unpack_layers(std::slice::from_ref(&layer), &root, &Options::default());
+            // The result depends on timing. The files outside must not.
+            let layers = std::slice::from_ref(&layer);
+            let _ = unpack_layers(layers, &root, OWN_IDS, Limits::default());
         }
         done.store(true, Ordering::Relaxed);
     });
@@ -158,29 +137,19 @@ fn links_that_change_while_a_layer_is_unpacked_lead_nowhere_else() {
 }
 
 #[test]
-fn devices_and_pipes_are_left_out_or_refused() {
+fn devices_and_pipes_are_left_out() {
     let world = World::new();
     let layer = world.layer(|tar| {
         tar.entry("dev/sda", tar::EntryType::Block, 0o666, "", b"");
         tar.entry("dev/null", tar::EntryType::Char, 0o666, "", b"");
-        tar.entry("pipe", tar::EntryType::Fifo, 0o666, "", b"")
-            .file("file", "x");
+        tar.entry("pipe", tar::EntryType::Fifo, 0o666, "", b"").file("file", "x");
     });
-    let unpacked = world
-        .unpack(std::slice::from_ref(&layer))
-        .expect("without them it is sound");
+    world.unpack(&[layer]).expect("the rest is sound");
     assert_eq!(world.rootfs(), ["file"]);
-    assert_eq!(unpacked.skipped, 3);
-    let strict = Options {
-        devices: Devices::Refuse,
-        ..Options::default()
-    };
-    let error = world.unpack_as(&[layer], &strict).expect_err("asked for");
-    assert_eq!(refusal(&error).0, "dev/sda");
 }
 
 #[test]
-fn a_file_is_opened_as_the_container_would_see_it() {
+fn links_to_a_file_of_the_image_are_followed_as_in_the_container() {
     let world = World::new();
     let layer = world.layer(|tar| {
         tar.file("real/passwd", "root:x:0:0")

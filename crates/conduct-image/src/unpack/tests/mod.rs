@@ -1,10 +1,9 @@
-//! A little workshop for layers, honest and hostile ones.
+//! Builds layers, sound and hostile ones, and unpacks them.
 
-mod cache;
 mod hostile;
+mod image;
+mod layers;
 mod limits;
-mod order;
-mod rooted;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,15 +13,17 @@ use std::path::{Path, PathBuf};
 use conduct_model::Digest;
 use tempfile::TempDir;
 
-use super::{Options, Unpacked, unpack_layers};
+use super::{IdRange, Limits, unpack_layers};
 use crate::{Descriptor, Files, ImageError, Layer};
 
-/// A folder with blobs, a place to unpack to, and a place that must stay as it is.
+/// The files belong to the user who runs the test.
+pub(super) const OWN_IDS: IdRange = IdRange { first: 0, count: 1 };
+
+/// Folders for blobs, for unpacked files, and for files that unpacking must not change.
 pub(super) struct World {
     home: TempDir,
 }
 
-/// Writes one layer.
 pub(super) struct Tar(tar::Builder<Vec<u8>>);
 
 impl World {
@@ -61,22 +62,23 @@ impl World {
         Layer::new(&Files::folder(self.home.path()), &descriptor).expect("a digest")
     }
 
-    pub(super) fn unpack(&self, layers: &[Layer]) -> Result<Unpacked, ImageError> {
-        self.unpack_as(layers, &Options::default())
+    pub(super) fn unpack(&self, layers: &[Layer]) -> Result<(), ImageError> {
+        self.unpack_within(layers, Limits::default())
+    }
+
+    pub(super) fn unpack_within(&self, layers: &[Layer], limits: Limits) -> Result<(), ImageError> {
+        self.unpack_as(layers, OWN_IDS, limits)
     }
 
     pub(super) fn unpack_as(
         &self,
         layers: &[Layer],
-        options: &Options,
-    ) -> Result<Unpacked, ImageError> {
-        let result = unpack_layers(layers, &self.path("rootfs"), options);
-        assert_eq!(
-            listing(&self.path("outside")),
-            ["victim"],
-            "nothing outside may change"
-        );
-        let victim = fs::read_to_string(self.path("outside/victim")).expect("still there");
+        ids: IdRange,
+        limits: Limits,
+    ) -> Result<(), ImageError> {
+        let result = unpack_layers(layers, &self.path("rootfs"), ids, limits);
+        assert_eq!(listing(&self.path("outside")), ["victim"], "files outside of the root changed");
+        let victim = fs::read_to_string(self.path("outside/victim")).expect("the file exists");
         assert_eq!(victim, "alive");
         result
     }
@@ -115,7 +117,7 @@ impl Tar {
         self.entry(name, tar::EntryType::Link, 0o644, target, b"")
     }
 
-    /// Any entry: names go in as they are, also those that no sound tool would write.
+    /// Any entry. Names are not checked.
     pub(super) fn entry(
         &mut self,
         name: &str,
@@ -146,7 +148,7 @@ pub(super) fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().expect("in memory")
 }
 
-/// All names below a folder, sorted; folders with a slash, links with their target.
+/// All names below a folder, sorted. Folders end with a slash, links show their target.
 pub(super) fn listing(folder: &Path) -> Vec<String> {
     let mut names = Vec::new();
     let mut open = vec![(folder.to_owned(), String::new())];

@@ -1,0 +1,338 @@
+//! A configuration that the operator writes, with places for what the cluster knows.
+//!
+//! The language is the part of Handlebars that such templates use: `{{name}}` and `{{{name}}}`, blocks
+//! with `{{else}}`, comments, `~` beside the braces to remove the white space there, and `\{{` for the
+//! braces themselves.
+//!
+//! | in a template | becomes |
+//! |---|---|
+//! | `{{haproxyHost}}` | the address that the proxy listens on |
+//! | `{{overrideConfigDir}}` | the folder of the unpacked configuration |
+//! | `{{adminSocket}}` | the socket for commands, as `stats socket` wants it |
+//! | `{{#eachAcls bundles defaultHttpPort=N}} … {{/eachAcls}}` | its body, then the usual rules of all endpoints that are not handled inside |
+//! | `{{#ifAcl 'system' 'version' 'endpoint'}} … {{/ifAcl}}` | its body, if the endpoint has instances. Inside `eachAcls` the endpoint is then handled |
+//! | `{{#eachBackendServer}} … {{/eachBackendServer}}` | inside `ifAcl`: its body for each instance, with `{{serverName}}`, `{{host}}` and `{{port}}` |
+//! | `{{#haproxyConf bundles}} … {{/haproxyConf}}` | its body. `{{serviceFrontends}}` and `{{serviceBackends}}` are empty: no endpoint has `services` any more |
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::str::FromStr;
+
+use conduct_routing::{ExposedEndpoint, RoutingTable};
+
+use crate::config::{Settings, render_routes, server_name};
+
+const BLOCK_DEPTH_MAX: usize = 16;
+/// HAProxy does not start without anything to listen on.
+const UNUSED_FRONTEND: &str = "\nfrontend nothing-to-expose-yet\n    bind 127.0.0.1:65535\n";
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Template(Vec<Part>);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {problem}")]
+pub struct TemplateError {
+    line: usize,
+    problem: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Part {
+    Text(String),
+    Value { line: usize, name: String },
+    Block(Block),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Block {
+    line: usize,
+    helper: String,
+    arguments: Vec<String>,
+    /// `name=value`
+    options: Vec<(String, String)>,
+    body: Vec<Part>,
+    /// Behind `{{else}}`.
+    otherwise: Vec<Part>,
+}
+
+/// What a template is filled with.
+#[derive(Clone, Copy, Debug)]
+pub struct Context<'a> {
+    pub endpoints: &'a [ExposedEndpoint],
+    pub settings: &'a Settings,
+    /// The folder of the unpacked configuration.
+    pub override_config_dir: &'a str,
+}
+
+fn error<T>(line: usize, problem: impl Into<String>) -> Result<T, TemplateError> {
+    Err(TemplateError { line, problem: problem.into() })
+}
+
+impl FromStr for Template {
+    type Err = TemplateError;
+
+    fn from_str(text: &str) -> Result<Template, TemplateError> {
+        let mut parser = Parser { text, rest: text, trims_next: false };
+        match parser.parts(0)? {
+            (parts, None) => Ok(Template(parts)),
+            (_, Some(tag)) => {
+                error(tag.line, format!("{{{{{}}}}} closes no open block", tag.content))
+            }
+        }
+    }
+}
+
+struct Parser<'a> {
+    text: &'a str,
+    rest: &'a str,
+    /// The last tag ended with `~`.
+    trims_next: bool,
+}
+
+/// What stands between braces.
+struct Tag<'a> {
+    line: usize,
+    content: &'a str,
+}
+
+impl<'a> Parser<'a> {
+    /// Parts up to the end of the text, or to a tag that closes the block around them.
+    fn parts(&mut self, depth: usize) -> Result<(Vec<Part>, Option<Tag<'a>>), TemplateError> {
+        let mut parts = Vec::new();
+        loop {
+            let (text, tag) = self.next()?;
+            parts.push(Part::Text(text));
+            let Some(Tag { line, content }) = tag else {
+                return Ok((parts, None));
+            };
+            if let Some(opening) = content.strip_prefix('#') {
+                parts.push(Part::Block(self.block(line, opening, depth + 1)?));
+            } else if content.starts_with('/') || content == "else" || content == "^" {
+                return Ok((parts, tag));
+            } else if !content.starts_with('!') {
+                parts.push(Part::Value { line, name: content.to_owned() });
+            }
+        }
+    }
+
+    fn block(&mut self, line: usize, opening: &str, depth: usize) -> Result<Block, TemplateError> {
+        if depth > BLOCK_DEPTH_MAX {
+            return error(line, format!("blocks are nested more than {BLOCK_DEPTH_MAX} deep"));
+        }
+        let mut block = Block {
+            line,
+            helper: String::new(),
+            arguments: Vec::new(),
+            options: Vec::new(),
+            body: Vec::new(),
+            otherwise: Vec::new(),
+        };
+        for word in words(line, opening)? {
+            match word {
+                (Some(option), value) => block.options.push((option, value)),
+                (None, helper) if block.helper.is_empty() => block.helper = helper,
+                (None, argument) => block.arguments.push(argument),
+            }
+        }
+        let (body, mut end) = self.parts(depth)?;
+        block.body = body;
+        if end.as_ref().is_some_and(|tag| !tag.content.starts_with('/')) {
+            (block.otherwise, end) = self.parts(depth)?;
+        }
+        let helper = &block.helper;
+        match end {
+            Some(Tag { content, .. }) if content[1..].trim() == helper => Ok(block),
+            Some(Tag { line, content }) => {
+                error(line, format!("{{{{{content}}}}} does not close {{{{#{helper}}}}}"))
+            }
+            None => error(line, format!("{{{{#{helper}}}}} has no {{{{/{helper}}}}}")),
+        }
+    }
+
+    /// The text up to the next tag, and the tag.
+    fn next(&mut self) -> Result<(String, Option<Tag<'a>>), TemplateError> {
+        let mut text = String::new();
+        let before_tag = loop {
+            let (before, tag) = self.rest.split_at(self.rest.find("{{").unwrap_or(self.rest.len()));
+            self.rest = tag;
+            match before.strip_suffix('\\').filter(|_| !tag.is_empty()) {
+                Some(before) => {
+                    text += before;
+                    text += "{{";
+                    self.rest = &tag[2..];
+                }
+                None => break before,
+            }
+        };
+        text += before_tag;
+        if std::mem::take(&mut self.trims_next) {
+            text = text.trim_start().to_owned();
+        }
+        if self.rest.is_empty() {
+            return Ok((text, None));
+        }
+
+        let line = self.text[..self.text.len() - self.rest.len()].matches('\n').count() + 1;
+        let is_comment = ["{{!--", "{{~!--"].iter().any(|open| self.rest.starts_with(open));
+        let (open, close) = match self.rest {
+            _ if is_comment => ("{{", "--}}"),
+            rest if rest.starts_with("{{{") => ("{{{", "}}}"),
+            _ => ("{{", "}}"),
+        };
+        let Some((content, rest)) = self.rest[open.len()..].split_once(close) else {
+            return error(line, format!("{open} without {close}"));
+        };
+        self.rest = rest;
+        if content.starts_with('~') {
+            text.truncate(text.trim_end().len());
+        }
+        self.trims_next = content.ends_with('~');
+        let content = content.trim_start_matches('~').trim_end_matches('~').trim();
+        Ok((text, Some(Tag { line, content })))
+    }
+}
+
+/// Words, texts in quotes, and both behind `name=`.
+fn words(line: usize, text: &str) -> Result<Vec<(Option<String>, String)>, TemplateError> {
+    let mut words = Vec::new();
+    let mut rest = text.trim_start();
+    while !rest.is_empty() {
+        let mut option = None;
+        let name_end = rest.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(rest.len());
+        if let Some(value) = rest[name_end..].strip_prefix('=') {
+            option = Some(rest[..name_end].to_owned());
+            rest = value;
+        }
+        let quote = rest.chars().next().filter(|c| "'\"".contains(*c));
+        let (word, behind) = match quote {
+            Some(quote) => match rest[1..].split_once(quote) {
+                Some(split) => split,
+                None => return error(line, format!("{quote} is not closed")),
+            },
+            None => rest.split_at(rest.find(char::is_whitespace).unwrap_or(rest.len())),
+        };
+        words.push((option, word.to_owned()));
+        rest = behind.trim_start();
+    }
+    Ok(words)
+}
+
+impl Template {
+    pub fn fill(&self, context: Context<'_>) -> Result<String, TemplateError> {
+        let mut filler = Filler { context, text: String::new(), handled: None };
+        filler.parts(&self.0, Scope::default())?;
+        let mut first_words = filler.text.lines().map(|line| line.split_whitespace().next());
+        if !first_words.any(|word| matches!(word, Some("frontend" | "listen"))) {
+            filler.text += UNUSED_FRONTEND;
+        }
+        Ok(filler.text)
+    }
+}
+
+struct Filler<'a> {
+    context: Context<'a>,
+    text: String,
+    /// System, version and name of the endpoints that were handled inside the current `eachAcls`.
+    handled: Option<BTreeSet<[String; 3]>>,
+}
+
+/// What the blocks around a part provide.
+#[derive(Clone, Copy, Default)]
+struct Scope<'a> {
+    /// Of `ifAcl`.
+    instances: Option<&'a BTreeSet<SocketAddr>>,
+    /// Of `eachBackendServer`.
+    instance: Option<SocketAddr>,
+    /// In `haproxyConf`.
+    has_services: bool,
+}
+
+impl Filler<'_> {
+    fn parts(&mut self, parts: &[Part], scope: Scope<'_>) -> Result<(), TemplateError> {
+        for part in parts {
+            match part {
+                Part::Text(text) => self.text += text,
+                Part::Value { line, name } => self.text += &self.value(*line, name, scope)?,
+                Part::Block(block) => self.block(block, scope)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn value(&self, line: usize, name: &str, scope: Scope<'_>) -> Result<String, TemplateError> {
+        let Context { settings, override_config_dir, .. } = self.context;
+        Ok(match (name, scope.instance) {
+            ("haproxyHost", _) => settings.bind_host.to_string(),
+            ("overrideConfigDir", _) => override_config_dir.to_owned(),
+            ("adminSocket", _) => settings.admin_socket.as_str().to_owned(),
+            ("serverName", Some(instance)) => server_name(instance),
+            ("host", Some(instance)) => instance.ip().to_canonical().to_string(),
+            ("port", Some(instance)) => instance.port().to_string(),
+            ("serviceFrontends" | "serviceBackends", _) if scope.has_services => String::new(),
+            _ => return error(line, format!("there is no value {name} here")),
+        })
+    }
+
+    fn block(&mut self, block: &Block, scope: Scope<'_>) -> Result<(), TemplateError> {
+        match block.helper.as_str() {
+            "eachAcls" => self.each_acls(block, scope),
+            "ifAcl" => self.if_acl(block, scope),
+            "eachBackendServer" => {
+                let Some(instances) = scope.instances else {
+                    return error(block.line, "eachBackendServer stands outside of ifAcl");
+                };
+                instances.iter().try_for_each(|instance| {
+                    self.parts(&block.body, Scope { instance: Some(*instance), ..scope })
+                })
+            }
+            "haproxyConf" => self.parts(&block.body, Scope { has_services: true, ..scope }),
+            other => error(block.line, format!("there is no block {other}")),
+        }
+    }
+
+    fn each_acls(&mut self, block: &Block, scope: Scope<'_>) -> Result<(), TemplateError> {
+        let mut settings = self.context.settings.clone();
+        for (option, value) in &block.options {
+            match (option.as_str(), value.parse()) {
+                ("defaultHttpPort", Ok(port)) => settings.http_port = port,
+                _ => return error(block.line, "eachAcls has one option, defaultHttpPort=PORT"),
+            }
+        }
+        if self.handled.replace(BTreeSet::new()).is_some() {
+            return error(block.line, "eachAcls stands inside another eachAcls");
+        }
+        self.parts(&block.body, scope)?;
+        let handled = self.handled.take().unwrap_or_default();
+        let others =
+            self.context.endpoints.iter().filter(|exposed| !handled.contains(&key(exposed)));
+        let table = RoutingTable::new(others, &settings.reserved_ports());
+        self.text.push('\n');
+        self.text += &render_routes(&table, &settings);
+        Ok(())
+    }
+
+    fn if_acl(&mut self, block: &Block, scope: Scope<'_>) -> Result<(), TemplateError> {
+        // The first of four arguments is always `bundles`.
+        let ([system, version, endpoint] | [_, system, version, endpoint]) =
+            block.arguments.as_slice()
+        else {
+            return error(block.line, "ifAcl needs 'system' 'system version' 'endpoint'");
+        };
+        let wanted = [system, version, endpoint].map(String::clone);
+        let matching = self.context.endpoints.iter().filter(|exposed| key(exposed) == wanted);
+        let instances: BTreeSet<SocketAddr> =
+            matching.flat_map(|exposed| &exposed.instances).copied().collect();
+        if instances.is_empty() {
+            return self.parts(&block.otherwise, scope);
+        }
+        if let Some(handled) = &mut self.handled {
+            handled.insert(wanted);
+        }
+        self.parts(&block.body, Scope { instances: Some(&instances), ..scope })
+    }
+}
+
+fn key(exposed: &ExposedEndpoint) -> [String; 3] {
+    let system = &exposed.system;
+    [system.name.to_string(), system.version.to_string(), exposed.id.endpoint.to_string()]
+}

@@ -1,0 +1,49 @@
+//! `conduct node`
+
+use serde_json::json;
+
+use crate::errors::Error;
+use crate::session::Session;
+use crate::{Exit, plain};
+
+/// Remove nodes from the cluster
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: conduct node remove 10.0.0.3")]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    /// Remove a node for good: all nodes refuse its key from now on
+    Remove {
+        /// Address or key of the node
+        node: String,
+        /// Remove it although it is not down. Its instances are replaced like those of a lost node
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let Action::Remove { node, yes } = &args.action;
+    let (client, name) = (session.client()?, plain(node));
+    let done = session.answer(client.remove_node(node, *yes)).await.map_err(|error| {
+        let is_running = matches!(&error, Error::Client(error) if error.code() == Some("not-down"));
+        let failure = session.explain(error);
+        let drain = session.command(&format!("drain {name}"));
+        let remove = session.command(&format!("node remove {name} --yes"));
+        match is_running {
+            true => failure
+                .hint(format_args!("Move its instances first: {drain}"))
+                .hint(format_args!("Remove it anyway: {remove}")),
+            false => failure,
+        }
+    })?;
+    let text = format!("Removed {name}. All nodes refuse its key from now on.\n");
+    let document = json!({"id": node, "requestId": done.request_id});
+    session.show(if session.output.quiet { "" } else { &text }, &document)?;
+    session.hint("If it has the file keys/authority.key, erase its disk: that key can add nodes.");
+    Ok(Exit::Done)
+}

@@ -1,0 +1,264 @@
+//! `conduct run`: start a bundle, or change its number of instances.
+
+use std::collections::BTreeSet;
+
+use conduct_api::{Accepted, Bundle, EventLine, LogQuery, LogStream, Why};
+use conduct_client::ApiVersion;
+use serde_json::json;
+
+use crate::bundles::{by_address, instances};
+use crate::errors::Error;
+use crate::session::{Session, WaitOptions};
+use crate::wait::{End, Goal, Outcome, wait};
+use crate::{Exit, Failure, plain, seconds};
+
+/// Of the output of an instance that failed.
+const SHOWN_LINES: usize = 5;
+const EVENTS_MAX: u32 = 100;
+
+/// Start a bundle or change its number of instances, and wait until they are ready
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: conduct run shop --scale 3")]
+pub(crate) struct Args {
+    /// Bundle to run
+    bundle: String,
+    /// Number of instances
+    #[arg(long, value_name = "NUMBER", default_value_t = 1)]
+    scale: u32,
+    /// Use only nodes where this bundle runs
+    #[arg(long, value_name = "BUNDLE")]
+    affinity: Option<String>,
+    /// Take its service names, paths and ports from other systems; needs the role admin
+    #[arg(long)]
+    take_over: bool,
+    #[command(flatten)]
+    wait: WaitOptions,
+    /// Scripts for ConductR pass it; without effect.
+    #[arg(long, hide = true)]
+    utc: bool,
+}
+
+pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let affinity = match &args.affinity {
+        Some(_) if session.cluster()?.api == ApiVersion::One => {
+            return Err(
+                Failure::new(Exit::Usage, "--affinity needs version 2 of the control API").into()
+            );
+        }
+        Some(reference) => Some(session.bundle(reference).await?.bundle_id),
+        None => None,
+    };
+    let bundle = session.bundle(&args.bundle).await?;
+    scale(session, &bundle, args.scale, affinity.as_deref(), args.take_over, &args.wait).await
+}
+
+/// Changes the number of instances; 0 stops the bundle.
+pub(crate) async fn scale(
+    session: &mut Session<'_>,
+    before: &Bundle,
+    scale: u32,
+    affinity: Option<&str>,
+    take_over: bool,
+    options: &WaitOptions,
+) -> Result<Exit, Error> {
+    let client = session.client()?;
+    let accepted =
+        session.answer(client.scale(&before.bundle_id, scale, affinity, take_over)).await?;
+    let (name, id) = (plain(before.name()), session.id(&before.bundle_id));
+    let previous = before.bundle_scale.as_ref().map_or(0, |it| it.scale);
+    let headline = format!("{name} {id}  {previous} → {scale} instances");
+    if options.no_wait {
+        let text =
+            if session.output.quiet { String::new() } else { format!("{headline} requested\n") };
+        session.show(&text, &document(&accepted, before.name(), scale, None))?;
+        return Ok(Exit::Done);
+    }
+    if session.is_for_people() {
+        session.output.note(headline);
+    }
+    let outcome =
+        wait(session, &before.bundle_id, Some(before), Goal::Ready(scale), options.limit()).await?;
+    let ready = outcome.bundle.as_ref().map_or(0, Bundle::started);
+    let url = outcome.bundle.as_ref().and_then(|it| url(session, it));
+    let text = match outcome.end {
+        End::Reached if session.output.quiet => String::new(),
+        End::Reached if scale == 0 => format!("Stopped {name}.\n"),
+        End::Reached => match url {
+            Some(url) => format!("{ready} of {scale} ready at {url}\n"),
+            None => format!("{ready} of {scale} ready\n"),
+        },
+        _ => String::new(),
+    };
+    session.show(&text, &document(&accepted, before.name(), scale, Some(&outcome)))?;
+    let details = session.command(&format!("why {name}"));
+    // Who wants errors only has not seen the name.
+    let subject = match session.output.quiet {
+        true => format!("{name}: "),
+        false => String::new(),
+    };
+    let missed = |what: String| Failure::unfinished(format!("{subject}{what}"));
+    let failure = match outcome.end {
+        End::Reached => return Ok(Exit::Done),
+        End::Failed => failed_start(session, before, &accepted).await?,
+        End::NoRoom(why) => {
+            let text =
+                format!("{ready} of {scale} ready. No node has room for {} more:", why.unplaceable);
+            let hint = format!("They start when a node has room. Details: {details}");
+            obstacles(&why).into_iter().fold(missed(text), Failure::detail).hint(hint)
+        }
+        End::Timeout => {
+            let took = seconds(outcome.took);
+            let left = outcome.bundle.as_ref().map_or(0, |it| it.bundle_executions.len());
+            let text = match scale {
+                0 => format!("{left} of {previous} still running after {took}"),
+                _ => format!("{ready} of {scale} ready after {took}"),
+            };
+            missed(text).hint(format!("The request stays in force. Details: {details}"))
+        }
+    };
+    Err(failure.into())
+}
+
+/// Why each node takes no more instances.
+fn obstacles(why: &Why) -> Vec<String> {
+    let mut nodes: Vec<&_> = why.nodes.iter().collect();
+    nodes.sort_by_key(|it| by_address(&it.host));
+    let width = nodes.iter().map(|it| it.host.chars().count()).max().unwrap_or(0);
+    let line = |host: &str, reason: &str| format!("{:width$}  {}", plain(host), plain(reason));
+    nodes.iter().map(|it| line(&it.host, &it.reason)).collect()
+}
+
+/// Where requests from outside reach the bundle, if that is known.
+fn url(session: &mut Session<'_>, bundle: &Bundle) -> Option<String> {
+    let ingress = session.cluster().ok()?.ingress?;
+    let acls = bundle.bundle_config.endpoints.values().flat_map(|it| it.acls.iter().flatten());
+    let mut requests = acls.flat_map(|acl| &acl.http).flat_map(|http| &http.requests);
+    let path = requests.find_map(|it| it.path_beg.as_ref().or(it.path.as_ref()))?;
+    Some(plain(&format!("{ingress}{path}")))
+}
+
+/// How the last instance failed, how many nodes tried, and the end of its output.
+async fn failed_start(
+    session: &mut Session<'_>,
+    bundle: &Bundle,
+    accepted: &Accepted,
+) -> Result<Failure, Error> {
+    let (client, id) = (session.client()?, &accepted.bundle_id);
+    let name = plain(bundle.name());
+    let events = client.bundle_events(id, EVENTS_MAX).await.unwrap_or_default();
+    let failure = Failure::new(Exit::Failed, start_failure(&name, &events, &accepted.request_id));
+    let query = LogQuery { count: Some(SHOWN_LINES as u32), previous: true, ..LogQuery::default() };
+    let mut lines = client.logs(id, &query).await.unwrap_or_default();
+    // Each try wrote the same.
+    lines.dedup_by(|line, before| line.message == before.message);
+    let failure = lines.iter().fold(failure, |failure, line| {
+        let stream = match line.stream {
+            LogStream::Stdout => "stdout",
+            LogStream::Stderr => "stderr",
+        };
+        failure.detail(format_args!("{stream}  {}", plain(&line.message)))
+    });
+    let failure = match lines.iter().rev().find_map(|line| missing_variable(&line.message)) {
+        Some(variable) => {
+            failure.hint(format_args!("Fix it with: conduct load FILE --env {variable}=…"))
+        }
+        None => failure,
+    };
+    Ok(failure
+        .hint(format_args!("All output: {}", session.command(&format!("logs {name} --previous")))))
+}
+
+/// What the events since the request tell about failed starts: `shop exited with 1 after 359 ms, on 3
+/// nodes`.
+fn start_failure(name: &str, events: &[EventLine], request: &str) -> String {
+    let since = events.iter().rposition(|it| it.request_id.as_deref() == Some(request));
+    let events = &events[since.unwrap_or(0)..];
+    let is = |event: &EventLine, name: &str| event.event.ends_with(name);
+    let failures: Vec<&EventLine> = events.iter().filter(|it| is(it, ".startFailed")).collect();
+    let Some(last) = failures.last() else {
+        return format!("{name} did not start");
+    };
+    // `try 3 failed: exited with 1 after 359 ms bundle=…`
+    let sentence = last.description.split(" bundle=").next().unwrap_or_default();
+    let cause = plain(sentence.split_once(": ").map_or(sentence, |(_, cause)| cause));
+    // Only the node that launches an instance tells of it under its own name.
+    let hosts: BTreeSet<_> =
+        events.iter().filter(|it| is(it, ".launched")).map(|it| it.host.as_str()).collect();
+    let place = match hosts.len() {
+        0 => String::new(),
+        1 => format!(", on {}", plain(hosts.first().expect("there is one"))),
+        nodes => format!(", on {nodes} nodes"),
+    };
+    format!("{name} {cause}{place}")
+}
+
+/// The variable that a message such as `DATABASE_URL is not set` complains about.
+fn missing_variable(message: &str) -> Option<&str> {
+    let is_complaint = ["not set", "unset", "missing", "required", "not defined", "undefined"];
+    let is_variable = |word: &&str| {
+        let is_part = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
+        word.contains('_')
+            && word.starts_with(|c: char| c.is_ascii_uppercase())
+            && word.chars().all(is_part)
+    };
+    let mut words = message.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    words.find(is_variable).filter(|_| is_complaint.iter().any(|it| message.contains(it)))
+}
+
+/// The result for programs, of `stop` and `restart` as well.
+fn document(
+    accepted: &Accepted,
+    name: &str,
+    scale: u32,
+    outcome: Option<&Outcome>,
+) -> serde_json::Value {
+    let bundle = outcome.and_then(|it| it.bundle.as_ref());
+    json!({
+        "id": accepted.bundle_id,
+        "name": name,
+        "requestId": accepted.request_id,
+        "durability": accepted.durability,
+        "scale": scale,
+        "isReached": outcome.map(|it| matches!(it.end, End::Reached)),
+        "ready": outcome.map(|_| bundle.map_or(0, Bundle::started)),
+        "tookMs": outcome.map(|it| it.took.as_millis() as u64),
+        "instances": bundle.map(instances).unwrap_or_default(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_start_is_told_with_its_cause_its_time_and_its_nodes() {
+        let event = |name: &str, host: &str, description: &str| -> EventLine {
+            let value = json!({
+                "timestamp": "2030-01-07T09:00:00Z",
+                "event": format!("conductr.executor.{name}"),
+                "description": description,
+                "host": host,
+                "requestId": (name == "requested").then_some("r"),
+            });
+            serde_json::from_value(value).expect("an event")
+        };
+        let failed = "try 3 failed: exited with 1 after 359 ms bundle=77ab01c instance=1";
+        let events = [
+            event("launched", "c", "an earlier one"),
+            event("requested", "a", "asked to run it"),
+            event("launched", "a", "launched"),
+            event("launched", "b", "launched"),
+            event("startFailed", "a", failed),
+        ];
+        let message = "shop exited with 1 after 359 ms, on 2 nodes";
+        assert_eq!(start_failure("shop", &events, "r"), message);
+        assert_eq!(start_failure("shop", &[], "r"), "shop did not start");
+    }
+
+    #[test]
+    fn a_missing_variable_is_found_in_what_an_instance_wrote() {
+        assert_eq!(missing_variable("panic: DATABASE_URL is not set"), Some("DATABASE_URL"));
+        assert_eq!(missing_variable("KeyError: 'DB_HOST' is required"), Some("DB_HOST"));
+        assert_eq!(missing_variable("listening, PID_FILE written"), None);
+    }
+}

@@ -1,0 +1,40 @@
+//! `conduct service-names`
+
+use conduct_api::Bundle;
+use serde_json::json;
+
+use crate::Exit;
+use crate::bundles::routes_table;
+use crate::errors::Error;
+use crate::session::Session;
+
+/// List the services of running bundles
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: conduct service-names")]
+pub(crate) struct Args {}
+
+pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let bundles = session.bundles().await?;
+    let running = bundles.iter().filter(|it| !it.bundle_executions.is_empty());
+    let mut services: Vec<(&str, &Bundle)> =
+        running.flat_map(|bundle| services(bundle).map(move |name| (name, bundle))).collect();
+    services.sort_by_key(|(name, bundle)| (*name, &bundle.bundle_id));
+    let rows = services.iter().map(|(name, bundle)| (vec![(*name).to_owned()], *bundle));
+    let text = routes_table(session, &["SERVICE NAME"], rows, false);
+    let document = services.iter().map(|(name, bundle)| {
+        json!({
+            "serviceName": name,
+            "bundleId": bundle.bundle_id,
+            "bundleName": bundle.name(),
+            "isReady": bundle.started() > 0,
+        })
+    });
+    session.show(&text, &document.collect())?;
+    Ok(Exit::Done)
+}
+
+/// The services of one bundle.
+pub(crate) fn services(bundle: &Bundle) -> impl Iterator<Item = &str> {
+    let names = bundle.bundle_config.endpoints.values().filter_map(|it| it.service_name.as_deref());
+    names.filter(|name| !name.is_empty())
+}

@@ -1,0 +1,63 @@
+//! `conduct unload`
+
+use serde_json::json;
+
+use crate::errors::Error;
+use crate::session::{Session, WaitOptions};
+use crate::wait::{End, Goal, wait};
+use crate::{Exit, Failure, count, plain, seconds};
+
+/// Remove a stopped bundle from all nodes
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: conduct unload shop")]
+pub(crate) struct Args {
+    /// Bundle to remove
+    bundle: String,
+    #[command(flatten)]
+    wait: WaitOptions,
+}
+
+pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let bundle = session.bundle(&args.bundle).await?;
+    let (name, id) = (plain(bundle.name()), session.id(&bundle.bundle_id));
+    let client = session.client()?;
+    let accepted = session.answer(client.unload(&bundle.bundle_id)).await;
+    let accepted = accepted.map_err(|error| {
+        let is_running =
+            matches!(&error, Error::Client(error) if error.code() == Some("still-running"));
+        let failure = session.explain(error);
+        match is_running {
+            true => failure
+                .hint(format_args!("Stop it first: {}", session.command(&format!("stop {id}")))),
+            false => failure,
+        }
+    })?;
+    let outcome = match args.wait.no_wait {
+        true => None,
+        false => {
+            Some(wait(session, &bundle.bundle_id, None, Goal::Removed, args.wait.limit()).await?)
+        }
+    };
+    if let Some(outcome) = outcome.as_ref().filter(|it| !matches!(it.end, End::Reached)) {
+        let nodes = outcome.bundle.as_ref().map_or(0, |it| it.bundle_installations.len());
+        let nodes = count(nodes, "node has", "nodes have");
+        let message = format!("{nodes} not removed {name} {id} after {}", seconds(outcome.took));
+        let failure = Failure::unfinished(message);
+        return Err(failure.hint("They remove it as soon as they can.").into());
+    }
+    let text = match (session.output.quiet, &outcome) {
+        (true, _) => plain(&bundle.bundle_id),
+        (false, Some(_)) => format!("Removed {name} {id}."),
+        (false, None) => format!("{name} {id} is being removed."),
+    };
+    let document = json!({
+        "id": accepted.bundle_id,
+        "name": bundle.name(),
+        "requestId": accepted.request_id,
+        "durability": accepted.durability,
+        "isReached": outcome.as_ref().map(|_| true),
+        "tookMs": outcome.as_ref().map(|it| it.took.as_millis() as u64),
+    });
+    session.show(&(text + "\n"), &document)?;
+    Ok(Exit::Done)
+}

@@ -1,0 +1,51 @@
+//! `conduct watch`
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::info::list;
+use crate::Exit;
+use crate::bundles::document;
+use crate::errors::Error;
+use crate::session::{Format, Session};
+
+const LONG: Duration = Duration::from_secs(3600);
+
+/// Show the list of bundles after each change, until Ctrl-C
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: conduct watch")]
+pub(crate) struct Args {}
+
+pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    tokio::select! {
+        watched = watch(session) => watched,
+        _ = tokio::signal::ctrl_c() => Ok(Exit::Done),
+    }
+}
+
+async fn watch(session: &mut Session<'_>) -> Result<Exit, Error> {
+    let client = session.client()?;
+    let mut watch = client.watch();
+    let mut shown = None;
+    loop {
+        let Some(bundles) = watch.next(Instant::now() + LONG).await? else {
+            continue;
+        };
+        let text = list(session, &bundles);
+        let document: Value = bundles.iter().map(document).collect();
+        let next = if session.is_for_people() { text.clone().into() } else { document.clone() };
+        if shown.replace(next.clone()) == Some(next) {
+            continue;
+        }
+        match session.format() {
+            // Each list overwrites the one before it, line by line so that nothing flickers.
+            Format::Table => {
+                let text = text.replace('\n', "\x1b[K\n");
+                session.output.print(&format!("\x1b[H{text}\x1b[J"))?;
+            }
+            _ => session.show_next(&text, &document)?,
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! `conduct why`
+
+use conduct_api::{Bundle, Why};
+use serde_json::json;
+
+use crate::bundles::by_address;
+use crate::errors::Error;
+use crate::session::Session;
+use crate::{Exit, plain};
+
+/// Explain why instances of a bundle are missing, or why requests do not reach it
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: conduct why shop")]
+pub(crate) struct Args {
+    /// Bundle to explain
+    bundle: String,
+}
+
+pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let bundle = session.bundle(&args.bundle).await?;
+    let client = session.client()?;
+    let mut why = session.answer(client.why(&bundle.bundle_id)).await?;
+    why.nodes.sort_by_key(|node| by_address(&node.host));
+    let id = session.id(&bundle.bundle_id);
+    let scale = bundle.bundle_scale.as_ref().map_or(0, |it| it.scale);
+    let nodes = why.nodes.iter();
+    let nodes = nodes.map(|it| json!({"node": it.node, "host": it.host, "reason": it.reason}));
+    let document = json!({
+        "id": why.bundle_id,
+        "name": bundle.name(),
+        "scale": scale,
+        "ready": bundle.started(),
+        "missing": why.missing,
+        "overall": why.overall,
+        "waits": why.waits,
+        "archive": why.archive,
+        "nodes": nodes.collect::<Vec<_>>(),
+        "clashes": why.clashes,
+    });
+    session.show(&text(&bundle, &id, scale, &why), &document)?;
+    Ok(Exit::Done)
+}
+
+fn text(bundle: &Bundle, id: &str, scale: u32, why: &Why) -> String {
+    let name = plain(bundle.name());
+    let mut lines = vec![match scale {
+        0 => format!("{name} {id}  not running: nobody has asked for instances"),
+        _ => format!("{name} {id}  {} of {scale} ready", bundle.started()),
+    }];
+    // Several instances often wait for the same.
+    let mut waits: Vec<String> = why.waits.iter().chain(&why.archive).map(|it| plain(it)).collect();
+    waits.dedup();
+    lines.extend(waits);
+    let width = why.nodes.iter().map(|it| it.host.chars().count()).max().unwrap_or(0);
+    for node in &why.nodes {
+        lines.push(format!("  {:width$}  {}", plain(&node.host), plain(&node.reason)));
+    }
+    lines.extend(
+        why.clashes.iter().map(|clash| format!("The ingress does not reach it: {}", plain(clash))),
+    );
+    lines.join("\n") + "\n"
+}

@@ -1,0 +1,91 @@
+//! Answers the requests of other daemons.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use conduct_api::{LogPage, LogRequest};
+use conduct_http::EventRequest;
+use conduct_model::NodeKey;
+use conduct_net::RequestHandler;
+use conduct_node::Event;
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use tokio::sync::watch;
+
+use crate::audit::Audit;
+use crate::identity::Signer;
+use crate::peers::{PeerRequest, read_own_logs};
+use crate::secrets::Decrypter;
+use crate::transfers::Transfers;
+
+/// Reads the latest events of this node.
+pub(crate) type ReadEvents = Arc<dyn Fn(&EventRequest) -> Vec<Arc<Event>> + Send + Sync>;
+
+pub(crate) struct PeerHandler {
+    pub(crate) audit: Audit,
+    /// Where the instances of this node have their logs.
+    pub(crate) runs: PathBuf,
+    /// Set when the control API serves.
+    pub(crate) events: watch::Receiver<Option<ReadEvents>>,
+    /// Only where this node has the cluster's authority.
+    pub(crate) signer: Option<Signer>,
+    /// Only on core nodes.
+    pub(crate) decrypter: Option<Decrypter>,
+    pub(crate) transfers: Transfers,
+}
+
+impl RequestHandler for PeerHandler {
+    fn respond(&self, from: NodeKey, request: Bytes) -> BoxFuture<'_, Bytes> {
+        Box::pin(async move {
+            let response = match serde_json::from_slice(&request) {
+                Ok(PeerRequest::Logs(request)) => json(&self.logs(request).await),
+                Ok(PeerRequest::Events(request)) => json(&self.events(&request)),
+                Ok(PeerRequest::StoreAudit(chunk)) => {
+                    json(&with_causes(self.audit.store_for(from, chunk).await))
+                }
+                Ok(PeerRequest::ListAudit) => json(&with_causes(self.audit.list_for(from).await)),
+                Ok(PeerRequest::ReadAudit { file, offset }) => {
+                    json(&with_causes(self.audit.read_for(from, file, offset).await))
+                }
+                Ok(PeerRequest::RenewCertificate { present, request }) => {
+                    json(&match &self.signer {
+                        Some(signer) => signer.renew(from, &present, &request),
+                        None => Err("this node does not have the authority".to_owned()),
+                    })
+                }
+                Ok(PeerRequest::Secret { id, version }) => json(&match &self.decrypter {
+                    Some(decrypter) => decrypter.decrypt_for(from, &id, version),
+                    None => Err("the node has no key for secrets".to_owned()),
+                }),
+                Ok(PeerRequest::TakeArchive { digest }) => {
+                    self.transfers.accept_offer(digest, from);
+                    json(&Ok(()))
+                }
+                Err(error) => json::<()>(&Err(format!("unknown request: {error}"))),
+            };
+            Bytes::from(response)
+        })
+    }
+}
+
+fn json<T: Serialize>(response: &Result<T, String>) -> Vec<u8> {
+    serde_json::to_vec(response).expect("responses are JSON")
+}
+
+fn with_causes<T>(result: anyhow::Result<T>) -> Result<T, String> {
+    result.map_err(|error| format!("{error:#}"))
+}
+
+impl PeerHandler {
+    async fn logs(&self, request: LogRequest) -> Result<LogPage, String> {
+        with_causes(read_own_logs(&self.runs, request).await)
+    }
+
+    fn events(&self, request: &EventRequest) -> Result<Vec<Arc<Event>>, String> {
+        match &*self.events.borrow() {
+            Some(read) => Ok(read(request)),
+            None => Err("this node is starting".to_owned()),
+        }
+    }
+}

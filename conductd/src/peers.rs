@@ -1,0 +1,122 @@
+//! Requests between daemons, and the logs and events that people see of other nodes.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use conduct_api::{LogPage, LogRequest};
+use conduct_http::{EventRequest, Journal, SourceError};
+use conduct_model::{Digest, NodeKey, RequestId, SecretId};
+use conduct_net::{Net, NetError};
+use conduct_node::Event;
+use conduct_runtime::read_logs;
+use futures_util::future::BoxFuture;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+
+use crate::audit_files::{Chunk, FileName};
+
+/// Each is answered with the JSON of a `Result<_, String>`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum PeerRequest {
+    Logs(LogRequest),
+    Events(EventRequest),
+    /// Add lines of the sender to the audit log, and say how much of their file is on disk.
+    StoreAudit(Chunk),
+    ListAudit,
+    ReadAudit {
+        file: FileName,
+        offset: u64,
+    },
+    /// Sign a new certificate for the key of the sender.
+    RenewCertificate {
+        /// The certificate that the sender has now.
+        present: Vec<u8>,
+        request: Vec<u8>,
+    },
+    /// Decrypt a secret for an instance of the sender.
+    Secret {
+        id: SecretId,
+        version: RequestId,
+    },
+    /// Fetch an archive that is arriving at the sender.
+    TakeArchive {
+        digest: Digest,
+    },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PeerError {
+    #[error(transparent)]
+    Net(#[from] NetError),
+    #[error("the response is not understood")]
+    Response(#[from] serde_json::Error),
+    #[error("{0}")]
+    Refused(String),
+}
+
+pub(crate) async fn ask<T: DeserializeOwned>(
+    net: &Net,
+    peer: NodeKey,
+    request: &PeerRequest,
+) -> Result<T, PeerError> {
+    let request = serde_json::to_vec(request).expect("requests are JSON");
+    let response = net.request(peer, Bytes::from(request)).await?;
+    let response: Result<T, String> = serde_json::from_slice(&response)?;
+    response.map_err(PeerError::Refused)
+}
+
+/// What the instances of this node have written.
+pub(crate) async fn read_own_logs(runs: &Path, request: LogRequest) -> anyhow::Result<LogPage> {
+    let runs = runs.to_owned();
+    Ok(spawn_blocking(move || read_logs(&runs, &request)).await??)
+}
+
+/// Logs and events of any node, for the control API.
+pub(crate) struct ClusterJournal {
+    pub(crate) own: NodeKey,
+    pub(crate) net: Net,
+    pub(crate) runs: PathBuf,
+}
+
+impl Journal for ClusterJournal {
+    fn logs(
+        &self,
+        node: NodeKey,
+        request: LogRequest,
+    ) -> BoxFuture<'_, Result<LogPage, SourceError>> {
+        Box::pin(async move {
+            if node != self.own {
+                return self.ask(node, PeerRequest::Logs(request)).await;
+            }
+            let read = read_own_logs(&self.runs, request).await;
+            read.map_err(|error| SourceError::Failed(error.into()))
+        })
+    }
+
+    fn events(
+        &self,
+        node: NodeKey,
+        request: EventRequest,
+    ) -> BoxFuture<'_, Result<Vec<Arc<Event>>, SourceError>> {
+        Box::pin(self.ask(node, PeerRequest::Events(request)))
+    }
+}
+
+impl ClusterJournal {
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        node: NodeKey,
+        request: PeerRequest,
+    ) -> Result<T, SourceError> {
+        ask(&self.net, node, &request).await.map_err(|error| match error {
+            PeerError::Net(error) => {
+                tracing::info!(peer = %node.short(), %error, "node does not answer");
+                SourceError::Silent(node)
+            }
+            error => SourceError::Failed(Box::new(error)),
+        })
+    }
+}

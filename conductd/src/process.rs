@@ -1,0 +1,244 @@
+//! The program as a process: output, signals, upgrades in place, the watchdog, the service manager.
+
+use std::convert::Infallible;
+use std::io::{self, Write};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use nix::sys::resource::{Resource, setrlimit};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// Keeps keys and secrets out of core dumps. Shims and instances inherit this.
+pub(crate) fn forbid_core_dumps() -> io::Result<()> {
+    setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
+    // The limit does not stop dumps that the kernel sends to a program. These get no memory.
+    match std::fs::write("/proc/self/coredump_filter", "0") {
+        // This kernel cannot write core dumps.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        written => written,
+    }
+}
+
+/// Standard output, for results. A reader that closes it early, as `head` does, is no error.
+pub(crate) fn stdout() -> impl Write {
+    Output(io::stdout())
+}
+
+struct Output<W>(W);
+
+impl<W: Write> Write for Output<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self.0.write(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(bytes.len()),
+            written => written,
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        match self.0.flush() {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            flushed => flushed,
+        }
+    }
+}
+
+/// How long a new program may take to print its version.
+const VERSION_TIME_MAX: Duration = Duration::from_secs(5);
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// A loop without a heartbeat in so many intervals is stuck.
+const SILENT_INTERVALS_MAX: u32 = 5;
+/// An interval that lasts so long means that the whole process was paused.
+const PAUSED_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StopReason {
+    /// SIGTERM or SIGINT.
+    Stop,
+    /// SIGUSR2: the program on the disk takes over.
+    Upgrade,
+}
+
+pub(crate) struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    upgrade: Signal,
+    program: PathBuf,
+}
+
+impl Signals {
+    /// `program` is the path that this program was started from. Another one may be there by then.
+    pub(crate) fn listen(program: PathBuf) -> io::Result<Signals> {
+        Ok(Signals {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            upgrade: signal(SignalKind::user_defined2())?,
+            program,
+        })
+    }
+
+    /// Waits for a signal that ends the daemon.
+    pub(crate) async fn stop_reason(&mut self) -> StopReason {
+        loop {
+            tokio::select! {
+                _ = self.terminate.recv() => return StopReason::Stop,
+                _ = self.interrupt.recv() => return StopReason::Stop,
+                _ = self.upgrade.recv() => match version(&self.program).await {
+                    Ok(version) => {
+                        tracing::info!(%version, "daemon upgrades");
+                        return StopReason::Upgrade;
+                    }
+                    Err(error) => {
+                        tracing::error!(error = format!("{error:#}"), "daemon not upgraded");
+                    }
+                },
+            }
+        }
+    }
+}
+
+/// Makes sure that a program runs at all, while the old one can still go on.
+async fn version(program: &Path) -> anyhow::Result<String> {
+    let output = tokio::process::Command::new(program)
+        .arg("--version")
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output();
+    let output = tokio::time::timeout(VERSION_TIME_MAX, output)
+        .await
+        .with_context(|| format!("{} does not print its version", program.display()))?
+        .with_context(|| format!("{} does not start", program.display()))?;
+    let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    if !output.status.success() || !text.starts_with("conductd ") {
+        anyhow::bail!("{} is not conductd", program.display());
+    }
+    Ok(text)
+}
+
+/// Replaces this program by the one on the disk. Process number, child processes and the sockets that
+/// are named in `variable` stay.
+pub(crate) fn exec(program: &Path, variable: (&str, String)) -> anyhow::Result<Infallible> {
+    let error =
+        Command::new(program).args(std::env::args_os().skip(1)).env(variable.0, variable.1).exec();
+    Err(error).with_context(|| format!("{} could not take over", program.display()))
+}
+
+/// Counts the turns of the node's loop.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Heartbeat(Arc<AtomicU64>);
+
+impl Heartbeat {
+    pub(crate) fn beat(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Starts a thread that aborts the process when the loop is stuck, so that the service manager starts
+/// it again. Instances go on meanwhile.
+pub(crate) fn start_watchdog(heartbeat: Heartbeat) -> io::Result<()> {
+    let watch = move || {
+        let mut watchdog = Watchdog::default();
+        loop {
+            let before = Instant::now();
+            std::thread::sleep(WATCH_INTERVAL);
+            if watchdog.is_stuck(heartbeat.0.load(Ordering::Relaxed), before.elapsed()) {
+                tracing::error!("node loop stuck, aborting");
+                std::process::abort();
+            }
+            notify_service_manager("WATCHDOG=1");
+        }
+    };
+    let thread = std::thread::Builder::new().name("watchdog".to_owned());
+    thread.spawn(watch).map(drop)
+}
+
+#[derive(Default)]
+struct Watchdog {
+    last_count: u64,
+    silent_intervals: u32,
+}
+
+impl Watchdog {
+    fn is_stuck(&mut self, count: u64, interval: Duration) -> bool {
+        let is_alive = count != self.last_count || interval > PAUSED_INTERVAL;
+        self.last_count = count;
+        self.silent_intervals = match is_alive {
+            true => 0,
+            false => self.silent_intervals + 1,
+        };
+        self.silent_intervals >= SILENT_INTERVALS_MAX
+    }
+}
+
+/// Tells systemd a state such as `READY=1`, if it has started this process.
+pub(crate) fn notify_service_manager(state: &str) {
+    if let Some(path) = std::env::var_os("NOTIFY_SOCKET")
+        && let Err(error) = notify(state, path.as_encoded_bytes())
+    {
+        tracing::debug!(%error, state, "service manager not notified");
+    }
+}
+
+fn notify(state: &str, path: &[u8]) -> io::Result<()> {
+    let address = match path.strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(std::str::from_utf8(path).map_err(io::Error::other)?)?,
+    };
+    let socket = UnixDatagram::unbound()?;
+    socket.send_to_addr(state.as_bytes(), &address).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_that_nobody_reads_is_no_error() {
+        let (reader, writer) = io::pipe().unwrap();
+        drop(reader);
+        let mut out = Output(writer);
+        writeln!(out, "a line").unwrap();
+        out.flush().unwrap();
+    }
+
+    #[test]
+    fn a_loop_is_stuck_after_five_silent_seconds_unless_the_process_was_paused() {
+        let mut watchdog = Watchdog::default();
+        for count in 0..50 {
+            assert!(!watchdog.is_stuck(count / 4, WATCH_INTERVAL));
+        }
+        assert!(!watchdog.is_stuck(50, WATCH_INTERVAL));
+        for _ in 1..SILENT_INTERVALS_MAX {
+            assert!(!watchdog.is_stuck(50, WATCH_INTERVAL));
+        }
+        assert!(!watchdog.is_stuck(50, Duration::from_secs(30)));
+        for _ in 1..SILENT_INTERVALS_MAX {
+            assert!(!watchdog.is_stuck(50, WATCH_INTERVAL));
+        }
+        assert!(watchdog.is_stuck(50, WATCH_INTERVAL));
+    }
+
+    #[test]
+    fn the_service_manager_is_reached_by_path_and_by_abstract_name() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("notify");
+        let name = format!("conduct-{}", std::process::id());
+        let abstract_address = SocketAddr::from_abstract_name(&name).unwrap();
+        for (manager, address) in [
+            (UnixDatagram::bind(&path), path.display().to_string()),
+            (UnixDatagram::bind_addr(&abstract_address), format!("@{name}")),
+        ] {
+            notify("READY=1", address.as_bytes()).unwrap();
+            let mut received = [0; 16];
+            let length = manager.unwrap().recv(&mut received).unwrap();
+            assert_eq!(&received[..length], b"READY=1");
+        }
+    }
+}

@@ -1,0 +1,388 @@
+//! The servers of this node: their sockets, which outlive an upgrade of the program, the HTTP services
+//! on them, the ingress, and the sockets for administrators.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::num::NonZeroU16;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use conduct_http::{AdminSocket, NodeHandle, Services, exposed_endpoints, random_id};
+use conduct_ingress::{Ingress, PortSockets, Routing};
+use conduct_model::BundleId;
+use conduct_node::{Command, View};
+use conduct_routing::{Clash, RoutingTable};
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use nix::unistd::geteuid;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::admin::{self, AdminServer};
+use crate::audit::Audit;
+use crate::identity::ServerIdentity;
+use crate::peer_server::ReadEvents;
+use crate::settings::Settings;
+
+/// How long callers may take to get their answers when the daemon ends.
+const ANSWERS_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// The socket through which `conduct` reaches the daemon on the same machine.
+const CONTROL_SOCKET: &str = "control.sock";
+
+pub(crate) struct Servers {
+    http: Arc<conduct_http::Server>,
+    ingress: Option<Ingress>,
+    admin: AdminServer,
+    control_socket: PathBuf,
+    stop: CancellationToken,
+}
+
+impl Servers {
+    pub(crate) fn start(
+        settings: &Settings,
+        sockets: &Sockets,
+        services: Services,
+        identity: ServerIdentity,
+        audit: Audit,
+    ) -> anyhow::Result<Servers> {
+        let stop = CancellationToken::new();
+        let reserved_ports = reserved_ports(settings);
+        let admin = admin::serve(&settings.state_dir, services.node.clone(), audit, stop.clone())?;
+        let ingress = match (&settings.ingress, &sockets.ingress) {
+            (Some(settings), Some(sockets)) => {
+                let (routing, received) = watch::channel(None);
+                let proxy = settings.proxy.clone();
+                let ingress = conduct_ingress::serve(proxy, sockets.open()?, received, &stop)?;
+                let feed = feed_ingress(services.node.clone(), routing, reserved_ports.clone());
+                tokio::spawn(stop.clone().run_until_cancelled_owned(feed));
+                Some(ingress)
+            }
+            _ => None,
+        };
+        let (tls, authority) = match settings.control_tls.as_slice() {
+            [] => (identity.tls, Some(identity.authority)),
+            files => {
+                // It ends with the daemon, and nobody has to wait for it.
+                let tasks = TaskTracker::new();
+                (conduct_tls::watch(files, &[], &tasks, stop.clone())?, None)
+            }
+        };
+        let control_socket = settings.state_dir.join(CONTROL_SOCKET);
+        let listener = admin::listen(&control_socket)
+            .with_context(|| format!("could not open {}", control_socket.display()))?;
+        let http = conduct_http::Settings {
+            names: settings.control_names.clone(),
+            is_anonymous: settings.is_anonymous,
+            login_host: settings.control_address().to_string(),
+            authority,
+            annotation_paths: settings.annotations.clone(),
+            external: settings.external_services.clone(),
+            locator_max_age: settings.locator_max_age,
+            reserved_ports,
+            archive_bytes_max: settings.archive_bytes_max,
+            archive_folder: settings.state_dir.join("archives"),
+            ..conduct_http::Settings::default()
+        };
+        let listeners = conduct_http::Listeners {
+            control: async_listener(&sockets.control)?,
+            tls,
+            admin: AdminSocket { listener, user: geteuid().as_raw() },
+            status: async_listener(&sockets.status)?,
+            locator: async_listener(&sockets.locator)?,
+        };
+        let http = Arc::new(conduct_http::serve(services, http, listeners, &stop));
+        if let Some(ingress) = &ingress {
+            let report = report_applied(ingress.applied(), Arc::clone(&http));
+            tokio::spawn(stop.clone().run_until_cancelled_owned(report));
+        }
+        Ok(Servers { http, ingress, admin, control_socket, stop })
+    }
+
+    pub(crate) fn events(&self) -> ReadEvents {
+        let http = Arc::clone(&self.http);
+        Arc::new(move |query| http.events(query))
+    }
+
+    /// Accepts no more callers, and waits until the others have their answers.
+    pub(crate) async fn stop(&self) {
+        self.stop.cancel();
+        let answered = async {
+            self.http.ended().await;
+            if let Some(ingress) = &self.ingress {
+                ingress.ended().await;
+            }
+        };
+        let answered = tokio::time::timeout(ANSWERS_TIME_MAX, answered);
+        if answered.await.is_err() {
+            tracing::warn!("some callers got no answer");
+        }
+    }
+
+    /// After the node has ended: administrators are told how.
+    pub(crate) async fn finish(self) {
+        self.stop.cancel();
+        admin::remove_socket(&self.control_socket);
+        self.admin.finish().await;
+    }
+}
+
+/// Ports of this node, which no bundle gets. Only an ingress opens ports for bundles.
+fn reserved_ports(settings: &Settings) -> BTreeSet<NonZeroU16> {
+    let Some(ingress) = &settings.ingress else {
+        return BTreeSet::new();
+    };
+    let own = [
+        ingress.port,
+        ingress.status_port,
+        ingress.https_port.unwrap_or(0),
+        settings.control_port,
+        settings.status_port,
+        settings.locator_port,
+    ];
+    own.into_iter().filter_map(NonZeroU16::new).collect()
+}
+
+/// Gives the ingress its routing table as soon as the node knows its instances, and after each change.
+async fn feed_ingress(
+    node: NodeHandle,
+    routing: watch::Sender<Option<Arc<Routing>>>,
+    reserved_ports: BTreeSet<NonZeroU16>,
+) {
+    node.settled().await;
+    let mut views = node.views();
+    let mut last: Option<Arc<Routing>> = None;
+    loop {
+        let view = Arc::clone(&views.borrow_and_update());
+        if last.as_ref().map(|last| last.version) != Some(view.routing_version) {
+            let new = Arc::new(Routing {
+                version: view.routing_version,
+                table: RoutingTable::new(&exposed_endpoints(&view), &reserved_ports),
+            });
+            routing.send_replace(Some(Arc::clone(&new)));
+            let known = last.as_ref().map_or(&[][..], |last| &last.table.clashes);
+            for clash in new.table.clashes.iter().filter(|it| !known.contains(it)) {
+                report_clash(&node, &view, clash).await;
+            }
+            last = Some(new);
+        }
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Adds an event to those bundles that do not get what they ask for.
+async fn report_clash(node: &NodeHandle, view: &View, clash: &Clash) {
+    tracing::warn!("{clash}");
+    let is_concerned = |bundle: &conduct_node::BundleView| {
+        let descriptor = bundle.descriptor.as_deref();
+        descriptor.is_some_and(|descriptor| clash.affects(&descriptor.name))
+    };
+    let concerned = view.bundles.iter().filter(|(_, it)| is_concerned(it));
+    let concerned: Vec<BundleId> = concerned.map(|(id, _)| *id).collect();
+    for bundle in concerned {
+        let what = clash.to_string();
+        // Fails only when the daemon ends.
+        let _ = node.command(random_id(), Command::Note { bundle, what }).await;
+    }
+}
+
+/// Instances are stopped only after the ingress sends no more requests to them.
+async fn report_applied(mut applied: watch::Receiver<u64>, http: Arc<conduct_http::Server>) {
+    loop {
+        http.ingress_applied(*applied.borrow_and_update());
+        if applied.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The environment variable in which a program finds the sockets of the one before it, as in
+/// `PID:control=5,status=6,locator=7`. The process number shows that they are meant for this process.
+pub(crate) const SOCKETS_VARIABLE: &str = "CONDUCT_SOCKETS";
+
+/// The names of sockets for TCP ports of bundles begin with this.
+const PORT: &str = "port-";
+
+/// The sockets that callers connect to. During an upgrade they stay open, and callers wait in the
+/// kernel's queue until the next program accepts them.
+#[derive(Debug)]
+pub(crate) struct Sockets {
+    control: TcpListener,
+    status: TcpListener,
+    locator: TcpListener,
+    ingress: Option<IngressSockets>,
+}
+
+#[derive(Debug)]
+struct IngressSockets {
+    http: TcpListener,
+    https: Option<TcpListener>,
+    status: TcpListener,
+    ports: PortSockets,
+}
+
+impl IngressSockets {
+    fn open(&self) -> std::io::Result<conduct_ingress::Sockets> {
+        Ok(conduct_ingress::Sockets {
+            http: async_listener(&self.http)?,
+            https: self.https.as_ref().map(async_listener).transpose()?,
+            status: async_listener(&self.status)?,
+            ports: self.ports.clone(),
+        })
+    }
+}
+
+fn async_listener(listener: &TcpListener) -> std::io::Result<tokio::net::TcpListener> {
+    let listener = listener.try_clone()?;
+    listener.set_nonblocking(true)?;
+    tokio::net::TcpListener::from_std(listener)
+}
+
+impl Sockets {
+    /// Takes over the sockets of the program before, and opens the others.
+    pub(crate) fn open(settings: &Settings) -> anyhow::Result<Sockets> {
+        let variable = std::env::var(SOCKETS_VARIABLE).unwrap_or_default();
+        let mut inherited = Inherited::parse(&variable, std::process::id()).unwrap_or_default();
+        let mut open = |name: &str, purpose: &str, ip: IpAddr, port: u16| {
+            let address = SocketAddr::new(ip, port);
+            match inherited.take(name) {
+                Some(listener) if is_at(&listener, address) => Ok(listener),
+                _ => conduct_listener::bind(address)
+                    .with_context(|| format!("could not open {address} for the {purpose}")),
+            }
+        };
+        let control = open("control", "control API", settings.control_ip, settings.control_port)?;
+        let ip = settings.local_ip();
+        let status = open("status", "status service", ip, settings.status_port)?;
+        let locator = open("locator", "service locator", ip, settings.locator_port)?;
+        let ingress = match &settings.ingress {
+            Some(ingress) => {
+                let mut open = |name: &str, port| open(name, "ingress", ingress.ip, port);
+                let https = ingress.https_port.map(|port| open("ingress-tls", port));
+                Some(IngressSockets {
+                    http: open("ingress", ingress.port)?,
+                    https: https.transpose()?,
+                    status: open("ingress-status", ingress.status_port)?,
+                    ports: PortSockets::default(),
+                })
+            }
+            None => None,
+        };
+        if let Some(ingress) = &ingress {
+            inherited.take_ports(&ingress.ports);
+        }
+        Ok(Sockets { control, status, locator, ingress })
+    }
+
+    /// Keeps the sockets open for the next program in this process. Returns the value of
+    /// [`SOCKETS_VARIABLE`] for it.
+    pub(crate) fn keep_open(&self) -> nix::Result<String> {
+        let mut parts = Vec::new();
+        let mut keep = |name: &str, listener: &TcpListener| {
+            fcntl(listener, FcntlArg::F_SETFD(FdFlag::empty()))?;
+            parts.push(format!("{name}={}", listener.as_raw_fd()));
+            Ok::<(), nix::Error>(())
+        };
+        keep("control", &self.control)?;
+        keep("status", &self.status)?;
+        keep("locator", &self.locator)?;
+        if let Some(ingress) = &self.ingress {
+            keep("ingress", &ingress.http)?;
+            keep("ingress-status", &ingress.status)?;
+            if let Some(https) = &ingress.https {
+                keep("ingress-tls", https)?;
+            }
+            let ports = &ingress.ports;
+            ports.each(|port, listener| keep(&format!("{PORT}{port}"), listener))?;
+        }
+        Ok(format!("{}:{}", std::process::id(), parts.join(",")))
+    }
+}
+
+fn is_at(listener: &TcpListener, address: SocketAddr) -> bool {
+    listener.local_addr().is_ok_and(|local| {
+        local.ip() == address.ip() && (address.port() == 0 || local.port() == address.port())
+    })
+}
+
+/// Names and descriptors of the sockets that the program before has kept open.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Inherited(Vec<(String, RawFd)>);
+
+impl Inherited {
+    fn parse(text: &str, own_pid: u32) -> Option<Inherited> {
+        let (pid, parts) = text.split_once(':')?;
+        if pid.parse::<u32>().ok()? != own_pid {
+            return None;
+        }
+        let part = |part: &str| {
+            let (name, descriptor) = part.split_once('=')?;
+            Some((name.to_owned(), descriptor.parse().ok()?))
+        };
+        let parts = parts.split(',').map(part);
+        parts.collect::<Option<_>>().map(Inherited)
+    }
+
+    fn take_ports(&mut self, ports: &PortSockets) {
+        let names: Vec<String> = self.0.iter().map(|(name, _)| name.clone()).collect();
+        for name in names {
+            let port = name.strip_prefix(PORT).and_then(|port| port.parse().ok());
+            if let Some((port, listener)) = port.zip(self.take(&name)) {
+                ports.put(port, listener);
+            }
+        }
+    }
+
+    fn take(&mut self, name: &str) -> Option<TcpListener> {
+        let at = self.0.iter().position(|(inherited, _)| inherited == name)?;
+        let (_, descriptor) = self.0.remove(at);
+        #[expect(
+            unsafe_code,
+            reason = "a program can pass its sockets to the next only by their numbers"
+        )]
+        // SAFETY: the variable has the number of this process, so it was written before the exec that
+        // started this program, for a socket that was kept open for it. Nothing else here knows the
+        // descriptor, and it is removed from the list, so it has one owner.
+        let socket = unsafe { OwnedFd::from_raw_fd(descriptor) };
+        if let Err(error) = fcntl(&socket, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC)) {
+            tracing::warn!(%error, name, "inherited socket not usable");
+            // It is not open, so it must not be closed.
+            std::mem::forget(socket);
+            return None;
+        }
+        Some(TcpListener::from(socket))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_sockets_for_this_process_are_inherited() {
+        let parsed = |text| Inherited::parse(text, 7);
+        let both = vec![("control".to_owned(), 5), ("status".to_owned(), 6)];
+        assert_eq!(parsed("7:control=5,status=6"), Some(Inherited(both)));
+        for text in ["8:control=5", "control=5", "7:control", "7:control=x", ""] {
+            assert_eq!(parsed(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_inherited_socket_still_listens() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let descriptor = std::os::fd::IntoRawFd::into_raw_fd(listener);
+        let mut inherited = Inherited(vec![("control".to_owned(), descriptor)]);
+        let taken = inherited.take("control").unwrap();
+        assert!(is_at(&taken, address));
+        assert!(inherited.take("control").is_none());
+        std::net::TcpStream::connect(address).unwrap();
+        taken.accept().unwrap();
+    }
+}

@@ -1,0 +1,729 @@
+//! The settings of the daemon: `reference.conf`, then a file, the environment, the command line.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU16;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use conduct_hocon::{Document, HoconError, Limits, Object, Source, Value, nearest_name};
+use conduct_http::ExternalAddress;
+use conduct_model::{Role, Roles, Span};
+use conduct_node::{Duty, Profile, RoleMatching};
+use conduct_runtime::{IsolationPolicy, LimitPolicy, MemoryLimit};
+use conduct_tls::{CORE_NAME, TlsFiles};
+use nix::ifaddrs::getifaddrs;
+
+/// Every setting with its default, and what it is for. `docs/reference/settings.md` is made of it.
+const REFERENCE: &str = include_str!("reference.conf");
+
+const FILE_BYTES_MAX: usize = 1024 * 1024;
+
+/// Dates in certificates are whole seconds.
+const CERTIFICATE_LIFE_MIN: Span = Span::secs(1);
+
+/// A node with this role has an ingress, unless its settings say otherwise.
+const INGRESS_ROLE: &str = "proxy";
+
+const DEFAULTS: &str = "the defaults";
+
+#[derive(Debug, Clone)]
+pub(crate) struct Settings {
+    pub(crate) ip: IpAddr,
+    /// Absolute.
+    pub(crate) state_dir: PathBuf,
+    pub(crate) seeds: Vec<SocketAddr>,
+    pub(crate) duty: Duty,
+    pub(crate) roles: Roles,
+    pub(crate) role_matching: RoleMatching,
+    pub(crate) profile: Profile,
+    pub(crate) cluster_port: u16,
+    pub(crate) control_ip: IpAddr,
+    pub(crate) control_port: u16,
+    pub(crate) status_port: u16,
+    pub(crate) locator_port: u16,
+    /// Names by which callers may address this node.
+    pub(crate) control_names: Vec<String>,
+    /// Callers of the control API need no token.
+    pub(crate) is_anonymous: bool,
+    /// The certificate of the control API, unless the cluster's authority signs it.
+    pub(crate) control_tls: Vec<TlsFiles>,
+    pub(crate) annotations: Vec<String>,
+    pub(crate) locator_max_age: Duration,
+    pub(crate) external_services: BTreeMap<String, Vec<ExternalAddress>>,
+    pub(crate) ingress: Option<IngressSettings>,
+    pub(crate) capacity: Capacity,
+    pub(crate) endpoint_ports: RangeInclusive<u16>,
+    pub(crate) replicas: u32,
+    pub(crate) archive_bytes_max: u64,
+    pub(crate) retain: Span,
+    pub(crate) certificate_life: Span,
+    pub(crate) start_timeout: Span,
+    pub(crate) stop_grace: Span,
+    pub(crate) runc: PathBuf,
+    pub(crate) docker: PathBuf,
+    pub(crate) limits: LimitPolicy,
+    pub(crate) isolation_mode: IsolationMode,
+    pub(crate) isolation: IsolationPolicy,
+    pub(crate) cut_file: Option<PathBuf>,
+    pub(crate) log_level: &'static str,
+    pub(crate) log_format: LogFormat,
+}
+
+impl Settings {
+    /// Where peers reach this node.
+    pub(crate) fn cluster_address(&self) -> SocketAddr {
+        SocketAddr::new(self.ip, self.cluster_port)
+    }
+
+    /// Where clients reach the control API.
+    pub(crate) fn control_address(&self) -> SocketAddr {
+        let ip = if self.control_ip.is_unspecified() { self.ip } else { self.control_ip };
+        SocketAddr::new(ip, self.control_port)
+    }
+
+    /// The address of the status service and the service locator, which have no login.
+    pub(crate) fn local_ip(&self) -> IpAddr {
+        match self.control_ip.is_loopback() {
+            true => self.control_ip,
+            false => Ipv4Addr::LOCALHOST.into(),
+        }
+    }
+
+    /// The names and addresses by which clients may call the control API.
+    pub(crate) fn certificate_names(&self) -> Vec<String> {
+        let mut ips = BTreeSet::from([self.ip, self.control_address().ip(), self.local_ip()]);
+        if self.control_ip.is_unspecified() {
+            ips.extend(machine_addresses());
+        }
+        let ips = ips.iter().map(IpAddr::to_string);
+        let core = self.duty.is_core().then(|| CORE_NAME.to_owned());
+        ips.chain(["localhost".to_owned()])
+            .chain(core)
+            .chain(self.control_names.iter().cloned())
+            .collect()
+    }
+}
+
+/// The addresses of all interfaces, without those that are valid on one network only.
+fn machine_addresses() -> impl Iterator<Item = IpAddr> {
+    let addresses = getifaddrs().into_iter().flatten().filter_map(|it| it.address);
+    let ips = addresses.filter_map(|address| {
+        let v4 = address.as_sockaddr_in().map(|it| IpAddr::from(it.ip()));
+        v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
+    });
+    ips.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct IngressSettings {
+    pub(crate) ip: IpAddr,
+    pub(crate) port: u16,
+    pub(crate) status_port: u16,
+    /// Only with a certificate.
+    pub(crate) https_port: Option<u16>,
+    pub(crate) proxy: conduct_ingress::Settings,
+}
+
+/// What instances may use together. `None` is measured on the machine.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Capacity {
+    pub(crate) cpu_millis: Option<u64>,
+    pub(crate) memory_bytes: Option<u64>,
+    pub(crate) disk_bytes: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LogFormat {
+    Auto,
+    Human,
+    Json,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IsolationMode {
+    On,
+    /// On where the machine allows it.
+    Auto,
+    Off,
+}
+
+/// An entry of `reference.conf`.
+pub(crate) struct Setting {
+    pub(crate) path: &'static str,
+    pub(crate) default: &'static str,
+    pub(crate) help: String,
+}
+
+impl Setting {
+    /// `CONDUCT_LOG_LEVEL` for `conduct.log.level`.
+    pub(crate) fn variable(&self) -> String {
+        self.path.to_ascii_uppercase().replace(['.', '-'], "_")
+    }
+}
+
+/// All settings, in the order of `reference.conf`.
+pub(crate) fn all() -> impl Iterator<Item = Setting> {
+    REFERENCE.trim().split("\n\n").map(|entry| {
+        let (comment, setting) = entry.rsplit_once('\n').expect("a comment and a setting");
+        let (path, default) = setting.split_once(" = ").expect("a path and a default");
+        let lines = comment.lines().map(|line| line.trim_start_matches("# "));
+        Setting { path, default, help: lines.collect::<Vec<_>>().join(" ") }
+    })
+}
+
+/// Why settings cannot be used. Each names the setting and the place where it was set.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SettingsError {
+    #[error("could not read the settings in {path}")]
+    File { path: PathBuf, source: std::io::Error },
+    #[error("{}", .0.render().trim_start_matches("error: "))]
+    Value(HoconError),
+    #[error("{origin}: there is no setting {path}{}", did_you_mean(.nearest))]
+    Unknown { origin: String, path: String, nearest: Option<String> },
+    /// A value of the right type that cannot be used.
+    #[error("{path} = {value} ({origin}): {reason}")]
+    Unusable { path: &'static str, value: String, origin: String, reason: &'static str },
+}
+
+/// The message has the whole error, so it is no source: it would be printed twice.
+impl From<HoconError> for SettingsError {
+    fn from(error: HoconError) -> SettingsError {
+        SettingsError::Value(error)
+    }
+}
+
+fn did_you_mean(nearest: &Option<String>) -> String {
+    let nearest = nearest.as_ref();
+    nearest.map_or(String::new(), |name| format!(", did you mean {name}?"))
+}
+
+#[derive(clap::Args)]
+pub(crate) struct SettingsArgs {
+    /// Read settings from this file
+    #[arg(
+        long,
+        global = true,
+        env = "CONDUCT_CONFIG",
+        hide_env_values = true,
+        value_name = "FILE"
+    )]
+    pub(crate) config: Option<PathBuf>,
+    /// Change one setting, for example -Dconduct.ip=10.0.0.1
+    #[arg(short = 'D', global = true, value_name = "SETTING=VALUE")]
+    pub(crate) overrides: Vec<String>,
+}
+
+impl SettingsArgs {
+    pub(crate) fn sources(&self) -> Sources {
+        Sources {
+            file: self.config.clone(),
+            environment: std::env::vars().collect(),
+            overrides: self.overrides.clone(),
+        }
+    }
+
+    pub(crate) fn read(&self) -> anyhow::Result<Settings> {
+        Ok(self.sources().read()?.settings()?)
+    }
+}
+
+/// Where settings come from, besides the defaults. Later ones win.
+#[derive(Debug, Default)]
+pub(crate) struct Sources {
+    pub(crate) file: Option<PathBuf>,
+    pub(crate) environment: Vec<(String, String)>,
+    /// `path=value`, as given by `-D`.
+    pub(crate) overrides: Vec<String>,
+}
+
+/// The value of every setting, and where each was set.
+#[derive(Debug)]
+pub(crate) struct Effective(Value);
+
+impl Sources {
+    pub(crate) fn read(&self) -> Result<Effective, SettingsError> {
+        let limits = Limits::default().with_input_bytes(FILE_BYTES_MAX);
+        let mut document = Document::parse(&Source::new(DEFAULTS, REFERENCE.to_owned()), &limits)?;
+        if let Some(path) = &self.file {
+            document = document.overlay(read_file(path, &limits)?);
+        }
+        for setting in all() {
+            let name = setting.variable();
+            let mut variables = self.environment.iter();
+            if let Some((_, value)) = variables.find(|(variable, _)| *variable == name) {
+                let text = format!("{}={value}", setting.path);
+                document = document.overlay(Document::setting(&name, &text)?);
+            }
+        }
+        for text in &self.overrides {
+            document = document.overlay(Document::setting("the command line", text)?);
+        }
+        let value = document.resolve(&limits)?;
+        refuse_unknown(value.as_object()?, "")?;
+        Ok(Effective(value))
+    }
+}
+
+fn read_file(path: &Path, limits: &Limits) -> Result<Document, SettingsError> {
+    let bytes = std::fs::read(path)
+        .map_err(|source| SettingsError::File { path: path.to_owned(), source })?;
+    let source = Source::from_bytes(path.display().to_string(), &bytes)?;
+    Ok(Document::parse(&source, limits)?)
+}
+
+fn refuse_unknown(object: &Object, prefix: &str) -> Result<(), SettingsError> {
+    for entry in object.entries() {
+        let path = format!("{prefix}{}", entry.key);
+        if all().any(|setting| setting.path == path) {
+            continue;
+        }
+        match entry.value.as_object() {
+            Ok(section) if !section.is_empty() => refuse_unknown(section, &format!("{path}."))?,
+            _ => {
+                let nearest = nearest_name(&path, all().map(|setting| setting.path));
+                return Err(SettingsError::Unknown {
+                    origin: origin(entry.value),
+                    nearest: nearest.map(ToOwned::to_owned),
+                    path,
+                });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Where a value was set: `conduct.conf:12`, `CONDUCT_IP`, `the defaults`.
+fn origin(value: &Value) -> String {
+    match value.span().source() {
+        Some(source) if source.name().contains(['/', '.']) => {
+            format!("{}:{}", source.name(), value.span().start().line)
+        }
+        Some(source) => source.name().to_owned(),
+        None => DEFAULTS.to_owned(),
+    }
+}
+
+const SWITCH: &[(&str, bool)] = &[("on", true), ("off", false), ("true", true), ("false", false)];
+
+impl Effective {
+    /// Path, value and origin of every setting.
+    pub(crate) fn lines(&self) -> Result<Vec<[String; 3]>, SettingsError> {
+        all()
+            .map(|setting| {
+                let value = self.value(setting.path)?;
+                Ok([setting.path.to_owned(), value.to_line(), origin(value)])
+            })
+            .collect()
+    }
+
+    pub(crate) fn settings(&self) -> Result<Settings, SettingsError> {
+        let settings = Settings {
+            ip: self.parsed("conduct.ip", "an IP address of this machine, never 0.0.0.0")?,
+            state_dir: self.state_dir()?,
+            seeds: self.list("conduct.seeds", "addresses such as 10.0.0.1:9004")?,
+            duty: self.one_of(
+                "conduct.duty",
+                &[("both", Duty::Both), ("core", Duty::Core), ("agent", Duty::Agent)],
+            )?,
+            roles: self.roles()?.into_iter().collect(),
+            role_matching: self.one_of(
+                "conduct.match-roles",
+                &[
+                    ("off", RoleMatching::Off),
+                    ("all", RoleMatching::All),
+                    ("any", RoleMatching::Any),
+                    ("false", RoleMatching::Off),
+                    ("true", RoleMatching::All),
+                ],
+            )?,
+            profile: self
+                .one_of("conduct.profile", &[("lan", Profile::Lan), ("wan", Profile::Wan)])?,
+            cluster_port: self.port("conduct.cluster.port")?,
+            control_ip: self.parsed("conduct.control.ip", "an IP address of this machine")?,
+            control_port: self.port("conduct.control.port")?,
+            status_port: self.port("conduct.status.port")?,
+            locator_port: self.port("conduct.locator.port")?,
+            control_names: self.list("conduct.control.names", "host names")?,
+            is_anonymous: self.one_of("conduct.control.anonymous", SWITCH)?,
+            control_tls: self.tls("conduct.control.tls.certificate", "conduct.control.tls.key")?,
+            annotations: self.list("conduct.annotations", "paths of annotations")?,
+            locator_max_age: Duration::from_millis(
+                self.span("conduct.locator.max-age")?.as_millis(),
+            ),
+            external_services: self.external_services()?,
+            ingress: self.ingress()?,
+            capacity: self.capacity()?,
+            endpoint_ports: self.port("conduct.endpoints.first-port")?
+                ..=self.port("conduct.endpoints.last-port")?,
+            replicas: self.whole("conduct.archives.replicas", 1, 9)? as u32,
+            archive_bytes_max: self.value("conduct.archives.max-size")?.as_bytes()?,
+            retain: self.span("conduct.archives.retain")?,
+            certificate_life: self.span("conduct.certificates.life")?,
+            start_timeout: self.span("conduct.start-timeout")?,
+            stop_grace: self.span("conduct.stop-grace")?,
+            runc: PathBuf::from(self.text("conduct.runc")?),
+            docker: PathBuf::from(self.text("conduct.docker")?),
+            limits: LimitPolicy {
+                memory: self.one_of(
+                    "conduct.limits.memory",
+                    &[("as-asked", MemoryLimit::AsAsked), ("none", MemoryLimit::None)],
+                )?,
+                processes: self.whole("conduct.limits.processes", 16, 4_000_000)? as u64,
+                is_disk_limited: self
+                    .one_of("conduct.limits.disk", &[("as-asked", true), ("none", false)])?,
+                image_bytes: self.value("conduct.limits.images")?.as_bytes()?,
+            },
+            isolation_mode: self.one_of(
+                "conduct.isolation.mode",
+                &[
+                    ("on", IsolationMode::On),
+                    ("auto", IsolationMode::Auto),
+                    ("off", IsolationMode::Off),
+                ],
+            )?,
+            isolation: IsolationPolicy {
+                exempt: self.list("conduct.isolation.exempt", "names or ids of bundles")?,
+                read_only_paths: self.shared_paths("conduct.isolation.read-only-paths")?,
+                writable_paths: self.shared_paths("conduct.isolation.writable-paths")?,
+                ..IsolationPolicy::default()
+            },
+            cut_file: Some(self.text("conduct.testing.cut-file")?)
+                .filter(|path| !path.is_empty())
+                .map(PathBuf::from),
+            log_level: self.one_of(
+                "conduct.log.level",
+                &["error", "warn", "info", "debug", "trace"].map(|level| (level, level)),
+            )?,
+            log_format: self.one_of(
+                "conduct.log.format",
+                &[
+                    ("auto", LogFormat::Auto),
+                    ("human", LogFormat::Human),
+                    ("json", LogFormat::Json),
+                ],
+            )?,
+        };
+        self.check(&settings)?;
+        Ok(settings)
+    }
+
+    fn shared_paths(&self, setting: &'static str) -> Result<Vec<PathBuf>, SettingsError> {
+        let paths: Vec<PathBuf> = self.list(setting, "paths")?;
+        if paths.iter().any(|path| path.is_relative() || path.parent().is_none()) {
+            return Err(self.unusable(setting, "each path must be absolute and below /"));
+        }
+        Ok(paths)
+    }
+
+    fn check(&self, settings: &Settings) -> Result<(), SettingsError> {
+        if settings.ip.is_unspecified() || settings.ip.is_multicast() {
+            return Err(self.unusable("conduct.ip", "peers need one address that is this node's"));
+        }
+        if settings.is_anonymous && !settings.control_ip.is_loopback() {
+            let reason =
+                "without tokens, only a loopback address is accepted as conduct.control.ip";
+            return Err(self.unusable("conduct.control.anonymous", reason));
+        }
+        if settings.certificate_life < CERTIFICATE_LIFE_MIN {
+            let reason = "it would end before it could be renewed: one second is the least";
+            return Err(self.unusable("conduct.certificates.life", reason));
+        }
+        if settings.endpoint_ports.is_empty() {
+            let reason = "it is below the first port";
+            return Err(self.unusable("conduct.endpoints.last-port", reason));
+        }
+        Ok(())
+    }
+
+    /// Instances are started in their own folders, where a relative path would be another one.
+    fn state_dir(&self) -> Result<PathBuf, SettingsError> {
+        const PATH: &str = "conduct.state-dir";
+        std::path::absolute(self.text(PATH)?).map_err(|_| self.unusable(PATH, "it is no path"))
+    }
+
+    fn roles(&self) -> Result<Vec<Role>, SettingsError> {
+        self.list("conduct.roles", "role names")
+    }
+
+    /// The settings of an ingress are checked also where the node has none.
+    fn ingress(&self) -> Result<Option<IngressSettings>, SettingsError> {
+        let ip = self.parsed("conduct.ingress.ip", "an IP address of this machine")?;
+        let tls = self.tls("conduct.ingress.tls.certificate", "conduct.ingress.tls.key")?;
+        let send_proxy = self.list::<NonZeroU16>("conduct.ingress.send-proxy", "ports")?;
+        let settings = IngressSettings {
+            ip,
+            port: self.port("conduct.ingress.port")?,
+            status_port: self.port("conduct.ingress.status-port")?,
+            https_port: match tls.is_empty() {
+                false => Some(self.port("conduct.ingress.tls.port")?),
+                true => None,
+            },
+            proxy: conduct_ingress::Settings {
+                tls,
+                accept_proxy: self.one_of("conduct.ingress.accept-proxy", SWITCH)?,
+                send_proxy: send_proxy.into_iter().collect(),
+                trust_forwarded: self.one_of("conduct.ingress.trust-forwarded", SWITCH)?,
+                access_log: self.one_of("conduct.ingress.access-log", SWITCH)?,
+                ..conduct_ingress::Settings::new(ip)
+            },
+        };
+        let has_role = self.roles()?.iter().any(|it| it.as_str() == INGRESS_ROLE);
+        let choices = [SWITCH, &[("auto", has_role)][..]].concat();
+        let is_enabled = self.one_of("conduct.ingress.enabled", &choices)?;
+        Ok(is_enabled.then_some(settings))
+    }
+
+    fn tls(
+        &self,
+        certificate: &'static str,
+        key: &'static str,
+    ) -> Result<Vec<TlsFiles>, SettingsError> {
+        let files = |path| match self.text(path) {
+            Ok("none") => Ok(Vec::new()),
+            Ok(file) => Ok(vec![PathBuf::from(file)]),
+            Err(_) => self.list(path, "files"),
+        };
+        let (certificates, keys) = (files(certificate)?, files(key)?);
+        if certificates.len() < keys.len() {
+            return Err(self.unusable(certificate, "the key needs its certificate"));
+        }
+        if certificates.len() > keys.len() {
+            return Err(self.unusable(key, "each certificate needs its key, in the same order"));
+        }
+        let pairs = certificates.into_iter().zip(keys);
+        Ok(pairs.map(|(certificate, key)| TlsFiles { certificate, key }).collect())
+    }
+
+    fn external_services(&self) -> Result<BTreeMap<String, Vec<ExternalAddress>>, SettingsError> {
+        let entries = self.value("conduct.locator.external")?.as_object()?;
+        let service = |name: &str, value: &Value| {
+            let texts = match value.as_str() {
+                Ok(text) => vec![text],
+                Err(_) => value.as_strings()?,
+            };
+            let address = |text: &str| {
+                text.parse::<ExternalAddress>().map_err(|error| {
+                    let expected = format!("an address such as http://10.0.0.9:9200 ({error})");
+                    SettingsError::from(value.not(expected))
+                })
+            };
+            let addresses: Result<_, _> = texts.into_iter().map(address).collect();
+            Ok((name.to_owned(), addresses?))
+        };
+        let entries = entries.entries();
+        entries.map(|it| service(it.key, it.value)).collect()
+    }
+
+    fn capacity(&self) -> Result<Capacity, SettingsError> {
+        let given = |path| {
+            let value = self.value(path)?;
+            Ok::<_, SettingsError>(Some(value).filter(|value| value.as_str().ok() != Some("auto")))
+        };
+        let bytes = |path| -> Result<Option<u64>, SettingsError> {
+            Ok(given(path)?.map(Value::as_bytes).transpose()?)
+        };
+        let cpus = given("conduct.capacity.cpus")?;
+        let cpus = cpus.map(Value::as_decimal).transpose()?;
+        Ok(Capacity {
+            cpu_millis: cpus.and_then(|cpus| cpus.times_rounded_up(1000)),
+            memory_bytes: bytes("conduct.capacity.memory")?,
+            disk_bytes: bytes("conduct.capacity.disk")?,
+        })
+    }
+
+    fn value(&self, path: &'static str) -> Result<&Value, SettingsError> {
+        // The defaults have every setting, so only one that was set to null is missing.
+        let value = self.0.at(path).filter(|value| !value.is_null());
+        value.ok_or_else(|| self.unusable(path, "it needs a value"))
+    }
+
+    fn unusable(&self, path: &'static str, reason: &'static str) -> SettingsError {
+        let value = self.0.at(path);
+        SettingsError::Unusable {
+            path,
+            value: value.map_or("null".to_owned(), Value::to_line),
+            origin: value.map(origin).unwrap_or_default(),
+            reason,
+        }
+    }
+
+    fn text(&self, path: &'static str) -> Result<&str, SettingsError> {
+        Ok(self.value(path)?.as_str()?)
+    }
+
+    fn parsed<T: FromStr>(&self, path: &'static str, expected: &str) -> Result<T, SettingsError> {
+        let parsed = self.text(path)?.parse();
+        parsed.map_err(|_| self.0.at(path).expect("it is a text").not(expected).into())
+    }
+
+    fn list<T: FromStr>(
+        &self,
+        path: &'static str,
+        expected: &str,
+    ) -> Result<Vec<T>, SettingsError> {
+        let value = self.value(path)?;
+        let item = |item: &str| item.parse().map_err(|_| value.not(expected).into());
+        value.as_strings()?.into_iter().map(item).collect()
+    }
+
+    fn one_of<T: Copy>(
+        &self,
+        path: &'static str,
+        choices: &[(&str, T)],
+    ) -> Result<T, SettingsError> {
+        let value = self.value(path)?;
+        let word = value.as_str()?;
+        match choices.iter().find(|(name, _)| *name == word) {
+            Some((_, choice)) => Ok(*choice),
+            None => {
+                let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
+                Err(value.not(format!("one of {}", names.join(", "))).into())
+            }
+        }
+    }
+
+    fn whole(&self, path: &'static str, from: i64, to: i64) -> Result<i64, SettingsError> {
+        Ok(self.value(path)?.as_whole(from..=to)?)
+    }
+
+    fn port(&self, path: &'static str) -> Result<u16, SettingsError> {
+        Ok(self.whole(path, 0, i64::from(u16::MAX))? as u16)
+    }
+
+    fn span(&self, path: &'static str) -> Result<Span, SettingsError> {
+        Ok(Span::millis(self.value(path)?.as_duration_ms()?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(overrides: &[&str]) -> Result<Settings, String> {
+        let sources = Sources {
+            overrides: overrides.iter().map(|&text| text.to_owned()).collect(),
+            ..Sources::default()
+        };
+        let settings = sources.read().and_then(|effective| effective.settings());
+        settings.map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_defaults_can_be_used() {
+        let settings = settings(&[]).unwrap();
+        assert_eq!(settings.ip, IpAddr::from([127, 0, 0, 1]));
+        assert_eq!(settings.control_ip, settings.ip);
+        assert_eq!(settings.archive_bytes_max, 1 << 30);
+        assert_eq!(settings.endpoint_ports, 10000..=10999);
+        assert!(settings.ingress.is_none());
+    }
+
+    #[test]
+    fn a_relative_state_folder_is_below_the_current_one() {
+        let settings = settings(&["conduct.state-dir=state"]).unwrap();
+        let expected = std::env::current_dir().unwrap().join("state");
+        assert_eq!(settings.state_dir, expected);
+    }
+
+    #[test]
+    fn the_command_line_wins_over_the_environment_and_that_over_the_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("conduct.conf");
+        let text = "conduct { control.port = 1, status.port = 1, duty = core }";
+        std::fs::write(&file, text).unwrap();
+        let sources = Sources {
+            file: Some(file.clone()),
+            environment: vec![
+                ("CONDUCT_STATUS_PORT".to_owned(), "2".to_owned()),
+                ("CONDUCT_LOCATOR_PORT".to_owned(), "2".to_owned()),
+            ],
+            overrides: vec!["conduct.locator.port=3".to_owned()],
+        };
+        let effective = sources.read().unwrap();
+        let settings = effective.settings().unwrap();
+        assert_eq!(settings.duty, Duty::Core);
+        assert_eq!(settings.control_port, 1);
+        assert_eq!((settings.status_port, settings.locator_port), (2, 3));
+        let lines = effective.lines().unwrap();
+        let origin = |path| &lines.iter().find(|line| line[0] == path).unwrap()[2];
+        assert_eq!(origin("conduct.control.port"), &format!("{}:1", file.display()));
+        assert_eq!(origin("conduct.status.port"), "CONDUCT_STATUS_PORT");
+        assert_eq!(origin("conduct.locator.port"), "the command line");
+        assert_eq!(origin("conduct.runc"), "the defaults");
+    }
+
+    #[test]
+    fn wrong_settings_are_refused_with_what_was_expected() {
+        for (wrong, expected) in [
+            ("conduct.contol.port=9005", "did you mean conduct.control.port?"),
+            ("conduct.duty=boss", "one of both, core, agent"),
+            ("conduct.ip=localhost", "an IP address"),
+            ("conduct.ip=0.0.0.0", "one address that is this node's"),
+            ("conduct.control.anonymous=perhaps", "one of on, off"),
+            ("conduct.stop-grace=soon", "a duration"),
+            ("conduct.endpoints.last-port=5", "below the first port"),
+            ("conduct.certificates.life=10ms", "one second is the least"),
+            ("conduct.ingress.send-proxy=[0]", "ports"),
+            ("conduct.ingress.access-log=perhaps", "one of on, off"),
+            ("conduct.ingress.port=70000", "65535"),
+            ("conduct.ingress.tls.key=/x.pem", "the key needs its certificate"),
+            (
+                "conduct.locator.external={ search = \"ftp://10.0.0.9\" }",
+                "by http, https, tcp or udp",
+            ),
+        ] {
+            let error = settings(&[wrong]).expect_err(wrong);
+            assert!(error.contains(expected), "{wrong}: {error}");
+        }
+        let anonymous = ["conduct.ip=10.0.0.1", "conduct.control.anonymous=on"];
+        let error = settings(&anonymous).unwrap_err();
+        assert!(error.contains("only a loopback address"), "{error}");
+        assert!(settings(&[&anonymous[..], &["conduct.control.ip=127.0.0.1"]].concat()).is_ok());
+    }
+
+    #[test]
+    fn only_the_control_api_leaves_the_machine() {
+        for (control_ip, control, local) in [
+            ("127.0.10.1", "127.0.10.1:9005", "127.0.10.1"),
+            ("10.0.0.1", "10.0.0.1:9005", "127.0.0.1"),
+            ("0.0.0.0", "10.0.0.1:9005", "127.0.0.1"),
+        ] {
+            let ip = format!("conduct.control.ip={control_ip}");
+            let settings = settings(&["conduct.ip=10.0.0.1", &ip]).unwrap();
+            assert_eq!(settings.control_address().to_string(), control);
+            assert_eq!(settings.local_ip().to_string(), local);
+            let names = settings.certificate_names();
+            for name in ["10.0.0.1", local, "localhost"] {
+                assert!(names.contains(&name.to_owned()), "{names:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_node_has_an_ingress_by_its_role_or_by_its_settings() {
+        let off = ["conduct.ingress.enabled=off", "conduct.roles=[proxy]"];
+        assert!(settings(&off).unwrap().ingress.is_none());
+        for on in ["conduct.ingress.enabled=on", "conduct.roles=[web, proxy]"] {
+            let certificate = "conduct.ingress.tls.certificate=/x.pem";
+            let ingress = settings(&[on, "conduct.ip=127.0.10.1"]).unwrap().ingress;
+            let ingress = ingress.unwrap();
+            assert_eq!(ingress.ip, IpAddr::from([127, 0, 10, 1]));
+            assert_eq!((ingress.port, ingress.https_port), (9000, None));
+            let ingress = settings(&[on, certificate]).unwrap().ingress.unwrap();
+            assert_eq!(ingress.https_port, Some(9443));
+            let tls = &ingress.proxy.tls[0];
+            assert_eq!(tls.key, tls.certificate);
+        }
+    }
+
+    #[test]
+    fn services_outside_have_one_address_or_several() {
+        let two = r#"{ search = ["http://10.0.0.9:9200", "http://10.0.0.8:9200"], mail = "tcp://mail:25" }"#;
+        let settings = settings(&[&format!("conduct.locator.external={two}")]).unwrap();
+        let counts = settings.external_services.values().map(Vec::len);
+        assert_eq!(counts.collect::<Vec<_>>(), [1, 2]);
+    }
+}

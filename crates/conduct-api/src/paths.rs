@@ -1,0 +1,34 @@
+//! The paths of the control API that our clients use. The server makes its table of routes from the
+//! same constants, so both agree. A client puts a name where the braces are.
+
+pub const READY: &str = "/readyz";
+
+pub const BUNDLES: &str = "/v2/bundles";
+pub const BUNDLE_CHANGES: &str = "/v2/bundles/events";
+pub const BUNDLE: &str = "/v2/bundles/{bundle}";
+pub const BUNDLE_WHY: &str = "/v2/bundles/{bundle}/why";
+pub const BUNDLE_LOGS: &str = "/v2/bundles/{bundle}/logs";
+pub const BUNDLE_EVENTS: &str = "/v2/bundles/{bundle}/events";
+
+pub const AUDIT: &str = "/v2/audit";
+pub const AUDIT_VERIFICATION: &str = "/v2/audit/verification";
+
+pub const EVENTS: &str = "/v2/events";
+pub const EVENT_STREAM: &str = "/v2/events/stream";
+
+pub const MEMBERS: &str = "/v2/members";
+pub const DRAIN: &str = "/v2/members/{member}/drain";
+pub const REVOCATION: &str = "/v2/members/{member}/revocation";
+pub const AGENTS: &str = "/v2/agents";
+
+pub const ROUTES: &str = "/v2/routes";
+pub const ROUTE_CHANGES: &str = "/v2/routes/events";
+pub const PROXY: &str = "/v2/proxies/{proxy}";
+
+pub const TOKENS: &str = "/v2/tokens";
+pub const TOKEN: &str = "/v2/tokens/{token}";
+/// What the caller may do.
+pub const ACCESS: &str = "/v2/access";
+
+pub const SECRETS: &str = "/v2/secrets";
+pub const SECRET: &str = "/v2/secrets/{*secret}";

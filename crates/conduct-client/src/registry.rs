@@ -1,0 +1,724 @@
+//! Images from registries that speak the OCI distribution protocol.
+//!
+//! Everything that was fetched is kept by its digest, and so is what each name meant last. So an
+//! image is fetched once, and can be used again without a network.
+
+use std::fmt;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::sync::{Mutex, PoisonError};
+
+use conduct_model::Digest;
+use reqwest::header::{ACCEPT, WWW_AUTHENTICATE};
+use reqwest::{RequestBuilder, Response, StatusCode};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use sha2::{Digest as _, Sha256};
+use tempfile::NamedTempFile;
+use tokio::time::timeout;
+
+use crate::client::{Answer, Limits, encode, http_client};
+use crate::error::{Attempt, ClientError, no_answer_within, reason};
+use crate::target::Credentials;
+use crate::transfer::{ByteCounter, FILE_ANSWER_MAX, is_plain_loopback, save};
+
+const MANIFEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
+const LAYERS_MAX: usize = 512;
+/// A list of images may contain lists.
+const LIST_DEPTH_MAX: usize = 3;
+
+const LISTS: [&str; 2] = [
+    "application/vnd.oci.image.index.v1+json",
+    "application/vnd.docker.distribution.manifest.list.v2+json",
+];
+const MANIFESTS: [&str; 2] = [
+    "application/vnd.oci.image.manifest.v1+json",
+    "application/vnd.docker.distribution.manifest.v2+json",
+];
+
+/// `[registry/][folders/]name[:tag][@sha256:digest]` with all defaults filled in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ImageName {
+    /// A host, maybe with a port.
+    pub registry: String,
+    pub repository: String,
+    pub tag: String,
+    /// When it is given, the tag has no meaning.
+    pub digest: Option<Digest>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("an image is named [registry/]name[:tag][@sha256:digest], all in lower case")]
+pub struct ImageNameError;
+
+const HUB: &str = "docker.io";
+
+impl ImageName {
+    /// The last part of the repository.
+    pub fn short(&self) -> &str {
+        let parts = self.repository.rsplit('/');
+        parts.into_iter().next().unwrap_or(&self.repository)
+    }
+
+    fn host(&self) -> &str {
+        match self.registry.as_str() {
+            HUB => "registry-1.docker.io",
+            registry => registry,
+        }
+    }
+}
+
+impl FromStr for ImageName {
+    type Err = ImageNameError;
+
+    fn from_str(text: &str) -> Result<ImageName, ImageNameError> {
+        const CHARS_MAX: usize = 255;
+        if text.len() > CHARS_MAX {
+            return Err(ImageNameError);
+        }
+        let (rest, digest) = match text.split_once('@') {
+            Some((rest, digest)) => {
+                let hex = digest.strip_prefix("sha256:").ok_or(ImageNameError)?;
+                (rest, Some(hex.parse().map_err(|_| ImageNameError)?))
+            }
+            None => (text, None),
+        };
+        let (registry, path) = match rest.split_once('/') {
+            Some((first, path)) if is_registry(first) => (first, path),
+            _ => (HUB, rest),
+        };
+        let (path, tag) = path.rsplit_once(':').unwrap_or((path, "latest"));
+        if !path.split('/').all(is_path_part) || !is_tag(tag) {
+            return Err(ImageNameError);
+        }
+        let folder = match registry == HUB && !path.contains('/') {
+            true => "library/",
+            false => "",
+        };
+        Ok(ImageName {
+            registry: registry.to_owned(),
+            repository: format!("{folder}{path}"),
+            tag: tag.to_owned(),
+            digest,
+        })
+    }
+}
+
+/// Whether the first part of a name is a host and not a folder.
+fn is_registry(text: &str) -> bool {
+    let (host, port) = match text.split_once(':') {
+        Some((host, port)) => (host, Some(port)),
+        None => (text, None),
+    };
+    let is_host = host.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-".contains(c));
+    let is_port = port.is_none_or(|port| port.parse::<u16>().is_ok());
+    let is_no_folder = host.contains('.') || port.is_some() || host == "localhost";
+    is_host && is_port && is_no_folder
+}
+
+fn is_path_part(text: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    text.starts_with(is_plain)
+        && text.ends_with(is_plain)
+        && text.chars().all(|c| is_plain(c) || "._-".contains(c))
+}
+
+fn is_tag(text: &str) -> bool {
+    let is_first = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    text.len() <= 128
+        && text.starts_with(is_first)
+        && text.chars().all(|c| is_first(c) || ".-".contains(c))
+}
+
+impl fmt::Display for ImageName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.registry, self.repository)?;
+        match &self.digest {
+            Some(digest) => write!(f, "@sha256:{digest}"),
+            None => write!(f, ":{}", self.tag),
+        }
+    }
+}
+
+/// Points to a blob. The fields are those of the OCI specification.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Descriptor {
+    #[serde(default)]
+    media_type: String,
+    #[serde(with = "sha256")]
+    digest: Digest,
+    size: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    platform: Option<Platform>,
+}
+
+/// The kind of machine for which an image is built.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Platform {
+    /// For example `linux`.
+    #[serde(default)]
+    pub os: String,
+    /// For example `amd64`.
+    #[serde(default)]
+    pub architecture: String,
+    /// For example `v7`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub variant: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct List {
+    manifests: Vec<Descriptor>,
+}
+
+#[derive(Deserialize)]
+struct Manifest {
+    config: Descriptor,
+    layers: Vec<Descriptor>,
+}
+
+mod sha256 {
+    use super::{Deserialize, Deserializer, Digest, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(
+        digest: &Digest,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_args!("sha256:{digest}"))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Digest, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let digest = text.strip_prefix("sha256:").and_then(|hex| hex.parse().ok());
+        digest.ok_or_else(|| serde::de::Error::custom("a digest is a sha256"))
+    }
+}
+
+/// A folder with what was fetched.
+#[derive(Debug, Clone)]
+pub struct ImageCache {
+    folder: PathBuf,
+}
+
+impl ImageCache {
+    pub fn new(folder: impl Into<PathBuf>) -> ImageCache {
+        let folder = folder.into();
+        ImageCache { folder }
+    }
+
+    fn blob(&self, digest: Digest) -> PathBuf {
+        self.folder.join("blobs").join(digest.to_string())
+    }
+
+    /// Blobs get their names when they are complete, so the size proves enough.
+    fn has(&self, blob: &Descriptor) -> bool {
+        let metadata = fs::metadata(self.blob(blob.digest));
+        metadata.is_ok_and(|it| it.is_file() && it.len() == blob.size)
+    }
+
+    fn read(&self, digest: Digest) -> Option<Vec<u8>> {
+        let bytes = fs::read(self.blob(digest)).ok()?;
+        (Digest::of(&bytes) == digest).then_some(bytes)
+    }
+
+    /// A file for a blob that is not complete yet.
+    fn begin(&self) -> Result<NamedTempFile, ClientError> {
+        let folder = self.folder.join("blobs");
+        fs::create_dir_all(&folder).map_err(unwritable(&folder))?;
+        let mut builder = tempfile::Builder::new();
+        let file = builder.prefix(".fetching-").tempfile_in(&folder);
+        file.map_err(unwritable(&folder))
+    }
+
+    fn keep(&self, file: NamedTempFile, digest: Digest) -> Result<(), ClientError> {
+        let path = self.blob(digest);
+        let kept = file.persist(&path).map_err(|error| error.error);
+        kept.map(drop).map_err(unwritable(&path))
+    }
+
+    /// Where it is written what a name meant last.
+    fn name(&self, image: &ImageName) -> PathBuf {
+        let name = Digest::of(image.to_string().as_bytes());
+        self.folder.join("names").join(format!("{name}.json"))
+    }
+}
+
+fn unwritable(path: &Path) -> impl FnOnce(io::Error) -> ClientError {
+    let path = path.to_owned();
+    move |source| ClientError::File { path, action: "write", source }
+}
+
+fn unusable(image: &ImageName, why: impl Into<String>) -> ClientError {
+    ClientError::Image { image: image.to_string(), why: why.into() }
+}
+
+fn parsed<T: serde::de::DeserializeOwned>(
+    bytes: &[u8],
+    expected: &'static str,
+) -> Result<T, ClientError> {
+    serde_json::from_slice(bytes).map_err(|source| ClientError::Malformed {
+        url: "the registry".to_owned(),
+        expected,
+        source,
+    })
+}
+
+/// Gets one image into the cache.
+#[derive(Debug)]
+pub struct Pull<'a> {
+    image: &'a ImageName,
+    cache: &'a ImageCache,
+    /// `None` when only the cache may be used.
+    registry: Option<Registry<'a>>,
+}
+
+/// An image of which all parts are in the cache.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pulled {
+    /// Digest of the manifest for the wanted platform.
+    pub digest: Digest,
+    tag: String,
+    manifest: Descriptor,
+    blobs: Vec<Digest>,
+}
+
+impl<'a> Pull<'a> {
+    pub fn new(
+        image: &'a ImageName,
+        cache: &'a ImageCache,
+        credentials: Option<Credentials>,
+    ) -> Result<Pull<'a>, ClientError> {
+        Ok(Pull { image, cache, registry: Some(Registry::new(image, credentials)?) })
+    }
+
+    /// Uses only what was fetched before.
+    pub fn offline(image: &'a ImageName, cache: &'a ImageCache) -> Pull<'a> {
+        Pull { image, cache, registry: None }
+    }
+
+    pub async fn run(
+        &self,
+        platform: &Platform,
+        counter: &ByteCounter,
+    ) -> Result<Pulled, ClientError> {
+        let (mut manifest, mut bytes) = self.named().await?;
+        let mut depth = 0;
+        while is_list(&manifest, &bytes) {
+            depth += 1;
+            if depth > LIST_DEPTH_MAX {
+                return Err(unusable(self.image, "it is a list of lists of images"));
+            }
+            let list: List = parsed(&bytes, "a list of images")?;
+            manifest = choose(self.image, &list, platform)?;
+            bytes = match self.cache.read(manifest.digest) {
+                Some(bytes) => bytes,
+                None => {
+                    let reference = format!("sha256:{}", manifest.digest);
+                    self.fetch_manifest(&reference, Some(manifest.digest)).await?.1
+                }
+            };
+        }
+        let Manifest { config, layers } = parsed(&bytes, "a manifest")?;
+        if layers.len() > LAYERS_MAX {
+            let why = format!("it has more than {LAYERS_MAX} layers");
+            return Err(unusable(self.image, why));
+        }
+        let mut blobs = vec![manifest.digest];
+        for blob in std::iter::once(&config).chain(&layers) {
+            if !self.cache.has(blob) {
+                self.fetch_blob(blob, counter).await?;
+            }
+            blobs.push(blob.digest);
+        }
+        // An image may have the same layer twice.
+        blobs.sort_unstable();
+        blobs.dedup();
+        Ok(Pulled { digest: manifest.digest, tag: self.image.tag.clone(), manifest, blobs })
+    }
+
+    fn registry(&self) -> Result<&Registry<'a>, ClientError> {
+        let absent = || unusable(self.image, "it was never fetched, and --offline forbids to");
+        self.registry.as_ref().ok_or_else(absent)
+    }
+
+    /// What the image's name means: a manifest or a list of them.
+    async fn named(&self) -> Result<(Descriptor, Vec<u8>), ClientError> {
+        let path = self.cache.name(self.image);
+        // A tag may mean another image by now; a digest never does.
+        if self.registry.is_none() || self.image.digest.is_some() {
+            let known = fs::read(&path).ok();
+            let known: Option<Descriptor> =
+                known.and_then(|text| serde_json::from_slice(&text).ok());
+            let bytes = known.as_ref().and_then(|it| self.cache.read(it.digest));
+            if let Some(known) = known.zip(bytes) {
+                return Ok(known);
+            }
+        }
+        let reference = match &self.image.digest {
+            Some(digest) => format!("sha256:{digest}"),
+            None => self.image.tag.clone(),
+        };
+        let fetched = self.fetch_manifest(&reference, self.image.digest).await?;
+        let text = serde_json::to_vec(&fetched.0).expect("texts and numbers are JSON");
+        fs::create_dir_all(self.cache.folder.join("names"))
+            .and_then(|()| fs::write(&path, text))
+            .map_err(unwritable(&path))?;
+        Ok(fetched)
+    }
+
+    async fn fetch_manifest(
+        &self,
+        reference: &str,
+        expected: Option<Digest>,
+    ) -> Result<(Descriptor, Vec<u8>), ClientError> {
+        let path = format!("manifests/{reference}");
+        let accept = [LISTS, MANIFESTS].concat().join(", ");
+        let mut answer = self.registry()?.get(&path, &accept).await?;
+        answer.limits.answer_bytes = MANIFEST_BYTES_MAX;
+        let media_type = answer.content_type();
+        let bytes = answer.bytes().await?.to_vec();
+        let digest = Digest::of(&bytes);
+        self.check(&self.image.to_string(), expected.unwrap_or(digest), digest)?;
+        let file = self.cache.begin()?;
+        fs::write(file.path(), &bytes).map_err(unwritable(file.path()))?;
+        self.cache.keep(file, digest)?;
+        let descriptor =
+            Descriptor { media_type, digest, size: bytes.len() as u64, platform: None };
+        Ok((descriptor, bytes))
+    }
+
+    async fn fetch_blob(
+        &self,
+        blob: &Descriptor,
+        counter: &ByteCounter,
+    ) -> Result<(), ClientError> {
+        let path = format!("blobs/sha256:{}", blob.digest);
+        let answer = self.registry()?.get(&path, "*/*").await?;
+        let file = self.cache.begin()?;
+        let mut hash = Sha256::new();
+        let mut read = |piece: &[u8]| hash.update(piece);
+        save(answer, file.path(), blob.size, counter, &mut read).await?;
+        let actual = Digest::from_bytes(hash.finalize().into());
+        self.check(&format!("a layer of {}", self.image), blob.digest, actual)?;
+        self.cache.keep(file, blob.digest)
+    }
+
+    fn check(&self, what: &str, expected: Digest, actual: Digest) -> Result<(), ClientError> {
+        if expected == actual {
+            return Ok(());
+        }
+        Err(ClientError::Digest {
+            what: what.to_owned(),
+            expected: expected.to_string(),
+            actual: actual.to_string(),
+        })
+    }
+}
+
+fn is_list(manifest: &Descriptor, bytes: &[u8]) -> bool {
+    let media_type = manifest.media_type.as_str();
+    // Some registries send everything as plain JSON.
+    LISTS.contains(&media_type)
+        || !MANIFESTS.contains(&media_type) && serde_json::from_slice::<List>(bytes).is_ok()
+}
+
+/// The manifest of a list that fits the platform. When no variant is wanted, the plain one is best.
+fn choose(image: &ImageName, list: &List, wanted: &Platform) -> Result<Descriptor, ClientError> {
+    let offered = || {
+        let all = list.manifests.iter();
+        all.filter_map(|it| Some((it, it.platform.as_ref()?)))
+    };
+    let fitting = offered().filter(|(_, it)| {
+        let is_variant = wanted.variant.is_none() || wanted.variant == it.variant;
+        it.os == wanted.os && it.architecture == wanted.architecture && is_variant
+    });
+    let fitting: Vec<_> = fitting.collect();
+    let is_plain = |it: &Platform| matches!(it.variant.as_deref(), None | Some("v8"));
+    let plain = fitting.iter().find(|(_, it)| is_plain(it));
+    if let Some((best, _)) = plain.or(fitting.last()) {
+        return Ok((*best).clone());
+    }
+    let offered = offered().filter(|(_, it)| it.os != "unknown");
+    let offered = offered.map(|(_, it)| {
+        let variant = it.variant.as_ref().map(|it| format!("/{it}"));
+        format!("{}/{}{}", it.os, it.architecture, variant.unwrap_or_default())
+    });
+    let offered = offered.collect::<Vec<_>>().join(", ");
+    let Platform { os, architecture, .. } = wanted;
+    let why = format!("it is made for {offered}, not for {os}/{architecture}");
+    Err(unusable(image, why))
+}
+
+impl Pulled {
+    /// Writes the image into `folder` as an OCI image layout.
+    pub fn lay_out(&self, cache: &ImageCache, folder: &Path) -> Result<(), ClientError> {
+        let to = folder.join("blobs").join("sha256");
+        fs::create_dir_all(&to).map_err(unwritable(&to))?;
+        for digest in &self.blobs {
+            let (from, to) = (cache.blob(*digest), to.join(digest.to_string()));
+            fs::hard_link(&from, &to)
+                .or_else(|_| fs::copy(&from, &to).map(drop))
+                .map_err(unwritable(&to))?;
+        }
+        let index = serde_json::json!({
+            "schemaVersion": 2,
+            "manifests": [{
+                "mediaType": self.manifest.media_type,
+                "digest": format!("sha256:{}", self.digest),
+                "size": self.manifest.size,
+                "annotations": { "org.opencontainers.image.ref.name": self.tag },
+            }],
+        });
+        let layout = serde_json::json!({ "imageLayoutVersion": "1.0.0" });
+        for (name, value) in [("index.json", index), ("oci-layout", layout)] {
+            let path = folder.join(name);
+            fs::write(&path, value.to_string()).map_err(unwritable(&path))?;
+        }
+        Ok(())
+    }
+}
+
+/// Asks a registry about one image.
+#[derive(Debug)]
+struct Registry<'a> {
+    image: &'a ImageName,
+    credentials: Option<Credentials>,
+    http: reqwest::Client,
+    /// `https://host/v2/repository`
+    url: String,
+    /// Known once the registry has refused a request without it.
+    authorization: Mutex<Option<Authorization>>,
+}
+
+#[derive(Debug, Clone)]
+enum Authorization {
+    Password,
+    Token(String),
+}
+
+/// How a registry wants to know who asks.
+#[derive(Debug, PartialEq, Eq)]
+enum Challenge {
+    /// By name and password.
+    Basic,
+    /// By a token that `realm` gives, for these parameters.
+    Bearer { realm: String, parameters: Vec<(String, String)> },
+}
+
+impl Challenge {
+    /// Reads a value of `WWW-Authenticate`.
+    fn parse(text: &str) -> Option<Challenge> {
+        let (scheme, mut rest) = text.trim().split_once(' ').unwrap_or((text.trim(), ""));
+        if scheme.eq_ignore_ascii_case("basic") {
+            return Some(Challenge::Basic);
+        }
+        if !scheme.eq_ignore_ascii_case("bearer") {
+            return None;
+        }
+        let (mut realm, mut parameters) = (None, Vec::new());
+        while let Some((name, after)) = rest.split_once('=') {
+            let (value, next) = match after.strip_prefix('"') {
+                Some(quoted) => quoted.split_once('"').unwrap_or((quoted, "")),
+                None => after.split_once(',').unwrap_or((after, "")),
+            };
+            match name.trim_matches([' ', ',']).to_ascii_lowercase().as_str() {
+                "realm" => realm = Some(value.to_owned()),
+                name @ ("service" | "scope") => {
+                    parameters.push((name.to_owned(), value.to_owned()));
+                }
+                _ => {}
+            }
+            rest = next;
+        }
+        Some(Challenge::Bearer { realm: realm?, parameters })
+    }
+}
+
+impl<'a> Registry<'a> {
+    fn new(
+        image: &'a ImageName,
+        credentials: Option<Credentials>,
+    ) -> Result<Registry<'a>, ClientError> {
+        // A registry on this machine has no certificate that anybody could verify.
+        let plain = format!("http://{}", image.host());
+        let is_plain = is_plain_loopback(&plain);
+        let root = match is_plain {
+            true => plain,
+            false => format!("https://{}", image.host()),
+        };
+        let authorities = is_plain.then(Vec::new);
+        Ok(Registry {
+            image,
+            credentials,
+            http: http_client(is_plain, authorities, Limits::default().connect)?,
+            url: format!("{root}/v2/{}", image.repository),
+            authorization: Mutex::new(None),
+        })
+    }
+
+    async fn get(&self, path: &str, accept: &str) -> Result<Answer, ClientError> {
+        let request = || {
+            let url = format!("{}/{path}", self.url);
+            self.http.get(url).header(ACCEPT, accept)
+        };
+        let mut response = self.send(self.authorized(request())).await?;
+        if response.status() == StatusCode::UNAUTHORIZED {
+            let challenges = response.headers().get_all(WWW_AUTHENTICATE).iter();
+            let mut challenges = challenges.filter_map(|it| Challenge::parse(it.to_str().ok()?));
+            if let Some(challenge) = challenges.next() {
+                let authorization = match challenge {
+                    Challenge::Basic => Authorization::Password,
+                    Challenge::Bearer { realm, parameters } => {
+                        Authorization::Token(self.fetch_token(realm, &parameters).await?)
+                    }
+                };
+                let known = self.authorization.lock();
+                *known.unwrap_or_else(PoisonError::into_inner) = Some(authorization);
+                response = self.send(self.authorized(request())).await?;
+            }
+        }
+        self.answer(response).await
+    }
+
+    async fn fetch_token(
+        &self,
+        realm: String,
+        parameters: &[(String, String)],
+    ) -> Result<String, ClientError> {
+        #[derive(Deserialize)]
+        struct Token {
+            #[serde(alias = "access_token")]
+            token: String,
+        }
+        if !realm.starts_with("https://") && !is_plain_loopback(&realm) {
+            let why = "its registry wants the password to be sent without encryption";
+            return Err(unusable(self.image, why));
+        }
+        let mut url = realm;
+        for (name, value) in parameters {
+            let separator = if url.contains('?') { '&' } else { '?' };
+            url += &format!("{separator}{name}={}", encode(value));
+        }
+        let response = self.send(self.with_password(self.http.get(url))).await?;
+        let Token { token } = self.answer(response).await?.json("a token").await?;
+        Ok(token)
+    }
+
+    fn authorized(&self, request: RequestBuilder) -> RequestBuilder {
+        let known = self.authorization.lock();
+        match &*known.unwrap_or_else(PoisonError::into_inner) {
+            None => request,
+            Some(Authorization::Password) => self.with_password(request),
+            Some(Authorization::Token(token)) => request.bearer_auth(token),
+        }
+    }
+
+    fn with_password(&self, request: RequestBuilder) -> RequestBuilder {
+        match &self.credentials {
+            Some(Credentials { username, password }) => {
+                request.basic_auth(username, Some(password))
+            }
+            None => request,
+        }
+    }
+
+    async fn send(&self, request: RequestBuilder) -> Result<Response, ClientError> {
+        let reason = match timeout(FILE_ANSWER_MAX, request.send()).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => reason(&error),
+            Err(_) => no_answer_within(FILE_ANSWER_MAX),
+        };
+        let url = self.url.clone();
+        Err(ClientError::Unreachable { tried: vec![Attempt { url, reason }] })
+    }
+
+    async fn answer(&self, response: Response) -> Result<Answer, ClientError> {
+        let answer = Answer::new(self.url.clone(), response, Limits::default()).await;
+        answer.map_err(|error| match error.status() {
+            Some(404) => unusable(self.image, "the registry has no such image"),
+            Some(401 | 403) => ClientError::ImageHidden {
+                image: self.image.to_string(),
+                user: self.credentials.as_ref().map(|it| it.username.clone()),
+            },
+            _ => error,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_parts_of_a_name_are_filled_in() {
+        let digest = Digest::of(b"x");
+        let cases = [
+            ("nginx", "docker.io/library/nginx:latest".to_owned()),
+            ("nginx:1.27", "docker.io/library/nginx:1.27".to_owned()),
+            ("team/feed:4.2", "docker.io/team/feed:4.2".to_owned()),
+            ("localhost:5000/feed", "localhost:5000/feed:latest".to_owned()),
+            ("ghcr.io/a/b/c:v1", "ghcr.io/a/b/c:v1".to_owned()),
+            (
+                &format!("nginx:1@sha256:{digest}"),
+                format!("docker.io/library/nginx@sha256:{digest}"),
+            ),
+        ];
+        for (text, complete) in cases {
+            let name: ImageName = text.parse().expect(text);
+            assert_eq!(name.to_string(), complete);
+        }
+        let hub: ImageName = "nginx".parse().expect("a name");
+        assert_eq!((hub.host(), hub.short()), ("registry-1.docker.io", "nginx"));
+    }
+
+    #[test]
+    fn an_invalid_name_is_refused() {
+        for text in [
+            "",
+            "/",
+            "a/",
+            "/a",
+            "A",
+            "a:",
+            "a:b:c",
+            "a b",
+            "a@x",
+            "a@sha256:1",
+            "a.io:x/b",
+            "-a",
+            "a..",
+            "../a",
+            "a/../b",
+            "a?b",
+            "localhost:5000/",
+        ] {
+            assert_eq!(text.parse::<ImageName>(), Err(ImageNameError), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn challenges_are_understood() {
+        assert_eq!(Challenge::parse("Basic realm=\"x\""), Some(Challenge::Basic));
+        let text = "Bearer realm=\"https://auth.docker.io/token\",service=\"registry.docker.io\", \
+                    scope=\"repository:library/nginx:pull,push\",error=none";
+        let parameter = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        assert_eq!(
+            Challenge::parse(text),
+            Some(Challenge::Bearer {
+                realm: "https://auth.docker.io/token".to_owned(),
+                parameters: vec![
+                    parameter("service", "registry.docker.io"),
+                    parameter("scope", "repository:library/nginx:pull,push"),
+                ],
+            })
+        );
+        for text in ["", "Bearer", "Bearer service=\"x\"", "Digest realm=\"x\""] {
+            assert_eq!(Challenge::parse(text), None, "{text}");
+        }
+    }
+}

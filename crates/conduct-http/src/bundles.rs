@@ -1,0 +1,401 @@
+//! Bundles: their desired and actual state, their files, and commands to change them.
+
+use std::path::Path as FilePath;
+
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use bytes::Bytes;
+use conduct_api::{
+    Accepted, Acl, Attributes, Bundle, BundleConfig, BundleEndpoint, Cpus, Execution,
+    ExecutionPorts, Installation, Scale, ScaleQuery, Timestamp, Why, WhyNode, paths,
+};
+use conduct_bundle::archive::{Archive, ArchiveName, Limits};
+use conduct_bundle::conf::Conf;
+use conduct_model::{BundleId, Digest, InstanceId, Wall};
+use conduct_node::{BundleView, Command, Descriptor, Endpoint, InstanceState, InstanceView, View};
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use tokio::io::AsyncReadExt as _;
+use tokio_util::io::ReaderStream;
+
+use crate::access::{Caller, Role};
+use crate::app::{App, UNREADABLE, host_of, loaded_at, name_of};
+use crate::claims;
+use crate::daemon::{OpenArchive, random_id};
+use crate::error::{ApiError, with_causes};
+use crate::members::unique_address;
+use crate::proxies::clashes_of;
+use crate::route::Route;
+use crate::secrets::check_secrets_are_set;
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(
+            Role::View,
+            paths::BUNDLES,
+            list,
+            "Lists all bundles with their desired and actual state.",
+        )
+        .json_list::<Bundle>(),
+        Route::get(
+            Role::Deploy,
+            paths::BUNDLE,
+            get,
+            "Returns the files of a bundle. With `Accept: application/hocon` its `bundle.conf`, \
+             overridden by that of its configuration; with `Accept: multipart/form-data` its \
+             archives.",
+        )
+        .text("application/hocon")
+        .text("multipart/form-data")
+        .error(406, "The client accepts neither of the two"),
+        Route::put(
+            Role::Deploy,
+            paths::BUNDLE,
+            scale,
+            "Requests a number of instances; give either `scale` or `scaleOffset`. Answers as soon \
+             as the request is on the disks of a quorum. `/v2/bundles/events` reports when \
+             instances start and stop.",
+        )
+        .query::<ScaleQuery>()
+        .json::<Accepted>()
+        .error(400, "Not exactly one of scale and scaleOffset, or not a number")
+        .error(409, "A service name, path or port belongs to another system"),
+        Route::delete(
+            Role::Deploy,
+            paths::BUNDLE,
+            unload,
+            "Removes a bundle and its archives from all nodes. It must have no instances.",
+        )
+        .json::<Accepted>()
+        .error(409, "The bundle still has instances"),
+        Route::get(
+            Role::View,
+            paths::BUNDLE_WHY,
+            why,
+            "Explains why a bundle has fewer instances than requested: for each node the first \
+             condition that is not met. Also lists paths and ports that belong to other bundles.",
+        )
+        .json::<Why>(),
+    ]
+}
+
+async fn list(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Response, ApiError> {
+    let view = app.view().await?;
+    let render = |view: &View| {
+        let bundles = view.bundles.iter().filter(|(_, it)| caller.sees(name_of(it)));
+        let folder = &app.settings.archive_folder;
+        let bundles: Vec<Bundle> = bundles.map(|(id, it)| bundle(view, *id, it, folder)).collect();
+        Bytes::from(serde_json::to_vec(&bundles).expect("texts and numbers are JSON"))
+    };
+    let list = match caller.sees_all() {
+        true => (*app.bundle_list.get(&view, render)).clone(),
+        false => render(&view),
+    };
+    let json = [(header::CONTENT_TYPE, "application/json")];
+    Ok((json, Body::from(list)).into_response())
+}
+
+async fn get(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    let accepts = |kind: &str| {
+        let accepted = headers.get_all(header::ACCEPT).iter();
+        let mut accepted = accepted.filter_map(|value| value.to_str().ok());
+        accepted.any(|value| value.contains(kind))
+    };
+    if accepts("application/hocon") {
+        let conf = conf(&app, &view, bundle).await?;
+        let hocon = [(header::CONTENT_TYPE, "application/hocon")];
+        return Ok((hocon, conf).into_response());
+    }
+    if accepts("multipart/form-data") {
+        return archives(&app, &view, bundle).await;
+    }
+    let text = "send Accept: application/hocon for the bundle.conf, or Accept: \
+                multipart/form-data for the archives";
+    Err(ApiError::new(StatusCode::NOT_ACCEPTABLE, "not-acceptable", text))
+}
+
+async fn scale(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    Query(query): Query<ScaleQuery>,
+) -> Result<Json<Accepted>, ApiError> {
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    let affinity = match &query.affinity {
+        Some(other) => Some(app.bundle(&caller, other).await?.1),
+        None => None,
+    };
+    let command = match (query.scale, query.scale_offset) {
+        (Some(scale), None) => Command::Scale { bundle, scale, affinity },
+        (None, Some(by)) if affinity.is_none() => Command::Offset { bundle, by },
+        // A command for an offset cannot change the affinity.
+        (None, Some(by)) => {
+            let desired = view.bundles.get(&bundle).and_then(|it| it.desired);
+            let scale = desired.map_or(0, |desired| desired.scale).saturating_add_signed(by);
+            Command::Scale { bundle, scale, affinity }
+        }
+        _ => return Err(ApiError::malformed("give either scale or scaleOffset")),
+    };
+    if matches!(command, Command::Scale { scale: 1.., .. } | Command::Offset { by: 1.., .. }) {
+        check_secrets_are_set(&app, bundle).await?;
+        claims::acquire(&app, &view, &caller, bundle, query.take_over).await?;
+    }
+    change(&app, caller, "scale", bundle, command).await
+}
+
+async fn unload(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<Accepted>, ApiError> {
+    let (_, bundle) = app.bundle(&caller, &name).await?;
+    change(&app, caller, "unload", bundle, Command::Unload { bundle }).await
+}
+
+pub(crate) async fn change(
+    app: &App,
+    caller: Caller,
+    action: &'static str,
+    bundle: BundleId,
+    command: Command,
+) -> Result<Json<Accepted>, ApiError> {
+    let (bundle_id, request_id) = (bundle.to_string(), caller.request.to_string());
+    let subject = describe(&*app.view().await?, bundle, &command);
+    let durability = app.change(caller, action, &subject, command).await?;
+    Ok(Json(Accepted { request_id, bundle_id, durability }))
+}
+
+/// The bundle and what a command changes of it, for the audit log.
+fn describe(view: &View, id: BundleId, command: &Command) -> String {
+    let bundle = view.bundles.get(&id);
+    let named = format!("{} {}", bundle.map_or(UNREADABLE, name_of), id.short());
+    let before = bundle.and_then(|it| it.desired).map_or(0, |desired| desired.scale);
+    match command {
+        Command::Load(load) => format!("{} {}", load.descriptor.name, id.short()),
+        Command::Scale { scale, affinity, .. } => {
+            let beside = affinity.map(|other| format!(" beside {}", other.short()));
+            format!("{named} from {before} to {scale}{}", beside.unwrap_or_default())
+        }
+        Command::Offset { by, .. } => format!("{named} from {before} by {by:+}"),
+        _ => named,
+    }
+}
+
+async fn why(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<Why>, ApiError> {
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    let descriptor = view.bundles.get(&bundle).and_then(|it| it.descriptor.as_deref());
+    let clashes = descriptor.map(|it| clashes_of(&view, it, &app.settings.reserved_ports));
+    let mut answer = Why {
+        bundle_id: bundle.to_string(),
+        clashes: clashes.unwrap_or_default(),
+        ..Why::default()
+    };
+    if let Some(why) = app.node.why(bundle).await? {
+        let nodes = why.nodes.into_iter().map(|(node, reason)| WhyNode {
+            node: node.to_string(),
+            host: host_of(&view, node),
+            reason,
+        });
+        answer.nodes = nodes.collect();
+        answer.missing = why.missing;
+        answer.overall = why.overall;
+        answer.waits = why.waits;
+        answer.unplaceable = why.unplaceable;
+        answer.archive = why.archive;
+    }
+    Ok(Json(answer))
+}
+
+/// The `bundle.conf` of a bundle, overridden by that of its configuration.
+async fn conf(app: &App, view: &View, bundle: BundleId) -> Result<String, ApiError> {
+    // The archives were read when they were loaded, so an error now is one of this machine.
+    fn unreadable(error: &dyn std::error::Error) -> ApiError {
+        ApiError::internal(format!("could not read bundle.conf: {}", with_causes(error)))
+    }
+    fn conf_of(archive: OpenArchive) -> Result<Option<String>, ApiError> {
+        let archive = Archive::open(archive.file, Limits::default());
+        let archive = archive.map_err(|error| unreadable(&error))?;
+        archive.conf().map_err(|error| unreadable(&error))
+    }
+    let archive = open(app, view, bundle, bundle.bundle).await?;
+    let configuration = match bundle.configuration {
+        Some(digest) => Some(open(app, view, bundle, digest).await?),
+        None => None,
+    };
+    let merge = move || {
+        let conf = conf_of(archive)?.unwrap_or_default();
+        let overlay = configuration.map(conf_of).transpose()?.flatten();
+        let merged = Conf::parse(&conf, overlay.as_deref());
+        Ok(merged.map_err(|error| unreadable(&error))?.render())
+    };
+    let merged = tokio::task::spawn_blocking(merge).await;
+    merged.map_err(|error| unreadable(&error))?
+}
+
+/// Opens one of the archives of a bundle.
+async fn open(
+    app: &App,
+    view: &View,
+    bundle: BundleId,
+    digest: Digest,
+) -> Result<OpenArchive, ApiError> {
+    let replicas = view.bundles.get(&bundle).map(|it| it.installations.clone());
+    let opened = app.archives.open(digest, replicas.unwrap_or_default()).await;
+    opened.map_err(|error| ApiError::unreadable(format!("archive {}", digest.short()), &error))
+}
+
+/// A multipart response with the archives of a bundle.
+async fn archives(app: &App, view: &View, bundle: BundleId) -> Result<Response, ApiError> {
+    const PIECE_BYTES: usize = 128 * 1024;
+    let descriptor = view.bundles.get(&bundle).and_then(|it| it.descriptor.as_ref());
+    let label = descriptor.map_or("bundle", |it| &it.name);
+    let boundary = random_id().to_string();
+    let mut length = 0;
+    let mut pieces: Vec<BoxStream<'static, std::io::Result<Bytes>>> = Vec::new();
+    let digests = [("bundle", Some(bundle.bundle)), ("configuration", bundle.configuration)];
+    for (name, digest) in digests {
+        let Some(digest) = digest else { continue };
+        let file_name = ArchiveName::new(label, digest).to_string();
+        let archive = open(app, view, bundle, digest).await?;
+        let line_end = if pieces.is_empty() { "" } else { "\r\n" };
+        let head = format!(
+            "{line_end}--{boundary}\r\n\
+             Content-Disposition: form-data; name=\"{name}\"; filename=\"{}\"\r\n\
+             Content-Type: application/octet-stream\r\n\r\n",
+            file_name.replace(['"', '\\', '\r', '\n'], "_")
+        );
+        length += head.len() as u64 + archive.bytes;
+        let file = tokio::fs::File::from_std(archive.file).take(archive.bytes);
+        pieces.push(stream::iter([Ok(Bytes::from(head))]).boxed());
+        pieces.push(ReaderStream::with_capacity(file, PIECE_BYTES).boxed());
+    }
+    let end = format!("\r\n--{boundary}--\r\n");
+    length += end.len() as u64;
+    pieces.push(stream::iter([Ok(Bytes::from(end))]).boxed());
+    let content_type = format!("multipart/form-data; boundary={boundary}");
+    let headers =
+        [(header::CONTENT_TYPE, content_type), (header::CONTENT_LENGTH, length.to_string())];
+    let body = Body::from_stream(stream::iter(pieces).flatten());
+    Ok((headers, body).into_response())
+}
+
+fn bundle(view: &View, id: BundleId, bundle: &BundleView, folder: &FilePath) -> Bundle {
+    let descriptor = bundle.descriptor.as_deref();
+    let unreadable = || "this node cannot read the bundle's record".to_owned();
+    let error = bundle.error.clone();
+    let error = error.or_else(|| descriptor.is_none().then(unreadable));
+    // Only the node itself knows where its archives are.
+    let file = |is_here: bool, digest: Digest| match is_here {
+        true => format!("file://{}/{digest}.zip", folder.display()),
+        false => format!("file:{digest}.zip"),
+    };
+    let installations = bundle.installations.iter().map(|node| Installation {
+        unique_address: unique_address(view, *node),
+        bundle_file: file(*node == view.node, id.bundle),
+        configuration_file: id.configuration.map(|it| file(*node == view.node, it)),
+    });
+    // Backups restore bundles in the order in which their first instances were started.
+    let mut executions: Vec<_> = bundle.instances.iter().collect();
+    executions.sort_by_key(|(id, it)| (it.since, **id));
+    let with_process = executions.iter().filter(|(_, it)| it.state.has_process());
+    Bundle {
+        bundle_id: id.to_string(),
+        bundle_digest: id.bundle.to_string(),
+        configuration_digest: id.configuration.map(|digest| digest.to_string()),
+        attributes: attributes(descriptor),
+        bundle_config: descriptor.map(bundle_config).unwrap_or_default(),
+        bundle_scale: bundle.desired.map(|desired| Scale {
+            scale: desired.scale,
+            affinity: desired.affinity.map(|bundle| bundle.to_string()),
+            nr_of_reschedules: bundle.restarts,
+        }),
+        bundle_executions: with_process.map(|(id, it)| execution(**id, it)).collect(),
+        bundle_installations: installations.collect(),
+        has_error: error.is_some(),
+        error,
+        preparing: executions.iter().filter(|(_, it)| is_preparing(it)).count() as u32,
+        loaded_at: loaded_at(bundle).map(Timestamp),
+    }
+}
+
+fn attributes(descriptor: Option<&Descriptor>) -> Attributes {
+    let Some(descriptor) = descriptor else {
+        return Attributes { bundle_name: UNREADABLE.to_owned(), ..Attributes::default() };
+    };
+    Attributes {
+        bundle_name: descriptor.name.clone(),
+        compatibility_version: descriptor.compatibility_version.clone(),
+        system: descriptor.system.name.to_string(),
+        system_version: descriptor.system.version.to_string(),
+        nr_of_cpus: Cpus { millis: descriptor.needs.cpu_millis },
+        memory: descriptor.needs.memory_bytes,
+        disk_space: descriptor.needs.disk_bytes,
+        roles: descriptor.roles.iter().map(ToString::to_string).collect(),
+        tags: descriptor.tags.clone(),
+        // A node of another version may have written something else.
+        annotations: serde_json::from_str(&descriptor.annotations).unwrap_or_default(),
+    }
+}
+
+fn bundle_config(descriptor: &Descriptor) -> BundleConfig {
+    let endpoint = |(name, it): (&String, &Endpoint)| {
+        let acls: Option<Vec<Acl>> = serde_json::from_str(&it.acls).ok();
+        let endpoint = BundleEndpoint {
+            bind_protocol: it.protocol.clone(),
+            service_name: it.service_name.clone(),
+            acls,
+        };
+        (name.clone(), endpoint)
+    };
+    BundleConfig { endpoints: descriptor.endpoints.iter().map(endpoint).collect() }
+}
+
+fn is_preparing(execution: &InstanceView) -> bool {
+    use InstanceState as S;
+    matches!(execution.state, S::Preparing | S::Prepared)
+}
+
+pub(crate) const fn state_name(state: &InstanceState) -> &'static str {
+    match state {
+        InstanceState::Preparing => "preparing",
+        InstanceState::Prepared => "prepared",
+        InstanceState::Starting => "starting",
+        InstanceState::Ready => "running",
+        InstanceState::Unhealthy => "unhealthy",
+        InstanceState::Stopping => "stopping",
+        InstanceState::Ended(_) => "ended",
+    }
+}
+
+fn execution(id: InstanceId, execution: &InstanceView) -> Execution {
+    let ports = execution.endpoints.iter().map(|(name, ports)| {
+        let ports = ExecutionPorts { bind_port: ports.bind, host_port: ports.host };
+        (name.clone(), ports)
+    });
+    Execution {
+        host: execution.host.map(|it| it.to_string()).unwrap_or_default(),
+        pid: execution.pid,
+        start_time: (execution.since > Wall::default()).then_some(Timestamp(execution.since)),
+        endpoints: ports.collect(),
+        is_started: execution.active,
+        is_active: execution.active,
+        instance: id.to_string(),
+        node: execution.node.to_string(),
+        state: state_name(&execution.state).to_owned(),
+    }
+}

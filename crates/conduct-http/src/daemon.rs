@@ -1,0 +1,397 @@
+//! What the HTTP interfaces need of the daemon: the node itself, disks, logs, other nodes, settings.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{Read, Seek};
+use std::num::NonZeroU16;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use conduct_api::{AuditEntry, AuditQuery, AuditVerification, LogPage, LogRequest};
+use conduct_listener::proxy_protocol::Ends;
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, SecretId, Wall};
+use conduct_node::{Command, Event, Reply, View, Why};
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use prometheus_client::registry::Registry;
+use rand::TryRng;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
+
+use crate::external::ExternalAddress;
+
+/// Requests that wait for the node. It answers within microseconds; when the queue is full, callers
+/// wait.
+const REQUESTS_MAX: usize = 1024;
+/// Events that a slow receiver may be behind.
+const EVENTS_MAX: usize = 4096;
+/// How long requests wait after a start until the node has heard from all others.
+const SETTLING_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// A request to the loop that runs the node.
+#[derive(Debug)]
+pub enum LoopRequest {
+    Command {
+        id: RequestId,
+        command: Command,
+        reply: oneshot::Sender<Reply>,
+    },
+    /// What the node knows now.
+    View(oneshot::Sender<Arc<View>>),
+    /// Why a bundle has fewer instances than requested; nothing when it has them.
+    Why {
+        bundle: BundleId,
+        reply: oneshot::Sender<Option<Why>>,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the node is shutting down")]
+pub struct NodeGone;
+
+/// The node, for everything outside its loop.
+#[derive(Clone, Debug)]
+pub struct NodeHandle {
+    requests: mpsc::Sender<LoopRequest>,
+    views: watch::Receiver<Arc<View>>,
+    events: broadcast::Sender<Arc<Event>>,
+}
+
+/// The ends of a handle's channels that belong to the loop.
+#[derive(Debug)]
+pub struct LoopEnds {
+    pub requests: mpsc::Receiver<LoopRequest>,
+    pub views: watch::Sender<Arc<View>>,
+    pub events: broadcast::Sender<Arc<Event>>,
+}
+
+impl NodeHandle {
+    pub fn new(first_view: Arc<View>) -> (NodeHandle, LoopEnds) {
+        let (requests, received) = mpsc::channel(REQUESTS_MAX);
+        let (new_views, views) = watch::channel(first_view);
+        let (events, _) = broadcast::channel(EVENTS_MAX);
+        let handle = NodeHandle { requests, views, events: events.clone() };
+        (handle, LoopEnds { requests: received, views: new_views, events })
+    }
+
+    pub async fn command(&self, id: RequestId, command: Command) -> Result<Reply, NodeGone> {
+        self.request(|reply| LoopRequest::Command { id, command, reply }).await
+    }
+
+    /// What the node knows now. It includes every command that was answered before.
+    pub async fn view(&self) -> Result<Arc<View>, NodeGone> {
+        self.request(LoopRequest::View).await
+    }
+
+    /// Why a bundle has fewer instances than requested; nothing when it has them.
+    pub async fn why(&self, bundle: BundleId) -> Result<Option<Why>, NodeGone> {
+        self.request(|reply| LoopRequest::Why { bundle, reply }).await
+    }
+
+    async fn request<T>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<T>) -> LoopRequest,
+    ) -> Result<T, NodeGone> {
+        let (reply, response) = oneshot::channel();
+        let sent = self.requests.send(request(reply)).await;
+        sent.map_err(|_| NodeGone)?;
+        response.await.map_err(|_| NodeGone)
+    }
+
+    /// The number of requests that wait for the node.
+    pub fn waiting_requests(&self) -> usize {
+        self.requests.max_capacity() - self.requests.capacity()
+    }
+
+    /// The newest view and all later ones. They may be a few milliseconds late.
+    pub fn views(&self) -> watch::Receiver<Arc<View>> {
+        self.views.clone()
+    }
+
+    /// Waits until the node knows after its start which instances are ready. Earlier it would say
+    /// that there are none.
+    pub async fn settled(&self) {
+        let mut views = self.views.clone();
+        let settled = views.wait_for(|view| view.is_settled());
+        // When other nodes are late, or the daemon stops, the present view has to do.
+        let _ = tokio::time::timeout(SETTLING_TIME_MAX, settled).await;
+    }
+
+    /// Events from now on.
+    pub fn events(&self) -> broadcast::Receiver<Arc<Event>> {
+        self.events.subscribe()
+    }
+}
+
+/// An id for a command that has none from a client: a random UUID.
+pub fn random_id() -> RequestId {
+    let half = || {
+        let half = rand::rngs::SysRng.try_next_u64();
+        u128::from(half.expect("the kernel has randomness as soon as programs run"))
+    };
+    let random = half() << 64 | half();
+    // Version 4 and variant 1 of RFC 9562.
+    let fixed = 0xf << 76 | 0x3 << 62;
+    RequestId::from_u128(random & !fixed | 0x4 << 76 | 0x2 << 62)
+}
+
+/// By the clock of this machine.
+pub(crate) fn now() -> Wall {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    Wall::from_millis(now.as_millis() as u64)
+}
+
+/// Everything that [`serve`](crate::serve) needs.
+pub struct Services {
+    pub node: NodeHandle,
+    pub audit: Arc<dyn AuditLog>,
+    /// Only core nodes have it.
+    pub secrets_key: Option<Arc<dyn SecretCipher>>,
+    pub uploads: Arc<dyn UploadStore>,
+    pub archives: Arc<dyn ArchiveSource>,
+    pub journal: Arc<dyn Journal>,
+    pub signals: Arc<dyn Signals>,
+    /// Metrics of the rest of the daemon. `/metrics` reports them with those of HTTP.
+    pub registry: Registry,
+}
+
+type BoxError = Box<dyn Error + Send + Sync>;
+
+/// Who sent which request from where, as in an [`AuditEntry`].
+#[derive(Clone, Debug)]
+pub struct Author {
+    pub by: String,
+    pub from: String,
+    pub request: String,
+    pub request_id: RequestId,
+}
+
+impl Author {
+    pub(crate) const ANYONE: &str = "anyone";
+    pub(crate) const ROOT: &str = "root";
+
+    /// A caller without a valid token.
+    pub fn anyone(from: impl Display, request: &str, request_id: RequestId) -> Author {
+        let by = Author::ANYONE.to_owned();
+        Author { by, from: from.to_string(), request: request.to_owned(), request_id }
+    }
+
+    /// A user of this machine.
+    pub fn local(user: u32, request: &str, request_id: RequestId) -> Author {
+        Author { by: user_name(user), ..Author::anyone("local", request, request_id) }
+    }
+}
+
+pub(crate) fn user_name(user: u32) -> String {
+    if user == 0 { Author::ROOT.to_owned() } else { format!("user {user}") }
+}
+
+/// Who changed what, and who was refused.
+pub trait AuditLog: Send + Sync + 'static {
+    /// Records a command, sends it to the node, and records the result. `change` describes it.
+    fn change(
+        &self,
+        author: Author,
+        change: String,
+        bundle: Option<BundleId>,
+        command: Command,
+    ) -> BoxFuture<'_, Result<Reply, ChangeError>>;
+
+    /// Never waits. Of many refusals with the same address and `code`, only the number is recorded.
+    fn record_refusal(&self, author: Author, code: &'static str, reason: String);
+
+    /// Who sent a recent command through this node.
+    fn author(&self, request: RequestId) -> Option<Author>;
+
+    fn read(&self, query: AuditQuery) -> BoxFuture<'_, Result<AuditEntries, SourceError>>;
+
+    fn verify(&self) -> BoxFuture<'_, Result<AuditVerification, SourceError>>;
+}
+
+pub struct AuditEntries {
+    /// This node has all entries that a quorum has.
+    pub is_complete: bool,
+    /// Oldest first.
+    pub batches: BoxStream<'static, Result<Vec<AuditEntry>, SourceError>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ChangeError {
+    #[error("nothing was changed, because the audit log could not record it: {0}")]
+    NotRecorded(String),
+    #[error(transparent)]
+    NodeGone(#[from] NodeGone),
+}
+
+pub trait SecretCipher: Send + Sync + 'static {
+    fn encrypt(&self, id: &SecretId, value: &[u8]) -> Vec<u8>;
+
+    /// `None` if the bytes were changed, or belong to another secret or cluster.
+    fn decrypt(&self, id: &SecretId, encrypted: &[u8]) -> Option<Vec<u8>>;
+}
+
+/// Stores uploaded archives. Everything here may block.
+pub trait UploadStore: Send + Sync + 'static {
+    /// Begins an archive that should have the digest `expected`, and tells the node of it.
+    fn begin(&self, expected: Digest) -> Result<Box<dyn Upload>, UploadError>;
+}
+
+/// An archive that is being uploaded. When it is dropped before [`finish`](Upload::finish), nothing
+/// of it stays on the disk.
+pub trait Upload: Send {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), UploadError>;
+
+    /// The digest of the bytes so far.
+    fn digest(&self) -> Digest;
+
+    /// Reads the bytes so far.
+    fn reader(&self) -> Result<Box<dyn ReadSeek>, UploadError>;
+
+    /// Syncs the archive and makes it visible if its digest is right. Returns its length. The node
+    /// has been told of the archive before this returns, so a command that follows finds it.
+    fn finish(self: Box<Self>) -> Result<u64, UploadError>;
+}
+
+pub trait ReadSeek: Read + Seek + Send {}
+
+impl<T: Read + Seek + Send> ReadSeek for T {}
+
+#[derive(Debug, thiserror::Error)]
+pub enum UploadError {
+    #[error("this node has no room left for the archive")]
+    NoSpace,
+    #[error("the archive has more than {max_bytes} bytes, which is the most")]
+    TooLarge { max_bytes: u64 },
+    #[error("the archive should be {expected}, its contents hash to {actual}")]
+    Digest { expected: Digest, actual: Digest },
+    #[error("this node could not write the archive")]
+    Disk(#[source] BoxError),
+}
+
+pub trait ArchiveSource: Send + Sync + 'static {
+    /// Opens an archive. When it is not on this node, it is fetched from one of these nodes.
+    fn open(
+        &self,
+        digest: Digest,
+        nodes: Vec<NodeKey>,
+    ) -> BoxFuture<'_, Result<OpenArchive, SourceError>>;
+}
+
+/// An archive, opened at its start.
+#[derive(Debug)]
+pub struct OpenArchive {
+    pub file: File,
+    pub bytes: u64,
+}
+
+/// Why something could not be read on this or another node.
+#[derive(Debug, thiserror::Error)]
+pub enum SourceError {
+    #[error("no node that answers has it")]
+    Absent,
+    #[error("node {} does not answer", .0.short())]
+    Silent(NodeKey),
+    #[error("it could not be read")]
+    Failed(#[source] BoxError),
+}
+
+/// Logs and events of each node.
+pub trait Journal: Send + Sync + 'static {
+    /// Reads logs on `node`, which may be this one.
+    fn logs(
+        &self,
+        node: NodeKey,
+        request: LogRequest,
+    ) -> BoxFuture<'_, Result<LogPage, SourceError>>;
+
+    /// The newest events that another node reported, oldest first. That node answers with
+    /// [`Server::events`](crate::Server::events).
+    fn events(
+        &self,
+        node: NodeKey,
+        request: EventRequest,
+    ) -> BoxFuture<'_, Result<Vec<Arc<Event>>, SourceError>>;
+}
+
+/// Asks one node for its newest events.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EventRequest {
+    pub bundle: Option<BundleId>,
+    pub count: usize,
+    pub since: Option<Wall>,
+}
+
+/// Start signals of instances.
+pub trait Signals: Send + Sync + 'static {
+    /// Which of these instances of one bundle on this node opened a connection, as the kernel proves it.
+    fn sender(&self, connection: Ends, instances: &[InstanceId]) -> Option<InstanceId>;
+
+    /// Remembers, also after a restart of the daemon, that the node has accepted the signal.
+    fn remember(&self, instance: InstanceId);
+}
+
+/// By what clients recognise the nodes of a cluster.
+#[derive(Clone, Debug)]
+pub struct Authority {
+    /// Of the certificate.
+    pub digest: Digest,
+    pub certificate_pem: String,
+}
+
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Host names by which clients may call the node, besides its address.
+    pub names: Vec<String>,
+    /// Callers of the control API may do everything without a token.
+    pub is_anonymous: bool,
+    /// `HOST:PORT` of the control API, for people who log in.
+    pub login_host: String,
+    /// The cluster's authority, unless the server has a certificate of another one.
+    pub authority: Option<Authority>,
+    pub conf_bytes_max: usize,
+    pub archive_bytes_max: u64,
+    /// Paths of the annotations that the cluster keeps.
+    pub annotation_paths: Vec<String>,
+    /// Services outside the cluster. They answer when no instance in the cluster does.
+    pub external: BTreeMap<String, Vec<ExternalAddress>>,
+    /// How long clients may cache an answer of the locator.
+    pub locator_max_age: Duration,
+    /// The folder of the archives, as clients see it.
+    pub archive_folder: PathBuf,
+    /// Ports of the node itself, which no bundle gets.
+    pub reserved_ports: BTreeSet<NonZeroU16>,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            names: Vec::new(),
+            is_anonymous: false,
+            login_host: "127.0.0.1:9005".to_owned(),
+            authority: None,
+            conf_bytes_max: 32 * 1024,
+            archive_bytes_max: 1024 * 1024 * 1024,
+            annotation_paths: vec!["com.lightbend.conductr.application-ids".to_owned()],
+            external: BTreeMap::new(),
+            locator_max_age: Duration::from_secs(60),
+            archive_folder: PathBuf::from("/var/lib/conduct/archives"),
+            reserved_ports: BTreeSet::new(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn random_ids_are_uuids_of_version_4() {
+        let (one, other) = (random_id().to_string(), random_id().to_string());
+        assert_ne!(one, other);
+        assert_eq!(one.as_bytes()[14], b'4');
+        assert!(b"89ab".contains(&one.as_bytes()[19]), "{one}");
+    }
+}

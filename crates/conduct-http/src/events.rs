@@ -1,0 +1,316 @@
+//! Events: lists from all nodes, and streams of what this node reports.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Path, Query, RawQuery, State};
+use axum::http::{HeaderMap, HeaderValue};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use conduct_api::{EventLine, EventQuery, Frame, Timestamp, paths};
+use conduct_model::{BundleId, NodeKey};
+use conduct_node::{Event, EventKind, MemberView, Status, View};
+use futures_util::future::join_all;
+
+use crate::access::{Caller, Role};
+use crate::app::{App, host_of, name_of};
+use crate::daemon::{EventRequest, SourceError};
+use crate::error::ApiError;
+use crate::feed::{Change, json_frame};
+use crate::route::Route;
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(
+            Role::View,
+            paths::EVENTS,
+            list,
+            "Lists the newest events of all nodes, oldest first.",
+        )
+        .query::<EventQuery>()
+        .json_list::<EventLine>()
+        .error(400, "The count is not from 1 to 100, or another value is invalid"),
+        Route::get(
+            Role::View,
+            paths::BUNDLE_EVENTS,
+            list_of_bundle,
+            "Lists the newest events of a bundle from all nodes, oldest first.",
+        )
+        .query::<EventQuery>()
+        .json_list::<EventLine>()
+        .error(400, "The count is not from 1 to 100, or another value is invalid"),
+        Route::get(
+            Role::View,
+            paths::EVENT_STREAM,
+            stream,
+            "Reports every event of this node by its name; `data` is the same as in `/v2/events`.",
+        )
+        .event_stream(),
+        Route::get(
+            Role::View,
+            paths::BUNDLE_CHANGES,
+            bundle_stream,
+            "Reports changes of bundles; `data` is the id of the bundle. `lagged` means that some \
+             events are missing, and ends the stream.",
+        )
+        .event_stream()
+        .query::<BundleEvents>(),
+    ]
+}
+
+async fn list(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<EventQuery>,
+) -> Result<Response, ApiError> {
+    let view = app.view().await?;
+    newest(&app, &caller, &view, None, &query).await
+}
+
+async fn list_of_bundle(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    Query(query): Query<EventQuery>,
+) -> Result<Response, ApiError> {
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    newest(&app, &caller, &view, Some(bundle), &query).await
+}
+
+async fn newest(
+    app: &App,
+    caller: &Caller,
+    view: &View,
+    bundle: Option<BundleId>,
+    query: &EventQuery,
+) -> Result<Response, ApiError> {
+    let subject = bundle.map_or_else(|| "the cluster".to_owned(), |it| it.to_string());
+    let count = count(query.count, "events", &subject)?;
+    let request = EventRequest {
+        bundle,
+        // Some of them may be of bundles that the caller does not see.
+        count: if caller.sees_all() { count } else { COUNT_MAX as usize },
+        since: query.since.map(|since| since.0),
+    };
+    let mut events = app.feed.events(&request);
+    let others = reachable(view, |key, _| *key != view.node);
+    let answers = ask_nodes(others, |node| app.journal.events(node, request.clone())).await;
+    for (_, answer) in &answers {
+        // All nodes report these events, so those of this node are enough.
+        let is_own = |event: &&Arc<Event>| !matches!(component(&event.kind), "state" | "cluster");
+        events.extend(answer.iter().flatten().filter(is_own).cloned());
+    }
+    events.retain(|event| may_see(caller, view, event));
+    events.sort_by_key(|event| (event.at, event.node, event.sequence));
+    events.drain(..events.len().saturating_sub(count));
+    let lines: Vec<EventLine> = events.iter().map(|event| line(view, event)).collect();
+    Ok(with_silent_nodes(view, &answers, Json(lines)))
+}
+
+/// Only who sees all bundles sees what happened to one that was unloaded since: its name is not known
+/// any more.
+fn may_see(caller: &Caller, view: &View, event: &Event) -> bool {
+    let Some(bundle) = event.bundle else {
+        // The others can name tokens, secrets, systems and archives.
+        let is_about_nodes = match event.kind {
+            EventKind::Quarantined { .. } | EventKind::Released | EventKind::Draining { .. } => {
+                true
+            }
+            _ => component(&event.kind) == "cluster",
+        };
+        return is_about_nodes || caller.sees_all();
+    };
+    match (&event.kind, view.bundles.get(&bundle)) {
+        (EventKind::BundleAdded { name }, _) => caller.sees(name),
+        (_, Some(bundle)) => caller.sees(name_of(bundle)),
+        (_, None) => caller.sees_all(),
+    }
+}
+
+const COUNT_MAX: u32 = 100;
+
+/// The number of lines or events that a client wants.
+pub(crate) fn count(wanted: Option<u32>, things: &str, subject: &str) -> Result<usize, ApiError> {
+    const COUNT_DEFAULT: u32 = 10;
+    match wanted.unwrap_or(COUNT_DEFAULT) {
+        count @ 1..=COUNT_MAX => Ok(count as usize),
+        count => Err(ApiError::malformed(format!(
+            "'{count}' {things} of {subject} were requested, count is a number from 1 to {COUNT_MAX}"
+        ))),
+    }
+}
+
+/// Nodes that one request asks.
+const NODES_MAX: usize = 64;
+const NODE_TIME_MAX: Duration = Duration::from_secs(4);
+
+pub(crate) type Answers<T> = Vec<(NodeKey, Result<T, SourceError>)>;
+
+/// The members that can be expected to answer.
+pub(crate) fn reachable(
+    view: &View,
+    is_wanted: impl Fn(&NodeKey, &MemberView) -> bool,
+) -> Vec<NodeKey> {
+    let members = view.members.iter();
+    let members = members.filter(|(key, member)| {
+        let is_reachable = **key == view.node || member.status == Status::Alive;
+        is_reachable && is_wanted(key, member)
+    });
+    members.map(|(key, _)| *key).collect()
+}
+
+/// Asks the first 64 of these nodes at the same time.
+pub(crate) async fn ask_nodes<T, F>(nodes: Vec<NodeKey>, ask: impl Fn(NodeKey) -> F) -> Answers<T>
+where
+    F: Future<Output = Result<T, SourceError>>,
+{
+    let ask = async |node: NodeKey| {
+        let answer = tokio::time::timeout(NODE_TIME_MAX, ask(node)).await;
+        (node, answer.unwrap_or(Err(SourceError::Silent(node))))
+    };
+    join_all(nodes.into_iter().take(NODES_MAX).map(ask)).await
+}
+
+/// Adds a header with the hosts that did not answer.
+pub(crate) fn with_silent_nodes<T>(
+    view: &View,
+    answers: &Answers<T>,
+    response: impl IntoResponse,
+) -> Response {
+    let mut response = response.into_response();
+    let silent = answers.iter().filter(|(_, answer)| answer.is_err());
+    let silent: Vec<String> = silent.map(|(node, _)| host_of(view, *node)).collect();
+    if !silent.is_empty()
+        && let Ok(silent) = HeaderValue::from_str(&silent.join(","))
+    {
+        response.headers_mut().insert("conduct-silent", silent);
+    }
+    response
+}
+
+fn line(view: &View, event: &Event) -> EventLine {
+    EventLine {
+        timestamp: Timestamp(event.at),
+        event: format!("conductr.{}.{}", component(&event.kind), event.kind.name()),
+        description: event.describe(&|node| host_of(view, node)),
+        node: event.node.to_string(),
+        host: host_of(view, event.node),
+        request_id: event.request.map(|request| request.to_string()),
+        bundle_id: event.bundle.map(|bundle| bundle.to_string()),
+        instance: event.instance.map(|instance| instance.to_string()),
+    }
+}
+
+/// The part of a node that reports an event: the second word of the event's name.
+fn component(kind: &EventKind) -> &'static str {
+    use EventKind as K;
+    match kind {
+        K::BundleAdded { .. }
+        | K::BundleRemoved
+        | K::InstallationAdded { .. }
+        | K::InstallationRemoved { .. }
+        | K::InstanceAdded { .. }
+        | K::InstanceChanged { .. }
+        | K::InstanceRemoved { .. }
+        | K::ErrorRaised { .. }
+        | K::ErrorCleared => "state",
+        K::MemberJoined { .. }
+        | K::MemberReachable { .. }
+        | K::MemberUnreachable { .. }
+        | K::MemberRestarting { .. }
+        | K::MemberDown { .. }
+        | K::MemberLeft { .. }
+        | K::VotersChanged { .. } => "cluster",
+        K::Requested { .. } | K::Rejected { .. } | K::Written { .. } | K::Superseded { .. } => {
+            "requests"
+        }
+        K::ReplicationStarted { .. }
+        | K::ArchiveVerified { .. }
+        | K::ReplicationFailed { .. }
+        | K::ArchiveLost { .. }
+        | K::ArchiveDeleted { .. } => "replicator",
+        K::Scheduling(_) | K::Draining { .. } => "scaleScheduler",
+        K::Starting { .. }
+        | K::Launched { .. }
+        | K::Stopping { .. }
+        | K::Exited { .. }
+        | K::ChildOutOfMemory => "executor",
+        _ => "node",
+    }
+}
+
+async fn stream(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let views = app.node.views();
+    app.feed.follow(&headers, move |change| match change {
+        Change::Event(event) if may_see(&caller, &views.borrow(), event) => {
+            vec![json_frame(event.kind.name(), &line(&views.borrow(), event))]
+        }
+        _ => Vec::new(),
+    })
+}
+
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[expect(dead_code, reason = "it only describes the query, in which the name may be repeated")]
+struct BundleEvents {
+    /// Only these kinds: config, error, execution, info, installation
+    events: Option<Vec<String>>,
+}
+
+async fn bundle_stream(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let wanted: BTreeSet<String> =
+        query_values(query.as_deref(), "events").map(|kind| kind.to_ascii_lowercase()).collect();
+    let views = app.node.views();
+    app.feed.follow(&headers, move |change| {
+        let Change::Event(event) = change else {
+            return Vec::new();
+        };
+        let Some(bundle) = event.bundle else {
+            return Vec::new();
+        };
+        // A bundle that is not known yet or any more has no name. The stream tells only its id.
+        let view = views.borrow();
+        if view.bundles.get(&bundle).is_some_and(|it| !caller.sees(name_of(it))) {
+            return Vec::new();
+        }
+        let events = bundle_events(&event.kind).iter();
+        let events = events.filter(|(kind, _)| wanted.is_empty() || wanted.contains(*kind));
+        let frame = |(_, name): &(&str, &str)| Frame::event(*name, bundle.to_string());
+        events.map(frame).collect()
+    })
+}
+
+/// All values of a name that may be repeated in a query.
+pub(crate) fn query_values(query: Option<&str>, name: &str) -> impl Iterator<Item = String> {
+    let pairs = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
+    let values = pairs.filter(move |(key, _)| key == name);
+    values.map(|(_, value)| value.into_owned())
+}
+
+/// The events that old clients know for a change, each with the kind by which they filter. The
+/// configuration of a bundle is known as soon as the bundle is.
+fn bundle_events(kind: &EventKind) -> &'static [(&'static str, &'static str)] {
+    use EventKind as K;
+    match kind {
+        K::BundleAdded { .. } => &[("info", "bundleInfoAdded"), ("config", "bundleConfigAdded")],
+        K::BundleRemoved => &[("config", "bundleConfigRemoved"), ("info", "bundleInfoRemoved")],
+        K::InstallationAdded { .. } => &[("installation", "bundleInstallationAdded")],
+        K::InstallationRemoved { .. } => &[("installation", "bundleInstallationRemoved")],
+        K::InstanceAdded { .. } => &[("execution", "bundleExecutionAdded")],
+        K::InstanceChanged { .. } => &[("execution", "bundleExecutionChanged")],
+        K::InstanceRemoved { .. } => &[("execution", "bundleExecutionRemoved")],
+        K::ErrorRaised { .. } => &[("error", "bundleErrorOccurred")],
+        K::ErrorCleared => &[("error", "bundleErrorCleared")],
+        _ => &[],
+    }
+}

@@ -1,0 +1,425 @@
+//! Services outside the cluster: where an operator says that they are, and how they are looked up.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::str::FromStr;
+use std::time::Duration;
+
+use conduct_api::ServiceHost;
+use rand::TryRng;
+use tokio::net::UdpSocket;
+use tokio::time::timeout;
+
+const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
+/// Addresses and targets that one name may have.
+const ADDRESSES_MAX: usize = 16;
+
+/// For example `https://user:secret@name.example:9000/root` or `tcp://10.0.0.9:1883`. With `+srv` it
+/// names an SRV record, which has hosts and ports: `http+srv://_http._tcp.name.example`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ExternalAddress {
+    protocol: String,
+    is_srv: bool,
+    user_info: Option<String>,
+    host: String,
+    port: u16,
+    path: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ExternalError {
+    #[error(
+        "an external service is reached by http, https, tcp or udp, with or without +srv, not by \
+         '{0}'"
+    )]
+    Scheme(String),
+    #[error("'{0}' is not a host")]
+    Host(String),
+    #[error("an external service of this kind needs a port: '{0}'")]
+    Port(String),
+    #[error("an address cannot contain {0:?}")]
+    Character(char),
+}
+
+impl FromStr for ExternalAddress {
+    type Err = ExternalError;
+
+    fn from_str(text: &str) -> Result<ExternalAddress, ExternalError> {
+        let is_refused = |c: char| !c.is_ascii_graphic() || "\"<>\\^`{|}".contains(c);
+        if let Some(found) = text.chars().find(|c| is_refused(*c)) {
+            return Err(ExternalError::Character(found));
+        }
+        let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
+        let scheme = scheme.to_ascii_lowercase();
+        let srv = scheme.strip_suffix("+srv");
+        let protocol = srv.unwrap_or(&scheme);
+        if !matches!(protocol, "http" | "https" | "tcp" | "udp") {
+            return Err(ExternalError::Scheme(scheme));
+        }
+        let path = rest.find(['/', '?', '#']).unwrap_or(rest.len());
+        let (authority, path) = rest.split_at(path);
+        let (user_info, authority) = match authority.rsplit_once('@') {
+            Some((user_info, authority)) => (Some(user_info.to_owned()), authority),
+            None => (None, authority),
+        };
+        let (host, port) = host_and_port(authority)?;
+        let port = match (port, protocol, srv.is_some()) {
+            (Some(port), _, false) => port,
+            // The record has the port.
+            (None, _, true) => 0,
+            (None, "http", false) => 80,
+            (None, "https", false) => 443,
+            _ => return Err(ExternalError::Port(authority.to_owned())),
+        };
+        let path = Some(path).filter(|path| path.starts_with('/') && *path != "/");
+        Ok(ExternalAddress {
+            protocol: protocol.to_owned(),
+            is_srv: srv.is_some(),
+            user_info,
+            host,
+            port,
+            path: path.map(str::to_owned),
+        })
+    }
+}
+
+fn host_and_port(authority: &str) -> Result<(String, Option<u16>), ExternalError> {
+    let (host, port) = match authority.rsplit_once(':') {
+        Some((host, port)) if !port.contains(']') => (host, Some(port)),
+        _ => (authority, None),
+    };
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let is_name = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    if host.is_empty() || (host.parse::<IpAddr>().is_err() && !host.chars().all(is_name)) {
+        return Err(ExternalError::Host(authority.to_owned()));
+    }
+    let port = port.map(str::parse).transpose();
+    let port = port.map_err(|_| ExternalError::Port(authority.to_owned()))?;
+    Ok((host.to_owned(), port))
+}
+
+impl ExternalAddress {
+    /// Where the service is now. When its name cannot be resolved, it is nowhere.
+    pub(crate) async fn hosts(&self) -> Vec<ServiceHost> {
+        let found = timeout(LOOKUP_TIME_MAX, self.look_up()).await;
+        match found.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            Ok(hosts) => hosts,
+            Err(error) => {
+                tracing::warn!(host = %self.host, %error, "an external service was not found");
+                Vec::new()
+            }
+        }
+    }
+
+    async fn look_up(&self) -> io::Result<Vec<ServiceHost>> {
+        if !self.is_srv {
+            return self.addresses(&self.host, self.port).await;
+        }
+        let mut hosts = Vec::new();
+        for target in query_srv(&self.host).await? {
+            hosts.extend(self.addresses(&target.host, target.port).await?);
+        }
+        hosts.truncate(ADDRESSES_MAX);
+        Ok(hosts)
+    }
+
+    async fn addresses(&self, name: &str, port: u16) -> io::Result<Vec<ServiceHost>> {
+        if let Ok(ip) = name.parse::<IpAddr>() {
+            return Ok(vec![self.host(ip, None, port)]);
+        }
+        let found = tokio::net::lookup_host((name, port)).await?;
+        let mut ips: Vec<IpAddr> = found.map(|address| address.ip()).collect();
+        ips.sort_unstable();
+        ips.dedup();
+        let ips = ips.into_iter().take(ADDRESSES_MAX);
+        Ok(ips.map(|ip| self.host(ip, Some(name), port)).collect())
+    }
+
+    fn host(&self, ip: IpAddr, name: Option<&str>, port: u16) -> ServiceHost {
+        ServiceHost {
+            host_name: name.map(str::to_owned),
+            path: self.path.clone(),
+            authorization: self.user_info.is_some().then(|| "basic".to_owned()),
+            user_info: self.user_info.clone(),
+            ..host_at(&self.protocol, ip, port)
+        }
+    }
+}
+
+pub(crate) fn host_at(protocol: &str, ip: IpAddr, port: u16) -> ServiceHost {
+    let ip = ip.to_canonical();
+    ServiceHost {
+        protocol: protocol.to_owned(),
+        ipv4_host: ip.is_ipv4().then(|| ip.to_string()),
+        ipv6_host: ip.is_ipv6().then(|| ip.to_string()),
+        port,
+        ..ServiceHost::default()
+    }
+}
+
+/// A datagram with a DNS answer. A server cuts longer answers off, and what is there is used.
+const ANSWER_BYTES_MAX: usize = 1232;
+const SERVER_TIME_MAX: Duration = Duration::from_secs(2);
+const SERVERS_MAX: usize = 3;
+const NAME_BYTES_MAX: usize = 255;
+const LABEL_BYTES_MAX: usize = 63;
+/// Pointers in a compressed name. A name with more of them never ends.
+const POINTERS_MAX: usize = 16;
+const HEADER_BYTES: usize = 12;
+const SRV: u16 = 33;
+const INTERNET: u16 = 1;
+
+/// The target of an SRV record (RFC 2782).
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Target {
+    host: String,
+    port: u16,
+}
+
+/// Asks the name servers of this machine for SRV records, which the resolver of the system does not
+/// know. The preferred targets come first.
+async fn query_srv(name: &str) -> io::Result<Vec<Target>> {
+    let conf = tokio::fs::read_to_string("/etc/resolv.conf").await;
+    let mut last = io::Error::from(io::ErrorKind::NotFound);
+    for server in name_servers(&conf.unwrap_or_default()) {
+        let answer = timeout(SERVER_TIME_MAX, ask(server, name)).await;
+        match answer.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            Ok(targets) => return Ok(targets),
+            Err(error) => last = error,
+        }
+    }
+    Err(last)
+}
+
+fn name_servers(conf: &str) -> Vec<SocketAddr> {
+    let lines = conf.lines();
+    let servers = lines.filter_map(|line| line.trim().strip_prefix("nameserver"));
+    let ips = servers.filter_map(|ip| ip.trim().parse::<IpAddr>().ok());
+    let mut servers: Vec<SocketAddr> = ips.map(|ip| (ip, 53).into()).take(SERVERS_MAX).collect();
+    if servers.is_empty() {
+        servers.push((Ipv4Addr::LOCALHOST, 53).into());
+    }
+    servers
+}
+
+async fn ask(server: SocketAddr, name: &str) -> io::Result<Vec<Target>> {
+    let any: IpAddr = match server {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(server).await?;
+    let id = rand::rngs::SysRng.try_next_u32();
+    let id = id.expect("the kernel has randomness as soon as programs run") as u16;
+    let question = question(id, name).ok_or(io::ErrorKind::InvalidInput)?;
+    socket.send(&question).await?;
+    let mut answer = [0; ANSWER_BYTES_MAX];
+    loop {
+        let length = socket.recv(&mut answer).await?;
+        // Anybody can send a datagram, but only the server knows the id.
+        if answer[..length].starts_with(&id.to_be_bytes()) {
+            return parse(&answer[..length]).ok_or(io::ErrorKind::InvalidData.into());
+        }
+    }
+}
+
+fn question(id: u16, name: &str) -> Option<Vec<u8>> {
+    let mut bytes = id.to_be_bytes().to_vec();
+    // Recursion is desired; there is one question and nothing else.
+    bytes.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
+    for label in name.trim_end_matches('.').split('.') {
+        if label.is_empty() || label.len() > LABEL_BYTES_MAX {
+            return None;
+        }
+        bytes.push(label.len() as u8);
+        bytes.extend_from_slice(label.as_bytes());
+    }
+    bytes.push(0);
+    bytes.extend(SRV.to_be_bytes());
+    bytes.extend(INTERNET.to_be_bytes());
+    (name.len() <= NAME_BYTES_MAX).then_some(bytes)
+}
+
+/// The targets in an answer; nothing when it is invalid, or says that the name does not exist.
+fn parse(answer: &[u8]) -> Option<Vec<Target>> {
+    let is_answer = answer.get(2)? & 0x80 != 0;
+    let is_success = answer.get(3)? & 0x0f == 0;
+    if !is_answer || !is_success {
+        return None;
+    }
+    let (questions, answers) = (number(answer, 4)?, number(answer, 6)?);
+    let mut at = HEADER_BYTES;
+    for _ in 0..questions {
+        at = skip_name(answer, at)? + 4;
+    }
+    let mut found = Vec::new();
+    for _ in 0..answers {
+        at = skip_name(answer, at)?;
+        let (kind, length) = (number(answer, at)?, number(answer, at + 8)?);
+        at += 10;
+        if kind == SRV && found.len() < ADDRESSES_MAX {
+            let (priority, weight) = (number(answer, at)?, number(answer, at + 2)?);
+            let port = number(answer, at + 4)?;
+            let host = read_name(answer, at + 6)?;
+            found.push((priority, u16::MAX - weight, Target { host, port }));
+        }
+        at += usize::from(length);
+    }
+    found.sort_by(|a, b| (a.0, a.1, &a.2.host).cmp(&(b.0, b.1, &b.2.host)));
+    Some(found.into_iter().map(|(_, _, target)| target).collect())
+}
+
+fn number(bytes: &[u8], at: usize) -> Option<u16> {
+    let two = bytes.get(at..at + 2)?;
+    Some(u16::from_be_bytes([two[0], two[1]]))
+}
+
+/// The position after a name.
+fn skip_name(bytes: &[u8], mut at: usize) -> Option<usize> {
+    loop {
+        match *bytes.get(at)? {
+            0 => return Some(at + 1),
+            // A pointer to the rest of the name.
+            length if length >= 0xc0 => return Some(at + 2),
+            length => at += 1 + usize::from(length),
+        }
+    }
+}
+
+fn read_name(bytes: &[u8], mut at: usize) -> Option<String> {
+    let mut name = String::new();
+    let mut pointers = 0;
+    loop {
+        match *bytes.get(at)? {
+            0 => return (!name.is_empty()).then_some(name),
+            length if length >= 0xc0 => {
+                pointers += 1;
+                if pointers > POINTERS_MAX {
+                    return None;
+                }
+                at = usize::from(number(bytes, at)? & 0x3fff);
+            }
+            length => {
+                let label = bytes.get(at + 1..at + 1 + usize::from(length))?;
+                let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
+                if !label.iter().all(is_plain) || name.len() + label.len() > NAME_BYTES_MAX {
+                    return None;
+                }
+                if !name.is_empty() {
+                    name.push('.');
+                }
+                name.push_str(std::str::from_utf8(label).ok()?);
+                at += 1 + label.len();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_address_is_used_as_it_is_and_a_name_is_kept() {
+        let hosts = async |text: &str| text.parse::<ExternalAddress>().unwrap().hosts().await;
+        let expected = host_at("http", "10.0.0.9".parse().unwrap(), 9200);
+        assert_eq!(hosts("http://10.0.0.9:9200").await, [expected]);
+        let named = hosts("https://me:secret@localhost:9000/root").await;
+        assert!(!named.is_empty());
+        for host in named {
+            assert_eq!(host.host_name.as_deref(), Some("localhost"));
+            assert_eq!(host.user_info.as_deref(), Some("me:secret"));
+            assert_eq!(host.authorization.as_deref(), Some("basic"));
+            assert_eq!(host.location("/a"), "https://localhost:9000/root/a");
+        }
+    }
+
+    #[test]
+    fn http_has_usual_ports_and_other_protocols_need_one() {
+        let port = |text: &str| text.parse::<ExternalAddress>().map(|address| address.port);
+        assert_eq!(port("http://a"), Ok(80));
+        assert_eq!(port("https://a/b"), Ok(443));
+        assert_eq!(port("tcp://[::1]:7"), Ok(7));
+        assert_eq!(port("tcp+srv://_port._svc._tcp.a"), Ok(0));
+        for text in ["tcp://a", "http+srv://a:1", "http://a:x", "http://a:99999"] {
+            assert!(matches!(port(text), Err(ExternalError::Port(_))), "{text}");
+        }
+        for text in ["", "a:1", "ftp://a", "http://", "http://a b", "http://a\nb"] {
+            assert!(port(text).is_err(), "{text}");
+        }
+    }
+
+    /// An answer with two targets, whose names point into the question.
+    fn answer() -> Vec<u8> {
+        let mut bytes = question(7, "_http._tcp.example").unwrap();
+        bytes[2] |= 0x80;
+        bytes[7] = 2;
+        for (priority, port, label) in [(20_u16, 8080_u16, "b"), (10, 80, "a")] {
+            bytes.extend([0xc0, HEADER_BYTES as u8]);
+            bytes.extend(SRV.to_be_bytes());
+            bytes.extend(INTERNET.to_be_bytes());
+            bytes.extend([0, 0, 0, 60, 0, 10]);
+            bytes.extend(priority.to_be_bytes());
+            bytes.extend([0, 5]);
+            bytes.extend(port.to_be_bytes());
+            bytes.push(1);
+            bytes.extend(label.as_bytes());
+            // `example`, after `_http` and `_tcp`.
+            bytes.extend([0xc0, HEADER_BYTES as u8 + 11]);
+        }
+        bytes
+    }
+
+    #[test]
+    fn srv_targets_are_read_with_the_preferred_one_first() {
+        let targets = parse(&answer()).unwrap();
+        let targets: Vec<_> = targets.iter().map(|it| (it.host.as_str(), it.port)).collect();
+        assert_eq!(targets, [("a.example", 80), ("b.example", 8080)]);
+    }
+
+    #[test]
+    fn an_endless_name_and_a_cut_answer_are_refused() {
+        let mut endless = answer();
+        let last = endless.len() - 1;
+        endless[last] = last as u8 - 1;
+        assert_eq!(parse(&endless), None);
+        for length in 0..answer().len() {
+            assert_eq!(parse(&answer()[..length]), None, "{length}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_name_server_is_believed() {
+        let conf = "# x\nnameserver 10.0.0.1\nsearch a\nnameserver fe80::1\nnameserver nonsense\n";
+        let expected: [SocketAddr; 2] =
+            ["10.0.0.1:53".parse().unwrap(), "[fe80::1]:53".parse().unwrap()];
+        assert_eq!(name_servers(conf), expected);
+
+        let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = server.local_addr().unwrap();
+        let asking = tokio::spawn(async move { ask(address, "_http._tcp.example").await });
+        let mut asked = [0; 512];
+        let (_, from) = server.recv_from(&mut asked).await.unwrap();
+        server.send_to(b"nonsense", from).await.unwrap();
+        let mut answer = answer();
+        answer[..2].copy_from_slice(&asked[..2]);
+        server.send_to(&answer, from).await.unwrap();
+        assert_eq!(asking.await.unwrap().unwrap().len(), 2);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn any_bytes_can_be_parsed(
+            bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..300),
+            at in 0..80_usize,
+            byte in proptest::num::u8::ANY,
+        ) {
+            let _ = parse(&bytes);
+            let mut broken = answer();
+            if let Some(place) = broken.get_mut(at) {
+                *place = byte;
+            }
+            let _ = parse(&broken);
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Secrets: values that instances get, and that no route returns.
+
+use std::collections::BTreeSet;
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use bytes::Bytes;
+use conduct_api::{Done, SecretInfo, Timestamp, paths, quoted};
+use conduct_model::{BundleId, SecretId};
+use conduct_node::{Command, Secret, View};
+
+use crate::access::{Caller, Role};
+use crate::app::App;
+use crate::daemon::now;
+use crate::error::ApiError;
+use crate::members::change;
+use crate::route::Route;
+
+/// Every node has all secrets in memory, encrypted.
+const SECRETS_MAX: usize = 4_096;
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(Role::Deploy, paths::SECRETS, list, "Lists secrets, without their values.")
+            .json_list::<SecretInfo>(),
+        Route::put(
+            Role::Deploy,
+            paths::SECRET,
+            set,
+            "Sets a secret to the bytes of the body, at most 64 KiB. Running instances get the new \
+             value as their bundles say.",
+        )
+        .json::<SecretInfo>()
+        .error(400, "The name is not valid, or the body is empty")
+        .error(409, "The cluster has too many secrets"),
+        Route::delete(Role::Deploy, paths::SECRET, remove, "Removes a secret.")
+            .json::<Done>()
+            .error(404, "There is no secret with this name")
+            .error(409, "A running bundle uses the secret"),
+    ]
+}
+
+async fn list(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<Vec<SecretInfo>>, ApiError> {
+    let view = app.view().await?;
+    let secrets = view.objects.iter::<Secret>().filter_map(|(name, secret)| {
+        Some(describe(&view, &allowed_id(&caller, name).ok()?, secret))
+    });
+    Ok(Json(secrets.collect()))
+}
+
+async fn set(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    value: Bytes,
+) -> Result<Json<SecretInfo>, ApiError> {
+    let id = allowed_id(&caller, &name)?;
+    if value.is_empty() {
+        return Err(ApiError::malformed(format!("the value for {id} is empty")));
+    }
+    let view = app.view().await?;
+    if !exists(&view, &id) && view.objects.count::<Secret>() >= SECRETS_MAX {
+        let text = format!("a cluster has at most {SECRETS_MAX} secrets: remove unused ones");
+        return Err(ApiError::conflict(text));
+    }
+    let Some(key) = &app.secrets_key else {
+        let text = "this node has no key for secrets: use a core node";
+        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no-key", text));
+    };
+    let secret = Secret {
+        encrypted: key.encrypt(&id, &value),
+        changed_at: now(),
+        changed_by: caller.person.name.clone(),
+    };
+    app.change(caller, "set secret", &name, Command::set(&name, &secret)).await?;
+    // A repeated request has no second effect, even if it has another value.
+    let stored = app.view().await?.objects.get::<Secret>(&name);
+    match stored.filter(|it| key.decrypt(&id, &it.encrypted).is_some_and(|it| it == value)) {
+        Some(stored) => Ok(Json(describe(&view, &id, stored))),
+        None => Err(ApiError::conflict(format!(
+            "{id} has another value: the id of this request was used before, or somebody changed \
+             the secret at the same time\nset it again with a new request"
+        ))),
+    }
+}
+
+async fn remove(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<Done>, ApiError> {
+    let id = allowed_id(&caller, &name)?;
+    let view = app.view().await?;
+    if !exists(&view, &id) {
+        let text = format!("there is no secret {id}\nsee all: conduct secret list");
+        return Err(ApiError::new(StatusCode::NOT_FOUND, "unknown-secret", text));
+    }
+    if let Some(bundle) = users(&view, &id).first() {
+        let text = format!("{bundle} uses the secret {id}\nstop it first: conduct stop {bundle}");
+        return Err(ApiError::conflict(text));
+    }
+    change(&app, caller, "remove secret", &name, Command::delete::<Secret>(&name)).await
+}
+
+/// Refuses to start a bundle while one of its secrets has no value.
+pub(crate) async fn check_secrets_are_set(app: &App, bundle: BundleId) -> Result<(), ApiError> {
+    /// A secret that was set through another node arrives within this time.
+    const GOSSIP_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(1);
+    let missing = |view: &View| {
+        let descriptor = view.bundles.get(&bundle)?.descriptor.as_ref()?;
+        let id = descriptor.secrets.iter().map(|it| &it.id).find(|id| !exists(view, id))?;
+        Some(format!(
+            "{} needs the secret {id}, which is not set\nset it: conduct secret set {id}",
+            descriptor.name
+        ))
+    };
+    let Some(text) = missing(&*app.view().await?) else {
+        return Ok(());
+    };
+    let mut views = app.node.views();
+    let arrived = views.wait_for(|it| it.bundles.contains_key(&bundle) && missing(it).is_none());
+    match tokio::time::timeout(GOSSIP_TIME_MAX, arrived).await {
+        Ok(Ok(_)) => Ok(()),
+        _ => Err(ApiError::conflict(text)),
+    }
+}
+
+fn allowed_id(caller: &Caller, name: &str) -> Result<SecretId, ApiError> {
+    let wrong =
+        |why| ApiError::malformed(format!("{} is no name for a secret: {why}", quoted(name)));
+    let id: SecretId = name.parse().map_err(wrong)?;
+    caller.check_system(id.system.as_str())?;
+    Ok(id)
+}
+
+fn exists(view: &View, id: &SecretId) -> bool {
+    view.objects.version::<Secret>(&id.to_string()).is_some()
+}
+
+/// The names of the bundles that should run and use a secret.
+fn users(view: &View, id: &SecretId) -> BTreeSet<String> {
+    let running = view.bundles.values().filter(|it| it.desired.is_some_and(|it| it.scale > 0));
+    let descriptors = running.filter_map(|bundle| bundle.descriptor.as_ref());
+    let users = descriptors.filter(|it| it.secrets.iter().any(|secret| secret.id == *id));
+    users.map(|descriptor| descriptor.name.clone()).collect()
+}
+
+fn describe(view: &View, id: &SecretId, secret: Secret) -> SecretInfo {
+    SecretInfo {
+        id: id.to_string(),
+        changed_at: Timestamp(secret.changed_at),
+        changed_by: secret.changed_by,
+        used_by: users(view, id).into_iter().collect(),
+    }
+}

@@ -1,0 +1,192 @@
+//! Access tokens: who may use the control API, and for what. `access` checks them.
+
+use axum::extract::{Path, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use conduct_api::{Access, Done, Login, NewToken, Timestamp, Token, TokenRequest, paths, quoted};
+use conduct_model::{Digest, Span, Wall};
+use conduct_node::{AccessToken, Command};
+
+use crate::access::{ANYONE, Caller, Role};
+use crate::app::App;
+use crate::daemon::{Author, now, random_id};
+use crate::error::ApiError;
+use crate::members::change;
+use crate::route::Route;
+
+/// Unless the request says something else.
+pub const TOKEN_LIFE: Span = Span::secs(90 * 24 * 60 * 60);
+
+const LIFE_SECONDS_MAX: u64 = 10 * 365 * 24 * 60 * 60;
+const NAME_CHARS_MAX: usize = 64;
+const SCOPES_MAX: usize = 32;
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(
+            Role::View,
+            paths::ACCESS,
+            access,
+            "Returns who the caller is, and what they may do.",
+        )
+        .json::<Access>(),
+        Route::get(
+            ANYONE,
+            "/v2/authority",
+            authority,
+            "Returns the certificate of the cluster's authority, for clients that take a file with \
+             it. Compare its SHA-256 fingerprint with the end of a login string before you use it.",
+        )
+        .text("application/x-pem-file")
+        .error(404, "This node has a certificate of another authority"),
+        Route::get(Role::Admin, paths::TOKENS, list, "Lists all access tokens, without secrets.")
+            .json_list::<Token>(),
+        Route::post(
+            Role::Admin,
+            paths::TOKENS,
+            create,
+            "Creates an access token. All nodes accept it at once.",
+        )
+        .body::<TokenRequest>("application/json")
+        .json::<NewToken>()
+        .error(400, "The name, a scope or the time is not valid")
+        .error(409, "There is a token with this name"),
+        Route::delete(
+            Role::Admin,
+            paths::TOKEN,
+            revoke,
+            "Revokes an access token. All nodes refuse it, and end its event streams, as soon as they \
+             know.",
+        )
+        .json::<Done>()
+        .error(404, "There is no token with this name"),
+    ]
+}
+
+async fn access(Extension(caller): Extension<Caller>) -> Json<Access> {
+    let person = caller.person;
+    Json(Access { name: person.name, role: person.role, scopes: person.scopes })
+}
+
+async fn authority(State(app): State<App>) -> Result<Response, ApiError> {
+    let text = "the certificate of this node is not from the cluster's authority";
+    let authority = app.settings.authority.as_ref().ok_or_else(|| ApiError::not_found(text))?;
+    let pem = [(header::CONTENT_TYPE, "application/x-pem-file")];
+    Ok((pem, authority.certificate_pem.clone()).into_response())
+}
+
+async fn list(State(app): State<App>) -> Result<Json<Vec<Token>>, ApiError> {
+    let view = app.view().await?;
+    let tokens = view.objects.iter::<AccessToken>().map(|(name, token)| Token {
+        name: name.to_owned(),
+        role: token.role,
+        scopes: token.scopes,
+        created_at: Timestamp(token.created_at),
+        created_by: token.created_by,
+        expires_at: Timestamp(token.expires_at),
+    });
+    Ok(Json(tokens.collect()))
+}
+
+/// Makes the secret text of a token, and what the cluster keeps of it.
+pub fn new_token(
+    name: &str,
+    role: Role,
+    scopes: Vec<String>,
+    created_by: &str,
+    life: Span,
+) -> (String, AccessToken) {
+    let secret = Login::token(name, random_id().as_u128());
+    let created_at = now();
+    let token = AccessToken {
+        digest: Digest::of(secret.as_bytes()),
+        role,
+        scopes,
+        created_at,
+        created_by: created_by.to_owned(),
+        expires_at: Wall::from_millis(created_at.as_millis().saturating_add(life.as_millis())),
+    };
+    (secret, token)
+}
+
+async fn create(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Json(wanted): Json<TokenRequest>,
+) -> Result<Json<NewToken>, ApiError> {
+    check(&wanted)?;
+    let TokenRequest { name, role, scopes, life_seconds } = wanted;
+    let exists = || {
+        let text =
+            format!("there is a token called {name}: revoke it first, or choose another name");
+        ApiError::conflict(text)
+    };
+    let view = app.view().await?;
+    let known = view.objects.get::<AccessToken>(&name);
+    if known.is_some_and(|known| now() < known.expires_at) {
+        return Err(exists());
+    }
+    let life = life_seconds.map_or(TOKEN_LIFE, Span::secs);
+    let (secret, token) = new_token(&name, role, scopes, &caller.person.name, life);
+    let bundles = if token.scopes.is_empty() { "all bundles" } else { &token.scopes.join(",") };
+    let until = Timestamp(token.expires_at);
+    let subject = format!("{name} with the role {role} for {bundles} until {until}");
+    app.change(caller, "create token", &subject, Command::set(&name, &token)).await?;
+    // A repeated request has no second effect, so its secret is not the one that counts.
+    let stored = app.view().await?.objects.get::<AccessToken>(&name);
+    if stored.is_none_or(|stored| stored.digest != token.digest) {
+        return Err(exists());
+    }
+    let login = Login {
+        token: secret,
+        host: Some(app.settings.login_host.clone()),
+        authority: app.settings.authority.as_ref().map(|authority| authority.digest),
+    };
+    Ok(Json(NewToken { login: login.to_string(), expires_at: Timestamp(token.expires_at) }))
+}
+
+fn check(wanted: &TokenRequest) -> Result<(), ApiError> {
+    let TokenRequest { name, role, scopes, life_seconds } = wanted;
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+    if !(1..=NAME_CHARS_MAX).contains(&name.len()) || !name.chars().all(is_valid) {
+        let text = format!(
+            "{} is no name for a token: use 1 to {NAME_CHARS_MAX} letters, digits, dots, dashes and \
+             underscores",
+            quoted(name)
+        );
+        return Err(ApiError::malformed(text));
+    }
+    if [Author::ROOT, Author::ANYONE].contains(&name.as_str()) {
+        let text = format!("{name} stands for callers without a token: choose another name");
+        return Err(ApiError::malformed(text));
+    }
+    let is_scope = |scope: &String| {
+        (1..=NAME_CHARS_MAX).contains(&scope.len())
+            && scope.chars().all(|c| is_valid(c) || c == '*')
+    };
+    if scopes.len() > SCOPES_MAX || !scopes.iter().all(is_scope) {
+        let text = format!("a token has at most {SCOPES_MAX} scopes, each like shop or shop-*");
+        return Err(ApiError::malformed(text));
+    }
+    if *role == Role::Admin && !scopes.is_empty() {
+        let text = "the role admin is for the whole cluster and has no scope; use deploy";
+        return Err(ApiError::malformed(text));
+    }
+    if life_seconds.is_some_and(|life| !(1..=LIFE_SECONDS_MAX).contains(&life)) {
+        return Err(ApiError::malformed("a token is valid for one second to ten years"));
+    }
+    Ok(())
+}
+
+async fn revoke(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<Done>, ApiError> {
+    if app.view().await?.objects.get::<AccessToken>(&name).is_none() {
+        let text = format!("there is no token called {}", quoted(&name));
+        return Err(ApiError::new(StatusCode::NOT_FOUND, "unknown-token", text));
+    }
+    change(&app, caller, "revoke token", &name, Command::delete::<AccessToken>(&name)).await
+}

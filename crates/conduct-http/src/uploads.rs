@@ -1,0 +1,477 @@
+//! Loading bundles: from the body of a request to a record that the cluster keeps.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use axum::extract::{Query, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::{Extension, Json};
+use bytes::{Bytes, BytesMut};
+use conduct_api::{Accepted, Acl, LoadQuery, paths};
+use conduct_bundle::archive::{Archive, ArchiveName, Limits, find_trailer};
+use conduct_bundle::conf;
+use conduct_model::{
+    Annotation, Annotations, BundleId, Descriptor as Conf, Digest, FileSystemType,
+};
+use conduct_node::{Command, ComponentKind, Descriptor, Endpoint, Load, OnQuarantine, View};
+use serde_json::{Map, Number, Value};
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use utoipa::ToSchema;
+
+use crate::access::{Caller, Role};
+use crate::app::{App, UPLOADS_MAX};
+use crate::daemon::{Upload, UploadError};
+use crate::error::{ApiError, with_causes};
+use crate::multipart::Form;
+use crate::route::Route;
+use crate::{bundles, claims};
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::post(
+            Role::Deploy, paths::BUNDLES,
+            load,
+            "Loads a bundle. Answers when a quorum has stored the record of the bundle, and two nodes \
+             have its archives. The parts must come in the order of `LoadForm`. Loading a bundle \
+             again does no harm.",
+        )
+        .upload()
+        .query::<LoadQuery>()
+        .header(
+            "Idempotency-Key",
+            "Names the request, so that it has no second effect when it is repeated",
+        )
+        .body::<LoadForm>("multipart/form-data")
+        .json::<Accepted>()
+        .error(400, "A part is missing, misplaced, or malformed")
+        .error(403, "No node has enough disk space")
+        .error(408, "The body comes too slowly")
+        .error(409, "A service name, path or port belongs to another system")
+        .error(413, "The archives are too large")
+        .error(429, "Too many uploads are in progress; see `Retry-After`"),
+    ]
+}
+
+#[derive(ToSchema)]
+#[schema(rename_all = "camelCase")]
+#[expect(dead_code, reason = "it only describes the request")]
+struct LoadForm {
+    /// The `bundle.conf` of the bundle.
+    bundle_conf: String,
+    /// The `bundle.conf` of the configuration. May be empty or missing.
+    bundle_conf_overlay: Option<String>,
+    /// The archive. Its file name ends in its SHA-256: `shop-<64 hex digits>.zip`.
+    #[schema(value_type = String, format = Binary)]
+    bundle: Vec<u8>,
+    /// The archive of the configuration, named likewise.
+    #[schema(value_type = Option<String>, format = Binary)]
+    configuration: Option<Vec<u8>>,
+}
+
+/// When not all nodes have confirmed a bundle yet, the others most likely know it after this time.
+/// Clients may continue at any of them.
+const SPREAD_TIME: Duration = Duration::from_millis(100);
+
+async fn load(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<LoadQuery>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<Accepted>, ApiError> {
+    let mut form = Form::new(&headers, body, app.settings.archive_bytes_max)?;
+    let loaded = receive(&app, caller, query, &mut form).await;
+    if loaded.is_err() {
+        form.linger(&headers);
+    }
+    loaded
+}
+
+async fn receive(
+    app: &App,
+    caller: Caller,
+    query: LoadQuery,
+    form: &mut Form,
+) -> Result<Json<Accepted>, ApiError> {
+    let _slot = app.upload_slots.try_acquire().map_err(|_| {
+        let text = format!("{UPLOADS_MAX} uploads are in progress, which is the most");
+        ApiError::too_many("uploads-busy", text)
+    })?;
+    let view = app.view().await?;
+    app.check_quorum(&view)?;
+    form.check_length()?;
+
+    let described = read_confs(form, app.settings.conf_bytes_max).await?;
+    if let Some(conf) = &described {
+        check_rights(&view, &caller, conf, query)?;
+        check_room(&view, conf)?;
+    }
+    let bundle = receive_archive(app, form, "bundle").await?;
+    let configuration = match form.next_name().await? {
+        None => None,
+        Some(_) => Some(receive_archive(app, form, "configuration").await?),
+    };
+    if let Some(name) = form.next_name().await? {
+        return Err(misplaced("the end", Some(name)));
+    }
+
+    let id = BundleId {
+        bundle: bundle.digest,
+        configuration: configuration.as_ref().map(|it| it.digest),
+    };
+    let (owner, latest) = (caller.clone(), app.view().await?);
+    let finish = move || {
+        let bundle = bundle.complete()?;
+        let configuration = configuration.map(Arrived::complete).transpose()?;
+        let conf = read_archives(&*bundle, configuration.as_deref())?;
+        if described.is_some_and(|described| described != conf) {
+            let text = "bundleConf and bundleConfOverlay differ from those in the archives";
+            return Err(ApiError::malformed(text));
+        }
+        check_rights(&latest, &owner, &conf, query)?;
+        let bundle_bytes = bundle.finish()?;
+        let configuration_bytes = configuration.map(Upload::finish).transpose()?;
+        Ok((conf, bundle_bytes, configuration_bytes.unwrap_or(0)))
+    };
+    let finished = spawn_blocking(finish).await.map_err(ApiError::internal)?;
+    let (conf, bundle_bytes, configuration_bytes) = finished?;
+
+    let load = Load {
+        bundle: id,
+        descriptor: Arc::new(descriptor(&conf, &app.settings.annotation_paths)),
+        bundle_bytes,
+        configuration_bytes,
+    };
+    let command = Command::Load(Box::new(load));
+    let accepted = bundles::change(app, caller, "load", id, command).await?;
+    if (accepted.durability as usize) < view.members.len() {
+        tokio::time::sleep(SPREAD_TIME).await;
+    }
+    Ok(accepted)
+}
+
+fn check_rights(
+    view: &View,
+    caller: &Caller,
+    conf: &Conf,
+    query: LoadQuery,
+) -> Result<(), ApiError> {
+    caller.check_bundle(conf.name.as_str())?;
+    caller.check_system(conf.system.name.as_str())?;
+    claims::check(view, caller, &descriptor(conf, &[]), query.take_over)
+}
+
+/// What clients of version 1 send instead of `bundleConf`. The archive says the same.
+const FIELDS: [&str; 8] = [
+    "system",
+    "systemVersion",
+    "compatibilityVersion",
+    "bundleName",
+    "nrOfCpus",
+    "memory",
+    "diskSpace",
+    "roles",
+];
+
+/// Reads what comes before the archives.
+async fn read_confs(form: &mut Form, bytes_max: usize) -> Result<Option<Conf>, ApiError> {
+    let mut has_fields = false;
+    while form.next_name().await?.is_some_and(|name| FIELDS.contains(&name)) {
+        form.next_part().await?;
+        form.text(bytes_max).await?;
+        has_fields = true;
+    }
+    if has_fields {
+        return Ok(None);
+    }
+    begin(form, "bundleConf").await?;
+    let bundle = form.text(bytes_max).await?;
+    let mut overlay = None;
+    if form.next_name().await? == Some("bundleConfOverlay") {
+        form.next_part().await?;
+        overlay = Some(form.text(bytes_max).await?).filter(|text| !text.trim().is_empty());
+    }
+    parse(&bundle, overlay.as_deref()).map(Some)
+}
+
+/// Begins the next part, which must have this name. Returns the name of its file.
+async fn begin(form: &mut Form, name: &str) -> Result<String, ApiError> {
+    match form.next_part().await? {
+        Some(head) if head.name == name => Ok(head.file_name),
+        head => Err(misplaced(name, head.as_ref().map(|head| head.name.as_str()))),
+    }
+}
+
+fn misplaced(expected: &str, found: Option<&str>) -> ApiError {
+    let found = found.unwrap_or("the end").escape_debug();
+    ApiError::malformed(format!(
+        "expected {expected}, found {found}; the parts are bundleConf, bundleConfOverlay \
+         (optional), bundle, and configuration (optional), in this order"
+    ))
+}
+
+fn parse(bundle: &str, overlay: Option<&str>) -> Result<Conf, ApiError> {
+    const PROBLEMS_MAX: usize = 10;
+    let reading = conf::read(bundle, overlay);
+    let mut problems: Vec<String> = reading.errors().map(ToString::to_string).collect();
+    match reading.descriptor {
+        Some(conf) if problems.is_empty() => Ok(conf),
+        _ => {
+            let more = problems.len().saturating_sub(PROBLEMS_MAX);
+            if more > 0 {
+                problems.truncate(PROBLEMS_MAX);
+                problems.push(format!("and {more} more"));
+            }
+            Err(ApiError::malformed(problems.join("\n")))
+        }
+    }
+}
+
+/// Refuses a bundle that no node could ever unpack. Everything else that is missing may come later.
+fn check_room(view: &View, conf: &Conf) -> Result<(), ApiError> {
+    let needed = conf.resources.disk_bytes;
+    // A member without a duty has not reported its capacity yet.
+    let capacity = view.members.values().map(|member| match member.duty {
+        Some(_) => member.capacity.disk_bytes,
+        None => u64::MAX,
+    });
+    let largest = capacity.max().unwrap_or(0);
+    if needed <= largest {
+        return Ok(());
+    }
+    let text =
+        format!("{} needs {needed} bytes of disk space, the largest node has {largest}", conf.name);
+    Err(ApiError::new(StatusCode::FORBIDDEN, "no-room", text))
+}
+
+/// Bytes that go to the disk at once. A socket delivers a sixteenth of this.
+const PIECE_BYTES: usize = 256 * 1024;
+/// When a client is slow, less than a piece goes to the disk: other nodes already read the archive.
+const PIECE_TIME_MAX: Duration = Duration::from_secs(1);
+/// Pieces that wait for the disk. When there are more, the client waits.
+const PIECES_MAX: usize = 8;
+/// The end of an archive may be a trailer that does not belong to it.
+const TRAILER_BYTES_MAX: usize = 100;
+
+/// An archive on the disk, except for its last bytes.
+struct Arrived {
+    upload: Box<dyn Upload>,
+    rest: Bytes,
+    digest: Digest,
+}
+
+async fn receive_archive(app: &App, form: &mut Form, part: &str) -> Result<Arrived, ApiError> {
+    let name = begin(form, part).await?;
+    let parsed = name.parse::<ArchiveName>().map_err(|error| {
+        let name: String = name.escape_debug().take(160).collect();
+        ApiError::malformed(format!(
+            "the name of an archive ends in its SHA-256, as in shop-<64 hex digits>.zip; this one \
+             is called '{name}': {error}"
+        ))
+    })?;
+    let digest = parsed.digest;
+    let store = Arc::clone(&app.uploads);
+    let (pieces, mut to_write) = mpsc::channel::<Bytes>(PIECES_MAX);
+    let writer = spawn_blocking(move || {
+        let mut upload = store.begin(digest)?;
+        while let Some(piece) = to_write.blocking_recv() {
+            upload.write(&piece)?;
+        }
+        Ok::<_, UploadError>(upload)
+    });
+    let mut arrived = BytesMut::new();
+    let mut sent_at = Instant::now();
+    while let Some(bytes) = form.bytes().await? {
+        if arrived.capacity() - arrived.len() < bytes.len() {
+            arrived.reserve(PIECE_BYTES + bytes.len());
+        }
+        arrived.extend_from_slice(&bytes);
+        let sure = arrived.len().saturating_sub(TRAILER_BYTES_MAX);
+        let is_late = sure > 0 && sent_at.elapsed() >= PIECE_TIME_MAX;
+        if sure >= PIECE_BYTES || is_late {
+            sent_at = Instant::now();
+            if pieces.send(arrived.split_to(sure).freeze()).await.is_err() {
+                // The writer has failed and says why.
+                break;
+            }
+        }
+    }
+    drop(pieces);
+    let upload = writer.await.map_err(ApiError::internal)??;
+    Ok(Arrived { upload, rest: arrived.freeze(), digest })
+}
+
+impl Arrived {
+    /// Writes the last bytes, and checks the digest. It may be that of the archive with its trailer
+    /// or without.
+    fn complete(self) -> Result<Box<dyn Upload>, UploadError> {
+        let Arrived { mut upload, rest, digest: expected } = self;
+        let trailer = find_trailer(&rest).map_or(0, |found| found.bytes as usize);
+        let (contents, trailer) = rest.split_at(rest.len() - trailer);
+        upload.write(contents)?;
+        let actual = upload.digest();
+        if actual != expected {
+            upload.write(trailer)?;
+            if upload.digest() != expected {
+                return Err(UploadError::Digest { expected, actual });
+            }
+        }
+        Ok(upload)
+    }
+}
+
+fn read_archives(bundle: &dyn Upload, overlay: Option<&dyn Upload>) -> Result<Conf, ApiError> {
+    let conf_of = |upload: &dyn Upload, which: &str| {
+        let refused = |error: &dyn std::error::Error| {
+            ApiError::malformed(format!("the {which} archive is invalid: {}", with_causes(error)))
+        };
+        let archive = Archive::open(upload.reader()?, Limits::default());
+        let archive = archive.map_err(|error| refused(&error))?;
+        archive.conf().map_err(|error| refused(&error))
+    };
+    let bundle = conf_of(bundle, "bundle")?;
+    let bundle = bundle.ok_or_else(|| ApiError::malformed("the bundle has no bundle.conf"))?;
+    let overlay = overlay.map(|it| conf_of(it, "configuration")).transpose()?;
+    parse(&bundle, overlay.flatten().as_deref())
+}
+
+/// What the cluster keeps of a `bundle.conf`. Of the annotations it keeps only those at
+/// `annotation_paths`: every node has a copy.
+fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
+    let kinds = conf.main_components().map(|(_, it)| match it.file_system_type {
+        FileSystemType::Universal => ComponentKind::Universal,
+        FileSystemType::OciImage => ComponentKind::OciImage,
+        FileSystemType::OciBundle => ComponentKind::OciBundle,
+        FileSystemType::Docker => ComponentKind::Docker,
+    });
+    Descriptor {
+        name: conf.name.to_string(),
+        compatibility_version: conf.compatibility_version.to_string(),
+        system: conf.system.clone(),
+        needs: conf.resources,
+        roles: conf.roles.clone(),
+        tags: conf.tags.iter().map(ToString::to_string).collect(),
+        annotations: kept_annotations(&conf.annotations, annotation_paths),
+        kinds: kinds.collect(),
+        endpoints: endpoints(conf),
+        exclusive: conf.exclusive,
+        on_quarantine: match conf.on_quarantine {
+            conduct_model::OnQuarantine::Stop => OnQuarantine::Stop,
+            conduct_model::OnQuarantine::Keep => OnQuarantine::Keep,
+        },
+        max_per_node: conf.max_per_node.get(),
+        start_timeout: conf.start_timeout,
+        stop_grace: conf.stop_grace,
+        secrets: conf.secrets.clone(),
+    }
+}
+
+fn endpoints(conf: &Conf) -> BTreeMap<String, Endpoint> {
+    let endpoints = conf.endpoints().map(|(name, it)| {
+        let acls: Vec<Acl> = it.acls.iter().map(Acl::from).collect();
+        let acls = match acls.as_slice() {
+            [] => String::new(),
+            acls => serde_json::to_string(acls).expect("texts and numbers are JSON"),
+        };
+        let endpoint = Endpoint {
+            protocol: it.bind_protocol.to_string(),
+            bind_port: it.bind_port,
+            service_name: it.service_name.as_ref().map(ToString::to_string),
+            acls,
+        };
+        (name.to_string(), endpoint)
+    });
+    endpoints.collect()
+}
+
+/// A JSON object, or an empty text.
+fn kept_annotations(annotations: &Annotations, paths: &[String]) -> String {
+    let mut kept = Map::new();
+    for path in paths {
+        let names: Vec<&str> = path.split('.').collect();
+        if let Some(found) = Annotation::find(annotations, &names) {
+            insert(&mut kept, &names, json(found));
+        }
+    }
+    match kept.is_empty() {
+        true => String::new(),
+        false => Value::Object(kept).to_string(),
+    }
+}
+
+fn insert(object: &mut Map<String, Value>, path: &[&str], value: Value) {
+    let [name, rest @ ..] = path else { return };
+    if rest.is_empty() {
+        object.insert((*name).to_owned(), value);
+        return;
+    }
+    let inner = object.entry(*name).or_insert_with(|| Map::new().into());
+    if let Value::Object(inner) = inner {
+        insert(inner, rest, value);
+    }
+}
+
+fn json(annotation: &Annotation) -> Value {
+    match annotation {
+        Annotation::Null => Value::Null,
+        Annotation::Bool(yes) => Value::Bool(*yes),
+        // A number that JSON cannot express stays a text.
+        Annotation::Number(text) => match text.parse::<Number>() {
+            Ok(number) => Value::Number(number),
+            Err(_) => Value::String(text.clone()),
+        },
+        Annotation::Text(text) => Value::String(text.clone()),
+        Annotation::List(items) => items.iter().map(json).collect(),
+        Annotation::Map(fields) => {
+            fields.iter().map(|(name, value)| (name.clone(), json(value))).collect()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use conduct_model::Span;
+
+    const CONF: &str = r#"
+        version = "1", name = orders, compatibility-version = "2", system = shop
+        system-version = "3", nr-of-cpus = 0.5, memory = 256 MiB, disk-space = 50 MB
+        roles = [web], tags = ["2.4.0"], exclusive = true, max-per-node = 2, stop-grace = 7s
+        annotations { com.lightbend.conductr.application-ids = [shop], big = megabytes }
+        components.orders {
+            description = "", file-system-type = oci-image, start-command = []
+            endpoints {
+                web {
+                    bind-protocol = http, bind-port = 0, service-name = orders
+                    acls = [{ http { requests = [{ path-beg = "/orders" }] } }]
+                }
+                remote { bind-protocol = tcp, bind-port = 0 }
+            }
+        }
+    "#;
+
+    #[test]
+    fn the_cluster_keeps_what_nodes_decide_by() {
+        let paths = ["com.lightbend.conductr.application-ids".to_owned(), "absent".to_owned()];
+        let descriptor = descriptor(&parse(CONF, None).unwrap(), &paths);
+
+        assert_eq!(descriptor.name, "orders");
+        assert_eq!(descriptor.system.to_string(), "shop@3");
+        assert_eq!(descriptor.needs.cpu_millis, 500);
+        assert_eq!(descriptor.kinds, [ComponentKind::OciImage].into());
+        assert!(descriptor.exclusive);
+        assert_eq!(descriptor.max_per_node, 2);
+        assert_eq!(descriptor.stop_grace, Some(Span::secs(7)));
+        assert_eq!(
+            descriptor.annotations,
+            r#"{"com":{"lightbend":{"conductr":{"application-ids":["shop"]}}}}"#
+        );
+        let web = &descriptor.endpoints["web"];
+        assert_eq!(web.service_name.as_deref(), Some("orders"));
+        assert_eq!(web.acls, r#"[{"http":{"requests":[{"pathBeg":"/orders"}]}}]"#);
+        assert_eq!(descriptor.endpoints["remote"].acls, "");
+    }
+}

@@ -1,0 +1,253 @@
+//! Instances, and the connections to them that wait for the next request.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use conduct_routing::EndpointId;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
+
+use crate::body::RequestBody;
+use crate::settings::Limits;
+
+/// How long an instance that refused a connection gets no requests, if there are others.
+const AVOID_TIME: Duration = Duration::from_secs(1);
+/// How long an unused connection may take to finish its last request.
+const READY_TIME_MAX: Duration = Duration::from_millis(20);
+const RESPONSE_HEADERS_MAX: usize = 256;
+
+/// The ready instances behind a route.
+#[derive(Debug)]
+pub(crate) struct Instances {
+    pub(crate) endpoint: EndpointId,
+    instances: Vec<Arc<Instance>>,
+    next: AtomicUsize,
+}
+
+impl Instances {
+    pub(crate) fn new(endpoint: EndpointId, instances: Vec<Arc<Instance>>) -> Instances {
+        Instances { endpoint, instances, next: AtomicUsize::new(0) }
+    }
+
+    /// The next instance in turn. As long as there are others, not the one that has just `failed`,
+    /// and none that refused a connection a moment ago.
+    pub(crate) fn choose(&self, failed: Option<&Arc<Instance>>) -> Option<Arc<Instance>> {
+        let next = self.next.fetch_add(1, Ordering::Relaxed);
+        let count = self.instances.len();
+        let in_turn = || (0..count).map(|step| &self.instances[next.wrapping_add(step) % count]);
+        let is_other =
+            |instance: &&Arc<Instance>| failed.is_none_or(|failed| !Arc::ptr_eq(failed, instance));
+        let chosen = in_turn()
+            .find(|instance| is_other(instance) && !instance.is_avoided())
+            .or_else(|| in_turn().find(is_other))
+            .or_else(|| in_turn().next());
+        chosen.cloned()
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Instance {
+    pub(crate) address: SocketAddr,
+    /// The one that was used last is at the back.
+    unused: Mutex<VecDeque<UnusedConnection>>,
+    /// Requests under way.
+    requests: AtomicUsize,
+    is_removed: AtomicBool,
+    known_since: Instant,
+    /// Milliseconds after `known_since`.
+    avoided_until: AtomicU64,
+}
+
+#[derive(Debug)]
+struct UnusedConnection {
+    sender: SendRequest<RequestBody>,
+    since: Instant,
+}
+
+impl Instance {
+    pub(crate) fn new(address: SocketAddr) -> Instance {
+        Instance {
+            address,
+            unused: Mutex::default(),
+            requests: AtomicUsize::new(0),
+            is_removed: AtomicBool::new(false),
+            known_since: Instant::now(),
+            avoided_until: AtomicU64::new(0),
+        }
+    }
+
+    fn is_avoided(&self) -> bool {
+        let until = self.avoided_until.load(Ordering::Relaxed);
+        until > 0 && u128::from(until) > self.known_since.elapsed().as_millis()
+    }
+
+    pub(crate) fn has_requests(&self) -> bool {
+        self.requests.load(Ordering::SeqCst) > 0
+    }
+
+    /// It gets no more requests.
+    pub(crate) fn remove(&self) {
+        self.is_removed.store(true, Ordering::SeqCst);
+        self.unused().clear();
+    }
+
+    pub(crate) fn close_unused(&self, time_max: Duration) {
+        self.unused()
+            .retain(|unused| unused.since.elapsed() < time_max && !unused.sender.is_closed());
+    }
+
+    /// A new connection. If there is none, the instance is avoided for a moment.
+    pub(crate) async fn connect(&self, time_max: Duration) -> io::Result<TcpStream> {
+        let connect = async {
+            let socket = timeout(time_max, TcpStream::connect(self.address)).await??;
+            socket.set_nodelay(true)?;
+            Ok(socket)
+        };
+        let connected = connect.await;
+        if connected.is_err() {
+            let until = (self.known_since.elapsed() + AVOID_TIME).as_millis();
+            self.avoided_until.store(until as u64, Ordering::Relaxed);
+        }
+        connected
+    }
+
+    /// A connection for one request: an unused one, or else a new one.
+    pub(crate) async fn reserve(
+        self: &Arc<Instance>,
+        limits: &Limits,
+    ) -> io::Result<ReservedConnection> {
+        let request = RequestUnderWay::new(self);
+        let sender = match self.take_unused(limits.unused_time_max).await {
+            Some(sender) => sender,
+            None => self.connect_http(limits.connect_time_max).await?,
+        };
+        Ok(ReservedConnection { sender, request, unused_max: limits.unused_max })
+    }
+
+    async fn connect_http(&self, time_max: Duration) -> io::Result<SendRequest<RequestBody>> {
+        let socket = TokioIo::new(self.connect(time_max).await?);
+        let handshake = http1::Builder::new().max_headers(RESPONSE_HEADERS_MAX).handshake(socket);
+        let (sender, connection) = handshake.await.map_err(io::Error::other)?;
+        let instance = self.address;
+        tokio::spawn(async move {
+            if let Err(error) = connection.with_upgrades().await {
+                tracing::debug!(%error, %instance, "connection to an instance ended early");
+            }
+        });
+        Ok(sender)
+    }
+
+    async fn take_unused(&self, time_max: Duration) -> Option<SendRequest<RequestBody>> {
+        loop {
+            let UnusedConnection { mut sender, since } = self.unused().pop_back()?;
+            if since.elapsed() >= time_max || sender.is_closed() {
+                continue;
+            }
+            let is_ready = sender.is_ready()
+                || matches!(timeout(READY_TIME_MAX, sender.ready()).await, Ok(Ok(())));
+            if is_ready {
+                return Some(sender);
+            }
+        }
+    }
+
+    fn unused(&self) -> MutexGuard<'_, VecDeque<UnusedConnection>> {
+        // Every change leaves the queue complete, so a panic elsewhere does no harm.
+        self.unused.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A connection for one request.
+#[derive(Debug)]
+pub(crate) struct ReservedConnection {
+    pub(crate) sender: SendRequest<RequestBody>,
+    request: RequestUnderWay,
+    unused_max: usize,
+}
+
+impl ReservedConnection {
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.request.0.address
+    }
+
+    /// Keeps the connection for something else than requests.
+    pub(crate) fn into_sender(self) -> SendRequest<RequestBody> {
+        self.sender
+    }
+
+    /// Keeps the connection for the next request: the response was read completely.
+    pub(crate) fn release(self) {
+        let RequestUnderWay(instance) = &self.request;
+        let mut unused = instance.unused();
+        // Checked under the lock: `remove` sets the flag before it empties the queue.
+        let is_removed = instance.is_removed.load(Ordering::SeqCst);
+        if !is_removed && !self.sender.is_closed() && unused.len() < self.unused_max {
+            unused.push_back(UnusedConnection { sender: self.sender, since: Instant::now() });
+        }
+    }
+}
+
+/// Counts as a request of the instance until it is dropped.
+#[derive(Debug)]
+struct RequestUnderWay(Arc<Instance>);
+
+impl RequestUnderWay {
+    fn new(instance: &Arc<Instance>) -> RequestUnderWay {
+        instance.requests.fetch_add(1, Ordering::SeqCst);
+        RequestUnderWay(Arc::clone(instance))
+    }
+}
+
+impl Drop for RequestUnderWay {
+    fn drop(&mut self) {
+        self.0.requests.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    fn instances(count: u16) -> Instances {
+        let endpoint =
+            EndpointId { bundle: "shop".parse().unwrap(), endpoint: "web".parse().unwrap() };
+        let instance = |port| Arc::new(Instance::new(([127, 0, 0, 1], port).into()));
+        Instances::new(endpoint, (1..=count).map(instance).collect())
+    }
+
+    #[test]
+    fn every_instance_gets_equally_many_requests() {
+        let instances = instances(3);
+        let mut counts = BTreeMap::new();
+        for _ in 0..30 {
+            let chosen = instances.choose(None).unwrap();
+            *counts.entry(chosen.address).or_insert(0) += 1;
+        }
+        assert_eq!(counts.into_values().collect::<Vec<_>>(), [10, 10, 10]);
+    }
+
+    #[tokio::test]
+    async fn an_instance_that_refused_a_connection_is_chosen_only_if_there_is_no_other() {
+        // Nobody listens at the ports 1 and 2.
+        for (count, is_chosen) in [(2, false), (1, true)] {
+            let instances = instances(count);
+            let failed = instances.choose(None).unwrap();
+            failed.connect(Duration::from_secs(5)).await.unwrap_err();
+            for failed_now in [None, Some(&failed)] {
+                for _ in 0..4 {
+                    let chosen = instances.choose(failed_now).unwrap();
+                    assert_eq!(Arc::ptr_eq(&chosen, &failed), is_chosen);
+                }
+            }
+        }
+        assert!(instances(0).choose(None).is_none());
+    }
+}

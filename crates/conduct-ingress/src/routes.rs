@@ -1,0 +1,112 @@
+//! The routing that is applied, and the report that it is.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conduct_routing::{EndpointId, Router, RoutingTable};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::instances::{Instance, Instances};
+use crate::settings::Limits;
+
+/// Between two looks at whether removed instances have answered their last requests.
+const DRAIN_CHECK: Duration = Duration::from_millis(5);
+/// Between two looks for connections that were unused for too long.
+const UNUSED_CHECK: Duration = Duration::from_secs(1);
+
+/// Where requests go from now on.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Routing {
+    pub version: u64,
+    pub table: RoutingTable,
+}
+
+/// A routing with connections to its instances.
+#[derive(Debug, Default)]
+pub(crate) struct Routes {
+    /// None until the first one has come.
+    pub(crate) routing: Option<Arc<Routing>>,
+    pub(crate) router: Router,
+    /// In the order of [`RoutingTable::http`].
+    pub(crate) http: Vec<Instances>,
+    pub(crate) tcp: BTreeMap<NonZeroU16, Instances>,
+}
+
+/// Applies each new routing until the shutdown begins.
+pub(crate) async fn follow(
+    mut routing: watch::Receiver<Option<Arc<Routing>>>,
+    routes: watch::Sender<Arc<Routes>>,
+    applied: watch::Sender<u64>,
+    limits: Limits,
+    shutdown: CancellationToken,
+) {
+    let mut instances: BTreeMap<SocketAddr, Arc<Instance>> = BTreeMap::new();
+    // Instances that left the routing, and until when their last requests are waited for.
+    let mut draining: Vec<(Arc<Instance>, Instant)> = Vec::new();
+    let mut version = 0;
+    routing.mark_changed();
+    loop {
+        let pause = if draining.is_empty() { UNUSED_CHECK } else { DRAIN_CHECK };
+        tokio::select! {
+            changed = routing.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+                let Some(new) = routing.borrow_and_update().clone() else {
+                    continue;
+                };
+                version = new.version;
+                let wanted = new.table.instances();
+                for address in &wanted {
+                    let new = || Arc::new(Instance::new(*address));
+                    instances.entry(*address).or_insert_with(new);
+                }
+                routes.send_replace(Arc::new(Routes::new(&new, &instances)));
+                let until = Instant::now() + limits.drain_time_max;
+                instances.retain(|address, instance| {
+                    let stays = wanted.contains(address);
+                    if !stays {
+                        instance.remove();
+                        draining.push((Arc::clone(instance), until));
+                    }
+                    stays
+                });
+            }
+            () = tokio::time::sleep(pause) => {
+                for instance in instances.values() {
+                    instance.close_unused(limits.unused_time_max);
+                }
+            }
+            () = shutdown.cancelled() => return,
+        }
+        let now = Instant::now();
+        draining.retain(|(instance, until)| instance.has_requests() && *until > now);
+        if draining.is_empty() && *applied.borrow() != version {
+            applied.send_replace(version);
+        }
+    }
+}
+
+impl Routes {
+    fn new(routing: &Arc<Routing>, instances: &BTreeMap<SocketAddr, Arc<Instance>>) -> Routes {
+        let behind = |endpoint: &EndpointId, addresses: &BTreeSet<SocketAddr>| {
+            let addresses = addresses.iter().filter_map(|address| instances.get(address));
+            Instances::new(endpoint.clone(), addresses.cloned().collect())
+        };
+        let RoutingTable { http, tcp, .. } = &routing.table;
+        let http = http.iter().map(|route| behind(&route.endpoint, &route.instances));
+        let tcp =
+            tcp.iter().map(|(port, route)| (*port, behind(&route.endpoint, &route.instances)));
+        Routes {
+            router: Router::new(&routing.table),
+            http: http.collect(),
+            tcp: tcp.collect(),
+            routing: Some(Arc::clone(routing)),
+        }
+    }
+}

@@ -1,0 +1,19 @@
+//! Accepts connections for every server of the daemon, and guards the parsers behind them.
+//!
+//! A connection to the control API, the status service, the locator or the ingress passes:
+//!
+//! 1. [`Listener`], which limits how many connections are served at a time;
+//! 2. [`proxy_protocol`], where a load balancer in front tells who called;
+//! 3. [`serve_http`], which refuses ambiguous requests before they are parsed, gives up callers
+//!    that are too slow, and answers what is under way when the daemon stops.
+
+mod framing;
+mod guard;
+mod http;
+mod listener;
+pub mod proxy_protocol;
+mod status_page;
+
+pub use http::{HttpSettings, SlowRequest, serve_http};
+pub use listener::{ConnectionError, Listener, WhenFull, bind};
+pub use status_page::serve_status_page;

@@ -1,0 +1,311 @@
+//! One step of a node: which rules handle an input, a message or a timer.
+
+use conduct_model::{NodeKey, Span, Time};
+
+use crate::members::Failures;
+use crate::membership::{
+    AfterWrite, Boot, Effect, Input, Membership, Notice, Phase, QuarantineReason, Settings, Then,
+};
+use crate::messages::{Body, Delivery, Header, IndirectAck, Message, State, tag};
+use crate::random::Random;
+
+impl Membership {
+    pub fn new(settings: Settings, boot: Boot, now: Time, effects: &mut Vec<Effect>) -> Membership {
+        let mut membership = Membership {
+            me: settings.key,
+            timing: settings.timing,
+            seeds: settings.seeds,
+            update_bytes_max: settings.update_bytes_max,
+            random: Random::new(settings.random_seed),
+            now,
+            effects: std::mem::take(effects),
+            wake_at: None,
+            timers: Default::default(),
+            notices: Vec::new(),
+            phase: Phase::Ended,
+            admission: Default::default(),
+            members: Default::default(),
+            failures: Default::default(),
+            updates: Default::default(),
+            peers: Default::default(),
+            links: Default::default(),
+            detector: Default::default(),
+            quorum: Default::default(),
+            voters: Default::default(),
+            ballots: Default::default(),
+        };
+        match boot {
+            Boot::Disk(records) => {
+                let (address, is_core) = (settings.address, settings.is_core);
+                membership.begin_from_disk(records, address, is_core, settings.nonce);
+            }
+            Boot::Settled(members) => membership.begin_settled(members),
+        }
+        membership.arm();
+        std::mem::swap(&mut membership.effects, effects);
+        membership
+    }
+
+    /// Handles one input, and appends what the caller has to do to `effects`.
+    pub fn step(&mut self, now: Time, input: Input, effects: &mut Vec<Effect>) {
+        std::mem::swap(&mut self.effects, effects);
+        self.now = self.now.max(now);
+        self.notice_pause();
+        self.handle_input(input);
+        if self.wake_at.is_none_or(|at| at <= self.now) {
+            self.handle_timers();
+        }
+        self.handle_own_ballots();
+        self.arm();
+        std::mem::swap(&mut self.effects, effects);
+    }
+
+    fn handle_input(&mut self, input: Input) {
+        match input {
+            Input::Timer => {}
+            Input::Message { from, message } => self.handle_message(from, message),
+            Input::Link { peer, change } => self.handle_link_change(peer, change),
+            Input::Written(AfterWrite(then)) => match then {
+                Then::BeginGeneration => self.begin_generation(),
+                Then::SendVoters { epoch } => self.handle_written_voters(epoch),
+                Then::CastDownVote { member, generation } => {
+                    self.cast_down_vote(member, generation);
+                }
+                Then::SendBallot(to, message) => self.send_synced_response(to, *message),
+            },
+            Input::StatePulled { attempt, from } => self.handle_pulled_state(attempt, from),
+            Input::Bootstrap => self.bootstrap(),
+            Input::Join(seeds) => self.add_seeds(seeds),
+            Input::Leave => self.leave(),
+            Input::Stop => self.stop(),
+            Input::ForceVoters(keys) => self.force_voters(keys),
+        }
+    }
+
+    // Timers.
+
+    fn handle_timers(&mut self) {
+        let now = self.now;
+        match self.phase {
+            Phase::Ended | Phase::Starting(_) => return,
+            Phase::Joining { next_try, .. } => {
+                if next_try <= now {
+                    self.ask_for_admission();
+                }
+                return;
+            }
+            Phase::Leaving { until } if until <= now => self.depart(),
+            Phase::Member | Phase::Leaving { .. } => {}
+        }
+        self.continue_probes();
+        self.end_indirect_probes();
+        if self.timers.probe <= now {
+            self.probe_next_peer();
+        }
+        if self.timers.probe_missing <= now {
+            self.probe_next_missing();
+        }
+        if self.timers.review_failures <= now {
+            self.timers.review_failures = now + self.timing.gossip_every;
+            self.end_flapping();
+            if now >= self.detector.grace_ends {
+                self.review_suspicions();
+                self.review_missing();
+            }
+        }
+        self.end_quorum_check();
+        self.check_contact();
+        self.try_to_leave_quarantine();
+        if self.timers.chores <= now {
+            self.timers.chores = now + self.timing.chores_every;
+            self.commit_voters();
+            self.propose_desired_voters();
+            self.forget_old_members();
+            if let Phase::Leaving { .. } = self.phase {
+                self.depart_if_no_voter();
+            }
+        }
+        self.end_proposal();
+        if self.timers.gossip <= now && !self.updates.is_empty() {
+            self.gossip();
+        }
+    }
+
+    /// The time of the next timer. Chores wait for the next probe.
+    fn next_timer(&self) -> Time {
+        match self.phase {
+            Phase::Ended | Phase::Starting(_) => return Time::NEVER,
+            Phase::Joining { next_try, .. } => return next_try,
+            Phase::Member | Phase::Leaving { .. } => {}
+        }
+        let only_if = |needed: bool, time: Time| if needed { time } else { Time::NEVER };
+        let any_missing = self.failures.values().any(|failures| failures.missing.is_some());
+        let any_open = self.failures.values().any(Failures::is_open);
+        let times = [
+            self.timers.probe,
+            only_if(any_missing, self.timers.probe_missing),
+            only_if(any_open, self.timers.review_failures),
+            only_if(!self.updates.is_empty(), self.timers.gossip),
+            self.quorum_check_ends(),
+            self.contact_due(),
+            self.quarantine_exit_due(),
+            self.proposal_ends(),
+            self.next_probe_step(),
+        ];
+        times.into_iter().min().unwrap_or(Time::NEVER)
+    }
+
+    fn arm(&mut self) {
+        // An action whose time is long past is due now. It must not look as if this node had
+        // paused.
+        let due = self.next_timer().max(self.now);
+        // A timer that has fired is set again, even for the same time.
+        if self.wake_at != Some(due) || due <= self.now {
+            self.wake_at = Some(due);
+            if due != Time::NEVER {
+                self.effects.push(Effect::Arm(due));
+            }
+        }
+    }
+
+    /// A timer that fires late means that this node was paused. It missed the messages of others,
+    /// so it must not suspect them for that.
+    fn notice_pause(&mut self) {
+        let timing = self.timing;
+        let late = self.wake_at.map_or(Span::ZERO, |at| self.now.since(at));
+        if late < timing.pause_noticed || !self.is_member() {
+            return;
+        }
+        let grace = timing.probe_every.times(timing.pause_periods);
+        self.detector.grace_ends = self.now + grace;
+        self.detector.failures_in_a_row = 0;
+        self.detector.probes.clear();
+        self.cancel_quorum_check();
+        self.restart_quarantine_exit();
+        for failures in self.failures.values_mut() {
+            if let Some(suspicion) = &mut failures.suspicion {
+                suspicion.began += late + grace;
+                suspicion.ends += late + grace;
+                suspicion.put_off = suspicion.put_off.map(|since| since + late + grace);
+            }
+            if let Some(missing) = &mut failures.missing {
+                missing.since += late;
+            }
+        }
+        if late >= timing.pause_quarantine {
+            self.notice(Notice::Paused(late));
+            self.quarantine(QuarantineReason::Paused);
+        }
+    }
+
+    // Messages.
+
+    fn handle_message(&mut self, from: NodeKey, message: Message) {
+        if from == self.me || !self.may_send() {
+            return;
+        }
+        let Message { header, body } = message;
+        // The sender of these messages need not be a member.
+        let body = match body {
+            Body::Hello { cluster, record, wants_members } => {
+                return self.handle_hello(from, cluster, *record, wants_members);
+            }
+            Body::Welcome { voters, join_order } => {
+                return self.handle_welcome(from, voters, join_order);
+            }
+            Body::Refused { generation, tag, why } => {
+                return self.handle_refused(from, (generation, tag), why);
+            }
+            Body::HelloRequest => return self.send_hello(from),
+            Body::YouAreDown { generation } => {
+                return self.handle_you_are_down(from, generation, header.epoch);
+            }
+            Body::VotersRequest => return self.send_voters(from),
+            Body::Voters(voters) => return self.handle_voters(from, voters),
+            Body::Members { records, send_back } => {
+                return self.handle_records(from, &records, send_back);
+            }
+            Body::KeyUsedTwice => return self.notice(Notice::KeyUsedTwice(self.me)),
+            body => body,
+        };
+        if !self.is_member() {
+            return self.remember_sender(from);
+        }
+        if self.is_current_generation(from, &header) {
+            self.handle_claim_of_sender(from, &header);
+            self.handle_member_message(from, header, body);
+        }
+    }
+
+    /// Whether the sender is a member that is not down. If not, the sender is informed.
+    fn is_current_generation(&mut self, from: NodeKey, header: &Header) -> bool {
+        let generation = header.claim.generation;
+        let known = self.members.get(&from).map(|member| member.generation);
+        if known.is_none_or(|known| known.number != generation || tag(known) != header.tag) {
+            // The sender restarted, or is a copy of a member, or a member whose disk is old. The
+            // address in its `Hello` shows which.
+            self.send(from, Delivery::Datagram, Body::HelloRequest);
+            return false;
+        }
+        let is_down = self.is_declared_down(&from);
+        if is_down {
+            self.send(from, Delivery::Datagram, Body::YouAreDown { generation });
+        }
+        !is_down
+    }
+
+    /// The state that a member claims for itself counts more than what others report about it.
+    fn handle_claim_of_sender(&mut self, from: NodeKey, header: &Header) {
+        self.members.set_last_message(&from, self.now);
+        self.handle_epoch(from, from, header.epoch);
+        let Some(known) = self.members.get(&from) else {
+            return;
+        };
+        let (known, claim) = (known.claim(), header.claim);
+        if !matches!(claim.state, State::Joining | State::Alive | State::Leaving) {
+            return self.report_invalid(from);
+        }
+        let refutes = claim.incarnation > known.incarnation || known.state == State::Remembered;
+        if !refutes && known.state >= State::Suspect {
+            return self.notify_suspect(from, known.incarnation);
+        }
+        if refutes || (claim.incarnation == known.incarnation && claim.state > known.state) {
+            self.handle_claim(Some(from), from, claim);
+        }
+    }
+
+    fn handle_member_message(&mut self, from: NodeKey, header: Header, body: Body) {
+        match body {
+            Body::Probe { seq, wants_probes, updates } => {
+                self.handle_updates(from, &updates);
+                self.answer_probe(from, seq, wants_probes);
+                self.compare_members(from, header.members_hash);
+            }
+            Body::Ack { seq, contact, updates } => {
+                self.handle_updates(from, &updates);
+                self.handle_ack(from, seq, header.epoch, contact);
+                self.compare_members(from, header.members_hash);
+            }
+            Body::ProbeRequest { seq, target } => self.handle_probe_request(from, seq, target),
+            Body::IndirectProbe { seq, requester, generation } => {
+                self.answer_indirect_probe(from, seq, requester, generation);
+            }
+            Body::IndirectAck { seq, contact, requester_is_down } => {
+                let ack = IndirectAck { header, contact, requester_is_down };
+                self.handle_indirect_ack(from, seq, ack);
+            }
+            Body::IndirectResult { seq, ack } => self.handle_indirect_result(from, seq, ack),
+            Body::Gossip(updates) => self.handle_updates(from, &updates),
+            Body::QuorumLost => self.check_quorum(),
+            Body::YouAreSuspect { incarnation } => self.refute(Some(from), incarnation),
+            Body::MembersRequest(members) => self.send_members(from, &members),
+            Body::Compare(hashes) => self.handle_compare(from, &hashes),
+            Body::DownVotes { pre_votes, votes } => {
+                self.handle_down_votes(from, &pre_votes, &votes);
+            }
+            Body::Ballot(message) => self.handle_ballot(from, message),
+            // `handle_message` has handled the others.
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Values that are one of a few words.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum BindProtocol {
+    Http,
+    Tcp,
+    Udp,
+}
+
+/// What is in a component's folder.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum FileSystemType {
+    /// Files of a process on the host.
+    Universal,
+    OciImage,
+    /// `config.json` and a root file system.
+    OciBundle,
+    /// A `Dockerfile` and what it needs.
+    Docker,
+}
+
+/// What happens to instances on a node without a quorum.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum OnQuarantine {
+    /// They end within 15 seconds. Until then they can run beside their replacements.
+    #[default]
+    Stop,
+    /// They continue to run, also beside their replacements.
+    Keep,
+}
+
+/// What happens to running instances when one of their secrets gets another value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum OnChange {
+    /// They are replaced, one at a time.
+    #[default]
+    Restart,
+    /// The file is replaced, and they get a signal.
+    Signal,
+    /// Only the file is replaced.
+    Nothing,
+}
+
+/// Tells a program to read its files again.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub enum ReloadSignal {
+    #[default]
+    Hup,
+    Usr1,
+    Usr2,
+}
+
+/// What a caller of the control API may do. Each role includes those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AccessRole {
+    /// See the state of the cluster.
+    View,
+    /// Read what instances write.
+    Logs,
+    /// Load, run, stop and unload bundles, and read their files, which may hold passwords.
+    Deploy,
+    /// Change the cluster, its nodes and its access tokens.
+    Admin,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("must be one of {known}, not {found:?}")]
+pub struct ChoiceError {
+    known: String,
+    found: String,
+}
+
+/// Gives each variant the word that users write.
+macro_rules! words {
+    ($name:ident { $($variant:ident = $word:literal),+ $(,)? }) => {
+        impl $name {
+            pub const WORDS: &'static [&'static str] = &[$($word),+];
+
+            pub const fn as_str(self) -> &'static str {
+                match self {
+                    $($name::$variant => $word,)+
+                }
+            }
+        }
+
+        impl FromStr for $name {
+            type Err = ChoiceError;
+
+            fn from_str(text: &str) -> Result<$name, ChoiceError> {
+                match text {
+                    $($word => Ok($name::$variant),)+
+                    other => Err(ChoiceError {
+                        known: $name::WORDS.join(", "),
+                        found: other.chars().take(64).collect(),
+                    }),
+                }
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(self.as_str())
+            }
+        }
+    };
+}
+
+words!(BindProtocol { Http = "http", Tcp = "tcp", Udp = "udp" });
+words!(FileSystemType {
+    Universal = "universal",
+    OciImage = "oci-image",
+    OciBundle = "oci-bundle",
+    Docker = "docker",
+});
+words!(OnChange { Restart = "restart", Signal = "signal", Nothing = "nothing" });
+words!(ReloadSignal { Hup = "SIGHUP", Usr1 = "SIGUSR1", Usr2 = "SIGUSR2" });
+words!(OnQuarantine { Stop = "stop", Keep = "keep" });
+words!(AccessRole { View = "view", Logs = "logs", Deploy = "deploy", Admin = "admin" });
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_protocol_is_chosen_by_its_word() {
+        assert_eq!("udp".parse(), Ok(BindProtocol::Udp));
+        let refused = "https".parse::<BindProtocol>().unwrap_err();
+        assert_eq!(refused.to_string(), "must be one of http, tcp, udp, not \"https\"");
+    }
+}

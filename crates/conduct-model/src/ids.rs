@@ -1,0 +1,451 @@
+//! What identifies bundles, systems, nodes, instances and requests.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::de::{Error, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use sha2::{Digest as _, Sha256};
+
+use crate::names::SystemName;
+
+/// A SHA-256 digest, written as 64 hexadecimal digits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Digest([u8; 32]);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DigestError {
+    #[error("a digest has 64 hex digits, this has {0} characters")]
+    Length(usize),
+    #[error("a digest has only hex digits, this has {0:?}")]
+    Character(char),
+}
+
+impl Digest {
+    pub fn of(bytes: &[u8]) -> Digest {
+        Digest(Sha256::digest(bytes).into())
+    }
+
+    /// For digests that were computed elsewhere, for example over a stream.
+    pub const fn from_bytes(bytes: [u8; 32]) -> Digest {
+        Digest(bytes)
+    }
+
+    pub const fn as_bytes(&self) -> &[u8; 32] {
+        &self.0
+    }
+
+    /// The first seven digits, for people.
+    pub fn short(&self) -> String {
+        hex::encode(&self.0[..4])[..7].to_owned()
+    }
+}
+
+impl FromStr for Digest {
+    type Err = DigestError;
+
+    fn from_str(text: &str) -> Result<Digest, DigestError> {
+        if let Some(found) = text.chars().find(|c| !c.is_ascii_hexdigit()) {
+            return Err(DigestError::Character(found));
+        }
+        let mut bytes = [0; 32];
+        hex::decode_to_slice(text, &mut bytes).map_err(|_| DigestError::Length(text.len()))?;
+        Ok(Digest(bytes))
+    }
+}
+
+impl fmt::Display for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex::encode(self.0))
+    }
+}
+
+impl fmt::Debug for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Digest({})", self.short())
+    }
+}
+
+/// Text in formats for people, bytes in others.
+impl Serialize for Digest {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            serializer.collect_str(self)
+        } else {
+            serializer.serialize_bytes(&self.0)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Digest {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Digest, D::Error> {
+        if deserializer.is_human_readable() {
+            let text = String::deserialize(deserializer)?;
+            text.parse().map_err(Error::custom)
+        } else {
+            deserializer.deserialize_bytes(DigestBytes)
+        }
+    }
+}
+
+/// Reads all bytes at once. As an array they would be read one by one, which is noticeably slower for
+/// the messages between nodes.
+struct DigestBytes;
+
+impl Visitor<'_> for DigestBytes {
+    type Value = Digest;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the 32 bytes of a digest")
+    }
+
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Digest, E> {
+        bytes.try_into().map(Digest).map_err(|_| E::invalid_length(bytes.len(), &self))
+    }
+}
+
+/// A loaded bundle: an archive, alone or with a configuration. With another configuration the same
+/// archive is another bundle.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BundleId {
+    /// Of the archive.
+    pub bundle: Digest,
+    pub configuration: Option<Digest>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BundleIdError {
+    #[error("the bundle's digest is wrong")]
+    Bundle(#[source] DigestError),
+    #[error("the configuration's digest is wrong")]
+    Configuration(#[source] DigestError),
+}
+
+impl BundleId {
+    /// Digits of each digest in the id that clients know.
+    const PART_DIGITS: usize = 32;
+
+    pub const fn plain(bundle: Digest) -> BundleId {
+        BundleId { bundle, configuration: None }
+    }
+
+    pub const fn configured(bundle: Digest, configuration: Digest) -> BundleId {
+        BundleId { bundle, configuration: Some(configuration) }
+    }
+
+    /// Both digests in full. Only this form can be parsed.
+    pub fn full(&self) -> String {
+        match self.configuration {
+            None => self.bundle.to_string(),
+            Some(configuration) => format!("{}-{configuration}", self.bundle),
+        }
+    }
+
+    /// Seven digits of each digest, for people: `01dd0af` or `01dd0af-9f31c2e`.
+    pub fn short(&self) -> String {
+        match self.configuration {
+            None => self.bundle.short(),
+            Some(configuration) => format!("{}-{}", self.bundle.short(), configuration.short()),
+        }
+    }
+
+    /// Whether `prefix` begins the bundle's digest and, behind a dash, the configuration's.
+    pub fn answers_to(&self, prefix: &str) -> bool {
+        let prefix = prefix.to_ascii_lowercase();
+        let (bundle, configuration) = match prefix.split_once('-') {
+            None => (prefix.as_str(), None),
+            Some((bundle, configuration)) => (bundle, Some(configuration)),
+        };
+        self.bundle.to_string().starts_with(bundle)
+            && configuration.is_none_or(|prefix| {
+                self.configuration.is_some_and(|digest| digest.to_string().starts_with(prefix))
+            })
+    }
+}
+
+impl FromStr for BundleId {
+    type Err = BundleIdError;
+
+    fn from_str(text: &str) -> Result<BundleId, BundleIdError> {
+        let (bundle, configuration) = match text.split_once('-') {
+            None => (text, None),
+            Some((bundle, configuration)) => (bundle, Some(configuration)),
+        };
+        Ok(BundleId {
+            bundle: bundle.parse().map_err(BundleIdError::Bundle)?,
+            configuration: configuration
+                .map(|text| text.parse().map_err(BundleIdError::Configuration))
+                .transpose()?,
+        })
+    }
+}
+
+/// The id that clients know: the first 32 digits of each digest.
+impl fmt::Display for BundleId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.bundle.to_string()[..BundleId::PART_DIGITS])?;
+        match self.configuration {
+            None => Ok(()),
+            Some(digest) => write!(f, "-{}", &digest.to_string()[..BundleId::PART_DIGITS]),
+        }
+    }
+}
+
+impl fmt::Debug for BundleId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "BundleId({})", self.short())
+    }
+}
+
+impl Serialize for BundleId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            serializer.serialize_str(&self.full())
+        } else {
+            (self.bundle, self.configuration).serialize(serializer)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for BundleId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<BundleId, D::Error> {
+        if deserializer.is_human_readable() {
+            let text = String::deserialize(deserializer)?;
+            text.parse().map_err(Error::custom)
+        } else {
+            let (bundle, configuration) = Deserialize::deserialize(deserializer)?;
+            Ok(BundleId { bundle, configuration })
+        }
+    }
+}
+
+/// Bundles that belong together. Instances of one system start one at a time; different versions of
+/// it are independent of each other.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct System {
+    pub name: SystemName,
+    pub version: SystemName,
+}
+
+impl fmt::Display for System {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.name, self.version)
+    }
+}
+
+/// A node, for as long as it keeps its key: the digest of its public key. The transport proves it, so
+/// a message from a node key was written by that node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct NodeKey(Digest);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("a node key is written as 64 hex digits")]
+pub struct NodeKeyError(#[from] DigestError);
+
+/// One run of a node.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
+pub struct Generation {
+    /// Counts the restarts of a key, and is on disk before the first packet leaves.
+    pub number: u64,
+    /// Random. Tells two runs with equal numbers apart, which only a copied disk can cause.
+    pub nonce: u64,
+}
+
+/// A generation of a node, as users see it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct Uid(u64);
+
+impl NodeKey {
+    /// `digest` is that of the public key.
+    pub const fn from_digest(digest: Digest) -> NodeKey {
+        NodeKey(digest)
+    }
+
+    pub const fn digest(&self) -> &Digest {
+        &self.0
+    }
+
+    /// The first seven digits, for people.
+    pub fn short(&self) -> String {
+        self.0.short()
+    }
+
+    pub fn uid(&self, generation: Generation) -> Uid {
+        let mut bytes = [0; 48];
+        bytes[..32].copy_from_slice(self.0.as_bytes());
+        bytes[32..40].copy_from_slice(&generation.number.to_be_bytes());
+        bytes[40..].copy_from_slice(&generation.nonce.to_be_bytes());
+        let digest = Digest::of(&bytes);
+        let mut uid = [0; 8];
+        uid.copy_from_slice(&digest.as_bytes()[..8]);
+        Uid(u64::from_be_bytes(uid))
+    }
+}
+
+impl FromStr for NodeKey {
+    type Err = NodeKeyError;
+
+    fn from_str(text: &str) -> Result<NodeKey, NodeKeyError> {
+        Ok(NodeKey(text.parse()?))
+    }
+}
+
+impl fmt::Display for NodeKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl fmt::Debug for NodeKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "NodeKey({})", self.short())
+    }
+}
+
+impl Uid {
+    /// JSON clients read it as a signed number.
+    pub const fn as_u64(self) -> u64 {
+        self.0
+    }
+}
+
+impl fmt::Display for Uid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("an id is a UUID such as 123e4567-e89b-12d3-a456-426614174000, this is {0:?}")]
+pub struct RequestIdError(String);
+
+/// Defines an id of 128 bits: a UUID as text, bytes in formats that are not for people.
+macro_rules! uuid_type {
+    ($(#[$attribute:meta])* $id:ident) => {
+        $(#[$attribute])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub struct $id(u128);
+
+        impl $id {
+            pub const fn from_u128(number: u128) -> $id {
+                $id(number)
+            }
+
+            pub const fn as_u128(self) -> u128 {
+                self.0
+            }
+        }
+
+        impl FromStr for $id {
+            type Err = RequestIdError;
+
+            fn from_str(text: &str) -> Result<$id, RequestIdError> {
+                let digits: String = text.chars().filter(|c| *c != '-').collect();
+                let is_number = digits.len() == 32 && digits.bytes().all(|b| b.is_ascii_hexdigit());
+                let number = u128::from_str_radix(&digits, 16).ok().filter(|_| is_number);
+                number.map($id).ok_or_else(|| RequestIdError(text.chars().take(64).collect()))
+            }
+        }
+
+        impl fmt::Display for $id {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                let digits = format!("{:032x}", self.0);
+                let (a, b, c) = (&digits[..8], &digits[8..12], &digits[12..16]);
+                write!(f, "{a}-{b}-{c}-{}-{}", &digits[16..20], &digits[20..])
+            }
+        }
+
+        impl fmt::Debug for $id {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, concat!(stringify!($id), "({:x})"), self.0)
+            }
+        }
+
+        impl Serialize for $id {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                if serializer.is_human_readable() {
+                    serializer.collect_str(self)
+                } else {
+                    self.0.to_be_bytes().serialize(serializer)
+                }
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $id {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<$id, D::Error> {
+                if deserializer.is_human_readable() {
+                    let text = String::deserialize(deserializer)?;
+                    text.parse().map_err(Error::custom)
+                } else {
+                    <[u8; 16]>::deserialize(deserializer).map(|b| $id(u128::from_be_bytes(b)))
+                }
+            }
+        }
+    };
+}
+
+uuid_type!(
+    /// One run of an instance. It follows from the assignment that ordered the run, so it is unique
+    /// without asking anyone.
+    InstanceId
+);
+uuid_type!(
+    /// A request of a client. Repeating it has no second effect.
+    RequestId
+);
+
+impl InstanceId {
+    /// The first seven digits, for people.
+    pub fn short(&self) -> String {
+        format!("{:032x}", self.0)[..7].to_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_digest_reads_back_as_it_was_written() {
+        let digest = Digest::of(b"conduct");
+        assert_eq!(digest.to_string().parse(), Ok(digest));
+        assert!(digest.to_string().starts_with(&digest.short()));
+        assert_eq!("abc".parse::<Digest>(), Err(DigestError::Length(3)));
+        assert_eq!("ü".parse::<Digest>(), Err(DigestError::Character('ü')));
+    }
+
+    #[test]
+    fn a_bundle_id_reads_back_and_answers_to_the_forms_that_people_see() {
+        let plain = BundleId::plain(Digest::of(b"web"));
+        let id = BundleId::configured(Digest::of(b"web"), Digest::of(b"prod"));
+        assert_eq!(plain.full().parse(), Ok(plain));
+        assert_eq!(id.full().parse(), Ok(id));
+        assert!("web".parse::<BundleId>().is_err());
+        assert_eq!(id.to_string().len(), 65);
+        for prefix in [id.to_string(), id.short(), id.bundle.short().to_ascii_uppercase()] {
+            assert!(id.answers_to(&prefix), "{prefix}");
+        }
+        assert!(!plain.answers_to(&id.short()));
+    }
+
+    #[test]
+    fn another_run_of_a_node_has_another_uid() {
+        let key = NodeKey::from_digest(Digest::of(b"key"));
+        let first = key.uid(Generation { number: 1, nonce: 7 });
+        assert_eq!(first, key.uid(Generation { number: 1, nonce: 7 }));
+        assert_ne!(first, key.uid(Generation { number: 2, nonce: 7 }));
+        assert_ne!(first, key.uid(Generation { number: 1, nonce: 8 }));
+    }
+
+    #[test]
+    fn a_request_id_reads_back_with_or_without_dashes() {
+        let id = RequestId::from_u128(0x123e_4567_e89b_12d3_a456_4266_1417_4000);
+        assert_eq!(id.to_string(), "123e4567-e89b-12d3-a456-426614174000");
+        assert_eq!(id.to_string().parse(), Ok(id));
+        assert_eq!(id.to_string().replace('-', "").parse(), Ok(id));
+        assert!("+23e4567e89b12d3a456426614174000".parse::<RequestId>().is_err());
+    }
+}

@@ -1,0 +1,749 @@
+//! This node's end of the network: its port, the connections with its peers, and the frames,
+//! datagrams and requests that travel over them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use conduct_model::{Digest, NodeKey};
+use conduct_tls::NODE_NAME;
+use quinn::crypto::rustls::HandshakeData;
+use quinn::{
+    ClientConfig, Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream,
+    WriteError,
+};
+use rustls::pki_types::CertificateDer;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::timeout;
+
+use crate::BoxFuture;
+use crate::archives::{self, ArchiveReader, ArchiveSource, Archives, Pace};
+use crate::error::{DONE, NO_CERTIFICATE, NetError, REPLACED, REVOKED, STUCK, WRONG_NODE};
+use crate::identity::{Identity, is_core, node_of};
+use crate::join::{self, JoinHandler};
+use crate::socket::{self, Cuts};
+use crate::tls::{self, Clients};
+
+/// Handshakes under way at once.
+const HANDSHAKES_MAX: usize = 64;
+
+/// With so many handshakes under way, an address has to be validated by a Retry packet before it
+/// gets one. Otherwise packets with forged senders would take the places of nodes.
+const UNVALIDATED_HANDSHAKES_MAX: usize = 16;
+
+const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Two nodes that connect to each other at once make two; one more comes while an old one dies.
+const CONNECTIONS_PER_PEER_MAX: usize = 3;
+
+/// The pause between attempts to connect doubles from the first to the second of these.
+const RECONNECT_PAUSE_MIN: Duration = Duration::from_millis(100);
+const RECONNECT_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// How long a closing endpoint waits for its peers to take the last frames, and then the close.
+const CLOSE_TIME_MAX: Duration = Duration::from_millis(200);
+
+/// Frames that wait for a peer to take them.
+const FRAMES_WAITING_MAX: usize = 256;
+const FRAME_BYTES_MAX: usize = 1024 * 1024;
+/// The connection of a peer that does not take a frame for so long is closed.
+const FRAME_TIME_MAX: Duration = Duration::from_secs(10);
+const FRAME_LENGTH_BYTES: usize = 4;
+
+/// How long frames that arrived before the end of their connection may wait for a full queue.
+const LAST_FRAMES_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The longest request names every instance of a bundle on a node, and how far its log was read.
+const REQUEST_BYTES_MAX: usize = 128 * 1024;
+const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How often round trips are measured while archives are sent.
+const PACE_INTERVAL: Duration = Duration::from_millis(100);
+
+pub struct Config {
+    /// The address of this node's cluster port.
+    pub bind: SocketAddr,
+    pub identity: Identity,
+    /// See [`Net::set_revoked`].
+    pub revoked: BTreeSet<NodeKey>,
+    pub archives: Arc<dyn ArchiveSource>,
+    /// Without one, nobody joins through this node.
+    pub join_handler: Option<Arc<dyn JoinHandler>>,
+    pub request_handler: Arc<dyn RequestHandler>,
+    /// Handles packets. Best the runtime of the thread that takes the events: a probe is then
+    /// answered without a change of threads. Everything slower runs where [`Net::open`] is called.
+    pub packet_runtime: Handle,
+}
+
+/// Answers the requests of peers.
+pub trait RequestHandler: Send + Sync + 'static {
+    fn respond(&self, from: NodeKey, request: Bytes) -> BoxFuture<'_, Bytes>;
+}
+
+#[derive(Debug)]
+pub enum NetEvent {
+    Datagram {
+        from: NodeKey,
+        bytes: Bytes,
+    },
+    /// A whole frame of the peer's ordered stream.
+    Frame {
+        from: NodeKey,
+        bytes: Bytes,
+    },
+    /// No node of this cluster answered at an address given to [`Net::dial`].
+    DialFailed {
+        address: SocketAddr,
+    },
+    Link {
+        peer: NodeKey,
+        state: LinkState,
+    },
+    /// A core node has closed its connection, because this node was removed from the cluster.
+    Revoked,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LinkState {
+    /// An attempt to connect is under way: silence means nothing yet.
+    Connecting,
+    /// Datagrams and frames flow, to and from this address.
+    Connected(SocketAddr),
+    /// The last connection is gone.
+    Lost,
+}
+
+/// Clones share the port and the connections.
+#[derive(Clone)]
+pub struct Net {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    endpoint: Endpoint,
+    own: NodeKey,
+    clients: RwLock<Clients>,
+    revoked: watch::Sender<BTreeSet<NodeKey>>,
+    events: mpsc::Sender<NetEvent>,
+    peers: Mutex<BTreeMap<NodeKey, Peer>>,
+    archives: Archives,
+    join_handler: Option<Arc<dyn JoinHandler>>,
+    request_handler: Arc<dyn RequestHandler>,
+    packet_runtime: Handle,
+    /// For everything that may take longer than a packet does.
+    worker_runtime: Handle,
+    cuts: Cuts,
+}
+
+#[derive(Default)]
+struct Peer {
+    address: Option<SocketAddr>,
+    /// Whether the connection stays open even when there is nothing to send.
+    is_kept: bool,
+    is_connecting: bool,
+    connections: Vec<(Connection, mpsc::Sender<Bytes>)>,
+    frames_waiting: VecDeque<Bytes>,
+}
+
+impl Peer {
+    /// The newest connection that is not known to be dead.
+    fn connection(&self) -> Option<&(Connection, mpsc::Sender<Bytes>)> {
+        let mut newest_first = self.connections.iter().rev();
+        newest_first.find(|(connection, _)| connection.close_reason().is_none())
+    }
+
+    fn needs_connection(&self) -> bool {
+        (self.is_kept || !self.frames_waiting.is_empty()) && self.connection().is_none()
+    }
+
+    /// Whether the caller has to begin to connect now. No second caller is told so.
+    fn begin_connecting(&mut self) -> bool {
+        let begins = !self.is_connecting && self.address.is_some() && self.needs_connection();
+        self.is_connecting |= begins;
+        begins
+    }
+}
+
+/// What the node uses.
+impl Net {
+    /// Opens the port and accepts peers. Everything that happens is sent to `events`.
+    pub fn open(config: Config, events: mpsc::Sender<NetEvent>) -> Result<Net, NetError> {
+        let worker_runtime = Handle::current();
+        let packet_runtime = config.packet_runtime.clone();
+        // The socket, its timers and tasks belong to the runtime that is entered when they are made.
+        let _entered = packet_runtime.enter();
+        let cuts = Cuts::default();
+        let server = tls::server(&config.identity)?;
+        let endpoint = socket::open_endpoint(config.bind, server, &cuts);
+        let shared = Arc::new(Shared {
+            endpoint: endpoint.map_err(|source| NetError::Bind { address: config.bind, source })?,
+            own: config.identity.node(),
+            clients: RwLock::new(Clients::new(&config.identity)?),
+            revoked: watch::Sender::new(config.revoked),
+            events,
+            peers: Mutex::default(),
+            archives: Archives { source: config.archives, pace: Pace::default() },
+            join_handler: config.join_handler,
+            request_handler: config.request_handler,
+            packet_runtime: config.packet_runtime,
+            worker_runtime,
+            cuts,
+        });
+        let net = Net { shared };
+        tokio::spawn(net.clone().accept_connections());
+        tokio::spawn(net.clone().measure_round_trips());
+        Ok(net)
+    }
+
+    pub fn address(&self) -> io::Result<SocketAddr> {
+        self.shared.endpoint.local_addr()
+    }
+
+    /// Uses another certificate of the same node in all handshakes from now on. Open connections
+    /// stay: they were proven when they were made.
+    pub fn use_certificate(&self, identity: &Identity) -> Result<(), NetError> {
+        let (clients, server) = (Clients::new(identity)?, tls::server(identity)?);
+        let mut current = self.shared.clients.write().unwrap_or_else(PoisonError::into_inner);
+        *current = clients;
+        self.shared.endpoint.set_server_config(Some(server));
+        Ok(())
+    }
+
+    /// Closes the connections with these nodes, and refuses them in every handshake.
+    pub fn set_revoked(&self, nodes: BTreeSet<NodeKey>) {
+        if *self.shared.revoked.borrow() != nodes {
+            self.shared.revoked.send_replace(nodes);
+        }
+    }
+
+    pub fn set_address(&self, peer: NodeKey, address: SocketAddr) {
+        self.peers().entry(peer).or_default().address = Some(address);
+    }
+
+    /// Keeps a connection to a peer open from now on, and opens it again whenever it is lost. Other
+    /// peers are connected when there is a frame for them, and closed when they are idle.
+    pub fn keep(&self, key: NodeKey) {
+        let mut peers = self.peers();
+        let peer = peers.entry(key).or_default();
+        peer.is_kept = true;
+        if peer.begin_connecting() {
+            self.shared.packet_runtime.spawn(self.clone().connect(key));
+        }
+    }
+
+    /// Lets the connection to a peer close when it is idle.
+    pub fn release(&self, key: NodeKey) {
+        if let Some(peer) = self.peers().get_mut(&key) {
+            peer.is_kept = false;
+        }
+    }
+
+    /// Connects to an address once, without knowing which node is there. Answered by
+    /// [`LinkState::Connected`] or [`NetEvent::DialFailed`].
+    pub fn dial(&self, address: SocketAddr) {
+        let net = self.clone();
+        self.shared.packet_runtime.spawn(async move {
+            let client = net.clients().node.clone();
+            match net.connect_to_any(client, address).await {
+                Ok((_, peer)) if peer == net.shared.own => {
+                    tracing::debug!(%address, "address is the node's own");
+                }
+                Ok((connection, peer)) => net.add_connection(peer, connection),
+                Err(error) => {
+                    tracing::debug!(%address, %error, "address not connected");
+                    // Fails only when the daemon ends.
+                    let _ = net.shared.events.send(NetEvent::DialFailed { address }).await;
+                }
+            }
+        });
+    }
+
+    /// Sends a datagram over an open connection, or not at all.
+    pub fn send_datagram(&self, to: NodeKey, bytes: Bytes) {
+        let sent = self.connection(to).map(|connection| connection.send_datagram(bytes));
+        if !matches!(sent, Some(Ok(()))) {
+            tracing::debug!(peer = %to.short(), "datagram not sent");
+        }
+    }
+
+    /// Sends a frame after the frames before it, and connects to the peer if necessary. A frame can
+    /// still be lost with its connection: callers that need an answer ask again.
+    pub fn send_frame(&self, to: NodeKey, bytes: Bytes) {
+        if bytes.len() > FRAME_BYTES_MAX {
+            tracing::error!(peer = %to.short(), bytes = bytes.len(), "frame too long to send");
+            return;
+        }
+        let mut peers = self.peers();
+        let peer = peers.entry(to).or_default();
+        if let Some((_, frames)) = peer.connection() {
+            if frames.try_send(bytes).is_err() {
+                tracing::debug!(peer = %to.short(), "frame dropped: too many wait for the peer");
+            }
+            return;
+        }
+        if peer.frames_waiting.len() == FRAMES_WAITING_MAX {
+            peer.frames_waiting.pop_front();
+            tracing::debug!(peer = %to.short(), "frame dropped: too many wait for a connection");
+        }
+        peer.frames_waiting.push_back(bytes);
+        if peer.begin_connecting() {
+            self.shared.packet_runtime.spawn(self.clone().connect(to));
+        }
+    }
+
+    /// Sends a request to a peer and waits for the response of its [`RequestHandler`].
+    pub async fn request(&self, peer: NodeKey, request: Bytes) -> Result<Bytes, NetError> {
+        if request.len() > REQUEST_BYTES_MAX {
+            return Err(NetError::Protocol("a request is too long"));
+        }
+        let client = self.clients().node.clone();
+        let connection = match self.connection(peer) {
+            Some(connection) => connection,
+            None => self.connect_to(client, peer, self.address_of(peer)?).await?,
+        };
+        let address = connection.remote_address();
+        let exchange = async {
+            let (mut send, mut receive) =
+                connection.open_bi().await.map_err(NetError::unreachable(address))?;
+            send.write_all(&request).await.map_err(NetError::unreachable(address))?;
+            // Fails only where the connection is gone, which the response shows as well.
+            let _ = send.finish();
+            let response = receive.read_to_end(RESPONSE_BYTES_MAX).await;
+            response.map(Bytes::from).map_err(NetError::unreachable(address))
+        };
+        timeout(RESPONSE_TIME_MAX, exchange)
+            .await
+            .map_err(|_| NetError::unreachable(address)("no answer"))?
+    }
+
+    /// Reads an archive of a peer from `offset` on.
+    pub async fn fetch(
+        &self,
+        peer: NodeKey,
+        archive: Digest,
+        offset: u64,
+    ) -> Result<ArchiveReader, NetError> {
+        let client = self.clients().archive.clone();
+        let connection = self.connect_to(client, peer, self.address_of(peer)?).await?;
+        let reader = archives::request(connection.clone(), archive, offset).await?;
+        self.close_when_revoked(peer, connection);
+        Ok(reader)
+    }
+
+    /// Whether the kernel of the peer's machine says that no process has the peer's port open. `false`
+    /// means nothing: the daemon may run, the machine may be off, or the network cut.
+    pub async fn is_port_closed(&self, peer: NodeKey) -> bool {
+        match (self.address(), self.address_of(peer)) {
+            (Ok(own), Ok(address)) if !self.shared.cuts.contains(&address) => {
+                socket::is_port_closed(own.ip(), address).await
+            }
+            _ => false,
+        }
+    }
+
+    /// Drops all packets from and to these addresses, below QUIC, until the next call.
+    pub fn cut(&self, addresses: BTreeSet<SocketAddr>) {
+        self.shared.cuts.set(addresses);
+    }
+
+    pub fn packets_cut(&self) -> u64 {
+        self.shared.cuts.packets_dropped()
+    }
+
+    /// Delivers the last frames and tells all peers that this node closes, as far as they take it in
+    /// time.
+    pub async fn close(&self) {
+        // Without a sender of frames each connection closes once its peer has those that were taken.
+        for peer in self.peers().values_mut() {
+            *peer = Peer { address: peer.address, ..Peer::default() };
+        }
+        let _ = timeout(CLOSE_TIME_MAX, self.shared.endpoint.wait_idle()).await;
+        self.shared.endpoint.close(DONE, b"closing");
+        let _ = timeout(CLOSE_TIME_MAX, self.shared.endpoint.wait_idle()).await;
+    }
+}
+
+/// What is known of peers.
+impl Net {
+    fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeKey, Peer>> {
+        self.shared.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn clients(&self) -> RwLockReadGuard<'_, Clients> {
+        self.shared.clients.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_revoked(&self, peer: NodeKey) -> bool {
+        self.shared.revoked.borrow().contains(&peer)
+    }
+
+    fn refuse_revoked(&self, peer: NodeKey, connection: &Connection) -> Result<(), NetError> {
+        if !self.is_revoked(peer) {
+            return Ok(());
+        }
+        close_revoked(connection);
+        Err(NetError::Revoked(peer))
+    }
+
+    fn close_when_revoked(&self, peer: NodeKey, connection: Connection) {
+        let mut revoked = self.shared.revoked.subscribe();
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = connection.closed() => {}
+                Ok(_) = revoked.wait_for(|all| all.contains(&peer)) => close_revoked(&connection),
+            }
+        });
+    }
+
+    fn address_of(&self, peer: NodeKey) -> Result<SocketAddr, NetError> {
+        let address = self.peers().get(&peer).and_then(|known| known.address);
+        address.ok_or(NetError::UnknownAddress(peer))
+    }
+
+    fn connection(&self, peer: NodeKey) -> Option<Connection> {
+        Some(self.peers().get(&peer)?.connection()?.0.clone())
+    }
+
+    fn slowest_round_trip(&self) -> Option<Duration> {
+        let peers = self.peers();
+        let connections = peers.values().filter_map(Peer::connection);
+        connections.map(|(connection, _)| connection.rtt()).max()
+    }
+
+    async fn measure_round_trips(self) {
+        let pace = &self.shared.archives.pace;
+        loop {
+            tokio::select! {
+                () = pace.is_needed() => {}
+                () = self.shared.events.closed() => return,
+            }
+            tokio::time::sleep(PACE_INTERVAL).await;
+            if let Some(slowest) = self.slowest_round_trip() {
+                pace.adapt(slowest);
+            }
+        }
+    }
+}
+
+/// Making connections.
+impl Net {
+    /// Connects to a peer, again and again, until there is a connection or none is necessary.
+    async fn connect(self, key: NodeKey) {
+        let mut pause = RECONNECT_PAUSE_MIN;
+        while let Some((address, client)) = self.next_attempt(key) {
+            self.report(key, LinkState::Connecting).await;
+            match self.connect_to(client, key, address).await {
+                Ok(connection) => {
+                    self.peers().entry(key).or_default().is_connecting = false;
+                    return self.add_connection(key, connection);
+                }
+                Err(error) => tracing::debug!(peer = %key.short(), %error, "peer not connected"),
+            }
+            if self.shared.events.is_closed() {
+                return;
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(RECONNECT_PAUSE_MAX);
+        }
+    }
+
+    /// Where to connect and how; `None` when the peer has connected meanwhile, or is not needed any
+    /// more.
+    fn next_attempt(&self, key: NodeKey) -> Option<(SocketAddr, ClientConfig)> {
+        let mut peers = self.peers();
+        let peer = peers.get_mut(&key)?;
+        let address = peer.address.filter(|_| peer.needs_connection() && !self.is_revoked(key));
+        peer.is_connecting = address.is_some();
+        let clients = self.clients();
+        let client = match peer.is_kept {
+            true => &clients.kept,
+            false => &clients.node,
+        };
+        Some((address?, client.clone()))
+    }
+
+    /// Connects to `peer`, and to nobody else who may be at the address.
+    async fn connect_to(
+        &self,
+        client: ClientConfig,
+        peer: NodeKey,
+        address: SocketAddr,
+    ) -> Result<Connection, NetError> {
+        let (connection, actual) = self.connect_to_any(client, address).await?;
+        if actual != peer {
+            connection.close(WRONG_NODE, b"another node was expected here");
+            return Err(NetError::WrongNode { address, expected: peer, actual });
+        }
+        Ok(connection)
+    }
+
+    /// Connects to an address and returns which node is there.
+    async fn connect_to_any(
+        &self,
+        client: ClientConfig,
+        address: SocketAddr,
+    ) -> Result<(Connection, NodeKey), NetError> {
+        let connecting = self.shared.endpoint.connect_with(client, address, NODE_NAME);
+        let connecting = connecting.map_err(NetError::unreachable(address))?;
+        let connection = timeout(HANDSHAKE_TIME_MAX, connecting)
+            .await
+            .map_err(|_| NetError::unreachable(address)("no answer"))?
+            .map_err(NetError::unreachable(address))?;
+        let node = node_at(&connection)?;
+        self.refuse_revoked(node, &connection)?;
+        Ok((connection, node))
+    }
+
+    async fn accept_connections(self) {
+        let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+        while let Some(incoming) = self.shared.endpoint.accept().await {
+            let running = HANDSHAKES_MAX - handshakes.available_permits();
+            if !incoming.remote_address_validated() && running >= UNVALIDATED_HANDSHAKES_MAX {
+                incoming.retry().expect("an address that was not validated may be asked to retry");
+                continue;
+            }
+            let Ok(permit) = Arc::clone(&handshakes).try_acquire_owned() else {
+                incoming.refuse();
+                continue;
+            };
+            let net = self.clone();
+            tokio::spawn(async move {
+                match net.finish_handshake(incoming).await {
+                    Ok((connection, protocol)) => {
+                        drop(permit);
+                        net.serve(connection, &protocol);
+                    }
+                    Err(error) => tracing::debug!(%error, "handshake failed"),
+                }
+            });
+        }
+    }
+
+    async fn finish_handshake(
+        &self,
+        incoming: Incoming,
+    ) -> Result<(Connection, Vec<u8>), NetError> {
+        let address = incoming.remote_address();
+        let connecting = incoming.accept().map_err(NetError::unreachable(address))?;
+        let connection = timeout(HANDSHAKE_TIME_MAX, connecting)
+            .await
+            .map_err(|_| NetError::unreachable(address)("the handshake was not finished"))?
+            .map_err(NetError::unreachable(address))?;
+        let data = connection.handshake_data();
+        let data = data.and_then(|data| data.downcast::<HandshakeData>().ok());
+        let protocol = data.and_then(|data| data.protocol).unwrap_or_default();
+        match node_at(&connection) {
+            Err(error) if protocol != tls::JOIN => {
+                connection.close(NO_CERTIFICATE, b"a certificate of this cluster is necessary");
+                Err(error)
+            }
+            Ok(node) if node == self.shared.own => {
+                connection.close(WRONG_NODE, b"this is the node itself");
+                Err(NetError::Protocol("the node connected to itself"))
+            }
+            Ok(node) => self.refuse_revoked(node, &connection).map(|()| (connection, protocol)),
+            Err(_) => Ok((connection, protocol)),
+        }
+    }
+
+    /// Hands an accepted connection to the code of its protocol.
+    fn serve(&self, connection: Connection, protocol: &[u8]) {
+        let workers = &self.shared.worker_runtime;
+        match (protocol, node_at(&connection)) {
+            (tls::JOIN, _) => match self.shared.join_handler.clone() {
+                Some(handler) => {
+                    workers.spawn(join::answer(connection, handler));
+                }
+                None => connection.close(NO_CERTIFICATE, b"nobody joins through this node"),
+            },
+            (tls::ARCHIVE, Ok(peer)) => {
+                self.close_when_revoked(peer, connection.clone());
+                let net = self.clone();
+                workers.spawn(async move {
+                    let round_trip = || net.slowest_round_trip();
+                    net.shared.archives.serve(connection, peer, round_trip).await;
+                });
+            }
+            (_, Ok(peer)) => self.add_connection(peer, connection),
+            (_, Err(_)) => connection.close(NO_CERTIFICATE, b"a certificate is necessary"),
+        }
+    }
+}
+
+/// The node whose certificate the other end has shown.
+fn node_at(connection: &Connection) -> Result<NodeKey, NetError> {
+    node_of(&certificate_at(connection)?)
+}
+
+fn certificate_at(connection: &Connection) -> Result<CertificateDer<'static>, NetError> {
+    let identity = connection.peer_identity();
+    let chain = identity.and_then(|it| it.downcast::<Vec<CertificateDer<'static>>>().ok());
+    let first = chain.and_then(|chain| chain.into_iter().next());
+    first.ok_or(NetError::Protocol("no certificate was shown"))
+}
+
+fn close_revoked(connection: &Connection) {
+    connection.close(REVOKED, b"this node was removed from the cluster");
+}
+
+/// Using connections.
+impl Net {
+    /// Uses a new connection, whichever side made it.
+    fn add_connection(&self, key: NodeKey, connection: Connection) {
+        let (frames, queue) = mpsc::channel(FRAMES_WAITING_MAX);
+        {
+            let mut peers = self.peers();
+            let peer = peers.entry(key).or_default();
+            peer.address = Some(connection.remote_address());
+            for frame in peer.frames_waiting.drain(..) {
+                // The queue is as long as what may have waited.
+                let _ = frames.try_send(frame);
+            }
+            peer.connections.push((connection.clone(), frames));
+            if peer.connections.len() > CONNECTIONS_PER_PEER_MAX {
+                let (oldest, _) = peer.connections.remove(0);
+                oldest.close(REPLACED, b"newer connections are open");
+            }
+        }
+        self.close_when_revoked(key, connection.clone());
+        tokio::spawn(self.clone().run_connection(key, connection, queue));
+    }
+
+    async fn run_connection(
+        self,
+        key: NodeKey,
+        connection: Connection,
+        queue: mpsc::Receiver<Bytes>,
+    ) {
+        let address = connection.remote_address();
+        self.report(key, LinkState::Connected(address)).await;
+        let writer = tokio::spawn(write_frames(key, connection.clone(), queue));
+        let mut reader = tokio::spawn(self.clone().read_frames(key, connection.clone()));
+        let responder = self.clone().serve_requests(key, connection.clone());
+        let responder = self.shared.worker_runtime.spawn(responder);
+        let reason = self.read_datagrams(key, &connection).await;
+        tracing::debug!(peer = %key.short(), %reason, "connection ended");
+        writer.abort();
+        // An agent must not be able to end the daemons of others.
+        if matches!(reason, ConnectionError::ApplicationClosed(it) if it.error_code == REVOKED)
+            && certificate_at(&connection).is_ok_and(|certificate| is_core(&certificate))
+        {
+            // Fails only when the daemon ends.
+            let _ = self.shared.events.send(NetEvent::Revoked).await;
+        }
+        // The peer's last frames may have arrived together with the end of the connection.
+        if timeout(LAST_FRAMES_TIME_MAX, &mut reader).await.is_err() {
+            reader.abort();
+        }
+        responder.abort();
+        let (is_last, reconnects) = {
+            let mut peers = self.peers();
+            let peer = peers.entry(key).or_default();
+            let ended = connection.stable_id();
+            peer.connections.retain(|(it, _)| it.stable_id() != ended);
+            (peer.connection().is_none(), peer.begin_connecting())
+        };
+        if is_last {
+            self.report(key, LinkState::Lost).await;
+        }
+        if reconnects {
+            tokio::spawn(self.connect(key));
+        }
+    }
+
+    async fn report(&self, peer: NodeKey, state: LinkState) {
+        // Fails only when the daemon ends.
+        let _ = self.shared.events.send(NetEvent::Link { peer, state }).await;
+    }
+
+    async fn read_datagrams(&self, from: NodeKey, connection: &Connection) -> ConnectionError {
+        loop {
+            match connection.read_datagram().await {
+                Ok(bytes) => {
+                    let event = NetEvent::Datagram { from, bytes };
+                    if self.shared.events.try_send(event).is_err() {
+                        tracing::debug!(peer = %from.short(), "datagram dropped: the node is busy");
+                    }
+                }
+                Err(reason) => return reason,
+            }
+        }
+    }
+
+    async fn read_frames(self, from: NodeKey, connection: Connection) {
+        while let Ok(mut stream) = connection.accept_uni().await {
+            while let Ok(bytes) = read_frame(&mut stream).await {
+                let event = NetEvent::Frame { from, bytes };
+                if self.shared.events.send(event).await.is_err() {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Answers the requests of one connection, one after the other.
+    async fn serve_requests(self, from: NodeKey, connection: Connection) {
+        while let Ok((mut send, mut receive)) = connection.accept_bi().await {
+            let exchange = async {
+                let request = receive.read_to_end(REQUEST_BYTES_MAX).await;
+                let request = Bytes::from(request.map_err(io::Error::other)?);
+                let mut response = self.shared.request_handler.respond(from, request).await;
+                response.truncate(RESPONSE_BYTES_MAX);
+                send.write_all(&response).await?;
+                send.finish().map_err(io::Error::other)
+            };
+            if !matches!(timeout(RESPONSE_TIME_MAX, exchange).await, Ok(Ok(()))) {
+                tracing::debug!(peer = %from.short(), "request not answered");
+            }
+            if self.shared.events.is_closed() {
+                return;
+            }
+        }
+    }
+}
+
+async fn read_frame(stream: &mut RecvStream) -> Result<Bytes, NetError> {
+    let ended = |_| NetError::Protocol("the stream of frames ended");
+    let mut length = [0; FRAME_LENGTH_BYTES];
+    stream.read_exact(&mut length).await.map_err(ended)?;
+    let length = u32::from_be_bytes(length) as usize;
+    if length > FRAME_BYTES_MAX {
+        return Err(NetError::Protocol("a frame is too long"));
+    }
+    let mut bytes = BytesMut::zeroed(length);
+    stream.read_exact(&mut bytes).await.map_err(ended)?;
+    Ok(bytes.freeze())
+}
+
+async fn write_frames(to: NodeKey, connection: Connection, mut queue: mpsc::Receiver<Bytes>) {
+    let Ok(mut stream) = connection.open_uni().await else {
+        return;
+    };
+    while let Some(bytes) = queue.recv().await {
+        match timeout(FRAME_TIME_MAX, write_frame(&mut stream, &bytes)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => return,
+            Err(_) => {
+                tracing::debug!(peer = %to.short(), "connection closed: the peer takes no frames");
+                connection.close(STUCK, b"frames were not taken");
+                return;
+            }
+        }
+    }
+    // This node closes: that was the last frame.
+    if stream.finish().is_ok() {
+        let _ = stream.stopped().await;
+        connection.close(DONE, b"closing");
+    }
+}
+
+async fn write_frame(stream: &mut SendStream, bytes: &[u8]) -> Result<(), WriteError> {
+    let length = u32::try_from(bytes.len()).expect("frames are bounded");
+    stream.write_all(&length.to_be_bytes()).await?;
+    stream.write_all(bytes).await
+}

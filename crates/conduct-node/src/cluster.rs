@@ -1,0 +1,826 @@
+//! The types of all records, and the indexes that a node needs over them.
+//!
+//! A new kind of record that operators set only needs an [`Object`].
+//!
+//! Nodes of other versions read these records by the position of each field. So a new field may
+//! only be added at the end of the *whole payload*: at the end of [`DesiredScale`], [`SetObject`]
+//! or an object, and at the end of [`Descriptor`] and [`Offer`], which end [`LoadedBundle`] and
+//! [`NodeReport`]. Nodes without the field ignore it. Where it is missing it is `None`, `false`, 0
+//! or empty. In any other place, for example in a list item, it would shift the following fields.
+//! Then the kind needs a new format number (`RecordKey::format` in `conduct-state`), and older
+//! nodes leave the record to others. The test `payloads_of_the_first_version_are_still_read` finds
+//! a field in a wrong place.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use conduct_model::{
+    AccessRole, BundleId, Digest, InstanceId, NodeKey, RequestId, Resources, Roles, SecretUse,
+    Span, System, Wall,
+};
+use conduct_scheduler::{
+    Assignment, ComponentKind, InstanceState, Offer, ReportedInstance, Requirements,
+};
+use conduct_state::{OfBundle, OfNode, Record, RecordKey, Unreadable, codec};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// The most instances that one bundle may have.
+pub(crate) const SCALE_MAX: u32 = 1_000;
+
+/// A desired scale remembers at most this many earlier requests.
+pub(crate) const REPLACED_MAX: usize = 8;
+
+/// A node recognises a repeated unload if it is among this many latest ones.
+pub(crate) const UNLOADS_MAX: usize = 16;
+
+/// At most this many archives per node.
+pub(crate) const ARCHIVES_MAX: usize = 16_384;
+
+/// Long lists are written in this many pages, by the first four bits of the ids of their items. A
+/// change then costs a sixteenth of the list on every disk. An empty page has no record.
+pub(crate) const PAGES: u8 = 16;
+
+/// A load of a bundle. Each load of the same bundle has a record of its own.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct LoadedBundle {
+    /// The node that handled the command.
+    pub by: NodeKey,
+    pub request: RequestId,
+    /// By that node's clock.
+    pub at: Wall,
+    pub bundle_bytes: u64,
+    pub configuration_bytes: u64,
+    pub descriptor: Arc<Descriptor>,
+}
+
+/// The descriptor of a bundle, merged with its configuration: the parts that nodes use or show. The
+/// node that loads the bundle makes it from the archive. It never changes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Descriptor {
+    pub name: String,
+    /// Bundles with equal values may replace each other.
+    pub compatibility_version: String,
+    /// Instances of one system start one after the other.
+    pub system: System,
+    /// The resources of one instance.
+    pub needs: Resources,
+    /// The roles that the bundle asks for. Nodes must offer them only if the setting `match-roles`
+    /// says so.
+    pub roles: Roles,
+    pub tags: Vec<String>,
+    /// JSON.
+    pub annotations: String,
+    /// The kinds of its components. Only nodes that can run all of them get instances.
+    pub kinds: BTreeSet<ComponentKind>,
+    /// By name.
+    pub endpoints: BTreeMap<String, Endpoint>,
+    /// There are never more instances than desired, not even across a cut: a replacement starts
+    /// only after the lease of the lost instance has ended.
+    pub exclusive: bool,
+    pub on_quarantine: OnQuarantine,
+    pub max_per_node: u32,
+    /// From the start of an instance to its start signal.
+    pub start_timeout: Option<Span>,
+    /// From SIGTERM to SIGKILL.
+    pub stop_grace: Option<Span>,
+    pub secrets: Vec<SecretUse>,
+}
+
+/// What happens to instances on a node without a quorum.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum OnQuarantine {
+    /// Their lease expires and they are stopped.
+    #[default]
+    Stop,
+    /// They continue. There may be more instances than desired until the cut heals.
+    Keep,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Endpoint {
+    /// `http`, `tcp` or `udp`.
+    pub protocol: String,
+    /// The port that the program binds; 0 lets the node choose.
+    pub bind_port: u16,
+    /// The name of the endpoint in the service locator.
+    pub service_name: Option<String>,
+    /// The access rules of the endpoint, as the JSON of the descriptor's `acls`.
+    pub acls: String,
+}
+
+/// The desired number of instances is in the header of the record.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct DesiredScale {
+    pub request: RequestId,
+    /// Only on nodes where this bundle runs.
+    pub affinity: Option<BundleId>,
+    /// The requests that this one replaced, the latest last. If a client repeats one of them, it
+    /// has no second effect.
+    pub replaced: Vec<RequestId>,
+    /// Those of them that were made at the same moment. Their clients get an event.
+    pub overtook: Vec<RequestId>,
+}
+
+/// The tasks of a node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Duty {
+    /// Keeps state and archives, serves the API, may vote and own systems; runs nothing.
+    Core,
+    /// Runs instances; keeps no archives beyond those it runs.
+    Agent,
+    /// Both, as most nodes do.
+    Both,
+}
+
+/// The node's description of itself. Only the node writes it, after the lists of its instances.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct NodeReport {
+    pub address: SocketAddr,
+    pub duty: Duty,
+    /// The version of its program.
+    pub build: String,
+    /// The routes that its proxy has applied, if it has one.
+    pub routing: Option<Routing>,
+    /// The resources, roles and component kinds that it offers. The lists of its instances are
+    /// records of their own.
+    pub offer: Offer,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Routing {
+    /// The routing version in the view of this node.
+    pub version: u64,
+    /// Stopping instances that get no requests in that version.
+    pub withdrawn: Vec<InstanceId>,
+}
+
+/// A page of the instances of a node. Ended instances stay until their assignment drops them.
+pub(crate) type InstancePage = Vec<ListedInstance>;
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ListedInstance {
+    /// The part that owners need for their decisions.
+    pub scheduled: ReportedInstance,
+    pub pid: Option<u32>,
+    /// When its processes were started.
+    pub since: Wall,
+    /// The ports that its program binds, if they differ from those for other hosts.
+    pub bind_ports: BTreeMap<String, u16>,
+    /// Its health check fails, but not often enough yet to end it. It gets no requests.
+    pub fails_check: bool,
+}
+
+/// A page of the archives that a node has on its disk, in ascending order.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ArchivePage {
+    archives: Vec<ArchivePrefix>,
+    /// The disk has no room for more. Set on the first page.
+    full: bool,
+}
+
+/// Two archives with the same prefix practically never occur, and a list of ten thousand stays
+/// short enough for all nodes.
+type ArchivePrefix = [u8; 12];
+
+/// The latest unloads of a node, the oldest first. With them the node recognises a repeated
+/// request, although no other record of the bundle is left.
+pub(crate) type Unloads = Vec<Unloaded>;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Unloaded {
+    pub request: RequestId,
+    pub bundle: BundleId,
+}
+
+/// A kind of record that operators set and all nodes know, such as an access token. Each has a
+/// name. Of two values for the same name the later one counts, whichever nodes handled them.
+///
+/// `Command::set` and `Command::delete` change an object, [`Objects`] finds it.
+pub trait Object: Serialize + DeserializeOwned {
+    /// Part of the key on disks and between nodes: never change it, and never use it for another
+    /// kind.
+    const KIND: &'static str;
+}
+
+/// Who may use the control API, and for what. Its name is that of the person or program.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AccessToken {
+    /// Of the secret text that only its owner has.
+    pub digest: Digest,
+    pub role: AccessRole,
+    /// Patterns for the names of the bundles that it may see and change, such as `shop-*`. None means
+    /// all bundles.
+    pub scopes: Vec<String>,
+    pub created_at: Wall,
+    pub created_by: String,
+    pub expires_at: Wall,
+}
+
+impl Object for AccessToken {
+    const KIND: &'static str = "access-token";
+}
+
+/// The claim of a bundle to its service names, paths and ports, from its first run until it is
+/// unloaded. Its name is the id of the bundle.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Claim {
+    /// A node checks whether another system claims the same.
+    Pending,
+    /// Of two granted claims to the same name, the one with the higher epoch has taken it over.
+    Granted { epoch: u64 },
+}
+
+impl Object for Claim {
+    const KIND: &'static str = "claim";
+}
+
+/// The value of a secret. Its name is `SYSTEM/NAME`. Only core nodes have the key.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Secret {
+    pub encrypted: Vec<u8>,
+    pub changed_at: Wall,
+    pub changed_by: String,
+}
+
+impl Object for Secret {
+    const KIND: &'static str = "secret";
+}
+
+/// A node whose instances move to other nodes, and that gets no new ones. Its name is the node's
+/// key.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Drain {}
+
+impl Object for Drain {
+    const KIND: &'static str = "drain";
+}
+
+/// A node that was removed from the cluster: no member talks to it again. Its name is the node's
+/// key. It is never deleted, because a node with the authority renews its own certificate.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Revocation {}
+
+impl Object for Revocation {
+    const KIND: &'static str = "revocation";
+}
+
+/// The record of an object.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct SetObject {
+    pub request: RequestId,
+    /// Encoded. `None` if the object was deleted.
+    pub value: Option<Vec<u8>>,
+}
+
+/// All objects, by kind and name.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Objects(BTreeMap<Arc<str>, BTreeMap<Arc<str>, Arc<SetObject>>>);
+
+impl Objects {
+    /// `None` if there is no such object, or this version cannot read it.
+    pub fn get<T: Object>(&self, name: &str) -> Option<T> {
+        read_object(self.0.get(T::KIND)?.get(name)?)
+    }
+
+    /// The request that has set the present value of an object.
+    pub fn version<T: Object>(&self, name: &str) -> Option<RequestId> {
+        Some(self.0.get(T::KIND)?.get(name)?.request)
+    }
+
+    pub fn count<T: Object>(&self) -> usize {
+        self.0.get(T::KIND).map_or(0, BTreeMap::len)
+    }
+
+    /// With their names.
+    pub fn iter<T: Object>(&self) -> impl Iterator<Item = (&str, T)> {
+        let objects = self.0.get(T::KIND).into_iter().flatten();
+        objects.filter_map(|(name, object)| Some((&**name, read_object(object)?)))
+    }
+
+    /// The nodes that were removed from the cluster.
+    pub fn revoked_nodes(&self) -> BTreeSet<NodeKey> {
+        self.iter::<Revocation>().filter_map(|(name, _)| name.parse().ok()).collect()
+    }
+
+    /// Returns whether the object was there before.
+    fn put(&mut self, kind: &Arc<str>, name: &Arc<str>, object: Option<Arc<SetObject>>) -> bool {
+        let objects = self.0.entry(Arc::clone(kind)).or_default();
+        let before = match object.filter(|object| object.value.is_some()) {
+            Some(object) => objects.insert(Arc::clone(name), object),
+            None => objects.remove(name),
+        };
+        if objects.is_empty() {
+            self.0.remove(kind);
+        }
+        before.is_some()
+    }
+}
+
+fn read_object<T: Object>(object: &SetObject) -> Option<T> {
+    codec::decode_record(object.value.as_ref()?).ok()
+}
+
+impl LoadedBundle {
+    /// The archives of the bundle, with their sizes.
+    pub(crate) fn archives(&self, bundle: &BundleId) -> Vec<(Digest, u64)> {
+        let sizes = [self.bundle_bytes, self.configuration_bytes];
+        digests(bundle).zip(sizes).collect()
+    }
+}
+
+/// The archives of a bundle.
+pub(crate) fn digests(bundle: &BundleId) -> impl Iterator<Item = Digest> + use<> {
+    std::iter::once(bundle.bundle).chain(bundle.configuration)
+}
+
+impl ListedInstance {
+    pub(crate) fn id(&self) -> InstanceId {
+        self.scheduled.id
+    }
+
+    /// Whether the instance can get requests, as far as its node knows.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.scheduled.state == InstanceState::Ready && !self.fails_check
+    }
+
+    /// The page of the list that has this instance.
+    pub(crate) fn page(instance: InstanceId) -> u8 {
+        (instance.as_u128() >> 124) as u8
+    }
+}
+
+impl ArchivePage {
+    /// The pages of the list, by number.
+    pub(crate) fn pages<'a>(
+        archives: impl Iterator<Item = &'a Digest>,
+        full: bool,
+    ) -> BTreeMap<u8, ArchivePage> {
+        let mut pages: BTreeMap<u8, ArchivePage> = BTreeMap::new();
+        if full {
+            pages.entry(0).or_default().full = true;
+        }
+        let prefixes: BTreeSet<ArchivePrefix> = archives.map(prefix).collect();
+        for prefix in prefixes {
+            let page = pages.entry(prefix[0] >> 4).or_default();
+            page.archives.push(prefix);
+        }
+        pages
+    }
+
+    fn has(&self, digest: &Digest) -> bool {
+        self.archives.binary_search(&prefix(digest)).is_ok()
+    }
+}
+
+fn prefix(digest: &Digest) -> ArchivePrefix {
+    let mut prefix = [0; 12];
+    prefix.copy_from_slice(&digest.as_bytes()[..12]);
+    prefix
+}
+
+/// The records that a node writes about itself, or others for it.
+pub(crate) fn keys_of(node: NodeKey) -> impl Iterator<Item = RecordKey> {
+    let pages = |of: fn(u8) -> OfNode| (0..PAGES).map(of);
+    [OfNode::Report, OfNode::Unloads]
+        .into_iter()
+        .chain(pages(OfNode::Instances))
+        .chain(pages(OfNode::Archives))
+        .map(move |part| RecordKey::Node(node, part))
+        .chain([drain_key(node)])
+}
+
+pub(crate) fn drain_key(node: NodeKey) -> RecordKey {
+    RecordKey::Object(Drain::KIND.into(), node.to_string().into())
+}
+
+/// The record of the desired number of instances of a bundle.
+pub(crate) const fn scale_key(bundle: BundleId) -> RecordKey {
+    RecordKey::Bundle(bundle, OfBundle::Scale)
+}
+
+/// The content of all records. Simulations have thousands of nodes, so a running node without
+/// instances takes no memory here.
+#[derive(Debug, Default)]
+pub(crate) struct Cluster {
+    /// For bundles without their own timeout.
+    start_timeout: Span,
+    stop_grace: Span,
+    pub(crate) bundles: BTreeMap<BundleId, Bundle>,
+    pub(crate) systems: BTreeMap<System, BTreeSet<BundleId>>,
+    /// Each archive with the loaded bundles that need it.
+    needed: BTreeSet<(Digest, BundleId)>,
+    pub(crate) nodes: BTreeMap<NodeKey, NodeState>,
+    pub(crate) assignments: BTreeMap<System, Arc<Assignment>>,
+    pub(crate) objects: Objects,
+    /// Records that this version cannot read, or must not read.
+    pub(crate) unreadable: BTreeSet<RecordKey>,
+}
+
+/// A loaded bundle.
+#[derive(Clone, Debug)]
+pub(crate) struct Bundle {
+    pub(crate) loaded: Arc<LoadedBundle>,
+    /// What the scheduler needs to know of it.
+    pub(crate) requirements: Arc<Requirements>,
+}
+
+/// What a node has.
+#[derive(Debug, Default)]
+pub(crate) struct NodeState {
+    instances: BTreeMap<u8, Arc<InstancePage>>,
+    archives: BTreeMap<u8, Arc<ArchivePage>>,
+    pub(crate) routing: Option<Routing>,
+}
+
+/// The meaning of a changed record for this node.
+#[derive(Debug)]
+pub(crate) enum Change {
+    /// It was loaded, unloaded, or loaded with another descriptor.
+    Bundle {
+        bundle: BundleId,
+        before: Option<Arc<LoadedBundle>>,
+    },
+    Scale(BundleId),
+    Report(NodeKey),
+    Instances {
+        node: NodeKey,
+        page: u8,
+        before: Arc<InstancePage>,
+    },
+    /// A node has received, or lost, all archives of these bundles.
+    Archives {
+        node: NodeKey,
+        got: Vec<BundleId>,
+        lost: Vec<BundleId>,
+    },
+    Assignment(System),
+    Object {
+        kind: Arc<str>,
+        name: Arc<str>,
+        was_set: bool,
+    },
+    /// Nothing.
+    Other,
+}
+
+impl Duty {
+    /// Whether such a node keeps state and archives, may vote and own systems.
+    pub const fn is_core(self) -> bool {
+        matches!(self, Duty::Core | Duty::Both)
+    }
+
+    pub const fn runs_instances(self) -> bool {
+        matches!(self, Duty::Agent | Duty::Both)
+    }
+}
+
+impl Descriptor {
+    /// A bundle of one plain process without an endpoint, which needs a tenth of a processor and 64
+    /// MiB: the default in simulations and tests.
+    pub fn plain(name: &str, system: System) -> Descriptor {
+        Descriptor {
+            name: name.to_owned(),
+            compatibility_version: "1".to_owned(),
+            system,
+            needs: Resources { cpu_millis: 100, memory_bytes: 64 << 20, disk_bytes: 64 << 20 },
+            roles: Roles::new(),
+            tags: Vec::new(),
+            annotations: String::new(),
+            kinds: BTreeSet::from([ComponentKind::Universal]),
+            endpoints: BTreeMap::new(),
+            exclusive: false,
+            on_quarantine: OnQuarantine::Stop,
+            max_per_node: 1,
+            start_timeout: None,
+            stop_grace: None,
+            secrets: Vec::new(),
+        }
+    }
+
+    /// What the scheduler needs to know of a bundle.
+    fn requirements(&self, start_timeout: Span, stop_grace: Span) -> Requirements {
+        Requirements {
+            name: self.name.as_str().into(),
+            resources: self.needs,
+            roles: self.roles.clone(),
+            kinds: self.kinds.iter().copied().collect(),
+            max_per_node: self.max_per_node.max(1),
+            exclusive: self.exclusive,
+            start_timeout: self.start_timeout.unwrap_or(start_timeout),
+            stop_grace: self.stop_grace.unwrap_or(stop_grace),
+        }
+    }
+}
+
+impl NodeState {
+    pub(crate) fn instances(&self) -> impl Iterator<Item = &ListedInstance> {
+        self.instances.values().flat_map(|page| page.iter())
+    }
+
+    pub(crate) fn has(&self, digest: &Digest) -> bool {
+        let page = self.archives.get(&(digest.as_bytes()[0] >> 4));
+        page.is_some_and(|page| page.has(digest))
+    }
+
+    pub(crate) fn has_all_of(&self, bundle: &BundleId) -> bool {
+        digests(bundle).all(|digest| self.has(&digest))
+    }
+
+    /// Whether its disk has no room for more archives.
+    pub(crate) fn is_full(&self) -> bool {
+        self.archives.get(&0).is_some_and(|page| page.full)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.instances.is_empty() && self.archives.is_empty() && self.routing.is_none()
+    }
+}
+
+/// Replaces a page. An empty page is removed.
+fn replace<T: Default>(pages: &mut BTreeMap<u8, Arc<T>>, page: u8, now: Option<Arc<T>>) -> Arc<T> {
+    let before = match now {
+        Some(now) => pages.insert(page, now),
+        None => pages.remove(&page),
+    };
+    before.unwrap_or_default()
+}
+
+impl Cluster {
+    /// The times are for bundles without their own.
+    pub(crate) fn new(start_timeout: Span, stop_grace: Span) -> Cluster {
+        Cluster { start_timeout, stop_grace, ..Cluster::default() }
+    }
+
+    /// An empty one with the same settings.
+    pub(crate) fn emptied(&self) -> Cluster {
+        Cluster::new(self.start_timeout, self.stop_grace)
+    }
+
+    /// Another record counts for a key now, or none.
+    pub(crate) fn update(
+        &mut self,
+        key: &RecordKey,
+        record: Option<&Record>,
+    ) -> Result<Change, Unreadable> {
+        let change = self.read(key, record)?;
+        self.unreadable.remove(key);
+        Ok(change)
+    }
+
+    fn read(&mut self, key: &RecordKey, record: Option<&Record>) -> Result<Change, Unreadable> {
+        fn payload<T: DeserializeOwned + Send + Sync + 'static>(
+            record: Option<&Record>,
+        ) -> Result<Option<Arc<T>>, Unreadable> {
+            record.map(Record::read).transpose()
+        }
+        Ok(match key {
+            RecordKey::Bundle(bundle, OfBundle::Load) => {
+                let loaded = payload::<LoadedBundle>(record)?;
+                let loaded = loaded.map(|loaded| Bundle {
+                    requirements: Arc::new(
+                        loaded.descriptor.requirements(self.start_timeout, self.stop_grace),
+                    ),
+                    loaded,
+                });
+                self.set_bundle(*bundle, loaded)
+            }
+            RecordKey::Bundle(bundle, OfBundle::Scale) => {
+                payload::<DesiredScale>(record)?;
+                Change::Scale(*bundle)
+            }
+            RecordKey::Bundle(bundle, _) => Change::Scale(*bundle),
+            RecordKey::Node(node, OfNode::Report) => {
+                let report = payload::<NodeReport>(record)?;
+                self.set_routing(*node, report.and_then(|report| report.routing.clone()))
+            }
+            RecordKey::Node(node, OfNode::Instances(page)) => {
+                let instances = payload::<InstancePage>(record)?;
+                let mut listed = instances.iter().flat_map(|page| page.iter());
+                if listed.any(|instance| ListedInstance::page(instance.id()) != *page) {
+                    return Err(Unreadable::Contradictory);
+                }
+                self.set_instances(*node, *page, instances)
+            }
+            RecordKey::Node(node, OfNode::Archives(page)) => {
+                let archives = payload::<ArchivePage>(record)?;
+                let mut listed = archives.iter().map(|page| &page.archives);
+                if !listed.all(|listed| listed.is_sorted()) {
+                    return Err(Unreadable::Contradictory);
+                }
+                self.set_archives(*node, *page, archives)
+            }
+            RecordKey::Assignment(system) => {
+                match payload::<Assignment>(record)? {
+                    Some(assignment) if !assignment.version.is_sound() => {
+                        return Err(Unreadable::Contradictory);
+                    }
+                    Some(assignment) => self.assignments.insert(system.clone(), assignment),
+                    None => self.assignments.remove(system),
+                };
+                Change::Assignment(system.clone())
+            }
+            RecordKey::Object(kind, name) => {
+                let was_set = self.objects.put(kind, name, payload::<SetObject>(record)?);
+                Change::Object { kind: Arc::clone(kind), name: Arc::clone(name), was_set }
+            }
+            RecordKey::Node(_, OfNode::Unloads) | RecordKey::Forgotten | RecordKey::Unknown(_) => {
+                Change::Other
+            }
+        })
+    }
+
+    /// This version cannot read a record, or must not: the node knows nothing about its subject.
+    pub(crate) fn leave_unread(&mut self, key: &RecordKey) -> Change {
+        self.unreadable.insert(key.clone());
+        match key {
+            RecordKey::Bundle(bundle, OfBundle::Load) => self.set_bundle(*bundle, None),
+            RecordKey::Bundle(bundle, _) => Change::Scale(*bundle),
+            RecordKey::Node(node, OfNode::Report) => self.set_routing(*node, None),
+            RecordKey::Node(node, OfNode::Instances(page)) => {
+                self.set_instances(*node, *page, None)
+            }
+            RecordKey::Node(node, OfNode::Archives(page)) => self.set_archives(*node, *page, None),
+            // The previous decision stays in force until the node can read the next one.
+            RecordKey::Assignment(system) => Change::Assignment(system.clone()),
+            _ => Change::Other,
+        }
+    }
+
+    pub(crate) fn is_drained(&self, node: &NodeKey) -> bool {
+        self.objects.get::<Drain>(&node.to_string()).is_some()
+    }
+
+    pub(crate) fn is_revoked(&self, node: &NodeKey) -> bool {
+        // This runs for every packet, so a cluster without revocations formats no key.
+        let revocations = self.objects.0.get(Revocation::KIND);
+        revocations.is_some_and(|all| all.contains_key(node.to_string().as_str()))
+    }
+
+    fn set_bundle(&mut self, bundle: BundleId, now: Option<Bundle>) -> Change {
+        let before = self.bundles.remove(&bundle).map(|before| before.loaded);
+        if let Some(before) = &before {
+            let system = &before.descriptor.system;
+            if let Some(bundles) = self.systems.get_mut(system) {
+                bundles.remove(&bundle);
+                if bundles.is_empty() {
+                    self.systems.remove(system);
+                }
+            }
+            for digest in digests(&bundle) {
+                self.needed.remove(&(digest, bundle));
+            }
+        }
+        if let Some(now) = now {
+            let system = now.loaded.descriptor.system.clone();
+            self.systems.entry(system).or_default().insert(bundle);
+            self.needed.extend(digests(&bundle).map(|digest| (digest, bundle)));
+            self.bundles.insert(bundle, now);
+        }
+        Change::Bundle { bundle, before }
+    }
+
+    fn change_node<T>(&mut self, node: NodeKey, change: impl FnOnce(&mut NodeState) -> T) -> T {
+        let known = self.nodes.entry(node).or_default();
+        let result = change(known);
+        if known.is_empty() {
+            self.nodes.remove(&node);
+        }
+        result
+    }
+
+    fn set_routing(&mut self, node: NodeKey, routing: Option<Routing>) -> Change {
+        self.change_node(node, |known| known.routing = routing);
+        Change::Report(node)
+    }
+
+    pub(crate) fn set_instances(
+        &mut self,
+        node: NodeKey,
+        page: u8,
+        now: Option<Arc<InstancePage>>,
+    ) -> Change {
+        let before = self.change_node(node, |known| replace(&mut known.instances, page, now));
+        Change::Instances { node, page, before }
+    }
+
+    fn set_archives(&mut self, node: NodeKey, page: u8, now: Option<Arc<ArchivePage>>) -> Change {
+        // Bundles with an unreadable record may need any of these archives.
+        let mut bundles: BTreeSet<BundleId> = self.unread_bundles().collect();
+        let before = self.nodes.get(&node).and_then(|known| known.archives.get(&page));
+        let before = before.map_or(&[][..], |page| &page.archives);
+        let after = now.as_ref().map_or(&[][..], |page| &page.archives);
+        let only_in = |these: &[ArchivePrefix], others: &[ArchivePrefix]| {
+            let missing = |archive: &&ArchivePrefix| others.binary_search(archive).is_err();
+            these.iter().filter(missing).copied().collect::<Vec<_>>()
+        };
+        for changed in [only_in(before, after), only_in(after, before)].concat() {
+            bundles.extend(self.needing(changed));
+        }
+        let has = |cluster: &Cluster| {
+            let known = cluster.nodes.get(&node);
+            let has = |bundle: &&BundleId| known.is_some_and(|known| known.has_all_of(bundle));
+            bundles.iter().filter(has).copied().collect::<BTreeSet<_>>()
+        };
+        let had = has(self);
+        self.change_node(node, |known| replace(&mut known.archives, page, now));
+        let has = has(self);
+        Change::Archives {
+            node,
+            got: has.difference(&had).copied().collect(),
+            lost: had.difference(&has).copied().collect(),
+        }
+    }
+
+    /// The loaded bundles that need an archive with this prefix.
+    fn needing(&self, prefix: ArchivePrefix) -> impl Iterator<Item = BundleId> {
+        let bound = |rest: u8| {
+            let mut bytes = [rest; 32];
+            bytes[..prefix.len()].copy_from_slice(&prefix);
+            Digest::from_bytes(bytes)
+        };
+        let last = bound(0xff);
+        let from = (bound(0), BundleId::plain(Digest::from_bytes([0; 32])));
+        let needed = self.needed.range(from..);
+        needed.take_while(move |(digest, _)| *digest <= last).map(|(_, bundle)| *bundle)
+    }
+
+    /// The loaded bundles that need an archive.
+    pub(crate) fn needing_archive(&self, digest: &Digest) -> impl Iterator<Item = BundleId> {
+        let digest = *digest;
+        let needed = self.needing(prefix(&digest));
+        needed.filter(move |bundle| digests(bundle).any(|needed| needed == digest))
+    }
+
+    pub(crate) fn is_needed(&self, digest: &Digest) -> bool {
+        self.needing_archive(digest).next().is_some()
+    }
+
+    pub(crate) fn descriptor(&self, bundle: &BundleId) -> Option<&Arc<Descriptor>> {
+        let bundle = self.bundles.get(bundle)?;
+        Some(&bundle.loaded.descriptor)
+    }
+
+    /// Whether a bundle is loaded, even if its record is unreadable.
+    pub(crate) fn is_loaded(&self, bundle: &BundleId) -> bool {
+        self.bundles.contains_key(bundle)
+            || self.unreadable.contains(&RecordKey::Bundle(*bundle, OfBundle::Load))
+    }
+
+    pub(crate) fn loaded_bundles(&self) -> impl Iterator<Item = BundleId> {
+        self.bundles.keys().copied().chain(self.unread_bundles())
+    }
+
+    fn unread_bundles(&self) -> impl Iterator<Item = BundleId> {
+        self.unreadable.iter().filter_map(|key| match key {
+            RecordKey::Bundle(bundle, OfBundle::Load) => Some(*bundle),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn instances_on(&self, node: &NodeKey) -> impl Iterator<Item = &ListedInstance> {
+        self.nodes.get(node).into_iter().flat_map(NodeState::instances)
+    }
+
+    /// When the processes of an instance were started, if its node has reported it.
+    pub(crate) fn started_at(&self, node: &NodeKey, instance: InstanceId) -> Option<Wall> {
+        let reported = self.instances_on(node).find(|reported| reported.id() == instance);
+        reported.map(|reported| reported.since)
+    }
+
+    pub(crate) fn instances_on_page(
+        &self,
+        node: &NodeKey,
+        page: u8,
+    ) -> impl Iterator<Item = &ListedInstance> {
+        let known = self.nodes.get(node);
+        let page = known.and_then(|known| known.instances.get(&page));
+        page.into_iter().flat_map(|page| page.iter())
+    }
+
+    /// All instances that nodes report.
+    pub(crate) fn instances(&self) -> impl Iterator<Item = (NodeKey, &ListedInstance)> {
+        let nodes = self.nodes.iter();
+        nodes.flat_map(|(node, known)| known.instances().map(move |instance| (*node, instance)))
+    }
+
+    /// Nodes that have all archives of a bundle.
+    pub(crate) fn nodes_with_archives(&self, bundle: &BundleId) -> impl Iterator<Item = NodeKey> {
+        let nodes = self.nodes.iter();
+        let replicas = nodes.filter(|(_, known)| known.has_all_of(bundle));
+        replicas.map(|(node, _)| *node)
+    }
+
+    /// Whether a record about a system is unreadable: then other nodes decide for the system.
+    pub(crate) fn is_barred(&self, system: &System) -> bool {
+        let bundles = self.systems.get(system);
+        self.unreadable.iter().any(|key| match key {
+            RecordKey::Assignment(unread) => unread == system,
+            RecordKey::Bundle(bundle, OfBundle::Scale) => {
+                bundles.is_some_and(|bundles| bundles.contains(bundle))
+            }
+            _ => false,
+        })
+    }
+}

@@ -1,0 +1,1184 @@
+//! The instances of this node: orders of owners, events of the runtime, and reports.
+//!
+//! A node obeys the orders of owners as far as it has room, but never those of a replaced owner. It
+//! writes an instance to disk before it reports that it admitted the instance, and again before it
+//! starts a process. So a repeated order finds the same instance, even after a crash of the daemon.
+//! Instances without an assignment are ended once the node has synced.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::{replace, take};
+use std::sync::Arc;
+
+use conduct_membership::Delivery;
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Resources, Span, System, Time, Wall};
+use conduct_scheduler::{
+    Action, Assignment, Cause, Closed, ComponentKinds, Decision, DecisionEvent, Epoch,
+    InstanceReport, InstanceState, Offer, Order, Phase, Rejection, ReportedInstance, Requirements,
+    Revision, SchedulerMessage, Seed, SeedEndpoint, Termination, Update, Updates, Version,
+    shortage,
+};
+
+use crate::archives::Archives;
+use crate::cluster::{Descriptor, ListedInstance, OnQuarantine, digests};
+use crate::driver::{Config, Effect, Refusal, Reply};
+use crate::event::EventKind;
+use crate::messages::Message;
+use crate::persistence::{AfterWrite, Entry, InstanceRecord};
+use crate::runtime::{
+    Adopted, Exit, ExitStatus, Health, Ports, RuntimeEvent, RuntimeOrder, StartInstance,
+};
+use crate::shared::Shared;
+
+/// Requests to a stopping instance have this long to end. A proxy on a busy machine needs seconds;
+/// one that reports nothing for this long counts as gone.
+const DRAIN_SPAN_MAX: Span = Span::secs(10);
+
+/// How long fetching and unpacking may take.
+const PREPARE_SPAN_MAX: Span = Span::secs(300);
+
+/// How long after the order an instance may still be started.
+const LAUNCH_SPAN_MAX: Span = Span::secs(3);
+
+/// How long the end of an instance is reported after its assignment dropped it. The owner may be
+/// replaced before its decision counts, and the next owner asks again.
+const ENDED_SPAN: Span = Span::secs(30);
+
+/// At most this many instances per node.
+const INSTANCES_MAX: usize = 1_024;
+
+/// From SIGTERM to SIGKILL, for unknown instances.
+const UNKNOWN_GRACE: Span = Span::secs(8);
+
+/// How often the supervisors of instances learn of contact with a quorum. Their leases are many
+/// times longer.
+const LEASE_RENEWAL_SPAN: Span = Span::millis(500);
+
+pub(crate) struct LocalInstances {
+    instances: BTreeMap<InstanceId, LocalInstance>,
+    systems: BTreeMap<System, LocalSystem>,
+    /// Counts the changes of this node's offer and instances.
+    revision: Revision,
+    /// The resources for all instances together, used or not.
+    capacity: Resources,
+    /// Why this node takes no instances.
+    closed: BTreeSet<Closed>,
+    /// The daemon has just started, and the runtime has not reported its instances yet.
+    is_adopting: bool,
+    due: BTreeSet<(Time, InstanceId)>,
+    lease_renewed: Time,
+    /// Owners that get reports of these instances, and these answers, at the end of the step.
+    owner_updates: BTreeMap<NodeKey, (BTreeSet<InstanceId>, Vec<Update>)>,
+    has_changed: bool,
+    /// Instances whose records are from another version and unreadable. They may run. Their
+    /// assignments have the necessary data.
+    unreadable: BTreeSet<InstanceId>,
+    /// Events of the runtime that wait until those assignments are known: at most a few per
+    /// instance.
+    delayed_events: Vec<RuntimeEvent>,
+}
+
+/// The part of a system that is on this node.
+#[derive(Default)]
+struct LocalSystem {
+    /// Orders of earlier decisions are refused.
+    obeyed: Option<Version>,
+    assignment: KnownAssignment,
+    instances: BTreeSet<InstanceId>,
+}
+
+#[derive(Default)]
+enum KnownAssignment {
+    /// This node has not synced since its daemon started.
+    #[default]
+    Unsynced,
+    /// Nothing of the system is loaded.
+    Nothing,
+    Known(Arc<Assignment>),
+}
+
+struct LocalInstance {
+    record: InstanceRecord,
+    /// `None` until the node has the record of the bundle.
+    descriptor: Option<Arc<Descriptor>>,
+    /// It waits for its archives, or for the record of its bundle.
+    is_waiting: bool,
+    /// An order to start must contain the same time.
+    prepared_at: Option<Time>,
+    /// When its process was started, or found after a restart of the daemon.
+    started_at: Option<Time>,
+    /// Whether the runtime knows it, and needs an order to stop it.
+    is_handed_over: bool,
+    /// The daemon was away for a part of its start.
+    daemon_away: bool,
+    was_ready: bool,
+    /// Why this node ends it.
+    stopped_for: Option<Cause>,
+    /// It gets no new requests, and SIGTERM was not sent yet.
+    is_draining: bool,
+    /// Its check fails, but not often enough yet to end it.
+    fails_check: bool,
+    pid: Option<u32>,
+    since: Wall,
+    ports: BTreeMap<String, Ports>,
+}
+
+impl LocalInstances {
+    /// With the records on disk. The node takes no instances until the runtime has reported its own
+    /// and the quarantine is over.
+    pub(crate) fn new(
+        config: &Config,
+        generation: u64,
+        (records, unreadable): (Vec<InstanceRecord>, BTreeSet<InstanceId>),
+        obeyed: Vec<(System, Version)>,
+    ) -> LocalInstances {
+        let mut closed = BTreeSet::from([Closed::Quarantined]);
+        if !config.duty.runs_instances() {
+            closed.insert(Closed::CoreOnly);
+        }
+        let mut systems: BTreeMap<System, LocalSystem> = BTreeMap::new();
+        for (system, version) in obeyed {
+            systems.entry(system).or_default().obey(version);
+        }
+        for record in &records {
+            let system = systems.entry(record.system.clone()).or_default();
+            system.obey(record.version);
+            system.instances.insert(record.instance.id);
+        }
+        let instances = records.into_iter();
+        LocalInstances {
+            instances: instances.map(|it| (it.instance.id, LocalInstance::restored(it))).collect(),
+            systems,
+            revision: Revision { generation, change: 0 },
+            capacity: config.capacity,
+            closed,
+            is_adopting: true,
+            due: BTreeSet::new(),
+            lease_renewed: Time::ZERO,
+            owner_updates: BTreeMap::new(),
+            has_changed: true,
+            unreadable,
+            delayed_events: Vec::new(),
+        }
+    }
+
+    // Queries.
+
+    pub(crate) fn offer(&self, config: &Config) -> Offer {
+        Offer {
+            revision: self.revision,
+            closed: self.closed.first().copied(),
+            adopting: self.is_adopting,
+            roles: config.roles.clone(),
+            kinds: config.kinds.iter().copied().collect(),
+            capacity: self.capacity,
+            free: self.free(),
+        }
+    }
+
+    /// Ended instances stay in the list until their assignment drops them.
+    pub(crate) fn list(&self) -> impl Iterator<Item = ListedInstance> {
+        self.instances.values().map(|local| {
+            let ports = local.ports.iter().filter(|(_, ports)| ports.bind != ports.host);
+            ListedInstance {
+                scheduled: local.record.instance.clone(),
+                pid: local.pid,
+                since: local.since,
+                bind_ports: ports.map(|(name, ports)| (name.clone(), ports.bind)).collect(),
+                fails_check: local.fails_check,
+            }
+        })
+    }
+
+    /// The systems that have or had an instance on this node.
+    pub(crate) fn systems(&self) -> Vec<System> {
+        self.systems.keys().cloned().collect()
+    }
+
+    pub(crate) fn is_adopting(&self) -> bool {
+        self.is_adopting
+    }
+
+    /// Whether any instance has not ended.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.instances.values().any(|local| !local.has_ended())
+    }
+
+    /// Whether an instance waits for an archive.
+    pub(crate) fn needs(&self, archive: &Digest) -> bool {
+        let mut waiting = self.instances.values().filter(|local| local.is_waiting);
+        waiting.any(|local| digests(&local.bundle()).any(|needed| needed == *archive))
+    }
+
+    pub(crate) fn due(&self) -> Time {
+        self.due.first().map_or(Time::NEVER, |(at, _)| *at)
+    }
+
+    // Changes of the node as a whole.
+
+    /// The others may know a later generation than the one in which the daemon started. Reports of
+    /// the earlier one continue under the later one.
+    pub(crate) fn begin_generation(&mut self, generation: u64) {
+        let before = replace(&mut self.revision.generation, generation);
+        for local in self.instances.values_mut() {
+            let revision = &mut local.record.instance.revision;
+            if revision.generation == before {
+                revision.generation = generation;
+            }
+        }
+    }
+
+    /// A reason for taking no instances begins or ends.
+    pub(crate) fn set_closed(&mut self, why: Closed, closed: bool) {
+        self.has_changed |= match closed {
+            true => self.closed.insert(why),
+            false => self.closed.remove(&why),
+        };
+    }
+
+    /// Samples always differ: only a difference that matters for decisions counts.
+    fn set_capacity(&mut self, capacity: Resources) {
+        let known = self.capacity;
+        let is_near = |a: u64, b: u64| a.abs_diff(b) <= b / 20;
+        let is_same = is_near(capacity.cpu_millis, known.cpu_millis)
+            && is_near(capacity.memory_bytes, known.memory_bytes)
+            && is_near(capacity.disk_bytes, known.disk_bytes);
+        if !is_same {
+            self.capacity = capacity;
+            self.has_changed = true;
+        }
+    }
+
+    /// This node had contact with a quorum.
+    pub(crate) fn renew_leases(&mut self, shared: &mut Shared, stamp: Time) {
+        if stamp.since(self.lease_renewed) >= LEASE_RENEWAL_SPAN {
+            self.lease_renewed = stamp;
+            order(shared, RuntimeOrder::Lease { stamp });
+        }
+    }
+
+    // Orders of owners.
+
+    /// `from` wrote the orders; the transport has proven that.
+    pub(crate) fn handle_orders(&mut self, shared: &mut Shared, from: NodeKey, orders: Vec<Order>) {
+        for order in orders.into_iter().filter(|order| order.version.epoch.owner == from) {
+            self.obey(shared, order);
+        }
+    }
+
+    /// Obeys an order, or answers why not.
+    fn obey(&mut self, shared: &mut Shared, order: Order) {
+        let Order { system, version, instance, action } = order;
+        let (owner, epoch) = (version.epoch.owner, version.epoch);
+        let local = self.systems.entry(system.clone()).or_default();
+        let known = local.highest_epoch();
+        if !epoch.is_likely(known, Epoch::JUMP_MAX) {
+            // Without a known assignment an owner that asks again is obeyed in the end.
+            if matches!(local.assignment, KnownAssignment::Unsynced)
+                && epoch.number <= Epoch::NUMBER_MAX
+            {
+                local.obey_epoch(Epoch::furthest(known, Epoch::JUMP_MAX, owner));
+            }
+            return;
+        }
+        let is_here = self.instances.contains_key(&instance);
+        if let Some(later) = local.later_than(version, instance, is_here) {
+            let report = InstanceReport::Superseded(later);
+            return self.answer(owner, Update { system, instance, report });
+        }
+        local.obey(version);
+        let Some(here) = self.instances.get_mut(&instance) else {
+            return match action {
+                Action::Prepare { bundle, requirements } => {
+                    self.admit(shared, (system, version), (instance, bundle), requirements);
+                }
+                Action::Start { .. } | Action::Stop | Action::Report => {
+                    self.deny(shared, (system, version), instance);
+                }
+            };
+        };
+        here.record.version = here.record.version.max(version);
+        match action {
+            Action::Start { prepared_at, seeds }
+                if self.may_start(shared, instance, prepared_at) =>
+            {
+                self.start(shared, instance, seeds);
+            }
+            Action::Stop => {
+                self.stop(shared, instance);
+                self.report(instance);
+            }
+            Action::Prepare { .. } | Action::Start { .. } | Action::Report => {
+                self.report(instance);
+            }
+        }
+    }
+
+    /// Admits an instance, or rejects it. It is on disk before any other node knows.
+    fn admit(
+        &mut self,
+        shared: &mut Shared,
+        (system, version): (System, Version),
+        (id, bundle): (InstanceId, BundleId),
+        requirements: Arc<Requirements>,
+    ) {
+        if let Some(rejection) = self.rejection(&shared.config, bundle, &requirements) {
+            let report = InstanceReport::Rejected(rejection);
+            return self.answer(version.epoch.owner, Update { system, instance: id, report });
+        }
+        shared.persistence.write(Entry::Obeyed(&system), Some(&version));
+        self.systems.entry(system.clone()).or_default().instances.insert(id);
+        let (state, revision, address) = (InstanceState::Preparing, Revision::default(), None);
+        let instance =
+            ReportedInstance { id, bundle, state, revision, address, is_outdated: false };
+        let record = InstanceRecord { system, version, requirements, instance };
+        self.instances.insert(id, LocalInstance::admitted(record));
+        self.note(shared, id);
+        shared.persistence.after_writes(AfterWrite::Prepare(id));
+    }
+
+    /// Why this node has no room for one more instance, checked in the same order as on owners.
+    /// Owners alone check roles and affinity, which need no resources of this node.
+    fn rejection(
+        &self,
+        config: &Config,
+        bundle: BundleId,
+        requirements: &Requirements,
+    ) -> Option<Rejection> {
+        let closed = self.closed.first().copied();
+        if let Some(closed) = closed.or(self.is_adopting.then_some(Closed::Adopting)) {
+            return Some(Rejection::Closed(closed));
+        }
+        let kinds: ComponentKinds = config.kinds.iter().copied().collect();
+        let lacking = kinds.lacking(requirements.kinds);
+        if !lacking.is_empty() {
+            return Some(Rejection::Kinds { lacking });
+        }
+        let live = || self.instances.values().filter(|local| !local.has_ended());
+        let same = live().filter(|local| local.bundle() == bundle).count();
+        if same >= requirements.max_per_node as usize {
+            return Some(Rejection::MaxPerNode {
+                name: requirements.name.clone(),
+                max_per_node: requirements.max_per_node,
+            });
+        }
+        if self.instances.len() >= INSTANCES_MAX {
+            return Some(Rejection::Full { instances: live().count() as u64 });
+        }
+        shortage(&requirements.resources, &self.free())
+    }
+
+    /// The resources that are neither used nor reserved.
+    fn free(&self) -> Resources {
+        let live = self.instances.values().filter(|local| !local.has_ended());
+        let needs = live.map(|local| &local.record.requirements.resources);
+        self.capacity.minus(&needs.fold(Resources::default(), |sum, one| sum.plus(one)))
+    }
+
+    /// Reports that an instance does not exist here, once no earlier order can create it any more.
+    fn deny(&mut self, shared: &mut Shared, (system, version): (System, Version), id: InstanceId) {
+        let report = match self.is_adopting {
+            true => InstanceReport::Adopting,
+            false => {
+                shared.persistence.write(Entry::Obeyed(&system), Some(&version));
+                InstanceReport::Unknown
+            }
+        };
+        self.answer(version.epoch.owner, Update { system, instance: id, report });
+    }
+
+    /// Whether an instance with the start gate may start. Not if the order is based on an old
+    /// report: then the owner gets a new one.
+    fn may_start(&mut self, shared: &Shared, instance: InstanceId, prepared_at: Time) -> bool {
+        let (now, quarantined) = (shared.now.time, self.closed.contains(&Closed::Quarantined));
+        let Some(local) = self.instances.get_mut(&instance) else {
+            return false;
+        };
+        if *local.state() != InstanceState::Prepared || quarantined {
+            return false;
+        }
+        let is_fresh = prepared_at <= now && now.since(prepared_at) <= Action::PREPARED_SPAN_MAX;
+        if !is_fresh || local.prepared_at.is_none() {
+            local.prepared_at = Some(now);
+        }
+        is_fresh && local.prepared_at.is_some_and(|latest| prepared_at <= latest)
+    }
+
+    // From preparation to the end.
+
+    /// An admitted instance is on disk: fetches and unpacks it, unless it was stopped meanwhile.
+    pub(crate) fn prepare(&mut self, shared: &mut Shared, archives: &mut Archives, id: InstanceId) {
+        if let Some(local) = self.instances.get_mut(&id)
+            && *local.state() == InstanceState::Preparing
+        {
+            (local.is_handed_over, local.is_waiting) = (true, true);
+            self.due.insert((shared.now.time + PREPARE_SPAN_MAX, id));
+            self.prepare_if_fetched(shared, archives, id);
+            self.report(id);
+        }
+    }
+
+    /// An archive or the record of a bundle has arrived: instances may wait for it. `bundle` is the
+    /// bundle that it belongs to.
+    pub(crate) fn prepare_waiting(
+        &mut self,
+        shared: &mut Shared,
+        archives: &mut Archives,
+        bundle: Option<BundleId>,
+    ) {
+        let is_meant = |local: &LocalInstance| bundle.is_none_or(|bundle| bundle == local.bundle());
+        let waiting = self.instances.iter().filter(|(_, it)| it.is_waiting && is_meant(it));
+        for instance in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.prepare_if_fetched(shared, archives, instance);
+        }
+    }
+
+    /// The record of its bundle must be here first, then its archives.
+    fn prepare_if_fetched(
+        &mut self,
+        shared: &mut Shared,
+        archives: &mut Archives,
+        instance: InstanceId,
+    ) {
+        let local = self.instances.get_mut(&instance).filter(|local| local.is_waiting);
+        let Some(local) = local else {
+            return;
+        };
+        let bundle = local.bundle();
+        let Some(known) = shared.cluster.bundles.get(&bundle) else {
+            return;
+        };
+        let mut missing = known.loaded.archives(&bundle);
+        missing.retain(|(digest, _)| !archives.has(digest));
+        let descriptor = Arc::clone(&known.loaded.descriptor);
+        local.descriptor = Some(Arc::clone(&descriptor));
+        if missing.is_empty() {
+            local.is_waiting = false;
+            return order(shared, RuntimeOrder::Prepare { instance, bundle, descriptor });
+        }
+        for (digest, bytes) in missing {
+            archives.want(shared, digest, bytes, None);
+        }
+    }
+
+    /// Starts an instance after the disk has the permission to start a process.
+    fn start(&mut self, shared: &mut Shared, instance: InstanceId, seeds: Vec<Seed>) {
+        if let Some(local) = self.instances.get_mut(&instance) {
+            local.record.instance.state = InstanceState::Starting;
+            local.prepared_at = None;
+            local.daemon_away = false;
+            self.note(shared, instance);
+            let ordered = shared.now.time;
+            shared.persistence.after_writes(AfterWrite::Start { instance, ordered, seeds });
+        }
+    }
+
+    pub(crate) fn launch(
+        &mut self,
+        shared: &mut Shared,
+        instance: InstanceId,
+        ordered: Time,
+        seeds: Vec<Seed>,
+    ) {
+        let now = shared.now.time;
+        let local = self.instances.get_mut(&instance);
+        let Some(local) = local.filter(|it| *it.state() == InstanceState::Starting) else {
+            return;
+        };
+        if now.since(ordered) > LAUNCH_SPAN_MAX {
+            // This node or its disk was paused. The owner may have been replaced since, and another
+            // instance may run already, as if the lease of this one had run out.
+            return self.kill(shared, instance, Cause::LeaseEnded);
+        }
+        let Some(descriptor) = local.find_descriptor(shared) else {
+            let why = "nothing is known of its bundle here any more".into();
+            return self.end(shared, instance, Cause::NotLaunched(why), false);
+        };
+        local.started_at = Some(now);
+        let bundle = local.bundle();
+        let lease = match descriptor.on_quarantine {
+            OnQuarantine::Keep => None,
+            OnQuarantine::Stop => Some(shared.membership.quorum_contact().unwrap_or_default()),
+        };
+        self.due.insert((now + local.record.requirements.start_timeout, instance));
+        self.report(instance);
+        let starting = EventKind::Starting { seeds: seeds.len() as u32 };
+        shared.publish_about((bundle, instance), starting);
+        let start = StartInstance { instance, bundle, descriptor, seeds, lease };
+        order(shared, RuntimeOrder::Start(Box::new(start)));
+    }
+
+    pub(crate) fn handle_runtime_event(
+        &mut self,
+        shared: &mut Shared,
+        archives: &mut Archives,
+        event: RuntimeEvent,
+    ) {
+        use InstanceState as S;
+        let is_quarantined = self.closed.contains(&Closed::Quarantined);
+        // Events that the runtime repeats anyway need not wait.
+        let is_repeated = matches!(
+            event,
+            RuntimeEvent::Health { .. }
+                | RuntimeEvent::ChildOutOfMemory { .. }
+                | RuntimeEvent::Capacity(_)
+        );
+        if !self.unreadable.is_empty() && is_quarantined && !is_repeated {
+            return self.delayed_events.push(event);
+        }
+        match event {
+            RuntimeEvent::Adopted { instances } => self.adopt(shared, archives, instances),
+            RuntimeEvent::Prepared { instance } => {
+                self.advance(shared, instance, |local, now| match local.state() {
+                    S::Preparing => {
+                        local.prepared_at = Some(now);
+                        Some(S::Prepared)
+                    }
+                    _ => None,
+                });
+            }
+            RuntimeEvent::Launched { instance, pid, ports } => {
+                if let Some(local) = self.instances.get_mut(&instance) {
+                    local.launched(shared, (pid, shared.now.wall), ports);
+                }
+                self.publish(shared, instance, EventKind::Launched { pid });
+                self.advance(shared, instance, |local, _| match local.state() {
+                    S::Starting if local.was_ready => Some(S::Ready),
+                    state @ (S::Starting | S::Ready | S::Unhealthy) => Some(state.clone()),
+                    _ => None,
+                });
+            }
+            RuntimeEvent::Failed { instance, why } => {
+                // A damaged archive is found only when it is unpacked. It is deleted by now.
+                let bundle = self.instances.get(&instance).map(LocalInstance::bundle);
+                let mut needed = bundle.iter().flat_map(digests);
+                let cause = match needed.any(|digest| !archives.has(&digest)) {
+                    true => Cause::ArchiveDamaged,
+                    false => Cause::NotLaunched(why.into()).shortened(),
+                };
+                self.end(shared, instance, cause, false);
+            }
+            RuntimeEvent::Started { instance } => self.signalled(shared, instance),
+            RuntimeEvent::Health { instance, health } => {
+                if let Some(local) = self.instances.get_mut(&instance) {
+                    let fails_check = health != Health::Good;
+                    self.has_changed |= replace(&mut local.fails_check, fails_check) != fails_check;
+                }
+                self.advance(shared, instance, |local, _| match (health, local.state()) {
+                    (Health::Good, S::Unhealthy) => Some(S::Ready),
+                    (Health::Bad, S::Ready) => Some(S::Unhealthy),
+                    _ => None,
+                });
+            }
+            RuntimeEvent::Outdated { instance, is_outdated } => {
+                self.advance(shared, instance, |local, _| {
+                    let before = replace(&mut local.record.instance.is_outdated, is_outdated);
+                    (before != is_outdated).then(|| local.state().clone())
+                });
+            }
+            RuntimeEvent::Stopping { instance, stage } => {
+                self.publish(shared, instance, EventKind::Stopping { stage });
+            }
+            RuntimeEvent::Ended { instance, exit } => {
+                self.publish(shared, instance, EventKind::Exited { exit });
+                self.end(shared, instance, cause(&exit), exit.while_away);
+            }
+            RuntimeEvent::ChildOutOfMemory { instance } => {
+                self.publish(shared, instance, EventKind::ChildOutOfMemory);
+            }
+            RuntimeEvent::Capacity(capacity) => self.set_capacity(capacity),
+        }
+    }
+
+    /// This node left quarantine, so it knows all assignments.
+    pub(crate) fn handle_delayed_events(&mut self, shared: &mut Shared, archives: &mut Archives) {
+        for event in take(&mut self.delayed_events) {
+            self.handle_runtime_event(shared, archives, event);
+        }
+    }
+
+    /// Moves an instance to the next state, unless the event does not fit its present state.
+    fn advance(
+        &mut self,
+        shared: &mut Shared,
+        instance: InstanceId,
+        next: impl FnOnce(&mut LocalInstance, Time) -> Option<InstanceState>,
+    ) {
+        let local = self.instances.get_mut(&instance).filter(|local| !local.has_ended());
+        if let Some(local) = local
+            && let Some(next) = next(local, shared.now.time)
+        {
+            local.record.instance.state = next;
+            self.note(shared, instance);
+            self.report(instance);
+            self.forget_later(shared, instance);
+        }
+    }
+
+    /// A client reports that an instance is ready.
+    pub(crate) fn handle_start_signal(
+        &mut self,
+        shared: &mut Shared,
+        instance: InstanceId,
+    ) -> Reply {
+        match self.instances.get(&instance).map(LocalInstance::state) {
+            None => Reply::Refused(Refusal::NoSuchInstance(instance)),
+            Some(InstanceState::Stopping | InstanceState::Ended(_)) => {
+                Reply::Refused(Refusal::SignalLate(instance))
+            }
+            Some(_) => {
+                self.signalled(shared, instance);
+                Reply::Done
+            }
+        }
+    }
+
+    fn signalled(&mut self, shared: &mut Shared, instance: InstanceId) {
+        self.advance(shared, instance, |local, _| {
+            if *local.state() != InstanceState::Starting {
+                return None;
+            }
+            local.was_ready = true;
+            // A fast program signals before its address is known. Requests could not reach it yet.
+            Some(match local.record.instance.address {
+                Some(_) => InstanceState::Ready,
+                None => InstanceState::Starting,
+            })
+        });
+    }
+
+    /// The instance has no process any more.
+    fn end(&mut self, shared: &mut Shared, instance: InstanceId, cause: Cause, daemon_away: bool) {
+        if !self.instances.contains_key(&instance) {
+            // It is from before this node had any records.
+            return order(shared, RuntimeOrder::Forget { instance });
+        }
+        self.advance(shared, instance, |local, now| {
+            local.daemon_away |= daemon_away && !local.was_ready;
+            Some(local.ended(now, cause))
+        });
+    }
+
+    /// Begins to end an instance: first it gets no new requests.
+    fn stop(&mut self, shared: &mut Shared, instance: InstanceId) {
+        let Some(local) = self.instances.get_mut(&instance) else {
+            return;
+        };
+        let grace = match local.state() {
+            InstanceState::Stopping | InstanceState::Ended(_) => return,
+            InstanceState::Preparing | InstanceState::Prepared => Span::ZERO,
+            _ => local.record.requirements.stop_grace,
+        };
+        local.is_draining = local.serves();
+        local.stopped_for = Some(Cause::Stopped);
+        local.prepared_at = None;
+        local.record.instance.state = match local.is_handed_over {
+            true => InstanceState::Stopping,
+            false => local.ended(shared.now.time, Cause::Stopped),
+        };
+        if local.is_draining {
+            self.due.insert((shared.now.time + DRAIN_SPAN_MAX, instance));
+        } else if local.is_handed_over {
+            local.order_stop(shared, grace);
+        }
+        self.note(shared, instance);
+        self.report(instance);
+        self.forget_later(shared, instance);
+    }
+
+    /// The stopping instance gets no requests any more.
+    pub(crate) fn terminate(&mut self, shared: &mut Shared, instance: InstanceId) {
+        if let Some(local) = self.instances.get_mut(&instance)
+            && take(&mut local.is_draining)
+        {
+            local.order_stop(shared, local.record.requirements.stop_grace);
+        }
+    }
+
+    /// Ends an instance at once.
+    fn kill(&mut self, shared: &mut Shared, instance: InstanceId, cause: Cause) {
+        if let Some(local) = self.instances.get_mut(&instance) {
+            local.stopped_for = Some(cause);
+            local.record.instance.state = InstanceState::Stopping;
+            local.order_stop(shared, Span::ZERO);
+        }
+        self.note(shared, instance);
+        self.report(instance);
+    }
+
+    pub(crate) fn tick(&mut self, shared: &mut Shared) {
+        while self.due() <= shared.now.time {
+            if let Some((_, instance)) = self.due.pop_first() {
+                self.expire(shared, instance);
+            }
+        }
+    }
+
+    /// A timeout of the instance is over, unless its reason has gone.
+    fn expire(&mut self, shared: &mut Shared, instance: InstanceId) {
+        let Some(local) = self.instances.get(&instance) else {
+            return;
+        };
+        let timeout = local.record.requirements.start_timeout;
+        let is_over = |started: Time| shared.now.time.since(started) >= timeout;
+        match local.state() {
+            InstanceState::Stopping if local.is_draining => self.terminate(shared, instance),
+            InstanceState::Ended(_) => self.forget_if_dropped(shared, instance),
+            InstanceState::Preparing => {
+                let why = format!("was not fetched and unpacked within {PREPARE_SPAN_MAX}");
+                self.kill(shared, instance, Cause::NotLaunched(why.into()));
+            }
+            InstanceState::Starting if local.started_at.is_some_and(is_over) => {
+                self.kill(shared, instance, Cause::StartTimedOut);
+            }
+            _ => {}
+        }
+    }
+
+    // After a restart of the daemon.
+
+    /// Compares the records on disk with the instances that the runtime found.
+    fn adopt(
+        &mut self,
+        shared: &mut Shared,
+        archives: &mut Archives,
+        mut found: BTreeMap<InstanceId, Adopted>,
+    ) {
+        self.is_adopting = false;
+        self.has_changed = true;
+        let mut unreadable = take(&mut self.unreadable);
+        unreadable.retain(|instance| !self.restore_from_assignment(shared, *instance));
+        if shared.cluster.unreadable.is_empty() {
+            // No assignment has these instances, that is certain now.
+            for instance in take(&mut unreadable) {
+                shared.persistence.write(Entry::Instance(instance), None::<&InstanceRecord>);
+            }
+        }
+        for instance in self.instances.keys().copied().collect::<Vec<_>>() {
+            self.adopt_one(shared, archives, instance, found.remove(&instance));
+            self.note(shared, instance);
+            self.report(instance);
+        }
+        // No record has these instances, so they are not needed.
+        for instance in found.into_keys().filter(|instance| !unreadable.contains(instance)) {
+            order(shared, RuntimeOrder::Stop { instance, grace: UNKNOWN_GRACE });
+        }
+        for system in self.systems() {
+            self.end_surplus(shared, &system);
+        }
+    }
+
+    /// Makes a new record for an instance whose own one is unreadable. Returns whether an
+    /// assignment has the instance.
+    fn restore_from_assignment(&mut self, shared: &Shared, id: InstanceId) -> bool {
+        let record = shared.cluster.assignments.iter().find_map(|(system, assignment)| {
+            let (slot, assigned) = assignment.find(id).filter(|(_, it)| it.node == shared.me)?;
+            let known = shared.cluster.bundles.get(&slot.bundle)?;
+            let state = match assigned.phase {
+                Phase::Running => InstanceState::Ready,
+                Phase::Stopping(_) => InstanceState::Stopping,
+                Phase::Pending | Phase::HoldsGate | Phase::Overdue => InstanceState::Starting,
+            };
+            let (revision, address) = (Revision::default(), None);
+            Some(InstanceRecord {
+                system: system.clone(),
+                version: assignment.version,
+                requirements: Arc::clone(&known.requirements),
+                instance: ReportedInstance {
+                    id,
+                    bundle: slot.bundle,
+                    state,
+                    revision,
+                    address,
+                    is_outdated: false,
+                },
+            })
+        });
+        let Some(record) = record else {
+            return false;
+        };
+        let system = self.systems.entry(record.system.clone()).or_default();
+        system.obey_epoch(record.version.epoch);
+        system.instances.insert(id);
+        self.instances.insert(id, LocalInstance::restored(record));
+        true
+    }
+
+    fn adopt_one(
+        &mut self,
+        shared: &mut Shared,
+        archives: &mut Archives,
+        instance: InstanceId,
+        found: Option<Adopted>,
+    ) {
+        if let Some(Adopted::Ended(exit)) = found {
+            self.publish(shared, instance, EventKind::Exited { exit });
+        }
+        let Some(local) = self.instances.get_mut(&instance) else {
+            return;
+        };
+        let now = shared.now.time;
+        let Requirements { start_timeout, stop_grace, .. } = *local.record.requirements;
+        local.record.instance.state = match (found, local.state().clone()) {
+            (_, ended @ InstanceState::Ended(_)) => ended,
+            (Some(Adopted::Alive { pid, ports, started }), state) => {
+                let since =
+                    shared.cluster.started_at(&shared.me, instance).unwrap_or(shared.now.wall);
+                local.launched(shared, (pid, since), ports);
+                local.was_ready |= started;
+                local.started_at = Some(now);
+                match state {
+                    InstanceState::Stopping => {
+                        local.order_stop(shared, stop_grace);
+                        state
+                    }
+                    InstanceState::Unhealthy => state,
+                    _ if local.was_ready => InstanceState::Ready,
+                    _ => {
+                        self.due.insert((now + start_timeout, instance));
+                        InstanceState::Starting
+                    }
+                }
+            }
+            (Some(Adopted::Ended(exit)), _) => local.ended(now, cause(&exit)),
+            (Some(Adopted::Prepared), InstanceState::Stopping) => {
+                local.order_stop(shared, Span::ZERO);
+                InstanceState::Stopping
+            }
+            // It never had a process, even if its record says that it was starting.
+            (Some(Adopted::Prepared), _) => {
+                local.prepared_at = Some(now);
+                InstanceState::Prepared
+            }
+            (None, InstanceState::Preparing | InstanceState::Prepared) => {
+                local.record.instance.state = InstanceState::Preparing;
+                return self.prepare(shared, archives, instance);
+            }
+            (None, _) => local.ended(now, Cause::Lost),
+        };
+    }
+
+    // Instances without an assignment.
+
+    /// The assignment of a system changed, and this node has it on disk and is synced. `None` if
+    /// there is no assignment and no bundle of the system is loaded.
+    pub(crate) fn handle_assignment(
+        &mut self,
+        shared: &mut Shared,
+        system: &System,
+        assignment: Option<Arc<Assignment>>,
+    ) {
+        let Some(local) = self.systems.get_mut(system) else {
+            return;
+        };
+        local.assignment = match assignment {
+            None => KnownAssignment::Nothing,
+            Some(assignment) => {
+                local.obey_epoch(assignment.version.epoch);
+                KnownAssignment::Known(assignment)
+            }
+        };
+        self.end_surplus(shared, system);
+        self.forget_system(shared, system);
+    }
+
+    /// Ends instances that the assignment stops or does not have.
+    fn end_surplus(&mut self, shared: &mut Shared, system: &System) {
+        let Some(local) = self.systems.get(system).filter(|_| !self.is_adopting) else {
+            return;
+        };
+        let assignment = match &local.assignment {
+            KnownAssignment::Unsynced => return,
+            KnownAssignment::Nothing => None,
+            KnownAssignment::Known(assignment) => Some(assignment.clone()),
+        };
+        let named = assignment.iter().flat_map(|assignment| assignment.instances());
+        let named: BTreeMap<InstanceId, bool> =
+            named.map(|(_, assigned)| (assigned.instance, assigned.is_stopping())).collect();
+        for instance in local.instances.clone() {
+            let Some(here) = self.instances.get(&instance) else {
+                continue;
+            };
+            match named.get(&instance) {
+                Some(false) => {}
+                Some(true) => self.stop(shared, instance),
+                // An order may arrive before its assignment.
+                None if assignment.as_ref().is_some_and(|it| it.version < here.record.version) => {}
+                None => {
+                    if here.stopped_for.is_none() && !here.has_ended() {
+                        let (bundle, instance) = (Some(here.bundle()), Some(instance));
+                        let decision = Decision::Surplus;
+                        shared.publish_decision(DecisionEvent { bundle, instance, decision });
+                    }
+                    self.stop(shared, instance);
+                    self.forget_later(shared, instance);
+                }
+            }
+        }
+    }
+
+    /// An ended instance without an assignment is reported for a while, then forgotten.
+    fn forget_later(&mut self, shared: &Shared, instance: InstanceId) {
+        if self.is_dropped(instance) {
+            self.due.insert((shared.now.time + ENDED_SPAN, instance));
+        }
+    }
+
+    fn forget_if_dropped(&mut self, shared: &mut Shared, instance: InstanceId) {
+        if !self.is_dropped(instance) {
+            return;
+        }
+        let Some(local) = self.instances.remove(&instance) else {
+            return;
+        };
+        let system = local.record.system;
+        if let Some(local) = self.systems.get_mut(&system) {
+            local.instances.remove(&instance);
+        }
+        shared.persistence.write(Entry::Instance(instance), None::<&InstanceRecord>);
+        self.has_changed = true;
+        order(shared, RuntimeOrder::Forget { instance });
+        self.forget_system(shared, &system);
+    }
+
+    /// Whether an instance ended and its assignment no longer has it.
+    fn is_dropped(&self, instance: InstanceId) -> bool {
+        let ended = self.instances.get(&instance).filter(|local| local.has_ended());
+        let Some(record) = ended.map(|local| &local.record) else {
+            return false;
+        };
+        match self.systems.get(&record.system).map(|local| &local.assignment) {
+            None | Some(KnownAssignment::Nothing) => true,
+            Some(KnownAssignment::Unsynced) => false,
+            Some(KnownAssignment::Known(assignment)) => {
+                assignment.version >= record.version && assignment.find(instance).is_none()
+            }
+        }
+    }
+
+    /// Forgets a system without loaded bundles and without instances here.
+    fn forget_system(&mut self, shared: &mut Shared, system: &System) {
+        let is_over = |local: &LocalSystem| {
+            matches!(local.assignment, KnownAssignment::Nothing) && local.instances.is_empty()
+        };
+        if self.systems.get(system).is_some_and(is_over) {
+            self.systems.remove(system);
+            shared.persistence.write(Entry::Obeyed(system), None::<&Version>);
+        }
+    }
+
+    // Records and reports.
+
+    /// An instance changed.
+    fn note(&mut self, shared: &mut Shared, instance: InstanceId) {
+        if let Some(local) = self.instances.get_mut(&instance) {
+            local.record.instance.revision =
+                Revision { change: self.revision.change + 1, ..self.revision };
+            self.has_changed = true;
+            shared.persistence.write(Entry::Instance(instance), Some(&local.record));
+        }
+    }
+
+    fn publish(&self, shared: &mut Shared, instance: InstanceId, kind: EventKind) {
+        if let Some(local) = self.instances.get(&instance) {
+            shared.publish_about((local.bundle(), instance), kind);
+        }
+    }
+
+    /// Reports the state of an instance to the present owner of its system, at the end of the step.
+    fn report(&mut self, instance: InstanceId) {
+        let local = self.instances.get(&instance);
+        let system = local.and_then(|local| self.systems.get(&local.record.system));
+        if let Some(version) = system.and_then(|system| system.obeyed) {
+            self.owner_updates.entry(version.epoch.owner).or_default().0.insert(instance);
+        }
+    }
+
+    fn answer(&mut self, to: NodeKey, update: Update) {
+        self.owner_updates.entry(to).or_default().1.push(update);
+    }
+
+    fn update(&self, local: &LocalInstance) -> Update {
+        let record = &local.record;
+        let obeyed = self.systems.get(&record.system).and_then(|system| system.obeyed);
+        Update {
+            system: record.system.clone(),
+            instance: record.instance.id,
+            report: InstanceReport::Admitted {
+                instance: record.instance.clone(),
+                prepared_at: local.prepared_at,
+                epoch: obeyed.map_or(0, |version| version.epoch.number),
+            },
+        }
+    }
+
+    /// Whether [`LocalInstances::send_reports`] has anything to do.
+    pub(crate) fn has_reports(&self) -> bool {
+        self.has_changed || !self.owner_updates.is_empty()
+    }
+
+    /// Sends owners the reports of this step. Returns whether other nodes need them too:
+    /// [`LocalInstances::offer`] or [`LocalInstances::list`] changed.
+    pub(crate) fn send_reports(&mut self, shared: &mut Shared) -> bool {
+        let has_changed = take(&mut self.has_changed);
+        self.revision.change += u64::from(has_changed);
+        for (to, (instances, mut updates)) in take(&mut self.owner_updates) {
+            let here = instances.iter().filter_map(|instance| self.instances.get(instance));
+            updates.extend(here.map(|local| self.update(local)));
+            // A rejection changes nothing here. An owner on this node gets reports before they are
+            // on disk, except that an instance will never exist: after that it starts another one
+            // elsewhere.
+            let has_to_wait = updates.iter().any(|update| match update.report {
+                InstanceReport::Rejected(_) => false,
+                InstanceReport::Unknown => true,
+                _ => to != shared.me,
+            });
+            let (revision, free) = (self.revision, self.free());
+            let message = SchedulerMessage::Updates(Updates { revision, free, updates });
+            match has_to_wait {
+                true => shared.send_after_writes(to, Message::Scheduling(message)),
+                false if to == shared.me => shared.deliver_to_scheduler(to, message),
+                false => shared.send(to, Delivery::Stream, &Message::Scheduling(message)),
+            }
+        }
+        has_changed
+    }
+}
+
+fn order(shared: &mut Shared, order: RuntimeOrder) {
+    shared.effects.push(Effect::Runtime(order));
+}
+
+fn cause(exit: &Exit) -> Cause {
+    match exit.status {
+        _ if exit.out_of_memory => Cause::OutOfMemory,
+        _ if exit.out_of_disk => Cause::OutOfDisk,
+        _ if exit.by_lease => Cause::LeaseEnded,
+        ExitStatus::Code(code) => Cause::Exited(code),
+        ExitStatus::Signal(signal) => Cause::Killed(signal),
+        ExitStatus::Unknown => Cause::Lost,
+    }
+}
+
+impl LocalSystem {
+    fn obey(&mut self, version: Version) {
+        self.obeyed = self.obeyed.max(Some(version));
+    }
+
+    fn obey_epoch(&mut self, epoch: Epoch) {
+        if self.obeyed.is_none_or(|obeyed| obeyed.epoch < epoch) {
+            self.obeyed = Some(Version { epoch, sequence: 0 });
+        }
+    }
+
+    fn highest_epoch(&self) -> Option<Epoch> {
+        let assigned = match &self.assignment {
+            KnownAssignment::Known(assignment) => Some(assignment.version.epoch),
+            KnownAssignment::Unsynced | KnownAssignment::Nothing => None,
+        };
+        self.obeyed.map(|obeyed| obeyed.epoch).max(assigned)
+    }
+
+    /// The later decision that replaced `version`, if there is one.
+    fn later_than(&self, version: Version, instance: InstanceId, is_here: bool) -> Option<Version> {
+        let obeyed = self.obeyed.filter(|obeyed| version < *obeyed);
+        obeyed.or(match &self.assignment {
+            // An instance that exists already must be reported, and perhaps stopped.
+            KnownAssignment::Known(assignment) if !is_here => {
+                let is_later = version < assignment.version && assignment.find(instance).is_none();
+                is_later.then_some(assignment.version)
+            }
+            _ => None,
+        })
+    }
+}
+
+impl LocalInstance {
+    fn admitted(record: InstanceRecord) -> LocalInstance {
+        LocalInstance {
+            record,
+            descriptor: None,
+            is_waiting: false,
+            prepared_at: None,
+            started_at: None,
+            is_handed_over: false,
+            daemon_away: false,
+            was_ready: false,
+            stopped_for: None,
+            is_draining: false,
+            fails_check: false,
+            pid: None,
+            since: Wall::default(),
+            ports: BTreeMap::new(),
+        }
+    }
+
+    /// An instance of an earlier generation of the daemon.
+    fn restored(record: InstanceRecord) -> LocalInstance {
+        let mut local = LocalInstance::admitted(record);
+        local.was_ready = local.serves();
+        local.daemon_away = !local.was_ready;
+        local.is_handed_over = true;
+        let is_stopping = *local.state() == InstanceState::Stopping;
+        local.stopped_for = is_stopping.then_some(Cause::Stopped);
+        local
+    }
+
+    const fn state(&self) -> &InstanceState {
+        &self.record.instance.state
+    }
+
+    const fn bundle(&self) -> BundleId {
+        self.record.instance.bundle
+    }
+
+    const fn serves(&self) -> bool {
+        matches!(self.state(), InstanceState::Ready | InstanceState::Unhealthy)
+    }
+
+    const fn has_ended(&self) -> bool {
+        matches!(self.state(), InstanceState::Ended(_))
+    }
+
+    fn find_descriptor(&mut self, shared: &Shared) -> Option<Arc<Descriptor>> {
+        let known = self.descriptor.take();
+        self.descriptor = known.or_else(|| shared.cluster.descriptor(&self.bundle()).cloned());
+        self.descriptor.clone()
+    }
+
+    /// Notes the process and the ports of an instance, and its address for others.
+    fn launched(
+        &mut self,
+        shared: &Shared,
+        (pid, since): (u32, Wall),
+        ports: BTreeMap<String, Ports>,
+    ) {
+        let descriptor = self.find_descriptor(shared);
+        let protocol = |name: &String| {
+            let endpoint = descriptor.as_ref().and_then(|it| it.endpoints.get(name));
+            endpoint.map_or_else(|| "tcp".to_owned(), |endpoint| endpoint.protocol.clone())
+        };
+        let endpoints = ports.iter().map(|(name, ports)| {
+            let (protocol, port) = (protocol(name), ports.host);
+            (name.clone(), SeedEndpoint { protocol, port })
+        });
+        let seed = Seed { host: shared.config.address.ip(), endpoints: endpoints.collect() };
+        self.record.instance.address = Some(Arc::new(seed));
+        (self.pid, self.since, self.ports) = (Some(pid), since, ports);
+    }
+
+    fn order_stop(&mut self, shared: &mut Shared, grace: Span) {
+        self.is_waiting = false;
+        let instance = self.record.instance.id;
+        order(shared, RuntimeOrder::Stop { instance, grace });
+    }
+
+    /// The state of the instance, if this event ended it.
+    fn ended(&self, now: Time, cause: Cause) -> InstanceState {
+        InstanceState::Ended(Termination {
+            cause: self.stopped_for.clone().unwrap_or(cause),
+            was_ready: self.was_ready,
+            daemon_away: self.daemon_away,
+            lasted: self.started_at.map(|at| now.since(at)).unwrap_or_default(),
+        })
+    }
+}

@@ -1,0 +1,156 @@
+//! Messages between nodes. New variants go to the end: a node that does not know one skips it.
+
+use bytes::Bytes;
+use conduct_membership::Delivery;
+use conduct_model::{BundleId, Digest, NodeKey, System, Wall};
+use conduct_scheduler::Epoch;
+use conduct_state::codec::{DATAGRAM_BYTES_MAX, append_message, finish_packet, new_packet};
+use conduct_state::{Delta, Summary, WriteId};
+use serde::{Deserialize, Serialize};
+
+use crate::driver::Effect;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Message {
+    Membership(conduct_membership::Message),
+    Scheduling(conduct_scheduler::SchedulerMessage),
+    /// The latest writes.
+    Gossip(Delta),
+    /// Compares the states of two nodes. The sender's clock only serves to report wrong clocks.
+    Compare {
+        summary: Summary,
+        wall: Wall,
+    },
+    /// Requests the writes that the sender lacks.
+    Pull(conduct_state::Digest),
+    /// A part of them; `None` if the receiver lacks nothing.
+    Pulled(Option<Delta>),
+    /// The receiver's state is from before its node was removed. It must begin with an empty one.
+    Outdated,
+    /// Asks a voter to have a write on its disk.
+    ConfirmRequest(ConfirmRequest),
+    ConfirmAnswer(ConfirmAnswer),
+    /// Asks a node to get copies of a bundle's archives, and to keep them.
+    Copy(Copy),
+    /// The sender has no room for the archives of a bundle.
+    Declined(BundleId),
+    /// As `Pull`, for a quorum read.
+    Read {
+        read: u64,
+        known: conduct_state::Digest,
+    },
+    ReadAnswer {
+        read: u64,
+        delta: Option<Delta>,
+    },
+}
+
+/// Id of a write that waits for a quorum. Voters repeat it in their answers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct ConfirmationId(pub(crate) u64);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ConfirmRequest {
+    pub(crate) id: ConfirmationId,
+    pub(crate) write: WriteId,
+    /// The earlier writes that the voter probably lacks.
+    pub(crate) delta: Option<Delta>,
+    pub(crate) subject: Subject,
+}
+
+/// What a voter checks beside the write itself.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Subject {
+    Nothing,
+    /// The voter should keep these archives, too. The sender has them.
+    Archives(Vec<(Digest, u64)>),
+    /// A voter that promised a later epoch must not confirm the assignment.
+    Assignment(System, Epoch),
+    /// A voter answers `Overtaken` if it knows that another request replaced this one, or that its
+    /// loads were removed.
+    Request(Option<(BundleId, Vec<WriteId>)>),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ConfirmAnswer {
+    pub(crate) id: ConfirmationId,
+    pub(crate) write: WriteId,
+    /// A second answer may follow when archives have arrived.
+    pub(crate) answer: Answer,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Answer {
+    /// The write is on disk, with or without the archives.
+    Stored {
+        archives: bool,
+    },
+    /// The write is on disk, but there is no room for the archives.
+    NoArchive,
+    /// The voter lacks an earlier write. This is its version vector.
+    Behind(conduct_state::Digest),
+    /// The stamp is too far ahead of the voter's clock.
+    Ahead(Wall),
+    /// The voter promised a later epoch to another node.
+    Outvoted(Epoch),
+    DiskFailed,
+    /// The write is on disk, but another request replaced it.
+    Overtaken,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Copy {
+    pub(crate) bundle: BundleId,
+    pub(crate) archives: Vec<(Digest, u64)>,
+    /// A node that has them.
+    pub(crate) from: NodeKey,
+}
+
+/// Messages that are sent at the end of the step, in as few datagrams as possible.
+#[derive(Debug, Default)]
+pub(crate) struct Outbox {
+    /// Only the last datagram to a peer has room for more.
+    datagrams: Vec<(NodeKey, Vec<u8>)>,
+    frames: Vec<(NodeKey, Vec<u8>)>,
+}
+
+impl Outbox {
+    /// A message that is too long for a datagram goes by stream.
+    pub(crate) fn send(&mut self, to: NodeKey, delivery: Delivery, message: &Message) {
+        if delivery == Delivery::Datagram {
+            let mut packets = self.datagrams.iter_mut().rev();
+            if let Some((_, packet)) = packets.find(|(peer, _)| *peer == to) {
+                let before = packet.len();
+                append_message(packet, message);
+                if packet.len() <= DATAGRAM_BYTES_MAX {
+                    return;
+                }
+                packet.truncate(before);
+            }
+        }
+        let mut packet = new_packet();
+        append_message(&mut packet, message);
+        match delivery {
+            Delivery::Datagram if packet.len() <= DATAGRAM_BYTES_MAX => {
+                self.datagrams.push((to, packet));
+            }
+            Delivery::Datagram | Delivery::Stream => self.frames.push((to, packet)),
+        }
+    }
+
+    /// The peers that get a datagram at the end of this step.
+    pub(crate) fn datagram_peers(&self) -> impl Iterator<Item = NodeKey> {
+        self.datagrams.iter().map(|(peer, _)| *peer)
+    }
+
+    pub(crate) fn flush(&mut self, effects: &mut Vec<Effect>) {
+        self.datagrams.sort_by_key(|(to, _)| *to);
+        let datagrams = self.datagrams.drain(..);
+        effects.extend(
+            datagrams.map(|(to, packet)| Effect::Datagram { to, bytes: Bytes::from(packet) }),
+        );
+        let frames = self.frames.drain(..);
+        effects
+            .extend(frames.map(|(to, packet)| Effect::Frame { to, bytes: finish_packet(packet) }));
+    }
+}

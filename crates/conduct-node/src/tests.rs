@@ -1,0 +1,282 @@
+//! Tests of one node with a fast disk. The tests write its packets. Clusters are tested in the
+//! simulator.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Now, RequestId, System, Time, Wall};
+use conduct_state::codec::{PACKET_FORMAT, append_message, finish_packet, new_packet};
+use conduct_state::{Draft, OfBundle, Rank, Reading, RecordKey, State, WriterId, Written};
+use proptest::collection::vec;
+use proptest::prelude::*;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::LoadedBundle;
+use crate::messages::Message;
+use crate::runtime::{Exit, ExitStatus, RuntimeEvent};
+use crate::{
+    ArchiveEvent, ClientHandle, Command, Config, Descriptor, Duty, Effect, GoneWhy, Hint, Input,
+    LinkEvent, Load, Node, Object, Refusal, Reply, Request, Restored, Settled, SettledMember,
+};
+
+mod instances;
+mod payloads;
+
+struct Driver {
+    node: Node,
+    millis: u64,
+    events: Vec<&'static str>,
+    replies: Vec<Reply>,
+}
+
+fn key(n: u8) -> NodeKey {
+    NodeKey::from_digest(Digest::of(&[n]))
+}
+
+fn config(n: u8) -> Config {
+    Config::local(key(n), ([127, 0, 0, n], 9004).into())
+}
+
+fn descriptor(name: &str) -> Arc<Descriptor> {
+    let system =
+        System { name: name.parse().expect("a name"), version: "1".parse().expect("a version") };
+    Arc::new(Descriptor::plain(name, system))
+}
+
+impl Driver {
+    fn start(restored: Restored) -> Driver {
+        let now = Driver::now(0);
+        let mut driver = Driver {
+            node: Node::new(now, config(1), 7, restored),
+            millis: 0,
+            events: Vec::new(),
+            replies: Vec::new(),
+        };
+        driver.step(Input::Start);
+        driver
+    }
+
+    /// A cluster of its own.
+    fn alone() -> Driver {
+        Driver::start(Restored::default())
+    }
+
+    /// A member of a cluster of three.
+    fn member() -> Driver {
+        let members = [1, 2, 3].map(|n| SettledMember {
+            key: key(n),
+            address: config(n).address,
+            duty: Duty::Both,
+            seed: 7,
+        });
+        let members = members.to_vec();
+        Driver::start(Restored { settled: Some(Settled { members }), ..Restored::default() })
+    }
+
+    fn now(millis: u64) -> Now {
+        Now { time: Time::from_millis(millis), wall: Wall::from_millis(1_790_000_000_000 + millis) }
+    }
+
+    fn step(&mut self, input: Input) {
+        let mut inputs = vec![input];
+        while let Some(input) = inputs.pop() {
+            self.millis += 1;
+            let mut effects = Vec::new();
+            let now = Driver::now(self.millis);
+            self.node.step(now, input, &mut effects);
+            for effect in effects {
+                match effect {
+                    Effect::Persist { n, .. } => inputs.push(Input::Stored(n)),
+                    Effect::Publish(event) => self.events.push(event.kind.name()),
+                    Effect::Reply { reply, .. } => self.replies.push(reply),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    fn receive(&mut self, from: NodeKey, bytes: Bytes) {
+        self.step(Input::Frame { from, bytes });
+    }
+
+    /// Returns the reply, if there is one at once.
+    fn request(&mut self, id: u128, command: Command) -> Option<Reply> {
+        self.replies.clear();
+        self.step(Input::Request(Request {
+            client: ClientHandle(1),
+            id: RequestId::from_u128(id),
+            command,
+        }));
+        self.replies.pop()
+    }
+}
+
+fn packet(message: &impl Serialize) -> Bytes {
+    let mut packet = new_packet();
+    append_message(&mut packet, message);
+    finish_packet(packet)
+}
+
+/// Gossip with all writes of a node.
+fn gossip(state: &mut State, last: &Written) -> Bytes {
+    let _ = state.stored(last.id.version);
+    let delta = state.own_writes(0, 10_000).expect("something was written");
+    packet(&Message::Gossip(delta))
+}
+
+#[test]
+fn a_load_that_is_repeated_after_an_upgrade_of_the_client_is_recognised() {
+    let mut driver = Driver::alone();
+    let bundle = BundleId::plain(Digest::of(b"web"));
+    driver.step(Input::Archive(ArchiveEvent::Verified { digest: bundle.bundle, bytes: 100 }));
+    let load = |descriptor| {
+        Command::Load(Box::new(Load {
+            bundle,
+            descriptor,
+            bundle_bytes: 100,
+            configuration_bytes: 0,
+        }))
+    };
+    let acknowledged = Some(Reply::Acknowledged { durability: 1 });
+    assert_eq!(driver.request(5, load(descriptor("web"))), acknowledged);
+    // Another version may read more, or fewer, fields of the same archive.
+    let mut other = Descriptor::clone(&descriptor("web"));
+    other.annotations = "{}".to_owned();
+    assert_eq!(driver.request(5, load(Arc::new(other))), acknowledged);
+    assert_eq!(driver.node.state().loads(bundle).len(), 1);
+    let unload = Command::Unload { bundle };
+    let reused = Some(Reply::Refused(Refusal::RequestIdReused));
+    assert_eq!(driver.request(5, unload), reused);
+}
+
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
+struct Token {
+    role: String,
+}
+
+impl Object for Token {
+    const KIND: &'static str = "token";
+}
+
+#[test]
+fn an_object_of_a_new_kind_is_set_read_and_deleted_without_any_code_of_its_own() {
+    let mut driver = Driver::alone();
+    let acknowledged = Some(Reply::Acknowledged { durability: 1 });
+    let token = |role: &str| Token { role: role.to_owned() };
+    assert_eq!(driver.request(1, Command::set("ci", &token("deploy"))), acknowledged);
+    assert_eq!(driver.request(2, Command::set("ci", &token("view"))), acknowledged);
+    let objects = driver.node.view().objects;
+    assert_eq!(objects.get("ci"), Some(token("view")));
+    assert_eq!(objects.iter::<Token>().collect::<Vec<_>>(), [("ci", token("view"))]);
+    let records = driver.node.state().len();
+    assert_eq!(driver.request(3, Command::delete::<Token>("ci")), acknowledged);
+    assert_eq!(driver.node.view().objects.get::<Token>("ci"), None);
+    assert_eq!(driver.node.state().len(), records - 1, "nothing is kept of it");
+}
+
+#[test]
+fn a_record_that_a_node_cannot_read_is_kept_and_reported() {
+    let mut driver = Driver::member();
+    let mut future = State::new(key(2), WriterId::from_u64(99));
+    let clock = Reading::Own(Driver::now(0).wall);
+    let web = BundleId::plain(Digest::of(b"web"));
+    let loaded = LoadedBundle {
+        by: key(2),
+        request: RequestId::from_u128(5),
+        at: Wall::default(),
+        bundle_bytes: 100,
+        configuration_bytes: 0,
+        descriptor: descriptor("web"),
+    };
+    let _ = future.load(clock, web, loaded).expect("there is room");
+    // An affinity with an invalid encoding.
+    let scaled = future.set_scale(clock, web, 3, [0xff_u8; 20]);
+    driver.receive(key(2), gossip(&mut future, &scaled.expect("it is loaded")));
+    assert!(driver.events.contains(&"unreadable"), "{:?}", driver.events);
+    let scale = RecordKey::Bundle(web, OfBundle::Scale);
+    let record = driver.node.state().get(&scale);
+    assert_eq!(record.expect("it is kept").amount(), 3);
+}
+
+#[test]
+fn a_record_of_a_kind_that_nobody_knows_is_kept() {
+    let mut driver = Driver::member();
+    let mut future = State::new(key(2), WriterId::from_u64(99));
+    let rollout = RecordKey::Unknown(b"\xf0rollout"[..].into());
+    let draft = Draft::new(rollout.clone(), Rank::Counted(1, 1), "canary".to_owned());
+    let written = future.put(draft).expect("there is room");
+    driver.receive(key(2), gossip(&mut future, &written));
+    assert!(driver.node.state().get(&rollout).is_some());
+    assert!(!driver.events.contains(&"unreadable"));
+}
+
+#[test]
+fn packets_of_another_format_are_reported_and_unknown_messages_skipped() {
+    let mut driver = Driver::member();
+    let mut other = packet(&7_u8).to_vec();
+    other[0] = PACKET_FORMAT + 1;
+    driver.receive(key(2), packet(&(200_u8, "of the future")));
+    assert!(!driver.events.contains(&"unknownVersion"));
+    driver.receive(key(2), other.into());
+    assert!(driver.events.contains(&"unknownVersion"));
+}
+
+#[test]
+fn a_node_that_is_no_member_changes_nothing() {
+    let mut driver = Driver::member();
+    let mut forged = State::new(key(9), WriterId::from_u64(99));
+    let web = BundleId::plain(Digest::of(b"forged"));
+    let clock = Reading::Own(Driver::now(0).wall);
+    let written = forged.load(clock, web, ()).expect("there is room");
+    driver.receive(key(9), gossip(&mut forged, &written));
+    assert!(driver.node.state().loads(web).is_empty());
+}
+
+/// Bytes that pass the first checks more often than random ones.
+fn packets() -> impl Strategy<Value = Vec<u8>> {
+    let messages = vec((0..14_u8, vec(any::<u8>(), 0..120)), 0..4).prop_map(|messages| {
+        let mut packet = new_packet();
+        for message in messages {
+            append_message(&mut packet, &message);
+        }
+        finish_packet(packet).to_vec()
+    });
+    prop_oneof![vec(any::<u8>(), 0..200), messages]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
+
+    #[test]
+    fn arbitrary_bytes_never_stop_a_node(packets in vec((packets(), 2..5_u8), 1..30)) {
+        let mut driver = Driver::member();
+        for (bytes, from) in packets {
+            driver.receive(key(from), bytes.into());
+        }
+        driver.step(Input::Timer);
+    }
+
+    #[test]
+    fn events_that_nobody_waits_for_never_stop_a_node(
+        picks in vec((0..8_u8, any::<u64>(), 2..5_u8), 1..40),
+    ) {
+        let mut driver = Driver::member();
+        for (pick, bytes, peer) in picks {
+            let instance = InstanceId::from_u128(u128::from(bytes % 4));
+            let digest = Digest::of(&[bytes as u8 % 4]);
+            let exit = Exit::seen(ExitStatus::Unknown, Wall::default());
+            let peer = key(peer);
+            driver.step(match pick {
+                0 => Input::Stored(bytes),
+                1 => Input::Runtime(RuntimeEvent::Prepared { instance }),
+                2 => Input::Runtime(RuntimeEvent::Started { instance }),
+                3 => Input::Runtime(RuntimeEvent::Ended { instance, exit }),
+                4 => Input::Archive(ArchiveEvent::Verified { digest, bytes }),
+                5 => Input::Archive(ArchiveEvent::Gone { digest, why: GoneWhy::Lost }),
+                6 => Input::Link { peer, event: LinkEvent::Lost },
+                _ => Input::Link { peer, event: LinkEvent::Hinted(Hint::DaemonGone) },
+            });
+        }
+        driver.step(Input::Timer);
+    }
+}

@@ -1,0 +1,14 @@
+//! Decides which requests reach which instances.
+//!
+//! A bundle declares in its ACLs which requests its endpoints answer. [`RoutingTable::new`] sorts the
+//! rules of all bundles into one table and settles what two bundles claim ([`Clash`]). Both proxies
+//! follow this table: the ingress of the daemon searches it with a [`Router`], and HAProxy gets a
+//! configuration that is generated from it.
+
+mod router;
+mod table;
+
+pub use router::{RouteMatch, Router};
+pub use table::{
+    Clash, EndpointId, ExposedEndpoint, HttpRoute, RequestPattern, RoutingTable, TcpRoute, shadows,
+};

@@ -1,0 +1,232 @@
+//! Which requests reach whom, and what two bundles both claim.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+
+mod samples;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use conduct_model::Wall;
+use conduct_routing::{Clash, ExposedEndpoint, Router, RoutingTable, shadows};
+use proptest::prelude::*;
+use samples::{endpoint, shop};
+
+fn at(port: u16) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], port))
+}
+
+fn table(endpoints: &[ExposedEndpoint]) -> RoutingTable {
+    RoutingTable::new(endpoints, &BTreeSet::new())
+}
+
+/// The bundle that gets a request, and the path that it sees.
+fn route(endpoints: &[ExposedEndpoint], method: &str, host: &str, path: &str) -> String {
+    let table = table(endpoints);
+    match Router::new(&table).find(method, host, path) {
+        Some(found) => {
+            let bundle = &table.http[found.route].endpoint.bundle;
+            format!("{bundle} {}", found.path.as_deref().unwrap_or(path))
+        }
+        None => "not found".to_owned(),
+    }
+}
+
+fn get(endpoints: &[ExposedEndpoint], path: &str) -> String {
+    route(endpoints, "GET", "any.host", path)
+}
+
+#[test]
+fn the_most_specific_rule_gets_a_request() {
+    let endpoints = shop();
+    for (path, expected) in [
+        ("/", "shop /"),
+        ("/feed/1", "feed /feed/1"),
+        ("/orders", "shop /"),
+        ("/orders/7", "shop /7"),
+        ("/orders/old/7", "shop /archive/7"),
+        ("/health", "shop /status%20page"),
+        ("/u/me/f/a.txt", "shop /files/me-a.txt"),
+        ("/a/IMG/png/b", "shop /png"),
+        ("/idle", "shop /idle"),
+    ] {
+        assert_eq!(get(&endpoints, path), expected, "{path}");
+    }
+    assert_eq!(route(&endpoints, "POST", "a", "/health"), "shop /health");
+    assert_eq!(route(&endpoints, "PUT", "a", "/health"), "shop /status%20page");
+}
+
+#[test]
+fn a_rule_with_a_host_comes_before_all_rules_without() {
+    let mut endpoints = vec![
+        endpoint("any", &["path=/"], &[at(1)]),
+        endpoint("below", &["path-beg=/ host=*.example.com"], &[at(2)]),
+        endpoint("one", &["path-beg=/ host=a.example.com"], &[at(3)]),
+    ];
+    assert_eq!(route(&endpoints, "GET", "A.example.com", "/"), "one /");
+    assert_eq!(route(&endpoints, "GET", "b.example.com", "/"), "below /");
+    assert_eq!(route(&endpoints, "GET", "example.com", "/"), "any /");
+    endpoints[2].instances.clear();
+    assert_eq!(route(&endpoints, "GET", "a.example.com", "/"), "below /");
+}
+
+#[test]
+fn releases_of_one_bundle_share_requests_unless_they_rewrite_them_differently() {
+    let old = endpoint("shop", &["path-beg=/"], &[at(1)]);
+    let mut new = endpoint("shop", &["path-beg=/"], &[at(2)]);
+    new.loaded_at = Wall::from_millis(5);
+    let shared = table(&[new.clone(), old.clone()]);
+    assert_eq!(shared.http[0].instances, BTreeSet::from([at(1), at(2)]));
+    assert_eq!(shared.clashes, []);
+
+    new.acls = endpoint("shop", &["path-beg=/ rewrite=/new"], &[]).acls;
+    assert_eq!(table(&[new.clone(), old]).http[0].instances, BTreeSet::from([at(1)]));
+    assert_eq!(table(&[new]).http[0].instances, BTreeSet::from([at(2)]));
+}
+
+#[test]
+fn of_two_bundles_that_claim_the_same_the_first_keeps_it() {
+    let rules = ["path-beg=/a", "tcp=7000"];
+    let mut late = endpoint("late", &rules, &[at(2)]);
+    late.loaded_at = Wall::from_millis(5);
+    let mut endpoints = vec![late, endpoint("early", &rules, &[at(1)])];
+    assert_eq!(get(&endpoints, "/a"), "early /a");
+    let RoutingTable { tcp, clashes, .. } = table(&endpoints);
+    assert_eq!(tcp.values().next().unwrap().instances, BTreeSet::from([at(1)]));
+    let texts: Vec<String> = clashes.iter().map(ToString::to_string).collect();
+    assert_eq!(
+        texts,
+        [
+            "/a… goes to early/web, which was loaded first, and not to late/web",
+            "port 7000 goes to early/web, which was loaded first, and not to late/web",
+        ]
+    );
+    assert!(clashes[0].affects("late") && !clashes[0].affects("early"));
+
+    endpoints[1].instances.clear();
+    assert_eq!(get(&endpoints, "/a"), "late /a", "a bundle that does not run claims nothing");
+}
+
+#[test]
+fn a_port_of_the_proxy_is_not_given_to_a_bundle() {
+    let port = 9000.try_into().unwrap();
+    let greedy = endpoint("greedy", &["tcp=9000"], &[at(1)]);
+    let table = RoutingTable::new([&greedy], &BTreeSet::from([port]));
+    assert!(table.tcp.is_empty());
+    let text = "port 9000 is used by the proxy itself and does not go to greedy/web";
+    assert_eq!(table.clashes[0].to_string(), text);
+}
+
+#[test]
+fn bundles_that_cannot_be_told_apart_are_not_exposed() {
+    let shop = endpoint("shop", &["path-beg=/"], &[at(1)]);
+    let mut other = endpoint("other", &["path-beg=/other"], &[at(2)]);
+    other.system = shop.system.clone();
+    let table = table(&[shop, other]);
+    assert_eq!(table.http, []);
+    assert!(matches!(table.clashes[..], [Clash::Identity { .. }]));
+    let text = "the bundles other and shop have the same system shop 1 and endpoint web, so none \
+                of them is exposed; give each bundle its own system";
+    assert_eq!(table.clashes[0].to_string(), text);
+}
+
+#[test]
+fn a_prefix_and_its_rewrite_share_the_slash_between_them() {
+    for (prefix, rewrite, path, expected) in [
+        ("/a", "/", "/a/b", "one /b"),
+        ("/a", "/", "/a", "one /"),
+        ("/a", "/x", "/a/b", "one /x/b"),
+        ("/a", "/x", "/ab", "one /xb"),
+        ("/a/", "/", "/a/b", "one /b"),
+        ("/a/", "/x", "/a/b", "one /xb"),
+        ("/", "/x/", "/b", "one /x/b"),
+    ] {
+        let rule = format!("path-beg={prefix} rewrite={rewrite}");
+        let endpoints = [endpoint("one", &[&rule], &[at(1)])];
+        assert_eq!(get(&endpoints, path), expected, "{rule} {path}");
+    }
+}
+
+fn any_rule() -> impl Strategy<Value = String> {
+    let path = "(/[ab.]{0,2}){1,3}";
+    let matcher = prop_oneof![
+        path.prop_map(|path| format!("path={path}")),
+        path.prop_map(|path| format!("path-beg={path}")),
+        Just("path-regex=^/(a+)/(.*)$".to_owned()),
+        Just("path-regex=b+".to_owned()),
+        Just("tcp=7000".to_owned()),
+    ];
+    let host = prop_oneof![Just(""), Just(" host=a.b"), Just(" host=*.b")];
+    let method = prop_oneof![Just(""), Just(" method=GET")];
+    let rewrite = prop_oneof![Just(""), Just(" rewrite=/r"), Just(" rewrite=/")];
+    (matcher, host, method, rewrite).prop_map(|(matcher, host, method, rewrite)| {
+        if matcher.starts_with("tcp") {
+            return matcher;
+        }
+        format!("{matcher}{host}{method}{rewrite}")
+    })
+}
+
+fn any_endpoints() -> impl Strategy<Value = Vec<ExposedEndpoint>> {
+    let bundle = prop_oneof![Just("one"), Just("two"), Just("three")];
+    let instances = proptest::collection::btree_set(1_u16..9, 0..3);
+    let one = (bundle, any_rule(), instances, 0_u64..3);
+    let one = one.prop_map(|(bundle, rule, instances, loaded_at)| {
+        let instances: Vec<SocketAddr> = instances.into_iter().map(at).collect();
+        let mut exposed = endpoint(bundle, &[&rule], &instances);
+        exposed.loaded_at = Wall::from_millis(loaded_at);
+        exposed
+    });
+    proptest::collection::vec(one, 0..8).prop_map(|mut endpoints| {
+        for (number, exposed) in endpoints.iter_mut().enumerate() {
+            exposed.bundle_id = number.to_string();
+        }
+        endpoints
+    })
+}
+
+proptest! {
+    #[test]
+    fn the_order_of_endpoints_makes_no_difference(
+        (endpoints, shuffled) in any_endpoints().prop_flat_map(|endpoints| {
+            (Just(endpoints.clone()), Just(endpoints).prop_shuffle())
+        }),
+    ) {
+        prop_assert_eq!(table(&endpoints), table(&shuffled));
+    }
+
+    #[test]
+    fn every_route_leads_to_instances_of_its_endpoint(endpoints in any_endpoints()) {
+        for route in &table(&endpoints).http {
+            prop_assert!(!route.instances.is_empty());
+            for instance in &route.instances {
+                let is_its_own = |exposed: &ExposedEndpoint| {
+                    exposed.id == route.endpoint && exposed.instances.contains(instance)
+                };
+                prop_assert!(endpoints.iter().any(is_its_own));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_more_specific_rule_shadows_another_if_a_request_may_match_both() {
+    let rule = |words: &str| endpoint("any", &[words], &[]).acls[0].http[0].clone();
+    for (own, other, expected) in [
+        ("path=/pay/login", "path-beg=/pay", true),
+        ("path-beg=/pay method=POST", "path-beg=/pay", true),
+        ("path-beg=/ host=a.example", "path-beg=/pay", true),
+        ("path-beg=/ host=*.a.example", "path-beg=/ host=*.example", true),
+        ("path-regex=login", "path-beg=/pay", true),
+        ("path-regex=^/x?pay", "path-beg=/pay", true),
+        ("path-regex=^/shop|/pay", "path-beg=/pay", true),
+        ("path-regex=^/shop/(.*)", "path-beg=/pay", false),
+        ("path-beg=/", "path-beg=/pay", false),
+        ("path-beg=/shop", "path-beg=/", false),
+        ("path=/p", "path-beg=/pay", false),
+        ("path=/pay method=GET", "path-beg=/pay method=POST", false),
+        ("path=/pay host=a.example", "path-beg=/ host=b.example", false),
+    ] {
+        assert_eq!(shadows(&rule(own), &rule(other)), expected, "{own} and {other}");
+    }
+}

@@ -1,0 +1,396 @@
+//! Removes what instances leave behind. [`Cleanup`] removes old run folders and unused images in
+//! the background, [`stop_all`] stops all instances of a node without a daemon.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::{Duration, Instant, SystemTime};
+
+use conduct_image::unpack::{remove_unused, unpacked_images};
+use conduct_model::{BundleId, InstanceId};
+use nix::sys::signal::Signal;
+use tokio::task::spawn_blocking;
+
+use crate::cgroup::{CgroupMounts, Cgroups};
+use crate::config::RuntimeConfig;
+use crate::container::ContainerRoot;
+use crate::disk::{mebibytes, tree_bytes};
+use crate::error::{RuntimeError, with_causes};
+use crate::folder::{Record, RunFolder, read_json};
+use crate::processes::{processes_of, reap_orphans, shims_of, signal};
+use crate::protocol::{ContainerSpec, ShimSpec, ToShim};
+use crate::secrets::remove_secrets;
+use crate::socket;
+
+/// Number of run folders of a bundle that are kept after their instances have ended.
+const FOLDERS_KEPT_MAX: usize = 2;
+
+/// Total size of all run folders above which old ones of any bundle are removed.
+const STORAGE_BYTES_MAX: u64 = 4 << 30;
+
+/// Minimum age of the folders that are removed because of the total size.
+const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// Time between two checks of all folders and images.
+const FULL_RUN_INTERVAL: Duration = Duration::from_secs(60 * 60);
+
+/// Time limit for killed processes to disappear.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(crate) struct Cleanup {
+    last_full_run: Mutex<Option<Instant>>,
+    /// Held shared while an image is unpacked, exclusively while images are removed.
+    pub(crate) unpacking: RwLock<()>,
+    /// Sizes of unpacked images. They do not change, and measuring them takes long.
+    image_bytes: Mutex<BTreeMap<PathBuf, u64>>,
+}
+
+impl Cleanup {
+    /// Removes old folders in the background: those of `bundle` at each call, all others and unused
+    /// images once an hour.
+    pub(crate) fn remove_in_background(
+        self: &Arc<Cleanup>,
+        config: &Arc<RuntimeConfig>,
+        bundle: BundleId,
+    ) {
+        let (cleanup, config) = (Arc::clone(self), Arc::clone(config));
+        spawn_blocking(move || {
+            let runs = &config.runs;
+            let mut done = remove_old_runs(runs, bundle, FOLDERS_KEPT_MAX);
+            if cleanup.is_due() {
+                done = done.and_then(|()| limit_total_size(runs, STORAGE_BYTES_MAX, AGE_MAX));
+                done = done.and(cleanup.remove_images(&config));
+            }
+            if let Err(why) = done {
+                tracing::warn!(why = why.with_causes(), "could not remove old run directories");
+            }
+        });
+    }
+
+    /// Removes unpacked images that no run folder uses.
+    fn remove_images(&self, config: &RuntimeConfig) -> Result<(), RuntimeError> {
+        let unpacking = &self.unpacking;
+        let _exclusive = unpacking.write().unwrap_or_else(PoisonError::into_inner);
+        let used = used_images(&config.runs, |_| true)?;
+        if let Err(why) = remove_unused(&config.images, &used) {
+            tracing::warn!(why = with_causes(&why), "could not remove unused images");
+        }
+        Ok(())
+    }
+
+    /// Notes that a prepared instance uses its images now, and makes room for them: the least recently
+    /// used ones that no instance needs are removed. Returns the size of the instance's images.
+    pub(crate) fn admit_images(
+        &self,
+        config: &RuntimeConfig,
+        folder: &RunFolder,
+    ) -> Result<u64, RuntimeError> {
+        let mut own_bytes = 0;
+        for image in images_of(folder)? {
+            let touched = File::open(&image).and_then(|it| it.set_modified(SystemTime::now()));
+            touched.map_err(RuntimeError::file("change", &image))?;
+            own_bytes += self.image_bytes(&image)?;
+        }
+        let bytes_max = config.limits.image_bytes;
+        let total = |images: &[(PathBuf, u64)]| images.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        if own_bytes == 0 {
+            return Ok(0);
+        }
+        let shared = self.unpacking.read().unwrap_or_else(PoisonError::into_inner);
+        if total(&self.images(config)?) <= bytes_max {
+            return Ok(own_bytes);
+        }
+        drop(shared);
+
+        let _exclusive = self.unpacking.write().unwrap_or_else(PoisonError::into_inner);
+        let is_active = |it: &RunFolder| it.record().exists() && !it.exit().exists();
+        let needed = used_images(&config.runs, is_active)?;
+        let mut images = self.images(config)?;
+        while total(&images) > bytes_max
+            && let Some(oldest) = images.iter().position(|(path, _)| !needed.contains(path))
+        {
+            images.remove(oldest);
+        }
+        let bytes = total(&images);
+        let mut kept: Vec<PathBuf> = images.into_iter().map(|(path, _)| path).collect();
+        if bytes > bytes_max {
+            folder.remove()?;
+            let of_others = used_images(&config.runs, is_active)?;
+            kept.retain(|image| of_others.contains(image));
+        }
+        remove_unused(&config.images, &kept)
+            .map_err(|why| RuntimeError::DiskSpace(with_causes(&why)))?;
+        if bytes > bytes_max {
+            return Err(RuntimeError::DiskSpace(format!(
+                "the images of this node's instances would take {}, but conduct.limits.images is {}",
+                mebibytes(bytes),
+                mebibytes(bytes_max)
+            )));
+        }
+        Ok(own_bytes)
+    }
+
+    /// All unpacked images with their sizes, the least recently used first.
+    fn images(&self, config: &RuntimeConfig) -> Result<Vec<(PathBuf, u64)>, RuntimeError> {
+        let mut paths =
+            unpacked_images(&config.images).map_err(RuntimeError::file("list", &config.images))?;
+        paths.sort_by_cached_key(|path| path.metadata().and_then(|it| it.modified()).ok());
+        self.known_sizes().retain(|path, _| paths.contains(path));
+        // An image that cannot be measured never runs. It must not block others, and is removed.
+        let bytes = |path: &Path| self.image_bytes(path).unwrap_or(config.limits.image_bytes);
+        Ok(paths.iter().map(|path| (path.clone(), bytes(path))).collect())
+    }
+
+    fn image_bytes(&self, image: &Path) -> Result<u64, RuntimeError> {
+        if let Some(bytes) = self.known_sizes().get(image) {
+            return Ok(*bytes);
+        }
+        let bytes = tree_bytes(image).map_err(RuntimeError::file("measure", image))?;
+        self.known_sizes().insert(image.to_owned(), bytes);
+        Ok(bytes)
+    }
+
+    fn known_sizes(&self) -> MutexGuard<'_, BTreeMap<PathBuf, u64>> {
+        self.image_bytes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_due(&self) -> bool {
+        let mut last_full_run = self.last_full_run.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = last_full_run.is_none_or(|at| at.elapsed() >= FULL_RUN_INTERVAL);
+        if is_due {
+            *last_full_run = Some(Instant::now());
+        }
+        is_due
+    }
+}
+
+/// A run folder whose instance has ended.
+struct EndedRun {
+    bundle: BundleId,
+    since: SystemTime,
+    folder: RunFolder,
+}
+
+/// Newest first.
+fn ended_runs(runs: &Path) -> Result<Vec<EndedRun>, RuntimeError> {
+    let mut all = Vec::new();
+    for (_, folder) in RunFolder::all(runs)? {
+        let done = folder.path().join("done.json");
+        let record: Option<Record> = read_json(&done)?;
+        if let Some(record) = record {
+            let since = std::fs::metadata(&done).and_then(|file| file.modified());
+            all.push(EndedRun {
+                bundle: record.bundle,
+                since: since.unwrap_or(SystemTime::UNIX_EPOCH),
+                folder,
+            });
+        }
+    }
+    all.sort_by_key(|run| std::cmp::Reverse(run.since));
+    Ok(all)
+}
+
+/// Removes the folders of a bundle's ended instances, except for the newest `keep`.
+fn remove_old_runs(runs: &Path, bundle: BundleId, keep: usize) -> Result<(), RuntimeError> {
+    let of_bundle = ended_runs(runs)?.into_iter().filter(|run| run.bundle == bundle);
+    of_bundle.skip(keep).try_for_each(|run| run.folder.remove())
+}
+
+/// Removes folders older than `age_max`, oldest first, until all together are below `bytes_max`.
+/// Logs a warning if that is not enough.
+fn limit_total_size(runs: &Path, bytes_max: u64, age_max: Duration) -> Result<(), RuntimeError> {
+    let mut bytes = bytes_on_disk(runs)?;
+    if bytes <= bytes_max {
+        return Ok(());
+    }
+    let now = SystemTime::now();
+    for run in ended_runs(runs)?.into_iter().rev() {
+        let age = now.duration_since(run.since).unwrap_or_default();
+        if bytes > bytes_max && age > age_max {
+            bytes = bytes.saturating_sub(bytes_on_disk(run.folder.path())?);
+            run.folder.remove()?;
+        }
+    }
+    if bytes > bytes_max {
+        let (mebibytes, allowed) = (bytes >> 20, bytes_max >> 20);
+        tracing::warn!(mebibytes, allowed, "run folders exceed their size limit");
+    }
+    Ok(())
+}
+
+fn used_images(
+    runs: &Path,
+    counts: impl Fn(&RunFolder) -> bool,
+) -> Result<Vec<PathBuf>, RuntimeError> {
+    let mut used = Vec::new();
+    for (_, folder) in RunFolder::all(runs)?.iter().filter(|(_, folder)| counts(folder)) {
+        used.extend(images_of(folder)?);
+    }
+    Ok(used)
+}
+
+fn images_of(folder: &RunFolder) -> Result<BTreeSet<PathBuf>, RuntimeError> {
+    let roots = folder.container_roots().into_iter();
+    let roots = roots.filter_map(|path| read_json::<ContainerRoot>(&path).transpose());
+    roots.map(|root| Ok(root?.rootfs)).collect()
+}
+
+fn bytes_on_disk(path: &Path) -> Result<u64, RuntimeError> {
+    tree_bytes(path).map_err(RuntimeError::file("measure", path))
+}
+
+/// Time that a shim needs after the grace period to kill the rest and to write the exit record.
+const SHIM_TIMEOUT: Duration = Duration::from_secs(2);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Stops all instances below `runs`: SIGTERM, then SIGKILL after `grace`. Removes the control
+/// groups of the node called `name`. Blocks until it is done.
+///
+/// No daemon may use `runs` meanwhile: it would restart the instances.
+pub fn stop_all(runs: &Path, name: &str, grace: Duration) -> Result<(), RuntimeError> {
+    if runs.is_dir() {
+        let all = RunFolder::all(runs)?;
+        let stopping: Vec<_> =
+            all.iter().filter(|(_, folder)| request_stop(folder, grace)).collect();
+        let deadline = Instant::now() + grace + SHIM_TIMEOUT;
+        for (_, folder) in stopping {
+            while !shims_of(folder.path()).is_empty() && Instant::now() < deadline {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+        for (instance, folder) in &all {
+            kill_rest(folder, *instance);
+        }
+    }
+    let mounts = CgroupMounts::find();
+    // These groups have no run folder, because a daemon died before it wrote the record.
+    for (instance, groups) in mounts.existing(name) {
+        kill_all(&groups, &instance, Vec::new);
+        groups.remove();
+    }
+    mounts.remove(name);
+    Ok(())
+}
+
+/// Asks the shim to stop its instance. Returns `false` if no shim is running.
+fn request_stop(folder: &RunFolder, grace: Duration) -> bool {
+    let send = || -> std::io::Result<()> {
+        let mut stream = socket::connect(&folder.socket())?;
+        stream.set_read_timeout(Some(SHIM_TIMEOUT))?;
+        stream.set_write_timeout(Some(SHIM_TIMEOUT))?;
+        // The shim sends its status before it reads.
+        BufReader::new(stream.try_clone()?).read_line(&mut String::new())?;
+        let mut message = serde_json::to_vec(&ToShim::Stop(grace.as_millis() as u64))?;
+        message.push(b'\n');
+        stream.write_all(&message)
+    };
+    send().is_ok()
+}
+
+/// Kills a shim that did not stop in time, and all that is left of its instance.
+fn kill_rest(folder: &RunFolder, instance: InstanceId) {
+    for pid in shims_of(folder.path()) {
+        signal(pid, Signal::SIGKILL);
+    }
+    remove_leftovers(folder, instance);
+    // No process listens on this socket any more.
+    let _ = std::fs::remove_file(folder.socket());
+}
+
+/// Kills the remaining processes of an instance without a shim, and removes its containers and
+/// control groups. Blocks until the processes have ended.
+pub(crate) fn remove_leftovers(folder: &RunFolder, instance: InstanceId) {
+    let spec: Option<ShimSpec> = read_json(&folder.shim_spec()).ok().flatten();
+    let (groups, containers) = spec.map(groups_and_containers).unwrap_or_default();
+    kill_all(&groups, &instance.to_string(), || processes_of(instance));
+    containers.iter().for_each(ContainerSpec::delete);
+    reap_orphans();
+    groups.remove();
+    remove_secrets(folder);
+}
+
+/// Kills all processes in the groups, and those that `others` returns, until none is left.
+pub(crate) fn kill_all(groups: &Cgroups, instance: &str, others: impl Fn() -> Vec<u32>) {
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    loop {
+        groups.kill();
+        let mut left = groups.pids();
+        left.extend(others());
+        if left.is_empty() {
+            return;
+        }
+        if Instant::now() > deadline {
+            tracing::error!(instance, ?left, "could not kill processes");
+            return;
+        }
+        for pid in left {
+            signal(pid, Signal::SIGKILL);
+        }
+        std::thread::yield_now();
+    }
+}
+
+fn groups_and_containers(spec: ShimSpec) -> (Cgroups, Vec<ContainerSpec>) {
+    let containers = spec.components.into_iter();
+    let containers = containers.filter_map(|component| component.container);
+    (Cgroups::from_paths(spec.cgroups, spec.cgroups_aside), containers.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::folder::write_json;
+    use crate::folder::{Stage, boot_id};
+    use conduct_model::{Digest, InstanceId};
+
+    /// A run folder whose instance ended `age_secs` ago.
+    fn folder(runs: &Path, number: u128, bundle: BundleId, age_secs: u64) -> RunFolder {
+        let instance = InstanceId::from_u128(number);
+        let folder = RunFolder::for_instance(runs, instance);
+        folder.create().unwrap();
+        let record = Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared };
+        let done = folder.path().join("done.json");
+        write_json(&done, &record).unwrap();
+        std::fs::write(folder.path().join("content"), [0; 1000]).unwrap();
+        let at = SystemTime::now() - Duration::from_secs(age_secs);
+        let file = File::options().write(true).open(done).unwrap();
+        file.set_modified(at).unwrap();
+        folder
+    }
+
+    #[test]
+    fn the_newest_folders_of_a_bundle_and_all_of_other_bundles_are_kept() {
+        let runs = tempfile::tempdir().unwrap();
+        let bundle = |text: &str| BundleId::plain(Digest::of(text.as_bytes()));
+        let own: Vec<RunFolder> =
+            (0..4).map(|age| folder(runs.path(), age, bundle("own"), age as u64)).collect();
+        let other = folder(runs.path(), 9, bundle("other"), 100);
+        remove_old_runs(runs.path(), bundle("own"), 2).unwrap();
+        let kept: Vec<bool> = own.iter().map(|folder| folder.path().exists()).collect();
+        assert_eq!(kept, [true, true, false, false]);
+        assert!(other.path().exists());
+    }
+
+    #[test]
+    fn over_the_size_limit_only_old_folders_are_removed_oldest_first() {
+        let runs = tempfile::tempdir().unwrap();
+        let bundle = BundleId::plain(Digest::of(b"own"));
+        let all: Vec<RunFolder> = [100, 90, 80, 1]
+            .into_iter()
+            .zip(1..)
+            .map(|(age, number)| folder(runs.path(), number, bundle, age))
+            .collect();
+        let whole = bytes_on_disk(runs.path()).unwrap();
+        let kept = || -> Vec<bool> { all.iter().map(|folder| folder.path().exists()).collect() };
+        limit_total_size(runs.path(), whole, Duration::from_secs(10)).unwrap();
+        assert_eq!(kept(), [true; 4]);
+        limit_total_size(runs.path(), whole - 1, Duration::from_secs(10)).unwrap();
+        assert_eq!(kept(), [false, true, true, true]);
+        limit_total_size(runs.path(), 0, Duration::from_secs(10)).unwrap();
+        assert_eq!(kept(), [false, false, false, true]);
+    }
+}

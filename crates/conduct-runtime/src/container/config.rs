@@ -1,0 +1,375 @@
+//! The `config.json` of containers. [`config`] writes it for runc. [`read_runtime_bundle`] reads
+//! program, user and variables from the file of an `oci-bundle` component. A bundle never decides
+//! what its container is allowed to do.
+
+use std::collections::BTreeMap;
+use std::path::{Component, Path};
+
+use conduct_image::unpack::{Account, IdRange};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Value, json};
+
+use crate::container::plan::{ContainerRoot, Plan, Volume};
+use crate::error::ImageFailure;
+use crate::seccomp;
+use crate::secrets::CONTAINER_SECRETS;
+use crate::shim::INSTANCE_OOM_SCORE;
+
+/// Maximum size of a temporary folder. It is in memory and counts towards the instance's memory.
+const TEMPORARY_BYTES_MAX: u64 = 64 << 20;
+
+/// Temporary folders: writable, and lost when the container ends.
+const TEMPORARY: &[&str] = &["/tmp", "/run", "/var/tmp"];
+
+/// Files for name resolution. Containers use the host's network, so they get the host's files.
+pub(crate) const HOST_FILES: &[&str] = &["/etc/resolv.conf", "/etc/hosts"];
+
+/// Mount points that every root file system needs.
+pub(crate) const FOLDERS: &[&str] = &["/proc", "/dev", "/sys", "/tmp", "/run", "/var/tmp"];
+
+const MASKED: &[&str] = &[
+    "/proc/acpi",
+    "/proc/asound",
+    "/proc/interrupts",
+    "/proc/kcore",
+    "/proc/keys",
+    "/proc/latency_stats",
+    "/proc/sched_debug",
+    "/proc/scsi",
+    "/proc/timer_list",
+    "/proc/timer_stats",
+    "/sys/devices/virtual/powercap",
+    "/sys/firmware",
+];
+
+const READ_ONLY: &[&str] =
+    &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Process {
+    pub(super) args: Vec<String>,
+    pub(super) environment: BTreeMap<String, String>,
+}
+
+/// `rootfs` is the path of the root file system as runc sees it.
+pub(super) fn config(plan: &Plan, process: &Process, rootfs: &Path, host_name: &str) -> Value {
+    let mut config = json!({
+        "ociVersion": "1.0.2",
+        "process": process_of(plan, process),
+        "root": { "path": rootfs, "readonly": true },
+        "hostname": host_name,
+        "mounts": mounts(&plan.volumes, plan.secrets.as_deref()),
+        "annotations": plan.root.labels,
+        "linux": {
+            "uidMappings": mapping(plan.ids),
+            "gidMappings": mapping(plan.ids),
+            "namespaces": namespaces(),
+            // The limits are set on the instance's group, which contains the container's group.
+            "resources": { "devices": [{ "allow": false, "access": "rwm" }] },
+            "seccomp": seccomp::profile(),
+            "maskedPaths": MASKED,
+            "readonlyPaths": READ_ONLY,
+        },
+    });
+    if let Some(group) = &plan.group {
+        config["linux"]["cgroupsPath"] = json!(group);
+    }
+    config
+}
+
+fn process_of(plan: &Plan, process: &Process) -> Value {
+    let environment: Vec<String> =
+        process.environment.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let Account { user, group, groups } = &plan.root.account;
+    // Without root only one user can be mapped, and that is 0 inside.
+    let user = if plan.ids.count > 1 {
+        json!({ "uid": user, "gid": group, "additionalGids": groups, "umask": 0o022 })
+    } else {
+        json!({ "uid": 0, "gid": 0, "umask": 0o022 })
+    };
+    json!({
+        "terminal": false,
+        "user": user,
+        "args": process.args,
+        "env": environment,
+        "cwd": plan.root.working_folder,
+        "capabilities": {
+            "bounding": [], "effective": [], "permitted": [], "inheritable": [], "ambient": [],
+        },
+        "noNewPrivileges": true,
+        "oomScoreAdj": INSTANCE_OOM_SCORE,
+    })
+}
+
+/// Containers use the host's network, as processes do.
+fn namespaces() -> Value {
+    let kinds = ["pid", "ipc", "uts", "mount", "user", "cgroup"];
+    kinds.iter().map(|kind| json!({ "type": kind })).collect()
+}
+
+fn mapping(ids: IdRange) -> Value {
+    json!([{ "containerID": 0, "hostID": ids.first, "size": ids.count }])
+}
+
+fn mounts(volumes: &[Volume], secrets: Option<&Path>) -> Vec<Value> {
+    let mount = |target: &str, kind: &str, options: &[&str]| json!({ "destination": target, "type": kind, "source": kind, "options": options });
+    let bind = |source: &Path, target: &str, options: &[&str]| json!({ "destination": target, "type": "bind", "source": source, "options": options });
+    let mut all = vec![
+        mount("/proc", "proc", &["nosuid", "noexec", "nodev"]),
+        mount("/dev", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"]),
+        mount(
+            "/dev/pts",
+            "devpts",
+            &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620"],
+        ),
+        mount("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", "size=65536k"]),
+        mount("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
+        // The kernel does not allow mounting a new /sys in the host's network namespace.
+        bind(Path::new("/sys"), "/sys", &["rbind", "nosuid", "noexec", "nodev", "ro"]),
+        mount("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", "ro"]),
+    ];
+    let size = format!("size={TEMPORARY_BYTES_MAX}");
+    for folder in TEMPORARY {
+        all.push(mount(folder, "tmpfs", &["nosuid", "nodev", "mode=1777", &size, "tmpcopyup"]));
+    }
+    for file in HOST_FILES.iter().map(Path::new).filter(|file| file.exists()) {
+        let target = file.display().to_string();
+        all.push(bind(file, &target, &["bind", "ro", "nosuid", "noexec", "nodev"]));
+    }
+    for volume in volumes {
+        all.push(bind(
+            &volume.source,
+            &volume.target,
+            &["rbind", "rw", "nosuid", "nodev", "rprivate"],
+        ));
+    }
+    let read_only = ["bind", "ro", "nosuid", "noexec", "nodev"];
+    all.extend(secrets.map(|files| bind(files, CONTAINER_SECRETS, &read_only)));
+    all
+}
+
+/// Maximum size of a `config.json` in a bundle.
+const BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Debug, thiserror::Error)]
+enum RuntimeBundleError {
+    #[error("config.json has no process")]
+    NoProcess,
+    #[error("its root file system must be a folder beside config.json, not {0}")]
+    Root(String),
+    #[error("config.json has hooks, which bundles may not run on the host")]
+    Hooks,
+    #[error("config.json mounts {0} of the host; only volumes may be mounted")]
+    HostMount(String),
+    #[error("config.json is larger than {BYTES_MAX} bytes")]
+    Large,
+}
+
+#[derive(Deserialize)]
+struct Config {
+    process: Option<BundleProcess>,
+    root: Option<Root>,
+    #[serde(default, deserialize_with = "or_null")]
+    mounts: Vec<Mount>,
+    #[serde(default, deserialize_with = "or_null")]
+    hooks: BTreeMap<String, Value>,
+    #[serde(default, deserialize_with = "or_null")]
+    annotations: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct BundleProcess {
+    #[serde(default, deserialize_with = "or_null")]
+    args: Vec<String>,
+    #[serde(default, deserialize_with = "or_null")]
+    env: Vec<String>,
+    #[serde(default)]
+    cwd: String,
+    #[serde(default, deserialize_with = "or_null")]
+    user: User,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "camelCase", default)]
+struct User {
+    uid: u32,
+    gid: u32,
+    #[serde(deserialize_with = "or_null")]
+    additional_gids: Vec<u32>,
+}
+
+#[derive(Deserialize)]
+struct Root {
+    path: String,
+}
+
+#[derive(Deserialize)]
+struct Mount {
+    #[serde(default, rename = "type")]
+    kind: String,
+    #[serde(default)]
+    source: String,
+    #[serde(default, deserialize_with = "or_null")]
+    options: Vec<String>,
+}
+
+/// Reads the `config.json` of an OCI runtime bundle.
+pub(crate) fn read_runtime_bundle(folder: &Path) -> Result<ContainerRoot, ImageFailure> {
+    let path = folder.join("config.json");
+    if std::fs::metadata(&path)?.len() > BYTES_MAX {
+        return Err(RuntimeBundleError::Large.into());
+    }
+    let config: Config = serde_json::from_slice(&std::fs::read(&path)?)?;
+    if config.hooks.values().any(|hooks| hooks.as_array().is_none_or(|list| !list.is_empty())) {
+        return Err(RuntimeBundleError::Hooks.into());
+    }
+    if let Some(mount) = config.mounts.iter().find(|mount| mount.shows_host_path()) {
+        return Err(RuntimeBundleError::HostMount(mount.source.clone()).into());
+    }
+    let process = config.process.ok_or(RuntimeBundleError::NoProcess)?;
+    let root = config.root.map_or_else(|| "rootfs".to_owned(), |root| root.path);
+    let rootfs = folder.join(&root);
+    let is_beside = !root.is_empty()
+        && Path::new(&root).components().all(|part| matches!(part, Component::Normal(_)));
+    if !is_beside || !std::fs::symlink_metadata(&rootfs).is_ok_and(|found| found.is_dir()) {
+        return Err(RuntimeBundleError::Root(root).into());
+    }
+    Ok(ContainerRoot {
+        rootfs,
+        args: process.args,
+        environment: variables(&process.env),
+        working_folder: process.cwd,
+        account: Account {
+            user: process.user.uid,
+            group: process.user.gid,
+            groups: process.user.additional_gids,
+        },
+        labels: config.annotations,
+        owners: Vec::new(),
+    })
+}
+
+impl Mount {
+    /// Whether the mount shows a path of the host. `/sys` does not count: `runc spec` writes it,
+    /// and every container has it.
+    fn shows_host_path(&self) -> bool {
+        let binds = |option: &String| option == "bind" || option == "rbind";
+        (self.kind == "bind" || self.options.iter().any(binds)) && self.source != "/sys"
+    }
+}
+
+/// Splits `NAME=value` entries. Entries without a name are dropped.
+pub(crate) fn variables(list: &[String]) -> Vec<(String, String)> {
+    list.iter()
+        .filter_map(|text| text.split_once('='))
+        .filter(|(name, _)| !name.is_empty())
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
+}
+
+fn or_null<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Default + Deserialize<'de>,
+{
+    Option::<T>::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::container::plan::ContainerRoot;
+
+    fn plan() -> Plan {
+        Plan {
+            runc: "runc".into(),
+            id: "one".to_owned(),
+            root: ContainerRoot { working_folder: "/srv".to_owned(), ..ContainerRoot::default() },
+            ids: IdRange { first: 600_000, count: 65_536 },
+            volumes: vec![Volume { source: "/volumes/data".into(), target: "/data".to_owned() }],
+            secrets: Some("/dev/shm/secrets".into()),
+            group: Some("/conduct/here/one/web".to_owned()),
+            mark: ("MARK".to_owned(), "1".to_owned()),
+        }
+    }
+
+    fn built() -> Value {
+        let process = Process {
+            args: vec!["/bin/web".to_owned()],
+            environment: BTreeMap::from([("A".to_owned(), "1 2".to_owned())]),
+        };
+        config(&plan(), &process, Path::new("/mnt"), "host")
+    }
+
+    #[test]
+    fn containers_get_no_capabilities_and_a_read_only_root() {
+        let config = built();
+        let process = &config["process"];
+        assert_eq!(process["noNewPrivileges"], true);
+        for set in ["bounding", "effective", "permitted", "inheritable", "ambient"] {
+            assert_eq!(process["capabilities"][set], json!([]), "{set}");
+        }
+        assert_eq!(config["root"]["readonly"], true);
+        assert_eq!(config["linux"]["uidMappings"][0]["hostID"], 600_000);
+        let kinds: Vec<_> = config["linux"]["namespaces"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|namespace| namespace["type"].as_str().unwrap())
+            .collect();
+        assert_eq!(kinds, ["pid", "ipc", "uts", "mount", "user", "cgroup"]);
+        assert!(config["hooks"].is_null());
+        assert_eq!(config["linux"]["resources"]["devices"][0]["allow"], false);
+    }
+
+    #[test]
+    fn volumes_are_the_only_writable_host_paths() {
+        let config = built();
+        let mounts = config["mounts"].as_array().unwrap();
+        let from_host = mounts.iter().filter(|mount| mount["type"] == "bind");
+        for mount in from_host {
+            let writable = !mount["options"].as_array().unwrap().contains(&json!("ro"));
+            assert_eq!(writable, mount["destination"] == "/data", "{mount}");
+        }
+    }
+
+    fn read(config: &str) -> Result<ContainerRoot, String> {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::create_dir(folder.path().join("rootfs")).unwrap();
+        std::fs::write(folder.path().join("config.json"), config).unwrap();
+        read_runtime_bundle(folder.path()).map_err(|why| why.to_string())
+    }
+
+    #[test]
+    fn a_runtime_bundle_sets_program_and_user_but_not_capabilities() {
+        let root = read(
+            r#"{"ociVersion": "1.0.2", "root": {"path": "rootfs"}, "hooks": null,
+                "process": {"args": ["/bin/web", "-v"], "env": ["A=1=2", "odd"], "cwd": "/srv",
+                  "user": {"uid": 7, "gid": 8, "additionalGids": [9]},
+                  "capabilities": {"bounding": ["CAP_SYS_ADMIN"]}},
+                "mounts": [{"destination": "/proc", "type": "proc", "source": "proc"},
+                           {"destination": "/sys", "type": "none", "source": "/sys",
+                            "options": ["rbind", "ro"]}]}"#,
+        )
+        .unwrap();
+        assert_eq!(root.args, ["/bin/web", "-v"]);
+        assert_eq!(root.environment, [("A".to_owned(), "1=2".to_owned())]);
+        let Account { user, group, groups } = root.account;
+        assert_eq!((user, group, groups), (7, 8, vec![9]));
+    }
+
+    #[test]
+    fn a_runtime_bundle_with_host_mounts_or_hooks_is_refused() {
+        let process = r#""process": {"args": ["x"], "cwd": "/"}"#;
+        let refused = |rest: &str| read(&format!("{{{process}, {rest}}}")).unwrap_err();
+        assert_eq!(
+            refused(r#""mounts": [{"type": "bind", "source": "/etc", "options": ["rbind"]}]"#),
+            "config.json mounts /etc of the host; only volumes may be mounted"
+        );
+        assert!(refused(r#""hooks": {"prestart": [{"path": "/bin/sh"}]}"#).contains("hooks"));
+        for path in ["/", "..", "rootfs/..", "", "nowhere"] {
+            let why = refused(&format!(r#""root": {{"path": "{path}"}}"#));
+            assert!(why.contains("beside config.json"), "{path}: {why}");
+        }
+    }
+}

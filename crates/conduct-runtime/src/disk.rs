@@ -1,0 +1,201 @@
+//! Folders whose content a bundle controls: [`DiskLimit`] compares their size with `disk-space`,
+//! [`remove_tree`] removes them. Nothing here follows links or recurses, since such folders can be
+//! built to mislead.
+
+use std::collections::BTreeSet;
+use std::fs::{self, Metadata, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// Time between two measurements of a running instance.
+pub(crate) const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The unit of `st_blocks`. Also the least that a file counts, since empty files use up inodes.
+const BLOCK_BYTES: u64 = 512;
+
+/// Folders with longer paths are moved up before they are removed. The kernel's limit is 4,096.
+const PATH_BYTES_MAX: usize = 2048;
+
+/// What counts towards the `disk-space` of an instance. Logs have their own limit.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct DiskLimit {
+    pub(crate) bytes_max: u64,
+    /// Root file systems of containers, which do not change.
+    pub(crate) image_bytes: u64,
+    /// Folders in which the instance can write.
+    pub(crate) folders: Vec<PathBuf>,
+}
+
+impl DiskLimit {
+    /// Says why the instance must not run, if so. `pids` are its processes: files that they have
+    /// deleted but keep open count too.
+    pub(crate) fn violation(&self, pids: &[u32]) -> io::Result<Option<String>> {
+        let mut usage = Usage::default();
+        match self.folders.iter().try_for_each(|folder| usage.add_tree(folder)) {
+            // Otherwise an instance could hide any amount of data.
+            Err(error) if is_hidden(&error) => {
+                return Ok(Some(format!(
+                    "the instance has a folder whose size cannot be measured for its disk-space: \
+                     {error}"
+                )));
+            }
+            measured => measured?,
+        }
+        pids.iter().for_each(|pid| usage.add_deleted_files(*pid));
+        let bytes = usage.bytes + self.image_bytes;
+        Ok((bytes > self.bytes_max).then(|| {
+            format!(
+                "the instance's files, images and volumes take {}, but its disk-space is {}; raise \
+                 disk-space in bundle.conf",
+                mebibytes(bytes),
+                mebibytes(self.bytes_max)
+            )
+        }))
+    }
+}
+
+fn is_hidden(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidFilename)
+        || error.raw_os_error() == Some(nix::libc::ELOOP)
+}
+
+pub(crate) fn mebibytes(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+}
+
+/// Disk space of a folder, 0 if it does not exist.
+pub(crate) fn tree_bytes(folder: &Path) -> io::Result<u64> {
+    let mut usage = Usage::default();
+    usage.add_tree(folder)?;
+    Ok(usage.bytes)
+}
+
+#[derive(Default)]
+struct Usage {
+    bytes: u64,
+    devices: BTreeSet<u64>,
+    /// Device and inode of files that can be found more than once.
+    counted: BTreeSet<(u64, u64)>,
+}
+
+impl Usage {
+    fn add(&mut self, file: &Metadata) {
+        if file.is_dir() || file.nlink() == 1 || self.counted.insert((file.dev(), file.ino())) {
+            self.bytes += file.blocks().max(1) * BLOCK_BYTES;
+        }
+    }
+
+    fn add_tree(&mut self, folder: &Path) -> io::Result<()> {
+        walk(folder, |path, file| {
+            self.devices.insert(file.dev());
+            self.add(file);
+            Ok(path)
+        })
+    }
+
+    /// A process that has ended has no files.
+    fn add_deleted_files(&mut self, pid: u32) {
+        let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+        for file in open.filter_map(|entry| fs::metadata(entry.path()).ok()) {
+            if file.nlink() == 0 && self.devices.contains(&file.dev()) {
+                self.add(&file);
+            }
+        }
+    }
+}
+
+/// Visits `top` and everything below, each folder before its content. `visit` returns where the file
+/// is afterwards. Files that disappear meanwhile are skipped.
+fn walk(
+    top: &Path,
+    mut visit: impl FnMut(PathBuf, &Metadata) -> io::Result<PathBuf>,
+) -> io::Result<()> {
+    let mut visit = |path: PathBuf, folders: &mut Vec<PathBuf>| {
+        unless_gone(path.symlink_metadata().and_then(|file| {
+            let path = visit(path, &file)?;
+            folders.extend(file.is_dir().then_some(path));
+            Ok(())
+        }))
+    };
+    let mut folders = Vec::new();
+    visit(top.to_owned(), &mut folders)?;
+    while let Some(folder) = folders.pop() {
+        unless_gone(fs::read_dir(folder).and_then(|mut entries| {
+            entries.try_for_each(|entry| visit(entry?.path(), &mut folders))
+        }))?;
+    }
+    Ok(())
+}
+
+fn unless_gone(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            Ok(())
+        }
+        result => result,
+    }
+}
+
+/// Gives a folder and its content to a user and the group with the same id. No process of the bundle
+/// may have started.
+pub(crate) fn change_owner(folder: &Path, id: u32) -> io::Result<()> {
+    walk(folder, |path, _| lchown(&path, Some(id), Some(id)).map(|()| path))
+}
+
+/// Removes a folder in which no process works any more, also with read-only folders in it, or so many
+/// levels that the standard library would overflow the stack.
+pub(crate) fn remove_tree(top: &Path) -> io::Result<()> {
+    walk(top, |path, file| {
+        if file.is_dir() && file.mode() & 0o700 != 0o700 {
+            fs::set_permissions(&path, Permissions::from_mode(0o700))?;
+        }
+        if !file.is_dir() || path.as_os_str().len() <= PATH_BYTES_MAX {
+            return Ok(path);
+        }
+        let moved = top.join(format!(".deep-{}", file.ino()));
+        fs::rename(path, &moved).map(|()| moved)
+    })?;
+    unless_gone(fs::remove_dir_all(top))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit(folder: &Path) -> DiskLimit {
+        DiskLimit { bytes_max: 3 << 20, image_bytes: 0, folders: vec![folder.to_owned()] }
+    }
+
+    #[test]
+    fn linked_files_count_once_and_the_targets_of_symbolic_links_not_at_all() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name);
+        fs::write(path("data"), vec![1; 2 << 20]).unwrap();
+        fs::hard_link(path("data"), path("same")).unwrap();
+        std::os::unix::fs::symlink("/usr", path("system")).unwrap();
+        assert_eq!(limit(folder.path()).violation(&[]).unwrap(), None);
+        fs::write(path("more"), vec![1; 2 << 20]).unwrap();
+        let why = limit(folder.path()).violation(&[]).unwrap().unwrap();
+        assert!(why.contains("take 4.0 MiB, but its disk-space is 3.0 MiB"), "{why}");
+    }
+
+    #[test]
+    fn folders_too_deep_to_measure_are_a_violation_and_can_be_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        let (top, next) = (folder.path().join("top"), folder.path().join("next"));
+        fs::create_dir(&top).unwrap();
+        for _ in 0..100 {
+            fs::create_dir(&next).unwrap();
+            fs::rename(&top, next.join("d".repeat(100))).unwrap();
+            fs::rename(&next, &top).unwrap();
+        }
+        let why = limit(&top).violation(&[]).unwrap().unwrap();
+        assert!(why.contains("cannot be measured"), "{why}");
+        remove_tree(&top).unwrap();
+        assert!(!top.exists());
+    }
+}

@@ -1,0 +1,490 @@
+//! The task of one instance, [`InstanceTask`]: it prepares, starts and stops the instance, and
+//! reads the messages of its shim. [`adopt_instances`] finds the instances of an earlier daemon.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use conduct_model::{BundleId, InstanceId, Wall};
+use conduct_node::runtime::{Adopted, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::process::Child;
+use tokio::sync::mpsc;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+use crate::cgroup::CgroupMounts;
+use crate::cleanup::{Cleanup, kill_all, remove_leftovers};
+use crate::config::RuntimeConfig;
+use crate::disk::{DISK_CHECK_INTERVAL, DiskLimit, remove_tree};
+use crate::error::RuntimeError;
+use crate::folder::{Record, RunFolder, Stage, boot_id, read_json};
+use crate::launch::{
+    Launched, Launcher, PortPool, Prepared, limit_disk, prepare, read_prepared, release_ports,
+};
+use crate::processes::supervised;
+use crate::protocol::{ExitRecord, FromShim, ToShim};
+use crate::secrets::{Rotation, SecretValue, remove_secrets, rotate_secrets};
+use crate::socket;
+
+/// Commands to the task of an instance.
+pub(crate) enum Command {
+    Prepare(BundleId),
+    Start(Box<StartInstance>),
+    Stop { grace_millis: u64 },
+    Lease { millis: u64 },
+    StartSignalled,
+    Secrets(Vec<SecretValue>),
+    Forget,
+}
+
+pub(crate) struct Shared {
+    pub(crate) config: Arc<RuntimeConfig>,
+    pub(crate) pool: PortPool,
+    pub(crate) mounts: CgroupMounts,
+    pub(crate) cleanup: Arc<Cleanup>,
+    pub(crate) events: mpsc::Sender<RuntimeEvent>,
+}
+
+/// Time limit for sending a message to a shim.
+const SHIM_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) enum State {
+    New,
+    Prepared(BundleId),
+    Running(Box<Running>),
+    Ended(Exit),
+}
+
+/// A started instance with a connection to its shim.
+pub(crate) struct Running {
+    pub(crate) ports: BTreeMap<String, Ports>,
+    pub(crate) shim: Option<Child>,
+    pub(crate) reader: Lines<BufReader<OwnedReadHalf>>,
+    pub(crate) writer: OwnedWriteHalf,
+}
+
+pub(crate) struct InstanceTask {
+    shared: Arc<Shared>,
+    instance: InstanceId,
+    folder: RunFolder,
+    state: State,
+}
+
+impl InstanceTask {
+    pub(crate) fn new(shared: Arc<Shared>, instance: InstanceId, state: State) -> InstanceTask {
+        let folder = RunFolder::for_instance(&shared.config.runs, instance);
+        InstanceTask { shared, instance, folder, state }
+    }
+
+    /// Runs until the instance is forgotten.
+    pub(crate) async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
+        let mut disk_watch = pin!(watch_disk(self.folder.clone()));
+        loop {
+            let command = match &mut self.state {
+                State::Running(running) => tokio::select! {
+                    command = commands.recv() => command,
+                    why = &mut disk_watch => {
+                        disk_watch.set(watch_disk(self.folder.clone()));
+                        self.send(ToShim::OutOfDisk(why)).await;
+                        continue;
+                    }
+                    message = running.reader.next_line() => {
+                        self.handle_message(message.ok().flatten()).await;
+                        continue;
+                    }
+                },
+                _ => commands.recv().await,
+            };
+            match command {
+                None => return,
+                Some(Command::Forget) => {
+                    self.forget().await;
+                    return;
+                }
+                Some(command) => self.handle(command).await,
+            }
+        }
+    }
+
+    async fn handle(&mut self, command: Command) {
+        match command {
+            Command::Prepare(bundle) => self.prepare(bundle).await,
+            Command::Start(start) => self.start(*start).await,
+            Command::Stop { grace_millis } => self.stop(grace_millis).await,
+            Command::Lease { millis } => self.send(ToShim::Lease(millis)).await,
+            Command::StartSignalled => self.send(ToShim::Started).await,
+            Command::Secrets(values) => self.update_secrets(&values).await,
+            Command::Forget => {}
+        }
+    }
+
+    async fn report(&self, event: RuntimeEvent) {
+        // The receiver is gone when the daemon ends. The next daemon asks the shims.
+        let _ = self.shared.events.send(event).await;
+    }
+
+    async fn fail(&mut self, why: &RuntimeError) {
+        self.state = State::New;
+        let why = why.with_causes();
+        self.report(RuntimeEvent::Failed { instance: self.instance, why }).await;
+    }
+
+    async fn prepare(&mut self, bundle: BundleId) {
+        if matches!(self.state, State::New) {
+            if let Err(why) = self.unpack(bundle).await {
+                self.fail(&why).await;
+                return;
+            }
+            self.state = State::Prepared(bundle);
+        }
+        if matches!(self.state, State::Prepared(_)) {
+            self.report(RuntimeEvent::Prepared { instance: self.instance }).await;
+        }
+    }
+
+    async fn unpack(&self, bundle: BundleId) -> Result<Prepared, RuntimeError> {
+        let (shared, folder, instance) =
+            (Arc::clone(&self.shared), self.folder.clone(), self.instance);
+        let done = spawn_blocking(move || {
+            let unpacking = shared.cleanup.unpacking.read();
+            let unpacking = unpacking.unwrap_or_else(PoisonError::into_inner);
+            let prepared = prepare(&shared.config, &folder, instance, bundle)?;
+            drop(unpacking);
+            let fits = shared
+                .cleanup
+                .admit_images(&shared.config, &folder)
+                .and_then(|bytes| limit_disk(&shared.config, &folder, &prepared.descriptor, bytes));
+            if fits.is_err() {
+                folder.remove()?;
+            }
+            fits.map(|()| prepared)
+        })
+        .await;
+        done.map_err(|error| RuntimeError::Descriptor(error.to_string()))?
+    }
+
+    async fn start(&mut self, start: StartInstance) {
+        let launched = match &self.state {
+            State::Running(_) | State::Ended(_) => return,
+            State::New => match self.unpack(start.bundle).await {
+                Ok(prepared) => self.launch(&prepared, &start).await,
+                Err(why) => Err(why),
+            },
+            State::Prepared(bundle) => match read_prepared(&self.folder, *bundle) {
+                Ok(prepared) => self.launch(&prepared, &start).await,
+                Err(why) => Err(why),
+            },
+        };
+        let launched = match launched {
+            Ok(launched) => launched,
+            Err(why) => return self.fail(&why).await,
+        };
+        let (instance, pid, ports) = (self.instance, launched.pid, launched.ports);
+        let known_ports = ports.clone();
+        self.report(RuntimeEvent::Launched { instance, pid, ports: known_ports }).await;
+        match connect_to_shim(&self.folder).await {
+            Some((_, reader, writer)) => {
+                let shim = Some(launched.shim);
+                self.state = State::Running(Box::new(Running { ports, shim, reader, writer }));
+            }
+            // The instance may have ended already. None of its processes may run without a shim.
+            None => {
+                release_ports(&self.shared.pool, &ports);
+                let exit = self.clean_up(Some(launched.shim)).await;
+                self.end(exit).await;
+            }
+        }
+        self.shared.cleanup.remove_in_background(&self.shared.config, start.bundle);
+    }
+
+    async fn launch(
+        &self,
+        prepared: &Prepared,
+        start: &StartInstance,
+    ) -> Result<Launched, RuntimeError> {
+        let Shared { config, pool, mounts, .. } = &*self.shared;
+        let launcher = Launcher { config, pool, mounts };
+        launcher.launch(&self.folder, prepared, start).await
+    }
+
+    async fn stop(&mut self, grace_millis: u64) {
+        match &self.state {
+            State::Running(_) => self.send(ToShim::Stop(grace_millis)).await,
+            State::Ended(exit) => {
+                let (instance, exit) = (self.instance, *exit);
+                self.report(RuntimeEvent::Ended { instance, exit }).await;
+            }
+            State::New | State::Prepared(_) => {
+                let exit = Exit::seen(ExitStatus::Unknown, wall_clock());
+                self.end(exit).await;
+            }
+        }
+    }
+
+    async fn update_secrets(&mut self, values: &[SecretValue]) {
+        let (instance, State::Running(_)) = (self.instance, &self.state) else {
+            return;
+        };
+        let rotation = rotate_secrets(&self.folder, values).unwrap_or_else(|error| {
+            tracing::warn!(instance = %instance.short(), %error, "could not update secrets; the instance restarts");
+            Rotation { needs_restart: true, ..Rotation::default() }
+        });
+        for signal in rotation.signals {
+            self.send(ToShim::Reload(signal)).await;
+        }
+        self.report(RuntimeEvent::Outdated { instance, is_outdated: rotation.needs_restart }).await;
+    }
+
+    async fn send(&mut self, message: ToShim) {
+        let State::Running(running) = &mut self.state else {
+            return;
+        };
+        let Ok(mut line) = serde_json::to_vec(&message) else {
+            return;
+        };
+        line.push(b'\n');
+        // If the shim has ended, the reader notices it.
+        let _ = timeout(SHIM_TIMEOUT, running.writer.write_all(&line)).await;
+    }
+
+    /// Handles a message of the shim. `None` means that the shim has ended.
+    async fn handle_message(&mut self, message: Option<String>) {
+        let instance = self.instance;
+        let Some(message) = message else {
+            let State::Running(running) = std::mem::replace(&mut self.state, State::New) else {
+                return;
+            };
+            release_ports(&self.shared.pool, &running.ports);
+            let exit = self.clean_up(running.shim).await;
+            self.end(exit).await;
+            return;
+        };
+        match serde_json::from_str(&message) {
+            Ok(FromShim::Stopping(stage)) => {
+                self.report(RuntimeEvent::Stopping { instance, stage }).await;
+            }
+            Ok(FromShim::ChildOutOfMemory) => {
+                self.report(RuntimeEvent::ChildOutOfMemory { instance }).await;
+            }
+            Ok(FromShim::Status { .. }) | Err(_) => {}
+        }
+    }
+
+    async fn end(&mut self, exit: Exit) {
+        self.state = State::Ended(exit);
+        self.report(RuntimeEvent::Ended { instance: self.instance, exit }).await;
+    }
+
+    /// Returns how the instance ended. If its shim left no exit record, the remaining processes are
+    /// killed.
+    async fn clean_up(&self, shim: Option<Child>) -> Exit {
+        if let Some(mut shim) = shim {
+            // The shim has closed its socket, so it is ending or was killed.
+            let _ = timeout(SHIM_TIMEOUT, shim.wait()).await;
+        }
+        let (folder, instance) = (self.folder.clone(), self.instance);
+        let read = spawn_blocking(move || {
+            let exit: Option<ExitRecord> = read_json(&folder.exit()).ok().flatten();
+            if exit.is_none() {
+                tracing::warn!(instance = %instance.short(), "the shim ended without an exit record; killing the instance");
+                remove_leftovers(&folder, instance);
+            }
+            // Run folders are kept for a while, which would keep the disk full.
+            if exit.as_ref().is_some_and(|exit| exit.out_of_disk)
+                && let Err(error) = folder.writable().iter().try_for_each(|it| remove_tree(it))
+            {
+                tracing::warn!(instance = %instance.short(), %error, "could not remove the files of an instance");
+            }
+            exit
+        });
+        exit_from(read.await.ok().flatten(), false)
+    }
+
+    /// Marks the run folder as done, so that the cleanup can remove it.
+    async fn forget(&mut self) {
+        if let State::Running(_) = self.state {
+            tracing::error!(instance = %self.instance.short(), "cannot forget an instance that still runs");
+            return;
+        }
+        // A daemon that died during the start has left them.
+        remove_secrets(&self.folder);
+        let (record, done) = (self.folder.record(), self.folder.path().join("done.json"));
+        if let Err(error) = tokio::fs::rename(&record, &done).await
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!(record = %record.display(), %error, "could not mark the run folder of an ended instance");
+        }
+    }
+}
+
+/// Returns the reason when a running instance exceeds its `disk-space`. The daemon measures, because
+/// this can take seconds, and the shim must never be late for a lease.
+async fn watch_disk(folder: RunFolder) -> String {
+    loop {
+        sleep(DISK_CHECK_INTERVAL).await;
+        let folder = folder.clone();
+        let measured = spawn_blocking(move || {
+            let Some(limit) = read_json::<DiskLimit>(&folder.disk_limit())? else {
+                return Ok(None);
+            };
+            limit
+                .violation(&supervised(&folder))
+                .map_err(RuntimeError::file("measure", folder.path()))
+        });
+        match measured.await {
+            Ok(Ok(Some(why))) => return why,
+            Ok(Ok(None)) => {}
+            Ok(Err(why)) => tracing::warn!(why = why.with_causes(), "could not check disk-space"),
+            Err(why) => tracing::warn!(%why, "could not check disk-space"),
+        }
+    }
+}
+
+/// The exit status is unknown if the shim left no record.
+pub(crate) fn exit_from(record: Option<ExitRecord>, while_away: bool) -> Exit {
+    match record {
+        Some(record) => Exit {
+            status: record.status,
+            out_of_memory: record.out_of_memory,
+            out_of_disk: record.out_of_disk,
+            at: Wall::from_millis(record.at_millis),
+            while_away,
+            by_lease: record.by_lease,
+        },
+        None => Exit { while_away, ..Exit::seen(ExitStatus::Unknown, wall_clock()) },
+    }
+}
+
+pub(crate) fn wall_clock() -> Wall {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    Wall::from_millis(since.unwrap_or_default().as_millis() as u64)
+}
+
+pub(crate) type ShimReader = Lines<BufReader<OwnedReadHalf>>;
+
+pub(crate) fn split_connection(stream: UnixStream) -> (ShimReader, OwnedWriteHalf) {
+    let (read, write) = stream.into_split();
+    (BufReader::new(read).lines(), write)
+}
+
+/// Time limit for a shim to send its status.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) type FoundInstance = (InstanceId, Adopted, State);
+
+/// Finds all instances in the folder of runs, and connects to the shims that still run.
+pub(crate) async fn adopt_instances(
+    shared: &Arc<Shared>,
+) -> Result<Vec<FoundInstance>, RuntimeError> {
+    let mut lookups = JoinSet::new();
+    for (instance, folder) in RunFolder::all(&shared.config.runs)? {
+        match Record::read(&folder) {
+            // The instance was never started, and after a crash of the machine its files can be
+            // incomplete.
+            Ok(Some(record)) if record.stage == Stage::Prepared && record.boot != boot_id() => {
+                folder.remove()?;
+            }
+            Ok(Some(record)) => {
+                lookups.spawn(adopt_instance(Arc::clone(shared), instance, folder, record));
+            }
+            Ok(None) if folder.path().join("done.json").exists() => {}
+            Ok(None) => folder.remove()?,
+            Err(why) => {
+                tracing::warn!(instance = %instance.short(), why = why.with_causes(), "removing an instance with an unreadable record");
+                let cleared = folder.clone();
+                let clear = spawn_blocking(move || remove_leftovers(&cleared, instance)).await;
+                if clear.is_ok() {
+                    folder.remove()?;
+                }
+            }
+        }
+    }
+    let mut found = lookups.join_all().await;
+    found.sort_by_key(|(instance, ..)| *instance);
+    kill_strays(shared, &found).await;
+    Ok(found)
+}
+
+/// Kills processes in control groups that belong to no running instance. They exist if a daemon
+/// died before it wrote a record.
+async fn kill_strays(shared: &Arc<Shared>, found: &[FoundInstance]) {
+    let alive: BTreeSet<String> = found
+        .iter()
+        .filter(|(_, adopted, _)| matches!(adopted, Adopted::Alive { .. }))
+        .map(|(instance, ..)| instance.to_string())
+        .collect();
+    let mut groups = shared.mounts.existing(&shared.config.name);
+    groups.retain(|instance, _| !alive.contains(instance));
+    let cleared = spawn_blocking(move || {
+        for (instance, groups) in groups {
+            tracing::warn!(
+                instance,
+                "killing processes in control groups without a running instance"
+            );
+            kill_all(&groups, &instance, Vec::new);
+            groups.remove();
+        }
+    });
+    if let Err(error) = cleared.await {
+        tracing::error!(%error, "could not remove stray control groups");
+    }
+}
+
+async fn adopt_instance(
+    shared: Arc<Shared>,
+    instance: InstanceId,
+    folder: RunFolder,
+    record: Record,
+) -> FoundInstance {
+    let Stage::Started { ports, .. } = record.stage else {
+        return (instance, Adopted::Prepared, State::Prepared(record.bundle));
+    };
+    if record.boot == boot_id()
+        && let Some((status, reader, writer)) = connect_to_shim(&folder).await
+    {
+        for port in ports.values() {
+            shared.pool.mark_used(port.host);
+        }
+        let running = Running { ports: ports.clone(), shim: None, reader, writer };
+        let adopted = Adopted::Alive { pid: status.pid, ports, started: status.started };
+        return (instance, adopted, State::Running(Box::new(running)));
+    }
+    let exit_record = spawn_blocking(move || {
+        let exit: Option<ExitRecord> = read_json(&folder.exit()).ok().flatten();
+        if exit.is_none() {
+            remove_leftovers(&folder, instance);
+        }
+        exit
+    });
+    let exit = exit_from(exit_record.await.ok().flatten(), true);
+    (instance, Adopted::Ended(exit), State::Ended(exit))
+}
+
+/// The first message of a shim.
+pub(crate) struct Status {
+    pub(crate) pid: u32,
+    pub(crate) started: bool,
+}
+
+/// Returns `None` if no shim listens.
+pub(crate) async fn connect_to_shim(
+    folder: &RunFolder,
+) -> Option<(Status, ShimReader, OwnedWriteHalf)> {
+    let asking = async {
+        // Connecting to a Unix socket does not block.
+        let stream = socket::connect(&folder.socket()).ok()?;
+        stream.set_nonblocking(true).ok()?;
+        let stream = UnixStream::from_std(stream).ok()?;
+        let (mut reader, writer) = split_connection(stream);
+        let line = reader.next_line().await.ok()??;
+        match serde_json::from_str(&line).ok()? {
+            FromShim::Status { pid, started } => Some((Status { pid, started }, reader, writer)),
+            _ => None,
+        }
+    };
+    timeout(CONNECT_TIMEOUT, asking).await.ok().flatten()
+}

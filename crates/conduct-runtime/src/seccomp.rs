@@ -1,0 +1,538 @@
+//! The seccomp filter of instances: a list of allowed system calls, which [`profile`] gives in runc's
+//! format and [`apply`] installs for processes. Calls that change the machine for others are not
+//! allowed (mounts, namespaces, tracing, kernel modules), nor are kernel features that few programs
+//! need and attackers often use (io_uring, bpf, userfaultfd, keys).
+
+use std::collections::BTreeMap;
+
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
+    SeccompRule,
+};
+use serde_json::{Value, json};
+use syscalls::Sysno;
+
+const FILES: &[&str] = &[
+    "access",
+    "chdir",
+    "chmod",
+    "chown",
+    "chown32",
+    "close",
+    "close_range",
+    "copy_file_range",
+    "creat",
+    "dup",
+    "dup2",
+    "dup3",
+    "faccessat",
+    "faccessat2",
+    "fadvise64",
+    "fadvise64_64",
+    "fallocate",
+    "fchdir",
+    "fchmod",
+    "fchmodat",
+    "fchmodat2",
+    "fchown",
+    "fchown32",
+    "fchownat",
+    "fcntl",
+    "fcntl64",
+    "fdatasync",
+    "fgetxattr",
+    "flistxattr",
+    "flock",
+    "fremovexattr",
+    "fsetxattr",
+    "fstat",
+    "fstat64",
+    "fstatat64",
+    "fstatfs",
+    "fstatfs64",
+    "fsync",
+    "ftruncate",
+    "ftruncate64",
+    "futimesat",
+    "getcwd",
+    "getdents",
+    "getdents64",
+    "getxattr",
+    "getxattrat",
+    "inotify_add_watch",
+    "inotify_init",
+    "inotify_init1",
+    "inotify_rm_watch",
+    "ioctl",
+    "lchown",
+    "lchown32",
+    "lgetxattr",
+    "link",
+    "linkat",
+    "listxattr",
+    "listxattrat",
+    "llistxattr",
+    "_llseek",
+    "lremovexattr",
+    "lseek",
+    "lsetxattr",
+    "lstat",
+    "lstat64",
+    "mkdir",
+    "mkdirat",
+    "mknod",
+    "mknodat",
+    "name_to_handle_at",
+    "newfstatat",
+    "open",
+    "openat",
+    "openat2",
+    "pread64",
+    "preadv",
+    "preadv2",
+    "pwrite64",
+    "pwritev",
+    "pwritev2",
+    "read",
+    "readahead",
+    "readlink",
+    "readlinkat",
+    "readv",
+    "removexattr",
+    "removexattrat",
+    "rename",
+    "renameat",
+    "renameat2",
+    "rmdir",
+    "sendfile",
+    "sendfile64",
+    "setxattr",
+    "setxattrat",
+    "splice",
+    "stat",
+    "stat64",
+    "statfs",
+    "statfs64",
+    "statmount",
+    "listmount",
+    "statx",
+    "symlink",
+    "symlinkat",
+    "sync",
+    "sync_file_range",
+    "sync_file_range2",
+    "syncfs",
+    "tee",
+    "truncate",
+    "truncate64",
+    "umask",
+    "unlink",
+    "unlinkat",
+    "utime",
+    "utimensat",
+    "utimensat_time64",
+    "utimes",
+    "vmsplice",
+    "write",
+    "writev",
+];
+
+const WAITING: &[&str] = &[
+    "epoll_create",
+    "epoll_create1",
+    "epoll_ctl",
+    "epoll_pwait",
+    "epoll_pwait2",
+    "epoll_wait",
+    "eventfd",
+    "eventfd2",
+    "io_cancel",
+    "io_destroy",
+    "io_getevents",
+    "io_pgetevents",
+    "io_pgetevents_time64",
+    "io_setup",
+    "io_submit",
+    "_newselect",
+    "pause",
+    "pipe",
+    "pipe2",
+    "poll",
+    "ppoll",
+    "ppoll_time64",
+    "pselect6",
+    "pselect6_time64",
+    "select",
+];
+
+const MEMORY: &[&str] = &[
+    "brk",
+    "cachestat",
+    "get_mempolicy",
+    "madvise",
+    "map_shadow_stack",
+    "mbind",
+    "membarrier",
+    "memfd_create",
+    "memfd_secret",
+    "mincore",
+    "mlock",
+    "mlock2",
+    "mlockall",
+    "mmap",
+    "mmap2",
+    "mprotect",
+    "mremap",
+    "mseal",
+    "msync",
+    "munlock",
+    "munlockall",
+    "munmap",
+    "pkey_alloc",
+    "pkey_free",
+    "pkey_mprotect",
+    "process_mrelease",
+    "remap_file_pages",
+    "set_mempolicy",
+];
+
+const PROCESSES: &[&str] = &[
+    "capget",
+    "capset",
+    "execve",
+    "execveat",
+    "exit",
+    "exit_group",
+    "fork",
+    "futex",
+    "futex_requeue",
+    "futex_time64",
+    "futex_wait",
+    "futex_waitv",
+    "futex_wake",
+    "getcpu",
+    "getegid",
+    "getegid32",
+    "geteuid",
+    "geteuid32",
+    "getgid",
+    "getgid32",
+    "getgroups",
+    "getgroups32",
+    "getpgid",
+    "getpgrp",
+    "getpid",
+    "getppid",
+    "getpriority",
+    "getresgid",
+    "getresgid32",
+    "getresuid",
+    "getresuid32",
+    "getrlimit",
+    "get_robust_list",
+    "getrusage",
+    "getsid",
+    "get_thread_area",
+    "gettid",
+    "getuid",
+    "getuid32",
+    "ioprio_get",
+    "ioprio_set",
+    "landlock_add_rule",
+    "landlock_create_ruleset",
+    "landlock_restrict_self",
+    "pidfd_open",
+    "pidfd_send_signal",
+    "prctl",
+    "prlimit64",
+    "restart_syscall",
+    "rseq",
+    "sched_getaffinity",
+    "sched_getattr",
+    "sched_getparam",
+    "sched_get_priority_max",
+    "sched_get_priority_min",
+    "sched_getscheduler",
+    "sched_rr_get_interval",
+    "sched_rr_get_interval_time64",
+    "sched_setaffinity",
+    "sched_setattr",
+    "sched_setparam",
+    "sched_setscheduler",
+    "sched_yield",
+    "seccomp",
+    "setfsgid",
+    "setfsgid32",
+    "setfsuid",
+    "setfsuid32",
+    "setgid",
+    "setgid32",
+    "setgroups",
+    "setgroups32",
+    "setpgid",
+    "setpriority",
+    "setregid",
+    "setregid32",
+    "setresgid",
+    "setresgid32",
+    "setresuid",
+    "setresuid32",
+    "setreuid",
+    "setreuid32",
+    "setrlimit",
+    "set_robust_list",
+    "setsid",
+    "set_thread_area",
+    "set_tid_address",
+    "setuid",
+    "setuid32",
+    "sysinfo",
+    "ugetrlimit",
+    "uname",
+    "vfork",
+    "wait4",
+    "waitid",
+    "waitpid",
+];
+
+const SIGNALS: &[&str] = &[
+    "alarm",
+    "kill",
+    "rt_sigaction",
+    "rt_sigpending",
+    "rt_sigprocmask",
+    "rt_sigqueueinfo",
+    "rt_sigreturn",
+    "rt_sigsuspend",
+    "rt_sigtimedwait",
+    "rt_sigtimedwait_time64",
+    "rt_tgsigqueueinfo",
+    "sigaltstack",
+    "signalfd",
+    "signalfd4",
+    "sigprocmask",
+    "sigreturn",
+    "tgkill",
+    "tkill",
+];
+
+const TIME: &[&str] = &[
+    "adjtimex",
+    "clock_adjtime",
+    "clock_adjtime64",
+    "clock_getres",
+    "clock_getres_time64",
+    "clock_gettime",
+    "clock_gettime64",
+    "clock_nanosleep",
+    "clock_nanosleep_time64",
+    "getitimer",
+    "getrandom",
+    "gettimeofday",
+    "nanosleep",
+    "setitimer",
+    "time",
+    "timer_create",
+    "timer_delete",
+    "timer_getoverrun",
+    "timer_gettime",
+    "timer_gettime64",
+    "timer_settime",
+    "timer_settime64",
+    "timerfd_create",
+    "timerfd_gettime",
+    "timerfd_gettime64",
+    "timerfd_settime",
+    "timerfd_settime64",
+    "times",
+];
+
+const COMMUNICATION: &[&str] = &[
+    "accept",
+    "accept4",
+    "bind",
+    "connect",
+    "getpeername",
+    "getsockname",
+    "getsockopt",
+    "ipc",
+    "listen",
+    "mq_getsetattr",
+    "mq_notify",
+    "mq_open",
+    "mq_timedreceive",
+    "mq_timedreceive_time64",
+    "mq_timedsend",
+    "mq_timedsend_time64",
+    "mq_unlink",
+    "msgctl",
+    "msgget",
+    "msgrcv",
+    "msgsnd",
+    "recv",
+    "recvfrom",
+    "recvmmsg",
+    "recvmmsg_time64",
+    "recvmsg",
+    "semctl",
+    "semget",
+    "semop",
+    "semtimedop",
+    "semtimedop_time64",
+    "send",
+    "sendmmsg",
+    "sendmsg",
+    "sendto",
+    "setsockopt",
+    "shmat",
+    "shmctl",
+    "shmdt",
+    "shmget",
+    "shutdown",
+    "socketcall",
+    "socketpair",
+];
+
+/// Calls of single processor architectures.
+const ARCHITECTURE_SPECIFIC: &[&str] = &[
+    "arch_prctl",
+    "arm_fadvise64_64",
+    "arm_sync_file_range",
+    "breakpoint",
+    "cacheflush",
+    "modify_ldt",
+    "riscv_flush_icache",
+    "riscv_hwprobe",
+    "set_tls",
+    "swapcontext",
+];
+
+/// Flags of `clone` that create namespaces.
+const NAMESPACES: u64 = 0x7e02_0000;
+
+/// Address family of sockets between a virtual machine and its host.
+const AF_VSOCK: u64 = 40;
+
+/// Allowed execution domains, and the query for the current one.
+const PERSONALITIES: &[u64] = &[0x0, 0x0008, 0x20000, 0x20008, 0xffff_ffff];
+
+const EPERM: u32 = 1;
+const ENOSYS: u32 = 38;
+
+/// Calls that are allowed with any arguments.
+fn allowed() -> Vec<&'static str> {
+    [FILES, WAITING, MEMORY, PROCESSES, SIGNALS, TIME, COMMUNICATION, ARCHITECTURE_SPECIFIC]
+        .concat()
+}
+
+/// Filters the calls of this process and its children, and forbids them new privileges. Other calls
+/// fail with ENOSYS, so that libraries fall back to older ones. Programs of another architecture,
+/// such as 32-bit ones, are killed.
+pub(crate) fn apply() -> Result<(), seccompiler::Error> {
+    let first_argument = |operator, value| {
+        SeccompRule::new(vec![SeccompCondition::new(0, SeccompCmpArgLen::Dword, operator, value)?])
+    };
+    let personalities = PERSONALITIES.iter().map(|it| first_argument(SeccompCmpOp::Eq, *it));
+    let mut by_name: BTreeMap<_, _> = allowed().into_iter().map(|it| (it, Vec::new())).collect();
+    by_name.extend([
+        ("socket", vec![first_argument(SeccompCmpOp::Ne, AF_VSOCK)?]),
+        ("clone", vec![first_argument(SeccompCmpOp::MaskedEq(NAMESPACES), 0)?]),
+        ("personality", personalities.collect::<Result<_, _>>()?),
+        // What `Sysno` calls `newfstatat` on ARM and RISC-V.
+        ("fstatat", Vec::new()),
+    ]);
+    let rules = Sysno::iter().filter_map(|it| Some((it.id().into(), by_name.remove(it.name())?)));
+    let (refuse, architecture) = (SeccompAction::Errno(ENOSYS), std::env::consts::ARCH.try_into()?);
+    let filter = SeccompFilter::new(rules.collect(), refuse, SeccompAction::Allow, architecture)?;
+    seccompiler::apply_filter(&BpfProgram::try_from(filter)?)
+}
+
+pub(crate) fn profile() -> Value {
+    let argument =
+        |value: u64, operator: &str| json!([{ "index": 0, "value": value, "op": operator }]);
+    let mut rules = vec![
+        json!({ "names": allowed(), "action": "SCMP_ACT_ALLOW" }),
+        json!({ "names": ["socket"], "action": "SCMP_ACT_ALLOW",
+                "args": argument(AF_VSOCK, "SCMP_CMP_NE") }),
+        json!({ "names": ["clone"], "action": "SCMP_ACT_ALLOW",
+                "args": argument(NAMESPACES, "SCMP_CMP_MASKED_EQ") }),
+        // The flags of `clone3` are in memory, which a filter cannot read. With ENOSYS libraries
+        // fall back to `clone`.
+        json!({ "names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": ENOSYS }),
+    ];
+    rules.extend(PERSONALITIES.iter().map(|personality| {
+        json!({ "names": ["personality"], "action": "SCMP_ACT_ALLOW",
+                "args": argument(*personality, "SCMP_CMP_EQ") })
+    }));
+    json!({
+        "defaultAction": "SCMP_ACT_ERRNO",
+        "defaultErrnoRet": EPERM,
+        "architectures": architectures(),
+        "syscalls": rules,
+    })
+}
+
+/// The architecture of this build, and the 32-bit ones that it can run.
+fn architectures() -> &'static [&'static str] {
+    if cfg!(target_arch = "x86_64") {
+        &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"]
+    } else if cfg!(target_arch = "aarch64") {
+        &["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"]
+    } else {
+        // An empty list means the native architecture only.
+        &[]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_that_affect_the_host_are_not_allowed() {
+        let profile = profile();
+        let allowed: Vec<&str> = profile["syscalls"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|rule| rule["action"] == "SCMP_ACT_ALLOW")
+            .flat_map(|rule| rule["names"].as_array().unwrap())
+            .filter_map(Value::as_str)
+            .collect();
+        for call in [
+            "mount",
+            "umount2",
+            "unshare",
+            "setns",
+            "pivot_root",
+            "chroot",
+            "ptrace",
+            "process_vm_writev",
+            "bpf",
+            "io_uring_setup",
+            "userfaultfd",
+            "perf_event_open",
+            "keyctl",
+            "add_key",
+            "init_module",
+            "finit_module",
+            "kexec_load",
+            "reboot",
+            "swapon",
+            "settimeofday",
+            "clock_settime",
+            "open_by_handle_at",
+            "fsopen",
+            "move_mount",
+            "syslog",
+            "acct",
+            "quotactl",
+            "iopl",
+            "ioperm",
+            "sethostname",
+            "clone3",
+        ] {
+            assert!(!allowed.contains(&call), "{call}");
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! What isolated processes see and may do, and what isolation costs.
+
+use std::os::unix::fs::PermissionsExt;
+use std::time::{Duration, Instant};
+
+use conduct_node::runtime::{ExitStatus, RuntimeEvent};
+use conduct_runtime::IsolationPolicy;
+
+use crate::host::{Host, Setup, next_instance, orders};
+
+async fn host_with(isolation: IsolationPolicy) -> Host {
+    Host::with(Setup { isolation, ..Setup::default() }).await
+}
+
+/// Runs a script in which every command must succeed.
+async fn output_of(host: &mut Host, script: &str, more: &str) -> Vec<String> {
+    let bundle = host.bundle(&format!("set -e\n{script}"), more);
+    let (instance, ..) = host.start(bundle).await;
+    let status = host.ended(instance).await.status;
+    assert_eq!(status, ExitStatus::Code(0), "{:#?}", host.output(instance));
+    host.output(instance)
+}
+
+#[tokio::test]
+async fn a_process_has_no_privileges_no_core_dumps_and_its_own_namespaces() {
+    let mut host = Host::new().await;
+    let script = "grep -E '^(CapPrm|CapBnd|NoNewPrivs|Seccomp):' /proc/self/status
+        ulimit -Hc; echo /proc/[0-9]*; readlink /proc/self/ns/ipc";
+    let output = output_of(&mut host, script, "").await;
+    let expected = [
+        "CapPrm:\t0000000000000000",
+        "CapBnd:\t0000000000000000",
+        "NoNewPrivs:\t1",
+        "Seccomp:\t2",
+        "0",
+        "/proc/2",
+    ];
+    assert_eq!(output[..6], expected);
+    assert_ne!(std::fs::read_link("/proc/self/ns/ipc").unwrap().to_str().unwrap(), output[6]);
+}
+
+#[tokio::test]
+async fn each_instance_has_its_own_writable_folders_and_each_system_its_own_user() {
+    let mut host = Host::new().await;
+    let script =
+        "mkdir /tmp/mine /dev/shm/mine ~/mine mine; whoami > /dev/null; id -u > /dev/stdout";
+    let first = output_of(&mut host, script, "").await;
+    assert_eq!(output_of(&mut host, script, "name = cart").await, first);
+    if nix::unistd::geteuid().is_root() {
+        assert_ne!(output_of(&mut host, script, "system = other").await, first);
+    }
+}
+
+#[tokio::test]
+async fn the_operator_decides_which_other_folders_an_instance_reads_and_writes() {
+    let folder = tempfile::tempdir().unwrap();
+    let [read, write, _] = ["read", "write", "other"].map(|name| {
+        let path = folder.path().join(name);
+        std::fs::create_dir(&path).unwrap();
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o777)).unwrap();
+        path
+    });
+    let (read_only_paths, writable_paths) = (vec![read.clone()], vec![write.clone()]);
+    let mut host =
+        host_with(IsolationPolicy { read_only_paths, writable_paths, ..Default::default() }).await;
+    let script = format!("cd {:?}; echo *; ! touch read/new write/new 2> /dev/null", folder.path());
+    assert_eq!(output_of(&mut host, &script, "").await, ["read write"]);
+    assert!(write.join("new").exists() && !read.join("new").exists());
+}
+
+#[tokio::test]
+async fn a_bundle_that_is_named_like_the_id_of_an_exempt_one_is_isolated() {
+    let id = Host::new().await.bundle("set -e\necho $$", "").to_string();
+    let mut host =
+        host_with(IsolationPolicy { exempt: vec![id.clone()], ..Default::default() }).await;
+    assert_ne!(output_of(&mut host, "echo $$", "").await, ["2"]);
+    assert_eq!(output_of(&mut host, "echo $$", &format!("name = {id:?}")).await, ["2"]);
+}
+
+/// From the order to start a prepared instance until its program runs.
+async fn start_time(host: &mut Host) -> Duration {
+    let instance = next_instance();
+    let [prepare, start] = orders(instance, host.bundle("exec sleep 1000", ""), None, Vec::new());
+    host.runtime.order(prepare);
+    host.wait(|event| matches!(event, RuntimeEvent::Prepared { .. }).then_some(())).await;
+    let started_at = Instant::now();
+    host.runtime.order(start);
+    host.launched(instance).await;
+    let took = started_at.elapsed();
+    host.kill_and_wait(instance).await;
+    took
+}
+
+#[tokio::test]
+async fn isolation_adds_at_most_twenty_milliseconds_to_a_start() {
+    const ADDED_MAX: Duration = Duration::from_millis(20);
+    let mut isolated = Host::new().await;
+    let mut plain = host_with(IsolationPolicy { is_off: true, ..Default::default() }).await;
+    // Other tests keep the machine busy, so the best of several starts counts.
+    let (mut with, mut without) = (Duration::MAX, Duration::MAX);
+    for round in 0..200 {
+        with = with.min(start_time(&mut isolated).await);
+        without = without.min(start_time(&mut plain).await);
+        if round >= 10 && with <= without + ADDED_MAX {
+            break;
+        }
+    }
+    println!("a start takes {with:?} with isolation and {without:?} without");
+    assert!(with <= without + ADDED_MAX, "{with:?} against {without:?}");
+}

@@ -1,0 +1,578 @@
+//! What nodes report, and what this node knows of all of them: which are reachable, what each
+//! offers, and what runs there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use conduct_model::{BundleId, InstanceId, NodeKey, Resources, Roles, Span, System, Time};
+use serde::{Deserialize, Serialize};
+
+use crate::assignment::{ComponentKinds, Requirements, Termination, Version, hash_of_node};
+
+/// An instance, as its node reports it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReportedInstance {
+    pub id: InstanceId,
+    pub bundle: BundleId,
+    pub state: InstanceState,
+    pub revision: Revision,
+    /// Known once it was started.
+    pub address: Option<Arc<Seed>>,
+    /// It runs with an earlier value of a secret, and needs a restart to get the present one.
+    pub is_outdated: bool,
+}
+
+/// Orders what one node reports: the higher revision is true.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub struct Revision {
+    /// Of the node.
+    pub generation: u64,
+    /// Counts the changes within the generation.
+    pub change: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum InstanceState {
+    /// Its archives are fetched and unpacked. It has no process.
+    Preparing,
+    /// It waits for the start gate. It has no process.
+    Prepared,
+    /// It has a process, which has not signalled yet.
+    Starting,
+    /// It signalled that it is ready.
+    Ready,
+    /// It was ready, and its checks failed as often as its bundle allows.
+    Unhealthy,
+    /// It gets no more requests, then SIGTERM.
+    Stopping,
+    /// No process of it is left.
+    Ended(Termination),
+}
+
+/// Where an instance is found by others of its system.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Seed {
+    pub host: IpAddr,
+    /// By name.
+    pub endpoints: BTreeMap<String, SeedEndpoint>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct SeedEndpoint {
+    /// `http`, `tcp` or `udp`.
+    pub protocol: String,
+    /// On its host.
+    pub port: u16,
+}
+
+/// What a node offers to new instances.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Offer {
+    pub revision: Revision,
+    /// Why it takes no instances, if so.
+    pub closed: Option<Closed>,
+    /// Its daemon has just started and is still asking for its instances: one that it does not
+    /// report may live.
+    pub adopting: bool,
+    pub roles: Roles,
+    pub kinds: ComponentKinds,
+    /// What it gives to instances, all together.
+    pub capacity: Resources,
+    /// What of it is neither used nor reserved.
+    pub free: Resources,
+}
+
+/// Why a node takes no new instances.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Closed {
+    CoreOnly,
+    /// Its instances are moved to other nodes.
+    Draining,
+    Quarantined,
+    /// As in [`Offer::adopting`].
+    Adopting,
+    DiskFailing,
+}
+
+/// The first thing that stands against running an instance on a node.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Rejection {
+    Unreachable,
+    /// Its daemon is gone and expected back.
+    Restarting,
+    Down,
+    /// It came and went, and has to stay for a while first.
+    Flapping,
+    /// It has not reported yet.
+    Unreported,
+    Closed(Closed),
+    Kinds {
+        lacking: ComponentKinds,
+    },
+    Roles {
+        needed: Roles,
+        rule: RoleMatching,
+    },
+    /// It runs as many instances of the bundle as may share a node.
+    MaxPerNode {
+        /// What people call the bundle.
+        name: Arc<str>,
+        max_per_node: u32,
+    },
+    /// The bundle beside which it has to run does not run there.
+    Affinity {
+        name: Arc<str>,
+    },
+    Short {
+        of: Resource,
+        /// In the resource's unit.
+        needed: u64,
+        free: u64,
+    },
+    /// It runs as many instances as a node may.
+    Full {
+        instances: u64,
+    },
+    /// Its system has as many instances as one may, wherever they are.
+    SystemFull,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Resource {
+    /// In thousandths of a processor.
+    Cpu,
+    /// In bytes.
+    Memory,
+    /// In bytes.
+    Disk,
+}
+
+/// Whether and how the roles of bundles and nodes must agree.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub enum RoleMatching {
+    /// Roles are only shown.
+    #[default]
+    Off,
+    /// A node needs every role of the bundle.
+    All,
+    /// A node needs at least one of them.
+    Any,
+}
+
+// Between the owner of a system and the nodes that run its instances.
+
+/// Sent again until the node reports that it is done. An order that comes twice does nothing new.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Order {
+    pub system: System,
+    /// The confirmed decision behind it. A node refuses orders of an earlier decision than the latest
+    /// that it knows.
+    pub version: Version,
+    pub instance: InstanceId,
+    pub action: Action,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Action {
+    /// Admit the instance, fetch and unpack its archives.
+    Prepare { bundle: BundleId, requirements: Arc<Requirements> },
+    /// Start its process: it holds the start gate.
+    Start {
+        /// When the node last said that it was prepared. An order that was long on its way is
+        /// refused by that, and starts no process.
+        prepared_at: Time,
+        /// The running instances of its system, oldest first.
+        seeds: Vec<Seed>,
+    },
+    /// Keep callers away, then end it.
+    Stop,
+    /// Only report it.
+    Report,
+}
+
+/// What a node reports to an owner at once. The records that it writes for everybody come later.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Updates {
+    pub revision: Revision,
+    /// What of the node is neither used nor reserved.
+    pub free: Resources,
+    pub updates: Vec<Update>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Update {
+    pub system: System,
+    pub instance: InstanceId,
+    pub report: InstanceReport,
+}
+
+/// What a node says of an instance.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum InstanceReport {
+    Admitted {
+        instance: ReportedInstance,
+        /// While it waits for the start gate: what [`Action::Start`] has to repeat.
+        prepared_at: Option<Time>,
+        /// The number of the epoch whose owner the node obeys.
+        epoch: u64,
+    },
+    Rejected(Rejection),
+    /// The node does not have it, and obeys no earlier order for it.
+    Unknown,
+    /// The node is still asking for its instances.
+    Adopting,
+    /// The order was of an earlier decision than this one.
+    Superseded(Version),
+}
+
+impl Action {
+    /// The oldest [`Action::Start`] that is obeyed: bounds how long after an owner's last look a
+    /// process may begin to start.
+    pub const PREPARED_SPAN_MAX: Span = Span::secs(1);
+}
+
+impl InstanceState {
+    pub const fn has_process(&self) -> bool {
+        !matches!(
+            self,
+            InstanceState::Preparing | InstanceState::Prepared | InstanceState::Ended(_)
+        )
+    }
+
+    /// Whether it takes room on its node.
+    pub const fn takes_room(&self) -> bool {
+        !matches!(self, InstanceState::Ended(_))
+    }
+}
+
+/// The nodes as owners see them: who answers, what is left there, and what runs there.
+///
+/// All owners on one node share it, so two systems are not promised the same room. Owners on
+/// other nodes may be, and then the node rejects the second instance.
+#[derive(Clone, Debug)]
+pub struct ClusterView {
+    role_matching: RoleMatching,
+    nodes: BTreeMap<NodeKey, Node>,
+    /// Nodes that came and went, by the time from which on they get instances again.
+    flapping: BTreeSet<(Time, NodeKey)>,
+    changes: u64,
+    new_offers: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NodeStatus {
+    Reachable,
+    /// It gets no new instances, and what it runs still counts.
+    Unreachable,
+    /// Its daemon is gone while its host answers: as `Unreachable`.
+    Restarting,
+    /// A quorum gave it up, or it left: what it ran does not count.
+    Down {
+        /// When this node learned that, by its own clock.
+        since: Time,
+    },
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    pub(crate) key: NodeKey,
+    pub(crate) hash: u64,
+    pub(crate) status: NodeStatus,
+    /// When it was down the last time.
+    down_at: Option<Time>,
+    /// It gets no instances before; [`Time::NEVER`] while it is down.
+    pub(crate) flapping_until: Option<Time>,
+    pub(crate) has_reported: bool,
+    pub(crate) offer: Offer,
+    /// Of its last report that named all its instances.
+    listed: Revision,
+    pub(crate) instances: BTreeMap<InstanceId, ReportedInstance>,
+    /// For instances that the node does not report yet.
+    pub(crate) reserved: BTreeMap<InstanceId, (BundleId, Resources)>,
+    /// What it offers, less what is reserved.
+    pub(crate) free: Resources,
+    /// How much of its scarcest resource is taken, from 0 to [`LOAD_MAX`].
+    pub(crate) load: u32,
+}
+
+/// The load of a node that has nothing left of a resource.
+pub(crate) const LOAD_MAX: u32 = 10_000;
+
+/// A node that is down twice within this time is flapping.
+const FLAPPING_SPAN: Span = Span::secs(60);
+
+/// How long a flapping node has to stay before it gets an instance.
+const STAY_SPAN: Span = Span::secs(10);
+
+impl ClusterView {
+    pub const fn new(role_matching: RoleMatching) -> ClusterView {
+        ClusterView {
+            role_matching,
+            nodes: BTreeMap::new(),
+            flapping: BTreeSet::new(),
+            changes: 0,
+            new_offers: 0,
+        }
+    }
+
+    /// Rises whenever something may fit that did not fit before.
+    pub(crate) const fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    /// Rises whenever a node comes, opens, or offers something else than before: a reason to
+    /// start again what failed, unlike room that comes and goes with the failing itself.
+    pub(crate) const fn new_offers(&self) -> u64 {
+        self.new_offers
+    }
+
+    pub(crate) const fn role_matching(&self) -> RoleMatching {
+        self.role_matching
+    }
+
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.values()
+    }
+
+    pub(crate) fn node(&self, key: &NodeKey) -> Option<&Node> {
+        self.nodes.get(key)
+    }
+
+    /// `None` if the node is unknown.
+    pub(crate) fn status(&self, node: &NodeKey) -> Option<NodeStatus> {
+        self.nodes.get(node).map(|node| node.status)
+    }
+
+    pub(crate) fn is_reachable(&self, node: &NodeKey) -> bool {
+        self.status(node) == Some(NodeStatus::Reachable)
+    }
+
+    pub(crate) fn closed(&self, node: &NodeKey) -> Option<Closed> {
+        self.nodes.get(node)?.closed()
+    }
+
+    pub(crate) fn instance(
+        &self,
+        node: &NodeKey,
+        instance: InstanceId,
+    ) -> Option<&ReportedInstance> {
+        self.nodes.get(node)?.instances.get(&instance)
+    }
+
+    pub fn set_status(&mut self, now: Time, key: NodeKey, status: NodeStatus) {
+        self.update(key, |node| node.set_status(now, status));
+        let until = self.nodes.get(&key).and_then(|node| node.flapping_until);
+        self.flapping.extend(until.filter(|at| *at < Time::NEVER).map(|at| (at, key)));
+    }
+
+    /// Lets flapping nodes in that have stayed long enough.
+    pub(crate) fn tick(&mut self, now: Time) {
+        while self.flapping.first().is_some_and(|(at, _)| *at <= now) {
+            let Some((_, key)) = self.flapping.pop_first() else {
+                return;
+            };
+            if self.nodes.contains_key(&key) {
+                self.update(key, |node| {
+                    node.flapping_until = node.flapping_until.filter(|at| *at > now);
+                });
+            }
+        }
+    }
+
+    /// When [`ClusterView::tick`] has something to do.
+    pub(crate) fn next_due(&self) -> Option<Time> {
+        self.flapping.first().map(|(at, _)| *at)
+    }
+
+    /// A node reports itself. Returns the bundles whose instances changed.
+    pub fn report(
+        &mut self,
+        key: NodeKey,
+        offer: &Offer,
+        instances: &[ReportedInstance],
+    ) -> BTreeSet<BundleId> {
+        let known = self.nodes.get(&key);
+        if known.is_some_and(|node| offer.revision < node.offer.revision) {
+            return BTreeSet::new();
+        }
+        self.update(key, |node| {
+            node.has_reported = true;
+            node.offer.clone_from(offer);
+            if !offer.adopting {
+                node.listed = offer.revision;
+            }
+        });
+        let reported: BTreeSet<InstanceId> = instances.iter().map(|it| it.id).collect();
+        let known = self.nodes.get(&key).into_iter().flat_map(|node| node.instances.keys());
+        // A node that is still asking for its instances leaves out what it has not found yet.
+        let gone = known.filter(|id| !offer.adopting && !reported.contains(id));
+        let mut touched = BTreeSet::new();
+        for id in gone.copied().collect::<Vec<_>>() {
+            touched.extend(self.remove(key, id));
+        }
+        for instance in instances {
+            touched.extend(self.put(key, instance));
+        }
+        touched
+    }
+
+    /// What a node says between two reports.
+    pub(crate) fn update_instances(&mut self, key: NodeKey, updates: &Updates) {
+        self.update(key, |node| {
+            if updates.revision >= node.offer.revision {
+                (node.offer.revision, node.offer.free) = (updates.revision, updates.free);
+            }
+        });
+        for update in &updates.updates {
+            match &update.report {
+                InstanceReport::Admitted { instance, .. } => {
+                    // A late update of what a report has left out since would never be taken back.
+                    if !self.nodes.get(&key).is_some_and(|node| node.has_dropped(instance)) {
+                        self.put(key, instance);
+                    }
+                }
+                InstanceReport::Unknown => {
+                    self.remove(key, update.instance);
+                }
+                InstanceReport::Rejected(_)
+                | InstanceReport::Adopting
+                | InstanceReport::Superseded(_) => {}
+            }
+        }
+    }
+
+    /// A node is no member any more.
+    pub(crate) fn forget(&mut self, key: &NodeKey) {
+        if let Some(node) = self.nodes.remove(key) {
+            self.changes += node.instances.len() as u64;
+        }
+    }
+
+    /// Takes room until the node's own numbers show the instance.
+    pub fn reserve(
+        &mut self,
+        key: NodeKey,
+        (instance, bundle): (InstanceId, BundleId),
+        resources: Resources,
+    ) {
+        if let Some(node) = self.nodes.get_mut(&key)
+            && !node.instances.contains_key(&instance)
+        {
+            node.reserved.entry(instance).or_insert((bundle, resources));
+            node.refresh();
+        }
+    }
+
+    /// Gives room back that was reserved, if it still is.
+    pub(crate) fn release(&mut self, key: &NodeKey, instance: InstanceId) {
+        if let Some(node) = self.nodes.get_mut(key)
+            && node.reserved.remove(&instance).is_some()
+        {
+            node.refresh();
+            self.changes += 1;
+        }
+    }
+
+    /// Notes an instance, unless something later is known of it. Returns its bundle if that is new.
+    fn put(&mut self, key: NodeKey, instance: &ReportedInstance) -> Option<BundleId> {
+        let node = self.nodes.get_mut(&key)?;
+        let known = node.instances.get(&instance.id);
+        if known.is_some_and(|known| known.revision >= instance.revision) {
+            return None;
+        }
+        node.instances.insert(instance.id, instance.clone());
+        self.release(&key, instance.id);
+        self.changes += 1;
+        Some(instance.bundle)
+    }
+
+    fn remove(&mut self, key: NodeKey, instance: InstanceId) -> Option<BundleId> {
+        let removed = self.nodes.get_mut(&key)?.instances.remove(&instance)?;
+        self.changes += 1;
+        Some(removed.bundle)
+    }
+
+    /// Changes what a node offers.
+    fn update(&mut self, key: NodeKey, change: impl FnOnce(&mut Node)) {
+        let node = self.nodes.entry(key).or_insert_with(|| Node::new(key));
+        let offered = |node: &Node| {
+            let Offer { kinds, capacity, roles, .. } = &node.offer;
+            node.is_open().then(|| (*kinds, *capacity, roles.clone()))
+        };
+        let before = offered(node);
+        change(node);
+        node.refresh();
+        let after = offered(node);
+        self.new_offers += u64::from(after.is_some() && after != before);
+        self.changes += 1;
+    }
+}
+
+impl Node {
+    fn new(key: NodeKey) -> Node {
+        Node {
+            key,
+            hash: hash_of_node(&key),
+            status: NodeStatus::Reachable,
+            down_at: None,
+            flapping_until: None,
+            has_reported: false,
+            offer: Offer::default(),
+            listed: Revision::default(),
+            instances: BTreeMap::new(),
+            reserved: BTreeMap::new(),
+            free: Resources::default(),
+            load: 0,
+        }
+    }
+
+    /// Learning a second time that it is down does not begin its absence anew.
+    fn set_status(&mut self, now: Time, status: NodeStatus) {
+        let was_down = matches!(self.status, NodeStatus::Down { .. });
+        if let NodeStatus::Down { since } = status {
+            if was_down {
+                return;
+            }
+            let flaps = self.down_at.is_some_and(|at| since.since(at) < FLAPPING_SPAN);
+            self.flapping_until = flaps.then_some(Time::NEVER);
+            self.down_at = Some(since);
+        } else if was_down && self.flapping_until.is_some() {
+            self.flapping_until = Some(now + STAY_SPAN);
+        }
+        self.status = status;
+    }
+
+    pub(crate) fn closed(&self) -> Option<Closed> {
+        let adopting = self.offer.adopting.then_some(Closed::Adopting);
+        self.offer.closed.or(adopting)
+    }
+
+    /// Whether it takes instances at all.
+    fn is_open(&self) -> bool {
+        self.has_reported
+            && self.closed().is_none()
+            && self.flapping_until.is_none()
+            && self.status == NodeStatus::Reachable
+    }
+
+    /// Whether the instance was gone when the node last named all its instances.
+    fn has_dropped(&self, instance: &ReportedInstance) -> bool {
+        instance.revision <= self.listed && !self.instances.contains_key(&instance.id)
+    }
+
+    /// Computes what follows from offer and reservations.
+    fn refresh(&mut self) {
+        let reserved = self.reserved.values().map(|(_, resources)| resources);
+        let reserved = reserved.fold(Resources::default(), |sum, one| sum.plus(one));
+        self.free = self.offer.free.minus(&reserved);
+        let taken = |capacity: u64, free: u64| {
+            let unit = (capacity / u64::from(LOAD_MAX)).max(1);
+            (capacity.saturating_sub(free) / unit).min(u64::from(LOAD_MAX)) as u32
+        };
+        let (capacity, free) = (&self.offer.capacity, &self.free);
+        self.load = taken(capacity.cpu_millis, free.cpu_millis)
+            .max(taken(capacity.memory_bytes, free.memory_bytes))
+            .max(taken(capacity.disk_bytes, free.disk_bytes));
+    }
+}

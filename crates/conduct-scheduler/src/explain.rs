@@ -1,0 +1,425 @@
+//! What people read of scheduling: decisions, why an instance waits, and what stands against a node.
+
+use std::fmt;
+
+use conduct_model::{BundleId, InstanceId, NodeKey, Role, Roles, Span, System};
+use serde::{Deserialize, Serialize};
+
+use crate::assignment::{
+    Assigned, Assignment, BundleAssignment, Cause, Content, DesiredState, Phase, SlotId,
+    StopReason, Termination,
+};
+use crate::cluster_view::{Closed, ClusterView, InstanceState, Rejection, Resource, RoleMatching};
+use crate::placement::{NewInstance, rejections};
+
+/// A decision, and what it is about.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DecisionEvent {
+    pub bundle: Option<BundleId>,
+    pub instance: Option<InstanceId>,
+    pub decision: Decision,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Decision {
+    // This node decides for the system from now on.
+    Owned { system: System, epoch: u64 },
+    Disowned { system: System },
+    Placed { on: NodeKey },
+    // Another node is asked.
+    Rejected { on: NodeKey, why: Rejection },
+    // With the first thing that stands against each node, at most `REJECTIONS_MAX` different ones.
+    Unplaced { missing: u32, rejections: Vec<(NodeKey, Rejection)> },
+    // No instance of the bundle is without a node any more.
+    AllPlaced,
+    // Its node is ordered to start it. It may join `seeds` running instances.
+    StartOrdered { seeds: u32 },
+    // `took` is the time from the order to start until it was ready.
+    Started { took: Span },
+    // `attempt` counts the failures in a row.
+    StartFailed { termination: Termination, attempt: u32 },
+    CrashLoop { failed_starts: u32 },
+    // The bundle is started again although its starts failed.
+    Retried,
+    // The crash loop is over.
+    Recovered,
+    // It failed after it had been ready.
+    Failed { termination: Termination, restarts_in: Span },
+    // It ended without being to blame, and starts again.
+    Interrupted(Termination),
+    Completed(Termination),
+    NodeDown,
+    // Its node is silent and its time to start is over: others may start.
+    Overdue,
+    Stopping(StopReason),
+    Stopped,
+    // Its node is drained: another instance takes its place, then it ends.
+    Moving,
+    // The assignment does not name it, so its node ends it.
+    Surplus,
+}
+
+impl Decision {
+    /// `conduct why` tells all of them.
+    pub(crate) const REJECTIONS_MAX: usize = 10;
+
+    /// The name by which programs know it.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Decision::Owned { .. } => "owning",
+            Decision::Disowned { .. } => "disowned",
+            Decision::Placed { .. } => "placed",
+            Decision::Rejected { .. } => "declined",
+            Decision::Unplaced { .. } => "unplaced",
+            Decision::Started { .. } => "started",
+            Decision::StartFailed { .. } => "startFailed",
+            Decision::CrashLoop { .. } => "crashLoop",
+            Decision::Stopping(_) => "stopping",
+            Decision::Surplus => "surplus",
+            _ => "noted",
+        }
+    }
+
+    /// `name` is how nodes are called.
+    pub fn sentence(&self, name: &dyn Fn(NodeKey) -> String) -> String {
+        match self {
+            Decision::Owned { system, epoch } => format!("decides for {system}, epoch {epoch}"),
+            Decision::Disowned { system } => format!("does not decide for {system} any more"),
+            Decision::Placed { on } => format!("placed on {}", name(*on)),
+            Decision::Rejected { on, why } => format!("rejected by {}: {why}", name(*on)),
+            Decision::Unplaced { missing, rejections } => {
+                let each = rejections.iter().map(|(node, why)| format!("; {} {why}", name(*node)));
+                format!("no node can take {missing} more{}", each.collect::<String>())
+            }
+            Decision::AllPlaced => "every instance has a node".to_owned(),
+            Decision::StartOrdered { seeds: 0 } => "starts as the first of its system".to_owned(),
+            Decision::StartOrdered { seeds } => format!("starts beside {seeds} running instances"),
+            Decision::Started { took } => format!("ready after {took}"),
+            Decision::StartFailed { termination, attempt } => {
+                format!("start {attempt} failed: {termination}")
+            }
+            Decision::CrashLoop { failed_starts } => {
+                format!("crash loop: {failed_starts} starts in a row failed")
+            }
+            Decision::Retried => "is started again".to_owned(),
+            Decision::Recovered => "the crash loop is over".to_owned(),
+            Decision::Failed { termination, restarts_in: Span::ZERO } => {
+                format!("{termination}, restarts at once")
+            }
+            Decision::Failed { termination, restarts_in } => {
+                format!("{termination}, restarts in {restarts_in}")
+            }
+            Decision::Interrupted(termination) => format!("{termination}, restarts"),
+            Decision::Completed(termination) => format!("completed: {termination}"),
+            Decision::NodeDown => "its node is down".to_owned(),
+            Decision::Overdue => {
+                "did not become ready in time, and its node does not answer".to_owned()
+            }
+            Decision::Stopping(reason) => format!("stopping: {reason}"),
+            Decision::Stopped => "stopped".to_owned(),
+            Decision::Moving => "moves to another node, because its node is drained".to_owned(),
+            Decision::Surplus => "is not assigned to this node and stops".to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for StopReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            StopReason::ScaledDown => "fewer instances are desired",
+            StopReason::Unloaded => "its bundle was unloaded",
+            StopReason::Moved => "its node is drained",
+            StopReason::Outdated => "one of its secrets has changed",
+            StopReason::Unhealthy => "its health check failed too often",
+            StopReason::CrashLoop => "its bundle is in a crash loop",
+            StopReason::Overdue => "it did not become ready in time",
+        })
+    }
+}
+
+/// As in `exited with 1 after 0.2 s`.
+impl fmt::Display for Termination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lasted = self.lasted;
+        match &self.cause {
+            Cause::Exited(code) => write!(f, "exited with {code} after {lasted}"),
+            Cause::Killed(signal) => write!(f, "killed by signal {signal} after {lasted}"),
+            Cause::OutOfDisk => write!(f, "exceeded its disk-space after {lasted}"),
+            Cause::OutOfMemory => write!(f, "ran out of memory after {lasted}"),
+            Cause::StartTimedOut => write!(f, "did not become ready within {lasted}"),
+            Cause::NotLaunched(why) => write!(f, "could not start: {why}"),
+            Cause::Stopped => write!(f, "was stopped after {lasted}"),
+            Cause::LeaseEnded => write!(f, "was stopped because its node lost the majority"),
+            Cause::Lost => write!(f, "is gone, and nobody knows how it ended"),
+            Cause::ArchiveDamaged => {
+                write!(f, "could not start: its archive is damaged on that node")
+            }
+        }
+    }
+}
+
+/// As a sentence whose subject is the node.
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Rejection::Unreachable => f.write_str("does not answer"),
+            Rejection::Restarting => f.write_str("its daemon restarts"),
+            Rejection::Down => f.write_str("is down"),
+            Rejection::Flapping => f.write_str("comes and goes: it has to stay for 10 s first"),
+            Rejection::Unreported => f.write_str("has not reported yet what it offers"),
+            Rejection::Closed(closed) => closed.fmt(f),
+            Rejection::Kinds { lacking } => write!(f, "has no {lacking}"),
+            Rejection::Roles { needed, rule } => write_roles(f, needed, *rule),
+            Rejection::MaxPerNode { name, max_per_node } => {
+                write!(f, "already runs {name} (max-per-node = {max_per_node})")
+            }
+            Rejection::Affinity { name } => {
+                write!(f, "does not run {name}, beside which it has to run")
+            }
+            Rejection::Short { of, needed, free } => match of {
+                Resource::Cpu => write!(f, "needs {}, {} free", Cpus(*needed), Cpus(*free)),
+                Resource::Memory => {
+                    write!(f, "needs {} of memory, {} free", Bytes(*needed), Bytes(*free))
+                }
+                Resource::Disk => {
+                    write!(f, "needs {} of disk, {} free", Bytes(*needed), Bytes(*free))
+                }
+            },
+            Rejection::Full { instances } => {
+                write!(f, "already runs {instances} instances, the most that a node may")
+            }
+            Rejection::SystemFull => write!(
+                f,
+                "gets no more of this system: it has {} instances, the most that a system may",
+                Assignment::SLOTS_MAX
+            ),
+        }
+    }
+}
+
+impl fmt::Display for Closed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Closed::CoreOnly => "runs no bundles",
+            Closed::Draining => "is being drained",
+            Closed::Quarantined => "is quarantined",
+            Closed::Adopting => "has just started and still looks for its instances",
+            Closed::DiskFailing => "has a failing disk",
+        })
+    }
+}
+
+fn write_roles(f: &mut fmt::Formatter<'_>, needed: &Roles, rule: RoleMatching) -> fmt::Result {
+    let needed: Vec<&str> = needed.iter().map(Role::as_str).collect();
+    match (needed.as_slice(), rule) {
+        ([one], _) => write!(f, "does not have the role {one}"),
+        (several, RoleMatching::Any) => write!(f, "has none of the roles {}", several.join(", ")),
+        (several, _) => write!(f, "does not have the roles {}", several.join(", ")),
+    }
+}
+
+/// Thousandths of a processor, without needless zeros: `0.5 CPUs`.
+struct Cpus(u64);
+
+impl fmt::Display for Cpus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let fraction = format!("{:03}", self.0 % 1000);
+        let fraction = fraction.trim_end_matches('0');
+        let point = if fraction.is_empty() { "" } else { "." };
+        let unit = if self.0 == 1000 { "CPU" } else { "CPUs" };
+        write!(f, "{}{point}{fraction} {unit}", self.0 / 1000)
+    }
+}
+
+/// In the unit that people would choose, rounded down: `300 MiB`, `1.5 GiB`.
+struct Bytes(u64);
+
+impl fmt::Display for Bytes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (unit, name) = match self.0 {
+            0..1024 => return write!(f, "{} B", self.0),
+            1024..0x10_0000 => (1 << 10, "KiB"),
+            0x10_0000..0x4000_0000 => (1 << 20, "MiB"),
+            0x4000_0000..0x100_0000_0000 => (1_u64 << 30, "GiB"),
+            _ => (1 << 40, "TiB"),
+        };
+        let tenths = (u128::from(self.0) * 10 / u128::from(unit)) as u64;
+        match (tenths / 10, tenths % 10) {
+            (whole, 0) | (whole @ 100.., _) => write!(f, "{whole} {name}"),
+            (whole, tenth) => write!(f, "{whole}.{tenth} {name}"),
+        }
+    }
+}
+
+/// Why fewer instances of a bundle run than desired.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Why {
+    pub desired: u32,
+    pub running: u32,
+    /// One for each instance that does not run, or one for several.
+    pub waits: Vec<Wait>,
+    /// The first thing that stands against one more instance on each node; nodes that would take
+    /// one are left out.
+    pub nodes: Vec<(NodeKey, Rejection)>,
+}
+
+/// What an instance waits for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Wait {
+    /// It did its work, and waits for somebody to set the scale.
+    Completed,
+    /// Its node prepares it, or it waits for the start gate.
+    Pending {
+        on: NodeKey,
+        /// The instance that holds the start gate.
+        behind: Option<(BundleId, NodeKey)>,
+    },
+    Starting {
+        on: NodeKey,
+    },
+    /// Another instance in its place has not ended yet.
+    Stopping {
+        on: NodeKey,
+    },
+    /// The one before it failed: it starts after a delay.
+    BackOff {
+        quick_ends: u32,
+    },
+    CrashLoop {
+        failed_starts: u32,
+        last_failure: Option<Termination>,
+    },
+    /// No node can take them.
+    NoNode {
+        missing: u32,
+    },
+    /// The owner of the system has not placed them yet.
+    Unplaced {
+        missing: u32,
+    },
+}
+
+/// Explains why fewer instances of a bundle run than desired. Any node can: it takes what every
+/// node knows.
+pub fn why(
+    cluster: &ClusterView,
+    desired_state: &DesiredState,
+    assignment: &Assignment,
+    bundle: BundleId,
+) -> Why {
+    let Some(desired) = desired_state.get(&bundle) else {
+        return Why::default();
+    };
+    let mut why = Why { desired: desired.scale, ..Why::default() };
+    let has_process = |assigned: &Assigned| {
+        let reported = cluster.instance(&assigned.node, assigned.instance);
+        reported.is_some_and(|instance| instance.state == InstanceState::Starting)
+    };
+    let mut instances = assignment.instances();
+    let gate = instances.find(|(_, it)| it.phase == Phase::HoldsGate && has_process(it));
+    let gate = gate.map(|(id, assigned)| (id.bundle, assigned.node));
+    let assigned = assignment.bundles.get(&bundle);
+    for slot in assigned.into_iter().flat_map(|it| it.slots.values()) {
+        match &slot.content {
+            Content::Assigned(assigned) => {
+                why.count(assigned, has_process(assigned), gate);
+            }
+            Content::Completed => why.waits.push(Wait::Completed),
+            Content::Empty { .. } if slot.quick_ends > 1 => {
+                let quick_ends = slot.quick_ends;
+                why.waits.push(Wait::BackOff { quick_ends });
+            }
+            Content::Empty { .. } => {}
+        }
+    }
+    let missing = desired.scale.saturating_sub(why.running + why.waits.len() as u32);
+    if missing > 0 {
+        why.waits.push(match assigned {
+            Some(it) if it.is_crash_loop() => Wait::CrashLoop {
+                failed_starts: it.failed_starts,
+                last_failure: it.last_failure.clone(),
+            },
+            Some(BundleAssignment { missing: 1.., .. }) => Wait::NoNode { missing },
+            _ => Wait::Unplaced { missing },
+        });
+        why.nodes = rejections(
+            cluster,
+            &NewInstance {
+                slot: SlotId { bundle, number: 0 },
+                requirements: &desired.requirements,
+                affinity: desired.affinity,
+                prefer: None,
+                avoid: &[],
+                rejected_by: &[],
+            },
+        );
+    }
+    why
+}
+
+impl Why {
+    fn count(&mut self, assigned: &Assigned, has_process: bool, gate: Option<(BundleId, NodeKey)>) {
+        let on = assigned.node;
+        self.waits.push(match assigned.phase {
+            _ if assigned.moving => return,
+            Phase::Running => {
+                self.running += 1;
+                return;
+            }
+            Phase::HoldsGate | Phase::Overdue if has_process => Wait::Starting { on },
+            Phase::Pending | Phase::HoldsGate | Phase::Overdue => {
+                Wait::Pending { on, behind: gate }
+            }
+            Phase::Stopping(_) => Wait::Stopping { on },
+        });
+    }
+
+    pub const fn is_met(&self) -> bool {
+        self.running >= self.desired
+    }
+
+    /// How many instances no node can take.
+    pub fn unplaceable(&self) -> u32 {
+        let waits = self.waits.iter().map(|wait| match wait {
+            Wait::NoNode { missing } => *missing,
+            _ => 0,
+        });
+        waits.sum()
+    }
+
+    /// As in `Running 2 of 4: no node can take another`; `name` is how nodes are called.
+    pub fn headline(&self, name: &dyn Fn(NodeKey) -> String) -> String {
+        let count = format!("Running {} of {}", self.running, self.desired);
+        match self.waits.last() {
+            Some(wait) if !self.is_met() => format!("{count}: {}", wait.sentence(name)),
+            _ => count,
+        }
+    }
+}
+
+impl Wait {
+    /// `name` is how nodes are called.
+    pub fn sentence(&self, name: &dyn Fn(NodeKey) -> String) -> String {
+        match self {
+            Wait::Completed => "completed, runs again when its scale is set".to_owned(),
+            Wait::Pending { on, behind: None } => format!("{} prepares it", name(*on)),
+            Wait::Pending { on, behind: Some((bundle, node)) } => {
+                let (on, bundle, node) = (name(*on), bundle.short(), name(*node));
+                format!("{on} waits until {bundle} on {node} is ready")
+            }
+            Wait::Starting { on } => format!("{} has started it, not ready yet", name(*on)),
+            Wait::Stopping { on } => format!("{} still stops another instance", name(*on)),
+            Wait::BackOff { quick_ends } => {
+                format!("ended {quick_ends} times in a row, restarts after a delay")
+            }
+            Wait::CrashLoop { failed_starts, last_failure: None } => {
+                format!("crash loop: {failed_starts} starts in a row failed")
+            }
+            Wait::CrashLoop { failed_starts, last_failure: Some(last) } => {
+                format!("crash loop: {failed_starts} starts in a row failed, the last {last}")
+            }
+            Wait::NoNode { .. } => "no node can take another".to_owned(),
+            Wait::Unplaced { .. } => "not placed yet".to_owned(),
+        }
+    }
+}

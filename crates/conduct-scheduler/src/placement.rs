@@ -1,0 +1,482 @@
+//! Which node gets the next instance ([`place`]), and how many instances of a system are missing or
+//! too many ([`plan`]).
+//!
+//! Pure: whoever decides from the same arguments comes to the same result. Nothing here waits or
+//! remembers.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use conduct_model::{BundleId, InstanceId, NodeKey, Resources};
+
+use crate::assignment::{
+    Assigned, Assignment, BundleAssignment, Content, Desired, DesiredState, Phase, Requirements,
+    SlotId, StopReason, first_bytes, mix,
+};
+use crate::cluster_view::{
+    Closed, ClusterView, InstanceState, LOAD_MAX, Node, NodeStatus, Rejection, ReportedInstance,
+    Resource, RoleMatching,
+};
+
+/// An instance that needs a node.
+#[derive(Clone, Copy, Debug)]
+pub struct NewInstance<'a> {
+    pub slot: SlotId,
+    pub requirements: &'a Requirements,
+    /// Only on a node where this bundle runs.
+    pub affinity: Option<BundleId>,
+    /// Taken if it fits, whatever its load.
+    pub prefer: Option<NodeKey>,
+    /// Taken only if no other fits: the bundle failed there.
+    pub avoid: &'a [NodeKey],
+    /// These nodes rejected the bundle a moment ago.
+    pub rejected_by: &'a [(NodeKey, Rejection)],
+}
+
+/// Nodes whose loads differ by at most 10 % count as equally loaded.
+const EQUAL_LOAD: u32 = LOAD_MAX / 10;
+
+/// Chooses the node for a new instance, among those that no filter rejects:
+///
+/// 1. for a replacement, the node where the instance before it ran: the archive is on its disk,
+/// 2. a node where the bundle did not fail,
+/// 3. the least loaded node; the load of a node is that of its scarcest resource,
+/// 4. among equally loaded nodes the one with the highest hash of slot and node. Owners that do not
+///    know of each other would otherwise all choose the same node.
+pub fn place(cluster: &ClusterView, new: &NewInstance<'_>) -> Option<NodeKey> {
+    let fits = |node: &&Node| rejection(cluster, node, new).is_none();
+    let preferred = new.prefer.and_then(|key| cluster.node(&key));
+    if let Some(node) = preferred.filter(fits) {
+        return Some(node.key);
+    }
+    let fitting = cluster.nodes().filter(fits);
+    let (avoided, good): (Vec<&Node>, Vec<&Node>) =
+        fitting.partition(|node| new.avoid.contains(&node.key));
+    let candidates = if good.is_empty() { avoided } else { good };
+    let lowest = candidates.iter().map(|node| node.load).min()?;
+    let slot = hash_of_slot(&new.slot);
+    let equal = candidates.iter().filter(|node| node.load <= lowest + EQUAL_LOAD);
+    equal.map(|node| (mix(slot ^ node.hash), node.key)).max().map(|(_, key)| key)
+}
+
+/// The first thing that stands against each node; nodes that would take the instance are left out.
+pub(crate) fn rejections(
+    cluster: &ClusterView,
+    new: &NewInstance<'_>,
+) -> Vec<(NodeKey, Rejection)> {
+    let nodes = cluster.nodes();
+    nodes.filter_map(|node| Some((node.key, rejection(cluster, node, new)?))).collect()
+}
+
+fn rejection(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    FILTERS.iter().find_map(|filter| filter(cluster, node, new))
+}
+
+/// What can stand against a node, in the order in which it is checked: the first that does is what
+/// `conduct why` tells.
+const FILTERS: [Filter; 10] = [
+    rejected_lately,
+    unreachable,
+    flapping,
+    unreported,
+    closed,
+    component_kinds,
+    roles,
+    max_per_node,
+    affinity,
+    resources,
+];
+
+type Filter = fn(&ClusterView, &Node, &NewInstance<'_>) -> Option<Rejection>;
+
+fn rejected_lately(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    let lately = new.rejected_by.iter().find(|(by, _)| *by == node.key);
+    lately.map(|(_, rejection)| rejection.clone())
+}
+
+fn unreachable(_: &ClusterView, node: &Node, _: &NewInstance<'_>) -> Option<Rejection> {
+    match node.status {
+        NodeStatus::Reachable => None,
+        NodeStatus::Unreachable => Some(Rejection::Unreachable),
+        NodeStatus::Restarting => Some(Rejection::Restarting),
+        NodeStatus::Down { .. } => Some(Rejection::Down),
+    }
+}
+
+fn flapping(_: &ClusterView, node: &Node, _: &NewInstance<'_>) -> Option<Rejection> {
+    node.flapping_until.is_some().then_some(Rejection::Flapping)
+}
+
+fn unreported(_: &ClusterView, node: &Node, _: &NewInstance<'_>) -> Option<Rejection> {
+    (!node.has_reported).then_some(Rejection::Unreported)
+}
+
+fn closed(_: &ClusterView, node: &Node, _: &NewInstance<'_>) -> Option<Rejection> {
+    node.closed().map(Rejection::Closed)
+}
+
+fn component_kinds(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    let lacking = node.offer.kinds.lacking(new.requirements.kinds);
+    (!lacking.is_empty()).then_some(Rejection::Kinds { lacking })
+}
+
+fn roles(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    let (offered, needed) = (&node.offer.roles, &new.requirements.roles);
+    let suits = match cluster.role_matching() {
+        RoleMatching::Off => true,
+        RoleMatching::All => needed.is_subset(offered),
+        RoleMatching::Any => needed.is_empty() || !needed.is_disjoint(offered),
+    };
+    (!suits).then(|| Rejection::Roles { needed: needed.clone(), rule: cluster.role_matching() })
+}
+
+fn max_per_node(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    let Requirements { name, max_per_node, .. } = new.requirements;
+    let bundle = new.slot.bundle;
+    let known = node.instances.values().filter(|it| it.bundle == bundle && it.state.takes_room());
+    let reserved = node.reserved.values().filter(|(of, _)| *of == bundle);
+    (known.count() + reserved.count() >= *max_per_node as usize)
+        .then(|| Rejection::MaxPerNode { name: name.clone(), max_per_node: *max_per_node })
+}
+
+fn affinity(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    let beside = new.affinity?;
+    let runs = |it: &ReportedInstance| it.bundle == beside && it.state == InstanceState::Ready;
+    (!node.instances.values().any(runs))
+        .then(|| Rejection::Affinity { name: beside.short().into() })
+}
+
+fn resources(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    shortage(&new.requirements.resources, &node.free)
+}
+
+/// The first resource of which less is free than needed.
+pub fn shortage(needed: &Resources, free: &Resources) -> Option<Rejection> {
+    let table = [
+        (Resource::Cpu, needed.cpu_millis, free.cpu_millis),
+        (Resource::Memory, needed.memory_bytes, free.memory_bytes),
+        (Resource::Disk, needed.disk_bytes, free.disk_bytes),
+    ];
+    let short = table.into_iter().find(|(_, needed, free)| needed > free);
+    short.map(|(of, needed, free)| Rejection::Short { of, needed, free })
+}
+
+/// What a plan is made from, beside the cluster.
+pub(crate) struct Situation<'a> {
+    pub(crate) desired: &'a DesiredState,
+    pub(crate) assignment: &'a Assignment,
+    pub(crate) holds: &'a Holds,
+    /// Names the instance that this decision puts into a slot.
+    pub(crate) name: &'a dyn Fn(SlotId) -> InstanceId,
+}
+
+/// What holds new instances back for a while.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Holds {
+    /// Slots that wait for their restart delay.
+    pub(crate) slots: BTreeSet<SlotId>,
+    /// Bundles that failed to start: how many of their instances may be on their way up.
+    pub(crate) starts_max: BTreeMap<BundleId, usize>,
+    /// Who rejected a bundle a moment ago, and why.
+    pub(crate) rejections: BTreeMap<BundleId, Vec<(NodeKey, Rejection)>>,
+}
+
+/// What an owner changes in its assignment.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Plan {
+    /// Slots in which nothing counts.
+    pub(crate) clears: Vec<SlotId>,
+    /// Instances of which [`Assigned::moving`] becomes this.
+    pub(crate) moves: Vec<(SlotId, bool)>,
+    pub(crate) stops: Vec<(SlotId, StopReason)>,
+    pub(crate) starts: Vec<(SlotId, InstanceId, NodeKey)>,
+    pub(crate) shortages: BTreeMap<BundleId, Shortage>,
+}
+
+/// Instances that no node can take.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Shortage {
+    pub(crate) missing: u32,
+    /// The first thing that stands against each node.
+    pub(crate) rejections: Vec<(NodeKey, Rejection)>,
+}
+
+/// Makes a plan, and reserves the room that it takes.
+pub(crate) fn plan(cluster: &mut ClusterView, situation: &Situation<'_>) -> Plan {
+    let mut plan = Plan::default();
+    let (mut missing, mut beyond, mut moving) = (Vec::new(), Vec::new(), Vec::new());
+    for (bundle, desired) in situation.desired {
+        let tally = Tally::settle(cluster, situation, (*bundle, desired), &mut plan);
+        let assigned = situation.assignment.bundles.get(bundle);
+        let fails = assigned.is_some_and(|it| it.failed_starts > 0);
+        // Bundles that start well come first, and each gets its first before any gets its second.
+        missing.extend(tally.free_slots(situation).map(|slot| (fails, slot.number, slot.bundle)));
+        beyond.extend(tally.beyond_slots(situation).map(|count| (*bundle, count)));
+        moving.extend((!tally.moving.is_empty()).then_some(tally));
+    }
+    stop_unloaded(situation, &mut plan);
+    missing.sort_unstable();
+    let taken = situation.assignment.slots_taken() - plan.clears.len();
+    let mut room =
+        SlotRoom { left: Assignment::SLOTS_MAX.saturating_sub(taken), begun: BTreeSet::new() };
+    for (_, number, bundle) in missing {
+        fill_slot(cluster, situation, SlotId { bundle, number }, &mut room, &mut plan);
+    }
+    for (bundle, count) in beyond {
+        if let Some(shortage) = plan.shortages.get_mut(&bundle) {
+            shortage.missing = shortage.missing.saturating_add(count);
+        }
+    }
+    for tally in moving {
+        tally.end_moves(situation, &mut plan);
+    }
+    plan
+}
+
+/// Finds a node for the instance of one slot. Once a bundle found none, its others are not tried.
+fn fill_slot(
+    cluster: &mut ClusterView,
+    situation: &Situation<'_>,
+    slot: SlotId,
+    room: &mut SlotRoom,
+    plan: &mut Plan,
+) {
+    if let Some(shortage) = plan.shortages.get_mut(&slot.bundle) {
+        shortage.missing += 1;
+        return;
+    }
+    let new = new_instance(situation, slot);
+    let rejections = match place(cluster, &new) {
+        Some(node) if room.take(situation.assignment, slot) => {
+            let instance = (situation.name)(slot);
+            cluster.reserve(node, (instance, slot.bundle), new.requirements.resources);
+            plan.starts.push((slot, instance, node));
+            return;
+        }
+        Some(_) => cluster.nodes().map(|node| (node.key, Rejection::SystemFull)).collect(),
+        None => rejections(cluster, &new),
+    };
+    let shortage = Shortage { missing: 1, rejections };
+    plan.shortages.insert(slot.bundle, shortage);
+}
+
+/// After this many quick ends in a row another node is tried.
+const QUICK_ENDS_MAX: u32 = 3;
+
+fn new_instance<'a>(situation: &Situation<'a>, slot: SlotId) -> NewInstance<'a> {
+    let desired = &situation.desired[&slot.bundle];
+    let assigned = situation.assignment.bundles.get(&slot.bundle);
+    let failed_on = assigned.map_or(&[][..], |it| &it.failed_on);
+    let known = situation.assignment.slot(slot);
+    let (prefer, avoid) = match known.map(|known| (&known.content, known.quick_ends)) {
+        Some((Content::Empty { last_node, .. }, QUICK_ENDS_MAX..)) => {
+            (None, std::slice::from_ref(last_node))
+        }
+        Some((Content::Empty { last_node, .. }, _)) => (Some(*last_node), failed_on),
+        _ => (None, failed_on),
+    };
+    let rejected_by = situation.holds.rejections.get(&slot.bundle);
+    NewInstance {
+        slot,
+        requirements: &desired.requirements,
+        affinity: desired.affinity,
+        prefer: prefer.filter(|node| !avoid.contains(node)),
+        avoid,
+        rejected_by: rejected_by.map_or(&[], Vec::as_slice),
+    }
+}
+
+/// The slots that an assignment has room for.
+struct SlotRoom {
+    left: usize,
+    /// Bundles that got their first slot.
+    begun: BTreeSet<BundleId>,
+}
+
+impl SlotRoom {
+    fn take(&mut self, assignment: &Assignment, slot: SlotId) -> bool {
+        if assignment.slot(slot).is_some() {
+            return true;
+        }
+        let is_known = assignment.bundles.contains_key(&slot.bundle);
+        let needed = match is_known || self.begun.contains(&slot.bundle) {
+            true => 1,
+            false => 1 + BundleAssignment::OVERHEAD_SLOTS,
+        };
+        let fits = needed <= self.left;
+        if fits {
+            self.left -= needed;
+            self.begun.insert(slot.bundle);
+        }
+        fits
+    }
+}
+
+/// The slots of one bundle, sorted by what is in them.
+struct Tally {
+    bundle: BundleId,
+    /// The scale, less what has completed.
+    wanted: usize,
+    counted: Vec<(SlotId, Assigned)>,
+    moving: Vec<(SlotId, Assigned)>,
+    /// They keep their slots until they are gone: else more instances would run than desired.
+    stopping: usize,
+    empty: Vec<SlotId>,
+    /// How many slots have to be filled, now or later.
+    missing: usize,
+}
+
+impl Tally {
+    /// Counts, and plans what has to end.
+    fn settle(
+        cluster: &ClusterView,
+        situation: &Situation<'_>,
+        (bundle, desired): (BundleId, &Desired),
+        plan: &mut Plan,
+    ) -> Tally {
+        let mut tally = Tally::count(situation.assignment, bundle, desired);
+        tally.leave_drained_nodes(cluster, desired, plan);
+        tally.stay_on_open_nodes(cluster, plan);
+        tally.stop_newest(plan);
+        tally.missing = tally.wanted.saturating_sub(tally.counted.len() + tally.stopping);
+        let kept = tally.missing.min(tally.empty.len());
+        plan.clears.extend(tally.empty.drain(kept..));
+        tally
+    }
+
+    fn count(assignment: &Assignment, bundle: BundleId, desired: &Desired) -> Tally {
+        let mut tally = Tally {
+            bundle,
+            wanted: desired.scale as usize,
+            counted: Vec::new(),
+            moving: Vec::new(),
+            stopping: 0,
+            empty: Vec::new(),
+            missing: 0,
+        };
+        let slots = assignment.bundles.get(&bundle).into_iter().flat_map(|it| &it.slots);
+        for (number, slot) in slots {
+            let id = SlotId { bundle, number: *number };
+            match &slot.content {
+                Content::Empty { .. } => tally.empty.push(id),
+                Content::Completed => tally.wanted = tally.wanted.saturating_sub(1),
+                Content::Assigned(it) if it.moving && it.is_stopping() => {}
+                Content::Assigned(it) if it.is_stopping() => tally.stopping += 1,
+                Content::Assigned(it) if it.moving => tally.moving.push((id, *it)),
+                Content::Assigned(it) => tally.counted.push((id, *it)),
+            }
+        }
+        tally
+    }
+
+    fn leave_drained_nodes(&mut self, cluster: &ClusterView, desired: &Desired, plan: &mut Plan) {
+        for (id, assigned) in std::mem::take(&mut self.counted) {
+            match assigned.phase {
+                _ if !is_drained(cluster, &assigned) => self.counted.push((id, assigned)),
+                // It keeps the start gate until it has signalled or failed.
+                Phase::HoldsGate | Phase::Overdue => self.counted.push((id, assigned)),
+                Phase::Running if !desired.requirements.exclusive => {
+                    plan.moves.push((id, true));
+                    self.moving.push((id, assigned));
+                }
+                // An exclusive instance ends before its successor starts; one that has not started
+                // has nothing to lose.
+                Phase::Running | Phase::Pending | Phase::Stopping(_) => {
+                    plan.stops.push((id, StopReason::Moved));
+                    self.stopping += 1;
+                }
+            }
+        }
+    }
+
+    /// An instance whose node is drained no more stays, unless its successor has begun to start.
+    fn stay_on_open_nodes(&mut self, cluster: &ClusterView, plan: &mut Plan) {
+        for (id, assigned) in std::mem::take(&mut self.moving) {
+            let begun = self.counted.iter().filter(|(_, other)| other.phase != Phase::Pending);
+            let fits = begun.count() + self.stopping < self.wanted;
+            if fits && !is_drained(cluster, &assigned) {
+                plan.moves.push((id, false));
+                self.counted.push((id, assigned));
+            } else {
+                self.moving.push((id, assigned));
+            }
+        }
+    }
+
+    /// Ends what is too much: first what only waits, then what is newest.
+    fn stop_newest(&mut self, plan: &mut Plan) {
+        let too_many = self.counted.len().saturating_sub(self.wanted);
+        self.counted.sort_unstable_by_key(|(id, assigned)| {
+            Reverse((assigned.phase == Phase::Pending, assigned.since, id.number))
+        });
+        for (id, _) in self.counted.drain(..too_many) {
+            plan.stops.push((id, StopReason::ScaledDown));
+            self.stopping += 1;
+        }
+    }
+
+    /// The slots to fill now: those that are empty, then the lowest new numbers.
+    fn free_slots(&self, situation: &Situation<'_>) -> impl Iterator<Item = SlotId> {
+        let (bundle, holds) = (self.bundle, situation.holds);
+        let assigned = situation.assignment.bundles.get(&bundle);
+        let at_most = match holds.starts_max.get(&bundle) {
+            Some(starts_max) => starts_max.saturating_sub(self.unstarted()),
+            None => self.missing.min(Assignment::SLOTS_MAX),
+        };
+        let is_new = move |number: &u32| assigned.is_none_or(|it| !it.slots.contains_key(number));
+        let new = (0..).filter(is_new);
+        let new = new.map(move |number| SlotId { bundle, number });
+        let slots = self.empty.clone().into_iter().chain(new).take(self.missing);
+        slots.filter(|slot| !holds.slots.contains(slot)).take(at_most)
+    }
+
+    /// How many are missing beyond what any assignment has slots for.
+    fn beyond_slots(&self, situation: &Situation<'_>) -> Option<u32> {
+        let beyond = self.missing.checked_sub(Assignment::SLOTS_MAX)?;
+        let is_held = situation.holds.starts_max.contains_key(&self.bundle);
+        u32::try_from(beyond).ok().filter(|_| !is_held)
+    }
+
+    /// Ends moving instances as far as others are ready, or as none can come.
+    fn end_moves(mut self, situation: &Situation<'_>, plan: &mut Plan) {
+        let assigned = situation.assignment.bundles.get(&self.bundle);
+        let shortage = plan.shortages.get(&self.bundle);
+        let unplaced = shortage.map_or(0, |shortage| shortage.missing as usize);
+        let awaited = match assigned.is_some_and(BundleAssignment::is_crash_loop) {
+            true => 0,
+            false => self.missing.saturating_sub(unplaced),
+        };
+        let running = self.counted.len() - self.unstarted();
+        let needed = self.wanted.saturating_sub(running).min(self.unstarted() + awaited);
+        self.moving.sort_unstable_by_key(|(id, assigned)| (assigned.since, id.number));
+        let replaced = self.moving.iter().skip(needed);
+        plan.stops.extend(replaced.map(|(id, _)| (*id, StopReason::Moved)));
+    }
+
+    fn unstarted(&self) -> usize {
+        let counted = self.counted.iter();
+        counted.filter(|(_, assigned)| assigned.phase != Phase::Running).count()
+    }
+}
+
+fn stop_unloaded(situation: &Situation<'_>, plan: &mut Plan) {
+    let slots = situation.assignment.slots();
+    for (id, slot) in slots.filter(|(id, _)| !situation.desired.contains_key(&id.bundle)) {
+        match &slot.content {
+            Content::Assigned(assigned) if assigned.is_stopping() => {}
+            Content::Assigned(_) => plan.stops.push((id, StopReason::Unloaded)),
+            Content::Empty { .. } | Content::Completed => plan.clears.push(id),
+        }
+    }
+}
+
+/// A node that is silent as well is judged by that first.
+fn is_drained(cluster: &ClusterView, assigned: &Assigned) -> bool {
+    cluster.is_reachable(&assigned.node) && cluster.closed(&assigned.node) == Some(Closed::Draining)
+}
+
+fn hash_of_slot(slot: &SlotId) -> u64 {
+    let configuration = slot.bundle.configuration.as_ref().map_or(0, first_bytes);
+    let bundle = first_bytes(&slot.bundle.bundle) ^ mix(configuration);
+    mix(bundle ^ mix(u64::from(slot.number)))
+}

@@ -1,0 +1,195 @@
+//! What is missing, and what is too much.
+
+use std::collections::BTreeSet;
+
+use conduct_model::InstanceId;
+
+use super::*;
+use crate::assignment::{
+    Assigned, Assignment, BundleAssignment, Content, Phase, Slot, SlotId, StopReason,
+};
+use crate::cluster_view::{Closed, Rejection};
+use crate::placement::{Holds, Plan, Situation, plan};
+
+struct Case {
+    desired: DesiredState,
+    assignment: Assignment,
+    holds: Holds,
+}
+
+impl Case {
+    fn new(bundles: &[(&Bundle, u32)]) -> Case {
+        Case {
+            desired: desired(bundles),
+            assignment: Assignment::empty(version(0)),
+            holds: Holds::default(),
+        }
+    }
+
+    fn plan(&self, cluster: &mut ClusterView) -> Plan {
+        let situation = Situation {
+            desired: &self.desired,
+            assignment: &self.assignment,
+            holds: &self.holds,
+            name: &|slot| InstanceId::from_u128(1 << 64 | u128::from(slot.number)),
+        };
+        plan(cluster, &situation)
+    }
+
+    fn assign(&mut self, bundle: &Bundle, number: u32, on: &str, phase: Phase) -> SlotId {
+        let id = SlotId { bundle: bundle.id, number };
+        let content = Content::Assigned(Assigned {
+            node: node(on),
+            instance: InstanceId::from_u128(u128::from(number) + 1),
+            phase,
+            since: u64::from(number),
+            moving: false,
+        });
+        self.bundle(bundle).slots.insert(number, Slot { content, quick_ends: 0 });
+        id
+    }
+
+    fn bundle(&mut self, bundle: &Bundle) -> &mut BundleAssignment {
+        self.assignment.bundles.entry(bundle.id).or_default()
+    }
+
+    fn set_moving(&mut self, bundle: &Bundle, number: u32) {
+        if let Some(Slot { content: Content::Assigned(assigned), .. }) =
+            self.bundle(bundle).slots.get_mut(&number)
+        {
+            assigned.moving = true;
+        }
+    }
+}
+
+fn three_nodes() -> ClusterView {
+    cluster(&[("a", offer(1024)), ("b", offer(1024)), ("c", offer(1024))])
+}
+
+fn draining() -> Offer {
+    Offer { closed: Some(Closed::Draining), ..offer(1024) }
+}
+
+fn nodes_of(plan: &Plan) -> BTreeSet<NodeKey> {
+    plan.starts.iter().map(|(.., node)| *node).collect()
+}
+
+#[test]
+fn instances_spread_over_nodes_and_the_rest_is_missing_with_reasons() {
+    let mut web = Bundle::new("web");
+    web.requirements.resources.memory_bytes = 512 * MIB;
+    let nodes = [("a", offer(1024)), ("b", offer(300)), ("c", offer(1024))];
+    let plan = Case::new(&[(&web, 4)]).plan(&mut cluster(&nodes));
+    assert_eq!(nodes_of(&plan), [node("a"), node("c")].into());
+    let shortage = &plan.shortages[&web.id];
+    let reasons = shortage.rejections.iter().map(|(node, why)| (*node, why.to_string()));
+    let reasons: BTreeMap<NodeKey, String> = reasons.collect();
+    assert_eq!(shortage.missing, 2);
+    assert_eq!(reasons[&node("a")], "already runs web (max-per-node = 1)");
+    assert_eq!(reasons[&node("b")], "needs 512 MiB of memory, 300 MiB free");
+}
+
+#[test]
+fn each_bundle_gets_its_first_before_any_gets_its_second_and_failing_bundles_come_last() {
+    let [web, cart, mail] = ["web", "cart", "mail"].map(Bundle::new);
+    let mut case = Case::new(&[(&web, 2), (&cart, 2), (&mail, 2)]);
+    case.bundle(&mail).failed_starts = 1;
+    let plan = case.plan(&mut three_nodes());
+    let order: Vec<u32> = plan.starts.iter().map(|(slot, ..)| slot.number).collect();
+    assert_eq!(order, [0, 0, 1, 1, 0, 1]);
+    assert!(plan.starts[4..].iter().all(|(slot, ..)| slot.bundle == mail.id));
+}
+
+#[test]
+fn a_plan_does_not_depend_on_the_order_in_which_nodes_were_heard_of() {
+    let web = Bundle::new("web");
+    let case = Case::new(&[(&web, 3)]);
+    let mut nodes = vec![("a", offer(1024)), ("b", offer(900)), ("c", offer(2048))];
+    let plan = case.plan(&mut cluster(&nodes));
+    nodes.reverse();
+    assert_eq!(case.plan(&mut cluster(&nodes)), plan);
+}
+
+#[test]
+fn pending_instances_are_stopped_before_running_ones_and_the_newest_first() {
+    let web = Bundle::new("web");
+    let mut case = Case::new(&[(&web, 1)]);
+    case.assign(&web, 0, "a", Phase::Running);
+    let newest = case.assign(&web, 2, "b", Phase::Running);
+    let pending = case.assign(&web, 1, "c", Phase::Pending);
+    let reason = StopReason::ScaledDown;
+    assert_eq!(case.plan(&mut three_nodes()).stops, [(pending, reason), (newest, reason)]);
+}
+
+#[test]
+fn a_slot_is_not_given_again_while_its_instance_is_still_ending() {
+    let web = Bundle::new("web");
+    let mut case = Case::new(&[(&web, 2)]);
+    case.assign(&web, 0, "a", Phase::Running);
+    case.assign(&web, 1, "b", Phase::Stopping(StopReason::ScaledDown));
+    assert_eq!(case.plan(&mut three_nodes()), Plan::default());
+}
+
+#[test]
+fn a_completed_instance_is_left_alone() {
+    let web = Bundle::new("web");
+    let mut case = Case::new(&[(&web, 1)]);
+    case.bundle(&web).slots.insert(0, Slot { content: Content::Completed, quick_ends: 0 });
+    assert_eq!(case.plan(&mut three_nodes()), Plan::default());
+}
+
+#[test]
+fn a_drained_node_keeps_its_instance_until_another_is_ready() {
+    let web = Bundle::new("web");
+    let mut case = Case::new(&[(&web, 1)]);
+    let id = case.assign(&web, 0, "a", Phase::Running);
+    let mut cluster = cluster(&[("a", draining()), ("b", offer(1024))]);
+    let plan = case.plan(&mut cluster);
+    assert_eq!(plan.moves, [(id, true)]);
+    assert_eq!((nodes_of(&plan), plan.stops.len()), ([node("b")].into(), 0));
+    case.set_moving(&web, 0);
+    case.assign(&web, 1, "b", Phase::Running);
+    assert_eq!(case.plan(&mut cluster).stops, [(id, StopReason::Moved)]);
+}
+
+#[test]
+fn an_instance_stays_if_its_node_is_drained_no_more_and_its_successor_has_not_begun_to_start() {
+    let web = Bundle::new("web");
+    for (successor, stays) in [(Phase::Pending, true), (Phase::HoldsGate, false)] {
+        let mut case = Case::new(&[(&web, 1)]);
+        let first = case.assign(&web, 0, "a", Phase::Running);
+        let second = case.assign(&web, 1, "b", successor);
+        case.set_moving(&web, 0);
+        let plan = case.plan(&mut three_nodes());
+        let expected = match stays {
+            true => (vec![(first, false)], vec![(second, StopReason::ScaledDown)]),
+            false => (vec![], vec![]),
+        };
+        assert_eq!((plan.moves, plan.stops), expected);
+    }
+}
+
+#[test]
+fn an_instance_on_a_drained_node_ends_at_once_if_no_node_can_take_it_or_it_is_exclusive() {
+    for (exclusive, room) in [(false, 1), (true, 1024)] {
+        let mut web = Bundle::new("web");
+        web.requirements.exclusive = exclusive;
+        let mut case = Case::new(&[(&web, 1)]);
+        let id = case.assign(&web, 0, "a", Phase::Running);
+        let plan = case.plan(&mut cluster(&[("a", draining()), ("b", offer(room))]));
+        assert_eq!((plan.stops, plan.starts), (vec![(id, StopReason::Moved)], vec![]));
+    }
+}
+
+#[test]
+fn a_system_gets_no_more_slots_than_its_assignment_has_room_for() {
+    let mut web = Bundle::new("web");
+    web.requirements.max_per_node = u32::MAX;
+    web.requirements.resources = Resources::default();
+    let plan = Case::new(&[(&web, u32::MAX)]).plan(&mut three_nodes());
+    // The bundle itself takes the room of two.
+    let most = Assignment::SLOTS_MAX - 2;
+    let shortage = &plan.shortages[&web.id];
+    assert_eq!((plan.starts.len(), shortage.missing), (most, u32::MAX - most as u32));
+    assert!(shortage.rejections.iter().all(|(_, why)| *why == Rejection::SystemFull));
+}

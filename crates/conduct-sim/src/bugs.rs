@@ -1,0 +1,56 @@
+//! Bugs for tests of the checkers. They are in the driver of the nodes, never in the product, and
+//! each breaks a promise that a checker must notice.
+
+use std::collections::BTreeSet;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Bug {
+    /// An instance is started on two machines.
+    DoubleInstance,
+    /// Writes are reported as synced before they are.
+    LostWrite,
+    /// Two instances of a system are started at once.
+    BrokenGate,
+    /// The end of an instance is not published.
+    StaleEndpoint,
+    /// A bundle that was unloaded is loaded again.
+    DroppedRemoval,
+    /// States are merged in a way that depends on the order.
+    OneSidedMerge,
+    /// Supervisors ignore their leases.
+    EndlessLease,
+    /// A command is acknowledged and thrown away.
+    LostCommand,
+    /// An event is lost on its way to a stream.
+    StreamGap,
+    /// Instances are reported as ready before they are.
+    EarlyReady,
+    /// Timeouts use the wall clock.
+    WallClockTimeouts,
+    /// A machine cannot be reached, although the simulator reports all its links as working.
+    SecretCut,
+    /// A node without a majority acknowledges commands.
+    TwoMajorities,
+}
+
+/// The planted bugs of one simulation.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Bugs {
+    planted: BTreeSet<Bug>,
+    has_struck: bool,
+}
+
+impl Bugs {
+    pub(crate) fn plant(&mut self, bug: Bug) {
+        self.planted.insert(bug);
+    }
+
+    pub(crate) fn has(&self, bug: Bug) -> bool {
+        self.planted.contains(&bug)
+    }
+
+    /// The same, but true only once.
+    pub(crate) fn strikes_once(&mut self, bug: Bug) -> bool {
+        self.has(bug) && !std::mem::replace(&mut self.has_struck, true)
+    }
+}

@@ -1,0 +1,230 @@
+//! The desired number of instances runs, and never too many. Those of a lost node end before or
+//! while their replacements run; `exclusive` ones never overlap.
+
+use std::collections::BTreeMap;
+
+use conduct_model::BundleId;
+use conduct_node::EventKind;
+
+use super::{Rules, down_within};
+use crate::fact::Fact;
+use crate::history::Bundle;
+use crate::instance::Instance;
+use crate::time::{Moment, secs};
+use crate::world::{Checker, Recovery, World};
+
+pub(super) fn rules(rules: &mut Rules) {
+    rules.always("no more instances run than were asked for", NotTooMany::default());
+    rules.after_faults(
+        "as many instances run as were asked for",
+        |nodes| down_within(nodes) + REPLACED_WITHIN,
+        wrong_scale,
+    );
+    rules.after_faults("every stop ends", |nodes| down_within(nodes) + secs(14), endless_stop);
+}
+
+/// There are never more instances than desired. For most bundles this holds among machines that the
+/// majority could always reach; for exclusive ones on all machines and at all times.
+#[derive(Default)]
+struct NotTooMany {
+    /// When each machine left quarantine. It may still run instances from the time of the cut, and
+    /// voters that were added since may make a majority of the machines that were cut off.
+    released: BTreeMap<usize, Moment>,
+}
+
+/// Nodes may act on an earlier scale for this long: the change spreads, instances drain, SIGTERM,
+/// SIGKILL.
+const GRACE: Moment = secs(20);
+/// A machine that was reachable for this long has stopped all instances from the time of a cut.
+const STEADY: Moment = secs(30);
+/// After a disturbance a node may learn of a scale up to this much later.
+const UNSETTLED: Moment = secs(300);
+/// An instance may still run for this long on a machine that was suspended.
+const AWAKE: Moment = secs(1);
+
+impl Checker for NotTooMany {
+    fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
+        match fact {
+            Fact::Published(event) if event.kind == EventKind::Released => {
+                self.released.insert(node, world.now);
+                None
+            }
+            Fact::Forked(id) => self.check(world, world.instance(node, *id)?.bundle),
+            _ => None,
+        }
+    }
+
+    /// Checks again, because a scale may have been lowered long enough ago.
+    fn look(&mut self, world: &World) -> Option<String> {
+        if !world.looks.is_multiple_of(10) {
+            return None;
+        }
+        world.history.bundles.keys().find_map(|bundle| self.check(world, *bundle))
+    }
+}
+
+impl NotTooMany {
+    fn check(&self, world: &World, bundle: BundleId) -> Option<String> {
+        let instances = world.running_of(bundle).map(|(_, instance)| instance);
+        let running: Vec<&Instance> = instances.filter(|i| i.stopping.is_none()).collect();
+        let is_exclusive = running.first()?.descriptor.exclusive;
+        let is_calm = world.now.since(world.disturbed) >= STEADY;
+        let unsettled = if is_calm { GRACE } else { UNSETTLED };
+        // A cut delays a lower scale, and a node that learns of it later stops instances later.
+        let grace = if is_exclusive { STEADY + GRACE } else { GRACE };
+        let most = world.history.scales(bundle, world.now, grace.max(unsettled)).most() as usize;
+        if running.len() <= most {
+            return None;
+        }
+        let counts = |instance: &&&Instance| match is_exclusive {
+            true => !is_just_awake(world, instance.node),
+            false => {
+                let drained = world.history.may_be_drained(instance.node, world.now, unsettled);
+                self.is_steady(world, instance) && !drained
+            }
+        };
+        let nodes: Vec<usize> = running.iter().filter(counts).map(|i| i.node).collect();
+        let name = world.bundle_name(bundle);
+        (nodes.len() > most).then(|| format!("{name} runs on {nodes:?}, {most} were asked for"))
+    }
+
+    /// Whether the machine of this instance had no disturbance lately: it was awake, and reached a
+    /// quorum over a good network. Instances that continue in quarantine run beside their
+    /// replacements.
+    fn is_steady(&self, world: &World, instance: &Instance) -> bool {
+        let (node, since) = (instance.node, world.now.since(STEADY));
+        let released = self.released.get(&node);
+        let is_kept = instance.lease.is_none() && world.views.of(node).quarantined;
+        !is_kept
+            && world.now > STEADY
+            && released.is_none_or(|at| world.now.since(*at) >= STEADY)
+            && world.good_network_for() >= STEADY
+            && world.machines[node].was_awake_since(since)
+            && world.reached_a_quorum(node, since)
+    }
+}
+
+/// No process runs on a suspended machine. After it resumes, it has a moment to end instances.
+fn is_just_awake(world: &World, node: usize) -> bool {
+    let machine = &world.machines[node];
+    let awake = machine.awake_since;
+    machine.is_suspended() || awake.is_some_and(|at| world.now.since(at) < AWAKE)
+}
+
+/// From the end of an instance until its replacement is ready.
+const REPLACED_WITHIN: Moment = secs(7);
+/// An instance that was killed from outside is started again after this at the latest.
+const BACK_OFF_MAX: Moment = secs(72);
+/// A daemon has this long to restart while its machine answers.
+const RESTART_TIMEOUT: Moment = secs(15 + 4);
+/// The same, and until the leases there have expired.
+const LEASE_TIMEOUT: Moment = secs(15 + 16 + 4);
+
+/// Every bundle has the desired number of instances, or as many as the machines have room for.
+/// Exempt are bundles that do not start well or failed lately, and those that share a start gate
+/// with them.
+fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
+    let core = &recovery.core;
+    let joined = world.network.sides.now().peers(*core.first()?);
+    let others = joined.filter(|node| !core.contains(node)).count() as u32;
+    let is_open = |node: &&usize| !world.history.may_be_drained(**node, world.now, Moment::ZERO);
+    let open = core.iter().filter(is_open).count() as u32;
+    world.history.bundles.iter().find_map(|(id, bundle)| {
+        if may_wait(world, *id, bundle) {
+            return None;
+        }
+        let instances = world.running_of(*id).filter(|(_, i)| i.is_ready());
+        let running = instances.filter(|(_, i)| core.contains(&i.node)).count() as u32;
+        // Instances may also run on machines outside the core that the core can reach.
+        let per_node = bundle.descriptor.max_per_node;
+        let (capacity, elsewhere) = ((open + others) * per_node, others * per_node);
+        let scales = world.history.scales(*id, world.now, Moment::ZERO);
+        let mut allowed = (running..=scales.most()).filter(|scale| scales.contains(*scale));
+        let restarting = u32::from(restarts_for_a_secret(world, *id));
+        let is_met = allowed.any(|scale| running + restarting + elsewhere >= scale.min(capacity));
+        let name = &bundle.descriptor.name;
+        (!is_met).then(|| format!("{running} of {name} run in the core, {scales} were asked for"))
+    })
+}
+
+/// Whether an instance with an old secret is stopping or has just ended. Such restarts follow each
+/// other, so they can last longer than the faults. They excuse one missing instance, never two.
+fn restarts_for_a_secret(world: &World, bundle: BundleId) -> bool {
+    let instances = world.machines.iter().flat_map(|machine| machine.instances.values());
+    let mut stopped =
+        instances.filter(|it| it.bundle == bundle && it.is_outdated && it.stopping.is_some());
+    stopped.any(|it| it.ended.is_none_or(|at| world.now.since(at) < REPLACED_WITHIN))
+}
+
+fn may_wait(world: &World, id: BundleId, bundle: &Bundle) -> bool {
+    let restart = match bundle.descriptor.exclusive {
+        true => LEASE_TIMEOUT,
+        false => RESTART_TIMEOUT,
+    };
+    let is_awaited = |node: usize| {
+        let machine = &world.machines[node];
+        !machine.is_awake() && world.now.since(machine.disturbed) < restart
+    };
+    let failed = world.failed_at(id);
+    gate_of(world, bundle).any(|(_, other)| !other.program.is_sound())
+        || shares_gate_with_poison(world, bundle)
+        || failed.is_some_and(|at| world.now.since(at) < BACK_OFF_MAX)
+        || world.is_lost(id)
+        || world.everyone().into_iter().any(is_awaited)
+}
+
+/// All bundles of the same system.
+fn gate_of<'a>(
+    world: &'a World,
+    bundle: &'a Bundle,
+) -> impl Iterator<Item = (&'a BundleId, &'a Bundle)> {
+    let bundles = world.history.bundles.iter();
+    bundles.filter(|(_, other)| other.descriptor.system == bundle.descriptor.system)
+}
+
+/// A node that skips the record of a bundle does not own the system of that bundle. So perhaps no
+/// node decides for the system.
+fn shares_gate_with_poison(world: &World, bundle: &Bundle) -> bool {
+    gate_of(world, bundle).any(|(other, _)| world.is_poison(*other))
+}
+
+/// Surplus instances have ended after this.
+const STOP_TIMEOUT: Moment = secs(12);
+
+/// Every stop and every unload ends: there are no surplus instances.
+fn endless_stop(world: &World, recovery: &Recovery) -> Option<String> {
+    let sides = world.network.sides.now();
+    // A machine that reaches the core only through others keeps its leases, because probes are
+    // relayed. Orders and state are not relayed, so it stays in quarantine.
+    let is_relayed = |node: usize| {
+        !recovery.core.contains(&node)
+            && world.views.of(node).quarantined
+            && recovery.core.iter().any(|core| sides.are_joined(node, *core))
+    };
+    world.history.bundles.iter().find_map(|(id, bundle)| {
+        let running = world.running_of(*id).filter(|(_, instance)| {
+            let node = instance.node;
+            let can_stop = !world.machines[node].is_suspended() && !is_relayed(node);
+            instance.lease.is_some() && can_stop && !is_moving(world, instance)
+        });
+        let running = running.count();
+        if running == 0 || shares_gate_with_poison(world, bundle) {
+            return None;
+        }
+        let scales = world.history.scales(*id, world.now, STOP_TIMEOUT);
+        let name = &bundle.descriptor.name;
+        let is_wrong = running > scales.most() as usize;
+        is_wrong.then(|| format!("{running} of {name} run, {scales} were asked for"))
+    })
+}
+
+/// Whether the machine is drained, and the replacement is starting or just became ready. It may
+/// have had to wait for the start gate.
+fn is_moving(world: &World, instance: &Instance) -> bool {
+    let is_new = |other: &Instance| {
+        let ready = other.ready;
+        other.node != instance.node && ready.is_none_or(|at| world.now.since(at) < STOP_TIMEOUT)
+    };
+    world.history.may_be_drained(instance.node, world.now, STOP_TIMEOUT)
+        && world.running_of(instance.bundle).any(|(_, other)| is_new(other))
+}

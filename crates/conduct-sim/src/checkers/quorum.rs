@@ -1,0 +1,189 @@
+//! A node without a quorum refuses changes, and its instances end within 15 s.
+
+use std::collections::BTreeMap;
+
+use conduct_model::NodeKey;
+use conduct_node::{EventKind, Reply};
+
+use super::{Rules, one_view_within};
+use crate::disk::DiskFault;
+use crate::fact::Fact;
+use crate::instance::Instance;
+use crate::machine::index_of;
+use crate::time::{Moment, millis, secs};
+use crate::world::{Checker, Recovery, World};
+
+pub(super) fn rules(rules: &mut Rules) {
+    rules.always("only one side of a cut accepts changes", OneMajority::default());
+    rules.always(
+        "without a quorum changes are refused and instances end within 15 s",
+        QuarantineDeadline::default(),
+    );
+    rules.after_faults(
+        "a node that reaches a quorum leaves quarantine",
+        one_view_within,
+        stuck_in_quarantine,
+    );
+    rules.after_faults("nothing runs on nodes that reach no quorum", |_| secs(16), running_outside);
+}
+
+/// Two sides of a cut never both accept changes, and an epoch has one set of voters.
+#[derive(Default)]
+struct OneMajority {
+    /// How often the sides had changed when these nodes acknowledged a request.
+    changes: usize,
+    accepted: Vec<usize>,
+    voters: BTreeMap<u64, Vec<NodeKey>>,
+}
+
+impl Checker for OneMajority {
+    fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
+        let sides = &world.network.sides;
+        match fact {
+            Fact::Answered(id, Reply::Acknowledged { .. }) => {
+                if sides.changes != self.changes {
+                    self.changes = sides.changes;
+                    self.accepted.clear();
+                }
+                let mut tries = world.history.get(*id).tries.iter().rev();
+                let (_, sent) = tries.find(|(asked, _)| *asked == node)?;
+                if *sent < sides.unchanged_since() || self.accepted.contains(&node) {
+                    return None;
+                }
+                self.accepted.push(node);
+                let mut others = self.accepted.iter().filter(|other| **other != node);
+                let other = others.find(|other| !sides.now().are_joined(**other, node))?;
+                Some(format!(
+                    "n{other} and n{node} acknowledged changes, and there is a cut between them"
+                ))
+            }
+            Fact::Published(event) => {
+                let EventKind::VotersChanged { epoch, voters } = &event.kind else {
+                    return None;
+                };
+                let mut voters = voters.clone();
+                voters.sort_unstable();
+                let known = self.voters.entry(*epoch).or_insert_with(|| voters.clone());
+                let nodes =
+                    |keys: &[NodeKey]| keys.iter().map(|key| index_of(*key)).collect::<Vec<_>>();
+                let (known, voters) = (nodes(known), nodes(&voters));
+                let is_wrong = known != voters;
+                is_wrong
+                    .then(|| format!("the voters of epoch {epoch} are {known:?} and {voters:?}"))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// A node without the majority acknowledges no request, and 15 s later runs no instance with a
+/// lease.
+#[derive(Default)]
+struct QuarantineDeadline {
+    /// Since when each machine has no majority.
+    alone_since: Vec<Option<Moment>>,
+    /// Until when each machine could reach each other one; for ever while it can.
+    reached: Vec<Vec<Moment>>,
+    /// How often the sides had changed, and the epoch of the voters, when that was noted.
+    noted: (usize, u64),
+}
+
+const DEADLINE: Moment = secs(15);
+/// Clocks are read in milliseconds and may be a little slow, and a kill takes a moment.
+const DEADLINE_SLACK: Moment = millis(100);
+
+impl Checker for QuarantineDeadline {
+    fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
+        self.update(world);
+        let Fact::Answered(id, Reply::Acknowledged { .. }) = fact else {
+            return None;
+        };
+        let asked = world.history.get(*id);
+        // The quorum may have confirmed the first try before the node was cut off, and the node
+        // answers the second one.
+        let (_, sent) = asked.tries.iter().find(|(asked, _)| *asked == node)?;
+        let since = self.alone_since[node].filter(|since| sent > since)?;
+        Some(format!(
+            "n{node} acknowledged {asked}, sent at {sent}, without a majority since {since}"
+        ))
+    }
+
+    fn look(&mut self, world: &World) -> Option<String> {
+        self.update(world);
+        world.running().find_map(|(id, instance)| {
+            let (node, id) = (instance.node, id.short());
+            let since = self.alone_since[node]?;
+            let is_late = world.now.since(since) > DEADLINE + DEADLINE_SLACK;
+            // The lease needs a running supervisor.
+            let is_held = instance.has_supervisor() && !world.machines[node].is_suspended();
+            let is_wrong = is_late && is_held && instance.lease.is_some();
+            is_wrong.then(|| format!("{id} runs on n{node}, without a majority since {since}"))
+        })
+    }
+}
+
+impl QuarantineDeadline {
+    fn update(&mut self, world: &World) {
+        let nodes = world.machines.len();
+        let noted = (world.network.sides.changes, world.views.newest_voters().epoch);
+        if noted == self.noted && self.alone_since.len() == nodes {
+            return;
+        }
+        self.noted = noted;
+        self.alone_since.resize(nodes, None);
+        self.reached.resize(nodes, Vec::new());
+        for (node, reached) in self.reached.iter_mut().enumerate() {
+            reached.resize(nodes, Moment::ZERO);
+            reached.iter_mut().for_each(|until| *until = world.now.min(*until));
+            for peer in world.network.sides.now().peers(node) {
+                reached[peer] = Moment::NEVER;
+            }
+            // Until when each voter of a quorum could be reached, if not all at the same time: a
+            // node that declares this one down needs one of them, and that one had contact.
+            let is_quorum = |since: &Moment| {
+                world.is_quorum((0..nodes).filter(|other| reached[*other] >= *since))
+            };
+            let last = reached.iter().copied().filter(is_quorum).max().unwrap_or_default();
+            let since = &mut self.alone_since[node];
+            *since = match last {
+                Moment::NEVER => None,
+                last => Some(since.map_or(world.now, |since| since.max(last))),
+            };
+        }
+    }
+}
+
+/// The core accepts changes, and so does every node that reaches a quorum directly. Through other
+/// nodes only probes arrive, and no state. A node that was declared down needs its disk to return.
+fn stuck_in_quarantine(world: &World, recovery: &Recovery) -> Option<String> {
+    let first = *recovery.core.first()?;
+    let reaches_quorum = |node: usize| {
+        let is_linked = |other: &usize| *other == node || world.network.are_linked(node, *other);
+        world.is_quorum(world.everyone().into_iter().filter(is_linked))
+    };
+    let stuck = world.network.sides.now().peers(first).find(|&node| {
+        let machine = &world.machines[node];
+        world.views.of(node).quarantined
+            && !machine.has_left
+            && machine.disk.fault == DiskFault::None
+            && reaches_quorum(node)
+    })?;
+    Some(format!("n{stuck} is quarantined"))
+}
+
+/// Machines that do not reach the core run no instance with a lease, unless its supervisor was
+/// killed and no daemon has replaced it.
+fn running_outside(world: &World, recovery: &Recovery) -> Option<String> {
+    let first = *recovery.core.first()?;
+    let is_outside = |instance: &Instance| {
+        let node = instance.node;
+        !recovery.core.contains(&node) && !world.network.sides.now().are_joined(first, node)
+    };
+    let (id, instance) = world.running().find(|(_, instance)| {
+        instance.lease.is_some()
+            && is_outside(instance)
+            && instance.has_supervisor()
+            && !world.machines[instance.node].is_suspended()
+    })?;
+    Some(format!("{} runs on n{}, outside the core", id.short(), instance.node))
+}

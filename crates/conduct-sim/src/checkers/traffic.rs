@@ -1,0 +1,138 @@
+//! Requests go only to ready instances, and soon no longer to instances that ended or cannot be
+//! reached.
+//!
+//! Two cases are exempt. If a machine answered after its daemon had gone, requests may go there
+//! until the daemon had its 15 s to restart, even if the machine loses power meanwhile. A node in
+//! quarantine may lack events of other nodes, so only its own instances are checked.
+
+use std::collections::VecDeque;
+
+use conduct_model::InstanceId;
+use conduct_node::{EventKind, Status};
+
+use super::Rules;
+use crate::disk::DiskFault;
+use crate::fact::Fact;
+use crate::machine::index_of;
+use crate::time::{Moment, millis, secs};
+use crate::world::{Checker, World};
+
+pub(super) fn rules(rules: &mut Rules) {
+    rules.always("requests go only to instances that are ready", ReadyMeansReady::default());
+}
+
+#[derive(Default)]
+struct ReadyMeansReady {
+    /// Instances that ended, with their nodes.
+    ended: VecDeque<(Moment, usize, InstanceId)>,
+    /// How often the sides had changed at the last check of unreachable machines, and how long
+    /// after that change the check was.
+    looked: (usize, Moment),
+}
+
+/// All nodes know the end of an instance after this.
+const WITHDRAWN_AFTER: Moment = secs(2);
+/// The check of unreachable nodes allows this much more time.
+const UNREACHABLE_SLACK: Moment = secs(1);
+/// A node that sends messages but receives none is unreachable after this.
+const ONE_WAY_AFTER: Moment = secs(8);
+/// A node counts only if it could talk to the other one for this long.
+const COULD_TALK_FOR: Moment = secs(5);
+const GOOD_NETWORK_FOR: Moment = secs(10);
+
+impl Checker for ReadyMeansReady {
+    fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
+        match fact {
+            Fact::Published(event) => {
+                let EventKind::InstanceChanged { on, active: true } = event.kind else {
+                    return None;
+                };
+                let (id, on) = (event.instance?, index_of(on));
+                let is_ready = world.instance(on, id).is_some_and(|known| known.ready.is_some());
+                let id = id.short();
+                (!is_ready).then(|| format!("n{node} sends requests to {id} on n{on}, never ready"))
+            }
+            Fact::Ended(id, _) => {
+                if world.views.iter().any(|(_, view)| view.serves(*id)) {
+                    self.ended.push_back((world.now, node, *id));
+                }
+                None
+            }
+            _ => None,
+        }
+    }
+
+    fn look(&mut self, world: &World) -> Option<String> {
+        let is_due =
+            |(at, ..): &mut (Moment, usize, InstanceId)| *at + WITHDRAWN_AFTER <= world.now;
+        while let Some((at, on, id)) = self.ended.pop_front_if(is_due) {
+            if let Some(node) = still_sends(world, at, on, id) {
+                let id = id.short();
+                return Some(format!(
+                    "n{node} sends requests to {id} on n{on}, which ended at {at}"
+                ));
+            }
+        }
+        let sides = &world.network.sides;
+        let long = world.now.since(sides.unchanged_since()).since(UNREACHABLE_SLACK);
+        let unreachable_after = match world.machines.len() {
+            0..=10 => secs(3),
+            11..=100 => millis(4_500),
+            _ => secs(6),
+        };
+        let (changes, looked_after) = self.looked;
+        let was_passed = |after: Moment| changes == sides.changes && looked_after > after;
+        let is_new = |after: Moment| long > after && !was_passed(after);
+        let is_due = is_new(unreachable_after) || is_new(ONE_WAY_AFTER);
+        if !is_due {
+            return None;
+        }
+        self.looked = (sides.changes, long);
+        sends_to_unreachable(world, long > ONE_WAY_AFTER)
+    }
+}
+
+/// Finds a node that still sends requests to an instance that ended a while ago.
+fn still_sends(world: &World, ended: Moment, on: usize, id: InstanceId) -> Option<usize> {
+    let (machine, since) = (&world.machines[on], ended.since(COULD_TALK_FOR));
+    // A node that cannot write an event to its disk does not send it.
+    let is_excused = world.good_network_for() < GOOD_NETWORK_FOR
+        || machine.disk.fault != DiskFault::None
+        || world.now.since(machine.disturbed) < COULD_TALK_FOR
+        || !machine.was_awake_since(since);
+    let mut nodes = world.views.iter().filter(|_| !is_excused);
+    let node = nodes.find(|(node, view)| {
+        view.serves(id)
+            && (!view.quarantined || *node == on)
+            && world.machines[*node].was_awake_since(since)
+            && world.network.sides.were_joined(*node, on, since)
+    });
+    node.map(|(node, _)| node)
+}
+
+/// Finds a node that sends requests to a machine that is paused or cut off.
+fn sends_to_unreachable(world: &World, is_one_way_due: bool) -> Option<String> {
+    let sides = &world.network.sides;
+    let since = sides.unchanged_since();
+    if world.good_network_for() < GOOD_NETWORK_FOR {
+        return None;
+    }
+    world.views.iter().find_map(|(node, view)| {
+        let machine = &world.machines[node];
+        // A node in quarantine reports that to its clients.
+        if !machine.is_awake() || !machine.was_awake_since(since) || view.quarantined {
+            return None;
+        }
+        let (id, seen) = view.instances.iter().find(|(_, seen)| {
+            let there = &world.machines[seen.node];
+            let may_be_gone = there.daemon.is_some() || !there.is_powered;
+            let is_awaited = view.verdict(seen.node) == Some(Status::Restarting);
+            let is_active = !world.network.cut.contains(seen.node, node) && !is_one_way_due;
+            let is_gone = may_be_gone && !is_awaited && !is_active;
+            let is_joined = sides.now().are_joined(node, seen.node);
+            seen.serves && seen.node != node && is_gone && !is_joined
+        })?;
+        let (id, on) = (id.short(), seen.node);
+        Some(format!("n{node} sends requests to {id} on n{on}, unreachable since {since}"))
+    })
+}

@@ -1,0 +1,90 @@
+//! Trust in the nodes of one cluster, by the digest of its authority.
+
+use std::sync::Arc;
+
+use conduct_model::Digest;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
+
+use crate::provider;
+
+/// The name in every node's certificate. Nodes are told apart by their keys, not by names.
+pub const NODE_NAME: &str = "node.conduct";
+
+/// The name that only the certificates of core nodes have.
+pub const CORE_NAME: &str = "core.conduct";
+
+/// A client that accepts the nodes of one cluster and nobody else: core nodes whatever address or name
+/// leads to them, agents only at their own. `authority` is the digest of the certificate of the
+/// cluster's authority.
+pub fn client_config(authority: Digest) -> Result<ClientConfig, Error> {
+    Ok(ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AuthorityByDigest(authority)))
+        .with_no_client_auth())
+}
+
+pub fn roots(authority: &CertificateDer<'_>) -> Result<Arc<RootCertStore>, Error> {
+    let mut roots = RootCertStore::empty();
+    roots.add(authority.clone().into_owned())?;
+    Ok(Arc::new(roots))
+}
+
+/// Accepts servers that have a certificate of this authority.
+pub fn verifier(authority: &CertificateDer<'_>) -> Result<Arc<WebPkiServerVerifier>, Error> {
+    WebPkiServerVerifier::builder_with_provider(roots(authority)?, provider())
+        .build()
+        .map_err(|error| Error::General(error.to_string()))
+}
+
+/// Accepts nodes whose chain contains the authority with this digest.
+#[derive(Debug)]
+struct AuthorityByDigest(Digest);
+
+impl ServerCertVerifier for AuthorityByDigest {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let authority = intermediates.iter().find(|it| Digest::of(it) == self.0);
+        let authority = authority.ok_or(CertificateError::UnknownIssuer)?;
+        let verifier = verifier(authority)?;
+        let verify = |name: &ServerName<'_>| {
+            verifier.verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
+        };
+        let core = ServerName::try_from(CORE_NAME).expect("it is a valid name");
+        verify(&core).or_else(|_| verify(name))
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(Error::General("only TLS 1.3 is accepted".to_owned()))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = provider().signature_verification_algorithms;
+        rustls::crypto::verify_tls13_signature(message, certificate, signature, &algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        provider().signature_verification_algorithms.supported_schemes()
+    }
+}

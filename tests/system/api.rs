@@ -1,0 +1,196 @@
+//! The control API: responses and errors of each path.
+
+use conduct_tests::http::{Response, request};
+use conduct_tests::{Bundle, Cluster, Node, eventually, holds};
+
+fn send(node: &Node, method: &str, path: &str) -> Response {
+    let response = request(node.control(), method, path, &[], b"");
+    response.unwrap_or_else(|error| panic!("{error}"))
+}
+
+#[test]
+fn a_bundle_is_loaded_run_stopped_and_unloaded_through_any_node() {
+    let cluster = Cluster::start(3);
+    let web = Bundle::web(cluster.folder(), "hello");
+    let id = cluster.load(0, &web);
+    let bundle = cluster.run(1, &id, 2);
+    assert_eq!(bundle["bundleScale"]["scale"], 2);
+    assert_eq!(bundle["hasError"], false);
+    for execution in bundle["bundleExecutions"].as_array().expect("a list") {
+        let started = execution["startTime"].as_str().expect("a time");
+        assert_eq!((started.len(), &started[23..]), (24, "Z"), "{started}");
+        assert_eq!(execution["isActive"], execution["isStarted"]);
+    }
+    let refused = cluster[2].delete("/v2/bundles/hello");
+    refused.check_error(409, "still-running", "stop them first");
+    let stopped = cluster[2].put("/v2/bundles/hello?scale=0");
+    assert_eq!(stopped.json()["bundleId"], id.as_str());
+    // An unload needs a node that knows that no instance runs.
+    cluster.wait_running(1, &id, 0);
+    let unloaded = cluster[1].delete(&format!("/v2/bundles/{}", &id[..7]));
+    assert_eq!((unloaded.status, &unloaded.json()["bundleId"]), (200, &id.into()));
+    for node in cluster.nodes() {
+        eventually("no node shows it", || {
+            let bundles = node.bundles()?;
+            holds(bundles.is_empty(), &bundles)
+        });
+    }
+}
+
+#[test]
+fn every_error_has_a_status_a_code_and_a_message() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let id = cluster.load(0, &Bundle::web(cluster.folder(), "hello"));
+    let other = cluster.load(0, &Bundle::web(cluster.folder(), "help"));
+    for (method, path, status, code, message) in [
+        ("GET", "/v2/nothing", 404, "not-found", "nothing at this path"),
+        ("GET", "/v2/bundles/nothing", 404, "unknown-bundle", "'nothing'"),
+        ("GET", "/v2/bundles/hello", 406, "not-acceptable", "application/hocon"),
+        ("GET", "/v2/bundles/hello/nothing", 404, "not-found", "nothing at this path"),
+        ("GET", "/v2/license", 404, "not-found", "no licences"),
+        ("GET", "/", 404, "not-found", "'visualizer'"),
+        ("GET", "/v2/deployments/batches/1", 404, "not-found", "'deployments'"),
+        ("PUT", "/v2/bundles/hello", 400, "malformed", "either scale or scaleOffset"),
+        ("PUT", "/v2/bundles/hello?scale=1&scaleOffset=1", 400, "malformed", "either"),
+        ("PUT", "/v2/bundles/hello?scale=-1", 400, "malformed", "'-1'"),
+        ("PUT", "/v2/bundles/hello?scale=99999999999", 400, "malformed", "'99999999999'"),
+        ("PUT", "/v2/bundles/hello?scaleOffset=x", 400, "malformed", "'x'"),
+        ("PUT", "/v2/bundles/hello?scale=1&affinity=no", 404, "unknown-bundle", "'no'"),
+        ("PUT", "/v2/bundles/hel?scale=1", 300, "ambiguous-bundle", "ambiguous"),
+        ("PUT", "/v2/bundles/no?scale=1", 404, "unknown-bundle", "'no'"),
+        ("DELETE", "/v2/bundles/no", 404, "unknown-bundle", "'no'"),
+        ("GET", "/v2/bundles/hello/logs?count=0", 400, "malformed", "from 1 to 100"),
+        ("GET", "/v2/bundles/hello/logs?count=101", 400, "malformed", "'101'"),
+        ("GET", "/v2/bundles/hello/events?count=x", 400, "malformed", "'x'"),
+        ("GET", "/v2/bundles/no/logs", 404, "unknown-bundle", "'no'"),
+        ("GET", "/v2/bundles/no/events", 404, "unknown-bundle", "'no'"),
+        ("GET", "/v2/bundles/no/why", 404, "unknown-bundle", "'no'"),
+        ("GET", "/v2/members/no", 404, "not-found", "'no'"),
+        // A name that looks like a path is only a name.
+        ("GET", "/v2/bundles/..%2f..%2fetc%2fpasswd", 404, "unknown-bundle", "'../../etc/passwd'"),
+        ("GET", "/v2/bundles/%2e%2e/logs", 404, "unknown-bundle", "'..'"),
+    ] {
+        send(node, method, path).check_error(status, code, message);
+        let unversioned = path.strip_prefix("/v2").unwrap_or(path);
+        assert_eq!(send(node, method, unversioned).status, status, "{unversioned}");
+    }
+    let ambiguous = node.put("/v2/bundles/hel?scale=1").text();
+    assert!(ambiguous.contains(&id) && ambiguous.contains(&other), "{ambiguous}");
+    let refused = send(node, "PATCH", "/v2/bundles");
+    refused.check_error(405, "method-not-allowed", "");
+    assert_eq!(refused.header("allow"), Some("GET,HEAD,POST"));
+}
+
+#[test]
+fn the_descriptor_and_the_archives_of_a_bundle_can_be_downloaded() {
+    let cluster = Cluster::start(1);
+    let web = Bundle::web(cluster.folder(), "hello");
+    cluster.load(0, &web);
+    let get = |accept| {
+        let headers = [("Accept", accept)];
+        request(cluster[0].control(), "GET", "/v2/bundles/hello", &headers, b"")
+    };
+    let conf = get("application/hocon").expect("a response");
+    assert_eq!(conf.header("content-type"), Some("application/hocon"));
+    assert!(conf.text().contains("start-command"), "{}", conf.text());
+    let archives = get("multipart/form-data").expect("a response");
+    let kind = archives.header("content-type").unwrap_or_default();
+    assert!(kind.starts_with("multipart/form-data; boundary="), "{kind}");
+    let bytes = web.bytes();
+    let archive = &bytes[..bytes.len().min(1000)];
+    let is_contained = archives.body.windows(archive.len()).any(|part| part == archive);
+    assert!(is_contained, "the archive was changed");
+}
+
+#[test]
+fn a_repeated_request_with_the_same_idempotency_key_has_one_effect() {
+    let cluster = Cluster::start(1);
+    cluster.load(0, &Bundle::web(cluster.folder(), "hello"));
+    let add_instance = || {
+        let headers = [("Idempotency-Key", "deploy-7")];
+        let path = "/v2/bundles/hello?scaleOffset=1";
+        request(cluster[0].control(), "PUT", path, &headers, b"").expect("a response")
+    };
+    let (first, second) = (add_instance(), add_instance());
+    assert_eq!((first.status, second.status), (200, 200));
+    assert_eq!(first.json()["requestId"], second.json()["requestId"]);
+    let list = cluster[0].json("/v2/bundles").expect("a list");
+    assert_eq!(list[0]["bundleScale"]["scale"], 1);
+}
+
+#[test]
+fn a_node_has_health_checks_and_metrics() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    for path in ["/healthz", "/readyz"] {
+        assert_eq!(node.get(path).unwrap().text(), "ok\n");
+    }
+    let metrics = node.get("/metrics").unwrap();
+    let kind = metrics.header("content-type").unwrap_or_default();
+    assert!(kind.starts_with("application/openmetrics-text"), "{kind}");
+    let text = metrics.text();
+    for name in [
+        "conduct_members{state=\"reachable\"} 1",
+        "conduct_instances{state=\"running\"} 0",
+        "conduct_start_seconds_bucket",
+        "conduct_gossip_sent_bytes_total",
+        "conduct_gossip_received_bytes_total",
+        "conduct_sync_seconds_bucket",
+        "conduct_copies 0",
+        "conduct_unprotected_bundles 0",
+        "conduct_http_latency_seconds_bucket",
+        "conduct_waiting_writes",
+        "conduct_uploads 0",
+    ] {
+        assert!(text.contains(name), "{name} is not in {text}");
+    }
+    assert!(text.ends_with("# EOF\n"));
+    let synced = text.lines().find_map(|line| line.strip_prefix("conduct_sync_seconds_count "));
+    let synced: Option<u64> = synced.and_then(|count| count.parse().ok());
+    assert!(synced > Some(0), "{text}");
+}
+
+#[test]
+fn a_wrong_report_of_a_proxy_is_refused_with_the_reason() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let routes = node.json("/v2/routes").unwrap();
+    let routing = routes["routing"].as_str().expect("a name");
+    let report = |proxy: &str, routing: &str| {
+        let path = format!("/v2/proxies/{proxy}?routing={routing}");
+        node.put(&path)
+    };
+    assert_eq!(report("edge-1", routing).status, 204);
+    for name in ["a%20b", "%2e%2e%2fetc", &"x".repeat(65), "%C3%A4"] {
+        report(name, routing).check_error(400, "malformed", "a proxy is called by");
+    }
+    let later = format!("{}-{}", &routing[..8], u64::MAX);
+    for unknown in ["00000000-0", "", "yesterday", &later] {
+        report("edge-1", unknown).check_error(409, "conflict", "ask for the routes again");
+    }
+    assert_eq!(node.put("/v2/proxies/edge-1").status, 400);
+    assert_eq!(node.get("/v2/proxies/edge-1").unwrap().status, 405);
+    for number in 2..=16 {
+        assert_eq!(report(&format!("edge-{number}"), routing).status, 204);
+    }
+    report("edge-17", routing).check_error(429, "proxies-busy", "which is the most");
+    assert_eq!(report("edge-1", routing).status, 204);
+}
+
+#[test]
+fn paths_of_the_services_visualizer_and_deployments_are_redirected_to_them() {
+    let cluster = Cluster::start(1);
+    for (service, path) in [("visualizer", "/"), ("deployments", "/v2/deployments/batches/1?tag=a")]
+    {
+        let id = cluster.load(0, &Bundle::answerer(cluster.folder(), service, "1.0.0"));
+        let bundle = cluster.run(0, &id, 1);
+        let port = &bundle["bundleExecutions"][0]["endpoints"]["web"]["hostPort"];
+        let redirect = eventually("requests are redirected", || {
+            let response = cluster[0].get(path)?;
+            if response.status == 307 { Ok(response) } else { Err(response.text()) }
+        });
+        let location = format!("http://{}:{port}{path}", cluster[0].ip());
+        assert_eq!(redirect.header("location"), Some(location.as_str()));
+    }
+}

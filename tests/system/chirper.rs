@@ -1,0 +1,378 @@
+//! The demo application without a cluster: its services as processes, and its page in a browser.
+
+use std::net::{SocketAddr, TcpListener};
+use std::process::{Child, Command, Stdio};
+
+use conduct_tests::http::{Events, Response};
+use conduct_tests::tools::have;
+use conduct_tests::{eventually, http, program};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// A running service. Killed when it is dropped.
+struct Service {
+    address: SocketAddr,
+    process: Child,
+}
+
+/// Starts a service with these variables and waits until it responds.
+fn start(name: &str, variables: &[(&str, String)]) -> Service {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("it is bound");
+    drop(listener);
+    start_at(address, name, variables)
+}
+
+fn start_at(address: SocketAddr, name: &str, variables: &[(&str, String)]) -> Service {
+    let prefix = name.to_uppercase().replace('-', "_");
+    let process = Command::new(program(name))
+        .env_clear()
+        .env("BUNDLE_TAGS", "1.0.0")
+        .env(format!("{prefix}_BIND_IP"), address.ip().to_string())
+        .env(format!("{prefix}_BIND_PORT"), address.port().to_string())
+        .envs(variables.iter().map(|(name, value)| (*name, value)))
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("the program was built with the tests");
+    let service = Service { address, process };
+    eventually(&format!("{name} answers"), || service.ask("GET", "/health", &json!(null)));
+    service
+}
+
+impl Service {
+    fn ask(&self, method: &str, path: &str, body: &Value) -> Result<Response, String> {
+        let headers = [("Content-Type", "application/json")];
+        http::request(self.address, method, path, &headers, body.to_string().as_bytes())
+    }
+
+    #[track_caller]
+    fn get(&self, path: &str) -> Value {
+        self.ask("GET", path, &json!(null)).expect("it answers").json()
+    }
+
+    #[track_caller]
+    fn post(&self, path: &str, body: &Value) -> u16 {
+        self.ask("POST", path, body).expect("it answers").status
+    }
+
+    fn url(&self) -> String {
+        format!("http://{}", self.address)
+    }
+
+    fn kill(mut self) {
+        self.process.kill().expect("it runs");
+        self.process.wait().expect("it was started here");
+    }
+
+    /// The variables that a node sets for another instance of this service.
+    fn as_other(&self, service: &str) -> [(&'static str, String); 3] {
+        let names = match service {
+            "friend" => ["FRIEND_OTHER_PROTOCOLS", "FRIEND_OTHER_IPS", "FRIEND_OTHER_PORTS"],
+            _ => ["CHIRP_OTHER_PROTOCOLS", "CHIRP_OTHER_IPS", "CHIRP_OTHER_PORTS"],
+        };
+        let (ip, port) = (self.address.ip().to_string(), self.address.port().to_string());
+        [(names[0], "http".to_owned()), (names[1], ip), (names[2], port)]
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        // Errors mean that it has ended already.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn instances_replicate_their_data() {
+    let first = start("friend", &[]);
+    assert_eq!(first.post("/api/users", &json!({ "id": "ada" })), 201);
+    let second = start("friend", &first.as_other("friend"));
+    assert_eq!(second.get("/api/users/ada")["name"], "ada");
+    assert_eq!(second.post("/api/users", &json!({ "id": "ada" })), 409);
+    assert_eq!(second.post("/api/users", &json!({ "id": "bob" })), 201);
+    assert_eq!(first.get("/api/users/bob")["name"], "bob");
+
+    first.kill();
+    assert_eq!(second.get("/api/users").as_array().map(Vec::len), Some(2));
+    let third = start("friend", &second.as_other("friend"));
+    assert_eq!(third.get("/api/users"), second.get("/api/users"));
+}
+
+#[test]
+fn a_live_stream_contains_chirps_of_other_instances() {
+    let first = start("chirp", &[]);
+    let second = start("chirp", &first.as_other("chirp"));
+    let mut events = Events::open(first.address, "/api/chirps/live", &[]).expect("a stream");
+    assert_eq!(events.next_event().expect("the first event").name, "open");
+    let chirp = json!({ "user": "ada", "text": "hello", "key": "k1" });
+    assert_eq!(second.post("/api/chirps", &chirp), 201);
+    assert_eq!(first.post("/api/chirps", &chirp), 200, "the same key is the same chirp");
+    let heard = eventually("the chirp is heard", || {
+        let event = events.next_event().map_err(|error| error.to_string())?;
+        (event.name == "chirp").then_some(event.data).ok_or(event.name)
+    });
+    assert!(heard.contains("\"hello\""), "{heard}");
+    assert_eq!(first.get("/api/chirps").as_array().map(Vec::len), Some(1));
+}
+
+/// All services, connected to each other.
+struct Chirper {
+    friend: Service,
+    chirp: Service,
+    activity: Service,
+    front_end: Service,
+}
+
+fn chirper() -> Chirper {
+    let (friend, chirp) = (start("friend", &[]), start("chirp", &[]));
+    let data = [("FRIEND_URL", friend.url()), ("CHIRP_URL", chirp.url())];
+    let activity = start("activity", &data);
+    let [friends, chirps] = data;
+    let front_end = start("front-end", &[friends, chirps, ("ACTIVITY_URL", activity.url())]);
+    Chirper { friend, chirp, activity, front_end }
+}
+
+#[test]
+fn activity_contains_the_chirps_of_followed_users() {
+    let Chirper { friend, chirp, activity, front_end } = chirper();
+    for user in ["ada", "bob"] {
+        assert_eq!(friend.post("/api/users", &json!({ "id": user })), 201);
+    }
+    let follow = friend.ask("PUT", "/api/users/ada/friends/bob", &json!(null));
+    assert_eq!(follow.expect("it answers").status, 200);
+    for (user, text) in [("bob", "one"), ("eve", "two"), ("ada", "three")] {
+        assert_eq!(chirp.post("/api/chirps", &json!({ "user": user, "text": text })), 201);
+    }
+    let found = front_end.get("/api/activity/ada");
+    let chirps = found["chirps"].as_array().expect("a list");
+    let texts: Vec<&Value> = chirps.iter().map(|chirp| &chirp["text"]).collect();
+    assert_eq!(texts, ["three", "one"]);
+
+    friend.kill();
+    let error = activity.ask("GET", "/api/activity/ada", &json!(null)).expect("it answers");
+    assert_eq!(error.status, 503);
+    assert!(error.text().contains("could not reach http://"), "{}", error.text());
+}
+
+fn sign_up(browser: &Browser<'_>, page: &str, id: &str, name: &str) {
+    browser.open(page);
+    browser.wait_until("!document.getElementById('welcome').hidden");
+    browser.type_into("#id", id);
+    browser.type_into("#name", name);
+    browser.click("#enter-button");
+    browser.wait_until("!document.getElementById('home').hidden");
+    browser.wait_until("document.getElementById('line').textContent === 'live'");
+}
+
+fn say(browser: &Browser<'_>, text: &str) {
+    browser.type_into("#text", text);
+    browser.click("#send");
+    browser.wait_until(&shows(text));
+}
+
+/// The condition that the latest chirp has this text.
+fn shows(text: &str) -> String {
+    let text = json!(text);
+    format!("document.querySelector('#chirps li p')?.textContent === {text}")
+}
+
+#[test]
+fn two_browsers_show_new_chirps_at_once() {
+    if !have("chromium", "chromium") || !have("chromedriver", "chromium-driver") {
+        return;
+    }
+    let Chirper { friend: _friend, chirp, activity: _activity, front_end } = chirper();
+    let page = front_end.url();
+    let driver = Driver::start();
+    let (laptop, phone) = (driver.browser(1280, 900), driver.browser(390, 844));
+    laptop.open(&page);
+    laptop.wait_until("!document.getElementById('welcome').hidden");
+    laptop.type_into("#id", "no spaces, please");
+    laptop.click("#enter-button");
+    laptop
+        .wait_until("document.getElementById('enter-error').textContent.includes('small letters')");
+    sign_up(&laptop, &page, "ada", "Ada Lovelace");
+    sign_up(&phone, &page, "bob", "Bob <b>the</b> Builder");
+
+    laptop.wait_until("document.querySelector('[data-user=bob] button')");
+    laptop.click("[data-user=bob] button");
+    laptop.wait_until("document.getElementById('me-friends').textContent === '1'");
+
+    // Names and texts must not be interpreted as markup.
+    say(&phone, "Hello <i>world</i> & everybody");
+    laptop.wait_until(&shows("Hello <i>world</i> & everybody"));
+    let name = laptop.run("return document.querySelector('#chirps strong').textContent");
+    assert_eq!(name, "Bob <b>the</b> Builder");
+
+    // The page reconnects when a service was restarted.
+    let address = chirp.address;
+    chirp.kill();
+    let _chirp = start_at(address, "chirp", &[]);
+    say(&phone, "Still here");
+    laptop.wait_until(&shows("Still here"));
+
+    // The page fits on a phone.
+    let width = phone.run("return document.documentElement.scrollWidth - window.innerWidth");
+    assert_eq!(width, 0);
+    phone.click("[data-tab=people]");
+    phone.wait_until("document.querySelector('[data-user=ada] button').offsetParent");
+
+    let served = laptop.run("return document.getElementById('served').textContent");
+    assert!(served.to_string().contains("friend1.0.0"), "{served}");
+    for browser in [&laptop, &phone] {
+        let console = browser.console();
+        let refused = console.iter().find(|line| line.contains("Content Security Policy"));
+        assert_eq!(refused, None);
+    }
+}
+
+/// The key of an element's id in responses.
+const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
+
+/// For running as root without a display and without network requests.
+const FLAGS: &[&str] = &[
+    "--headless",
+    "--no-sandbox",
+    "--disable-gpu",
+    "--disable-quic",
+    "--disable-dev-shm-usage",
+    "--no-first-run",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+];
+
+/// ChromeDriver, which controls browsers as defined in <https://www.w3.org/TR/webdriver2/>.
+pub(crate) struct Driver {
+    child: Child,
+    address: SocketAddr,
+}
+
+/// A browser with its own profile. Closed when it is dropped.
+pub(crate) struct Browser<'a> {
+    driver: &'a Driver,
+    session: String,
+    _profile: TempDir,
+}
+
+impl Driver {
+    pub(crate) fn start() -> Driver {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("bound");
+        drop(listener);
+        let child = Command::new("chromedriver")
+            .arg(format!("--port={}", address.port()))
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("chromedriver is installed");
+        let driver = Driver { child, address };
+        eventually("chromedriver answers", || http::request(address, "GET", "/status", &[], b""));
+        driver
+    }
+
+    /// Opens a window with this size.
+    pub(crate) fn browser(&self, width: u32, height: u32) -> Browser<'_> {
+        let profile = tempfile::tempdir().expect("a folder");
+        let mut flags: Vec<String> = FLAGS.iter().map(|flag| (*flag).to_owned()).collect();
+        flags.push(format!("--user-data-dir={}", profile.path().display()));
+        let options = json!({ "capabilities": { "alwaysMatch": {
+            "goog:chromeOptions": {
+                "args": flags,
+                // Windows cannot be narrower than 500 points, but an emulated phone can.
+                "mobileEmulation": { "deviceMetrics": {
+                    "width": width, "height": height, "pixelRatio": 1.0, "mobile": width < 500,
+                } },
+            },
+            "goog:loggingPrefs": { "browser": "ALL" },
+        } } });
+        let value = self.ask("POST", "/session", Some(&options));
+        let session = value["sessionId"].as_str().expect("a session").to_owned();
+        Browser { driver: self, session, _profile: profile }
+    }
+
+    #[track_caller]
+    fn ask(&self, method: &str, path: &str, body: Option<&Value>) -> Value {
+        let body = body.map(Value::to_string).unwrap_or_default();
+        let response = http::request(self.address, method, path, &[], body.as_bytes());
+        let response = response.expect("chromedriver answers");
+        assert_eq!(response.status, 200, "{method} {path}: {}", response.text());
+        response.json()["value"].take()
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        // Errors mean that it has ended already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+impl Browser<'_> {
+    #[track_caller]
+    fn ask(&self, method: &str, path: &str, body: Option<&Value>) -> Value {
+        let path = format!("/session/{}{path}", self.session);
+        self.driver.ask(method, &path, body)
+    }
+
+    #[track_caller]
+    pub(crate) fn open(&self, url: &str) {
+        self.ask("POST", "/url", Some(&json!({ "url": url })));
+    }
+
+    /// Runs JavaScript and returns its result.
+    #[track_caller]
+    pub(crate) fn run(&self, script: &str) -> Value {
+        let body = json!({ "script": script, "args": [] });
+        self.ask("POST", "/execute/sync", Some(&body))
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_until(&self, fact: &str) {
+        eventually(fact, || {
+            let value = self.run(&format!("return Boolean({fact})"));
+            value.as_bool().filter(|holds| *holds).ok_or_else(|| value.to_string())
+        });
+    }
+
+    #[track_caller]
+    pub(crate) fn click(&self, selector: &str) {
+        let element = self.element(selector);
+        let path = format!("/element/{element}/click");
+        self.ask("POST", &path, Some(&json!({})));
+    }
+
+    #[track_caller]
+    pub(crate) fn type_into(&self, selector: &str, text: &str) {
+        let element = self.element(selector);
+        let path = format!("/element/{element}/value");
+        self.ask("POST", &path, Some(&json!({ "text": text })));
+    }
+
+    /// The messages of the console.
+    pub(crate) fn console(&self) -> Vec<String> {
+        let entries = self.ask("POST", "/se/log", Some(&json!({ "type": "browser" })));
+        let entries = entries.as_array().expect("a list").clone();
+        let messages = entries.iter().filter_map(|entry| entry["message"].as_str());
+        messages.map(str::to_owned).collect()
+    }
+
+    #[track_caller]
+    fn element(&self, selector: &str) -> String {
+        let body = json!({ "using": "css selector", "value": selector });
+        let found = self.ask("POST", "/element", Some(&body));
+        found[ELEMENT].as_str().expect("an element").to_owned()
+    }
+}
+
+impl Drop for Browser<'_> {
+    fn drop(&mut self) {
+        let path = format!("/session/{}", self.session);
+        // Fails if the driver has ended.
+        let _ = http::request(self.driver.address, "DELETE", &path, &[], b"");
+    }
+}

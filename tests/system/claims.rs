@@ -1,0 +1,111 @@
+//! Service names, paths and ports belong to the system that runs them first.
+
+use conduct_tests::{Bundle, Cluster, Ran, eventually, holds, http, run};
+
+/// A web server in a system of its own, with this service name and this path.
+fn claiming(cluster: &Cluster, name: &str, service: &str, path: &str) -> Bundle {
+    let acls = format!("[{{ http.requests = [{{ path-beg = {path:?} }}] }}]");
+    let more =
+        format!("components.web.endpoints.web {{ service-name = {service}, acls = {acls} }}");
+    Bundle::web_with(cluster.folder(), name, &more)
+}
+
+/// Waits until the ingress and the locator of every node lead to the one instance of this bundle.
+#[track_caller]
+fn wait_owner(cluster: &Cluster, service: &str, bundle: &str) {
+    for node in cluster.nodes() {
+        eventually(&format!("{service} leads to {bundle}"), || {
+            let get = |address, path: &str| http::request(address, "GET", path, &[], b"");
+            let hosts = get(node.locator(), &format!("/service-hosts/{service}"))?.json();
+            holds(hosts.as_array().is_some_and(|all| all.len() == 1), &hosts)?;
+            let located = hosts[0].as_str().unwrap().parse().unwrap();
+            [located, node.ingress(), node.ingress()].into_iter().try_for_each(|address| {
+                let text = get(address, &format!("/{service}"))?.text();
+                holds(text.starts_with(&format!("hello from {bundle} on")), text)
+            })
+        });
+    }
+}
+
+#[test]
+fn only_an_administrator_takes_over_a_name() {
+    let cluster =
+        Cluster::with(1, &["conduct.ingress.enabled=on", "conduct.control.anonymous=off"]);
+    let conduct = |login: &str, line: &str| -> Ran {
+        let words: Vec<&str> = line.split(' ').collect();
+        run(cluster[0].conduct(&words).env("CONDUCT_TOKEN", login))
+    };
+    let load = |bundle: &Bundle| format!("load {}", bundle.archive().display());
+    let admin = cluster[0].login().unwrap();
+    let created = conduct(admin, "token create eve --role deploy --scope eve-*");
+    let eve = created.ok().trim();
+    const PORT: &str = "components.web.endpoints.raw \
+                        { bind-protocol = tcp, bind-port = 0, acls = [{ tcp.requests = [7078] }] }";
+
+    // To be loaded first gives no right.
+    let early = claiming(&cluster, "eve-early", "pay", "/pay");
+    conduct(eve, &load(&early)).ok();
+    conduct(admin, &load(&claiming(&cluster, "billing", "pay", "/pay").with(PORT))).ok();
+    conduct(admin, "run billing").ok();
+    let taken = "the service name pay belongs to the system billing";
+    conduct(eve, "run eve-early").failed(5, taken);
+    assert_eq!(cluster[0].put("/v2/bundles/eve-early?scaleOffset=1").status, 409);
+    conduct(eve, "run eve-early --take-over").failed(5, "needs the role admin");
+    for (service, path, more, reason) in [
+        ("pay", "/eve", "", taken),
+        ("eve", "/pay", "", "the path /pay… belongs to the system billing"),
+        ("eve", "/eve", PORT, "the port 7078 belongs to the system billing"),
+        ("eve", "/pay/login", "", "would take requests from the path /pay… of the system billing"),
+        ("pay", "/pay", "system = billing", "not the system billing"),
+    ] {
+        let bundle = claiming(&cluster, "eve-late", service, path).with(more);
+        conduct(eve, &load(&bundle)).failed(5, reason);
+    }
+    wait_owner(&cluster, "pay", "billing");
+
+    // The names stay with the system between two of its versions.
+    conduct(admin, "stop billing").ok();
+    conduct(eve, "run eve-early").failed(5, taken);
+    let next =
+        claiming(&cluster, "next", "pay", "/pay").with("system = billing, system-version = 2");
+    conduct(admin, &load(&next)).ok();
+    conduct(admin, "run next").ok();
+    wait_owner(&cluster, "pay", "next");
+
+    conduct(admin, &load(&early)).failed(5, taken);
+    conduct(admin, &format!("{} --take-over", load(&early))).ok();
+    conduct(admin, "run eve-early --take-over").ok();
+    wait_owner(&cluster, "pay", "eve-early");
+    let why = conduct(admin, "why next");
+    assert!(why.ok().contains("/pay… belongs to the system eve-early"), "{why:?}");
+    conduct(eve, "stop eve-early").ok();
+    conduct(eve, "unload eve-early").ok();
+    wait_owner(&cluster, "pay", "next");
+    for (by, entry) in [("eve", "name-taken"), ("admin", "take over the names of eve-early")] {
+        eventually("the audit log has the entry", || {
+            let audit = conduct(admin, &format!("audit -o json --by {by}"));
+            holds(audit.ok().contains(entry), &audit)
+        });
+    }
+}
+
+#[test]
+fn of_claims_that_race_through_different_nodes_exactly_one_is_accepted() {
+    let cluster = Cluster::with(3, &["conduct.ingress.enabled=on"]);
+    for service in ["red", "green", "blue"] {
+        let names = [0, 1, 2].map(|node| format!("{service}-{node}"));
+        for name in &names {
+            cluster.load(0, &claiming(&cluster, name, service, &format!("/{service}")));
+        }
+        let statuses = std::thread::scope(|scope| {
+            let requests = [0, 1, 2].map(|number| {
+                let (node, name) = (&cluster[number], &names[number]);
+                scope.spawn(move || node.put(&format!("/v2/bundles/{name}?scale=1")).status)
+            });
+            requests.map(|request| request.join().unwrap())
+        });
+        assert_eq!(statuses.iter().filter(|it| **it == 409).count(), 2, "{statuses:?}");
+        let winner = statuses.iter().position(|it| *it == 200).expect("one is accepted");
+        wait_owner(&cluster, service, &names[winner]);
+    }
+}

@@ -1,0 +1,380 @@
+//! `conduct` with real nodes, in pipes, and on terminals.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use conduct_tests::tools::{have, without};
+use conduct_tests::{Bundle, Cluster, eventually, program, root, run};
+use serde_json::Value;
+
+#[test]
+fn a_bundle_is_loaded_run_restarted_stopped_and_unloaded() {
+    let cluster = Cluster::start(2);
+    let web = Bundle::web(cluster.folder(), "hello");
+    let archive = web.archive().to_str().expect("a path");
+    let conduct = |node: usize, arguments: &[&str]| run(&mut cluster[node].conduct(arguments));
+    let loaded = conduct(0, &["load", archive]);
+    assert!(loaded.ok().starts_with("hello 1.0.0  "), "{loaded:?}");
+    assert!(loaded.stdout.contains("  on "), "{loaded:?}");
+    assert!(loaded.stderr.contains("Run it with: conduct run "), "{loaded:?}");
+    let id = conduct(1, &["load", "-q", archive]);
+    let id = id.ok().trim();
+    let short = &id[..7];
+
+    let running = conduct(1, &["run", "hello", "--scale", "2"]);
+    assert_eq!(running.ok(), "2 of 2 ready\n");
+    assert!(
+        running.stderr.starts_with(&format!("hello {short}  0 → 2 instances\n")),
+        "{running:?}"
+    );
+    assert!(running.stderr.contains("  ready after "), "{running:?}");
+    // Another node shows changes a moment later.
+    let shows_it_running = |node: usize| {
+        let row = [short, "hello", "1.0.0", "2", "0", "2", "web"];
+        eventually("a node shows two instances", || {
+            let info = conduct(node, &["info"]);
+            let rows: Vec<Vec<&str>> =
+                info.ok().lines().map(|line| line.split_whitespace().collect()).collect();
+            match rows.as_slice() {
+                [_, found] if *found == row => Ok(()),
+                _ => Err(info.stdout.clone()),
+            }
+        });
+    };
+    shows_it_running(0);
+    let json = conduct(0, &["info", "hello", "--output", "json"]);
+    let json: Value = serde_json::from_str(json.ok()).expect("JSON");
+    assert_eq!((&json["ready"], &json["scale"]), (&2.into(), &2.into()));
+
+    let again = conduct(0, &["restart", "hello"]);
+    assert_eq!(again.ok(), "2 of 2 ready\n");
+    assert!(again.stderr.contains(&format!("hello {short}  0 → 2 instances\n")), "{again:?}");
+    assert!(!again.stderr.contains("before it was ready"), "{again:?}");
+    conduct(0, &["unload", "hello"]).failed(5, &format!("Stop it first: conduct stop {short}"));
+    shows_it_running(1);
+    let stopped = conduct(1, &["stop", "hello"]);
+    assert_eq!(stopped.ok(), "Stopped hello.\n");
+    assert!(
+        stopped.stderr.starts_with(&format!("hello {short}  2 → 0 instances\n")),
+        "{stopped:?}"
+    );
+    let unloaded = conduct(1, &["unload", "hello"]);
+    assert_eq!(unloaded.ok(), format!("Removed hello {short}.\n"));
+}
+
+#[test]
+fn errors_have_an_exit_code_and_a_hint() {
+    let cluster = Cluster::start(1);
+    let _hello = Bundle::web(cluster.folder(), "hello");
+    let archive = cluster.folder().join("hello.zip");
+    let archive = archive.to_str().expect("a path");
+    let conduct = |arguments: &[&str]| run(&mut cluster[0].conduct(arguments));
+    conduct(&["load", "-q", archive]).ok();
+    let near = conduct(&["run", "helo"]);
+    near.failed(3, "error: no bundle matches helo\nDid you mean hello?\n");
+    conduct(&["info", "nothing"]).failed(3, "no bundle matches nothing");
+    conduct(&["runn", "hello"]).failed(2, "'run'");
+    conduct(&["load", "missing.zip"]).failed(3, "missing.zip");
+    conduct(&["deploy", "hello"]).failed(2, "deploy");
+    let nobody = conduct(&["info", "--host", "127.0.0.1", "--port", "1"]);
+    nobody.failed(6, "127.0.0.1");
+    let ip = cluster[0].ip().to_string();
+    let second = conduct(&["info", "-q", "--host", "127.255.255.1", "--host", &ip]);
+    assert_eq!(second.ok().len(), 8, "the second host is used if the first does not respond");
+}
+
+#[test]
+fn a_failed_start_shows_the_last_lines_of_the_log_and_a_hint() {
+    let cluster = Cluster::start(1);
+    let shop = Bundle::failing(cluster.folder(), "shop");
+    let id = cluster.load(0, &shop);
+    let ran = run(&mut cluster[0].conduct(&["run", "shop", "--wait-timeout", "40"]));
+    ran.failed(1, "error: shop exited with ");
+    ran.failed(1, "DATABASE_URL is not set");
+    ran.failed(1, "Fix it with: conduct load FILE --env DATABASE_URL=…");
+    let why = run(&mut cluster[0].conduct(&["why", &id]));
+    assert!(why.ok().contains("0 of 1 ready"), "{why:?}");
+}
+
+#[test]
+fn instances_without_a_node_are_explained_and_start_when_a_node_joins() {
+    let mut cluster = Cluster::start(1);
+    let hello = Bundle::web(cluster.folder(), "hello");
+    let id = cluster.load(0, &hello);
+    let ran = run(&mut cluster[0].conduct(&["run", "hello", "--scale", "2"]));
+    assert_eq!(ran.code, 4, "{ran:?}");
+    let ip = cluster[0].ip();
+    let reason = format!(
+        "1 of 2 ready. No node has room for 1 more:\n  {ip}  already runs hello (max-per-node = 1)\n\
+         They start when a node has room."
+    );
+    assert!(ran.stderr.contains(&reason), "{ran:?}");
+    assert!(!ran.stderr.contains("error"), "{ran:?}");
+
+    let second = cluster.add();
+    cluster.start_node(second);
+    cluster.wait_running(0, &id, 2);
+}
+
+#[test]
+fn printed_ids_work_as_arguments_of_other_commands() {
+    let cluster = Cluster::start(1);
+    let _hello = Bundle::web(cluster.folder(), "hello");
+    let conduct = cluster[0].conduct(&[]);
+    let folder = program("conduct");
+    let folder = folder.parent().expect("a folder").display().to_string();
+    let mut shell = Command::new("sh");
+    let line = format!(
+        "PATH={folder}:$PATH; conduct load -q {}/hello.zip | xargs conduct run --scale 1 && \
+         conduct info -q | xargs -n 1 conduct stop && cat {0}/hello.zip | conduct load -q - && \
+         conduct info | true",
+        cluster.folder().display()
+    );
+    shell.args(["-c", &line]);
+    for (name, value) in conduct.get_envs() {
+        if let Some(value) = value {
+            shell.env(name, value);
+        }
+    }
+    let ran = run(&mut shell);
+    assert!(ran.ok().starts_with("1 of 1 ready\nStopped "), "{ran:?}");
+    assert!(!ran.stderr.contains("error"), "{ran:?}");
+}
+
+#[test]
+fn a_command_whose_node_dies_ends_with_an_error() {
+    let mut cluster = Cluster::start(1);
+    let mut following = cluster[0].conduct(&["events", "-f"]);
+    let mut following =
+        following.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it starts");
+    // Earlier events are printed when the stream is open.
+    let mut lines = BufReader::new(following.stdout.take().expect("it is piped"));
+    let mut first = String::new();
+    lines.read_line(&mut first).expect("text");
+    assert!(!first.is_empty());
+    cluster[0].kill();
+    let started_at = Instant::now();
+    let ended = following.wait_with_output().expect("it ends");
+    assert!(!ended.status.success());
+    let error = String::from_utf8_lossy(&ended.stderr);
+    assert!(error.contains("the node does not answer"), "{error}");
+    assert!(error.contains("error: "), "{error}");
+    assert!(started_at.elapsed() < conduct_tests::TIMEOUT);
+}
+
+#[test]
+fn followed_logs_continue_when_an_instance_moves_to_another_node() {
+    let cluster = Cluster::start(2);
+    let web = Bundle::web(cluster.folder(), "hello");
+    let id = cluster.load(0, &web);
+    let host = |bundle: &Value| {
+        let host = bundle["bundleExecutions"][0]["host"].as_str();
+        host.expect("an address").to_owned()
+    };
+    let before = host(&cluster.run(0, &id, 1));
+    let mut following = cluster[0].conduct(&["logs", "hello", "-f"]);
+    let mut following = following.stdout(Stdio::piped()).spawn().expect("it starts");
+    let lines = BufReader::new(following.stdout.take().expect("it is piped")).lines();
+    let mut lines = lines.map(|line| line.expect("text"));
+    let mut next_of =
+        |host: &str| lines.find(|line| line.contains(host) && line.contains("listening"));
+    assert!(next_of(&before).is_some());
+
+    let drained = run(&mut cluster[1].conduct(&["drain", &before]));
+    assert!(drained.ok().contains("is drained"), "{drained:?}");
+    let after = host(&cluster.wait_running(1, &id, 1));
+    assert_ne!(after, before);
+    assert!(next_of(&after).is_some(), "the log of the new instance is missing");
+    following.kill().expect("it runs");
+    following.wait().expect("it ends");
+    let given = run(&mut cluster[0].conduct(&["undrain", &before]));
+    assert_eq!(given.ok(), format!("{before} gets instances again.\n"));
+    run(&mut cluster[0].conduct(&["drain", "nobody"])).failed(3, "no node matches nobody");
+}
+
+/// The names of all commands in the help.
+fn commands(help: &str) -> Vec<&str> {
+    let (_, list) = help.split_once("Commands:\n").unwrap();
+    let lines = list.lines().take_while(|line| !line.is_empty());
+    lines.filter_map(|line| line.split_whitespace().next()).collect()
+}
+
+#[test]
+fn completion_scripts_contain_all_commands_and_are_valid() {
+    let folder = tempfile::tempdir().unwrap();
+    let conduct = || Command::new(program("conduct"));
+    let help = run(conduct().arg("--help"));
+    let commands = commands(help.ok());
+    assert!(commands.contains(&"load"), "{commands:?}");
+    for shell in ["bash", "zsh", "fish"] {
+        let script = run(conduct().args(["completions", shell]));
+        for command in &commands {
+            assert!(script.ok().contains(command), "{shell}: {command}");
+        }
+        let file = folder.path().join(shell);
+        std::fs::write(&file, script.ok()).unwrap();
+        // Only bash is always installed.
+        if shell == "bash" || (!without(shell) && Path::new("/usr/bin").join(shell).exists()) {
+            run(Command::new(shell).arg("-n").arg(&file)).ok();
+        }
+    }
+    let asked = "source \"$0\"; COMP_WORDS=(conduct lo); COMP_CWORD=1; _conduct conduct lo; \
+                 echo \"${COMPREPLY[@]}\"";
+    let mut bash = Command::new("bash");
+    let offered = run(bash.args(["-c", asked]).arg(folder.path().join("bash")));
+    let offered: Vec<&str> = offered.ok().split_whitespace().collect();
+    assert!(offered.starts_with(&["load", "logs"]), "{offered:?}");
+    assert!(offered.iter().all(|it| it.starts_with("lo")), "{offered:?}");
+    run(conduct().args(["completions", "tcsh"])).failed(2, "tcsh");
+}
+
+#[test]
+fn only_terminals_without_no_color_get_colours() {
+    let cluster = Cluster::start(1);
+    let app = Bundle::ready(cluster.folder(), "app", "");
+    cluster.load(0, &app);
+    let failing = ["run", "nothing"];
+    let piped = run(&mut cluster[0].conduct(&failing));
+    assert!(!piped.stderr.contains('\x1b'), "{piped:?}");
+    for command in [&["info"][..], &["events"], &["members"], &["why", "app"]] {
+        let ran = run(&mut cluster[0].conduct(command));
+        assert!(!ran.ok().contains('\x1b'), "{command:?} {ran:?}");
+    }
+    if !have("script", "bsdutils") {
+        return;
+    }
+    let on_a_terminal = |no_colour: &str| {
+        let words = format!("{} run nothing", program("conduct").display());
+        let mut script = Command::new("script");
+        script.args(["-qec", &words, "/dev/null"]);
+        script.env("CONDUCTR_HOST", cluster[0].ip().to_string());
+        run(script.env("NO_COLOR", no_colour).env("TERM", "xterm")).stdout
+    };
+    let coloured = on_a_terminal("");
+    assert!(coloured.contains("\x1b["), "{coloured:?}");
+    let plain = on_a_terminal("1");
+    assert!(plain.contains("no bundle matches nothing"), "{plain:?}");
+    assert!(!plain.contains("\x1b["), "{plain:?}");
+}
+
+#[test]
+fn a_command_ends_without_an_error_when_its_output_is_closed() {
+    let cluster = Cluster::start(1);
+    let app = Bundle::ready(cluster.folder(), "app", "");
+    let id = cluster.load(0, &app);
+    for arguments in [&["events", "-f"][..], &["events", "-f", "--output", "json"], &["watch"]] {
+        let mut conduct = cluster[0].conduct(arguments);
+        conduct.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut conduct = conduct.spawn().unwrap();
+        let mut lines = BufReader::new(conduct.stdout.take().unwrap());
+        let mut line = String::new();
+        lines.read_line(&mut line).unwrap();
+        assert!(!line.is_empty(), "{arguments:?}");
+        // As `head -1` does. The next line cannot be written.
+        drop(lines);
+        let mut scale = 0;
+        let status = eventually("it ends", || {
+            scale = 1 - scale;
+            let path = format!("/v2/bundles/{id}?scale={scale}");
+            conduct_tests::http::request(cluster[0].control(), "PUT", &path, &[], b"")?;
+            let ended = conduct.try_wait().map_err(|it| it.to_string())?;
+            ended.ok_or_else(|| "it goes on".to_owned())
+        });
+        let said = std::io::read_to_string(conduct.stderr.take().unwrap()).unwrap();
+        assert_eq!((status.code(), said.as_str()), (Some(0), ""), "{arguments:?}");
+    }
+}
+
+#[test]
+fn watch_prints_the_list_after_each_change() {
+    let cluster = Cluster::start(1);
+    let mut watch = cluster[0].conduct(&["watch", "--output", "json"]);
+    let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lists = BufReader::new(watch.stdout.take().unwrap()).lines();
+    let mut next = || -> Value { serde_json::from_str(&lists.next().unwrap().unwrap()).unwrap() };
+    assert_eq!(next(), serde_json::json!([]));
+    let app = Bundle::ready(cluster.folder(), "app", "");
+    let id = cluster.load(0, &app);
+    assert_eq!(next()[0]["id"], id.as_str());
+    cluster.run(0, &id, 1);
+    while next()[0]["ready"] != 1 {}
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+}
+
+/// The names in the reference for the output of a command, including nested ones.
+///
+/// The value tells whether the name is optional.
+fn documented(reference: &str, command: &str) -> BTreeMap<String, bool> {
+    let heading = format!("## `conduct {command} --output json`");
+    let (_, section) = reference
+        .split_once(&heading)
+        .unwrap_or_else(|| panic!("the reference does not describe conduct {command}"));
+    let rows = section
+        .lines()
+        .skip(1)
+        .skip_while(|line| !line.starts_with('|'))
+        .take_while(|line| line.starts_with('|'));
+    let mut documented = BTreeMap::new();
+    for row in rows.skip(2) {
+        let is_optional = row.contains("\\|null");
+        for name in row.split('|').nth(1).into_iter().flat_map(|cell| cell.split(',')) {
+            documented.insert(name.trim().trim_matches('`').to_owned(), is_optional);
+        }
+    }
+    documented
+}
+
+fn names(value: &Value) -> BTreeSet<String> {
+    let object = value.as_object().unwrap_or_else(|| panic!("not an object: {value}"));
+    object.keys().cloned().collect()
+}
+
+#[test]
+fn json_output_has_exactly_the_documented_names() {
+    let path = root().join("docs/reference/json.md");
+    let reference = std::fs::read_to_string(path).unwrap();
+    let cluster = Cluster::start(1);
+    let web = Bundle::web(cluster.folder(), "hello");
+    let archive = web.archive().to_str().unwrap();
+    for (arguments, command) in [
+        (&["version"][..], "version"),
+        (&["load", archive], "load"),
+        (&["run", "hello"], "run"),
+        (&["info"], "info"),
+        (&["info", "hello"], "info"),
+        (&["why", "hello"], "why"),
+        (&["members"], "members"),
+        (&["agents"], "agents"),
+        (&["events", "hello"], "events"),
+        (&["logs", "hello"], "logs"),
+        (&["service-names"], "service-names"),
+        (&["acls", "http"], "acls http"),
+        (&["stop", "hello"], "run"),
+        (&["unload", "hello"], "unload"),
+        (&["token", "create", "anna", "--role", "view"], "token create"),
+        (&["token", "list"], "token list"),
+        (&["audit", "verify"], "audit verify"),
+    ] {
+        let mut all = arguments.to_vec();
+        all.extend(["--output", "json"]);
+        let found = eventually("the output is not empty", || {
+            let ran = run(&mut cluster[0].conduct(&all));
+            let value: Value = serde_json::from_str(ran.ok()).map_err(|it| it.to_string())?;
+            match value {
+                Value::Array(list) => list.first().cloned().ok_or_else(|| "nothing".to_owned()),
+                object => Ok(object),
+            }
+        });
+        let (names, documented) = (names(&found), documented(&reference, command));
+        for name in &names {
+            assert!(documented.contains_key(name), "{command}: {name} is not documented");
+        }
+        for (name, is_optional) in documented {
+            assert!(is_optional || names.contains(&name), "{command}: no {name} in {found}");
+        }
+    }
+}

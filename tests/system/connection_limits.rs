@@ -1,0 +1,232 @@
+//! Many, slow and idle clients of the control API: others are served, and the daemon needs little.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{ErrorKind, Read};
+use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use conduct_tests::bundle::BOUNDARY;
+use conduct_tests::http::{Connection, Events};
+use conduct_tests::tools::have;
+use conduct_tests::{Bundle, Cluster, Node, TIMEOUT, eventually, figures, holds, run};
+
+/// The limit for the memory of a daemon, also with five times as many clients.
+const MEMORY_BYTES_MAX: u64 = 200 * 1024 * 1024;
+
+/// Checks the memory of the daemon, and that it responds quickly.
+#[track_caller]
+fn check_responsive(node: &Node) {
+    let memory = figures::resident_bytes(node.pid());
+    assert!(memory < MEMORY_BYTES_MAX, "{memory} bytes");
+    for _ in 0..20 {
+        let started_at = Instant::now();
+        node.json("/v2/members").expect("the node responds");
+        assert!(started_at.elapsed() < Duration::from_secs(2), "{:?}", started_at.elapsed());
+    }
+}
+
+#[track_caller]
+fn wait_streams_closed(node: &Node) {
+    eventually("the daemon has closed all event streams", || {
+        let metrics = node.get("/metrics")?.text();
+        let mut lines = metrics.lines();
+        let open = lines.find_map(|line| line.strip_prefix("conduct_event_streams "));
+        holds(open == Some("0"), open)
+    });
+}
+
+#[test]
+fn thousands_of_idle_clients_need_little_memory_and_do_not_delay_others() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let idle: Vec<Connection> =
+        (0..2_000).map(|_| Connection::open(node.control()).unwrap()).collect();
+    let streams: Vec<Events> = (0..500)
+        .map(|_| Events::open(node.control(), "/v2/bundles/events", &[]).unwrap())
+        .collect();
+    check_responsive(node);
+    drop((idle, streams));
+    wait_streams_closed(node);
+}
+
+#[test]
+fn with_too_many_connections_a_client_is_refused_until_others_have_left() {
+    const CONNECTIONS_MAX: usize = 10_000;
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let mut idle = Vec::new();
+    let refused = eventually("a request is refused", || {
+        // The daemon closes idle connections after ten seconds, so this may need another attempt.
+        idle.clear();
+        for _ in 0..CONNECTIONS_MAX {
+            idle.push(Connection::open(node.control()).map_err(|it| it.to_string())?);
+        }
+        let response = node.get("/v2/members")?;
+        if response.status == 503 { Ok(response) } else { Err(response.text()) }
+    });
+    assert_eq!(refused.header("retry-after"), Some("1"), "{refused:?}");
+    assert_eq!(refused.text(), "there are too many connections\n");
+    drop(idle);
+    eventually("requests are served again", || node.json("/v2/members").map(|_| ()));
+}
+
+#[test]
+fn a_daemon_without_free_file_descriptors_stays_a_member_and_recovers() {
+    if !have("prlimit", "util-linux") {
+        return;
+    }
+    let cluster = Cluster::start(3);
+    let pid = cluster[0].pid();
+    let open_files = || fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count();
+    let limit = |files: usize| {
+        let mut prlimit = Command::new("prlimit");
+        run(prlimit.args(["--pid", &pid.to_string(), &format!("--nofile={files}:")])).ok();
+    };
+    let max = open_files() + 16;
+    limit(max);
+    // More than the limit allows. The others wait in the queue of the kernel.
+    let clients: Vec<TcpStream> =
+        (0..100).map(|_| TcpStream::connect(cluster[0].control()).unwrap()).collect();
+    eventually("no file descriptor is free", || holds(open_files() >= max - 2, open_files()));
+    let before = figures::processor_time(pid);
+    thread::sleep(Duration::from_secs(3));
+    let used = figures::processor_time(pid) - before;
+    assert!(used < Duration::from_millis(1500), "a busy loop: {used:?} in 3 s");
+    let members = cluster[1].json("/v2/members").unwrap();
+    assert_eq!(members["unreachable"].as_array().map(Vec::len), Some(0), "{members}");
+    drop(clients);
+    eventually("the daemon responds", || cluster[0].ready());
+    limit(4096);
+    let id = cluster.load(0, &Bundle::ready(cluster.folder(), "app", ""));
+    cluster.run(0, &id, 3);
+}
+
+/// Writes numbered lines, faster than a slow client reads them.
+const TALKATIVE: &str = r#"
+import os, time, urllib.request
+status = "%s/bundles/%s?isStarted=true" % (os.environ["CONDUCTR_STATUS"], os.environ["BUNDLE_ID"])
+urllib.request.urlopen(urllib.request.Request(status, method="PUT")).read()
+number = 0
+while True:
+    print("\n".join("line %d %s" % (number + n, "." * 1000) for n in range(500)), flush=True)
+    number += 500
+    time.sleep(0.2)
+"#;
+
+/// Opens streams of the log of a talkative instance.
+fn follow_logs(cluster: &Cluster, count: usize) -> Vec<Events> {
+    let id = cluster.load(0, &Bundle::python(cluster.folder(), "talkative", TALKATIVE, ""));
+    cluster.run(0, &id, 1);
+    let path = format!("/v2/bundles/{id}/logs?follow=true&count=1");
+    let open = |_| Events::open(cluster[0].control(), &path, &[]).expect("a stream");
+    (0..count).map(open).collect()
+}
+
+#[test]
+fn streams_of_clients_that_do_not_read_are_closed() {
+    let cluster = Cluster::start(1);
+    // The buffers of the kernel fill first.
+    let streams = follow_logs(&cluster, 5);
+    wait_streams_closed(&cluster[0]);
+    check_responsive(&cluster[0]);
+    drop(streams);
+}
+
+#[test]
+fn a_client_that_reads_slowly_is_told_where_lines_are_missing() {
+    let cluster = Cluster::start(1);
+    let mut stream = follow_logs(&cluster, 1).remove(0);
+    let number = |data: &str| -> u64 {
+        let (_, rest) = data.split_once("line ").unwrap();
+        rest.split(' ').next().unwrap().parse().unwrap()
+    };
+    let (mut last, mut gaps) = (None, 0);
+    let mut is_announced = false;
+    let started_at = Instant::now();
+    while gaps < 2 && started_at.elapsed() < TIMEOUT {
+        thread::sleep(Duration::from_millis(2));
+        let Ok(event) = stream.next_event() else {
+            // The daemon has closed the stream, which also tells the client.
+            break;
+        };
+        if event.name == "lagged" {
+            is_announced = true;
+            continue;
+        }
+        let now = number(&event.data);
+        let is_next = last.is_none_or(|last| now == last + 1);
+        assert!(is_next || is_announced, "line {now} follows {last:?} without an event");
+        gaps += usize::from(!is_next);
+        (last, is_announced) = (Some(now), false);
+    }
+    assert!(last.is_some(), "no line was received");
+}
+
+#[test]
+fn after_a_restart_clients_are_told_to_reconnect_at_different_times() {
+    let mut cluster = Cluster::start(1);
+    let control = cluster[0].control();
+    cluster[0].kill();
+    cluster.start_node(0);
+    eventually("the daemon is ready", || cluster[0].ready());
+    let clients: Vec<_> = (0..8)
+        .map(|_| {
+            thread::spawn(move || {
+                let open = |_| Events::open(control, "/v2/events/stream", &[]).unwrap();
+                let mut streams: Vec<Events> = (0..50).map(open).collect();
+                streams.iter_mut().map(|stream| stream.retry().unwrap()).collect::<Vec<u64>>()
+            })
+        })
+        .collect();
+    let waits: Vec<u64> = clients.into_iter().flat_map(|it| it.join().unwrap()).collect();
+    assert!(waits.iter().all(|wait| (500..2_000).contains(wait)), "{waits:?}");
+    let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
+    for wait in waits {
+        *counts.entry(wait).or_default() += 1;
+    }
+    assert!(counts.len() > 100, "{counts:?}");
+}
+
+#[test]
+fn a_client_that_sends_its_body_very_slowly_is_disconnected() {
+    let cluster = Cluster::start(1);
+    let control = cluster[0].control();
+    let form = format!("multipart/form-data; boundary={BOUNDARY}");
+    thread::scope(|scope| {
+        for (method, path, content_type) in
+            [("POST", "/v2/bundles", form.as_str()), ("PUT", "/v2/voters", "application/json")]
+        {
+            scope.spawn(move || {
+                let response = send_slowly(control, method, path, content_type);
+                assert!(response.starts_with("HTTP/1.1 408"), "{path}: {response}");
+            });
+        }
+    });
+}
+
+/// Sends one byte per second until the daemon closes the connection. Returns its response.
+fn send_slowly(control: SocketAddr, method: &str, path: &str, content_type: &str) -> String {
+    let headers = [("Content-Type", content_type), ("Content-Length", "10000")];
+    let mut connection = Connection::open(control).expect("a connection");
+    connection.request(method, path, &headers, b"-").expect("sent");
+    connection.socket().set_read_timeout(Some(Duration::from_secs(1))).expect("a valid timeout");
+    let started_at = Instant::now();
+    let mut response = Vec::new();
+    while started_at.elapsed() < TIMEOUT {
+        // Fails if the connection is closed.
+        let _ = connection.send(b"-");
+        let mut buffer = [0; 1024];
+        match connection.socket().read(&mut buffer) {
+            Ok(0) => return String::from_utf8_lossy(&response).into_owned(),
+            Ok(count) => response.extend_from_slice(&buffer[..count]),
+            Err(error) if error.kind() == ErrorKind::ConnectionReset => {
+                return String::from_utf8_lossy(&response).into_owned();
+            }
+            Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock, "{error}"),
+        }
+    }
+    panic!("{method} {path}: the connection stays open");
+}

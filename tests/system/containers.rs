@@ -1,0 +1,351 @@
+//! Components that run in containers of `runc` or Docker, and machines that lack runc or control groups.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use conduct_tests::tools::have;
+use conduct_tests::{
+    Bundle, Cluster, Ran, eventually, holds, host_pid, http, is_alive, kill, program, run,
+    variable_of, wait_ended,
+};
+use nix::sched::{CloneFlags, unshare};
+
+/// Signals its start with busybox, and exits on SIGTERM.
+const SCRIPT: &str = r#"
+trap "exit 0" TERM
+status=${CONDUCTR_STATUS#http://}
+# The node would not respond if the client closed its side, so the input stays open for a second.
+{ printf "PUT /bundles/$BUNDLE_ID?isStarted=true HTTP/1.1\r\nHost: $status\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"; busybox sleep 1; } |
+    busybox nc ${status%:*} ${status#*:}
+echo "ready as $(busybox id -u) on $(busybox uname -s)"
+while true; do busybox sleep 1 & wait; done
+"#;
+
+/// Builds an image with busybox and loads it as a bundle. `None` if a tool is missing.
+fn load_image(cluster: &Cluster) -> Option<String> {
+    let tools = [("runc", "runc"), ("umoci", "umoci"), ("busybox", "busybox-static")];
+    if !tools.iter().all(|(tool, package)| have(tool, package)) {
+        return None;
+    }
+    let build = "set -e
+        umoci init --layout feed
+        umoci new --image feed:1
+        umoci unpack --rootless --image feed:1 scratch
+        mkdir -p scratch/rootfs/bin
+        cp \"$(command -v busybox)\" scratch/rootfs/bin/busybox
+        ln -s busybox scratch/rootfs/bin/sh
+        umoci repack --image feed:1 scratch
+        umoci config --image feed:1 --config.env PATH=/bin \
+            --config.entrypoint /bin/sh --config.entrypoint -c --config.entrypoint \"$SCRIPT\"
+        \"$BNDL\" feed --name feed --memory 64MiB -o feed.zip \
+            --no-default-endpoints --no-default-check";
+    let mut shell = Command::new("sh");
+    shell.args(["-c", build]).current_dir(cluster.folder());
+    run(shell.env("SCRIPT", SCRIPT).env("BNDL", program("bndl"))).ok();
+    Some(load_archive(cluster, "feed.zip"))
+}
+
+fn load_archive(cluster: &Cluster, name: &str) -> String {
+    let mut conduct = cluster[0].conduct(&["load", "-q"]);
+    run(conduct.arg(cluster.folder().join(name))).ok().trim().to_owned()
+}
+
+fn set_secret(cluster: &Cluster, name: &str, value: &str) {
+    let response = cluster[0].request("PUT", &format!("/v2/secrets/{name}"), &[], value.as_bytes());
+    assert_eq!(response.unwrap().status, 200);
+}
+
+#[test]
+fn a_container_gets_and_rotates_a_secret_that_is_on_no_disk() {
+    let cluster = Cluster::start(1);
+    if load_image(&cluster).is_none() {
+        return;
+    }
+    let (node, marker) = (&cluster[0], "planted-in-a-container");
+    set_secret(&cluster, "feed/key", marker);
+    let mut load = node.conduct(&["load", "-q", "--secret", "key,env=KEY,on-change=nothing"]);
+    let id = run(load.arg(cluster.folder().join("feed.zip"))).ok().trim().to_owned();
+    cluster.run(0, &id, 1);
+    let pid = node.instances(&id).unwrap()[0].pid;
+    assert_eq!(variable_of(pid, "KEY").unwrap(), marker);
+    let file = format!("/proc/{pid}/root{}/key", variable_of(pid, "CONDUCT_SECRETS").unwrap());
+    assert_eq!(fs::read_to_string(&file).unwrap(), marker);
+    let found =
+        run(Command::new("grep").args(["-rlaF", "--devices=skip", marker]).arg(node.folder()));
+    assert_eq!(found.stdout, "");
+
+    set_secret(&cluster, "feed/key", "new");
+    eventually("the file is replaced", || holds(fs::read(&file).unwrap() == b"new", &file));
+    let (file, process) =
+        (fs::metadata(file).unwrap(), fs::metadata(format!("/proc/{pid}")).unwrap());
+    assert_eq!((file.mode() & 0o777, file.uid()), (0o400, process.uid()));
+    cluster.run(0, &id, 0);
+}
+
+#[test]
+fn a_container_runs_survives_its_daemon_and_leaves_no_process() {
+    let mut cluster = Cluster::start(1);
+    let Some(id) = load_image(&cluster) else {
+        return;
+    };
+    cluster.run(0, &id, 1);
+    let before = cluster[0].instances(&id).unwrap();
+    eventually("its output is in the log", || {
+        let lines = cluster[0].json(&format!("/v2/bundles/{id}/logs"))?.to_string();
+        holds(lines.contains("ready as") && lines.contains("on Linux"), &lines)
+    });
+    for _ in 0..2 {
+        cluster[0].kill();
+        cluster.start_node(0);
+        cluster[0].wait_instances(&id, &before);
+        eventually("the daemon accepts commands", || cluster[0].ready());
+    }
+    cluster.run(0, &id, 0);
+    wait_ended(before[0].pid);
+    eventually("only the daemon is left", || {
+        let left = cluster[0].processes();
+        holds(left == [cluster[0].pid()], &left)
+    });
+}
+
+#[test]
+fn a_node_without_runc_runs_only_bundles_without_containers_and_shows_the_reason() {
+    let mut cluster = Cluster::start(1);
+    let second = cluster.add();
+    cluster.start_node_with(second, &["conduct.runc=/nowhere/runc"]);
+    cluster.settle();
+    let log = cluster[second].log();
+    assert!(log.contains("/nowhere/runc"), "{log}");
+
+    let Some(id) = load_image(&cluster) else {
+        return;
+    };
+    cluster[0].scale(&id, 2);
+    let first = cluster[0].ip().to_string();
+    eventually("only the first node runs an instance", || {
+        let now = cluster[0].instances(&id)?;
+        holds(now.len() == 1 && now[0].is_ready && now[0].host == first, &now)
+    });
+    eventually("the reason is shown", || {
+        let why = cluster[0].get(&format!("/v2/bundles/{id}/why"))?.text();
+        holds(why.contains("has no runc"), &why)
+    });
+    let plain = cluster.load(0, &Bundle::ready(cluster.folder(), "plain", ""));
+    cluster.run(0, &plain, 2);
+    assert_eq!(cluster[0].instances(&id).unwrap().len(), 1);
+}
+
+/// Moves this thread, and everything that it starts, to its own network and mounts, and runs a shell
+/// command there. `false` without root, so that the test is skipped.
+fn isolate(command: &str) -> bool {
+    if let Err(why) = unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS) {
+        eprintln!("skipped: only root can create networks and mounts ({why})");
+        return false;
+    }
+    let script = format!("mount --make-rprivate / && ip link set lo up && {command}");
+    run(Command::new("sh").args(["-c", &script])).ok();
+    true
+}
+
+/// A Docker engine for one test, and the command for it.
+struct Engine {
+    daemon: Child,
+    docker: PathBuf,
+}
+
+impl Engine {
+    /// `None` if the engine does not run on this machine, so that the test is skipped.
+    fn start(folder: &Path) -> Option<Engine> {
+        if !have("dockerd", "docker.io") || !have("docker", "docker.io") || !isolate("true") {
+            return None;
+        }
+        fs::create_dir_all(folder).expect("a folder");
+        let socket = format!("unix://{}/docker.sock", folder.display());
+        let docker = folder.join("docker");
+        let program = run(Command::new("sh").args(["-c", "command -v docker"]));
+        let text = format!("#!/bin/sh\nexec {} --host {socket} \"$@\"\n", program.ok().trim());
+        fs::write(&docker, text).expect("a file");
+        fs::set_permissions(&docker, fs::Permissions::from_mode(0o755)).expect("its mode");
+
+        let log = folder.join("log");
+        let path = |name: &str| format!("{}/{name}", folder.display());
+        let mut dockerd = Command::new("dockerd");
+        dockerd
+            .args(["--host", &socket])
+            .args(["--data-root", &path("data"), "--exec-root", &path("exec")])
+            .args(["--pidfile", &path("pid"), "--cgroup-parent", "/conduct"])
+            .args(["--storage-driver", "vfs", "--exec-opt", "native.cgroupdriver=cgroupfs"])
+            .args(["--iptables=false", "--ip-masq=false", "--ip-forward=false"])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(File::create(&log).expect("a file"));
+        let daemon = dockerd.spawn().expect("dockerd starts");
+        let mut engine = Engine { daemon, docker };
+        let is_running = eventually("the engine responds or has ended", || {
+            if let Ok(Some(_)) = engine.daemon.try_wait() {
+                return Ok(false);
+            }
+            let version = engine.run(&["version"]);
+            if version.code == 0 { Ok(true) } else { Err(version.stderr) }
+        });
+        if !is_running {
+            let log = fs::read_to_string(&log).unwrap_or_default();
+            let why = log.lines().last().unwrap_or_default();
+            eprintln!("skipped: dockerd does not run on this machine: {why}");
+        }
+        is_running.then_some(engine)
+    }
+
+    fn run(&self, arguments: &[&str]) -> Ran {
+        run(Command::new(&self.docker).args(arguments))
+    }
+
+    /// The names of all containers in any state.
+    fn containers(&self) -> Vec<String> {
+        let listed = self.run(&["ps", "--all", "--format", "{{.Names}}"]);
+        listed.ok().lines().map(str::to_owned).collect()
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        // With SIGTERM, it stops its containers first.
+        kill(self.daemon.id(), "TERM");
+        let _ = self.daemon.wait();
+    }
+}
+
+/// A web server in a container. It is ready when it responds to a check from outside.
+const DOCKER_CONF: &str = r#"version = "1"
+name = paged
+compatibility-version = "1"
+system = paged
+system-version = "1"
+nr-of-cpus = 0.1
+memory = 64 MiB
+disk-space = 10 MiB
+secrets.key {}
+roles = [web]
+components {
+  web {
+    description = "A page"
+    file-system-type = docker
+    start-command = []
+    endpoints.web { bind-protocol = http, bind-port = 80, service-name = paged }
+  }
+  web-status {
+    description = "Checks the page"
+    file-system-type = universal
+    start-command = ["check", "docker+$WEB_HOST"]
+    endpoints {}
+  }
+}
+"#;
+
+const DOCKERFILE: &str = r#"FROM scratch
+COPY busybox /bin/busybox
+COPY index.html /page/index.html
+ENTRYPOINT ["/bin/busybox", "httpd", "-f", "-p", "80", "-h", "/page"]
+"#;
+
+#[test]
+fn a_docker_component_is_built_survives_its_daemon_and_leaves_no_container() {
+    if !have("busybox", "busybox-static") {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let Some(engine) = Engine::start(&folder.path().join("engine")) else {
+        return;
+    };
+    let docker = format!("conduct.docker={}", engine.docker.display());
+    let mut cluster = Cluster::with(1, &[&docker]);
+    let bundle = cluster.folder().join("paged");
+    let web = bundle.join("web");
+    fs::create_dir_all(&web).unwrap();
+    fs::write(bundle.join("bundle.conf"), DOCKER_CONF).unwrap();
+    fs::write(web.join("Dockerfile"), DOCKERFILE).unwrap();
+    fs::write(web.join("index.html"), "from a container").unwrap();
+    let copy = "cp \"$(command -v busybox)\" .";
+    run(Command::new("sh").args(["-c", copy]).current_dir(&web)).ok();
+    let mut bndl = Command::new(program("bndl"));
+    run(bndl.arg(&bundle).arg("-o").arg(cluster.folder().join("paged.zip"))).ok();
+    set_secret(&cluster, "paged/key", "for docker");
+    let id = load_archive(&cluster, "paged.zip");
+    cluster.run(0, &id, 1);
+    let containers = engine.containers();
+    assert_eq!(containers.len(), 1, "{containers:?}");
+    let show = "/bin/busybox cat $CONDUCT_SECRETS/key; echo , $BUNDLE_NAME";
+    eventually("the container has its secret and variables", || {
+        let shown =
+            engine.run(&["exec", "-u", "7", &containers[0], "/bin/busybox", "sh", "-c", show]);
+        holds(shown.stdout == "for docker, paged\n", &shown)
+    });
+
+    let page = eventually("the container responds", || {
+        let found = http::request(cluster[0].locator(), "GET", "/services/paged", &[], b"")?;
+        let location = found.header("location").ok_or_else(|| found.text())?;
+        let address = location.trim_start_matches("http://").trim_end_matches('/');
+        let address = address.parse().map_err(|error| format!("{address}: {error}"))?;
+        Ok(http::request(address, "GET", "/", &[], b"")?.text())
+    });
+    assert_eq!(page, "from a container");
+
+    let before = cluster[0].instances(&id).unwrap();
+    cluster[0].kill();
+    cluster.start_node(0);
+    cluster[0].wait_instances(&id, &before);
+    assert_eq!(engine.containers(), containers);
+
+    eventually("the daemon accepts commands", || cluster[0].ready());
+    cluster.run(0, &id, 0);
+    eventually("no container is left", || {
+        let left = engine.containers();
+        holds(left.is_empty(), &left)
+    });
+}
+
+/// Mounts only version 2 of the control groups.
+const ONLY_CGROUP2: &str =
+    "umount --recursive --lazy /sys/fs/cgroup && mount -t cgroup2 cgroup2 /sys/fs/cgroup";
+
+/// Starts a process in another session without a parent, and prints its id.
+const DAEMONIZING: &str = r#"
+import os, subprocess, time, urllib.request
+subprocess.run(["sh", "-c", "setsid sh -c 'echo $$; exec sleep 1000' &"])
+status = "%s/bundles/%s?isStarted=true" % (os.environ["CONDUCTR_STATUS"], os.environ["BUNDLE_ID"])
+urllib.request.urlopen(urllib.request.Request(status, method="PUT")).read()
+time.sleep(1000)
+"#;
+
+#[test]
+fn without_cgroup_controllers_a_node_warns_and_still_kills_all_processes_of_an_instance() {
+    if !isolate(ONLY_CGROUP2) {
+        return;
+    }
+    let available = fs::read_to_string("/sys/fs/cgroup/cgroup.controllers").unwrap();
+    let cluster = Cluster::start(1);
+    let log = cluster[0].log();
+    for (controller, limit) in
+        [("memory", "memory"), ("cpu", "processor shares"), ("pids", "processes")]
+    {
+        let is_available = available.split_whitespace().any(|it| it == controller);
+        let is_missing = log
+            .lines()
+            .any(|line| line.contains("instances are not limited in") && line.contains(limit));
+        assert_ne!(is_available, is_missing, "{controller}: {log}");
+    }
+
+    let id = cluster.load(0, &Bundle::python(cluster.folder(), "daemonizing", DAEMONIZING, ""));
+    cluster.run(0, &id, 1);
+    let pid = cluster[0].instances(&id).unwrap()[0].pid;
+    let child: u64 = eventually("the child has started", || {
+        Ok(host_pid(pid, cluster[0].output(&id)?.first().ok_or("no output")?).into())
+    });
+    let groups = fs::read_to_string(format!("/proc/{child}/cgroup")).unwrap();
+    assert!(groups.contains("/conduct/") && is_alive(child), "{groups}");
+    cluster.run(0, &id, 0);
+    wait_ended(pid);
+    wait_ended(child);
+}

@@ -1,0 +1,191 @@
+//! Daemons that are stopped, killed or upgraded while their instances run.
+
+use std::process::{Child, Command};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use conduct_tests::strace::Tracer;
+use conduct_tests::tools::have;
+use conduct_tests::{
+    Bundle, Cluster, eventually, holds, is_alive, kill, run, runs_long_tests, wait_ended,
+};
+
+const INSTANCES: usize = 10;
+
+/// The limit is 2 s on an idle machine.
+const TAKEOVER_MAX: Duration = Duration::from_secs(10);
+
+#[test]
+fn a_daemon_that_is_killed_repeatedly_takes_over_its_instances_each_time() {
+    let mut cluster = Cluster::start(1);
+    let more = format!("max-per-node = {INSTANCES}");
+    let id = cluster.load(0, &Bundle::ready(cluster.folder(), "app", &more));
+    cluster.run(0, &id, INSTANCES);
+    let before = cluster[0].instances(&id).unwrap();
+    let processes = cluster[0].processes().len();
+    let kills = if runs_long_tests() { 50 } else { 5 };
+    let mut slowest = Duration::ZERO;
+    for _ in 0..kills {
+        cluster[0].kill();
+        cluster.start_node(0);
+        let started_at = Instant::now();
+        cluster[0].wait_instances(&id, &before);
+        slowest = slowest.max(started_at.elapsed());
+        eventually("the daemon accepts commands", || cluster[0].ready());
+    }
+    println!("{INSTANCES} instances were taken over within {slowest:?}");
+    assert!(slowest <= TAKEOVER_MAX, "{slowest:?}");
+    eventually("there are no additional processes", || {
+        let now = cluster[0].processes().len();
+        holds(now == processes, format!("{now} processes, {processes} before"))
+    });
+    let events = cluster[0].events(&id).unwrap();
+    let launched = events.iter().filter(|it| it.contains(".launched")).count();
+    assert!(launched <= INSTANCES, "instances were restarted: {events:#?}");
+}
+
+#[test]
+fn a_stopped_daemon_takes_over_its_instances_also_without_seeds() {
+    let (mut cluster, id) = Cluster::running(3, 3);
+    let before = cluster[0].instances(&id).unwrap();
+    cluster[2].stop();
+    cluster.start_node(2);
+    cluster[0].kill();
+    cluster.start_node_with(0, &["conduct.seeds=[]"]);
+    cluster.settle();
+    cluster[0].wait_instances(&id, &before);
+}
+
+#[test]
+fn an_upgrade_fails_no_request_and_restarts_no_instance() {
+    let (cluster, id) = Cluster::running(1, 1);
+    let node = &cluster[0];
+    let before = node.instances(&id).unwrap();
+    let is_upgraded = AtomicBool::new(false);
+    let requests = std::thread::scope(|scope| {
+        let client = scope.spawn(|| {
+            let mut requests = 0;
+            while !is_upgraded.load(Ordering::Relaxed) {
+                assert_eq!(node.get("/v2/bundles").unwrap().status, 200);
+                requests += 1;
+            }
+            requests
+        });
+        for _ in 0..3 {
+            let upgraded = run(&mut node.conductd(&["upgrade"]));
+            assert!(upgraded.ok().contains("now runs conductd"));
+        }
+        eventually("the daemon accepts commands", || node.ready());
+        is_upgraded.store(true, Ordering::Relaxed);
+        client.join().unwrap()
+    });
+    assert!(requests > 10, "only {requests} requests");
+    node.wait_instances(&id, &before);
+}
+
+#[test]
+fn a_cluster_whose_daemons_were_all_killed_runs_its_bundles_again() {
+    let mut cluster = Cluster::traced(3, &[]);
+    let id = cluster.load(0, &Bundle::ready(cluster.folder(), "app", ""));
+    cluster.run(0, &id, 2);
+    for number in 0..3 {
+        cluster[number].kill();
+    }
+    // In another order than before. The first one has no quorum and waits.
+    for number in [2, 0, 1] {
+        cluster.start_node(number);
+    }
+    cluster.settle();
+    cluster.wait_running(1, &id, 2);
+    let checked = cluster.check_traces();
+    assert!(checked.contains("of 3 nodes"), "{checked}");
+}
+
+#[test]
+fn an_instance_that_ended_without_its_daemon_is_reported_and_replaced() {
+    let (mut cluster, id) = Cluster::running(1, 1);
+    let first = cluster[0].instances(&id).unwrap()[0].clone();
+    cluster[0].kill();
+    kill(first.pid, "KILL");
+    wait_ended(first.pid);
+    cluster.start_node(0);
+    eventually("its end is among the events", || {
+        let events = cluster[0].events(&id)?;
+        let is_reported =
+            |it: &String| it.contains("signal 9") && it.contains("while the daemon was away");
+        holds(events.iter().any(is_reported), &events)
+    });
+    cluster.wait_running(0, &id, 1);
+    assert_ne!(cluster[0].instances(&id).unwrap()[0].pid, first.pid);
+}
+
+#[test]
+fn a_daemon_whose_main_loop_hangs_ends_itself_and_its_instances_keep_running() {
+    if !have("strace", "strace") {
+        return;
+    }
+    let (mut cluster, id) = Cluster::running(1, 1);
+    let before = cluster[0].instances(&id).unwrap();
+    let tracer = Tracer::attach_to(&cluster[0], "loop", "epoll_wait,futex", "delay_enter=9000000");
+    assert_eq!(cluster[0].wait_exit(), -1, "ended by a signal");
+    drop(tracer);
+    let log = cluster[0].log();
+    assert!(log.contains("node loop stuck"), "{log}");
+    cluster.start_node(0);
+    cluster[0].wait_instances(&id, &before);
+}
+
+#[test]
+fn the_instances_of_a_restarted_machine_are_replaced() {
+    let (mut cluster, id) = Cluster::running(3, 3);
+    let before = cluster[0].instances(&id).unwrap();
+    cluster[2].processes().into_iter().for_each(|pid| kill(pid, "KILL"));
+    cluster[2].kill();
+    cluster.start_node(2);
+    cluster.settle();
+    eventually("one of three instances is new", || {
+        let now = cluster[0].instances(&id)?;
+        let new = now.iter().filter(|it| !before.contains(it)).count();
+        holds(now.len() == 3 && new == 1 && now.iter().all(|it| it.is_ready), (&now, &before))
+    });
+    let now = cluster[0].instances(&id).unwrap();
+    assert!(now.iter().all(|it| is_alive(it.pid)), "{now:?}");
+}
+
+/// Starts a process with this id. `None` if the system does not allow it.
+fn start_with_pid(pid: u64) -> Option<Child> {
+    // Other programs start processes too, so this can need several attempts.
+    for _ in 0..1000 {
+        std::fs::write("/proc/sys/kernel/ns_last_pid", (pid - 1).to_string()).ok()?;
+        let mut child = Command::new("sleep").arg("1000").spawn().expect("sleep starts");
+        if u64::from(child.id()) == pid {
+            return Some(child);
+        }
+        child.kill().expect("a child of this process");
+        child.wait().expect("a child of this process");
+    }
+    None
+}
+
+#[test]
+fn a_process_that_has_the_old_pid_of_an_instance_is_not_killed() {
+    let (mut cluster, id) = Cluster::running(1, 1);
+    let before = cluster[0].instances(&id).unwrap()[0].clone();
+    cluster[0].processes().into_iter().for_each(|pid| kill(pid, "KILL"));
+    cluster[0].kill();
+    wait_ended(before.pid);
+    let Some(mut other) = start_with_pid(before.pid) else {
+        eprintln!("skipped: process ids cannot be chosen here");
+        return;
+    };
+    cluster.start_node(0);
+    cluster.settle();
+    cluster.wait_running(0, &id, 1);
+    let now = cluster[0].instances(&id).unwrap()[0].clone();
+    assert_ne!(now.pid, before.pid);
+    cluster.run(0, &id, 0);
+    wait_ended(now.pid);
+    assert_eq!(other.try_wait().unwrap(), None, "it was killed");
+    other.kill().unwrap();
+    other.wait().unwrap();
+}

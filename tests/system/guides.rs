@@ -1,0 +1,300 @@
+//! Runs the commands and checks the examples of all guides.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use conduct_bundle::conf;
+use conduct_haproxy::config::Settings;
+use conduct_haproxy::template::{Context, Template};
+use conduct_model::Wall;
+use conduct_routing::{EndpointId, ExposedEndpoint, Router, RoutingTable};
+use conduct_tests::tools::{have, without};
+use conduct_tests::transcript::Setting;
+use conduct_tests::{Addresses, Cluster, program, root, run, transcript};
+
+fn guide(name: &str) -> PathBuf {
+    root().join("docs/guide").join(name)
+}
+
+#[test]
+fn the_guide_to_bundles_is_correct() {
+    let tools = [("umoci", "umoci"), ("skopeo", "skopeo"), ("busybox", "busybox-static")];
+    for (tool, package) in tools {
+        let _ = have(tool, package);
+    }
+    transcript::run(&guide("bundles.md"), &tools.map(|(tool, _)| tool), &[]);
+}
+
+/// Runs a guide with a new cluster.
+fn on_a_cluster(name: &str, nodes: u8, tools: &[&str]) {
+    let cluster = Cluster::start(nodes);
+    let host = [("CONDUCTR_HOST", cluster[0].ip().to_string())];
+    transcript::run(&guide(name), tools, &host);
+}
+
+#[test]
+fn the_guide_to_the_command_line_is_correct() {
+    on_a_cluster("cli.md", 3, &[]);
+}
+
+/// Packs the bundles of Chirper from the programs under test.
+fn chirper(folder: &Path) {
+    let xtask = program("xtask");
+    let built = xtask.parent().expect("programs are in a folder");
+    let mut command = Command::new(&xtask);
+    command.arg("bundles").arg("--built").arg(built);
+    run(command.arg("--into").arg(folder)).ok();
+}
+
+#[test]
+fn the_tour_is_correct() {
+    let mut missing = Vec::new();
+    if !have("curl", "curl") {
+        eprintln!("skipped: the tour needs curl");
+        return;
+    }
+    let has_tools = have("ip", "iproute2") && have("nsenter", "util-linux");
+    if !has_tools || !nix::unistd::geteuid().is_root() {
+        eprintln!("skipped: the part of the tour with network namespaces, which needs root and ip");
+        missing.push("--netns");
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    chirper(folder.path());
+    in_a_sandbox("tour.md", folder.path(), &missing);
+}
+
+/// Runs a guide that starts its own sandbox and shows real output.
+fn in_a_sandbox(name: &str, folder: &Path, missing: &[&str]) {
+    let addresses = Addresses::reserve();
+    let first = addresses.ip(1).to_string();
+    let prefix = first.strip_suffix('1').expect("the first address of a block");
+    transcript::run_with(
+        &guide(name),
+        &Setting {
+            missing,
+            variables: &[("CONDUCTR_SANDBOX_ADDR_RANGE", format!("{prefix}0/24"))],
+            addresses: Some(("127.0.10.", prefix.to_owned())),
+            is_real: true,
+            finally: Some("sandbox stop --all --purge"),
+            folder: Some(folder),
+        },
+    );
+}
+
+#[test]
+fn the_readme_is_correct() {
+    if !have("curl", "curl") {
+        eprintln!("skipped: the README needs curl");
+        return;
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    in_a_sandbox("../../README.md", folder.path(), &[]);
+}
+
+#[test]
+fn the_guide_to_scripting_is_correct() {
+    let _ = have("curl", "curl");
+    on_a_cluster("scripting.md", 2, &["curl"]);
+}
+
+#[test]
+fn the_guide_for_users_of_conductr_is_correct() {
+    on_a_cluster("from-conductr.md", 1, &[]);
+}
+
+/// Stops the daemons that the guide has started, also after a failure.
+const END_DAEMONS: &str = r#"
+for node in first second; do
+    pid=$(cat $node/lock) && grep -q conductd /proc/$pid/cmdline && kill $pid
+done 2> /dev/null
+"#;
+
+#[test]
+fn the_guide_to_operations_is_correct() {
+    with_own_daemons("operations.md");
+}
+
+#[test]
+fn the_guide_to_security_is_correct() {
+    with_own_daemons("security.md");
+}
+
+/// Runs a guide that starts its own daemons.
+fn with_own_daemons(name: &str) {
+    if !have("curl", "curl") {
+        return;
+    }
+    let addresses = Addresses::reserve();
+    let first = addresses.ip(1).to_string();
+    let prefix = first.strip_suffix('1').expect("the first address of a block");
+    transcript::run_with(
+        &guide(name),
+        &Setting {
+            addresses: Some(("127.0.10.", prefix.to_owned())),
+            finally: Some(END_DAEMONS),
+            ..Setting::default()
+        },
+    );
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(root().join(path)).expect("a file of the repository")
+}
+
+/// Kind and text of all code blocks.
+fn examples() -> Vec<(String, String)> {
+    let guide = read("docs/guide/ingress.md");
+    let mut examples = Vec::new();
+    let mut lines = guide.lines();
+    while let Some(line) = lines.next() {
+        let Some(kind) = line.strip_prefix("```") else {
+            continue;
+        };
+        let inside = lines.by_ref().take_while(|line| *line != "```");
+        let text: Vec<&str> = inside.collect();
+        examples.push((kind.to_owned(), text.join("\n")));
+    }
+    examples
+}
+
+/// An endpoint of a bundle with these lines in its descriptor.
+fn bundle(name: &str, acls: &str) -> ExposedEndpoint {
+    let text = format!(
+        "version = \"1\"\nname = {name}\ncompatibility-version = \"1\"\nsystem = {name}\n\
+         system-version = \"1\"\nnr-of-cpus = 0.1\nmemory = 64 MiB\ndisk-space = 10 MiB\n\
+         roles = [web]\ncomponents {{ web {{ description = \"\", file-system-type = universal, \
+         start-command = [run], endpoints {{ web {{ bind-protocol = http, bind-port = 0\n{acls}\n\
+         }} }} }} }}\n"
+    );
+    let reading = conf::read(&text, None);
+    let diagnostics = &reading.diagnostics;
+    assert!(diagnostics.is_empty(), "{acls}: {diagnostics:?}");
+    let descriptor = reading.descriptor.expect("a valid descriptor");
+    let (endpoint, described) = descriptor.endpoints().next().expect("an endpoint");
+    ExposedEndpoint {
+        id: EndpointId { bundle: descriptor.name.clone(), endpoint: endpoint.clone() },
+        bundle_id: name.to_owned(),
+        system: descriptor.system.clone(),
+        loaded_at: Wall::default(),
+        acls: described.acls.clone(),
+        instances: vec![([127, 0, 0, 1], 10_001).into()],
+    }
+}
+
+/// Checks an example: `GET host/path?query -> /seen?query`, or `-> nobody`.
+fn check_request(table: &RoutingTable, line: &str) {
+    let (asked, expected) = line.split_once("->").expect("an arrow");
+    let (method, uri) = asked.trim().split_once(' ').expect("a method");
+    let uri = uri.trim();
+    let (host, rest) = uri.split_at(uri.find('/').expect("a path"));
+    let (path, query) = rest.split_once('?').map_or((rest, ""), |(path, query)| (path, query));
+    let host = host.split(':').next().expect("a first piece");
+    let found = Router::new(table).find(method, host, path);
+    let seen = found.map(|chosen| {
+        let path = chosen.path.unwrap_or_else(|| path.to_owned());
+        if query.is_empty() { path } else { format!("{path}?{query}") }
+    });
+    assert_eq!(seen.as_deref().unwrap_or("nobody"), expected.trim(), "{line}");
+}
+
+#[test]
+fn the_guide_to_the_ingress_is_correct() {
+    let mut last: Option<ExposedEndpoint> = None;
+    let mut counts = [0; 3];
+    for (kind, text) in examples() {
+        match kind.as_str() {
+            "hocon acls" => last = Some(bundle("shop", &text)),
+            "requests" => {
+                let table = RoutingTable::new(&last, &BTreeSet::new());
+                text.lines().for_each(|line| check_request(&table, line));
+                counts[0] += 1;
+            }
+            "hocon settings" => {
+                check_settings(&text);
+                counts[1] += 1;
+            }
+            "sh" => check_variables(&text),
+            "handlebars" => {
+                check_template(&text);
+                counts[2] += 1;
+            }
+            other => panic!("no test for {other:?}"),
+        }
+        if kind == "hocon acls" && text.contains("tcp") {
+            assert_eq!(RoutingTable::new(&last, &BTreeSet::new()).tcp.len(), 1);
+        }
+    }
+    assert_eq!(counts, [3, 3, 2], "the number of examples has changed");
+}
+
+/// Checks that the reference describes all settings of an example.
+fn check_settings(text: &str) {
+    use conduct_hocon::{Document, Limits, Object, Source};
+    fn leaves(object: &Object, above: &str, found: &mut Vec<String>) {
+        for entry in object.entries() {
+            let path = format!("{above}{}", entry.key);
+            match entry.value.as_object() {
+                Ok(section) => leaves(section, &format!("{path}."), found),
+                Err(_) => found.push(path),
+            }
+        }
+    }
+    let source = Source::new("the guide", text.to_owned());
+    let document = Document::parse(&source, &Limits::default()).expect("valid HOCON");
+    let value = document.resolve(&Limits::default()).expect("valid HOCON");
+    let mut paths = Vec::new();
+    leaves(value.as_object().expect("settings"), "", &mut paths);
+    assert!(!paths.is_empty());
+    let reference = read("docs/reference/settings.md");
+    for path in paths {
+        assert!(reference.contains(&format!("| `{path}` |")), "the setting {path} does not exist");
+    }
+}
+
+/// Checks that `conduct-haproxy` reads all variables of the example and of the table.
+fn check_variables(text: &str) {
+    let program = read("bundles/haproxy/src/settings.rs");
+    let exports = text.lines().filter_map(|line| line.strip_prefix("export "));
+    let exports = exports.filter_map(|line| line.split('=').next());
+    let guide = read("docs/guide/ingress.md");
+    let table = guide.split('`').filter(|word| {
+        let known = ["HAPROXY_", "STATUS_BIND", "CONDUCTR_"];
+        known.iter().any(|begin| word.starts_with(begin))
+            && word.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_')
+    });
+    for name in exports.chain(table) {
+        assert!(program.contains(&format!("\"{name}\"")), "{name} has no effect");
+    }
+}
+
+/// Fills the template and lets HAProxy check the result.
+fn check_template(text: &str) {
+    let template: Template = text.parse().expect("a valid template");
+    let folder = tempfile::tempdir().expect("a folder");
+    let made = rcgen::generate_simple_self_signed(["shop.example.com".to_owned()]);
+    let made = made.expect("a certificate");
+    let pem = format!("{}{}", made.cert.pem(), made.signing_key.serialize_pem());
+    std::fs::write(folder.path().join("shop.pem"), pem).expect("written");
+    let rules = "acls = [{ http { requests = [{ path-beg = \"/\" }] } }]";
+    let endpoints = ["shop", "blog"].map(|name| bundle(name, rules));
+    let socket = folder.path().join("admin.sock").display().to_string();
+    let settings = Settings::new([127, 0, 0, 1].into(), socket.parse().expect("a path"));
+    let context = Context {
+        endpoints: &endpoints,
+        settings: &settings,
+        override_config_dir: folder.path().to_str().expect("a path"),
+    };
+    let filled = template.fill(context).expect("a valid template");
+    assert!(filled.contains("server s-127-0-0-1-10001 127.0.0.1:10001"), "{filled}");
+    if without("haproxy") {
+        return;
+    }
+    let mut file = tempfile::NamedTempFile::new().expect("a file");
+    file.write_all(filled.as_bytes()).expect("written");
+    let output = Command::new("haproxy").args(["-c", "-f"]).arg(file.path()).output();
+    let output = output.expect("needs haproxy: apt-get install haproxy, or CONDUCT_WITHOUT_TOOLS");
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{said}\n{filled}");
+}

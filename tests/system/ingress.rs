@@ -1,0 +1,230 @@
+//! The ingress loses no request while instances, releases and daemons change.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use conduct_tests::load::Tally;
+use conduct_tests::{
+    Bundle, Cluster, Instance, Load, Node, eventually, holds, http, kill, run, within,
+};
+
+/// Requests per second. `CONDUCT_RATE` sets another rate.
+pub(crate) fn rate() -> u32 {
+    std::env::var("CONDUCT_RATE")
+        .map_or(200, |rate| rate.parse().expect("CONDUCT_RATE is a number"))
+}
+
+/// Time for which requests continue after a change. `CONDUCT_CALM` sets other seconds.
+fn wait_calm() {
+    let seconds = std::env::var("CONDUCT_CALM")
+        .map_or(1, |seconds| seconds.parse().expect("CONDUCT_CALM is a number"));
+    std::thread::sleep(Duration::from_secs(seconds));
+}
+
+/// Ends the load after a moment and checks that no request has failed.
+#[track_caller]
+pub(crate) fn check_no_failures(load: Load) -> Tally {
+    wait_calm();
+    let tally = load.end();
+    println!("{}", tally.line());
+    assert_eq!(tally.failed, 0, "{:#?}", tally.failures);
+    assert!(tally.succeeded > 50, "{tally:?}");
+    tally
+}
+
+/// Waits until a killed instance has been replaced.
+#[track_caller]
+pub(crate) fn wait_replaced(cluster: &Cluster, id: &str, killed: &Instance, count: usize) {
+    eventually("the killed instance is replaced", || {
+        let now = cluster[0].instances(id)?;
+        let is_replaced = now.iter().all(|it| it.is_ready && it.pid != killed.pid);
+        holds(now.len() == count && is_replaced, &now)
+    });
+}
+
+/// Three nodes with an ingress, and a service with this number of instances.
+fn start(instances: usize) -> (Cluster, String) {
+    let cluster = Cluster::with(3, &["conduct.ingress.enabled=on"]);
+    let web = Bundle::answerer_on(cluster.folder(), "web", "1.0.0", TCP_PORT);
+    let id = cluster.load(0, &web);
+    cluster.run(0, &id, instances);
+    (cluster, id)
+}
+
+/// A TCP port of the service, beside its HTTP path.
+const TCP_PORT: u16 = 7077;
+
+#[track_caller]
+fn wait_route(node: &Node) {
+    eventually("the ingress reaches the service", || {
+        let response = http::request(node.ingress(), "GET", "/web", &[], b"")?;
+        holds(response.status == 200, response.text())
+    });
+}
+
+/// Starts to send requests when the ingress has a route.
+fn start_load(node: &Node) -> Load {
+    wait_route(node);
+    Load::start(node.ingress(), "/web", rate())
+}
+
+#[test]
+fn no_request_fails_while_instances_are_scaled_killed_and_replaced_by_a_new_release() {
+    let (cluster, old) = start(1);
+    let new = cluster.load(0, &Bundle::answerer(cluster.folder(), "web", "2.0.0"));
+    let load = start_load(&cluster[1]);
+    cluster.run(0, &old, 5);
+    wait_calm();
+    for killed in cluster[0].instances(&old).unwrap().into_iter().take(2) {
+        kill(killed.pid, "KILL");
+        wait_replaced(&cluster, &old, &killed, 5);
+    }
+    cluster.run(0, &old, 2);
+    cluster.run(0, &new, 2);
+    wait_calm();
+    cluster.run(0, &old, 0);
+    let tally = check_no_failures(load);
+    let with_requests =
+        |release: &str| tally.texts.keys().filter(|text| text.starts_with(release)).count();
+    assert!(with_requests("1.0.0 ") >= 5, "{:?}", tally.texts);
+    assert_eq!(with_requests("2.0.0 "), 2, "{:?}", tally.texts);
+}
+
+#[test]
+fn no_request_fails_while_a_daemon_is_upgraded() {
+    let (cluster, _) = start(3);
+    let node = &cluster[0];
+    let loads = [
+        start_load(node),
+        Load::with_new_connections(node.ingress(), "/web", rate() / 2),
+        // An upgrade closes TCP connections, but new ones are accepted.
+        Load::with_new_connections((node.ip(), TCP_PORT).into(), "/", rate() / 4),
+        Load::start(node.locator(), "/services/web", rate() / 4),
+    ];
+    for _ in 0..2 {
+        run(&mut node.conductd(&["upgrade"])).ok();
+        eventually("the daemon is ready", || node.ready());
+    }
+    loads.into_iter().for_each(|load| drop(check_no_failures(load)));
+}
+
+#[test]
+fn callers_get_the_certificate_for_the_name_that_they_ask_for() {
+    let folder = tempfile::tempdir().unwrap();
+    let write = |file: &str, names: &[&str]| {
+        let names: Vec<String> = names.iter().map(ToString::to_string).collect();
+        let made = rcgen::generate_simple_self_signed(names).unwrap();
+        let path = folder.path().join(file);
+        std::fs::write(&path, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+        path.display().to_string()
+    };
+    let shop = write("shop.pem", &["shop.example", "192.0.2.1"]);
+    let blogs = write("blogs.pem", &["*.blogs.example"]);
+    let control = write("control.pem", &["control.example"]);
+    let settings = [
+        "conduct.ingress.enabled=on",
+        &format!("conduct.ingress.tls.certificate=[{shop:?}, {blogs:?}]"),
+        &format!("conduct.control.tls.certificate={control}"),
+    ];
+    let cluster = Cluster::with(1, &settings);
+    let gets = |host: &str, certificate: &str| {
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--noproxy", "*", "--connect-to", &format!("::{}:", cluster[0].ip())]);
+        let ran = run(curl.args(["--cacert", certificate, &format!("https://{host}/")]));
+        holds(ran.code == 0, ran)
+    };
+    gets("shop.example:9443", &shop).unwrap();
+    gets("anna.blogs.example:9443", &blogs).unwrap();
+    // Clients send no name for an address.
+    gets("192.0.2.1:9443", &shop).unwrap();
+    gets("control.example:9005", &control).unwrap();
+
+    std::fs::write(&shop, "nonsense").unwrap();
+    write("blogs.pem", &["news.example"]);
+    eventually("a broken file does not hold up another", || gets("news.example:9443", &blogs));
+}
+
+#[test]
+fn a_killed_daemon_does_not_affect_the_ingress_of_other_nodes() {
+    let (mut cluster, _) = start(3);
+    let load = start_load(&cluster[1]);
+    cluster[0].kill();
+    cluster.start_node(0);
+    let started_at = Instant::now();
+    wait_route(&cluster[0]);
+    let took = started_at.elapsed();
+    check_no_failures(load);
+    println!("the ingress of the restarted daemon has a route after {took:?}");
+    // The limit is 1 s on an idle machine.
+    assert!(took < Duration::from_secs(10), "{took:?}");
+}
+
+#[test]
+fn new_instances_get_requests_soon_and_dead_ones_are_removed_from_the_routes() {
+    let (cluster, id) = start(1);
+    let load = start_load(&cluster[0]);
+    cluster.run(0, &id, 2);
+    let ready_at = load.elapsed();
+    let mut seen = BTreeSet::new();
+    eventually("both instances respond", || {
+        let response = http::request(cluster[0].ingress(), "GET", "/web", &[], b"")?;
+        seen.insert(response.text());
+        holds(seen.len() == 2, &seen)
+    });
+
+    let instances = cluster[0].instances(&id).unwrap();
+    let id_of = |it: &Instance| conduct_tests::variable_of(it.pid, "CONDUCT_INSTANCE").unwrap();
+    let ids: Vec<String> = instances.iter().map(id_of).collect();
+    let own = cluster.number_of(&instances[0]);
+    let killed_at = Instant::now();
+    kill(instances[0].pid, "KILL");
+    let removed = [own, (own + 1) % 3].map(|number| {
+        within(Duration::from_secs(20), "the instance is not in the routes", || {
+            let routes = cluster[number].json("/v2/routes")?;
+            let servers = routes["endpoints"][0]["servers"].as_array().map_or(0, Vec::len);
+            holds(servers < 2, &routes)
+        });
+        killed_at.elapsed()
+    });
+    let tally = check_no_failures(load);
+    let first_request = |instance: &String| {
+        let suffix = format!(" {instance}\n");
+        let seen = tally.texts.iter().find(|(text, _)| text.ends_with(&suffix));
+        seen.unwrap_or_else(|| panic!("no request: {instance:?}, {:?}", tally.texts)).1.first
+    };
+    let last = ids.iter().map(first_request).max().unwrap();
+    let wait = last.saturating_sub(ready_at);
+    println!("first request after {wait:?}, removed after {removed:?} (own node, another node)");
+    // The limits are 200 ms, 200 ms and 1 s on an idle machine.
+    assert!(wait < Duration::from_secs(2), "{wait:?}");
+    assert!(removed[0] < Duration::from_secs(2), "{removed:?}");
+    assert!(removed[1] < Duration::from_secs(5), "{removed:?}");
+}
+
+#[test]
+fn of_two_bundles_of_a_system_with_the_same_path_the_first_gets_it_and_the_conflict_is_shown() {
+    let cluster = Cluster::with(1, &["conduct.ingress.enabled=on"]);
+    let folder = cluster.folder();
+    let first = cluster.load(0, &Bundle::answerer(folder, "web", "1.0.0"));
+    let copycat = Bundle::answerer_at(folder, "copycat", "1.0.0", "/web");
+    let second = cluster.load(0, &copycat.with("system = web, system-version = 2"));
+    cluster.run(0, &first, 1);
+    cluster.run(0, &second, 1);
+    let node = &cluster[0];
+    let conflict = "/web… goes to web/web, which was loaded first, and not to copycat/web";
+
+    let acls = run(&mut node.conduct(&["acls", "http"]));
+    acls.ok();
+    assert!(acls.stderr.contains(conflict), "{acls:?}");
+    let why = run(&mut node.conduct(&["why", "copycat"]));
+    assert!(why.ok().contains(conflict), "{why:?}");
+    assert!(!run(&mut node.conduct(&["why", "web"])).ok().contains(conflict));
+    eventually("the second bundle has an event", || {
+        let events = run(&mut node.conduct(&["events", "copycat"]));
+        holds(events.ok().contains(conflict), &events)
+    });
+    let routes = node.json("/v2/routes").unwrap();
+    assert_eq!(routes["clashes"][0], conflict, "{routes}");
+    assert_eq!(routes["endpoints"].as_array().map(Vec::len), Some(2), "{routes}");
+}

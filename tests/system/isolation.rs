@@ -1,0 +1,187 @@
+//! What bundles and ordinary users of a machine can do to a node and its instances. The attacks are in
+//! `attacks.py`.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use conduct_tests::{Addresses, Bundle, Cluster, Node, eventually, holds, program, run};
+use nix::unistd::geteuid;
+use tempfile::TempDir;
+
+const NOBODY: u32 = 65_534;
+
+/// A node that needs a login, with an instance that never signals its start.
+struct Target {
+    node: Node,
+    victim: String,
+    attacks: String,
+    folder: TempDir,
+    _addresses: Addresses,
+}
+
+impl Target {
+    /// `None` without root, which is needed to act as other users.
+    fn start(daemon_user: u32) -> Option<Target> {
+        if !geteuid().is_root() {
+            eprintln!("skipped: only root can act as other users");
+            return None;
+        }
+        let (addresses, folder) = (Addresses::reserve(), tempfile::tempdir().unwrap());
+        let place = folder.path();
+        chown(place, Some(daemon_user), None).unwrap();
+        fs::set_permissions(place, Permissions::from_mode(0o755)).unwrap();
+        let setuid = place.join("id");
+        run(Command::new("install").args(["-m", "4755", "/usr/bin/id"]).arg(&setuid)).ok();
+        let settings = [
+            "conduct.control.anonymous=off".to_owned(),
+            "conduct.start-timeout=600s".to_owned(),
+            "conduct.isolation.exempt=[trusted]".to_owned(),
+            // The state folder stays hidden even below a folder that instances see.
+            format!("conduct.isolation.read-only-paths=[{place:?}]"),
+        ];
+        let mut node = Node::new(addresses.ip(1), &place.join("state"), &settings);
+        if daemon_user != 0 {
+            node.run_as(daemon_user);
+        }
+        let login = node.init(None).unwrap();
+        node.log_in(&login);
+        node.start(&[]);
+        eventually("the login works", || node.ready().and_then(|()| node.bundles()));
+
+        let victim =
+            start(&node, &Bundle::python(place, "victim", "import time\ntime.sleep(1000)", ""));
+        let (pid, instance) = eventually("the victim runs", || {
+            let pid = node.instances(&victim)?.first().ok_or("no instance")?.pid;
+            Ok((pid, conduct_tests::variable_of(pid, "CONDUCT_INSTANCE").ok_or("no process")?))
+        });
+        let attacks = format!(
+            "STATE, IP, DAEMON, SETUID = {:?}, '{}', {}, {setuid:?}\n\
+             VICTIM, VICTIM_PID, VICTIM_INSTANCE = '{victim}', {pid}, '{instance}'\n{}",
+            node.folder(),
+            node.ip(),
+            node.pid(),
+            include_str!("attacks.py")
+        );
+        Some(Target { node, victim, attacks, folder, _addresses: addresses })
+    }
+
+    /// Returns the names of the attacks that succeeded.
+    fn attack_as_bundle(&self, name: &str) -> String {
+        let id = start(&self.node, &Bundle::python(self.folder.path(), name, &self.attacks, ""));
+        eventually("the attacks have ended", || {
+            let lines = self.node.output(&id)?;
+            let result = lines.iter().find_map(|line| line.strip_prefix("succeeded:"));
+            result.map(|it| it.trim().to_owned()).ok_or_else(|| lines.join("\n"))
+        })
+    }
+
+    #[track_caller]
+    fn assert_victim_is_still_starting(&self) {
+        let instances = self.node.instances(&self.victim).unwrap();
+        assert!(instances.len() == 1 && !instances[0].is_ready, "{instances:?}");
+    }
+}
+
+fn start(node: &Node, bundle: &Bundle) -> String {
+    let id = run(node.conduct(&["load", "-q"]).arg(bundle.archive())).ok().trim().to_owned();
+    node.scale(&id, 1);
+    id
+}
+
+#[test]
+fn attacks_fail_for_bundles_and_ordinary_users_and_succeed_for_an_exempt_bundle() {
+    let Some(target) = Target::start(0) else { return };
+    assert_eq!(target.attack_as_bundle("attacker"), "");
+    eventually("the audit log has the refused requests", || {
+        let log = target.node.get("/v2/audit")?.text();
+        let has = |start| log.contains(&format!("PUT {start}/bundles/{}", target.victim));
+        holds(has("/v2") && has(""), &log)
+    });
+
+    let script = target.folder.path().join("attacks.py");
+    fs::write(&script, &target.attacks).unwrap();
+    let mut as_user = Command::new("/usr/bin/python3");
+    assert_eq!(
+        run(as_user.arg(script).current_dir("/").uid(NOBODY).gid(NOBODY)).ok(),
+        "succeeded:\n"
+    );
+
+    // This shows that the attacks work. Tokens and start signals do not depend on isolation.
+    assert_eq!(
+        target.attack_as_bundle("trusted"),
+        "read_keys write_archives read_logs read_neighbours_files read_environments kill_neighbour \
+         kill_daemon become_root write_system leave_control_group use_sockets run_setuid_program \
+         create_user_namespace"
+    );
+    target.assert_victim_is_still_starting();
+}
+
+#[test]
+fn a_daemon_without_root_isolates_bundles_by_user_namespaces() {
+    let Some(target) = Target::start(NOBODY) else { return };
+    let node = &target.node;
+    let doctor = run(&mut node.conductd(&["doctor"]));
+    assert!(doctor.ok().contains("isolated by user namespaces"), "{doctor:?}");
+    assert_eq!(target.attack_as_bundle("attacker"), "");
+    target.assert_victim_is_still_starting();
+
+    let web = start(node, &Bundle::web(target.folder.path(), "web"));
+    eventually("an honest bundle becomes ready", || {
+        let instances = node.instances(&web)?;
+        holds(instances.iter().any(|it| it.is_ready), &instances)
+    });
+}
+
+/// `conductd` in a user namespace in which no mount namespace can be created.
+fn without_namespaces(state: &Path, arguments: &[&str]) -> Command {
+    let script = r#"echo 0 > /proc/sys/user/max_mnt_namespaces && exec "$@""#;
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "sh", "-c", script, "sh"]).arg(program("conductd"));
+    command.args(arguments).env("CONDUCT_STATE_DIR", state);
+    command
+}
+
+#[test]
+fn where_isolation_is_impossible_the_daemon_says_why_and_starts_only_with_consent() {
+    let (addresses, folder) = (Addresses::reserve(), tempfile::tempdir().unwrap());
+    let conductd = |arguments: &[&str]| {
+        run(without_namespaces(folder.path(), arguments)
+            .env("CONDUCT_IP", addresses.ip(1).to_string()))
+    };
+    conductd(&["init"]).ok();
+    let why = "instances cannot be isolated: could not create namespaces";
+    conductd(&["run"]).failed(78, why);
+    let doctor = conductd(&["doctor"]);
+    assert!(doctor.code == 1 && doctor.stdout.contains(why), "{doctor:?}");
+    let doctor = conductd(&["doctor", "-Dconduct.isolation.mode=auto"]);
+    assert!(doctor.ok().contains("instances are not isolated"), "{doctor:?}");
+}
+
+/// Only all three files together exceed the 10 MiB of its bundle. The last one has no name.
+const HOARDER: &str = r#"
+import os, tempfile, time
+files = [open("here", "wb"), open(os.path.expanduser("~/there"), "wb"), tempfile.TemporaryFile()]
+for file in files:
+    file.write(os.urandom(4 << 20))
+time.sleep(1000)
+"#;
+
+#[test]
+fn an_instance_that_exceeds_its_disk_space_is_killed_with_that_reason() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let modest = cluster.load(0, &Bundle::web(cluster.folder(), "modest"));
+    cluster.run(0, &modest, 1);
+    let before = node.instances(&modest).unwrap();
+    let id = start(node, &Bundle::python(cluster.folder(), "hoarder", HOARDER, ""));
+    eventually("the events contain the reason", || {
+        let events = node.events(&id)?;
+        holds(events.iter().any(|it| it.contains("exceeded its disk-space")), &events)
+    });
+    let output = node.output(&id).unwrap().join("\n");
+    assert!(output.contains("take 12.") && output.contains("disk-space is 10.0 MiB"), "{output}");
+    assert_eq!(node.instances(&modest).unwrap(), before);
+}

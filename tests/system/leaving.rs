@@ -1,0 +1,94 @@
+//! Nodes that are drained, shut down, or leave the cluster.
+
+use conduct_tests::{Cluster, eventually, holds, is_alive, run, wait_ended};
+
+/// Checks in the events that the replacement was ready before the old instance was stopped.
+fn check_order_of_move(cluster: &Cluster, id: &str) {
+    eventually("the events of the move are complete", || {
+        let events: Vec<Vec<String>> =
+            cluster.nodes().iter().filter_map(|node| node.events(id).ok()).collect();
+        let last = |events: &[String], text: &str| events.iter().rposition(|it| it.contains(text));
+        // Only the node that has decided about the move has all of these events.
+        let is_moved = events.iter().any(|events| {
+            let (drained, stopped) =
+                (last(events, "is drained"), last(events, "stopping: its node"));
+            let ready = last(events, "ready after");
+            drained.is_some() && ready.is_some() && ready < stopped
+        });
+        holds(is_moved, &events)
+    });
+}
+
+#[test]
+fn a_drained_node_hands_over_its_instances_and_gets_new_ones_after_undrain() {
+    let (cluster, id) = Cluster::running(3, 2);
+    let moved = cluster[0].instances(&id).unwrap()[0].clone();
+    let drained = cluster.number_of(&moved);
+
+    let ran = run(&mut cluster[drained].conductd(&["drain"]));
+    assert!(ran.ok().contains("has no instances"), "{ran:?}");
+    assert!(ran.stderr.contains("1 instance left"), "{ran:?}");
+    wait_ended(moved.pid);
+    cluster.wait_running(drained, &id, 2);
+    let now = cluster[drained].instances(&id).unwrap();
+    assert!(now.iter().all(|it| it.host != moved.host), "{now:?}");
+    check_order_of_move(&cluster, &id);
+
+    // Each node runs at most one, so the third instance needs the drained node.
+    cluster[0].scale(&id, 3);
+    run(&mut cluster[drained].conductd(&["undrain"])).ok();
+    cluster.wait_running(0, &id, 3);
+}
+
+#[test]
+fn a_node_that_leaves_hands_over_its_instances_and_cannot_start_again() {
+    let (mut cluster, id) = Cluster::running(4, 3);
+    let all = cluster[0].instances(&id).unwrap();
+    let moved = all.iter().find(|it| cluster.number_of(it) != 0).unwrap().clone();
+    let leaving = cluster.number_of(&moved);
+
+    let ran = run(&mut cluster[leaving].conductd(&["leave", "--yes"]));
+    assert!(ran.ok().contains("has left its cluster"), "{ran:?}");
+    assert_eq!(cluster[leaving].wait_exit(), 0);
+    assert!(!is_alive(moved.pid), "its instance is still running");
+    cluster.wait_running(0, &id, 3);
+    check_order_of_move(&cluster, &id);
+    eventually("the others do not count it as a member", || {
+        let members = cluster[0].json("/v2/members")?;
+        let mut all = members["members"].as_array().into_iter().flatten();
+        let ip = cluster[leaving].ip().to_string();
+        let is_member = all.any(|it| {
+            let is_gone = it["status"] == "Down" || it["status"] == "Removed";
+            !is_gone && it["address"].as_str().is_some_and(|it| it.contains(&ip))
+        });
+        holds(!is_member, &members)
+    });
+    run(&mut cluster[leaving].conductd(&["run"])).failed(78, "has left its cluster");
+}
+
+#[test]
+fn a_machine_that_is_shut_down_hands_over_its_instances_and_returns_as_the_same_node() {
+    let (mut cluster, id) = Cluster::running(3, 2);
+    let moved = cluster[0].instances(&id).unwrap()[0].clone();
+    let stopped = cluster.number_of(&moved);
+
+    let ran = run(&mut cluster[stopped].conductd(&["drain", "--stop"]));
+    assert!(ran.ok().contains("expected back"), "{ran:?}");
+    assert_eq!(cluster[stopped].wait_exit(), 0);
+    assert!(!is_alive(moved.pid), "its instance is still running");
+    cluster.wait_running((stopped + 1) % 3, &id, 2);
+    check_order_of_move(&cluster, &id);
+    cluster.start_node(stopped);
+    cluster.settle();
+    cluster.wait_running(stopped, &id, 2);
+}
+
+#[test]
+fn the_only_node_of_a_cluster_cannot_be_drained_or_leave() {
+    let cluster = Cluster::start(1);
+    for command in [&["drain"][..], &["leave", "--yes"]] {
+        run(&mut cluster[0].conductd(command)).failed(78, "no other node");
+    }
+    run(&mut cluster[0].conductd(&["leave"])).failed(78, "has the authority");
+    cluster[0].ready().unwrap();
+}

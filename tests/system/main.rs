@@ -1,0 +1,44 @@
+//! Tests of the whole system: real daemons, instances, clients and guides.
+//!
+//! Each file covers one subject. Most tests wait more than they compute, so run more of them in
+//! parallel than there are cores: `--test-threads 8`.
+#![allow(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "helper functions of tests"
+)]
+
+mod access;
+mod api;
+mod architecture;
+mod archive_copies;
+mod audit;
+mod chirper;
+mod claims;
+mod cli;
+mod concurrent_changes;
+mod connection_limits;
+mod containers;
+mod crash_points;
+mod daemon_restarts;
+mod disk_failures;
+mod event_streams;
+mod guides;
+mod haproxy;
+mod http_security;
+mod ingress;
+mod instances;
+mod isolation;
+mod joining;
+mod leaving;
+mod node_failures;
+mod node_keys;
+mod original_client;
+mod registry;
+mod samples;
+mod secrets;
+mod service_locator;
+mod speed;
+mod state_folder;
+mod uploads;

@@ -1,0 +1,131 @@
+//! State folders that are damaged, deleted, old, copied or in use, and settings that prevent a start.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use conduct_tests::{Addresses, Bundle, Cluster, Node, eventually, holds, run, wait_ended};
+
+fn copy(from: &Path, to: &Path) {
+    run(Command::new("cp").arg("-a").arg(from).arg(to)).ok();
+}
+
+#[test]
+fn a_daemon_that_cannot_start_exits_with_the_reason() {
+    let mut cluster = Cluster::start(1);
+    let other_ports =
+        ["-Dconduct.control.port=0", "-Dconduct.status.port=0", "-Dconduct.locator.port=0"];
+    let start =
+        |cluster: &Cluster, settings: &[&str]| run(cluster[0].conductd(&["run"]).args(settings));
+    start(&cluster, &other_ports).failed(78, "another daemon uses");
+    start(&cluster, &[]).failed(78, "for the control API");
+    start(&cluster, &["-Dconduct.control.ip=192.0.2.1"]).failed(78, "only a loopback address");
+    let folder = format!("-Dconduct.state-dir={}", cluster.folder().join("new").display());
+    start(&cluster, &[&other_ports[..], &[&folder]].concat()).failed(78, "conductd init");
+    cluster[0].ready().unwrap();
+
+    cluster[0].kill();
+    let key = cluster[0].folder().join("keys/node.key");
+    fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
+    start(&cluster, &[]).failed(78, "can be read by others");
+}
+
+#[test]
+fn a_node_with_truncated_records_gets_them_from_its_peers() {
+    let (mut cluster, id) = Cluster::running(3, 1);
+    cluster[2].kill();
+    let records = cluster[2].folder().join("records.redb");
+    let length = fs::metadata(&records).unwrap().len();
+    File::options().write(true).open(&records).unwrap().set_len(length / 3).unwrap();
+    cluster.start_node(2);
+    cluster.settle();
+    assert!(cluster[2].folder().join("records.damaged-1").exists(), "the damaged file is kept");
+    assert_eq!(cluster[2].bundles().unwrap(), [id.as_str()]);
+    cluster.wait_running(2, &id, 1);
+    cluster.run(2, &id, 3);
+}
+
+#[test]
+fn a_node_whose_folder_was_deleted_returns_as_a_new_node_with_copies_of_all_archives() {
+    let (mut cluster, id) = Cluster::running(3, 3);
+    let instances = cluster[0].instances(&id).unwrap();
+    let lost = instances.iter().find(|it| cluster.number_of(it) == 2).unwrap().clone();
+    eventually("the folder is deleted, although the daemon writes to it", || {
+        match fs::remove_dir_all(cluster[2].folder()) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error.to_string()),
+            _ => Ok(()),
+        }
+    });
+    let other = cluster.load(0, &Bundle::ready(cluster.folder(), "other", ""));
+
+    cluster[2].kill();
+    run(&mut cluster[2].conductd(&["run"])).failed(78, "conductd init");
+    cluster[2].init(Some(cluster[0].folder()));
+    cluster.start_node(2);
+    eventually("it has copies of both archives", || {
+        let archives = fs::read_dir(cluster[2].folder().join("archives"));
+        let count = archives.map_err(|it| it.to_string())?.count();
+        holds(count == 2, count)
+    });
+    eventually("it accepts commands", || cluster[2].ready());
+    cluster.run(2, &other, 3);
+    cluster.wait_running(0, &id, 3);
+    wait_ended(lost.pid);
+}
+
+#[test]
+fn a_node_with_an_old_backup_of_its_folder_does_not_restore_unloaded_bundles() {
+    let mut cluster = Cluster::start(3);
+    let old = cluster.load(0, &Bundle::ready(cluster.folder(), "old", ""));
+    cluster[2].stop();
+    let (folder, backup) = (cluster[2].folder().to_owned(), cluster.folder().join("backup"));
+    copy(&folder, &backup);
+    cluster.start_node(2);
+    cluster.settle();
+
+    cluster[0].unload(&old);
+    let new = cluster.load(0, &Bundle::ready(cluster.folder(), "new", ""));
+    cluster[2].kill();
+    fs::remove_dir_all(&folder).unwrap();
+    fs::rename(&backup, &folder).unwrap();
+    cluster.start_node(2);
+    cluster.settle();
+    let check = || {
+        for node in cluster.nodes() {
+            eventually("only the new bundle is loaded", || {
+                let bundles = node.bundles()?;
+                holds(bundles == [new.as_str()], &bundles)
+            });
+        }
+    };
+    check();
+    cluster.run(2, &new, 3);
+    check();
+}
+
+#[test]
+fn a_copy_of_a_node_cannot_join_while_the_node_runs() {
+    let (mut cluster, id) = Cluster::running(3, 3);
+    cluster[2].stop();
+    let folder = cluster.folder().join("copy");
+    copy(cluster[2].folder(), &folder);
+    // The copy is on another machine, so none of the instances runs there.
+    fs::remove_dir_all(folder.join("runs")).unwrap();
+    cluster.start_node(2);
+    cluster.settle();
+    let before = cluster[0].instances(&id).unwrap();
+
+    let addresses = Addresses::reserve();
+    let mut copied = Node::new(addresses.ip(1), &folder, &[]);
+    copied.start(&[format!("conduct.seeds=[\"{}:9004\"]", cluster[0].ip())]);
+    assert_eq!(copied.wait_exit(), 78, "{}", copied.log());
+    assert!(
+        copied.log().contains("does not accept this node: another node runs with the same key"),
+        "{}",
+        copied.log()
+    );
+    cluster.settle();
+    assert_eq!(cluster[0].instances(&id).unwrap(), before);
+}

@@ -1,0 +1,239 @@
+//! Uploads: copied to other nodes, interrupted, limited, invalid and hostile.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use conduct_tests::bundle::{BOUNDARY, upload};
+use conduct_tests::http::{Connection, Response};
+use conduct_tests::{Bundle, Cluster, Node, TIMEOUT, eventually, holds, run};
+
+/// Sends the first `bytes` of an upload.
+fn start_upload(node: &Node, body: &[u8], bytes: usize) -> Connection {
+    let content_type = format!("multipart/form-data; boundary={BOUNDARY}");
+    let length = body.len().to_string();
+    let headers = [("Content-Type", content_type.as_str()), ("Content-Length", &length)];
+    let mut connection = Connection::open(node.control()).expect("a connection");
+    connection.request("POST", "/v2/bundles", &headers, &body[..bytes]).expect("sent");
+    connection
+}
+
+/// The sizes of the files in a folder of a node.
+fn sizes(node: &Node, folder: &str) -> Vec<u64> {
+    let files = fs::read_dir(node.folder().join(folder)).expect("every node has this folder");
+    files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).collect()
+}
+
+/// Waits until a node has neither archives nor parts of them.
+#[track_caller]
+fn wait_no_archives(node: &Node) {
+    eventually("no archive is left on the disk", || {
+        let left = [sizes(node, "incoming"), sizes(node, "archives")].concat();
+        holds(left.is_empty(), &left)
+    });
+}
+
+#[test]
+fn an_upload_is_copied_while_it_arrives_and_removed_everywhere_if_it_is_interrupted() {
+    const BYTES: u64 = 8 * 1024 * 1024;
+    let cluster = Cluster::start(3);
+    let body = Bundle::large(cluster.folder(), "large", BYTES).form();
+    let half = body.len() / 2;
+    let wait_partial_copy = || {
+        eventually("another node has a part", || {
+            let has_part = |node: &&usize| {
+                sizes(&cluster[**node], "incoming").iter().any(|size| *size > BYTES / 4)
+            };
+            [1, 2].iter().find(has_part).copied().ok_or_else(|| "no part".to_owned())
+        })
+    };
+    let interrupted = start_upload(&cluster[0], &body, half);
+    wait_partial_copy();
+    drop(interrupted);
+    cluster.nodes().iter().for_each(wait_no_archives);
+
+    let mut connection = start_upload(&cluster[0], &body, half);
+    let copy = wait_partial_copy();
+    assert!(sizes(&cluster[copy], "archives").is_empty());
+    connection.send(&body[half..]).unwrap();
+    let response = connection.response().unwrap();
+    assert_eq!(response.status, 200, "{}", response.text());
+    // The response means that there are two complete copies.
+    let first = sizes(&cluster[0], "archives");
+    assert_eq!(first.len(), 1);
+    assert_eq!(sizes(&cluster[copy], "archives"), first);
+}
+
+#[test]
+fn with_four_uploads_at_the_same_time_a_fifth_is_refused() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let web = Bundle::web(cluster.folder(), "web");
+    let body = web.form();
+    // Without the end of the archive, the uploads cannot finish.
+    let sent = body.len() - 200;
+    let mut uploads: Vec<Connection> = (0..5).map(|_| start_upload(node, &body, sent)).collect();
+    let refused = eventually("one upload is refused", || {
+        let refused = uploads.iter_mut().position(|upload| {
+            upload.socket().set_read_timeout(Some(Duration::from_millis(50))).unwrap();
+            upload.has_response().is_ok()
+        });
+        refused.ok_or_else(|| "no response".to_owned())
+    });
+    let response = uploads.remove(refused).response().unwrap();
+    response.check_error(429, "uploads-busy", "");
+    assert!(response.header("retry-after").is_some(), "{response:?}");
+    for upload in &mut uploads {
+        upload.send(&body[sent..]).unwrap();
+        upload.socket().set_read_timeout(Some(TIMEOUT)).unwrap();
+        let response = upload.response().unwrap();
+        assert_eq!(response.status, 200, "{}", response.text());
+    }
+    node.load(&web);
+}
+
+#[test]
+fn an_invalid_upload_is_refused_with_the_reason_and_leaves_no_files() {
+    let cluster = Cluster::with(1, &["conduct.archives.max-size=2 MiB"]);
+    let node = &cluster[0];
+    let web = Bundle::web(cluster.folder(), "hello");
+    let (name, bytes) = (web.file_name(), web.bytes());
+    let conf = ("bundleConf", Some("bundle.conf"), web.conf().as_bytes());
+    let archive = ("bundle", Some(name.as_str()), bytes.as_slice());
+    let wrong = format!("hello-{}.zip", "0".repeat(64));
+    let large = vec![0; 3 << 20];
+    for (parts, status, code, message) in [
+        (vec![archive], 400, "malformed", "bundleConf"),
+        (vec![conf], 400, "malformed", "bundle"),
+        (vec![archive, conf], 400, "malformed", "bundleConf"),
+        (vec![conf, conf, archive], 400, "malformed", "bundleConf"),
+        (vec![conf, ("bundle", Some("hello.zip"), &bytes)], 400, "malformed", "hello.zip"),
+        (vec![conf, ("bundle", Some(&wrong), &bytes)], 400, "digest", &wrong[6..20]),
+        (vec![("bundleConf", None, b"name = ["), archive], 400, "malformed", "bundle.conf"),
+        (vec![conf, ("bundle", Some(&wrong), &large)], 413, "too-large", "2097152"),
+    ] {
+        upload(node.control(), &parts, &[]).unwrap().check_error(status, code, message);
+    }
+    wait_no_archives(node);
+    assert!(node.bundles().unwrap().is_empty());
+}
+
+/// The limit is two seconds on an idle machine.
+const REFUSAL_MAX: Duration = Duration::from_secs(10);
+
+/// Writes hostile archives with the descriptor in `argv[1]`.
+const WRITE_ARCHIVES: &str = r#"
+import os, struct, sys, zipfile
+conf, folder = open(sys.argv[1], "rb").read(), sys.argv[2]
+
+def archive(name, entry, content, mode=0o100644, pack=zipfile.ZIP_STORED):
+    path = os.path.join(folder, name + ".zip")
+    with zipfile.ZipFile(path, "w", pack) as out:
+        for name, content, mode in [
+            ("app/bundle.conf", conf, 0o100644), ("app/ready/README", b"x", 0o100644), (entry, content, mode)
+        ]:
+            info = zipfile.ZipInfo(name)
+            info.create_system, info.external_attr, info.compress_type = 3, mode << 16, pack
+            out.writestr(info, content)
+    return path
+
+archive("outside", "../evil", b"x")
+archive("link", "app/link", b"/etc", 0o120777)
+archive("bomb", "app/bomb", bytes(300_000_000), pack=zipfile.ZIP_DEFLATED)
+archive("setuid", "app/ready/setuid", b"x", 0o104755)
+# The stated size is too small.
+path = archive("wrong-size", "app/wrong-size", bytes(5_000_000), pack=zipfile.ZIP_DEFLATED)
+data = open(path, "rb").read()
+open(path, "wb").write(data.replace(struct.pack("<I", 5_000_000), struct.pack("<I", 5)))
+"#;
+
+/// Uploads an archive with its real digest.
+fn load_archive(node: &Node, conf: &str, archive: &Path) -> Response {
+    let digest = run(Command::new("sha256sum").arg(archive));
+    let digest = digest.ok().split_whitespace().next().expect("a digest").to_owned();
+    let name = format!("app-{digest}.zip");
+    let bytes = fs::read(archive).expect("an archive");
+    upload_within_limit(node, conf, &name, &bytes)
+}
+
+fn upload_within_limit(node: &Node, conf: &str, name: &str, bytes: &[u8]) -> Response {
+    let parts =
+        [("bundleConf", Some("bundle.conf"), conf.as_bytes()), ("bundle", Some(name), bytes)];
+    let started_at = Instant::now();
+    let response = upload(node.control(), &parts, &[]).expect("a response");
+    assert!(started_at.elapsed() < REFUSAL_MAX, "{name}: {:?}", started_at.elapsed());
+    response
+}
+
+/// The tests of `conduct-bundle` contain all kinds of hostile archives.
+#[test]
+fn hostile_archives_are_refused_or_cannot_run() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let app = Bundle::ready(cluster.folder(), "app", "");
+    let folder = cluster.folder().join("hostile");
+    fs::create_dir(&folder).unwrap();
+    let mut python = Command::new("python3");
+    python.args(["-c", WRITE_ARCHIVES]).arg(app.folder().join("bundle.conf")).arg(&folder);
+    run(&mut python).ok();
+    let load = |name: &str| load_archive(node, app.conf(), &folder.join(format!("{name}.zip")));
+    for (name, entry) in [("outside", "../evil"), ("link", "app/link"), ("bomb", "app/bomb")] {
+        load(name).check_error(400, "malformed", entry);
+    }
+    wait_no_archives(node);
+
+    // Only unpacking detects a wrong size.
+    let id = load("wrong-size").json()["bundleId"].as_str().unwrap().to_owned();
+    node.scale(&id, 1);
+    eventually("the events contain the reason", || {
+        let events = node.events(&id)?;
+        holds(events.iter().any(|it| it.contains("app/wrong-size")), &events)
+    });
+    node.scale(&id, 0);
+    eventually("the bundle is unloaded", || {
+        let response = node.delete(&format!("/v2/bundles/{id}"));
+        holds(response.status == 200, response.text())
+    });
+
+    // Setuid bits are dropped.
+    let id = load("setuid").json()["bundleId"].as_str().unwrap().to_owned();
+    cluster.run(0, &id, 1);
+    let mut find = Command::new("find");
+    let mode =
+        run(find.arg(node.folder().join("runs")).args(["-name", "setuid", "-printf", "%m\n"]));
+    assert_eq!(mode.ok(), "755\n");
+}
+
+#[test]
+fn hostile_descriptors_are_refused_and_cannot_read_files_or_the_environment() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let app = Bundle::ready(cluster.folder(), "app", "");
+    let (name, bytes) = (app.file_name(), app.bytes());
+    let secret = node.folder().join("keys/node.pem");
+    let nested = format!("name = {}1{}", "[".repeat(10_000), "]".repeat(10_000));
+    let large = format!("{}\n# {}", app.conf(), "x".repeat(10 << 20));
+    let growing: String =
+        (1..40).map(|n| format!("a{n} = ${{a{}}}${{a{}}}\n", n - 1, n - 1)).collect();
+    let with = |more: &str| format!("{}\n{more}", app.conf());
+    for (case, conf) in [
+        ("a cycle", with("a = ${b}\nb = ${a}")),
+        ("deep nesting", nested),
+        ("ten megabytes", large),
+        ("growing values", with(&format!("a0 = xxxxxxxxxx\n{growing}"))),
+        ("a file", with(&format!("include file(\"{}\")", secret.display()))),
+        ("a URL", with("include url(\"http://127.0.0.1:9005/v2/members\")")),
+        ("a resource", with("include classpath(\"application\")")),
+        ("control characters", "\u{0}\u{1}".to_owned()),
+    ] {
+        let response = upload_within_limit(node, &conf, &name, &bytes);
+        assert!([400, 413].contains(&response.status), "{case}: {}", response.text());
+        assert!(!response.text().contains("CERTIFICATE"), "{case}");
+    }
+    wait_no_archives(node);
+    let conf = with("annotations { com.example.home = ${?PATH} }");
+    let response = upload_within_limit(node, &conf, &name, &bytes);
+    let list = node.get("/v2/bundles").unwrap().text();
+    assert!(!list.contains("/bin"), "{} {list}", response.text());
+}
