@@ -3,7 +3,7 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use conduct_model::{BundleId, Digest as Sha, InstanceId, NodeKey, Resources, Span, Wall};
+use conduct_model::{BundleId, Digest as Sha, InstanceId, NodeKey, Resources, Restart, Span, Wall};
 use conduct_scheduler::{
     ClusterView, ComponentKind, InstanceState, NewInstance, Offer, ReportedInstance, Requirements,
     Revision, RoleMatching, SlotId, place,
@@ -42,6 +42,8 @@ pub(crate) fn place_instances() {
         exclusive: false,
         start_timeout: Span::secs(60),
         stop_grace: Span::secs(8),
+        restart: Restart::default(),
+        constraints: Vec::new(),
     };
     for nodes in NODES {
         let full = cluster(nodes);

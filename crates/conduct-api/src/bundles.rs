@@ -37,6 +37,23 @@ pub struct Bundle {
     pub preparing: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loaded_at: Option<Timestamp>,
+    /// Number of instances that have ended since the scale was last set, and are not replaced.
+    pub completed: u32,
+    /// The latest failure since the scale was last set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_failure: Option<InstanceFailure>,
+}
+
+/// How an instance failed.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct InstanceFailure {
+    /// For people, such as `ran out of memory after 3 s`.
+    pub reason: String,
+    /// As a shell shows it: 128 plus the number of a signal. Missing if the program did not end by
+    /// itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exit_status: Option<i32>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

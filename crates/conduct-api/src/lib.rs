@@ -19,7 +19,7 @@ mod values;
 pub use audit::{AuditEntry, AuditQuery, AuditResult, AuditVerification, INCOMPLETE_HEADER};
 pub use bundles::{
     Accepted, Attributes, Bundle, BundleConfig, BundleEndpoint, Execution, ExecutionPorts,
-    Installation, LoadQuery, Scale, ScaleQuery, Why, WhyNode,
+    Installation, InstanceFailure, LoadQuery, Scale, ScaleQuery, Why, WhyNode,
 };
 pub use logs::{
     EventLine, EventQuery, LogLine, LogPage, LogPart, LogPosition, LogPositions, LogQuery,

@@ -10,12 +10,15 @@ use axum::{Extension, Json};
 use bytes::Bytes;
 use conduct_api::{
     Accepted, Acl, Attributes, Bundle, BundleConfig, BundleEndpoint, Cpus, Execution,
-    ExecutionPorts, Installation, Scale, ScaleQuery, Timestamp, Why, WhyNode, paths,
+    ExecutionPorts, Installation, InstanceFailure, Scale, ScaleQuery, Timestamp, Why, WhyNode,
+    paths,
 };
 use conduct_bundle::archive::{Archive, ArchiveName, Limits};
 use conduct_bundle::conf::Conf;
 use conduct_model::{BundleId, Digest, InstanceId, Wall};
-use conduct_node::{BundleView, Command, Descriptor, Endpoint, InstanceState, InstanceView, View};
+use conduct_node::{
+    BundleView, Cause, Command, Descriptor, Endpoint, InstanceState, InstanceView, View,
+};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::io::AsyncReadExt as _;
 use tokio_util::io::ReaderStream;
@@ -330,6 +333,15 @@ fn bundle(view: &View, id: BundleId, bundle: &BundleView, folder: &FilePath) -> 
         error,
         preparing: executions.iter().filter(|(_, it)| is_preparing(it)).count() as u32,
         loaded_at: loaded_at(bundle).map(Timestamp),
+        completed: bundle.completed,
+        last_failure: bundle.last_failure.as_ref().map(|end| InstanceFailure {
+            reason: end.to_string(),
+            exit_status: match end.cause {
+                Cause::Exited(status) => Some(status),
+                Cause::Killed(signal) => Some(signal.saturating_add(128)),
+                _ => None,
+            },
+        }),
     }
 }
 

@@ -366,6 +366,9 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         start_timeout: conf.start_timeout,
         stop_grace: conf.stop_grace,
         secrets: conf.secrets.clone(),
+        restart: conf.restart,
+        constraints: conf.constraints.clone(),
+        hostnames: conf.hostnames.iter().map(ToString::to_string).collect(),
     }
 }
 

@@ -46,6 +46,26 @@ pub enum OnChange {
     Nothing,
 }
 
+/// Whether another instance takes the place of one that has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Restart {
+    /// Unless it was ready and exited with status 0.
+    #[default]
+    OnFailure,
+    Always,
+    /// The bundle is a job: each instance runs at most once.
+    Never,
+}
+
+/// The network that an instance sees.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Network {
+    /// Its components share a network namespace with its own ports and loopback.
+    Own,
+    /// That of its node.
+    Host,
+}
+
 /// Tells a program to read its files again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub enum ReloadSignal {
@@ -76,6 +96,12 @@ pub struct ChoiceError {
     found: String,
 }
 
+impl ChoiceError {
+    fn new(known: &[&str], found: &str) -> ChoiceError {
+        ChoiceError { known: known.join(", "), found: found.chars().take(64).collect() }
+    }
+}
+
 /// Gives each variant the word that users write.
 macro_rules! words {
     ($name:ident { $($variant:ident = $word:literal),+ $(,)? }) => {
@@ -95,10 +121,7 @@ macro_rules! words {
             fn from_str(text: &str) -> Result<$name, ChoiceError> {
                 match text {
                     $($word => Ok($name::$variant),)+
-                    other => Err(ChoiceError {
-                        known: $name::WORDS.join(", "),
-                        found: other.chars().take(64).collect(),
-                    }),
+                    other => Err(ChoiceError::new($name::WORDS, other)),
                 }
             }
         }
@@ -111,6 +134,58 @@ macro_rules! words {
     };
 }
 
+/// Defines one of many words that are only passed on to the kernel or to runc.
+macro_rules! word_list {
+    ($(#[$attribute:meta])* $name:ident: $($word:literal),+) => {
+        $(#[$attribute])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub struct $name(&'static str);
+
+        impl $name {
+            pub const WORDS: &'static [&'static str] = &[$($word),+];
+
+            pub const fn as_str(self) -> &'static str {
+                self.0
+            }
+        }
+
+        impl FromStr for $name {
+            type Err = ChoiceError;
+
+            fn from_str(text: &str) -> Result<$name, ChoiceError> {
+                let word = $name::WORDS.iter().find(|word| word.eq_ignore_ascii_case(text));
+                word.map(|word| $name(word)).ok_or_else(|| ChoiceError::new($name::WORDS, text))
+            }
+        }
+    };
+}
+
+word_list! {
+    /// A capability of Linux without its prefix `CAP_`, or `ALL`.
+    Capability:
+    "ALL", "CHOWN", "DAC_OVERRIDE", "DAC_READ_SEARCH", "FOWNER", "FSETID", "KILL", "SETGID",
+    "SETUID", "SETPCAP", "LINUX_IMMUTABLE", "NET_BIND_SERVICE", "NET_BROADCAST", "NET_ADMIN",
+    "NET_RAW", "IPC_LOCK", "IPC_OWNER", "SYS_MODULE", "SYS_RAWIO", "SYS_CHROOT", "SYS_PTRACE",
+    "SYS_PACCT", "SYS_ADMIN", "SYS_BOOT", "SYS_NICE", "SYS_RESOURCE", "SYS_TIME",
+    "SYS_TTY_CONFIG", "MKNOD", "LEASE", "AUDIT_WRITE", "AUDIT_CONTROL", "SETFCAP", "MAC_OVERRIDE",
+    "MAC_ADMIN", "SYSLOG", "WAKE_ALARM", "BLOCK_SUSPEND", "AUDIT_READ", "PERFMON", "BPF",
+    "CHECKPOINT_RESTORE"
+}
+word_list! {
+    /// A resource that `setrlimit` limits.
+    Ulimit:
+    "as", "core", "cpu", "data", "fsize", "locks", "memlock", "msgqueue", "nice", "nofile",
+    "nproc", "rss", "rtprio", "rttime", "sigpending", "stack"
+}
+word_list! {
+    /// Asks a program to end.
+    StopSignal:
+    "SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGWINCH", "SIGPWR",
+    "SIGABRT", "SIGKILL", "SIGRTMIN+3"
+}
+
+words!(Restart { OnFailure = "on-failure", Always = "always", Never = "never" });
+words!(Network { Own = "own", Host = "host" });
 words!(BindProtocol { Http = "http", Tcp = "tcp", Udp = "udp" });
 words!(FileSystemType {
     Universal = "universal",

@@ -8,12 +8,13 @@ use std::str::FromStr;
 
 use crate::acl::Acl;
 use crate::check::{Check, Liveness};
-use crate::choices::{BindProtocol, FileSystemType, OnQuarantine};
+use crate::choices::{BindProtocol, FileSystemType, Network, OnQuarantine, Restart, StopSignal};
+use crate::container::{Container, HealthChecks};
 use crate::names::{
-    BundleName, CompatibilityVersion, ComponentName, EndpointName, FormatVersion, MountPoint,
-    ServiceName, Tag, VolumeName, text_type,
+    BundleName, CompatibilityVersion, ComponentName, EndpointName, FormatVersion, Hostname,
+    MountPoint, ServiceName, Tag, VolumeName, text_type,
 };
-use crate::{Resources, Roles, SecretUse, Span, System};
+use crate::{Constraint, Resources, Roles, SecretUse, Span, System};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Descriptor {
@@ -39,6 +40,16 @@ pub struct Descriptor {
     /// How long an instance may take to signal its start. None is the node's default.
     pub start_timeout: Option<Span>,
     pub secrets: Vec<SecretUse>,
+    pub restart: Restart,
+    pub constraints: Vec<Constraint>,
+    /// Thousandths of a processor that an instance can use at most. `resources` has its weight.
+    pub cpu_limit_millis: Option<u64>,
+    /// Lets an instance use more memory than `resources` reserves for it.
+    pub memory_limit_bytes: Option<u64>,
+    /// None leaves the choice to the runtime, which looks at the kinds of the components.
+    pub network: Option<Network>,
+    /// Instances of the same system reach all endpoints of this bundle by these names.
+    pub hostnames: Vec<Hostname>,
 }
 
 /// One process or container of a bundle.
@@ -52,6 +63,12 @@ pub struct Component {
     pub volumes: BTreeMap<VolumeName, MountPoint>,
     /// If the start command is `check`.
     pub check: Option<Check>,
+    /// Variables that the program gets as they stand.
+    pub environment: BTreeMap<String, String>,
+    /// None is the signal of the image, or SIGTERM.
+    pub stop_signal: Option<StopSignal>,
+    pub health: Option<HealthChecks>,
+    pub container: Container,
 }
 
 /// Something that a component listens on.

@@ -6,6 +6,7 @@
 mod acl;
 mod check;
 mod choices;
+mod container;
 mod descriptor;
 mod ids;
 mod names;
@@ -21,8 +22,10 @@ pub use acl::{
 };
 pub use check::{Address, AddressError, Check, CheckError, Liveness, Needed, Target};
 pub use choices::{
-    AccessRole, BindProtocol, ChoiceError, FileSystemType, OnChange, OnQuarantine, ReloadSignal,
+    AccessRole, BindProtocol, Capability, ChoiceError, FileSystemType, Network, OnChange,
+    OnQuarantine, ReloadSignal, Restart, StopSignal, Ulimit,
 };
+pub use container::{Container, HealthChecks, LimitPair, Mount, Probe, ProbeTest};
 pub use descriptor::{
     Annotation, Annotations, CommandWordError, Component, Descriptor, Endpoint, Part, Word,
 };
@@ -32,10 +35,10 @@ pub use ids::{
 };
 pub use names::{
     BundleName, CompatibilityVersion, ComponentName, EndpointName, EnvName, FormatVersion,
-    MountPoint, MountPointError, Role, SecretName, ServiceName, SystemName, Tag, VolumeName,
-    WordError,
+    Hostname, MountPoint, MountPointError, Role, SecretName, ServiceName, SystemName, Tag,
+    VolumeName, WordError,
 };
-pub use resources::{Resources, Roles};
+pub use resources::{Constraint, ConstraintError, Resources, Roles};
 pub use secrets::{SECRET_BYTES_MAX, SecretId, SecretIdError, SecretUse};
 pub use time::{Now, Span, Time, Wall};
 pub use trace::{Answer, Happening, TraceLine};

@@ -132,6 +132,7 @@ name_type!(
     ServiceName, "a service name", 64, |c| in_word(c) || c == '~', begins_word,
     ["services", "service-hosts", "v1", "v2"]
 );
+name_type!(Hostname, "a host name", 63, in_word, begins_word, ["localhost"]);
 name_type!(VolumeName, "a volume's name", 128, in_word, begins_word, []);
 name_type!(
     /// The name of a secret within its system, or of its file.

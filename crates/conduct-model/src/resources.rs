@@ -1,6 +1,9 @@
 //! What a bundle needs and a node has.
 
 use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +44,59 @@ impl Resources {
             cpu_millis: self.cpu_millis.saturating_sub(other.cpu_millis),
             memory_bytes: self.memory_bytes.saturating_sub(other.memory_bytes),
             disk_bytes: self.disk_bytes.saturating_sub(other.disk_bytes),
+        }
+    }
+}
+
+/// Limits the nodes that can run a bundle: `role == db`, `address != 10.0.0.1`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Constraint {
+    property: NodeProperty,
+    /// Whether a node must have the property, or must not.
+    is_required: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+enum NodeProperty {
+    Role(Role),
+    Address(IpAddr),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("write a constraint such as \"role == db\" or \"address != 10.0.0.1\"")]
+pub struct ConstraintError;
+
+impl Constraint {
+    pub fn allows(&self, address: Option<IpAddr>, roles: &Roles) -> bool {
+        let has_property = match &self.property {
+            NodeProperty::Role(role) => roles.contains(role),
+            NodeProperty::Address(wanted) => address == Some(*wanted),
+        };
+        has_property == self.is_required
+    }
+}
+
+impl FromStr for Constraint {
+    type Err = ConstraintError;
+
+    fn from_str(text: &str) -> Result<Constraint, ConstraintError> {
+        let equal = text.split_once("==");
+        let (key, value) = equal.or_else(|| text.split_once("!=")).ok_or(ConstraintError)?;
+        let property = match key.trim() {
+            "role" => value.trim().parse().ok().map(NodeProperty::Role),
+            "address" => value.trim().parse().ok().map(NodeProperty::Address),
+            _ => None,
+        };
+        Ok(Constraint { property: property.ok_or(ConstraintError)?, is_required: equal.is_some() })
+    }
+}
+
+impl fmt::Display for Constraint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let operator = if self.is_required { "==" } else { "!=" };
+        match &self.property {
+            NodeProperty::Role(role) => write!(f, "role {operator} {role}"),
+            NodeProperty::Address(address) => write!(f, "address {operator} {address}"),
         }
     }
 }

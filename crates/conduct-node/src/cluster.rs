@@ -16,8 +16,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use conduct_model::{
-    AccessRole, BundleId, Digest, InstanceId, NodeKey, RequestId, Resources, Roles, SecretUse,
-    Span, System, Wall,
+    AccessRole, BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart,
+    Roles, SecretUse, Span, System, Wall,
 };
 use conduct_scheduler::{
     Assignment, ComponentKind, InstanceState, Offer, ReportedInstance, Requirements,
@@ -86,6 +86,10 @@ pub struct Descriptor {
     /// From SIGTERM to SIGKILL.
     pub stop_grace: Option<Span>,
     pub secrets: Vec<SecretUse>,
+    pub restart: Restart,
+    pub constraints: Vec<Constraint>,
+    /// Instances of the same system reach its endpoints by these names.
+    pub hostnames: Vec<String>,
 }
 
 /// What happens to instances on a node without a quorum.
@@ -496,6 +500,9 @@ impl Descriptor {
             start_timeout: None,
             stop_grace: None,
             secrets: Vec::new(),
+            restart: Restart::default(),
+            constraints: Vec::new(),
+            hostnames: Vec::new(),
         }
     }
 
@@ -510,6 +517,8 @@ impl Descriptor {
             exclusive: self.exclusive,
             start_timeout: self.start_timeout.unwrap_or(start_timeout),
             stop_grace: self.stop_grace.unwrap_or(stop_grace),
+            restart: self.restart,
+            constraints: self.constraints.clone(),
         }
     }
 }

@@ -35,7 +35,7 @@ pub use cluster::{
     AccessToken, Claim, Descriptor, Duty, Endpoint, Object, Objects, OnQuarantine, Secret,
 };
 pub use conduct_membership::Status;
-pub use conduct_scheduler::{ComponentKind, Decision, InstanceState, RoleMatching};
+pub use conduct_scheduler::{Cause, ComponentKind, Decision, InstanceState, RoleMatching};
 pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};
 pub use driver::{

@@ -172,6 +172,7 @@ impl LocalInstances {
             kinds: config.kinds.iter().copied().collect(),
             capacity: self.capacity,
             free: self.free(),
+            address: Some(config.address.ip()),
         }
     }
 

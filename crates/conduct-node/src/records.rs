@@ -836,7 +836,7 @@ impl Node {
 }
 
 /// Changes with every request for another scale, and is the same on every node.
-fn request_number(scale: Option<&Scale>) -> u64 {
+pub(crate) fn request_number(scale: Option<&Scale>) -> u64 {
     let Some(scale) = scale else { return 0 };
     let stamp = scale.record.as_ref().and_then(|record| record.stamp());
     let stamp = stamp.map_or(0, |stamp| stamp.hlc.as_u64());

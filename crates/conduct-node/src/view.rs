@@ -5,13 +5,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use conduct_membership::{Member, Status};
-use conduct_model::{BundleId, Generation, InstanceId, NodeKey, Now, Resources, Roles, Uid, Wall};
-use conduct_scheduler::{Assignment, Closed, ClusterView, Epoch, InstanceState, Version, why};
+use conduct_model::{
+    BundleId, Generation, InstanceId, NodeKey, Now, Resources, Restart, Roles, Uid, Wall,
+};
+use conduct_scheduler::{
+    Assignment, Closed, ClusterView, Content, Epoch, InstanceState, Termination, Version, why,
+};
 
 use crate::cluster::{Descriptor, Duty, ListedInstance, LoadedBundle, Objects, SCALE_MAX};
 use crate::driver::Quarantined;
 use crate::event::QuarantineReason;
 use crate::node::Node;
+use crate::records::request_number;
 use crate::runtime::Ports;
 
 /// What a node knows at one moment.
@@ -127,6 +132,10 @@ pub struct BundleView {
     /// How often an instance replaced one that failed.
     pub restarts: u64,
     pub error: Option<String>,
+    /// Instances that have ended since the scale was last set, and are not replaced.
+    pub completed: u32,
+    /// The latest failure since the scale was last set.
+    pub last_failure: Option<Termination>,
 }
 
 /// The desired state of a bundle.
@@ -244,9 +253,19 @@ impl Node {
         let descriptor = cluster.descriptor(&bundle);
         let assignment = descriptor.and_then(|it| cluster.assignments.get(&it.system));
         let assigned = assignment.and_then(|it| it.bundles.get(&bundle));
+        // Until the owner has seen a new request, the assignment has the results of the one before.
+        let current = assigned
+            .filter(|it| it.request == request_number(self.shared.state.scale(bundle).as_ref()));
+        let last_failure = current.and_then(|it| it.last_failure.clone());
+        let results = current.into_iter().flat_map(|it| it.slots.values());
+        let completed = results.filter(|slot| slot.content == Content::Completed).count() as u32;
+        let is_job = descriptor.is_some_and(|it| it.restart == Restart::Never);
         let error = assigned.and_then(|it| match it {
             _ if it.is_crash_loop() => Some(format!("{} starts failed", it.failed_starts)),
             _ if it.missing > 0 => Some(format!("no node can take {} more", it.missing)),
+            _ if is_job && completed > 0 => {
+                last_failure.as_ref().map(|end| format!("the job {end}"))
+            }
             _ => None,
         });
         let loads = self.shared.state.loads(bundle).iter().filter_map(|record| {
@@ -267,6 +286,8 @@ impl Node {
             }),
             restarts: assigned.map_or(0, |it| it.restarts),
             error,
+            completed,
+            last_failure,
         }
     }
 

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Resources, Roles, Span};
+use conduct_model::{
+    BundleId, Constraint, Digest, InstanceId, NodeKey, Resources, Restart, Roles, Span,
+};
 use serde::{Deserialize, Serialize};
 
 /// What one instance of a bundle needs and how it is treated. Fixed with the bundle.
@@ -30,6 +32,8 @@ pub struct Requirements {
     pub start_timeout: Span,
     /// From SIGTERM to SIGKILL.
     pub stop_grace: Span,
+    pub restart: Restart,
+    pub constraints: Vec<Constraint>,
 }
 
 /// How a component is run.
@@ -136,7 +140,8 @@ pub enum Content {
         delay: Span,
     },
     Assigned(Assigned),
-    /// Its instance finished its work, and runs again when somebody sets the scale.
+    /// Its instance finished its work, or was a job and ended in any way. It runs again when somebody
+    /// sets the scale.
     Completed,
 }
 
@@ -452,12 +457,16 @@ impl Cause {
 }
 
 impl Termination {
-    pub(crate) const fn outcome(&self) -> Outcome {
+    pub(crate) const fn outcome(&self, restart: Restart) -> Outcome {
         match self.cause {
             Cause::Stopped | Cause::LeaseEnded | Cause::Lost => Outcome::Interrupted,
             Cause::ArchiveDamaged => Outcome::Failed,
             _ if self.daemon_away && !self.was_ready => Outcome::Interrupted,
-            Cause::Exited(0 | 143) | Cause::Killed(15) if self.was_ready => Outcome::Completed,
+            Cause::Exited(0 | 143) | Cause::Killed(15)
+                if self.was_ready && !matches!(restart, Restart::Always) =>
+            {
+                Outcome::Completed
+            }
             _ if self.was_ready => Outcome::Failed,
             _ => Outcome::FailedStart,
         }

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use conduct_model::{BundleId, InstanceId, NodeKey, Resources, Roles, Span, System, Time};
+use conduct_model::{
+    BundleId, Constraint, InstanceId, NodeKey, Resources, Roles, Span, System, Time,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{ComponentKinds, Requirements, Termination, Version, hash_of_node};
@@ -81,6 +83,8 @@ pub struct Offer {
     pub capacity: Resources,
     /// What of it is neither used nor reserved.
     pub free: Resources,
+    /// For constraints. `None` until the node has reported.
+    pub address: Option<IpAddr>,
 }
 
 /// Why a node takes no new instances.
@@ -136,6 +140,7 @@ pub enum Rejection {
     },
     /// Its system has as many instances as one may, wherever they are.
     SystemFull,
+    Constraint(Constraint),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]

@@ -170,6 +170,9 @@ impl fmt::Display for Rejection {
             Rejection::Closed(closed) => closed.fmt(f),
             Rejection::Kinds { lacking } => write!(f, "has no {lacking}"),
             Rejection::Roles { needed, rule } => write_roles(f, needed, *rule),
+            Rejection::Constraint(constraint) => {
+                write!(f, "does not meet the constraint {constraint}")
+            }
             Rejection::MaxPerNode { name, max_per_node } => {
                 write!(f, "already runs {name} (max-per-node = {max_per_node})")
             }

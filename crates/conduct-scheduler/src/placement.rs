@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use conduct_model::{BundleId, InstanceId, NodeKey, Resources};
+use conduct_model::{BundleId, InstanceId, NodeKey, Resources, Restart};
 
 use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Content, Desired, DesiredState, Phase, Requirements,
@@ -74,7 +74,7 @@ fn rejection(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Optio
 
 /// What can stand against a node, in the order in which it is checked: the first that does is what
 /// `conduct why` tells.
-const FILTERS: [Filter; 10] = [
+const FILTERS: [Filter; 11] = [
     rejected_lately,
     unreachable,
     flapping,
@@ -82,6 +82,7 @@ const FILTERS: [Filter; 10] = [
     closed,
     component_kinds,
     roles,
+    constraints,
     max_per_node,
     affinity,
     resources,
@@ -128,6 +129,12 @@ fn roles(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Re
         RoleMatching::Any => needed.is_empty() || !needed.is_disjoint(offered),
     };
     (!suits).then(|| Rejection::Roles { needed: needed.clone(), rule: cluster.role_matching() })
+}
+
+fn constraints(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    let mut all = new.requirements.constraints.iter();
+    let broken = all.find(|it| !it.allows(node.offer.address, &node.offer.roles));
+    broken.cloned().map(Rejection::Constraint)
 }
 
 fn max_per_node(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
@@ -375,6 +382,10 @@ impl Tally {
                 _ if !is_drained(cluster, &assigned) => self.counted.push((id, assigned)),
                 // It keeps the start gate until it has signalled or failed.
                 Phase::HoldsGate | Phase::Overdue => self.counted.push((id, assigned)),
+                // A job that moved would run twice.
+                Phase::Running if desired.requirements.restart == Restart::Never => {
+                    self.counted.push((id, assigned));
+                }
                 Phase::Running if !desired.requirements.exclusive => {
                     plan.moves.push((id, true));
                     self.moving.push((id, assigned));

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{discriminant, take};
 use std::sync::Arc;
 
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Span, System, Time};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Restart, Span, System, Time};
 
 use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Cause, Content, DesiredState, Epoch, Outcome, Phase,
@@ -353,13 +353,7 @@ impl Reconciler {
         // If it could not have started its order has not arrived yet, and is sent again.
         if self.may_have_started(id, &assigned) {
             cluster.release(&assigned.node, assigned.instance);
-            let lost = Termination {
-                cause: Cause::Lost,
-                was_ready: assigned.phase == Phase::Running,
-                daemon_away: true,
-                lasted: Span::ZERO,
-            };
-            self.handle_end((id, assigned), lost);
+            self.handle_end((id, assigned), lost(&assigned));
         }
     }
 
@@ -396,6 +390,9 @@ impl Reconciler {
                 cluster.release(&assigned.node, assigned.instance);
                 self.publish(id, &assigned, Decision::NodeDown);
                 match assigned.counts() {
+                    _ if self.is_started_job(id, &assigned) => {
+                        self.end_job((id, assigned), lost(&assigned))
+                    }
                     true => self.empty_slot(id, assigned.node, Span::ZERO),
                     false => self.remove_slot(id),
                 }
@@ -481,7 +478,10 @@ impl Reconciler {
     /// value costs one instance, and the others keep running.
     fn restart_outdated(&mut self, cluster: &ClusterView) {
         let next = self.assignment.bundles.iter().filter_map(|(&bundle, assigned)| {
-            if assigned.failed_starts > 0 || self.rejections.contains_key(&bundle) {
+            if self.restart_policy(bundle) == Restart::Never
+                || assigned.failed_starts > 0
+                || self.rejections.contains_key(&bundle)
+            {
                 return None;
             }
             let mut outdated = None;
@@ -507,7 +507,10 @@ impl Reconciler {
     // How instances end, and when the next one starts.
 
     fn handle_end(&mut self, (id, assigned): (SlotId, Assigned), termination: Termination) {
-        match (assigned.phase, termination.outcome()) {
+        if self.is_started_job(id, &assigned) && termination.cause != Cause::ArchiveDamaged {
+            return self.end_job((id, assigned), termination);
+        }
+        match (assigned.phase, termination.outcome(self.restart_policy(id.bundle))) {
             (Phase::Stopping(StopReason::Overdue), _) => {
                 self.remove_slot(id);
                 let cause = Cause::StartTimedOut;
@@ -542,6 +545,31 @@ impl Reconciler {
                 self.refill_slot((id, assigned), Span::ZERO);
             }
         }
+    }
+
+    fn restart_policy(&self, bundle: BundleId) -> Restart {
+        self.desired.get(&bundle).map(|it| it.requirements.restart).unwrap_or_default()
+    }
+
+    /// Whether another instance in its place could run a job for a second time.
+    fn is_started_job(&self, id: SlotId, assigned: &Assigned) -> bool {
+        self.restart_policy(id.bundle) == Restart::Never
+            && match assigned.phase {
+                Phase::Stopping(why) => matches!(why, StopReason::Unhealthy | StopReason::Overdue),
+                _ => self.may_have_started(id, assigned),
+            }
+    }
+
+    fn end_job(&mut self, (id, assigned): (SlotId, Assigned), termination: Termination) {
+        let failures = self.change_bundle(id.bundle);
+        if take(&mut failures.failed_starts) > 0 {
+            failures.last_failure = None;
+        }
+        if termination.cause != Cause::Exited(0) {
+            failures.last_failure = Some(termination.clone().shortened());
+        }
+        self.publish(id, &assigned, Decision::Completed(termination));
+        self.complete(id, &assigned);
     }
 
     fn complete(&mut self, id: SlotId, assigned: &Assigned) {
@@ -1150,6 +1178,12 @@ impl Reconciler {
         let bundle = Some(bundle);
         self.decisions.events.push(DecisionEvent { bundle, instance: None, decision });
     }
+}
+
+/// The end of an instance that its node cannot report.
+fn lost(assigned: &Assigned) -> Termination {
+    let was_ready = assigned.phase == Phase::Running;
+    Termination { cause: Cause::Lost, was_ready, daemon_away: true, lasted: Span::ZERO }
 }
 
 /// As many different rejections as an event holds: first one of each kind, then others.

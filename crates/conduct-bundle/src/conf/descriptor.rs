@@ -1,26 +1,30 @@
 //! Reads the top level of a `bundle.conf`, and its components.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::str::FromStr;
 
 use conduct_hocon::{Diagnostic, Entry, Source, Value};
 use conduct_model::{
-    BundleName, Check, CompatibilityVersion, Component, ComponentName, Descriptor, EndpointName,
-    EnvName, FileSystemType, Liveness, MountPoint, OnChange, OnQuarantine, ReloadSignal, Resources,
-    Role, SecretId, SecretName, SecretUse, Span as Duration, System, SystemName, Tag, Target,
-    VolumeName, Word,
+    BundleName, Check, CompatibilityVersion, Component, ComponentName, Container, Descriptor,
+    EndpointName, EnvName, FileSystemType, Liveness, MountPoint, Network, OnChange, OnQuarantine,
+    ReloadSignal, Resources, Restart, Role, SecretId, SecretName, SecretUse, Span as Duration,
+    StopSignal, System, SystemName, Tag, Target, VolumeName, Word,
 };
 
-use crate::conf::docker;
 use crate::conf::endpoints::{self, Names};
 use crate::conf::values::{
     COMPONENT, ConfKind, Fields, LIVENESS, Reader, Reading, Rules, SECRET_KEYS, TOP, annotations,
     bytes, choice, count, cpu_millis, duration, list, name, prose, refusal, text, words, wrong,
 };
+use crate::conf::{container, docker};
 
 const STOP_GRACE_MAX: Duration = Duration::secs(3600);
 const START_TIMEOUT_MAX: Duration = Duration::secs(24 * 3600);
 const PER_NODE_MAX: u32 = 1000;
 const SECRETS_MAX: usize = 64;
+/// For constraints and for host names, which all nodes keep in memory.
+const LIST_ITEMS_MAX: usize = 32;
 
 pub(crate) fn read(value: &Value, rules: Rules, overlay: Option<&Source>) -> Reading {
     let mut reader = Reader::new(rules, overlay);
@@ -43,6 +47,19 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
     let components = read_components(reader, fields);
     let policy = policy(reader, fields);
     let secrets = secrets(reader, fields, system.as_ref());
+    let restart = reader.optional(fields, "restart", |it| choice("restart", Restart::WORDS, it));
+    let network = reader.optional(fields, "network", |it| choice("network", Network::WORDS, it));
+    let constraints = short_list(reader, fields, "constraints");
+    let hostnames = short_list(reader, fields, "hostnames");
+    let cpu_limit_millis = reader.optional(fields, "cpu-limit", |value| {
+        let limit = Some(cpu_millis(value)?).filter(|millis| *millis >= 10);
+        limit.ok_or_else(|| refusal(value.not("at least 0.01")))
+    });
+    let memory_limit_bytes = reader.optional(fields, "memory-limit", |value| {
+        let reserved = resources.map_or(0, |it| it.memory_bytes);
+        let limit = Some(bytes(value)?).filter(|bytes| *bytes >= reserved);
+        limit.ok_or_else(|| refusal(value.not("at least as much as memory")))
+    });
 
     let components = components?;
     warn_of_unset_variables(reader, fields, &components);
@@ -64,7 +81,25 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         stop_grace: policy.stop_grace,
         start_timeout: policy.start_timeout,
         secrets,
+        restart: restart.unwrap_or_default(),
+        constraints,
+        cpu_limit_millis,
+        memory_limit_bytes,
+        network,
+        hostnames,
     })
+}
+
+fn short_list<T: FromStr<Err: Error>>(
+    reader: &mut Reader<'_>,
+    fields: Fields<'_>,
+    key: &str,
+) -> Vec<T> {
+    let read = |value: &Value| {
+        let items = Some(list(key, value)?).filter(|items| items.len() <= LIST_ITEMS_MAX);
+        items.ok_or_else(|| refusal(value.not(format!("a list of at most {LIST_ITEMS_MAX} items"))))
+    };
+    reader.optional(fields, key, read).unwrap_or_default()
 }
 
 fn system(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<System> {
@@ -254,6 +289,17 @@ fn component(reader: &mut Reader<'_>, entry: Entry<'_>, names: &mut Names) -> Op
     let command = reader.required(fields, "start-command", |value| words("start-command", value));
     let endpoints = endpoints::read(reader, fields, names);
     let volumes = volumes(reader, fields, kind);
+    let environment = container::environment(reader, fields);
+    let health = container::health(reader, fields);
+    let container = container::container(reader, fields);
+    let stop_signal =
+        reader.optional(fields, "stop-signal", |it| choice("stop-signal", StopSignal::WORDS, it));
+    if matches!(kind, Some(FileSystemType::Universal | FileSystemType::Docker))
+        && container != Container::default()
+    {
+        let place = fields.object.get("container").map_or(fields.span, Value::span);
+        reader.error(place, "container needs the file-system-type oci-image or oci-bundle");
+    }
 
     let command = command?;
     let kind = kind?;
@@ -266,6 +312,10 @@ fn component(reader: &mut Reader<'_>, entry: Entry<'_>, names: &mut Names) -> Op
         endpoints: endpoints?,
         volumes: volumes?,
         check,
+        environment,
+        stop_signal,
+        health,
+        container,
     })
 }
 

@@ -4,6 +4,7 @@
 //! replaced, and then the values are read key by key. A wrong value is reported with its place, and
 //! reading goes on.
 
+mod container;
 mod descriptor;
 mod docker;
 mod document;

@@ -401,13 +401,19 @@ pub(crate) const TOP: &[&str] = &[
     "annotations",
     "compatibility-version",
     "components",
+    "constraints",
+    "cpu-limit",
     "disk-space",
     "exclusive",
+    "hostnames",
     "max-per-node",
     "memory",
+    "memory-limit",
     "name",
+    "network",
     "nr-of-cpus",
     "on-quarantine",
+    "restart",
     "roles",
     "secrets",
     "start-timeout",
@@ -418,8 +424,18 @@ pub(crate) const TOP: &[&str] = &[
     "version",
 ];
 
-pub(crate) const COMPONENT: &[&str] =
-    &["description", "endpoints", "file-system-type", "liveness", "start-command", "volumes"];
+pub(crate) const COMPONENT: &[&str] = &[
+    "container",
+    "description",
+    "endpoints",
+    "environment",
+    "file-system-type",
+    "health",
+    "liveness",
+    "start-command",
+    "stop-signal",
+    "volumes",
+];
 
 /// Keys that every component has in the text for clients.
 pub(crate) const COMPONENT_SERVED: &[&str] =

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use conduct_model::{Resources, Span};
+use conduct_model::{Resources, Restart, Span};
 use conduct_scheduler::{
     Action, Assigned, Assignment, Cause, Closed, Content, Epoch, InstanceReport, InstanceState,
     Order, Phase, Rejection, Requirements, Resource, SchedulerMessage, Slot, StopReason,
@@ -78,6 +78,8 @@ impl Host {
                 exclusive: false,
                 start_timeout: Span::secs(60),
                 stop_grace: Span::secs(8),
+                restart: Restart::default(),
+                constraints: Vec::new(),
             },
             write_span: Span::ZERO,
             disk: BTreeMap::new(),

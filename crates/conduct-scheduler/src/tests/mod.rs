@@ -11,7 +11,7 @@ mod scale;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use conduct_model::{BundleId, Digest, NodeKey, Resources, Span, System};
+use conduct_model::{BundleId, Digest, NodeKey, Resources, Restart, Span, System};
 
 use crate::assignment::{ComponentKind, Desired, DesiredState, Epoch, Requirements, Version};
 use crate::cluster_view::{ClusterView, Offer, RoleMatching};
@@ -42,6 +42,8 @@ impl Bundle {
                 exclusive: false,
                 start_timeout: Span::secs(60),
                 stop_grace: Span::secs(8),
+                restart: Restart::default(),
+                constraints: Vec::new(),
             },
         }
     }

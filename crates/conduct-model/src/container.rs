@@ -1,0 +1,107 @@
+//! How a container differs from its image, and how the health of a component is checked.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::num::{NonZeroU16, NonZeroU32};
+
+use crate::Span;
+use crate::choices::{Capability, Ulimit};
+use crate::names::{Hostname, MountPoint, SecretName};
+
+/// The default runs an image as Docker does. No text here is expanded.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Container {
+    /// Replaces the entrypoint of the image, and drops its command.
+    pub entrypoint: Option<Vec<String>>,
+    /// Replaces the command of the image.
+    pub command: Option<Vec<String>>,
+    /// `USER[:GROUP]`, as names or numbers.
+    pub user: Option<String>,
+    pub working_dir: Option<String>,
+    pub hostname: Option<Hostname>,
+    /// There is no writable layer.
+    pub read_only: bool,
+    /// A small first process forwards signals and collects ended processes.
+    pub init: bool,
+    pub privileged: bool,
+    pub cap_add: BTreeSet<Capability>,
+    pub cap_drop: BTreeSet<Capability>,
+    pub shm_bytes: Option<u64>,
+    pub ulimits: BTreeMap<Ulimit, LimitPair>,
+    pub mounts: BTreeMap<MountPoint, Mount>,
+    /// More lines for `/etc/hosts`.
+    pub extra_hosts: BTreeMap<Hostname, IpAddr>,
+}
+
+/// `u64::MAX` is unlimited.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LimitPair {
+    pub soft: u64,
+    pub hard: u64,
+}
+
+/// What a container sees at a path, if that is neither its image nor a volume.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Mount {
+    Tmpfs {
+        bytes: Option<u64>,
+    },
+    /// A file or folder of the configuration's archive. Changes end with the instance.
+    Configuration {
+        /// Relative, and without `..`.
+        path: String,
+        read_only: bool,
+    },
+    /// The file of one of the bundle's secrets.
+    Secret(SecretName),
+    /// A file or folder of the node.
+    Host {
+        path: MountPoint,
+        read_only: bool,
+    },
+}
+
+/// Checks for a component that does not signal its start by itself.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct HealthChecks {
+    /// The component is ready when this passes.
+    pub start: Probe,
+    /// Runs from then on. The instance is replaced when it fails too often.
+    pub liveness: Probe,
+}
+
+/// What is not set here comes from the image's `HEALTHCHECK`, or is the node's default.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Probe {
+    pub test: ProbeTest,
+    pub interval: Option<Span>,
+    pub timeout: Option<Span>,
+    /// Failed tries in a row after which the check has failed.
+    pub retries: Option<NonZeroU32>,
+}
+
+/// Without a port, a test uses the endpoints of its component.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub enum ProbeTest {
+    /// The image's `HEALTHCHECK`. Without one, the start waits for any of the TCP ports.
+    #[default]
+    Auto,
+    /// Always passes.
+    None,
+    Tcp {
+        port: Option<NonZeroU16>,
+    },
+    Http {
+        port: Option<NonZeroU16>,
+        path: String,
+        /// If it is empty, 2xx and 3xx pass.
+        statuses: Vec<u16>,
+    },
+    /// The health protocol of gRPC. An empty service means the whole server.
+    Grpc {
+        port: Option<NonZeroU16>,
+        service: String,
+    },
+    /// Runs inside the component, and passes with exit status 0.
+    Command(Vec<String>),
+}
