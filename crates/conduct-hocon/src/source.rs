@@ -87,7 +87,7 @@ impl Position {
 }
 
 impl Span {
-    pub(crate) fn new(source: &Arc<Source>, start: Position, end: Position) -> Span {
+    pub fn new(source: &Arc<Source>, start: Position, end: Position) -> Span {
         Span { source: Some(Arc::clone(source)), start, end }
     }
 

@@ -46,6 +46,8 @@ pub struct Descriptor {
     pub cpu_limit_millis: Option<u64>,
     /// Lets an instance use more memory than `resources` reserves for it.
     pub memory_limit_bytes: Option<u64>,
+    /// The same for disk space.
+    pub disk_limit_bytes: Option<u64>,
     /// None leaves the choice to the runtime, which looks at the kinds of the components.
     pub network: Option<Network>,
     /// Instances of the same system reach all endpoints of this bundle by these names.

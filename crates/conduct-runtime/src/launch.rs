@@ -433,7 +433,8 @@ pub(crate) fn limit_disk(
         return Ok(());
     }
     let folders = folder.writable().into_iter().chain(volume_folders(config, descriptor)).collect();
-    let limit = DiskLimit { bytes_max: descriptor.resources.disk_bytes, image_bytes, folders };
+    let bytes_max = descriptor.disk_limit_bytes.unwrap_or(descriptor.resources.disk_bytes);
+    let limit = DiskLimit { bytes_max, image_bytes, folders };
     match limit.violation(&[]).map_err(RuntimeError::file("measure", folder.path()))? {
         Some(why) => Err(RuntimeError::DiskSpace(why)),
         None => write_json(&folder.disk_limit(), &limit),

@@ -60,6 +60,11 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         let limit = Some(bytes(value)?).filter(|bytes| *bytes >= reserved);
         limit.ok_or_else(|| refusal(value.not("at least as much as memory")))
     });
+    let disk_limit_bytes = reader.optional(fields, "disk-limit", |value| {
+        let reserved = resources.map_or(0, |it| it.disk_bytes);
+        let limit = Some(bytes(value)?).filter(|bytes| *bytes >= reserved);
+        limit.ok_or_else(|| refusal(value.not("at least as much as disk-space")))
+    });
 
     let components = components?;
     warn_of_unset_variables(reader, fields, &components);
@@ -85,6 +90,7 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         constraints,
         cpu_limit_millis,
         memory_limit_bytes,
+        disk_limit_bytes,
         network,
         hostnames,
     })

@@ -403,6 +403,7 @@ pub(crate) const TOP: &[&str] = &[
     "components",
     "constraints",
     "cpu-limit",
+    "disk-limit",
     "disk-space",
     "exclusive",
     "hostnames",
