@@ -23,6 +23,8 @@ pub struct Check {
     pub initial_delay: Span,
     /// Of one try.
     pub connection_timeout: Span,
+    /// HTTP statuses that pass. If it is empty, 2xx and 3xx do.
+    pub statuses: Vec<u16>,
     /// None if nothing is checked after the start.
     pub liveness: Option<Liveness>,
 }
@@ -75,6 +77,7 @@ impl Check {
             needed: Needed::All,
             initial_delay: Span::ZERO,
             connection_timeout: Span::secs(5),
+            statuses: Vec::new(),
             liveness: None,
         };
         while let Some(word) = words.next() {
@@ -95,6 +98,13 @@ impl Check {
                     let count = found.parse().ok().filter(|count| (1..=COUNT_MAX).contains(count));
                     check.liveness().failures = count
                         .ok_or_else(|| no_number(option, "a number from 1 to 10000", found))?;
+                }
+                "--status" => {
+                    for found in value()?.split(',') {
+                        let status = found.parse::<u16>().ok().filter(|it| (100..600).contains(it));
+                        let wrong = || no_number(option, "HTTP statuses such as 200,401", found);
+                        check.statuses.push(status.ok_or_else(wrong)?);
+                    }
                 }
                 "--liveness" => {
                     check.liveness();
@@ -317,6 +327,7 @@ mod tests {
         assert_eq!(check.liveness, None);
         assert_eq!(parse("--any-addresses $A").unwrap().needed, Needed::Any);
         assert_eq!(parse("$A").unwrap().needed, Needed::All);
+        assert_eq!(parse("--status 200,401 $A").unwrap().statuses, [200, 401]);
     }
 
     #[test]
