@@ -37,8 +37,8 @@ fn a_node_with_truncated_records_gets_them_from_its_peers() {
     let (mut cluster, id) = Cluster::running(3, 1);
     cluster[2].kill();
     let records = cluster[2].folder().join("records.redb");
-    let length = fs::metadata(&records).unwrap().len();
-    File::options().write(true).open(&records).unwrap().set_len(length / 3).unwrap();
+    // Within the first page of data. Further behind, a cut can hit only free pages and damage nothing.
+    File::options().write(true).open(&records).unwrap().set_len(5000).unwrap();
     cluster.start_node(2);
     cluster.settle();
     assert!(cluster[2].folder().join("records.damaged-1").exists(), "the damaged file is kept");
