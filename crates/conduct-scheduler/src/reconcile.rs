@@ -391,7 +391,7 @@ impl Reconciler {
                 self.publish(id, &assigned, Decision::NodeDown);
                 match assigned.counts() {
                     _ if self.is_started_job(id, &assigned) => {
-                        self.end_job((id, assigned), lost(&assigned))
+                        self.end_job((id, assigned), lost(&assigned));
                     }
                     true => self.empty_slot(id, assigned.node, Span::ZERO),
                     false => self.remove_slot(id),

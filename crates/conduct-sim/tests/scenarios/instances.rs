@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use conduct_model::Span;
+use conduct_model::{Restart, Span};
 use conduct_node::runtime::{ExitStatus, Health};
 use conduct_sim::{Ending, Outcome, Request, Sim, Start, bundle, millis, mins, secs};
 
@@ -211,4 +211,64 @@ fn instances_with_an_old_secret_restart_one_at_a_time_on_their_nodes() {
     assert_eq!(nodes(&after), nodes(&before));
     assert!(after.iter().all(|instance| !before.contains(instance)));
     assert_eq!(sim.starts(web).len(), 6);
+}
+
+#[test]
+fn a_job_runs_once_whatever_its_status_and_again_when_its_scale_is_set() {
+    for status in [0, 3] {
+        let mut sim = Sim::with_seed(21).start();
+        let start = Start::Exits(millis(50)..millis(100), ExitStatus::Code(status));
+        let job = bundle("job").describe(|it| it.restart = Restart::Never);
+        let job = sim.add_bundle(job.program(|p| p.start = start));
+        sim.ok(0, job, Request::Load);
+        for runs in 1..=2 {
+            sim.ok(0, job, Request::Scale(1));
+            sim.run(mins(1));
+            assert_eq!(sim.starts(job).len(), runs);
+            let view = sim.view(2).unwrap().bundles[&job].clone();
+            assert_eq!((view.completed, view.error.is_some()), (1, status != 0));
+        }
+    }
+}
+
+/// Each fault hits each node at moments from before the start of the job until after its end.
+#[test]
+fn no_fault_of_a_node_makes_a_job_run_twice_or_wait_for_ever() {
+    for seed in 0..120 {
+        let mut sim = Sim::with_seed(seed).start();
+        let exits = Some((millis(200)..secs(20), Ending::Code(0)));
+        let job = bundle("job").describe(|it| it.restart = Restart::Never);
+        let job = sim.add_bundle(job.program(|p| p.exits = exits));
+        sim.ok(0, job, Request::Load);
+        sim.ok(0, job, Request::Scale(1));
+        sim.run(millis((seed / 12).pow(3) * 3));
+        let [node, others @ ..] = [0, 1, 2].map(|offset| (seed as usize + offset) % 3);
+        match seed % 4 {
+            0 => sim.power_off(node),
+            1 => assert!(sim.kill_daemon(node)),
+            2 => sim.cut(&[node], &others),
+            _ => sim.pause_for(node, secs(20)),
+        }
+        sim.run(secs(40));
+        sim.heal();
+        sim.run(mins(2));
+        assert!(sim.starts(job).len() <= 1, "seed {seed}\n{}", sim.timeline());
+        assert_eq!(sim.view(others[0]).unwrap().bundles[&job].completed, 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn an_instance_with_restart_always_returns_after_status_0_but_only_where_constraints_allow() {
+    let mut sim = Sim::with_seed(22).start();
+    let exits = Some((secs(2)..secs(3), Ending::Code(0)));
+    let only = format!("address == {}", sim.machines[1].config.address.ip());
+    let web = bundle("web").program(|p| p.exits = exits).describe(|it| {
+        (it.restart, it.constraints) = (Restart::Always, vec![only.parse().unwrap()]);
+    });
+    let web = sim.add_bundle(web);
+    sim.ok(0, web, Request::Load);
+    sim.ok(0, web, Request::Scale(1));
+    sim.run(mins(1));
+    let starts = sim.starts(web);
+    assert!(starts.len() > 4 && starts.iter().all(|node| *node == 1), "{starts:?}");
 }
