@@ -7,6 +7,7 @@
 
 mod audit;
 mod bundles;
+mod instances;
 mod logs;
 mod members;
 pub mod paths;
@@ -20,6 +21,10 @@ pub use audit::{AuditEntry, AuditQuery, AuditResult, AuditVerification, INCOMPLE
 pub use bundles::{
     Accepted, Attributes, Bundle, BundleConfig, BundleEndpoint, Execution, ExecutionPorts,
     Installation, InstanceFailure, LoadQuery, Scale, ScaleQuery, Why, WhyNode,
+};
+pub use instances::{
+    InstanceUsage, NodeUsage, SESSION_PROTOCOL, SessionAction, SessionFrame, SessionFrameError,
+    SessionQuery, SessionRequest, TerminalSize, Usage,
 };
 pub use logs::{
     EventLine, EventQuery, LogLine, LogPage, LogPart, LogPosition, LogPositions, LogQuery,

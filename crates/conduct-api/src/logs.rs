@@ -92,6 +92,10 @@ pub struct LogQuery {
     /// Send new lines as they are written, as an event stream
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub follow: bool,
+    /// With `follow`: begin with the first line, and end with an event `end` when no instance is left
+    /// to run
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub job: bool,
 }
 
 /// Selects events.

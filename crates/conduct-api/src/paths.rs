@@ -9,6 +9,8 @@ pub const BUNDLE: &str = "/v2/bundles/{bundle}";
 pub const BUNDLE_WHY: &str = "/v2/bundles/{bundle}/why";
 pub const BUNDLE_LOGS: &str = "/v2/bundles/{bundle}/logs";
 pub const BUNDLE_EVENTS: &str = "/v2/bundles/{bundle}/events";
+pub const SESSION: &str = "/v2/bundles/{bundle}/session";
+pub const USAGE: &str = "/v2/usage";
 
 pub const AUDIT: &str = "/v2/audit";
 pub const AUDIT_VERIFICATION: &str = "/v2/audit/verification";

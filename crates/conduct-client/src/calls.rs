@@ -2,7 +2,8 @@
 
 use conduct_api::{
     Accepted, Access, Agent, Bundle, Done, EventLine, EventQuery, LogLine, LogQuery, Members,
-    NewToken, RemovalQuery, Routes, ScaleQuery, SecretInfo, Token, TokenRequest, Why, paths,
+    NewToken, NodeUsage, RemovalQuery, Routes, ScaleQuery, SecretInfo, Token, TokenRequest, Why,
+    paths,
 };
 use reqwest::Method;
 use serde::de::DeserializeOwned;
@@ -119,6 +120,11 @@ impl Client {
         self.call(Request::get(paths::MEMBERS), "a list of members").await
     }
 
+    /// What nodes and their instances use at this moment.
+    pub async fn usage(&self) -> Answer<Vec<NodeUsage>> {
+        self.call(Request::get(paths::USAGE), "a list of nodes").await
+    }
+
     /// The nodes that run instances.
     pub async fn agents(&self) -> Answer<Vec<Agent>> {
         self.call(Request::get(paths::AGENTS), "a list of agents").await
@@ -177,7 +183,7 @@ impl Client {
     }
 
     /// Puts what a person named where a path has its braces.
-    fn path(&self, path: &str, name: &str) -> Result<String, ClientError> {
+    pub(crate) fn path(&self, path: &str, name: &str) -> Result<String, ClientError> {
         let parts = path.split_once('{').zip(path.split_once('}'));
         let ((before, _), (_, after)) = parts.expect("the path has a place for a name");
         // URLs resolve these segments even when they are encoded.

@@ -314,7 +314,7 @@ impl Answer {
         let code = code.and_then(|code| code.to_str().ok());
         let code = code.unwrap_or_default().to_owned();
         let mut answer = Answer { url, response, limits };
-        if status.is_success() {
+        if status.is_success() || status == reqwest::StatusCode::SWITCHING_PROTOCOLS {
             return Ok(answer);
         }
         answer.limits.answer_bytes = limits.answer_bytes.min(ERROR_BYTES_MAX);

@@ -13,6 +13,7 @@ mod contexts;
 mod error;
 #[cfg(any(test, feature = "fake"))]
 pub mod fake;
+mod session;
 mod settings;
 mod shared_folder;
 mod streams;
@@ -26,6 +27,7 @@ pub use audit::AuditStream;
 pub use client::{Client, Limits};
 pub use contexts::{Context, Contexts, machine_socket};
 pub use error::{Attempt, ClientError};
+pub use session::{SessionReceiver, SessionSender};
 pub use settings::{Settings, SettingsError};
 pub use shared_folder::{RunningSandbox, settings_folder};
 pub use streams::{EventStream, Watch};

@@ -155,6 +155,7 @@ pub fn serve(
 const CONNECTIONS_MAX: usize = 10_000;
 const CONNECTION_SETTINGS: HttpSettings = HttpSettings {
     is_proxy: false,
+    session_protocol: None,
     head_bytes_max: 16 * 1024,
     headers_max: 64,
     head_time_max: Duration::from_secs(10),

@@ -8,6 +8,7 @@
 //! Blobs are streamed and their digests are checked meanwhile: reading a damaged blob fails at its
 //! end at the latest.
 
+pub mod copy;
 mod docker;
 mod error;
 mod export;

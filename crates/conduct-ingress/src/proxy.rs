@@ -67,6 +67,7 @@ impl Proxy {
         let limits = &self.settings.limits;
         let http = HttpSettings {
             is_proxy: true,
+            session_protocol: None,
             head_bytes_max: limits.head_bytes_max,
             headers_max: REQUEST_HEADERS_MAX,
             head_time_max: limits.head_time_max,

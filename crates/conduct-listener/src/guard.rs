@@ -2,6 +2,8 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -28,6 +30,7 @@ pub(crate) struct GuardedStream<S> {
     refused: Option<&'static [u8]>,
     stall_time_max: Duration,
     stall: Option<Pin<Box<Sleep>>>,
+    may_stall: Arc<AtomicBool>,
 }
 
 impl<S> GuardedStream<S> {
@@ -41,7 +44,13 @@ impl<S> GuardedStream<S> {
             refused: None,
             stall_time_max,
             stall: None,
+            may_stall: Arc::default(),
         }
+    }
+
+    /// Setting it ends the limit `stall_time_max`.
+    pub(crate) fn may_stall(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.may_stall)
     }
 
     pub(crate) fn is_within_head(&self) -> bool {
@@ -53,7 +62,7 @@ impl<S> GuardedStream<S> {
         cx: &mut Context<'_>,
         written: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        if written.is_ready() {
+        if written.is_ready() || self.may_stall.load(Ordering::Relaxed) {
             self.stall = None;
             return written;
         }

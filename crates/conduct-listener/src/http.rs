@@ -2,6 +2,8 @@
 
 use std::convert::Infallible;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hyper::body::{Body, Incoming};
@@ -35,6 +37,9 @@ pub struct HttpSettings {
     /// Besides HTTP/1.1: HTTP/2 without negotiation, and switching to other protocols such as web
     /// sockets.
     pub is_proxy: bool,
+    /// The only protocol to which a server that is no proxy switches. After the switch a caller may
+    /// pause reading for as long as it likes.
+    pub session_protocol: Option<&'static str>,
     /// Size of a request's head.
     pub head_bytes_max: usize,
     /// Number of its headers.
@@ -61,10 +66,12 @@ where
     F: Future<Output = Response<B>> + Send + 'static,
     B: Body<Data: Send, Error: Into<ConnectionError>> + Send + 'static,
 {
-    let can_switch = settings.is_proxy;
+    let session_protocol = settings.session_protocol;
+    let can_switch = settings.is_proxy || session_protocol.is_some();
     let mut socket = GuardedStream::new(socket, Framing::new(can_switch), settings.stall_time_max);
     let is_http2 =
         settings.is_proxy && timeout(settings.head_time_max, socket.detect_http2()).await??;
+    let may_stall = socket.may_stall();
     let socket = TokioIo::new(socket);
 
     let service = service_fn(|request: Request<Incoming>| {
@@ -72,9 +79,15 @@ where
         let asks_to_switch = can_switch
             && (request.method() == Method::CONNECT || request.headers().contains_key(UPGRADE));
         let response = handler(request);
-        let shutdown = shutdown.clone();
+        let (shutdown, may_stall) = (shutdown.clone(), Arc::clone(&may_stall));
         async move {
             let mut response = response.await;
+            if session_protocol
+                .zip(response.headers().get(UPGRADE))
+                .is_some_and(|(own, chosen)| chosen == own)
+            {
+                may_stall.store(true, Ordering::Relaxed);
+            }
             // Bytes behind a request to switch protocols pass unchecked. If the protocol stays HTTP,
             // they must not be taken for a request.
             let is_last = asks_to_switch || shutdown.is_cancelled();

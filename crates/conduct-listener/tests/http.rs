@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 
 const SETTINGS: HttpSettings = HttpSettings {
     is_proxy: false,
+    session_protocol: None,
     head_bytes_max: 16 * 1024,
     headers_max: 64,
     head_time_max: Duration::from_secs(20),

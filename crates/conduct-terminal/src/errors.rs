@@ -5,23 +5,34 @@ use std::process::ExitCode;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    Done = 0,
-    Failed = 1,
+    Done,
+    Failed,
     /// Wrong usage, or input that is not what it has to be.
-    Usage = 2,
+    Usage,
     /// What was named does not exist, or several things match.
-    NotFound = 3,
+    NotFound,
     /// The cluster accepted the request, and its effect did not come in time.
-    Timeout = 4,
+    Timeout,
     /// The cluster refused: no quorum, not allowed, or a conflict.
-    Refused = 5,
+    Refused,
     /// No node answers.
-    Unreachable = 6,
+    Unreachable,
+    /// The exit status of a command that ran in the cluster.
+    Remote(u8),
 }
 
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> ExitCode {
-        ExitCode::from(exit as u8)
+        ExitCode::from(match exit {
+            Exit::Done => 0,
+            Exit::Failed => 1,
+            Exit::Usage => 2,
+            Exit::NotFound => 3,
+            Exit::Timeout => 4,
+            Exit::Refused => 5,
+            Exit::Unreachable => 6,
+            Exit::Remote(status) => status,
+        })
     }
 }
 

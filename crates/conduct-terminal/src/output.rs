@@ -52,6 +52,11 @@ impl Output {
         written.map_err(|error| stdout_failure(&error))
     }
 
+    /// Overwrites the screen of a terminal, line by line so that nothing flickers.
+    pub fn redraw(&mut self, text: &str) -> Result<(), Failure> {
+        self.print(&format!("\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n")))
+    }
+
     /// Prints what is no result, unless the program is to be quiet.
     pub fn note(&mut self, text: impl Display) {
         if !self.quiet {
