@@ -4,6 +4,7 @@
 //! * [`Node`] is one daemon: what it shows, and how a test stops or restarts it
 //! * [`Bundle`] packs the bundles that tests load
 //! * [`http`] sends requests byte by byte, also invalid ones
+//! * [`images`] builds images of real software, and starts registries
 //! * [`Load`] keeps sending requests while a test changes the cluster
 //! * [`strace`] delays or fails system calls of a daemon
 //! * [`figures`] measures speed and costs of daemons
@@ -15,6 +16,7 @@ pub mod bundle;
 mod cluster;
 pub mod figures;
 pub mod http;
+pub mod images;
 pub mod load;
 mod node;
 mod programs;

@@ -34,7 +34,7 @@ const TOOLS: &[Tool] = &[
         package: "curl",
         serves: "the sample in shell, the recipes for scripts",
     },
-    Tool { program: "python3", package: "python3", serves: "the sample in Python" },
+    Tool { program: "python3", package: "python3", serves: "the sample in Python, test images" },
     Tool { program: "chromium", package: "chromium", serves: "the page of the demo in a browser" },
     Tool {
         program: "chromedriver",
@@ -62,6 +62,10 @@ pub(crate) fn prepare() -> Vec<String> {
         left_out.push(
             "nodes with networks of their own, and other tests for root: not root".to_owned(),
         );
+    }
+    let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
+    if !release.lines().any(|line| line == "ID=debian") {
+        left_out.push("images of real software: not Debian".to_owned());
     }
     left_out
 }
