@@ -48,11 +48,29 @@ impl Error {
             ClientError::Unreachable { .. } | ClientError::Broken { .. } => Exit::Unreachable,
             ClientError::NoResponse { .. } => Exit::Timeout,
             ClientError::Url { .. } => Exit::Usage,
-            ClientError::Image { .. } | ClientError::ImageHidden { .. } => Exit::NotFound,
             _ => Exit::Failed,
         };
         Failure::new(exit, plain(&format!("{:#}", anyhow::Error::from(error))))
     }
+}
+
+/// A failure of a registry or a file server. Hints and exit codes about nodes would mislead here.
+pub(crate) fn transfer_failure(action: impl std::fmt::Display, error: ClientError) -> Failure {
+    let exit = match &error {
+        ClientError::ImageMissing { .. } | ClientError::Status { status: 404, .. } => {
+            Exit::NotFound
+        }
+        ClientError::Status { status: 401 | 403, .. } => Exit::Refused,
+        ClientError::Url { .. } => Exit::Usage,
+        _ => Exit::Failed,
+    };
+    let cause = match error {
+        ClientError::Unreachable { tried } => tried.into_iter().map(|it| it.reason).collect(),
+        ClientError::Image { why, .. } | ClientError::ImageMissing { why, .. } => why,
+        error => format!("{:#}", anyhow::Error::from(error)),
+    };
+    let cause: String = cause.chars().take(SHOWN_CHARS_MAX).collect();
+    Failure::new(exit, plain(&format!("could not {action}: {cause}")))
 }
 
 fn refusal(status: u16, phrase: &str, code: &str, body: &str, url: &str) -> Failure {

@@ -3,6 +3,7 @@
 mod bundles;
 mod errors;
 mod session;
+mod sources;
 mod times;
 mod wait;
 

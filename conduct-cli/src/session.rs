@@ -129,6 +129,16 @@ pub(crate) struct WaitOptions {
     pub no_wait: bool,
 }
 
+impl GlobalOptions {
+    pub(crate) fn settings(&self) -> Result<Settings, Failure> {
+        // As in ConductR, the file follows the variables, not --settings-dir.
+        let path = self.custom_settings_file.clone();
+        let path = path.or_else(|| variable("CONDUCTR_CUSTOM_SETTINGS_FILE").map(PathBuf::from));
+        let path = path.unwrap_or_else(|| settings_folder().join("settings.conf"));
+        Settings::read(&path).map_err(settings_failure)
+    }
+}
+
 impl WaitOptions {
     pub(crate) fn limit(&self) -> Duration {
         Duration::from_secs(self.wait_timeout.into())
@@ -283,12 +293,7 @@ impl<'o> Session<'o> {
 
     fn find_cluster(&mut self) -> Result<Cluster, Failure> {
         let options = self.options.cluster.clone();
-        // As ever, these follow the variables, not --settings-dir.
-        let settings = self.options.custom_settings_file.clone();
-        let settings =
-            settings.or_else(|| variable("CONDUCTR_CUSTOM_SETTINGS_FILE").map(PathBuf::from));
-        let settings = settings.unwrap_or_else(|| settings_folder().join("settings.conf"));
-        let settings = Settings::read(&settings).map_err(settings_failure)?;
+        let settings = self.options.settings()?;
         for warning in &settings.warnings {
             self.output.warning(warning);
         }
@@ -443,7 +448,7 @@ pub(crate) fn unknown_context(name: &str) -> Failure {
         .hint("All contexts: conduct context list")
 }
 
-fn variable(name: &str) -> Option<String> {
+pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 

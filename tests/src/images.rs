@@ -33,6 +33,7 @@ const USERS: &str = "me:$2b$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4H
 
 /// Whether this machine can build and serve the images. If not, a test returns at once.
 #[track_caller]
+#[expect(clippy::print_stderr, reason = "part of the output of a test")]
 pub fn available() -> bool {
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
     if !nix::unistd::geteuid().is_root() || !release.lines().any(|line| line == "ID=debian") {

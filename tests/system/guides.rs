@@ -104,6 +104,48 @@ fn the_guide_for_users_of_conductr_is_correct() {
     on_a_cluster("from-conductr.md", 1, &[]);
 }
 
+#[test]
+fn the_guide_to_sources_is_correct() {
+    if !have("docker-registry", "docker-registry") {
+        return;
+    }
+    let (cluster, registry) = (Cluster::start(1), conduct_tests::images::Registry::with_password());
+    let shop = conduct_tests::Bundle::web(cluster.folder(), "shop").bytes();
+    let folder = tempfile::tempdir().expect("a folder");
+    std::fs::create_dir(folder.path().join("releases")).expect("a folder");
+    for file in ["shop.zip", "releases/shop.zip"] {
+        std::fs::write(folder.path().join(file), &shop).expect("a file");
+    }
+    let files = format!("http://{}", serve_file(shop));
+    // The guide must not use or change the logins of the person who runs the test.
+    let variables = [
+        ("DOCKER_CONFIG", String::new()),
+        ("AWS_PROFILE", String::new()),
+        ("AWS_ENDPOINT_URL_S3", String::new()),
+        ("CONDUCTR_HOST", cluster[0].ip().to_string()),
+        ("REGISTRY", registry.address().to_string()),
+        ("FILES", files),
+    ];
+    let setting =
+        Setting { variables: &variables, folder: Some(folder.path()), ..Setting::default() };
+    transcript::run_with(&guide("sources.md"), &setting);
+}
+
+/// Answers every HTTP request with this file.
+fn serve_file(file: Vec<u8>) -> std::net::SocketAddr {
+    use std::io::{BufRead as _, BufReader};
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address");
+    let head = format!("HTTP/1.0 200 OK\r\ncontent-length: {}\r\n\r\n", file.len());
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            stream.write_all(&[head.as_bytes(), &file].concat()).expect("the client reads");
+        }
+    });
+    address
+}
+
 /// Stops the daemons that the guide has started, also after a failure.
 const END_DAEMONS: &str = r#"
 for node in first second; do

@@ -1,96 +1,29 @@
-//! Loads images from a real registry.
+//! Images and bundles in a real registry.
 
 use std::fs;
-use std::net::Ipv4Addr;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
+use conduct_tests::images::{self, Registry};
 use conduct_tests::tools::have;
-use conduct_tests::{Addresses, Cluster, Ran, eventually, program, run};
+use conduct_tests::{Cluster, Ran, program, run};
 
-const PORT: u16 = 5000;
-
-/// Lets `me` in with `secret`.
-const USERS: &str = "me:$2b$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4Hjl0a\n";
-
-/// Who can pull images from a registry.
-#[derive(Clone, Copy, PartialEq)]
-enum Access {
-    ToAll,
-    ToUsers,
-}
-
-/// A registry with one image, on its own address.
-struct Registry {
-    ip: Ipv4Addr,
-    server: Child,
-    _addresses: Addresses,
-    folder: tempfile::TempDir,
-}
-
-impl Registry {
-    fn start(access: Access) -> Registry {
-        let addresses = Addresses::reserve();
-        let ip = addresses.ip(1);
-        let folder = tempfile::tempdir().expect("a folder");
-        let store = folder.path().join("store");
-        let mut conf = format!(
-            "version: 0.1\nlog: {{level: error}}\nstorage:\n  filesystem:\n    rootdirectory: {}\n\
-             http:\n  addr: {ip}:{PORT}\n",
-            store.display()
-        );
-        if access == Access::ToUsers {
-            let users = folder.path().join("users");
-            fs::write(&users, USERS).expect("a file");
-            let users = users.display();
-            conf += &format!("auth:\n  htpasswd:\n    realm: images\n    path: {users}\n");
-        }
-        let file = folder.path().join("registry.yml");
-        fs::write(&file, conf).expect("a file");
-        let mut server = Command::new("docker-registry");
-        let server = server.arg("serve").arg(&file);
-        let server = server.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let registry =
-            Registry { ip, server: server.expect("it starts"), _addresses: addresses, folder };
-        eventually("the registry responds", || {
-            conduct_tests::http::request((ip, PORT).into(), "GET", "/v2/", &[], b"").map(|_| ())
-        });
-        registry
-    }
-
-    fn image(&self) -> String {
-        format!("{}:{PORT}/team/feed:4.2", self.ip)
-    }
-
-    fn folder(&self) -> &Path {
-        self.folder.path()
-    }
-
-    /// Builds an image and pushes it.
-    fn fill(&self) {
-        let image = self.image();
-        let line = format!(
-            "set -e
-             umoci init --layout img
-             umoci new --image img:4.2
-             umoci unpack --rootless --image img:4.2 b
-             mkdir -p b/rootfs/bin
-             cp \"$(command -v busybox)\" b/rootfs/bin/busybox
-             umoci repack --image img:4.2 b
-             umoci config --image img:4.2 --config.exposedports 7100/tcp --config.cmd /bin/busybox
-             skopeo copy -q --dest-tls-verify=false --dest-creds me:secret oci:img:4.2 docker://{image}"
-        );
-        let mut shell = Command::new("sh");
-        run(shell.args(["-c", &line]).current_dir(self.folder())).ok();
-    }
-}
-
-impl Drop for Registry {
-    fn drop(&mut self) {
-        // Errors mean that it has ended already.
-        let _ = self.server.kill();
-        let _ = self.server.wait();
-    }
+/// Builds a small image and pushes it. Returns its name.
+fn push_image(registry: &Registry) -> String {
+    let image = format!("{}/team/feed:4.2", registry.address());
+    let line = format!(
+        "set -e
+         umoci init --layout img
+         umoci new --image img:4.2
+         umoci unpack --rootless --image img:4.2 b
+         mkdir -p b/rootfs/bin
+         cp \"$(command -v busybox)\" b/rootfs/bin/busybox
+         umoci repack --image img:4.2 b
+         umoci config --image img:4.2 --config.exposedports 7100/tcp --config.cmd /bin/busybox
+         skopeo copy -q --dest-tls-verify=false --dest-creds me:secret oci:img:4.2 docker://{image}"
+    );
+    let folder = tempfile::tempdir().expect("a folder");
+    run(Command::new("sh").args(["-c", &line]).current_dir(folder.path())).ok();
+    image
 }
 
 fn tools() -> bool {
@@ -135,9 +68,8 @@ fn an_image_is_pulled_from_a_registry_and_cached() {
         return;
     }
     let cluster = Cluster::start(1);
-    let registry = Registry::start(Access::ToAll);
-    registry.fill();
-    let image = registry.image();
+    let registry = Registry::open();
+    let image = push_image(&registry);
     let first = load(&cluster, &[&image]);
     let id = first.ok().trim().to_owned();
     assert_eq!(id.len(), 32, "{first:?}");
@@ -145,7 +77,7 @@ fn an_image_is_pulled_from_a_registry_and_cached() {
     assert_eq!(info[0]["attributes"]["bundleName"], "feed");
     assert_eq!(info[0]["attributes"]["tags"][0], "4.2");
 
-    let missing = format!("{}:{PORT}/team/other:1", registry.ip);
+    let missing = format!("{}/team/other:1", registry.address());
     load(&cluster, &[&missing]).failed(3, "team/other");
     let saved = format!(
         "skopeo copy -q --src-tls-verify=false docker://{image} docker-archive:/dev/stdout:{image}"
@@ -162,16 +94,18 @@ fn the_password_for_a_registry_is_read_from_a_file_and_never_printed() {
         return;
     }
     let cluster = Cluster::start(1);
-    let registry = Registry::start(Access::ToUsers);
-    registry.fill();
-    let image = registry.image();
+    let registry = Registry::with_password();
+    let image = push_image(&registry);
     let refused = load(&cluster, &[&image]);
     refused.failed(3, "shows no such image to an anonymous user");
 
     let home = cluster[0].folder().join("home/.lightbend");
     fs::create_dir_all(&home).expect("a folder");
-    let name = format!("docker.credentials-{}:{PORT}", registry.ip);
-    assert!(refused.stderr.contains(&name), "{refused:?}");
+    let name = format!("docker.credentials-{}", registry.address());
+    assert!(refused.stderr.contains("conduct login-registry"), "{refused:?}");
+    // This file names no registry, so only Docker Hub gets its password.
+    fs::write(home.join("docker.credentials"), "user = me\npassword = secret\n").expect("a file");
+    load(&cluster, &[&image]).failed(3, "an anonymous user");
     let file = home.join(name);
     fs::write(&file, "user = me\npassword = wrong\n").expect("a file");
     let refused = load(&cluster, &[&image]);
@@ -179,4 +113,15 @@ fn the_password_for_a_registry_is_read_from_a_file_and_never_printed() {
     assert!(!refused.stderr.contains("wrong"), "{refused:?}");
     fs::write(&file, "user = me\npassword = secret\n").expect("a file");
     assert_eq!(load(&cluster, &[&image]).ok().trim().len(), 32);
+}
+
+#[test]
+fn a_plain_image_name_is_pulled_from_the_mirror() {
+    if !images::available() {
+        return;
+    }
+    let registry = images::registry();
+    let cluster = Cluster::start(1);
+    let plain = run(cluster[0].conduct(&["load", "-q", "nginx:1"]).envs([registry.variable()]));
+    assert_eq!(plain.ok(), load(&cluster, &[&registry.image("nginx:1")]).ok());
 }

@@ -7,6 +7,7 @@ mod conf;
 mod inspect;
 mod options;
 mod pack;
+mod push;
 mod source;
 mod validate;
 
@@ -52,6 +53,7 @@ struct Cli {
 enum Command {
     Inspect(inspect::Args),
     Validate(validate::Args),
+    Push(push::Args),
 }
 
 #[derive(Debug, clap::Args)]
@@ -76,6 +78,7 @@ pub fn main(output: &mut Output) -> Result<Exit, Failure> {
     match cli.command {
         Some(Command::Inspect(args)) => inspect::run(&args, output),
         Some(Command::Validate(args)) => validate::run(&args, output),
+        Some(Command::Push(args)) => push::run(&args, output),
         None => {
             let args = cli.pack;
             let target = Target::new(args.output.as_deref(), "bndl")?;

@@ -47,7 +47,7 @@ pub(crate) struct Source {
     pub name: String,
     pub(super) content: Content,
     /// What came through a pipe is deleted with this.
-    _spool: Option<NamedTempFile>,
+    pub(super) spool: Option<NamedTempFile>,
 }
 
 pub(super) enum Content {
@@ -90,7 +90,7 @@ impl Source {
         let metadata = std::fs::metadata(path).or_fail(Exit::Usage, unreadable())?;
         if metadata.is_dir() {
             let content = Content::of_folder(path, &name, format)?;
-            return Ok(Source { name, content, _spool: None });
+            return Ok(Source { name, content, spool: None });
         }
         let mut file = File::open(path).or_fail(Exit::Usage, unreadable())?;
         let start = start_of(&mut file).or_fail(Exit::Usage, unreadable())?;
@@ -101,12 +101,12 @@ impl Source {
             return Source::from_stream(&name, &mut whole, format, output);
         }
         let content = Content::of_file(path, &name, &start, format)?;
-        Ok(Source { name, content, _spool: None })
+        Ok(Source { name, content, spool: None })
     }
 
     /// Options alone can make a configuration.
     pub(crate) fn nothing() -> Source {
-        Source { name: "nothing".to_owned(), content: Content::Nothing, _spool: None }
+        Source { name: "nothing".to_owned(), content: Content::Nothing, spool: None }
     }
 
     /// Puts a stream on disk: archives are read from their end, and images in two passes.
@@ -147,7 +147,7 @@ impl Source {
             .and_then(|mut file| start_of(&mut file))
             .or_fail(Exit::Failed, unreadable())?;
         let content = Content::of_file(spool.path(), name, &start, format)?;
-        Ok(Source { name: name.to_owned(), content, _spool: Some(spool) })
+        Ok(Source { name: name.to_owned(), content, spool: Some(spool) })
     }
 
     /// The `bundle.conf`, with its name for messages.

@@ -12,7 +12,9 @@ mod info;
 mod load;
 mod load_license;
 mod login;
+mod login_registry;
 mod logout;
+mod logout_registry;
 mod logs;
 mod members;
 mod node;
@@ -82,6 +84,8 @@ commands! {
     Acls => acls needs View,
     Login => login,
     Logout => logout,
+    LoginRegistry => login_registry,
+    LogoutRegistry => logout_registry,
     Context => context,
     Token => token needs Admin,
     Version => version,

@@ -8,6 +8,7 @@ mod inputs;
 mod outputs;
 mod pipes;
 mod shazar;
+mod sources;
 mod talks;
 mod validation;
 mod world;

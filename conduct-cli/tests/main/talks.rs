@@ -47,7 +47,7 @@ fn proxies_of_the_environment_are_asked_but_for_what_needs_none() {
     assert_eq!(ask(&[plain], &[]).text(), EMPTY);
     ask(&[secure], &["--scheme", "https"]).failed(6, "no node answers");
     let file = ["load", "http://files.invalid/shop.zip"];
-    conduct(&world, &[plain], &file).failed(1, "sold out");
+    conduct(&world, &[plain], &file).failed(1, "410 Gone");
     let through = proxy.lines();
     let asked = |what: &str| through.iter().any(|line| line == what);
     assert!(asked("GET http://cluster.invalid:9005/v2/bundles"), "{through:?}");

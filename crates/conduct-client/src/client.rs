@@ -268,22 +268,8 @@ fn read_authorities(file: &Path) -> Result<Vec<Certificate>, ClientError> {
     }
 }
 
-/// `authorities` replaces those of this machine. Reading those takes longer than a whole request,
-/// so whoever needs none passes an empty list.
-pub(crate) fn http_client(
-    is_loopback: bool,
-    authorities: Option<Vec<Certificate>>,
-    connect: Duration,
-) -> Result<reqwest::Client, ClientError> {
-    let mut builder = http_builder(is_loopback, connect);
-    if let Some(authorities) = authorities {
-        builder = builder.tls_certs_only(authorities);
-    }
-    builder.build().map_err(|error| ClientError::Setup(reason(&error)))
-}
-
 /// No proxy is used on the way to this machine itself.
-fn http_builder(is_loopback: bool, connect: Duration) -> ClientBuilder {
+pub(crate) fn http_builder(is_loopback: bool, connect: Duration) -> ClientBuilder {
     // reqwest panics unless the process has a default provider of cryptography.
     static PROVIDER: Once = Once::new();
     PROVIDER.call_once(|| {

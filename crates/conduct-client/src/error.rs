@@ -56,6 +56,13 @@ pub enum ClientError {
     Digest { what: String, expected: String, actual: String },
     #[error("{image}: {why}")]
     Image { image: String, why: String },
+    /// The registry, or offline the cache, does not know the name.
+    #[error("{image}: {why}")]
+    ImageMissing { image: String, why: String },
+    #[error("{program} failed")]
+    Program { program: String, source: io::Error },
+    #[error("{0}")]
+    Settings(String),
     /// Many registries answer in the same way for an image that does not exist.
     #[error("{image}: the registry has none that {} may see", user.as_deref().unwrap_or("everybody"))]
     ImageHidden { image: String, user: Option<String> },

@@ -13,12 +13,16 @@ mod contexts;
 mod error;
 #[cfg(any(test, feature = "fake"))]
 pub mod fake;
+mod plugins;
+mod registry_logins;
+mod s3;
 mod session;
 mod settings;
 mod shared_folder;
 mod streams;
 mod target;
 mod transfer;
+mod web;
 
 #[cfg(test)]
 mod tests;
@@ -27,9 +31,13 @@ pub use audit::AuditStream;
 pub use client::{Client, Limits};
 pub use contexts::{Context, Contexts, machine_socket};
 pub use error::{Attempt, ClientError};
+pub use plugins::resolve_with_plugin;
+pub use registry_logins::RegistryLogins;
+pub use s3::S3Object;
 pub use session::{SessionReceiver, SessionSender};
 pub use settings::{Settings, SettingsError};
 pub use shared_folder::{RunningSandbox, settings_folder};
 pub use streams::{EventStream, Watch};
 pub use target::{ApiVersion, Credentials, Scheme, Target, TargetError};
-pub use transfer::{ByteCounter, Part, Upload, download};
+pub use transfer::{ByteCounter, Part, Upload};
+pub use web::{download, public_url};

@@ -1,4 +1,4 @@
-//! Images from registries that speak the OCI distribution protocol.
+//! Images and bundles in registries that speak the OCI distribution protocol.
 //!
 //! Everything that was fetched is kept by its digest, and so is what each name meant last. So an
 //! image is fetched once, and can be used again without a network.
@@ -11,17 +11,29 @@ use std::str::FromStr;
 use std::sync::{Mutex, PoisonError};
 
 use conduct_model::Digest;
-use reqwest::header::{ACCEPT, WWW_AUTHENTICATE};
-use reqwest::{RequestBuilder, Response, StatusCode};
+use reqwest::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, WWW_AUTHENTICATE};
+use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
-use tokio::time::timeout;
 
-use crate::client::{Answer, Limits, encode, http_client};
-use crate::error::{Attempt, ClientError, no_answer_within, reason};
+use crate::client::Answer;
+use crate::error::ClientError;
 use crate::target::Credentials;
-use crate::transfer::{ByteCounter, FILE_ANSWER_MAX, is_plain_loopback, save};
+use crate::transfer::{ByteCounter, FILE_BYTES_MAX, file_body, is_plain_loopback, save};
+use crate::web::{Web, location, parse_url, successful};
+
+pub const HUB: &str = "docker.io";
+
+/// With this user name, Docker marks a password that is an OAuth 2 refresh token.
+pub(crate) const IDENTITY_TOKEN_USER: &str = "<token>";
+
+/// The type of a bundle as an artifact. It is the type of the empty config, too: registries older
+/// than OCI 1.1 look for it there.
+const BUNDLE_TYPE: &str = "application/vnd.conduct.bundle.v1+json";
+const BUNDLE_LAYER: &str = "application/vnd.conduct.bundle.layer.v1+zip";
+/// What `docker compose publish` pushes.
+const COMPOSE_LAYER: &str = "application/vnd.docker.compose.file+yaml";
 
 const MANIFEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 const LAYERS_MAX: usize = 512;
@@ -52,20 +64,20 @@ pub struct ImageName {
 #[error("an image is named [registry/]name[:tag][@sha256:digest], all in lower case")]
 pub struct ImageNameError;
 
-const HUB: &str = "docker.io";
-
 impl ImageName {
     /// The last part of the repository.
     pub fn short(&self) -> &str {
         let parts = self.repository.rsplit('/');
         parts.into_iter().next().unwrap_or(&self.repository)
     }
+}
 
-    fn host(&self) -> &str {
-        match self.registry.as_str() {
-            HUB => "registry-1.docker.io",
-            registry => registry,
-        }
+/// The registry of a host or URL, as [`ImageName`] calls it. `None` if the text names no host.
+pub fn registry_name(text: &str) -> Option<&str> {
+    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
+    match rest.unwrap_or(text).split('/').next()? {
+        "index.docker.io" | "registry-1.docker.io" | "registry.hub.docker.com" => Some(HUB),
+        host => is_registry(host).then_some(host),
     }
 }
 
@@ -84,10 +96,9 @@ impl FromStr for ImageName {
             }
             None => (text, None),
         };
-        let (registry, path) = match rest.split_once('/') {
-            Some((first, path)) if is_registry(first) => (first, path),
-            _ => (HUB, rest),
-        };
+        let parts = rest.split_once('/');
+        let parts = parts.and_then(|(first, path)| Some((registry_name(first)?, path)));
+        let (registry, path) = parts.unwrap_or((HUB, rest));
         let (path, tag) = path.rsplit_once(':').unwrap_or((path, "latest"));
         if !path.split('/').all(is_path_part) || !is_tag(tag) {
             return Err(ImageNameError);
@@ -211,7 +222,7 @@ impl ImageCache {
         ImageCache { folder }
     }
 
-    fn blob(&self, digest: Digest) -> PathBuf {
+    pub fn blob(&self, digest: Digest) -> PathBuf {
         self.folder.join("blobs").join(digest.to_string())
     }
 
@@ -274,7 +285,7 @@ pub struct Pull<'a> {
     image: &'a ImageName,
     cache: &'a ImageCache,
     /// `None` when only the cache may be used.
-    registry: Option<Registry<'a>>,
+    registry: Option<Registry>,
 }
 
 /// An image of which all parts are in the cache.
@@ -282,9 +293,19 @@ pub struct Pull<'a> {
 pub struct Pulled {
     /// Digest of the manifest for the wanted platform.
     pub digest: Digest,
+    pub content: Content,
     tag: String,
     manifest: Descriptor,
     blobs: Vec<Digest>,
+}
+
+/// What a name in a registry stands for. The digests are those of [`ImageCache::blob`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Content {
+    Image,
+    /// The archive of a bundle or a configuration.
+    Bundle(Digest),
+    ComposeFile(Digest),
 }
 
 impl<'a> Pull<'a> {
@@ -293,7 +314,7 @@ impl<'a> Pull<'a> {
         cache: &'a ImageCache,
         credentials: Option<Credentials>,
     ) -> Result<Pull<'a>, ClientError> {
-        Ok(Pull { image, cache, registry: Some(Registry::new(image, credentials)?) })
+        Ok(Pull { image, cache, registry: Some(Registry::for_image(image, credentials)?) })
     }
 
     /// Uses only what was fetched before.
@@ -328,6 +349,16 @@ impl<'a> Pull<'a> {
             let why = format!("it has more than {LAYERS_MAX} layers");
             return Err(unusable(self.image, why));
         }
+        let content = match layers.as_slice() {
+            [one] if one.media_type == BUNDLE_LAYER => Content::Bundle(one.digest),
+            [one] if one.media_type == COMPOSE_LAYER => Content::ComposeFile(one.digest),
+            all if all.iter().any(|layer| layer.media_type == COMPOSE_LAYER) => {
+                let why =
+                    "Compose projects of several files are not supported; merge them into one";
+                return Err(unusable(self.image, why));
+            }
+            _ => Content::Image,
+        };
         let mut blobs = vec![manifest.digest];
         for blob in std::iter::once(&config).chain(&layers) {
             if !self.cache.has(blob) {
@@ -338,10 +369,16 @@ impl<'a> Pull<'a> {
         // An image may have the same layer twice.
         blobs.sort_unstable();
         blobs.dedup();
-        Ok(Pulled { digest: manifest.digest, tag: self.image.tag.clone(), manifest, blobs })
+        Ok(Pulled {
+            digest: manifest.digest,
+            content,
+            tag: self.image.tag.clone(),
+            manifest,
+            blobs,
+        })
     }
 
-    fn registry(&self) -> Result<&Registry<'a>, ClientError> {
+    fn registry(&self) -> Result<&Registry, ClientError> {
         let absent = || unusable(self.image, "it was never fetched, and --offline forbids to");
         self.registry.as_ref().ok_or_else(absent)
     }
@@ -363,7 +400,17 @@ impl<'a> Pull<'a> {
             Some(digest) => format!("sha256:{digest}"),
             None => self.image.tag.clone(),
         };
-        let fetched = self.fetch_manifest(&reference, self.image.digest).await?;
+        let fetched = self.fetch_manifest(&reference, self.image.digest).await;
+        let fetched = fetched.map_err(|error| match error {
+            ClientError::Image { image, why } if self.registry.is_none() => {
+                ClientError::ImageMissing { image, why }
+            }
+            error if error.status() == Some(404) => {
+                let why = "the registry has no such image".to_owned();
+                ClientError::ImageMissing { image: self.image.to_string(), why }
+            }
+            error => error,
+        })?;
         let text = serde_json::to_vec(&fetched.0).expect("texts and numbers are JSON");
         fs::create_dir_all(self.cache.folder.join("names"))
             .and_then(|()| fs::write(&path, text))
@@ -402,7 +449,7 @@ impl<'a> Pull<'a> {
         let file = self.cache.begin()?;
         let mut hash = Sha256::new();
         let mut read = |piece: &[u8]| hash.update(piece);
-        save(answer, file.path(), blob.size, counter, &mut read).await?;
+        save(answer, file.path(), blob.size.min(FILE_BYTES_MAX), counter, &mut read).await?;
         let actual = Digest::from_bytes(hash.finalize().into());
         self.check(&format!("a layer of {}", self.image), blob.digest, actual)?;
         self.cache.keep(file, blob.digest)
@@ -483,14 +530,87 @@ impl Pulled {
     }
 }
 
-/// Asks a registry about one image.
+/// The archive of a bundle or a configuration, to be stored in a registry as an artifact.
 #[derive(Debug)]
-struct Registry<'a> {
-    image: &'a ImageName,
+pub struct Push<'a> {
+    pub path: &'a Path,
+    /// The size without the trailer, so that the layer has the digest of the bundle.
+    pub bytes: u64,
+    pub digest: Digest,
+    /// What tools such as `oras pull` call the file.
+    pub file_name: String,
+}
+
+impl Push<'_> {
+    /// Returns the digest of the manifest, which depends only on the archive.
+    pub async fn run(
+        &self,
+        name: &ImageName,
+        more_tags: &[String],
+        credentials: Option<Credentials>,
+        counter: &ByteCounter,
+    ) -> Result<Digest, ClientError> {
+        const CONFIG: &[u8] = b"{}";
+        if let Some(tag) = more_tags.iter().find(|tag| !is_tag(tag)) {
+            return Err(unusable(name, format!("{tag} is too long for a tag")));
+        }
+        let registry = Registry::for_image(name, credentials)?;
+        if let Some(upload) = registry.begin_upload(Digest::of(CONFIG)).await? {
+            registry.answer(registry.web.send(upload.body(CONFIG)).await?).await?;
+        }
+        if let Some(upload) = registry.begin_upload(self.digest).await? {
+            let body = file_body(self.path, self.bytes, counter).await?;
+            let upload = upload.header(CONTENT_LENGTH, self.bytes).body(body);
+            registry.answer(registry.web.upload(upload, counter).await?).await?;
+        }
+        let manifest = serde_json::json!({
+            "schemaVersion": 2,
+            "mediaType": MANIFESTS[0],
+            "artifactType": BUNDLE_TYPE,
+            "config": {
+                "mediaType": BUNDLE_TYPE,
+                "digest": format!("sha256:{}", Digest::of(CONFIG)),
+                "size": CONFIG.len(),
+            },
+            "layers": [{
+                "mediaType": BUNDLE_LAYER,
+                "digest": format!("sha256:{}", self.digest),
+                "size": self.bytes,
+                "annotations": { "org.opencontainers.image.title": self.file_name },
+            }],
+        });
+        let manifest = manifest.to_string();
+        for tag in std::iter::once(&name.tag).chain(more_tags) {
+            let request = registry.request(Method::PUT, &format!("manifests/{tag}"))?;
+            let request = request.header(CONTENT_TYPE, MANIFESTS[0]).body(manifest.clone());
+            registry.answer(registry.send(request).await?).await?;
+        }
+        Ok(Digest::of(manifest.as_bytes()))
+    }
+}
+
+/// Fails with [`ClientError::ImageHidden`] if the registry refuses the login.
+pub async fn check_login(registry: &str, credentials: Credentials) -> Result<(), ClientError> {
+    let (subject, url) = (registry.to_owned(), api_url(registry));
+    Registry::new(subject, &url, Some(credentials))?.get("", "*/*").await.map(drop)
+}
+
+fn api_url(registry: &str) -> String {
+    let host = if registry == HUB { "registry-1.docker.io" } else { registry };
+    // A registry on this machine has no certificate that anybody could verify.
+    let plain = format!("http://{host}/v2/");
+    if is_plain_loopback(&plain) { plain } else { format!("https://{host}/v2/") }
+}
+
+/// Sends requests to a registry, and logs in when the registry asks for it.
+#[derive(Debug)]
+struct Registry {
+    /// The image or registry that errors name.
+    subject: String,
     credentials: Option<Credentials>,
-    http: reqwest::Client,
-    /// `https://host/v2/repository`
-    url: String,
+    web: Web,
+    /// `https://host/v2/repository/`
+    url: Url,
     /// Known once the registry has refused a request without it.
     authorization: Mutex<Option<Authorization>>,
 }
@@ -539,74 +659,112 @@ impl Challenge {
     }
 }
 
-impl<'a> Registry<'a> {
+impl Registry {
     fn new(
-        image: &'a ImageName,
+        subject: String,
+        url: &str,
         credentials: Option<Credentials>,
-    ) -> Result<Registry<'a>, ClientError> {
-        // A registry on this machine has no certificate that anybody could verify.
-        let plain = format!("http://{}", image.host());
-        let is_plain = is_plain_loopback(&plain);
-        let root = match is_plain {
-            true => plain,
-            false => format!("https://{}", image.host()),
-        };
-        let authorities = is_plain.then(Vec::new);
-        Ok(Registry {
-            image,
-            credentials,
-            http: http_client(is_plain, authorities, Limits::default().connect)?,
-            url: format!("{root}/v2/{}", image.repository),
-            authorization: Mutex::new(None),
-        })
+    ) -> Result<Registry, ClientError> {
+        let (web, url) = (Web::default(), parse_url(url)?);
+        Ok(Registry { subject, credentials, web, url, authorization: Mutex::new(None) })
+    }
+
+    fn for_image(
+        image: &ImageName,
+        credentials: Option<Credentials>,
+    ) -> Result<Registry, ClientError> {
+        let url = format!("{}{}/", api_url(&image.registry), image.repository);
+        Registry::new(image.to_string(), &url, credentials)
+    }
+
+    fn request(&self, method: Method, path: &str) -> Result<RequestBuilder, ClientError> {
+        self.web.request(method, &parse_url(&format!("{}{path}", self.url))?)
     }
 
     async fn get(&self, path: &str, accept: &str) -> Result<Answer, ClientError> {
-        let request = || {
-            let url = format!("{}/{path}", self.url);
-            self.http.get(url).header(ACCEPT, accept)
-        };
-        let mut response = self.send(self.authorized(request())).await?;
-        if response.status() == StatusCode::UNAUTHORIZED {
-            let challenges = response.headers().get_all(WWW_AUTHENTICATE).iter();
-            let mut challenges = challenges.filter_map(|it| Challenge::parse(it.to_str().ok()?));
-            if let Some(challenge) = challenges.next() {
-                let authorization = match challenge {
-                    Challenge::Basic => Authorization::Password,
-                    Challenge::Bearer { realm, parameters } => {
-                        Authorization::Token(self.fetch_token(realm, &parameters).await?)
-                    }
-                };
-                let known = self.authorization.lock();
-                *known.unwrap_or_else(PoisonError::into_inner) = Some(authorization);
-                response = self.send(self.authorized(request())).await?;
-            }
+        let request = self.request(Method::GET, path)?.header(ACCEPT, accept);
+        self.answer(self.send(request).await?).await
+    }
+
+    /// The request that uploads a blob, without its body. `None` if the registry has the blob.
+    async fn begin_upload(&self, digest: Digest) -> Result<Option<RequestBuilder>, ClientError> {
+        let request = self.request(Method::HEAD, &format!("blobs/sha256:{digest}"))?;
+        if self.send(request).await?.status().is_success() {
+            return Ok(None);
         }
-        self.answer(response).await
+        let request = self.request(Method::POST, "blobs/uploads/")?.header(CONTENT_LENGTH, 0);
+        let answer = self.answer(self.send(request).await?).await?;
+        let url = location(&answer.response).filter(|url| self.is_confidential(url));
+        let mut url =
+            url.ok_or_else(|| self.error("the registry names no https URL for the upload"))?;
+        url.query_pairs_mut().append_pair("digest", &format!("sha256:{digest}"));
+        let request = self.web.request(Method::PUT, &url)?;
+        let request = request.header(CONTENT_TYPE, "application/octet-stream");
+        Ok(Some(if url.origin() == self.url.origin() { self.authorized(request) } else { request }))
+    }
+
+    async fn send(&self, request: RequestBuilder) -> Result<Response, ClientError> {
+        let copy = request.try_clone().expect("the body is in memory");
+        let response = self.web.send(self.authorized(request)).await?;
+        // A server to which the registry redirects must not choose where the password goes.
+        if response.status() != StatusCode::UNAUTHORIZED
+            || response.url().origin() != self.url.origin()
+        {
+            return Ok(response);
+        }
+        let mut challenges = response.headers().get_all(WWW_AUTHENTICATE).iter();
+        let authorization = match challenges.find_map(|it| Challenge::parse(it.to_str().ok()?)) {
+            None => return Ok(response),
+            Some(Challenge::Basic) => Authorization::Password,
+            Some(Challenge::Bearer { realm, parameters }) => {
+                Authorization::Token(self.fetch_token(&realm, parameters).await?)
+            }
+        };
+        *self.authorization.lock().unwrap_or_else(PoisonError::into_inner) = Some(authorization);
+        self.web.send(self.authorized(copy)).await
     }
 
     async fn fetch_token(
         &self,
-        realm: String,
-        parameters: &[(String, String)],
+        realm: &str,
+        mut parameters: Vec<(String, String)>,
     ) -> Result<String, ClientError> {
-        #[derive(Deserialize)]
-        struct Token {
-            #[serde(alias = "access_token")]
-            token: String,
+        let mut url = parse_url(realm)?;
+        if !self.is_confidential(&url) {
+            return Err(self.error("the registry wants the password to be sent without encryption"));
         }
-        if !realm.starts_with("https://") && !is_plain_loopback(&realm) {
-            let why = "its registry wants the password to be sent without encryption";
-            return Err(unusable(self.image, why));
-        }
-        let mut url = realm;
-        for (name, value) in parameters {
-            let separator = if url.contains('?') { '&' } else { '?' };
-            url += &format!("{separator}{name}={}", encode(value));
-        }
-        let response = self.send(self.with_password(self.http.get(url))).await?;
-        let Token { token } = self.answer(response).await?.json("a token").await?;
-        Ok(token)
+        let request = match &self.credentials {
+            Some(Credentials { username, password }) if username == IDENTITY_TOKEN_USER => {
+                let grant = [
+                    ("grant_type", "refresh_token"),
+                    ("refresh_token", password),
+                    ("client_id", "conduct"),
+                ];
+                parameters.extend(grant.map(|(name, value)| (name.to_owned(), value.to_owned())));
+                let form = serde_urlencoded::to_string(parameters).expect("pairs of texts");
+                let request = self.web.request(Method::POST, &url)?;
+                request.header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form)
+            }
+            _ => {
+                url.query_pairs_mut().extend_pairs(parameters);
+                self.with_password(self.web.request(Method::GET, &url)?)
+            }
+        };
+        let answer = self.answer(self.web.send(request).await?).await?;
+        let tokens: serde_json::Value = answer.json("a token").await?;
+        // Docker Hub sends both keys, others only one.
+        let token = tokens["token"].as_str().or(tokens["access_token"].as_str());
+        token.map(str::to_owned).ok_or_else(|| self.error("the registry sent no token"))
+    }
+
+    /// Only a registry on this machine may name a URL without encryption, and only on this machine.
+    fn is_confidential(&self, url: &Url) -> bool {
+        let is_local = |url: &Url| is_plain_loopback(&url.origin().ascii_serialization());
+        url.scheme() == "https" || is_local(url) && is_local(&self.url)
+    }
+
+    fn error(&self, why: &str) -> ClientError {
+        ClientError::Image { image: self.subject.clone(), why: why.to_owned() }
     }
 
     fn authorized(&self, request: RequestBuilder) -> RequestBuilder {
@@ -627,22 +785,10 @@ impl<'a> Registry<'a> {
         }
     }
 
-    async fn send(&self, request: RequestBuilder) -> Result<Response, ClientError> {
-        let reason = match timeout(FILE_ANSWER_MAX, request.send()).await {
-            Ok(Ok(response)) => return Ok(response),
-            Ok(Err(error)) => reason(&error),
-            Err(_) => no_answer_within(FILE_ANSWER_MAX),
-        };
-        let url = self.url.clone();
-        Err(ClientError::Unreachable { tried: vec![Attempt { url, reason }] })
-    }
-
     async fn answer(&self, response: Response) -> Result<Answer, ClientError> {
-        let answer = Answer::new(self.url.clone(), response, Limits::default()).await;
-        answer.map_err(|error| match error.status() {
-            Some(404) => unusable(self.image, "the registry has no such image"),
+        successful(response).await.map_err(|error| match error.status() {
             Some(401 | 403) => ClientError::ImageHidden {
-                image: self.image.to_string(),
+                image: self.subject.clone(),
                 user: self.credentials.as_ref().map(|it| it.username.clone()),
             },
             _ => error,
@@ -673,7 +819,9 @@ mod tests {
             assert_eq!(name.to_string(), complete);
         }
         let hub: ImageName = "nginx".parse().expect("a name");
-        assert_eq!((hub.host(), hub.short()), ("registry-1.docker.io", "nginx"));
+        assert_eq!(hub.short(), "nginx");
+        assert_eq!(api_url(&hub.registry), "https://registry-1.docker.io/v2/");
+        assert_eq!("index.docker.io/nginx".parse(), Ok(hub));
     }
 
     #[test]

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 
 use conduct_hocon::{HoconError, Kind, Source, Value, nearest_name};
 
+use crate::error::ClientError;
 use crate::target::{Credentials, Scheme, Target};
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -28,6 +29,10 @@ pub struct Settings {
     pub hosts: Vec<String>,
     pub port: Option<u16>,
     pub scheme: Option<Scheme>,
+    /// Replaces Docker Hub.
+    pub registry_mirror: Option<String>,
+    /// Has the bundles that are named without a registry.
+    pub bundle_registry: Option<String>,
     /// Entries that have no effect.
     pub warnings: Vec<String>,
     auth: Option<Value>,
@@ -94,7 +99,17 @@ impl Settings {
             Some(auth) => without_effect(name, auth)?,
             None => Vec::new(),
         };
-        Ok(Settings { hosts, port, scheme, warnings, auth, folder: folder.to_owned() })
+        let text = |path| at(path).map(|it| it.as_str().map(str::to_owned)).transpose();
+        Ok(Settings {
+            hosts,
+            port,
+            scheme,
+            registry_mirror: text("conductr.registry-mirror")?,
+            bundle_registry: text("conductr.bundle-registry")?,
+            warnings,
+            auth,
+            folder: folder.to_owned(),
+        })
     }
 
     /// Adds the credentials for this node, and the certificate authority. An entry with its port is
@@ -132,6 +147,20 @@ impl Settings {
         let ca_file = text("server_ssl_verification_file")?;
         target.ca_file = ca_file.map(|file| self.folder.join(file));
         Ok(())
+    }
+}
+
+/// An empty variable counts as not set.
+pub(crate) fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Reads a settings file of another program.
+pub(crate) fn read_if_exists(path: &Path) -> Result<Option<String>, ClientError> {
+    match std::fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(ClientError::File { path: path.to_owned(), action: "read", source }),
     }
 }
 

@@ -10,18 +10,18 @@ use futures_util::StreamExt as _;
 use reqwest::{Body, Method, multipart};
 use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::io::ReaderStream;
 
-use crate::client::{Answer, Client, Failed, Limits, http_client};
-use crate::error::{Attempt, ClientError, no_answer_within, reason};
+use crate::client::{Answer, Client, Failed};
+use crate::error::{ClientError, no_answer_within, reason};
 use crate::target::Target;
 
 /// What is read from a file at once.
-const PIECE_BYTES: usize = 256 * 1024;
+pub(crate) const PIECE_BYTES: usize = 256 * 1024;
 /// Until a file server answers, and between the pieces of the file.
 pub(crate) const FILE_ANSWER_MAX: Duration = Duration::from_secs(30);
-const FILE_BYTES_MAX: u64 = 64 << 30;
+pub(crate) const FILE_BYTES_MAX: u64 = 64 << 30;
 
 /// A bundle to load: its parts, in the order that the server needs.
 #[derive(Debug, Clone, Default)]
@@ -61,12 +61,12 @@ impl ByteCounter {
         self.0.load(Ordering::Relaxed)
     }
 
-    fn add(&self, bytes: usize) {
+    pub(crate) fn add(&self, bytes: usize) {
         self.0.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Returns when nothing was added for `time`.
-    async fn stalled(&self, time: Duration) {
+    pub(crate) async fn stalled(&self, time: Duration) {
         let (mut bytes, mut since) = (self.bytes(), Instant::now());
         while since.elapsed() < time {
             sleep(time.min(Duration::from_secs(1))).await;
@@ -96,15 +96,7 @@ impl Upload {
                     form.part(name, multipart::Part::text(text).file_name(file_name))
                 }
                 Part::File { name, file_name, path, bytes } => {
-                    let file = File::open(&path).await;
-                    let file =
-                        file.map_err(|source| ClientError::File { path, action: "read", source })?;
-                    let counter = counter.clone();
-                    let pieces = ReaderStream::with_capacity(file.take(bytes), PIECE_BYTES);
-                    let counted = pieces.inspect(move |piece| {
-                        counter.add(piece.as_ref().map_or(0, bytes::Bytes::len));
-                    });
-                    let body = Body::wrap_stream(counted);
+                    let body = file_body(&path, bytes, counter).await?;
                     let part = multipart::Part::stream_with_length(body, bytes);
                     form.part(name, part.file_name(file_name))
                 }
@@ -112,6 +104,21 @@ impl Upload {
         }
         Ok(form)
     }
+}
+
+/// The first `bytes` of a file as the body of a request.
+pub(crate) async fn file_body(
+    path: &Path,
+    bytes: u64,
+    counter: &ByteCounter,
+) -> Result<Body, ClientError> {
+    let failed = |source| ClientError::File { path: path.to_owned(), action: "read", source };
+    let file = File::open(path).await.map_err(failed)?;
+    let counter = counter.clone();
+    let pieces = ReaderStream::with_capacity(file.take(bytes), PIECE_BYTES);
+    Ok(Body::wrap_stream(pieces.inspect(move |piece| {
+        counter.add(piece.as_ref().map_or(0, bytes::Bytes::len));
+    })))
 }
 
 impl Client {
@@ -153,27 +160,6 @@ impl Client {
 pub(crate) fn is_plain_loopback(url: &str) -> bool {
     let authority = url.strip_prefix("http://").and_then(|rest| rest.split(['/', '?', '#']).next());
     authority.is_some_and(|host| Target::new(host).is_ok_and(|target| target.is_loopback()))
-}
-
-/// Fetches `url` into a new file that nobody else can read. Returns its size.
-pub async fn download(url: &str, path: &Path, counter: &ByteCounter) -> Result<u64, ClientError> {
-    let authorities = is_plain_loopback(url).then(Vec::new);
-    let limits = Limits::default();
-    let http = http_client(authorities.is_some(), authorities, limits.connect)?;
-    let request = http
-        .get(url)
-        .build()
-        .map_err(|error| ClientError::Url { url: url.to_owned(), reason: reason(&error) })?;
-    let reason = match timeout(FILE_ANSWER_MAX, http.execute(request)).await {
-        Ok(Ok(response)) => {
-            let answer = Answer::new(url.to_owned(), response, limits).await?;
-            return save(answer, path, FILE_BYTES_MAX, counter, &mut |_| {}).await;
-        }
-        Ok(Err(error)) => reason(&error),
-        Err(_) => no_answer_within(FILE_ANSWER_MAX),
-    };
-    let url = url.to_owned();
-    Err(ClientError::Unreachable { tried: vec![Attempt { url, reason }] })
 }
 
 /// Writes the body of an answer into a new file. `read` sees each piece.

@@ -10,10 +10,10 @@ use conduct_hocon::Value;
 use conduct_model::BundleName;
 
 use super::Args;
-use super::fetch::{Cache, Fetched, Kind, Temporary};
 use crate::bndl::{self, ConfOptions, Format, Source, Style, Target};
 use crate::errors::Error;
 use crate::session::Session;
+use crate::sources::{Fetched, Kind, Sources, Temporary};
 use crate::{Exit, Failure, OrFail as _, Output};
 
 /// What an upload is called whose `bundle.conf` has no name.
@@ -34,10 +34,11 @@ pub(super) struct Archive {
 
 pub(super) async fn bundle(
     args: &Args,
-    cache: &Cache,
+    sources: &Sources,
     session: &mut Session<'_>,
 ) -> Result<Archive, Error> {
-    let fetched = cache.fetch(args.bundle.as_deref(), Kind::Bundle, args, session).await?;
+    let (named, platform) = (args.bundle.as_deref(), args.conf.image.platform.as_ref());
+    let fetched = sources.fetch(named.unwrap_or("-"), Kind::Bundle, platform, session).await?;
     // The other options make a configuration.
     let mut options = ConfOptions {
         image: args.conf.image.clone(),
@@ -71,7 +72,7 @@ pub(super) async fn bundle(
 pub(super) async fn configuration(
     args: &Args,
     bundle: &Archive,
-    cache: &Cache,
+    sources: &Sources,
     session: &mut Session<'_>,
 ) -> Result<Option<Archive>, Error> {
     let mut options = args.conf.clone();
@@ -88,7 +89,7 @@ pub(super) async fn configuration(
             has_options.then(|| pack_source(&Source::nothing(), format, &options, session.output));
         return Ok(packed.transpose()?);
     };
-    let fetched = cache.fetch(Some(named), Kind::Configuration, args, session).await?;
+    let fetched = sources.fetch(named, Kind::Configuration, None, session).await?;
     if is_zip(&fetched)? && !has_options {
         return Ok(Some(open(fetched, Some("config"))?));
     }

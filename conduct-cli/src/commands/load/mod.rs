@@ -1,37 +1,33 @@
-//! `conduct load`: [`fetch`] finds the file that an argument names, [`archive`] makes an archive of it,
+//! `conduct load`: [`Sources`] finds the file that an argument names, [`archive`] makes an archive of it,
 //! and this file sends it to the cluster.
 
 mod archive;
-mod fetch;
 
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use conduct_api::Bundle;
-use conduct_client::{ApiVersion, ByteCounter, ClientError, Part, Upload};
+use conduct_client::{ApiVersion, ByteCounter, Part, Upload};
 use serde_json::json;
 
 use crate::bndl::ConfOptions;
 use crate::errors::Error;
 use crate::session::{Session, WaitOptions};
+use crate::sources::{SourceOptions, Sources, with_progress};
 use crate::wait::{End, Goal, wait};
-use crate::{Exit, Failure, Progress, count, decimal_size, plain, seconds};
+use crate::{Exit, Failure, count, decimal_size, plain, seconds};
 use archive::Archive;
-use fetch::Cache;
-
-const REDRAW: Duration = Duration::from_millis(100);
 
 /// Load a bundle into the cluster, and wait until a node has checked it
 ///
-/// BUNDLE is a file, a folder, an http(s) URL, an image of a registry such as nginx:1.27, or - for
-/// stdin. What is no bundle yet is packed, as bndl does it. Options for keys of bundle.conf make a
-/// configuration: the bundle stays as it is.
+/// BUNDLE is a file, a folder, an http(s) or s3 URL, an image or bundle in a registry such as
+/// nginx:1.27, or - for stdin. What is no bundle yet is packed, as bndl does it. Options for keys of
+/// bundle.conf make a configuration: the bundle stays as it is.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct load shop.zip --env DATABASE_URL=postgres://db/shop")]
 pub(crate) struct Args {
     /// Bundle to load; without it stdin is read
     bundle: Option<String>,
-    /// Configuration to load with it: a file, a folder or an http(s) URL
+    /// Configuration to load with it: a file, a folder, a URL or a name in a registry
     configuration: Option<String>,
     /// Load it although other systems own its service names, paths or ports; needs the role admin
     #[arg(long)]
@@ -44,26 +40,12 @@ pub(crate) struct Args {
     conf: ConfOptions,
 }
 
-#[derive(Debug, Clone, Default, clap::Args)]
-#[command(next_help_heading = "Downloads")]
-struct SourceOptions {
-    /// Use earlier downloads only [env: CONDUCTR_OFFLINE_MODE]
-    #[arg(long)]
-    offline: bool,
-    /// Folder for downloaded bundles [env: CONDUCTR_BUNDLE_RESOLVE_CACHE_DIR]
-    #[arg(long, value_name = "DIR", hide_short_help = true)]
-    bundle_resolve_cache_dir: Option<PathBuf>,
-    /// Folder for downloaded configurations [env: CONDUCTR_CONFIGURATION_RESOLVE_CACHE_DIR]
-    #[arg(long, value_name = "DIR", hide_short_help = true)]
-    configuration_resolve_cache_dir: Option<PathBuf>,
-}
-
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let begin = Instant::now();
     let cluster = session.cluster()?;
-    let cache = Cache::new(&args.sources, &session.folder())?;
-    let bundle = archive::bundle(args, &cache, session).await?;
-    let configuration = archive::configuration(args, &bundle, &cache, session).await?;
+    let sources = Sources::new(&args.sources, session)?;
+    let bundle = archive::bundle(args, &sources, session).await?;
+    let configuration = archive::configuration(args, &bundle, &sources, session).await?;
     let parts = parts(&bundle, configuration.as_ref(), cluster.api);
     let upload = Upload { parts, take_over: args.take_over };
     let sent = {
@@ -81,7 +63,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             false => failure,
         }
     })?;
-    cache.remove_old(&bundle.file_name);
+    sources.remove_old(&bundle.file_name);
     let id = session.id(&accepted.bundle_id);
     let loaded: Option<Bundle> = match args.wait.no_wait {
         true => None,
@@ -157,23 +139,4 @@ fn parts(bundle: &Archive, configuration: Option<&Archive>, api: ApiVersion) -> 
         }));
     }
     parts
-}
-
-/// Shows how many bytes were sent or fetched so far.
-async fn with_progress<T>(
-    work: impl Future<Output = Result<T, ClientError>>,
-    counter: &ByteCounter,
-    mut progress: Progress<'_>,
-) -> Result<T, ClientError> {
-    let mut work = Box::pin(work);
-    let mut shown = 0;
-    loop {
-        let done = tokio::time::timeout(REDRAW, &mut work).await;
-        let now = counter.bytes();
-        progress.add(now.saturating_sub(shown));
-        shown = shown.max(now);
-        if let Ok(done) = done {
-            return done;
-        }
-    }
 }

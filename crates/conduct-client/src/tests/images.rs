@@ -74,7 +74,7 @@ fn an_image_is_fetched_once_with_a_token_and_is_there_offline() {
     let image = image();
     let tokens = Fake::new(
         "> GET /token?service=here&scope=repository%3Ateam%2Ffeed%3Apull\n\
-         < 200 application/json\n{\"token\": \"t0ken\"}",
+         < 200 application/json\n{\"token\": \"t0ken\", \"access_token\": \"t0ken\"}",
     );
     let challenge = format!(
         "Bearer%20realm=\"http://{}/token\",service=\"here\",scope=\"repository:team/feed:pull\"",

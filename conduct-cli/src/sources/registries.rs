@@ -1,0 +1,142 @@
+//! Which registry a name means, and what to say when a registry refuses.
+
+use conduct_client::registry::{HUB, ImageName, registry_name};
+use conduct_client::{ClientError, Credentials, RegistryLogins, Settings};
+use conduct_model::Digest;
+
+use crate::errors::Error;
+use crate::session::variable;
+use crate::{Exit, Failure, OrFail as _, Output, plain};
+
+pub(super) const SHORTHAND_PREFIX: &str = "urn:x-bundle:";
+
+#[derive(Debug, Default)]
+pub(crate) struct Registries {
+    /// `HOST[/PATH]`
+    mirror: Option<String>,
+    /// `HOST[/ORGANIZATION]`
+    bundles: Option<String>,
+}
+
+impl Registries {
+    pub(crate) fn new(settings: Settings) -> Result<Registries, Failure> {
+        let choose = |name: &str, key: &str, setting: Option<String>| {
+            let Some(text) = variable(name).or(setting) else {
+                return Ok(None);
+            };
+            let text = text.trim_start_matches("https://").trim_end_matches('/');
+            if registry_name(text).is_none() || format!("{text}/x").parse::<ImageName>().is_err() {
+                let message = format!("{name} or the setting conductr.{key} names no registry");
+                let hint = "Write HOST[:PORT][/PATH], such as registry.example/team.";
+                return Err(Failure::new(Exit::Usage, message).hint(hint));
+            }
+            Ok(Some(text.to_owned()))
+        };
+        Ok(Registries {
+            mirror: choose("CONDUCT_REGISTRY_MIRROR", "registry-mirror", settings.registry_mirror)?,
+            bundles: choose(
+                "CONDUCT_BUNDLE_REGISTRY",
+                "bundle-registry",
+                settings.bundle_registry,
+            )?,
+        })
+    }
+
+    /// The name under which an image is pulled.
+    pub(super) fn mirrored(&self, image: &ImageName) -> ImageName {
+        let Some(mirror) = self.mirror.as_ref().filter(|_| image.registry == HUB) else {
+            return image.clone();
+        };
+        let path = format!("{mirror}/{}", image.repository);
+        let (registry, repository) = path.split_once('/').expect("the line above adds a slash");
+        ImageName { registry: registry.into(), repository: repository.into(), ..image.clone() }
+    }
+
+    /// What `[organization/][repository/]package[:tag[-digest]]` is called in the bundle registry.
+    /// `None` if there is no such registry, or if the text has another form.
+    pub(crate) fn shorthand(&self, text: &str, is_configuration: bool) -> Option<ImageName> {
+        let base = self.bundles.as_deref().filter(|_| !has_registry(text))?;
+        let text = text.strip_prefix(SHORTHAND_PREFIX).unwrap_or(text);
+        let name = match text.matches('/').count() {
+            0 if is_configuration => format!("{base}/bundle-configuration/{text}"),
+            0 => format!("{base}/bundle/{text}"),
+            1 => format!("{base}/{text}"),
+            2 => format!("{}/{text}", registry_name(base)?),
+            _ => return None,
+        };
+        name.parse().ok()
+    }
+}
+
+pub(crate) fn has_registry(name: &str) -> bool {
+    name.contains('/') && registry_name(name).is_some()
+}
+
+/// The digest in a tag of the form `TAG-DIGEST`.
+pub(crate) fn pinned_digest(name: &ImageName) -> Option<Digest> {
+    name.tag.rsplit_once('-')?.1.parse().ok()
+}
+
+pub(crate) fn parse_name(text: &str) -> Result<ImageName, Failure> {
+    let name = text.strip_prefix("oci://").or(text.strip_prefix("docker://")).unwrap_or(text);
+    // A name with a password in it is invalid, and must not be repeated.
+    let shown = plain(name.rsplit('@').next().unwrap_or(name));
+    name.parse().or_fail(Exit::Usage, format_args!("invalid name {shown}"))
+}
+
+/// Parses the argument of `conduct login-registry`.
+pub(crate) fn parse_registry(text: &str) -> Result<&str, Failure> {
+    let message = "REGISTRY is not a host such as registry.example or localhost:5000";
+    registry_name(text).ok_or_else(|| Failure::new(Exit::Usage, message))
+}
+
+/// A broken credential helper is only a warning, because public images need no login.
+pub(crate) async fn find_login(registry: &str, output: &mut Output) -> Option<Credentials> {
+    let login = async { RegistryLogins::read()?.get(registry).await };
+    login.await.unwrap_or_else(|error| {
+        let cause = Error::from(error).into_failure().message;
+        output.warning(format_args!("using {registry} without a login: {cause}"));
+        None
+    })
+}
+
+pub(crate) fn login_hint(registry: &str) -> String {
+    format!("If it needs a login: conduct login-registry {registry} --username NAME")
+}
+
+pub(crate) fn no_bundle_registry(name: &str) -> Failure {
+    let message = format!("{name} names no registry, and is no shorthand for the bundle registry");
+    Failure::new(Exit::Usage, plain(&message))
+        .hint("Write REGISTRY/NAME:TAG, or set CONDUCT_BUNDLE_REGISTRY=HOST[/ORGANIZATION].")
+}
+
+pub(super) fn pull_failure(image: &ImageName, error: ClientError) -> Failure {
+    let ClientError::ImageHidden { user, .. } = &error else {
+        return crate::errors::transfer_failure(format_args!("pull {image}"), error);
+    };
+    let (registry, user) = (&image.registry, user.as_deref().unwrap_or("an anonymous user"));
+    let message = format!("could not pull {image}: {registry} shows no such image to {user}");
+    Failure::new(Exit::NotFound, plain(&message)).hint(login_hint(registry))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shorthand_gets_its_missing_parts_from_the_bundle_registry() {
+        let registries = Registries { bundles: Some("r.example/acme".into()), mirror: None };
+        let name = |text| registries.shorthand(text, false).map(|name| name.to_string());
+        for (text, expected) in [
+            ("shop", "r.example/acme/bundle/shop:latest"),
+            ("urn:x-bundle:shop:1.4", "r.example/acme/bundle/shop:1.4"),
+            ("beta/shop", "r.example/acme/beta/shop:latest"),
+            ("urn:x-bundle:other/beta/shop", "r.example/other/beta/shop:latest"),
+        ] {
+            assert_eq!(name(text).as_deref(), Some(expected));
+        }
+        for text in ["", "/shop", "a//b", "a/b/c/d", "../shop", "ghcr.io/shop", "oci://shop"] {
+            assert_eq!(name(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Downloads from Amazon S3 and compatible storage, with the settings of the AWS command line.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use conduct_model::Digest;
+use jiff::Timestamp;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use reqwest::{Method, Response, Url};
+use ring::hmac;
+use serde::Deserialize;
+
+use crate::error::ClientError;
+use crate::plugins;
+use crate::settings::{read_if_exists, variable};
+use crate::transfer::{ByteCounter, FILE_BYTES_MAX, save};
+use crate::web::{Web, parse_url, public_url, successful};
+
+/// The server encodes the path in exactly this way when it checks the signature.
+const ENCODED: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
+
+type Profile = BTreeMap<String, String>;
+
+/// What `s3://BUCKET/KEY` means with the settings of this user.
+#[derive(Debug)]
+pub struct S3Object {
+    bucket: String,
+    key: String,
+    region: String,
+    /// `None` for Amazon's.
+    endpoint: Option<String>,
+}
+
+/// The fields are those that a `credential_process` prints.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct AccessKey {
+    access_key_id: String,
+    secret_access_key: String,
+    session_token: Option<String>,
+}
+
+impl S3Object {
+    pub fn new(url: &str) -> Result<S3Object, ClientError> {
+        let invalid = |why: &str| ClientError::Url { url: public_url(url), reason: why.to_owned() };
+        let parts = url.strip_prefix("s3://").and_then(|rest| rest.split_once('/'));
+        let parts = parts.filter(|(bucket, key)| is_name(bucket) && !key.is_empty());
+        let (bucket, key) = parts.ok_or_else(|| invalid("expected s3://BUCKET/KEY"))?;
+        if key.split('/').any(|part| matches!(part, "." | "..")) {
+            return Err(invalid("keys with . or .. as a folder are not supported"));
+        }
+        let profile = read_profile()?;
+        let setting = |variables: [&str; 2], key| {
+            variables.into_iter().find_map(variable).or_else(|| profile.get(key).cloned())
+        };
+        let region = setting(["AWS_REGION", "AWS_DEFAULT_REGION"], "region");
+        Ok(S3Object {
+            bucket: bucket.to_owned(),
+            key: key.to_owned(),
+            region: region.unwrap_or_else(|| "us-east-1".to_owned()),
+            endpoint: setting(["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"], "endpoint_url"),
+        })
+    }
+
+    /// Tells apart objects with the same bucket and key on different servers.
+    pub fn http_url(&self) -> String {
+        self.url_in(&self.region)
+    }
+
+    fn url_in(&self, region: &str) -> String {
+        let (bucket, key) = (&self.bucket, utf8_percent_encode(&self.key, ENCODED));
+        let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
+        // Amazon's certificate covers only one label before `s3`.
+        let is_label = !bucket.contains(|c: char| "._".contains(c) || c.is_ascii_uppercase());
+        match &self.endpoint {
+            Some(endpoint) => format!("{}/{bucket}/{key}", endpoint.trim_end_matches('/')),
+            None if is_label => format!("https://{bucket}.s3.{region}.{domain}/{key}"),
+            None => format!("https://s3.{region}.{domain}/{bucket}/{key}"),
+        }
+    }
+
+    /// Fetches the object into a new file, anonymously if the user has no access key. Returns its size.
+    pub async fn download(&self, path: &Path, counter: &ByteCounter) -> Result<u64, ClientError> {
+        let (web, key) = (Web::default(), find_access_key().await?);
+        let mut response = self.get(&web, &self.region, key.as_ref()).await?;
+        let region = response.headers().get("x-amz-bucket-region").and_then(|it| it.to_str().ok());
+        if let Some(region) = region.filter(|it| *it != self.region && is_name(it))
+            && !region.contains('.')
+            && !response.status().is_success()
+        {
+            response = self.get(&web, region, key.as_ref()).await?;
+        }
+        save(successful(response).await?, path, FILE_BYTES_MAX, counter, &mut |_| {}).await
+    }
+
+    async fn get(
+        &self,
+        web: &Web,
+        region: &str,
+        key: Option<&AccessKey>,
+    ) -> Result<Response, ClientError> {
+        let url = parse_url(&self.url_in(region))?;
+        let mut headers = BTreeMap::new();
+        if let Some(key) = key {
+            sign(&url, &mut headers, key, region, Timestamp::now());
+        }
+        let request = web.request(Method::GET, &url)?;
+        web.send(headers.into_iter().fold(request, |it, (name, text)| it.header(name, text))).await
+    }
+}
+
+fn is_name(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+}
+
+/// Adds the headers of AWS Signature Version 4 for a GET request. A query must be in canonical form.
+fn sign(
+    url: &Url,
+    headers: &mut BTreeMap<&'static str, String>,
+    key: &AccessKey,
+    region: &str,
+    now: Timestamp,
+) {
+    let (time, empty) = (now.strftime("%Y%m%dT%H%M%SZ").to_string(), Digest::of(b""));
+    let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
+    headers.insert("host", format!("{}{port}", url.host_str().unwrap_or_default()));
+    headers.insert("x-amz-content-sha256", empty.to_string());
+    headers.insert("x-amz-date", time.clone());
+    headers.extend(key.session_token.clone().map(|token| ("x-amz-security-token", token)));
+    let names = headers.keys().copied().collect::<Vec<_>>().join(";");
+    let lines: Vec<_> = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+    let (path, query) = (url.path(), url.query().unwrap_or_default());
+    let request = format!("GET\n{path}\n{query}\n{}\n{names}\n{empty}", lines.concat());
+    let scope = format!("{}/{region}/s3/aws4_request", now.strftime("%Y%m%d"));
+    let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", Digest::of(request.as_bytes()));
+    let secret = format!("AWS4{}", key.secret_access_key).into_bytes();
+    let signature = scope.split('/').chain([text.as_str()]).fold(secret, |secret, part| {
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &secret), part.as_bytes()).as_ref().to_vec()
+    });
+    let signature = Digest::from_bytes(signature.try_into().expect("SHA-256 has 32 bytes"));
+    let credential = format!("Credential={}/{scope}", key.access_key_id);
+    let value =
+        format!("AWS4-HMAC-SHA256 {credential},SignedHeaders={names},Signature={signature}");
+    headers.insert("authorization", value);
+}
+
+async fn find_access_key() -> Result<Option<AccessKey>, ClientError> {
+    const NAMES: [&str; 3] = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"];
+    let profile = read_profile()?;
+    let in_variables = NAMES.map(|name| variable(&name.to_uppercase()));
+    let in_profile = NAMES.map(|name| profile.get(name).cloned());
+    for (place, values) in [("the environment", in_variables), ("the AWS profile", in_profile)] {
+        match values {
+            [Some(access_key_id), Some(secret_access_key), session_token] => {
+                return Ok(Some(AccessKey { access_key_id, secret_access_key, session_token }));
+            }
+            [None, None, _] => {}
+            _ => {
+                let why = format!("{place} has only one of access key id and secret access key");
+                return Err(ClientError::Settings(why));
+            }
+        }
+    }
+    let Some(line) = profile.get("credential_process") else {
+        return Ok(None);
+    };
+    let (status, output) = plugins::call("sh", &["-c", line], b"").await?;
+    let why = match serde_json::from_slice(&output) {
+        _ if !status.success() => status.to_string(),
+        Ok(key) => return Ok(Some(key)),
+        Err(_) => "its output has no AccessKeyId and SecretAccessKey".to_owned(),
+    };
+    let program = "the credential_process of the AWS profile".to_owned();
+    Err(ClientError::Program { program, source: io::Error::other(why) })
+}
+
+/// The profile that `AWS_PROFILE` names, else `conductr` as in ConductR's client, else the default.
+fn read_profile() -> Result<Profile, ClientError> {
+    let folder = std::env::home_dir().unwrap_or_default().join(".aws");
+    let mut profiles = BTreeMap::new();
+    for (name, usual) in
+        [("AWS_CONFIG_FILE", "config"), ("AWS_SHARED_CREDENTIALS_FILE", "credentials")]
+    {
+        let path = variable(name).map_or_else(|| folder.join(usual), PathBuf::from);
+        parse_profiles(&read_if_exists(&path)?.unwrap_or_default(), &mut profiles);
+    }
+    let Some(name) = variable("AWS_PROFILE") else {
+        let usual = ["conductr", "default"].into_iter().find_map(|name| profiles.remove(name));
+        return Ok(usual.unwrap_or_default());
+    };
+    let missing = || format!("AWS_PROFILE names the profile {name}, which does not exist");
+    profiles.remove(&name).ok_or_else(|| ClientError::Settings(missing()))
+}
+
+fn parse_profiles(text: &str, profiles: &mut BTreeMap<String, Profile>) {
+    let mut profile = None;
+    // A key without a value names a service. The indented lines below it are for that service.
+    let mut is_other_service = false;
+    for line in text.lines().filter(|line| !line.trim_start().starts_with(['#', ';'])) {
+        if let Some((name, _)) = line.trim().strip_prefix('[').and_then(|it| it.split_once(']')) {
+            let name = name.strip_prefix("profile ").unwrap_or(name).trim();
+            profile = Some(profiles.entry(name.to_owned()).or_default());
+            is_other_service = false;
+        } else if let Some((profile, (key, value))) = profile.as_mut().zip(line.split_once('='))
+            && !(is_other_service && line.starts_with([' ', '\t']))
+        {
+            let (key, value) = (key.trim().to_lowercase(), value.trim());
+            is_other_service = value.is_empty() && key != "s3";
+            if !value.is_empty() {
+                profile.insert(key, value.to_owned());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signatures_match_the_examples_in_the_s3_reference() {
+        let key = AccessKey {
+            access_key_id: "EXAMPLE".to_owned(),
+            secret_access_key: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned(),
+            session_token: None,
+        };
+        let now = "2013-05-24T00:00:00Z".parse().expect("a time");
+        for (path, range, signature) in [
+            (
+                "test.txt",
+                Some("bytes=0-9"),
+                "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41",
+            ),
+            (
+                "?lifecycle=",
+                None,
+                "fea454ca298b7da1c68078a5d1bdbfbbe0d65c699e0f91ac7a200a0136783543",
+            ),
+            (
+                "?max-keys=2&prefix=J",
+                None,
+                "34b48302e7b5fa45bde8084f4b7868a86f0a534bc59db6670ed5711ef69dc6f7",
+            ),
+        ] {
+            let url = parse_url(&format!("https://examplebucket.s3.amazonaws.com/{path}"));
+            let mut headers = range.into_iter().map(|it| ("range", it.to_owned())).collect();
+            sign(&url.expect("a URL"), &mut headers, &key, "us-east-1", now);
+            assert!(headers["authorization"].ends_with(signature), "{path}: {headers:?}");
+        }
+    }
+
+    #[test]
+    fn a_bucket_is_part_of_amazons_host_name_if_the_certificate_covers_it() {
+        let url = |bucket: &str| {
+            let (key, region) = ("a b/c+d".to_owned(), "eu-west-1".to_owned());
+            S3Object { bucket: bucket.to_owned(), key, region, endpoint: None }.http_url()
+        };
+        assert_eq!(url("shop"), "https://shop.s3.eu-west-1.amazonaws.com/a%20b/c%2Bd");
+        assert_eq!(url("my.shop"), "https://s3.eu-west-1.amazonaws.com/my.shop/a%20b/c%2Bd");
+    }
+}
