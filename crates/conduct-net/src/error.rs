@@ -9,8 +9,8 @@ use quinn::VarInt;
 
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    #[error("could not open udp {address}")]
-    Bind { address: SocketAddr, source: io::Error },
+    #[error("could not open {protocol} {address}")]
+    Bind { protocol: &'static str, address: SocketAddr, source: io::Error },
     #[error("could not {action}")]
     Certificate { action: &'static str, source: rcgen::Error },
     #[error("{subject} is not readable as PEM")]

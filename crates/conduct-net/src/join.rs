@@ -132,8 +132,11 @@ pub async fn join(
     request: &[u8],
 ) -> Result<Welcome, NetError> {
     let bind = SocketAddr::new(own.ip(), 0);
-    let endpoint =
-        Endpoint::client(bind).map_err(|source| NetError::Bind { address: bind, source })?;
+    let endpoint = Endpoint::client(bind).map_err(|source| NetError::Bind {
+        protocol: "udp",
+        address: bind,
+        source,
+    })?;
     let client = tls::joiner(token.cluster)?;
     let exchange = async {
         let connecting = endpoint.connect_with(client, address, CORE_NAME);

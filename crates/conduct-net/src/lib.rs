@@ -1,8 +1,9 @@
 //! Sockets and TLS between nodes.
 //!
-//! One QUIC endpoint per node carries everything: datagrams (probes, gossip), frames on an ordered
+//! One QUIC endpoint per node carries all messages: datagrams (probes, gossip), frames on an ordered
 //! stream per peer (sync, commands), requests, archives on connections of their own that yield to
 //! probes, and the one exchange that a machine without certificate may have: joining with a token.
+//! Byte streams of applications use TCP on the same port number.
 //! The key of a certificate *is* the node, so the `from` of a [`NetEvent`] is proven.
 //!
 //! Bytes come in with the name of their sender and go out to a name. What they mean is decided by
@@ -14,6 +15,7 @@ mod identity;
 mod join;
 mod net;
 mod socket;
+mod streams;
 mod tls;
 
 use std::pin::Pin;
@@ -23,5 +25,6 @@ pub use error::{JoinRefusal, NetError};
 pub use identity::{Authority, CertificateRequest, Identity, Validity, is_core};
 pub use join::{JoinHandler, JoinToken, TokenError, Welcome, join};
 pub use net::{Config, LinkState, Net, NetEvent, RequestHandler};
+pub use streams::{IncomingStream, PeerStream};
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -17,7 +17,7 @@ use quinn::{
 };
 use rustls::pki_types::CertificateDer;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::timeout;
 
 use crate::BoxFuture;
@@ -26,7 +26,8 @@ use crate::error::{DONE, NO_CERTIFICATE, NetError, REPLACED, REVOKED, STUCK, WRO
 use crate::identity::{Identity, is_core, node_of};
 use crate::join::{self, JoinHandler};
 use crate::socket::{self, Cuts};
-use crate::tls::{self, Clients};
+use crate::streams::{IncomingStream, PeerStream, Streams};
+use crate::tls::{self, Clients, StreamTls};
 
 /// Handshakes under way at once.
 const HANDSHAKES_MAX: usize = 64;
@@ -61,6 +62,9 @@ const LAST_FRAMES_TIME_MAX: Duration = Duration::from_secs(1);
 const REQUEST_BYTES_MAX: usize = 128 * 1024;
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Streams that wait for [`Net::accept_stream`].
+const STREAMS_WAITING_MAX: usize = 64;
 
 /// How often round trips are measured while archives are sent.
 const PACE_INTERVAL: Duration = Duration::from_millis(100);
@@ -138,6 +142,9 @@ struct Shared {
     /// For everything that may take longer than a packet does.
     worker_runtime: Handle,
     cuts: Cuts,
+    streams: Arc<Streams>,
+    incoming_streams: tokio::sync::Mutex<mpsc::Receiver<IncomingStream>>,
+    closing: Notify,
 }
 
 #[derive(Default)]
@@ -175,16 +182,25 @@ impl Net {
     pub fn open(config: Config, events: mpsc::Sender<NetEvent>) -> Result<Net, NetError> {
         let worker_runtime = Handle::current();
         let packet_runtime = config.packet_runtime.clone();
+        let (udp, tcp) = socket::bind(config.bind)?;
         // The socket, its timers and tasks belong to the runtime that is entered when they are made.
         let _entered = packet_runtime.enter();
         let cuts = Cuts::default();
         let server = tls::server(&config.identity)?;
-        let endpoint = socket::open_endpoint(config.bind, server, &cuts);
+        let endpoint = socket::open_endpoint(udp, server, &cuts);
+        let revoked = watch::Sender::new(config.revoked);
+        let tls = RwLock::new(StreamTls::new(&config.identity)?);
+        let streams = Arc::new(Streams { tls, revoked: revoked.clone(), cuts: cuts.clone() });
+        let (accepted, incoming_streams) = mpsc::channel(STREAMS_WAITING_MAX);
         let shared = Arc::new(Shared {
-            endpoint: endpoint.map_err(|source| NetError::Bind { address: config.bind, source })?,
+            endpoint: endpoint.map_err(|source| NetError::Bind {
+                protocol: "udp",
+                address: config.bind,
+                source,
+            })?,
             own: config.identity.node(),
             clients: RwLock::new(Clients::new(&config.identity)?),
-            revoked: watch::Sender::new(config.revoked),
+            revoked,
             events,
             peers: Mutex::default(),
             archives: Archives { source: config.archives, pace: Pace::default() },
@@ -193,10 +209,14 @@ impl Net {
             packet_runtime: config.packet_runtime,
             worker_runtime,
             cuts,
+            streams,
+            incoming_streams: incoming_streams.into(),
+            closing: Notify::new(),
         });
         let net = Net { shared };
         tokio::spawn(net.clone().accept_connections());
         tokio::spawn(net.clone().measure_round_trips());
+        net.shared.worker_runtime.spawn(net.clone().accept_streams(tcp, accepted));
         Ok(net)
     }
 
@@ -208,6 +228,8 @@ impl Net {
     /// stay: they were proven when they were made.
     pub fn use_certificate(&self, identity: &Identity) -> Result<(), NetError> {
         let (clients, server) = (Clients::new(identity)?, tls::server(identity)?);
+        *self.shared.streams.tls.write().unwrap_or_else(PoisonError::into_inner) =
+            StreamTls::new(identity)?;
         let mut current = self.shared.clients.write().unwrap_or_else(PoisonError::into_inner);
         *current = clients;
         self.shared.endpoint.set_server_config(Some(server));
@@ -321,6 +343,16 @@ impl Net {
             .map_err(|_| NetError::unreachable(address)("no answer"))?
     }
 
+    /// Opens a byte stream. The peer gets it with the request from [`Net::accept_stream`].
+    pub async fn open_stream(&self, peer: NodeKey, request: Bytes) -> Result<PeerStream, NetError> {
+        self.shared.streams.open(peer, self.address_of(peer)?, &request).await
+    }
+
+    /// The next stream that a peer has opened; `None` after [`Net::close`].
+    pub async fn accept_stream(&self) -> Option<IncomingStream> {
+        self.shared.incoming_streams.lock().await.recv().await
+    }
+
     /// Reads an archive of a peer from `offset` on.
     pub async fn fetch(
         &self,
@@ -358,6 +390,7 @@ impl Net {
     /// Delivers the last frames and tells all peers that this node closes, as far as they take it in
     /// time.
     pub async fn close(&self) {
+        self.shared.closing.notify_one();
         // Without a sender of frames each connection closes once its peer has those that were taken.
         for peer in self.peers().values_mut() {
             *peer = Peer { address: peer.address, ..Peer::default() };
@@ -521,6 +554,19 @@ impl Net {
                     Err(error) => tracing::debug!(%error, "handshake failed"),
                 }
             });
+        }
+    }
+
+    async fn accept_streams(
+        self,
+        listener: tokio::net::TcpListener,
+        accepted: mpsc::Sender<IncomingStream>,
+    ) {
+        let net = self.clone();
+        let address_of = move |peer| net.address_of(peer).ok();
+        tokio::select! {
+            () = Arc::clone(&self.shared.streams).accept_all(listener, address_of, accepted) => {}
+            () = self.shared.closing.notified() => {}
         }
     }
 

@@ -5,8 +5,8 @@ use std::fmt;
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -16,19 +16,48 @@ use quinn::{
     UdpPoller,
 };
 use socket2::SockRef;
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::watch;
 use tokio::time::{Sleep, sleep_until, timeout};
 
+use crate::error::NetError;
 use crate::tls::MTU_BYTES_MAX;
 
 /// The kernel's default is full within a millisecond of an archive, and then probes are lost.
 const RECEIVE_BUFFER_BYTES: usize = 2 * 1024 * 1024;
 
+const BACKLOG_CONNECTIONS: u32 = 1024;
+/// For port 0: a free UDP port can be in use for TCP.
+const BIND_ATTEMPTS_MAX: usize = 16;
+
+/// Opens the same port number for UDP and TCP.
+pub(crate) fn bind(address: SocketAddr) -> Result<(std::net::UdpSocket, TcpListener), NetError> {
+    let failed = |protocol| move |source| NetError::Bind { protocol, address, source };
+    let listen = |address| {
+        let socket = tcp_socket(address)?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        socket.listen(BACKLOG_CONNECTIONS)
+    };
+    let mut attempts = 1;
+    loop {
+        let udp = std::net::UdpSocket::bind(address).map_err(failed("udp"))?;
+        match udp.local_addr().and_then(listen) {
+            Err(_) if address.port() == 0 && attempts < BIND_ATTEMPTS_MAX => attempts += 1,
+            tcp => return Ok((udp, tcp.map_err(failed("tcp"))?)),
+        }
+    }
+}
+
+fn tcp_socket(address: SocketAddr) -> io::Result<TcpSocket> {
+    if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
+}
+
 pub(crate) fn open_endpoint(
-    address: SocketAddr,
+    socket: std::net::UdpSocket,
     server: ServerConfig,
     cuts: &Cuts,
 ) -> io::Result<Endpoint> {
-    let socket = std::net::UdpSocket::bind(address)?;
     // A machine that allows less gives what it allows.
     SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
     let runtime = Arc::new(ExactTimers);
@@ -80,19 +109,21 @@ impl AsyncTimer for Timer {
 /// one machine without being root: everything above sees what a cut wire would show.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Cuts {
-    addresses: Arc<RwLock<BTreeSet<SocketAddr>>>,
+    addresses: watch::Sender<BTreeSet<SocketAddr>>,
     packets_dropped: Arc<AtomicU64>,
 }
 
 impl Cuts {
     pub(crate) fn set(&self, addresses: BTreeSet<SocketAddr>) {
-        *self.addresses.write().unwrap_or_else(PoisonError::into_inner) = addresses;
+        self.addresses.send_replace(addresses);
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeSet<SocketAddr>> {
+        self.addresses.subscribe()
     }
 
     pub(crate) fn contains(&self, address: &SocketAddr) -> bool {
-        let addresses = self.addresses.read();
-        let addresses = addresses.unwrap_or_else(PoisonError::into_inner);
-        !addresses.is_empty() && addresses.contains(address)
+        self.addresses.borrow().contains(address)
     }
 
     fn drops_packet(&self, address: &SocketAddr) -> bool {

@@ -7,7 +7,8 @@ use conduct_model::Digest;
 use conduct_tls::{provider, roots};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig, TransportConfig, VarInt};
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::error::NetError;
 use crate::identity::{Identity, unusable};
@@ -15,6 +16,7 @@ use crate::identity::{Identity, unusable};
 /// Protocols, as the client names them in the handshake.
 pub(crate) const NODE: &[u8] = b"conduct-node/1";
 pub(crate) const ARCHIVE: &[u8] = b"conduct-archive/1";
+const STREAM: &[u8] = b"conduct-stream/1";
 /// The only one that needs no certificate.
 pub(crate) const JOIN: &[u8] = b"conduct-join/1";
 
@@ -67,20 +69,50 @@ fn transport(keep_alive: Option<Duration>) -> Arc<TransportConfig> {
 /// Clients without a certificate pass the handshake, because joiners have none. Every other protocol
 /// is closed to them right after it.
 pub(crate) fn server(identity: &Identity) -> Result<ServerConfig, NetError> {
-    let clients =
-        WebPkiClientVerifier::builder_with_provider(roots(identity.authority())?, provider())
-            .allow_unauthenticated()
-            .build()
-            .map_err(unusable)?;
-    let mut tls = rustls::ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_client_cert_verifier(clients)
-        .with_single_cert(identity.chain(), identity.private_key())?;
+    let mut tls = member_server(identity, ClientCertVerifierBuilder::allow_unauthenticated)?;
     tls.alpn_protocols = vec![NODE.to_vec(), ARCHIVE.to_vec(), JOIN.to_vec()];
     let quic = QuicServerConfig::try_from(tls).map_err(unusable)?;
     let mut config = ServerConfig::with_crypto(Arc::new(quic));
     config.transport_config(transport(None));
     Ok(config)
+}
+
+fn member_server(
+    identity: &Identity,
+    adapt: fn(ClientCertVerifierBuilder) -> ClientCertVerifierBuilder,
+) -> Result<rustls::ServerConfig, NetError> {
+    let clients =
+        WebPkiClientVerifier::builder_with_provider(roots(identity.authority())?, provider());
+    Ok(rustls::ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_client_cert_verifier(adapt(clients).build().map_err(unusable)?)
+        .with_single_cert(identity.chain(), identity.private_key())?)
+}
+
+fn member_client(identity: &Identity) -> Result<rustls::ClientConfig, NetError> {
+    Ok(rustls::ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_root_certificates(roots(identity.authority())?)
+        .with_client_auth_cert(identity.chain(), identity.private_key())?)
+}
+
+/// Both ends of byte streams.
+#[derive(Clone)]
+pub(crate) struct StreamTls {
+    pub(crate) client: TlsConnector,
+    pub(crate) server: TlsAcceptor,
+}
+
+impl StreamTls {
+    pub(crate) fn new(identity: &Identity) -> Result<StreamTls, NetError> {
+        let (mut client, mut server) =
+            (member_client(identity)?, member_server(identity, |it| it)?);
+        client.alpn_protocols = vec![STREAM.to_vec()];
+        server.alpn_protocols = vec![STREAM.to_vec()];
+        // A resumed session would outlive the certificate that it began with.
+        server.send_tls13_tickets = 0;
+        Ok(StreamTls { client: Arc::new(client).into(), server: Arc::new(server).into() })
+    }
 }
 
 /// How a member connects to other members.
@@ -93,13 +125,8 @@ pub(crate) struct Clients {
 
 impl Clients {
     pub(crate) fn new(identity: &Identity) -> Result<Clients, NetError> {
-        let client = |protocol: &[u8], keep_alive| {
-            let tls = rustls::ClientConfig::builder_with_provider(provider())
-                .with_protocol_versions(&[&rustls::version::TLS13])?
-                .with_root_certificates(roots(identity.authority())?)
-                .with_client_auth_cert(identity.chain(), identity.private_key())?;
-            quic_client(tls, protocol, keep_alive)
-        };
+        let client =
+            |protocol, keep_alive| quic_client(member_client(identity)?, protocol, keep_alive);
         Ok(Clients {
             node: client(NODE, None)?,
             kept: client(NODE, Some(KEEP_ALIVE_INTERVAL))?,

@@ -13,6 +13,7 @@ use conduct_net::{
     JoinHandler, JoinRefusal, JoinToken, LinkState, Net, NetError, NetEvent, RequestHandler,
     Welcome, join,
 };
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -514,4 +515,46 @@ async fn a_revoked_node_loses_its_connection_and_gets_no_new_one_in_either_direc
     let outgoing = member.net.request(removed.key, Bytes::new()).await;
     assert!(matches!(outgoing, Err(NetError::Revoked(_))), "{outgoing:?}");
     assert!(member.events.try_recv().is_err(), "the member has accepted a connection");
+}
+
+#[tokio::test]
+async fn a_stream_carries_its_request_and_closes_each_direction_by_itself() {
+    let authority = Authority::create().unwrap();
+    let (a, b) = (start(&authority), start(&authority));
+    a.net.set_address(b.key, b.address);
+    let mut opened = a.net.open_stream(b.key, "hello".into()).await.unwrap();
+    let mut incoming = b.net.accept_stream().await.unwrap();
+    assert_eq!((incoming.from, &incoming.request[..]), (a.key, &b"hello"[..]));
+    for text in ["there", "back"] {
+        opened.write_all(text.as_bytes()).await.unwrap();
+        opened.shutdown().await.unwrap();
+        let mut received = String::new();
+        incoming.stream.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, text);
+        std::mem::swap(&mut opened, &mut incoming.stream);
+    }
+}
+
+#[tokio::test]
+async fn strangers_and_nodes_that_are_revoked_or_cut_off_have_no_streams() {
+    let authority = Authority::create().unwrap();
+    let (server, revoked, cut) = (start(&authority), start(&authority), start(&authority));
+    let stranger = start(&Authority::create().unwrap());
+    let open = async |client: &Node, key| {
+        client.net.set_address(key, server.address);
+        server.net.set_address(client.key, client.address);
+        client.net.open_stream(key, Bytes::new()).await
+    };
+    assert!(matches!(open(&cut, revoked.key).await, Err(NetError::WrongNode { .. })));
+    let streams =
+        [open(&revoked, server.key).await.unwrap(), open(&cut, server.key).await.unwrap()];
+    server.net.set_revoked(BTreeSet::from([revoked.key]));
+    server.net.cut(BTreeSet::from([cut.address]));
+    for _ in &streams {
+        let mut incoming = server.net.accept_stream().await.unwrap();
+        assert!(timeout(TIME_MAX, incoming.stream.read_u8()).await.unwrap().is_err());
+    }
+    for client in [&stranger, &revoked, &cut] {
+        assert!(open(client, server.key).await.is_err());
+    }
 }

@@ -1,0 +1,230 @@
+//! Byte streams between nodes: each is a TCP connection with mutual TLS. They do not use QUIC, whose
+//! packets are handled on the node's own thread, where bulk data would delay probes.
+//!
+//! After the handshake the client sends a request with its length, and the server confirms it with one
+//! byte. All that follows belongs to the callers.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use conduct_model::NodeKey;
+use conduct_tls::NODE_NAME;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsStream;
+
+use crate::BoxFuture;
+use crate::error::NetError;
+use crate::identity::node_of;
+use crate::socket::Cuts;
+use crate::tls::StreamTls;
+
+/// Beyond this, the oldest handshake is given up. So strangers who stay silent keep no node out.
+const HANDSHAKES_MAX: usize = 256;
+const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
+const REQUEST_BYTES_MAX: usize = 128 * 1024;
+/// Pause after the kernel had no file descriptor left for a connection.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// An idle stream to a dead machine fails after 20 s.
+const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(10))
+    .with_interval(Duration::from_secs(2))
+    .with_retries(5);
+
+/// A stream that a peer has opened.
+pub struct IncomingStream {
+    pub from: NodeKey,
+    pub request: Bytes,
+    pub stream: PeerStream,
+}
+
+/// Writes need a flush. A shutdown closes only the own direction. If the stream is dropped without
+/// one, the peer reads an error.
+pub struct PeerStream {
+    tls: Box<TlsStream<TcpStream>>,
+    // One for each direction, because two tasks may wait.
+    reading: Permission,
+    writing: Permission,
+}
+
+/// Ends when the peer is revoked or cut off.
+struct Permission(Option<BoxFuture<'static, ()>>);
+
+impl Permission {
+    fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if self.0.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_pending()) {
+            return Ok(());
+        }
+        self.0 = None;
+        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the node was removed or cut off"))
+    }
+}
+
+impl AsyncRead for PeerStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.reading.check(cx)?;
+        Pin::new(&mut self.tls).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for PeerStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.writing.check(cx)?;
+        Pin::new(&mut self.tls).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.writing.check(cx)?;
+        Pin::new(&mut self.tls).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.writing.check(cx)?;
+        Pin::new(&mut self.tls).poll_shutdown(cx)
+    }
+}
+
+pub(crate) struct Streams {
+    pub(crate) tls: RwLock<StreamTls>,
+    pub(crate) revoked: watch::Sender<BTreeSet<NodeKey>>,
+    pub(crate) cuts: Cuts,
+}
+
+impl Streams {
+    pub(crate) async fn open(
+        &self,
+        peer: NodeKey,
+        address: SocketAddr,
+        request: &[u8],
+    ) -> Result<PeerStream, NetError> {
+        if request.len() > REQUEST_BYTES_MAX {
+            return Err(NetError::Protocol("a request is too long"));
+        }
+        let failed = NetError::unreachable::<io::Error>(address);
+        let open = async {
+            let socket = TcpStream::connect(address).await.and_then(configure).map_err(&failed)?;
+            let name = NODE_NAME.try_into().expect("it is a host name");
+            let tls = self.tls().client.connect(name, socket).await.map_err(&failed)?.into();
+            let actual = self.node_at(&tls)?;
+            if actual != peer {
+                return Err(NetError::WrongNode { address, expected: peer, actual });
+            }
+            let mut stream = self.guard(tls, peer, Some(address));
+            let message = [&(request.len() as u32).to_be_bytes(), request].concat();
+            stream.write_all(&message).await.map_err(&failed)?;
+            stream.flush().await.map_err(&failed)?;
+            stream.read_u8().await.map_err(&failed)?;
+            Ok(stream)
+        };
+        let opened = timeout(OPEN_TIME_MAX, Box::pin(open)).await;
+        opened.map_err(|_| NetError::unreachable(address)("no answer on the tcp port"))?
+    }
+
+    /// Never returns. `address_of` knows the cluster addresses of peers, by which they are cut off.
+    pub(crate) async fn accept_all(
+        self: Arc<Self>,
+        listener: TcpListener,
+        address_of: impl Fn(NodeKey) -> Option<SocketAddr> + Clone + Send + 'static,
+        accepted: mpsc::Sender<IncomingStream>,
+    ) {
+        let mut handshakes: VecDeque<JoinHandle<()>> = VecDeque::new();
+        loop {
+            let (socket, caller) = match listener.accept().await {
+                Ok(connection) => connection,
+                Err(error) => {
+                    tracing::warn!(%error, "could not accept a stream, trying again");
+                    sleep(ACCEPT_PAUSE).await;
+                    continue;
+                }
+            };
+            handshakes.retain(|handshake| !handshake.is_finished());
+            if handshakes.len() == HANDSHAKES_MAX
+                && let Some(oldest) = handshakes.pop_front()
+            {
+                oldest.abort();
+            }
+            let (streams, address_of, accepted) =
+                (Arc::clone(&self), address_of.clone(), accepted.clone());
+            handshakes.push_back(tokio::spawn(async move {
+                match timeout(OPEN_TIME_MAX, streams.accept(socket, address_of)).await {
+                    // Fails only when the daemon ends.
+                    Ok(Ok(stream)) => drop(accepted.send(stream).await),
+                    Ok(Err(error)) => tracing::debug!(%caller, %error, "stream refused"),
+                    Err(_) => tracing::debug!(%caller, "stream not opened in time"),
+                }
+            }));
+        }
+    }
+
+    async fn accept(
+        &self,
+        socket: TcpStream,
+        address_of: impl Fn(NodeKey) -> Option<SocketAddr>,
+    ) -> io::Result<IncomingStream> {
+        let tls = self.tls().server.accept(configure(socket)?).await?.into();
+        let from = self.node_at(&tls).map_err(io::Error::other)?;
+        let mut stream = self.guard(tls, from, address_of(from));
+        let length = stream.read_u32().await? as usize;
+        if length > REQUEST_BYTES_MAX {
+            return Err(io::Error::other("the request is too long"));
+        }
+        let mut request = BytesMut::zeroed(length);
+        stream.read_exact(&mut request).await?;
+        stream.write_u8(0).await?;
+        stream.flush().await?;
+        Ok(IncomingStream { from, request: request.freeze(), stream })
+    }
+
+    fn tls(&self) -> StreamTls {
+        self.tls.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn node_at(&self, tls: &TlsStream<TcpStream>) -> Result<NodeKey, NetError> {
+        let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let node = node_of(certificate.ok_or(NetError::Protocol("no certificate was shown"))?)?;
+        if self.revoked.borrow().contains(&node) { Err(NetError::Revoked(node)) } else { Ok(node) }
+    }
+
+    fn guard(
+        &self,
+        tls: TlsStream<TcpStream>,
+        peer: NodeKey,
+        address: Option<SocketAddr>,
+    ) -> PeerStream {
+        let permission = || {
+            let (mut revoked, mut cuts) = (self.revoked.subscribe(), self.cuts.subscribe());
+            Permission(Some(Box::pin(async move {
+                tokio::select! {
+                    _ = revoked.wait_for(|all| all.contains(&peer)) => {}
+                    _ = cuts.wait_for(|all| address.is_some_and(|it| all.contains(&it))) => {}
+                }
+            })))
+        };
+        PeerStream { tls: Box::new(tls), reading: permission(), writing: permission() }
+    }
+}
+
+fn configure(socket: TcpStream) -> io::Result<TcpStream> {
+    socket.set_nodelay(true)?;
+    SockRef::from(&socket).set_tcp_keepalive(&KEEP_ALIVE)?;
+    Ok(socket)
+}
