@@ -1,5 +1,6 @@
 //! Answers the requests of other daemons.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use bytes::Bytes;
 use conduct_api::{LogPage, LogRequest};
 use conduct_http::EventRequest;
 use conduct_model::NodeKey;
-use conduct_net::RequestHandler;
+use conduct_net::{IncomingStream, Net, RequestHandler};
 use conduct_node::Event;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
@@ -15,8 +16,9 @@ use tokio::sync::watch;
 
 use crate::audit::Audit;
 use crate::identity::Signer;
-use crate::peers::{PeerRequest, read_own_logs};
+use crate::peers::{PeerRequest, StreamRequest, own_held_ports, read_own_logs};
 use crate::secrets::Decrypter;
+use crate::service_addresses::ServiceAddresses;
 use crate::transfers::Transfers;
 
 /// Reads the latest events of this node.
@@ -26,6 +28,7 @@ pub(crate) struct PeerHandler {
     pub(crate) audit: Audit,
     /// Where the instances of this node have their logs.
     pub(crate) runs: PathBuf,
+    pub(crate) ingress_ip: Option<IpAddr>,
     /// Set when the control API serves.
     pub(crate) events: watch::Receiver<Option<ReadEvents>>,
     /// Only where this node has the cluster's authority.
@@ -41,6 +44,9 @@ impl RequestHandler for PeerHandler {
             let response = match serde_json::from_slice(&request) {
                 Ok(PeerRequest::Logs(request)) => json(&self.logs(request).await),
                 Ok(PeerRequest::Events(request)) => json(&self.events(&request)),
+                Ok(PeerRequest::HeldPorts(ports)) => {
+                    json(&with_causes(own_held_ports(self.ingress_ip, ports).await))
+                }
                 Ok(PeerRequest::StoreAudit(chunk)) => {
                     json(&with_causes(self.audit.store_for(from, chunk).await))
                 }
@@ -86,6 +92,34 @@ impl PeerHandler {
         match &*self.events.borrow() {
             Some(read) => Ok(read(request)),
             None => Err("this node is starting".to_owned()),
+        }
+    }
+}
+
+/// Serves the byte streams that other daemons open.
+#[derive(Clone)]
+pub(crate) struct StreamHandler {
+    pub(crate) addresses: Arc<ServiceAddresses>,
+}
+
+impl StreamHandler {
+    pub(crate) async fn run(self, net: Net) {
+        while let Some(incoming) = net.accept_stream().await {
+            let (handler, peer) = (self.clone(), incoming.from);
+            tokio::spawn(async move {
+                if let Err(error) = handler.serve(incoming).await {
+                    tracing::debug!(peer = %peer.short(), %error, "stream ended early");
+                }
+            });
+        }
+    }
+
+    async fn serve(self, incoming: IncomingStream) -> anyhow::Result<()> {
+        let IncomingStream { from, request, stream } = incoming;
+        match serde_json::from_slice(&request)? {
+            StreamRequest::Service { caller, destination, target } => {
+                self.addresses.serve_peer(from, caller, &destination, target, stream).await
+            }
         }
     }
 }

@@ -1,15 +1,16 @@
 //! Requests between daemons, and the logs and events that people see of other nodes.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_api::{LogPage, LogRequest};
 use conduct_http::{EventRequest, Journal, SourceError};
-use conduct_model::{Digest, NodeKey, RequestId, SecretId};
-use conduct_net::{Net, NetError};
+use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId};
+use conduct_net::{Net, NetError, PeerStream};
 use conduct_node::Event;
-use conduct_runtime::read_logs;
+use conduct_runtime::{Destination, other_listener, read_logs};
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,8 @@ pub(crate) enum PeerRequest {
     /// Add lines of the sender to the audit log, and say how much of their file is on disk.
     StoreAudit(Chunk),
     ListAudit,
+    /// Say which of these ports of the ingress other programs hold.
+    HeldPorts(Vec<u16>),
     ReadAudit {
         file: FileName,
         offset: u64,
@@ -45,6 +48,22 @@ pub(crate) enum PeerRequest {
     TakeArchive {
         digest: Digest,
     },
+}
+
+/// What a byte stream between two daemons is for.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum StreamRequest {
+    /// Connect an instance of the sender with one of the receiver. One byte confirms that.
+    Service { caller: InstanceId, destination: Destination, target: InstanceId },
+}
+
+pub(crate) async fn open_stream(
+    net: &Net,
+    peer: NodeKey,
+    request: &StreamRequest,
+) -> Result<PeerStream, NetError> {
+    net.open_stream(peer, serde_json::to_vec(request).expect("requests are JSON").into()).await
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -74,11 +93,24 @@ pub(crate) async fn read_own_logs(runs: &Path, request: LogRequest) -> anyhow::R
     Ok(spawn_blocking(move || read_logs(&runs, &request)).await??)
 }
 
+/// `ingress_ip` is `None` on a node without an ingress.
+pub(crate) async fn own_held_ports(
+    ingress_ip: Option<IpAddr>,
+    ports: Vec<u16>,
+) -> anyhow::Result<Vec<(u16, String)>> {
+    /// Each costs a read of the kernel's table of sockets.
+    const PORTS_MAX: usize = 64;
+    let holder = move |port| Some((port, other_listener((ingress_ip?, port).into())?));
+    Ok(spawn_blocking(move || ports.into_iter().take(PORTS_MAX).filter_map(holder).collect())
+        .await?)
+}
+
 /// Logs and events of any node, for the control API.
 pub(crate) struct ClusterJournal {
     pub(crate) own: NodeKey,
     pub(crate) net: Net,
     pub(crate) runs: PathBuf,
+    pub(crate) ingress_ip: Option<IpAddr>,
 }
 
 impl Journal for ClusterJournal {
@@ -102,6 +134,21 @@ impl Journal for ClusterJournal {
         request: EventRequest,
     ) -> BoxFuture<'_, Result<Vec<Arc<Event>>, SourceError>> {
         Box::pin(self.ask(node, PeerRequest::Events(request)))
+    }
+
+    fn held_ports(
+        &self,
+        node: NodeKey,
+        ports: Vec<u16>,
+    ) -> BoxFuture<'_, Result<Vec<(u16, String)>, SourceError>> {
+        Box::pin(async move {
+            if node != self.own {
+                return self.ask(node, PeerRequest::HeldPorts(ports)).await;
+            }
+            own_held_ports(self.ingress_ip, ports)
+                .await
+                .map_err(|error| SourceError::Failed(error.into()))
+        })
     }
 }
 

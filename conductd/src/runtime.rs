@@ -41,6 +41,7 @@ pub(crate) fn config(
         program,
         host_ip: settings.ip,
         ports: settings.endpoint_ports.clone(),
+        network: settings.network_mode,
         control: Service { ip: settings.control_address().ip(), port: settings.control_port },
         status: service(settings.status_port),
         locator: service(settings.locator_port),

@@ -142,6 +142,8 @@ fn reserved_ports(settings: &Settings) -> BTreeSet<NonZeroU16> {
         settings.control_port,
         settings.status_port,
         settings.locator_port,
+        settings.cluster_port,
+        settings.dns_port,
     ];
     own.into_iter().filter_map(NonZeroU16::new).collect()
 }

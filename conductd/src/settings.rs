@@ -12,7 +12,7 @@ use conduct_hocon::{Document, HoconError, Limits, Object, Source, Value, nearest
 use conduct_http::ExternalAddress;
 use conduct_model::{Role, Roles, Span};
 use conduct_node::{Duty, Profile, RoleMatching};
-use conduct_runtime::{IsolationPolicy, LimitPolicy, MemoryLimit};
+use conduct_runtime::{IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, Uplink};
 use conduct_tls::{CORE_NAME, TlsFiles};
 use nix::ifaddrs::getifaddrs;
 
@@ -44,6 +44,9 @@ pub(crate) struct Settings {
     pub(crate) control_port: u16,
     pub(crate) status_port: u16,
     pub(crate) locator_port: u16,
+    dns_ip: Option<IpAddr>,
+    pub(crate) dns_port: u16,
+    pub(crate) network_mode: NetworkMode,
     /// Names by which callers may address this node.
     pub(crate) control_names: Vec<String>,
     /// Callers of the control API need no token.
@@ -82,6 +85,10 @@ impl Settings {
     pub(crate) fn control_address(&self) -> SocketAddr {
         let ip = if self.control_ip.is_unspecified() { self.ip } else { self.control_ip };
         SocketAddr::new(ip, self.control_port)
+    }
+
+    pub(crate) fn dns_address(&self) -> SocketAddr {
+        SocketAddr::new(self.dns_ip.unwrap_or(self.local_ip()), self.dns_port)
     }
 
     /// The address of the status service and the service locator, which have no login.
@@ -346,6 +353,21 @@ impl Effective {
             control_port: self.port("conduct.control.port")?,
             status_port: self.port("conduct.status.port")?,
             locator_port: self.port("conduct.locator.port")?,
+            dns_ip: match self.text("conduct.dns.ip")? {
+                "auto" => None,
+                _ => Some(self.parsed("conduct.dns.ip", "auto or an IP address of this machine")?),
+            },
+            dns_port: self.port("conduct.dns.port")?,
+            network_mode: self.one_of(
+                "conduct.network.mode",
+                &[
+                    ("auto", NetworkMode::Auto),
+                    ("veth", NetworkMode::Own(Uplink::Veth)),
+                    ("pasta", NetworkMode::Own(Uplink::Pasta)),
+                    ("internal", NetworkMode::Own(Uplink::None)),
+                    ("host", NetworkMode::Host),
+                ],
+            )?,
             control_names: self.list("conduct.control.names", "host names")?,
             is_anonymous: self.one_of("conduct.control.anonymous", SWITCH)?,
             control_tls: self.tls("conduct.control.tls.certificate", "conduct.control.tls.key")?,

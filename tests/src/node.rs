@@ -47,6 +47,8 @@ impl Node {
             format!("conduct.ip={ip}"),
             format!("conduct.state-dir={}", folder.display()),
             "conduct.control.anonymous=on".to_owned(),
+            // A veth pair would change the firewall of this machine.
+            "conduct.network.mode=internal".to_owned(),
             // To stay small, `Bundle::ready` does not contain its program.
             format!("conduct.isolation.read-only-paths=[{:?}]", program("ready")),
         ];

@@ -70,6 +70,27 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     Ok(Exit::Done)
 }
 
+/// Warns of public ports of a bundle that the ingress cannot serve.
+pub(crate) async fn warn_of_ports(session: &mut Session<'_>, bundle: &Bundle) -> Result<(), Error> {
+    if tcp_ports(&[bundle]).is_empty()
+        || bundle.bundle_scale.as_ref().is_none_or(|it| it.scale == 0)
+    {
+        return Ok(());
+    }
+    let warnings = match session.client()?.why(&bundle.bundle_id).await {
+        Ok(why) => why.clashes,
+        // Nodes of ConductR have no such route.
+        Err(error) if error.status() == Some(404) => Vec::new(),
+        Err(error) => {
+            vec![format!("could not check its ports: {}", session.explain(error).message)]
+        }
+    };
+    for warning in warnings {
+        session.output.warning(plain(&format!("{}: {warning}", bundle.name())));
+    }
+    Ok(())
+}
+
 fn with_bundle(mut document: Value, bundle: &Bundle) -> Value {
     document["bundleId"] = json!(bundle.bundle_id);
     document["bundleName"] = json!(bundle.name());

@@ -21,6 +21,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     if let Some(reference) = &args.bundle {
         let bundle = session.bundle(reference).await?;
         session.show(&details(session, &bundle), &document(&bundle))?;
+        super::acls::warn_of_ports(session, &bundle).await?;
         return Ok(Exit::Done);
     }
     let bundles = session.bundles().await?;
@@ -30,6 +31,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         list(session, &bundles)
     };
     session.show(&text, &bundles.iter().map(document).collect())?;
+    for bundle in &bundles {
+        super::acls::warn_of_ports(session, bundle).await?;
+    }
     let failing: Vec<&Bundle> = bundles.iter().filter(|it| it.has_error).collect();
     if let Some(first) = failing.first() {
         let problems = count(failing.len(), "bundle has a problem", "bundles have problems");

@@ -90,6 +90,9 @@ pub(crate) async fn scale(
         _ => String::new(),
     };
     session.show(&text, &document(&accepted, before.name(), scale, Some(&outcome)))?;
+    if let Some(bundle) = &outcome.bundle {
+        super::acls::warn_of_ports(session, bundle).await?;
+    }
     let details = session.command(&format!("why {name}"));
     // Who wants errors only has not seen the name.
     let subject = match session.output.quiet {

@@ -1,12 +1,14 @@
 //! `conduct service-names`
 
+use std::collections::BTreeSet;
+
 use conduct_api::Bundle;
 use serde_json::json;
 
-use crate::Exit;
 use crate::bundles::routes_table;
 use crate::errors::Error;
 use crate::session::Session;
+use crate::{Exit, plain};
 
 /// List the services of running bundles
 #[derive(Debug, clap::Args)]
@@ -30,6 +32,14 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
         })
     });
     session.show(&text, &document.collect())?;
+    for same in services.chunk_by(|a, b| a.0 == b.0) {
+        // Releases of one bundle share their names on purpose.
+        let names: BTreeSet<&str> = same.iter().map(|(_, bundle)| bundle.name()).collect();
+        if names.len() > 1 {
+            let (service, names) = (same[0].0, Vec::from_iter(names).join(", "));
+            session.output.warning(plain(&format!("several bundles have the service name {service}: {names}; rename it if they do not offer the same service")));
+        }
+    }
     Ok(Exit::Done)
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use conduct_model::Wall;
 use conduct_net::Validity;
 use conduct_node::Duty;
-use conduct_runtime::detect_component_support;
+use conduct_runtime::{NetworkSupport, Uplink, detect_component_support, detect_network_support};
 use jiff::Timestamp;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::{Uid, geteuid};
@@ -125,6 +125,7 @@ fn check(settings: &Settings) -> Vec<Finding> {
         check_open_files(),
         check_control_groups(),
         check_isolation(settings),
+        check_network(settings),
     ]);
     if !is_running {
         findings.extend(check_ports(settings));
@@ -294,6 +295,29 @@ fn check_isolation(settings: &Settings) -> Finding {
     }
 }
 
+fn check_network(settings: &Settings) -> Finding {
+    const SUBJECT: &str = "network";
+    if settings.duty == Duty::Core {
+        return ok(SUBJECT, "this node runs no instances");
+    }
+    let own = |outside| ok(SUBJECT, format!("containers have own networks, and reach {outside}"));
+    let shared = |why, fate| {
+        warning(
+            SUBJECT,
+            format!(
+                "containers use the node's network: {why}. Bundles with hostnames or network = own {fate}"
+            ),
+        )
+    };
+    match detect_network_support(settings.network_mode, settings.ip) {
+        NetworkSupport::Full(Uplink::Veth) => own("the outside through a veth pair"),
+        NetworkSupport::Full(Uplink::Pasta) => own("the outside through pasta"),
+        NetworkSupport::Full(Uplink::None) => own("only services"),
+        NetworkSupport::NoUplink(why) => shared(why, "reach only services"),
+        NetworkSupport::Missing(why) => shared(why, "do not start"),
+    }
+}
+
 fn check_ports(settings: &Settings) -> Vec<Finding> {
     let tcp = |purpose, ip, port| {
         let address = SocketAddr::new(ip, port);
@@ -304,6 +328,8 @@ fn check_ports(settings: &Settings) -> Vec<Finding> {
         tcp("control API", settings.control_ip, settings.control_port),
         tcp("status service", settings.local_ip(), settings.status_port),
         tcp("service locator", settings.local_ip(), settings.locator_port),
+        tcp("DNS server", settings.dns_address().ip(), settings.dns_port),
+        tcp("streams between nodes", cluster.ip(), cluster.port()),
         check_port("cluster", cluster, UdpSocket::bind(cluster).map(drop)),
     ]
 }

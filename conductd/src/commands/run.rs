@@ -7,7 +7,7 @@ use anyhow::Context;
 use conduct_http::{NodeHandle, Services};
 use conduct_net::{JoinHandler, Net};
 use conduct_node::{ArchiveEvent, Config};
-use conduct_runtime::Runtime;
+use conduct_runtime::{Runtime, ServiceListener};
 use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, watch};
@@ -21,19 +21,20 @@ use crate::clock::Alarm;
 use crate::identity::{self, Keys, Renewal, ServerIdentity, Signer};
 use crate::joining::{BootstrapPermit, RefusedTries, TokenHandler, Tokens, read_seeds};
 use crate::node_loop::{EffectHandlers, Ended, Inputs, NodeLoop, StartedNode};
-use crate::peer_server::PeerHandler;
+use crate::peer_server::{PeerHandler, StreamHandler};
 use crate::peers::ClusterJournal;
 use crate::process::{Heartbeat, Signals, StopReason, notify_service_manager};
 use crate::records::Records;
 use crate::runtime::InstanceSignals;
 use crate::secrets::{Decrypter, Secrets};
 use crate::servers::{SOCKETS_VARIABLE, Servers, Sockets};
+use crate::service_addresses::ServiceAddresses;
 use crate::settings::SettingsArgs;
 use crate::settings::{LogFormat, Settings};
 use crate::state_dir::{Reserve, StateDir, mark_left, refuse_left};
 use crate::trace::Trace;
 use crate::transfers::Transfers;
-use crate::{cuts, first_login, process, runtime};
+use crate::{cuts, dns, first_login, process, runtime};
 
 /// Service managers start the daemon again.
 const EXIT_PANICKED: u8 = 70;
@@ -160,6 +161,7 @@ async fn run_node(
     let (events, read_events) = watch::channel(None);
     let (net_events, net_inputs) = mpsc::channel(NET_EVENTS_MAX);
     let runs = state_dir.path().join("runs");
+    let ingress_ip = settings.ingress.as_ref().map(|ingress| ingress.ip);
     let join_handler = authority.clone().map(|authority| {
         Arc::new(TokenHandler {
             audit: audit.clone(),
@@ -181,6 +183,7 @@ async fn run_node(
         request_handler: Arc::new(PeerHandler {
             audit: audit.clone(),
             runs: runs.clone(),
+            ingress_ip,
             events: read_events,
             signer,
             decrypter: decrypter.clone(),
@@ -207,6 +210,16 @@ async fn run_node(
     let runtime = Runtime::open(runtime, runtime_events).await?;
     tokio::spawn(secrets.keep_current(runtime.clone()));
     tokio::spawn(transfers.clone().verify_regularly());
+
+    // Services by their names.
+    let relays = ServiceListener::open(state_dir.path())
+        .context("could not open the socket for service addresses")?;
+    let addresses = ServiceAddresses::start(relays, handle.clone(), net.clone(), runtime.clone())?;
+    tokio::spawn(StreamHandler { addresses }.run(net.clone()));
+    // The cluster does not need this server, so a port in use must not fail an upgrade.
+    if let Err(error) = dns::start(settings.dns_address(), handle.clone()).await {
+        tracing::error!(address = %settings.dns_address(), %error, "could not start the DNS server; change conduct.dns.port");
+    }
 
     // The loop, and the servers in front of it.
     let (closed_ports, closed_port_inputs) = mpsc::channel(EVENTS_MAX);
@@ -237,7 +250,7 @@ async fn run_node(
         secrets_key: secrets_key.map(|key| Arc::new(key) as _),
         uploads: Arc::clone(&uploads) as _,
         archives: uploads,
-        journal: Arc::new(ClusterJournal { own, net: net.clone(), runs }),
+        journal: Arc::new(ClusterJournal { own, net: net.clone(), runs, ingress_ip }),
         signals: Arc::new(InstanceSignals(runtime)),
         registry,
     };

@@ -29,7 +29,7 @@ use crate::claims;
 use crate::daemon::{OpenArchive, random_id};
 use crate::error::{ApiError, with_causes};
 use crate::members::unique_address;
-use crate::proxies::clashes_of;
+use crate::proxies::{clashes_of, held_ports_of};
 use crate::route::Route;
 use crate::secrets::check_secrets_are_set;
 
@@ -208,6 +208,9 @@ async fn why(
         clashes: clashes.unwrap_or_default(),
         ..Why::default()
     };
+    if let Some(descriptor) = descriptor {
+        answer.clashes.extend(held_ports_of(&app, &view, descriptor).await);
+    }
     if let Some(why) = app.node.why(bundle).await? {
         let nodes = why.nodes.into_iter().map(|(node, reason)| WhyNode {
             node: node.to_string(),

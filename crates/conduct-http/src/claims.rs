@@ -32,6 +32,11 @@ pub(crate) enum Name {
 }
 
 impl Name {
+    /// DNS ignores case, so `DB` must not belong to another system than `db`.
+    pub(crate) fn of_service(name: &str) -> Name {
+        Name::Service(name.to_ascii_lowercase())
+    }
+
     pub(crate) fn of_rule(rule: &HttpRule) -> Name {
         Name::Requests(RequestPattern(rule).to_string())
     }
@@ -53,13 +58,13 @@ pub(crate) fn read_acls(endpoint: &Endpoint) -> Result<Vec<Acl>, Box<dyn std::er
 }
 
 /// Rules that this node cannot read get no requests, so they claim nothing.
-fn acls_of(bundle: &Descriptor) -> impl Iterator<Item = Acl> {
+pub(crate) fn acls_of(bundle: &Descriptor) -> impl Iterator<Item = Acl> {
     bundle.endpoints.values().filter_map(|endpoint| read_acls(endpoint).ok()).flatten()
 }
 
 fn service_names_of(bundle: &Descriptor) -> Vec<Name> {
-    let names = bundle.endpoints.values().filter_map(|it| it.service_name.clone());
-    names.map(Name::Service).collect()
+    let names = bundle.endpoints.values().filter_map(|it| it.service_name.as_deref());
+    names.map(Name::of_service).collect()
 }
 
 fn names_of(bundle: &Descriptor) -> Vec<Name> {

@@ -314,6 +314,13 @@ pub trait Journal: Send + Sync + 'static {
         node: NodeKey,
         request: EventRequest,
     ) -> BoxFuture<'_, Result<Vec<Arc<Event>>, SourceError>>;
+
+    /// Which of these ports the ingress of `node` cannot open, each with the program that holds it.
+    fn held_ports(
+        &self,
+        node: NodeKey,
+        ports: Vec<u16>,
+    ) -> BoxFuture<'_, Result<Vec<(u16, String)>, SourceError>>;
 }
 
 /// Asks one node for its newest events.

@@ -37,4 +37,5 @@ pub use daemon::{
 pub use external::{ExternalAddress, ExternalError};
 pub use proxies::exposed_endpoints;
 pub use server::{AdminSocket, Listeners, Server, serve};
+pub use services::{Locator, service_endpoints};
 pub use tokens::{TOKEN_LIFE, new_token};

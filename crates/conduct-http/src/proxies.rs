@@ -22,10 +22,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::access::{Caller, Role};
-use crate::app::{App, loaded_at};
-use crate::claims::{Name, Owners, read_acls};
+use crate::app::{App, host_of, loaded_at};
+use crate::claims::{Name, Owners, acls_of, read_acls};
 use crate::daemon::{NodeHandle, random_id};
 use crate::error::ApiError;
+use crate::events::{ask_nodes, reachable};
 use crate::feed::Change;
 use crate::route::Route;
 
@@ -203,6 +204,21 @@ pub(crate) fn clashes_of(
         .map(ToString::to_string)
         .chain(Owners::of_all(view).describe_conflicts(bundle))
         .collect()
+}
+
+/// The public ports of a bundle that other programs hold, in sentences.
+pub(crate) async fn held_ports_of(app: &App, view: &View, bundle: &Descriptor) -> Vec<String> {
+    let ports: Vec<u16> = acls_of(bundle).flat_map(|acl| acl.tcp).map(NonZeroU16::get).collect();
+    let nodes = reachable(view, |_, _| !ports.is_empty());
+    let mut sentences = Vec::new();
+    // Of a node that does not answer, nothing can be said.
+    for (node, held) in ask_nodes(nodes, |node| app.journal.held_ports(node, ports.clone())).await {
+        let host = host_of(view, node);
+        sentences.extend(held.into_iter().flatten().map(|(port, program)| {
+            format!("port {port} on {host} is held by {program}; stop that program, or publish another port")
+        }));
+    }
+    sentences
 }
 
 /// After this time without a report, nobody waits for a proxy any more.

@@ -1,22 +1,26 @@
 //! The service locator: leads callers to an instance of a service.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use axum::extract::{OriginalUri, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use conduct_api::{Frame, ServiceHost, quoted};
-use conduct_node::View;
+use conduct_node::{BundleView, Endpoint, Status, View};
+use conduct_routing::{Candidate, balance};
+use futures_util::future::{BoxFuture, FutureExt as _, Shared, join_all};
 use percent_encoding::percent_decode_str;
+use tokio::net::TcpStream;
 
 use crate::access::{ANYONE, Caller, Role};
 use crate::app::{App, PerView};
 use crate::claims::{Name, Owners};
+use crate::daemon::random_id;
 use crate::error::{ApiError, plain};
 use crate::events::query_values;
 use crate::external::{ExternalAddress, host_at};
@@ -286,8 +290,10 @@ struct Instances(BTreeMap<String, Vec<Instance>>);
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Instance {
     host: ServiceHost,
-    ip: IpAddr,
+    address: SocketAddr,
     is_here: bool,
+    /// The daemon of its node does not run, so nothing would report its end.
+    needs_probe: bool,
 }
 
 impl Instances {
@@ -306,13 +312,16 @@ impl Instances {
                     let port = it.endpoints.get(name)?.host;
                     Some(Instance {
                         host: host_at(&endpoint.protocol, ip, port),
-                        ip,
+                        address: SocketAddr::new(ip, port),
+                        needs_probe: endpoint.protocol != "udp"
+                            && view
+                                .members
+                                .get(&it.node)
+                                .is_some_and(|node| node.status == Status::Restarting),
                         is_here: it.node == view.node,
                     })
                 });
-                if !service.is_empty()
-                    && owners.allow(&Name::Service(service.to_owned()), descriptor)
-                {
+                if !service.is_empty() && owners.allow(&Name::of_service(service), descriptor) {
                     let known = services.entry(service.to_owned()).or_default();
                     known.extend(instances);
                 }
@@ -338,21 +347,26 @@ impl Instances {
         let instances = self.0.get(service).into_iter().flatten();
         instances.map(|it| &it.host)
     }
+}
 
-    /// Takes instances in turn: those on the host of the caller if there are any, else all.
-    fn choose(&self, service: &str, caller: IpAddr, turn: usize) -> Option<&ServiceHost> {
-        let all = self.0.get(service)?;
-        let caller = caller.to_canonical();
-        // On loopback each node has its own address, but its callers do not have the same.
-        let is_near = |it: &&Instance| it.ip == caller || (caller.is_loopback() && it.is_here);
-        let near = all.iter().filter(is_near).count();
-        let mut chosen: Vec<&Instance> = match near {
-            0 => all.iter().collect(),
-            _ => all.iter().filter(is_near).collect(),
-        };
-        let index = turn % chosen.len().max(1);
-        (index < chosen.len()).then(|| &chosen.swap_remove(index).host)
+/// The endpoints behind a service name in any case, each with its bundle and its own name.
+pub fn service_endpoints<'v>(
+    view: &'v View,
+    service: &str,
+) -> Vec<(&'v BundleView, &'v str, &'v Endpoint)> {
+    let owners = std::cell::LazyCell::new(|| Owners::of_services(view));
+    let mut found = Vec::new();
+    for bundle in view.bundles.values() {
+        let Some(descriptor) = bundle.descriptor.as_deref() else { continue };
+        for (name, endpoint) in &descriptor.endpoints {
+            if endpoint.service_name.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(service))
+                && owners.allow(&Name::of_service(service), descriptor)
+            {
+                found.push((bundle, name.as_str(), endpoint));
+            }
+        }
     }
+    found
 }
 
 /// Finds instances that have become ready or have stopped.
@@ -364,27 +378,114 @@ pub(crate) fn host_changes() -> FindChanges {
     )
 }
 
+/// How long a lookup counts as load of its instance.
+const LOOKUP_SPAN: Duration = Duration::from_secs(10);
+/// How long a probe may take, and how long its result is used.
+const PROBE_SPAN: Duration = Duration::from_millis(500);
+
+/// A map that is emptied regularly.
 #[derive(Debug)]
-pub(crate) struct Locator {
+struct Recent<T>(Mutex<(Instant, BTreeMap<SocketAddr, T>)>);
+
+impl<T> Default for Recent<T> {
+    fn default() -> Recent<T> {
+        Recent(Mutex::new((Instant::now(), BTreeMap::new())))
+    }
+}
+
+impl<T> Recent<T> {
+    fn with<R>(
+        &self,
+        age_max: Duration,
+        work: impl FnOnce(&mut BTreeMap<SocketAddr, T>) -> R,
+    ) -> R {
+        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if recent.0.elapsed() > age_max {
+            *recent = (Instant::now(), BTreeMap::new());
+        }
+        work(&mut recent.1)
+    }
+}
+
+/// Finds the ready instances of services.
+#[derive(Debug, Default)]
+pub struct Locator {
     instances: PerView<Instances>,
     external: BTreeMap<String, Vec<ExternalAddress>>,
     turn: AtomicUsize,
+    lookups: Recent<usize>,
+    /// Whether an address refuses connections.
+    probes: Recent<Shared<BoxFuture<'static, bool>>>,
 }
 
 impl Locator {
     /// `external` has services outside the cluster. They are used while no instance is ready.
     pub(crate) fn new(external: BTreeMap<String, Vec<ExternalAddress>>) -> Locator {
-        Locator { instances: PerView::default(), external, turn: AtomicUsize::new(0) }
+        Locator { external, ..Locator::default() }
+    }
+
+    /// The ready instances of a service name in any case, beginning with a random one. `None`
+    /// if no loaded bundle has the name.
+    pub async fn addresses(&self, view: &Arc<View>, service: &str) -> Option<Vec<SocketAddr>> {
+        let all = self.instances(view);
+        let mut found: Option<Vec<SocketAddr>> = None;
+        for name in all.0.keys().filter(|it| it.eq_ignore_ascii_case(service)) {
+            let alive = self.alive(&all, name).await;
+            found.get_or_insert_default().extend(alive.iter().map(|it| it.address));
+        }
+        let mut found = found?;
+        let first = random_id().as_u128() as usize % found.len().max(1);
+        found.rotate_left(first);
+        Some(found)
     }
 
     fn instances(&self, view: &Arc<View>) -> Arc<Instances> {
         self.instances.get(view, Instances::of)
     }
 
+    async fn alive<'i>(&self, all: &'i Instances, service: &str) -> Vec<&'i Instance> {
+        let ready = all.0.get(service).map_or(&[][..], Vec::as_slice);
+        let doubtful: Vec<SocketAddr> =
+            ready.iter().filter(|it| it.needs_probe).map(|it| it.address).collect();
+        let probe = |address| self.probe(address).map(move |is_dead| is_dead.then_some(address));
+        let dead = join_all(doubtful.into_iter().map(probe)).await;
+        ready.iter().filter(|it| !dead.contains(&Some(it.address))).collect()
+    }
+
+    fn probe(&self, address: SocketAddr) -> Shared<BoxFuture<'static, bool>> {
+        let refuses = async move {
+            let connected = tokio::time::timeout(PROBE_SPAN, TcpStream::connect(address)).await;
+            matches!(connected, Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused)
+        };
+        self.probes.with(PROBE_SPAN, |probes| {
+            probes.entry(address).or_insert_with(|| refuses.boxed().shared()).clone()
+        })
+    }
+
+    fn choose(&self, instances: &[&Instance], caller: IpAddr, turn: usize) -> Option<ServiceHost> {
+        self.lookups.with(LOOKUP_SPAN, |lookups| {
+            // A new instance begins level with the others, or it would get all lookups for a while.
+            let known = instances.iter().filter_map(|it| lookups.get(&it.address));
+            let level = known.min().copied().unwrap_or(0);
+            let candidate = |it: &&Instance| Candidate {
+                // On loopback each node has its own address, but its callers do not have the same.
+                is_near: it.address.ip() == caller || (caller.is_loopback() && it.is_here),
+                load: *lookups.entry(it.address).or_insert(level),
+            };
+            let chosen =
+                instances[balance(&instances.iter().map(candidate).collect::<Vec<_>>(), turn)?];
+            *lookups.entry(chosen.address).or_default() += 1;
+            Some(chosen.host.clone())
+        })
+    }
+
     async fn locate(&self, view: &Arc<View>, service: &str, caller: IpAddr) -> Option<ServiceHost> {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        if let Some(host) = self.instances(view).choose(service, caller, turn) {
-            return Some(host.clone());
+        let all = self.instances(view);
+        if let Some(host) =
+            self.choose(&self.alive(&all, service).await, caller.to_canonical(), turn)
+        {
+            return Some(host);
         }
         let external = self.external_hosts(service).await;
         external.get(turn % external.len().max(1)).cloned()
@@ -392,7 +493,8 @@ impl Locator {
 
     async fn hosts(&self, view: &Arc<View>, service: &str) -> Vec<ServiceHost> {
         let instances = self.instances(view);
-        let hosts: Vec<ServiceHost> = instances.of_service(service).cloned().collect();
+        let hosts: Vec<ServiceHost> =
+            self.alive(&instances, service).await.iter().map(|it| it.host.clone()).collect();
         match hosts.is_empty() {
             true => self.external_hosts(service).await,
             false => hosts,

@@ -7,6 +7,7 @@
 //! 3. [`serve_http`], which refuses ambiguous requests before they are parsed, gives up callers
 //!    that are too slow, and answers what is under way when the daemon stops.
 
+pub mod dns;
 mod framing;
 mod guard;
 mod http;

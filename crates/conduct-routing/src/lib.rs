@@ -5,9 +5,11 @@
 //! follow this table: the ingress of the daemon searches it with a [`Router`], and HAProxy gets a
 //! configuration that is generated from it.
 
+mod balance;
 mod router;
 mod table;
 
+pub use balance::{Candidate, balance};
 pub use router::{RouteMatch, Router};
 pub use table::{
     Clash, EndpointId, ExposedEndpoint, HttpRoute, RequestPattern, RoutingTable, TcpRoute, shadows,

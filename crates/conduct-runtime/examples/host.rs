@@ -41,6 +41,7 @@ fn config(
         program: std::env::current_exe()?,
         host_ip: ip,
         ports: first_port..=first_port + 19,
+        network: conduct_runtime::NetworkMode::Own(conduct_runtime::Uplink::None),
         control: service(9005),
         status: service(9007),
         locator: service(9008),

@@ -7,6 +7,7 @@ use std::pin::Pin;
 
 use conduct_model::{BundleId, BundleName, Digest};
 
+use crate::network::NetworkMode;
 use crate::secrets::SecretValue;
 
 /// The values of a bundle's secrets, or a reason for people.
@@ -23,6 +24,7 @@ pub struct RuntimeConfig {
     pub host_ip: IpAddr,
     /// Ports that endpoints can get.
     pub ports: RangeInclusive<u16>,
+    pub network: NetworkMode,
     /// Control API of this node.
     pub control: Service,
     /// Status service, which receives the start signals of instances.

@@ -19,7 +19,9 @@ pub enum RuntimeError {
     File { what: &'static str, path: PathBuf, source: io::Error },
     #[error("no port from {first} to {last} is free on {ip}")]
     NoPort { first: u16, last: u16, ip: std::net::IpAddr },
-    #[error("port {port} for endpoint {endpoint} is taken by another program")]
+    #[error(
+        "port {port} for endpoint {endpoint} is taken by another program; with network = own in bundle.conf, fixed ports never collide"
+    )]
     PortTaken { port: u16, endpoint: String },
     #[error("this node cannot run components of type {0}")]
     Kind(&'static str),
@@ -29,6 +31,10 @@ pub enum RuntimeError {
     Component { component: String, why: String },
     #[error("{0}; conductd doctor on the node says what isolation needs")]
     Isolation(io::Error),
+    #[error(
+        "could not create the instance's own network: {0}; run conductd doctor on the node, or set network = host"
+    )]
+    Network(io::Error),
     #[error("{0}")]
     DiskSpace(String),
     #[error("{0}")]

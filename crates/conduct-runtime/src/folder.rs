@@ -16,6 +16,7 @@
 //!   <component>.pid <component>.why    id of the container's first process, or the error
 //!   runc/          runc's state of the containers
 //!   shim.json shim.process shim.sock shim.log
+//!   relay.sock hosts resolv.conf       the instance's network
 //!   secrets        link to a folder in memory
 //!   log/           output of the instance
 //!   exit.json      exit status
@@ -170,6 +171,16 @@ impl RunFolder {
 
     pub(crate) fn socket(&self) -> PathBuf {
         self.0.join("shim.sock")
+    }
+
+    /// Exists only for an instance with an own network.
+    pub(crate) fn relay_socket(&self) -> PathBuf {
+        self.0.join("relay.sock")
+    }
+
+    /// The instance's version of a file in `/etc`.
+    pub(crate) fn name_file(&self, file: &str) -> PathBuf {
+        self.0.join(file.trim_start_matches("/etc/"))
     }
 
     pub(crate) fn shim_log(&self) -> PathBuf {

@@ -9,7 +9,7 @@
 //!
 //! The shim stays outside, so instances cannot see or signal it. When the shim ends, init ends, and
 //! the kernel kills everything inside. The root file system starts empty and gets only the listed
-//! paths, each under the name that it has on the node. The network is the node's.
+//! paths, each under the name that it has on the node. The network is the shim's.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -93,6 +93,9 @@ pub(crate) struct IsolationSpec {
     /// The instance's own files, which can lie in the hidden folder.
     pub(crate) own: Vec<(PathBuf, Access)>,
     pub(crate) home: PathBuf,
+    /// Files of the system, each with the file that the instance sees in its place.
+    #[serde(default)]
+    pub(crate) replaced: Vec<(PathBuf, PathBuf)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -166,14 +169,19 @@ impl Isolation {
     }
 }
 
+/// The process keeps its ids, and gets all capabilities over the namespaces that it creates next.
+pub(crate) fn enter_user_namespace() -> io::Result<()> {
+    let (user, group) = (geteuid(), getegid());
+    step("create a user namespace", unshare(CloneFlags::CLONE_NEWUSER))?;
+    let mapped = fs::write("/proc/self/setgroups", "deny")
+        .and_then(|()| fs::write("/proc/self/uid_map", format!("{user} {user} 1")))
+        .and_then(|()| fs::write("/proc/self/gid_map", format!("{group} {group} 1")));
+    step("map the user into a user namespace", mapped)
+}
+
 fn create_namespaces(spec: &IsolationSpec) -> io::Result<()> {
     if spec.user.is_none() {
-        let (user, group) = (geteuid(), getegid());
-        step("create a user namespace", unshare(CloneFlags::CLONE_NEWUSER))?;
-        let mapped = fs::write("/proc/self/setgroups", "deny")
-            .and_then(|()| fs::write("/proc/self/uid_map", format!("{user} {user} 1")))
-            .and_then(|()| fs::write("/proc/self/gid_map", format!("{group} {group} 1")));
-        step("map the user into a user namespace", mapped)?;
+        enter_user_namespace()?;
     }
     let kinds = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWIPC;
     step("create namespaces", unshare(kinds))
@@ -214,6 +222,9 @@ fn build_root(spec: &IsolationSpec) -> io::Result<()> {
     let (of_node, own) = (resolve(&of_node)?, resolve(&spec.own)?);
     let temporary = spec.temporary.as_deref().map(real).transpose()?;
     let hidden = spec.hidden.as_deref().map(real).transpose()?;
+    let replaced = spec.replaced.iter().filter(|(file, _)| file.exists());
+    let replaced: Vec<_> =
+        replaced.map(|(file, own)| Ok((file, real(own)?))).collect::<io::Result<_>>()?;
 
     umask(Mode::from_bits_truncate(0o022));
     step("create a root file system", enter_empty_root())?;
@@ -236,6 +247,7 @@ fn build_root(spec: &IsolationSpec) -> io::Result<()> {
         mount_new("tmpfs", folder, "mode=755")?;
     }
     own.iter().try_for_each(show)?;
+    replaced.iter().try_for_each(|(file, own)| bind(&on_node(own), file, Access::Read))?;
     // Many programs fail if their user has no name, and Java takes the home folder from here.
     let (user, group) = spec.user.map_or((geteuid().as_raw(), getegid().as_raw()), |id| (id, id));
     let home = spec.home.display();

@@ -34,6 +34,9 @@ use crate::error::RuntimeError;
 use crate::expansion::{SCRIPT_END, SCRIPT_START};
 use crate::folder::{Record, RunFolder, Stage, boot_id, write_json};
 use crate::isolation::{Access, IsolationSpec, USER_NAME, user_of};
+use crate::network::{
+    INSTANCE_IP, NAME_FILES, NODE_IP, NetworkSpec, choose_uplink, is_private, write_name_files,
+};
 use crate::processes::INSTANCE_VARIABLE;
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec, ShimStart};
 use crate::secrets::{
@@ -75,8 +78,13 @@ impl Launcher<'_> {
         prepared: &Prepared,
         start: &StartInstance,
     ) -> Result<Launched, RuntimeError> {
-        let ports = self.allocate_ports(prepared)?;
-        let launched = self.launch_with(folder, prepared, start, &ports).await;
+        let descriptor = &prepared.descriptor;
+        let uplink = choose_uplink(self.config, descriptor).await?;
+        write_name_files(folder, descriptor, uplink.is_some())?;
+        let ports = self.allocate_ports(prepared, uplink.is_some())?;
+        let network =
+            uplink.map(|it| NetworkSpec::new(self.config, start.instance, descriptor, &ports, it));
+        let launched = self.launch_with(folder, prepared, start, &ports, network).await;
         match launched {
             Ok((pid, shim)) => Ok(Launched { pid, ports, shim }),
             Err(why) => {
@@ -93,6 +101,7 @@ impl Launcher<'_> {
         prepared: &Prepared,
         start: &StartInstance,
         ports: &BTreeMap<String, Ports>,
+        network: Option<NetworkSpec>,
     ) -> Result<(u32, Child), RuntimeError> {
         if !prepared.descriptor.secrets.is_empty() {
             let values = (self.config.secrets)(start.bundle).await.map_err(RuntimeError::Secret)?;
@@ -100,7 +109,7 @@ impl Launcher<'_> {
             write_secrets(folder, &values, user.map_or(Reader::Daemon, Reader::User))?;
         }
         let groups = self.groups(start.instance, prepared);
-        let spec = self.spec(folder, prepared, start, ports, &groups)?;
+        let spec = self.spec(folder, prepared, start, ports, network, &groups)?;
         write_json(&folder.shim_spec(), &spec)?;
         let stage = Stage::Started { ports: ports.clone(), has_lease: start.lease.is_some() };
         // From here on a crash can leave processes. The record tells the next daemon to look for
@@ -143,10 +152,18 @@ impl Launcher<'_> {
         prepared: &Prepared,
         start: &StartInstance,
         ports: &BTreeMap<String, Ports>,
+        network: Option<NetworkSpec>,
         groups: &Cgroups,
     ) -> Result<ShimSpec, RuntimeError> {
         let descriptor = &prepared.descriptor;
-        let instance = Instance { bundle: start.bundle, descriptor, ports, seeds: &start.seeds };
+        let has_own_network = network.is_some();
+        let instance = Instance {
+            bundle: start.bundle,
+            descriptor,
+            ports,
+            has_own_network,
+            seeds: &start.seeds,
+        };
         let mut environment = environment(self.config, &instance);
         environment.insert(INSTANCE_VARIABLE.to_owned(), start.instance.to_string());
         if let Some(files) = secrets_folder(folder) {
@@ -155,7 +172,7 @@ impl Launcher<'_> {
         let path = environment.get("PATH").cloned().unwrap_or_default();
         environment.insert("PATH".to_owned(), format!("{}:{path}", folder.bin().display()));
         let is_isolated = self.config.isolation.applies_to(start.bundle, &descriptor.name);
-        let isolation = is_isolated.then(|| self.isolation(folder, descriptor));
+        let isolation = is_isolated.then(|| self.isolation(folder, descriptor, has_own_network));
         if let Some(isolation) = &isolation {
             environment.remove("TMPDIR");
             environment.insert("HOME".to_owned(), isolation.home.display().to_string());
@@ -189,6 +206,7 @@ impl Launcher<'_> {
             components,
             environment,
             isolation,
+            network,
             cgroups: groups.paths.clone(),
             cgroups_aside: groups.runc_paths.clone(),
             memory_limit_bytes: self
@@ -200,7 +218,12 @@ impl Launcher<'_> {
         })
     }
 
-    fn isolation(&self, folder: &RunFolder, descriptor: &Descriptor) -> IsolationSpec {
+    fn isolation(
+        &self,
+        folder: &RunFolder,
+        descriptor: &Descriptor,
+        has_own_network: bool,
+    ) -> IsolationSpec {
         let policy = &self.config.isolation;
         let (read, write) = (|path| (path, Access::Read), |path| (path, Access::Write));
         let java = std::env::var_os("JAVA_HOME").map(PathBuf::from);
@@ -213,6 +236,7 @@ impl Launcher<'_> {
         let scripts = descriptor.components.keys().map(|name| folder.script(name.as_str()));
         let programs = scripts.chain([folder.bin(), self.config.program.clone()]).map(read);
         let folders = folder.writable().into_iter().filter(|path| path.exists()).map(write);
+        let name_files = NAME_FILES.iter().filter(|_| has_own_network);
         IsolationSpec {
             user: user_of(&descriptor.system),
             temporary: Some(folder.temporary()),
@@ -220,6 +244,7 @@ impl Launcher<'_> {
             hidden: Some(self.config.state.clone()),
             own: programs.chain(folders).chain(secrets_folder(folder).map(read)).collect(),
             home: folder.home(),
+            replaced: name_files.map(|file| (file.into(), folder.name_file(file))).collect(),
         }
     }
 
@@ -283,16 +308,23 @@ impl Launcher<'_> {
         }
     }
 
-    fn allocate_ports(&self, prepared: &Prepared) -> Result<BTreeMap<String, Ports>, RuntimeError> {
+    fn allocate_ports(
+        &self,
+        prepared: &Prepared,
+        has_own_network: bool,
+    ) -> Result<BTreeMap<String, Ports>, RuntimeError> {
         let mut ports = BTreeMap::new();
         let components = prepared.descriptor.components.values();
         let endpoints = components.flat_map(|component| {
             let kind = component.file_system_type;
             let endpoints = component.endpoints.iter();
-            endpoints.map(move |(name, endpoint)| (kind, name, endpoint.bind_port))
+            endpoints.map(move |(name, endpoint)| (kind, name, endpoint))
         });
-        for (kind, name, bind) in endpoints {
+        for (kind, name, endpoint) in endpoints {
+            let bind = endpoint.bind_port;
             let host = match (kind, bind) {
+                _ if has_own_network && is_private(endpoint) => Ok(0),
+                _ if has_own_network => self.pool.allocate(),
                 // A Docker container has its own network, so it can bind any port.
                 (_, 0) | (FileSystemType::Docker, _) => self.pool.allocate(),
                 (_, fixed) => self.pool.reserve(fixed, name.as_str()).map(|()| fixed),
@@ -506,6 +538,7 @@ pub(crate) struct Instance<'a> {
     pub(crate) bundle: BundleId,
     pub(crate) descriptor: &'a Descriptor,
     pub(crate) ports: &'a BTreeMap<String, Ports>,
+    pub(crate) has_own_network: bool,
     pub(crate) seeds: &'a [Seed],
 }
 
@@ -528,8 +561,12 @@ pub(crate) fn environment(
     set("BUNDLE_TAGS", tags.join(","));
     set("BUNDLE_HOST_IP", config.host_ip.to_string());
     set_service(&mut set, "CONDUCTR_CONTROL", config.control, "");
-    set_service(&mut set, "CONDUCTR_STATUS", config.status, "");
-    set_service(&mut set, "SERVICE_LOCATOR", config.locator, "/services");
+    let reachable = |service: Service| match instance.has_own_network {
+        true => Service { ip: NODE_IP.into(), ..service },
+        false => service,
+    };
+    set_service(&mut set, "CONDUCTR_STATUS", reachable(config.status), "");
+    set_service(&mut set, "SERVICE_LOCATOR", reachable(config.locator), "/services");
     set("SERVICE_PROXY_IP", config.host_ip.to_string());
     let endpoints = descriptor.components.values().flat_map(|component| {
         let kind = component.file_system_type;
@@ -537,21 +574,22 @@ pub(crate) fn environment(
         endpoints.map(move |(name, endpoint)| (kind, name, endpoint))
     });
     for (kind, name, endpoint) in endpoints {
-        // A Docker container has its own address, so it must listen on all.
-        let bind_ip = match kind {
-            FileSystemType::Docker => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-            _ => config.host_ip,
+        // The node's address does not exist in another network.
+        let bind_ip = match instance.has_own_network || kind == FileSystemType::Docker {
+            true => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            false => config.host_ip,
         };
         let prefix = name.env_prefix();
         let ports = instance.ports.get(name.as_str()).copied();
         let ports = ports.unwrap_or(Ports { bind: 0, host: 0 });
         let protocol = endpoint.bind_protocol.as_str();
         set(&format!("{prefix}_PROTOCOL"), protocol.to_owned());
-        set(
-            &format!("{prefix}_HOST"),
-            format!("{protocol}://{}", SocketAddr::new(config.host_ip, ports.host)),
-        );
-        set(&format!("{prefix}_HOST_PORT"), ports.host.to_string());
+        let host = match ports.host {
+            0 => SocketAddr::from((INSTANCE_IP, ports.bind)),
+            port => SocketAddr::new(config.host_ip, port),
+        };
+        set(&format!("{prefix}_HOST"), format!("{protocol}://{host}"));
+        set(&format!("{prefix}_HOST_PORT"), host.port().to_string());
         set(&format!("{prefix}_BIND_IP"), bind_ip.to_string());
         set(&format!("{prefix}_BIND_PORT"), ports.bind.to_string());
         set_others(&mut set, &prefix, name.as_str(), instance.seeds);
@@ -751,7 +789,10 @@ mod tests {
         let pool = PortPool::new(LOOPBACK, 20010..=20011);
         assert_eq!(pool.allocate().unwrap(), 20011);
         let why = pool.reserve(20010, "web").unwrap_err().to_string();
-        assert_eq!(why, "port 20010 for endpoint web is taken by another program");
+        assert!(
+            why.starts_with("port 20010 for endpoint web is taken by another program"),
+            "{why}"
+        );
         drop(other_program);
         // A process that another test starts has a copy of the socket until its `exec`.
         eventually("the port is free", || pool.reserve(20010, "web").map_err(|it| it.to_string()));

@@ -22,6 +22,7 @@ mod instance;
 mod isolation;
 mod launch;
 mod logs;
+mod network;
 mod processes;
 mod protocol;
 mod runtime;
@@ -36,6 +37,10 @@ pub use container::{ComponentSupport, detect_component_support};
 pub use error::RuntimeError;
 pub use isolation::test_isolation;
 pub use logs::read_logs;
-pub use processes::connection_owner;
+pub use network::{
+    DOMAIN, Destination, NetworkMode, NetworkSupport, ServiceCall, ServiceListener, ServiceRequest,
+    Uplink, detect_network_support,
+};
+pub use processes::{connection_owner, other_listener};
 pub use runtime::{Runtime, run_helper};
 pub use secrets::SecretValue;

@@ -1,7 +1,7 @@
 //! Finds processes in `/proc`: those of an instance, its shim, and the owner of a connection.
 
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -11,6 +11,7 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
 use crate::folder::{RunFolder, read_json};
+use crate::network::RELAY_NAME;
 
 /// Variable that marks all processes of an instance, so that they can be found. It proves nothing: any
 /// process can set it.
@@ -91,7 +92,14 @@ pub(crate) fn reap_orphans() {
         ids.map_or(0, |ids| ids.split_whitespace().count())
     };
     let own = std::process::id();
-    for pid in listed_children(own).into_iter().filter(|pid| namespaces(*pid) > namespaces(own)) {
+    let serves_network = |pid: u32| {
+        let name = program_name(pid).unwrap_or_default();
+        name.as_bytes() == RELAY_NAME.to_bytes()
+            || name.starts_with("pasta")
+            || name.starts_with("passt")
+    };
+    let is_orphan = |pid: &u32| namespaces(*pid) > namespaces(own) || serves_network(*pid);
+    for pid in listed_children(own).into_iter().filter(is_orphan) {
         // A process that is still ending is reaped at the next call.
         let _ = waitpid(Pid::from_raw(pid as i32), Some(WaitPidFlag::WNOHANG));
     }
@@ -142,6 +150,35 @@ pub fn connection_owner(
     // Containers of Docker are children of its engine. Only exempt ones use the node's network.
     let in_docker = |it| processes_of(it).into_iter().filter(|pid| is_in_docker(*pid)).collect();
     (0..TABLE_READS_MAX).find_map(below_shim).or_else(|| find(&in_docker))
+}
+
+/// Names the program that keeps this process from listening at a TCP address.
+pub fn other_listener(address: SocketAddr) -> Option<String> {
+    const LISTENING: &str = "0A";
+    let port = format!(":{:04X}", address.port());
+    let ips = [address.ip(), Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    let overlaps = |local: &str| {
+        local.ends_with(&port)
+            && (address.ip().is_unspecified()
+                || ips.iter().any(|ip| is_address(local, (*ip, address.port()).into())))
+    };
+    let tables =
+        ["/proc/net/tcp", "/proc/net/tcp6"].map(|it| fs::read_to_string(it).unwrap_or_default());
+    let rows =
+        tables.iter().flat_map(|it| it.lines()).map(|it| it.split_whitespace().collect::<Vec<_>>());
+    let sockets: Vec<String> = rows
+        .filter(|row| row.len() > 9 && row[3] == LISTENING && overlaps(row[1]))
+        .map(|row| format!("socket:[{}]", row[9]))
+        .collect();
+    let socket =
+        sockets.first().filter(|_| !sockets.iter().any(|it| has_open(std::process::id(), it)))?;
+    let pid = find_processes(|stat| has_open(stat.pid, socket)).into_iter().min();
+    let named = pid.and_then(|pid| Some(format!("{} (process {pid})", program_name(pid)?)));
+    Some(named.unwrap_or_else(|| "a program of another user".to_owned()))
+}
+
+fn program_name(pid: u32) -> Option<String> {
+    Some(fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim().to_owned())
 }
 
 fn is_in_docker(pid: u32) -> bool {

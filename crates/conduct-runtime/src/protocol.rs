@@ -14,6 +14,7 @@ use crate::container::Runc;
 use crate::docker::remove;
 use crate::error::with_causes;
 use crate::isolation::IsolationSpec;
+use crate::network::NetworkSpec;
 
 /// Maximum length of a message.
 pub(crate) const LINE_BYTES_MAX: usize = 64 * 1024;
@@ -25,6 +26,9 @@ pub(crate) struct ShimSpec {
     pub(crate) environment: BTreeMap<String, String>,
     /// `None`: the components have the daemon's rights.
     pub(crate) isolation: Option<IsolationSpec>,
+    /// `None`: the components use the node's network.
+    #[serde(default)]
+    pub(crate) network: Option<NetworkSpec>,
     /// Control groups that hold all components.
     pub(crate) cgroups: Vec<PathBuf>,
     /// Groups that runc creates in other hierarchies.

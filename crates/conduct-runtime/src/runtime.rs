@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use conduct_model::InstanceId;
 use conduct_node::runtime::{RuntimeEvent, RuntimeOrder};
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use crate::cgroup::CgroupMounts;
@@ -20,6 +21,7 @@ use crate::error::RuntimeError;
 use crate::instance::{Command, InstanceTask, Shared, State, adopt_instances};
 use crate::isolation::test_isolation_main;
 use crate::launch::PortPool;
+use crate::network::{self, Origin, relay_main};
 use crate::secrets::SecretValue;
 use crate::shim::shim_main;
 
@@ -105,6 +107,21 @@ impl Runtime {
         }
     }
 
+    /// Connects to any port in the own network of an instance, also on its loopback. Without an own
+    /// network, the port must be the bind port of an endpoint.
+    pub async fn connect(&self, instance: InstanceId, port: u16) -> std::io::Result<TcpStream> {
+        network::connect(&self.shared.config, instance, port, Origin::Loopback).await
+    }
+
+    /// The same for another instance, which must neither reach the loopback nor seem to be there.
+    pub async fn connect_from_outside(
+        &self,
+        instance: InstanceId,
+        port: u16,
+    ) -> std::io::Result<TcpStream> {
+        network::connect(&self.shared.config, instance, port, Origin::Outside).await
+    }
+
     /// Folder that holds the run folders of all instances.
     pub fn runs(&self) -> &Path {
         &self.shared.config.runs
@@ -136,7 +153,8 @@ impl Runtime {
 }
 
 /// Runs a helper process of an instance if `args` ask for one: `check …` by the program's name,
-/// `shim FOLDER`, `container FOLDER COMPONENT`, `docker FOLDER COMPONENT` or `test-isolation`.
+/// `shim FOLDER`, `relay FOLDER`,
+/// `container FOLDER COMPONENT`, `docker FOLDER COMPONENT` or `test-isolation`.
 /// `args` include the program's name.
 pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let (name, args) = args.split_first()?;
@@ -147,6 +165,7 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let (mode, args) = args.split_first()?;
     match (mode.to_str()?, args) {
         ("shim", [folder]) => Some(shim_main(PathBuf::from(folder))),
+        ("relay", [folder]) => Some(relay_main(PathBuf::from(folder))),
         ("container", [folder, name]) => Some(container_main(folder.into(), name.to_str()?)),
         ("docker", [folder, name]) => Some(docker_main(folder.into(), name.to_str()?)),
         ("test-isolation", []) => Some(test_isolation_main()),

@@ -8,6 +8,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
+use socket2::{Domain, SockAddr, Socket, Type};
+
 const PATH_BYTES_MAX: usize = 107;
 
 pub fn listen(path: &Path) -> io::Result<UnixListener> {
@@ -16,6 +18,13 @@ pub fn listen(path: &Path) -> io::Result<UnixListener> {
 
 pub fn connect(path: &Path) -> io::Result<UnixStream> {
     open_socket(path, UnixStream::connect)
+}
+
+/// Fails if the listener's queue is full. The stream does not block.
+pub(crate) fn connect_without_waiting(path: &Path) -> io::Result<UnixStream> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+    open_socket(path, |path| socket.connect(&SockAddr::unix(path)?))?;
+    Ok(socket.into())
 }
 
 /// If the path is too long, the folder is named by a file descriptor.

@@ -21,8 +21,8 @@ const TEMPORARY_BYTES_MAX: u64 = 64 << 20;
 /// Temporary folders: writable, and lost when the container ends.
 const TEMPORARY: &[&str] = &["/tmp", "/run", "/var/tmp"];
 
-/// Files for name resolution. Containers use the host's network, so they get the host's files.
-pub(crate) const HOST_FILES: &[&str] = &["/etc/resolv.conf", "/etc/hosts"];
+/// Files for name resolution.
+pub(crate) const HOST_FILES: &[&str] = crate::network::NAME_FILES;
 
 /// Mount points that every root file system needs.
 pub(crate) const FOLDERS: &[&str] = &["/proc", "/dev", "/sys", "/tmp", "/run", "/var/tmp"];
@@ -58,7 +58,7 @@ pub(super) fn config(plan: &Plan, process: &Process, rootfs: &Path, host_name: &
         "process": process_of(plan, process),
         "root": { "path": rootfs, "readonly": true },
         "hostname": host_name,
-        "mounts": mounts(&plan.volumes, plan.secrets.as_deref()),
+        "mounts": mounts(plan),
         "annotations": plan.root.labels,
         "linux": {
             "uidMappings": mapping(plan.ids),
@@ -101,7 +101,7 @@ fn process_of(plan: &Plan, process: &Process) -> Value {
     })
 }
 
-/// Containers use the host's network, as processes do.
+/// Containers inherit the network of their shim.
 fn namespaces() -> Value {
     let kinds = ["pid", "ipc", "uts", "mount", "user", "cgroup"];
     kinds.iter().map(|kind| json!({ "type": kind })).collect()
@@ -111,7 +111,8 @@ fn mapping(ids: IdRange) -> Value {
     json!([{ "containerID": 0, "hostID": ids.first, "size": ids.count }])
 }
 
-fn mounts(volumes: &[Volume], secrets: Option<&Path>) -> Vec<Value> {
+fn mounts(plan: &Plan) -> Vec<Value> {
+    let (volumes, secrets): (&[Volume], _) = (&plan.volumes, plan.secrets.as_deref());
     let mount = |target: &str, kind: &str, options: &[&str]| json!({ "destination": target, "type": kind, "source": kind, "options": options });
     let bind = |source: &Path, target: &str, options: &[&str]| json!({ "destination": target, "type": "bind", "source": source, "options": options });
     let mut all = vec![
@@ -132,9 +133,8 @@ fn mounts(volumes: &[Volume], secrets: Option<&Path>) -> Vec<Value> {
     for folder in TEMPORARY {
         all.push(mount(folder, "tmpfs", &["nosuid", "nodev", "mode=1777", &size, "tmpcopyup"]));
     }
-    for file in HOST_FILES.iter().map(Path::new).filter(|file| file.exists()) {
-        let target = file.display().to_string();
-        all.push(bind(file, &target, &["bind", "ro", "nosuid", "noexec", "nodev"]));
+    for (target, file) in &plan.name_files {
+        all.push(bind(file, target, &["bind", "ro", "nosuid", "noexec", "nodev"]));
     }
     for volume in volumes {
         all.push(bind(
@@ -288,6 +288,7 @@ mod tests {
             ids: IdRange { first: 600_000, count: 65_536 },
             volumes: vec![Volume { source: "/volumes/data".into(), target: "/data".to_owned() }],
             secrets: Some("/dev/shm/secrets".into()),
+            name_files: Vec::new(),
             group: Some("/conduct/here/one/web".to_owned()),
             mark: ("MARK".to_owned(), "1".to_owned()),
         }

@@ -14,4 +14,4 @@ pub use runc::{ComponentSupport, detect_component_support};
 
 pub(crate) use plan::ContainerRoot;
 pub(crate) use prepare::{plan_container, prepare_containers, volume_folders};
-pub(crate) use runc::{CREATE_MAX, Runc, container_main, wait};
+pub(crate) use runc::{CREATE_MAX, Runc, container_main, find_program, wait};

@@ -58,6 +58,8 @@ pub(crate) struct Plan {
     pub(crate) volumes: Vec<Volume>,
     /// Folder with the container's secrets.
     pub(crate) secrets: Option<PathBuf>,
+    /// Paths of the files for name resolution, in the container and on the node.
+    pub(crate) name_files: Vec<(String, PathBuf)>,
     /// Control group that runc creates, relative to each hierarchy. `None` without permission to
     /// create groups.
     pub(crate) group: Option<String>,

@@ -186,6 +186,7 @@ pub(crate) fn plan_container(
         secrets: copy_secrets(folder, name.as_str(), reader)?,
         volumes: volumes(config, descriptor, component, &root)?,
         root,
+        name_files: HOST_FILES.iter().map(|it| (it.to_string(), folder.name_file(it))).collect(),
         group: (!groups.paths.is_empty()).then_some(group),
         mark: (INSTANCE_VARIABLE.to_owned(), instance),
     };

@@ -21,6 +21,7 @@ use crate::cgroup::Cgroups;
 use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json, write_json};
 use crate::isolation::Isolation;
+use crate::network::OwnNetwork;
 use crate::protocol::{ExitRecord, FromShim, LINE_BYTES_MAX, ShimSpec, ShimStart, ToShim};
 use crate::secrets::remove_secrets;
 use crate::socket;
@@ -73,6 +74,7 @@ struct Shim {
     folder: RunFolder,
     groups: Cgroups,
     isolation: Option<Isolation>,
+    network: Option<OwnNetwork>,
     children: Children,
     output: Output,
     daemons: DaemonConnections,
@@ -104,6 +106,8 @@ impl Shim {
         let _ = std::fs::write("/proc/self/oom_score_adj", SHIM_OOM_SCORE.to_string());
         let groups = Cgroups::from_paths(spec.cgroups.clone(), spec.cgroups_aside.clone());
         write_json(&folder.shim_pid(), &std::process::id())?;
+        let network = spec.network.as_ref().map(|it| OwnNetwork::enter(&folder, it)).transpose();
+        let network = network.map_err(RuntimeError::Network)?;
         // Init is a copy of this process. It must not inherit the socket and the log.
         let isolation = spec.isolation.as_ref().map(Isolation::create).transpose();
         let isolation = isolation.map_err(RuntimeError::Isolation)?;
@@ -121,6 +125,7 @@ impl Shim {
             folder,
             groups,
             isolation,
+            network,
             children,
             output,
             daemons,
@@ -156,6 +161,7 @@ impl Shim {
             self.daemons.accept(&status);
 
             self.check_lease(now);
+            self.check_network(now);
             self.check_memory(now);
             if self.continue_stop(now) {
                 return self.finish();
@@ -278,6 +284,17 @@ impl Shim {
         }
     }
 
+    fn check_network(&mut self, now: u64) {
+        if self.stopping.is_none() && self.network.as_ref().is_some_and(|it| !it.is_served()) {
+            self.output.log(
+                "the instance is stopped, because the relay or pasta of its network has ended",
+            );
+            // The program may exit with 0 now, and must be replaced nevertheless.
+            self.first_exit = Some((ExitStatus::Unknown, wall_millis()));
+            self.stop(self.grace_millis, now);
+        }
+    }
+
     fn check_memory(&mut self, now: u64) {
         if now < self.memory_checked_at + MEMORY_CHECK_MILLIS {
             return;
@@ -324,6 +341,7 @@ impl Shim {
         remaining.extend(crate::processes::children(std::process::id()));
         let init = self.isolation.as_ref().map(Isolation::init_pid);
         remaining.retain(|pid| Some(*pid) != init);
+        remaining.retain(|pid| self.network.iter().flat_map(OwnNetwork::pids).all(|it| it != *pid));
         remaining.sort_unstable();
         remaining.dedup();
         remaining
@@ -331,6 +349,7 @@ impl Shim {
 
     /// Writes the exit record, where the daemon finds it now or later.
     fn finish(mut self) -> ExitCode {
+        drop(self.network.take());
         if let Some(isolation) = self.isolation.take() {
             isolation.end();
         }

@@ -76,7 +76,10 @@ async fn a_failed_start_names_the_reason_and_releases_its_ports() {
         format!("components.shop.endpoints.fixed {{ bind-protocol = tcp, bind-port = {port} }}");
     let bundle = host.bundle("exec sleep 1000", &fixed);
     let why = host.start_error(bundle).await;
-    assert_eq!(why, format!("port {port} for endpoint fixed is taken by another program"));
+    assert!(
+        why.starts_with(&format!("port {port} for endpoint fixed is taken by another")),
+        "{why}"
+    );
     drop(stranger);
     let (instance, ..) = host.start(bundle).await;
     host.stop_and_wait(instance).await;
