@@ -12,6 +12,7 @@ mod api;
 mod bundles;
 mod core;
 mod ingress;
+mod networks;
 mod wrk;
 
 /// The core of clients and instances, if the measured process has its own core.
@@ -30,6 +31,8 @@ const FIGURES: &[Figure] = &[
     Figure { name: "parallel", measure: parallel },
     Figure { name: "many", measure: many },
     Figure { name: "ingress", measure: ingress::ingress },
+    Figure { name: "address", measure: networks::service_address },
+    Figure { name: "uplink", measure: networks::uplinks },
     Figure { name: "locator", measure: api::locator },
     Figure { name: "list", measure: api::list },
     Figure { name: "token", measure: api::token },

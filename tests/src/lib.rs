@@ -18,6 +18,7 @@ pub mod figures;
 pub mod http;
 pub mod images;
 pub mod load;
+pub mod networks;
 mod node;
 mod programs;
 mod shapes;

@@ -100,6 +100,19 @@ fn the_guide_to_scripting_is_correct() {
 }
 
 #[test]
+fn the_guide_to_networking_is_correct() {
+    let tools = [
+        ("curl", "curl"),
+        ("nft", "nftables"),
+        ("dig", "bind9-dnsutils"),
+        ("busybox", "busybox-static"),
+    ];
+    if tools.iter().all(|(tool, package)| have(tool, package)) {
+        on_a_cluster("networking.md", 1, &[]);
+    }
+}
+
+#[test]
 fn the_guide_for_users_of_conductr_is_correct() {
     on_a_cluster("from-conductr.md", 1, &[]);
 }

@@ -32,6 +32,7 @@ mod instances;
 mod isolation;
 mod joining;
 mod leaving;
+mod networks;
 mod node_failures;
 mod node_keys;
 mod original_client;

@@ -65,7 +65,7 @@ fn redirects(cluster: &Cluster, node: usize, service: &str, times: usize) -> BTr
 }
 
 #[test]
-fn redirects_prefer_the_same_host_and_otherwise_alternate() {
+fn redirects_prefer_the_same_host_and_then_spread() {
     let cluster = Cluster::start(3);
     let first = Bundle::answerer(cluster.folder(), "web", "1.0.0");
     let next = Bundle::answerer(cluster.folder(), "web", "2.0.0");
@@ -87,8 +87,9 @@ fn redirects_prefer_the_same_host_and_otherwise_alternate() {
         });
         let here = listed.iter().filter(|it| it["ipv4Host"] == ip.as_str());
         let expected = if taken.contains(&ip) { here.count() } else { 2 };
-        let found = redirects(&cluster, node, "web", 6);
+        let found = redirects(&cluster, node, "web", 4);
         assert_eq!(found.len(), expected, "{found:?} from {ip}, of {listed:?}");
+        assert_eq!(redirects(&cluster, node, "web", 16).len(), 2);
     }
 }
 

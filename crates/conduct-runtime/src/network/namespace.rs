@@ -84,6 +84,10 @@ pub fn detect_network_support(mode: NetworkMode, host_ip: IpAddr) -> NetworkSupp
     if host_ip.is_ipv6() {
         return NetworkSupport::NoUplink("own networks have only IPv4".to_owned());
     }
+    // A node that is only tried out should leave the machine's firewall as it is.
+    if host_ip.is_loopback() && test_pasta().is_ok() {
+        return NetworkSupport::Full(Uplink::Pasta);
+    }
     let Err(veth) = test_veth() else {
         return NetworkSupport::Full(Uplink::Veth);
     };

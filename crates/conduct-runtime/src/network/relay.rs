@@ -218,7 +218,7 @@ impl Relay {
         let request = ToDaemon::Connect(self.spec.instance, destination);
         match self.ask_until_answered(&request, Some(caller.as_fd())).await {
             Ok((_call, (Route::Local, Some(target)))) => {
-                self.join(&caller, &TcpStream::from_std(target)?, sending).await?
+                self.join(&caller, &TcpStream::from_std(target)?, sending).await?;
             }
             Ok((call, (Route::Remote, _))) => {
                 drop((caller, sending));

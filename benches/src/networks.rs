@@ -1,0 +1,78 @@
+//! What own networks cost: service addresses against a direct connection, and veth against pasta.
+
+use std::net::SocketAddr;
+
+use conduct_tests::Cluster;
+use conduct_tests::networks::{Outside, address, bundle, evaluate};
+
+use crate::report;
+
+/// Blocks of 128 KiB.
+const BLOCKS: u32 = 4096;
+
+struct Speed {
+    connect_millis: f64,
+    round_trip_millis: f64,
+    mebibytes_per_second: f64,
+}
+
+fn start(cluster: &Cluster, name: &str, more: &str) -> SocketAddr {
+    let id = cluster.load(0, &bundle(cluster.folder(), name, more));
+    cluster.run(0, &id, 1);
+    address(&cluster[0], &id, "web")
+}
+
+fn measure(name: &str, from: SocketAddr, host: &str, port: u16) -> Speed {
+    let to = format!("'{}', {port}", evaluate(from, &format!("socket.gethostbyname('{host}')")));
+    let seconds = |work: &str, times: u32| -> f64 {
+        let median = evaluate(from, &format!("median_seconds(lambda: {work}, {times})"));
+        median.parse().unwrap_or_else(|_| panic!("{name}: {work}: {median}"))
+    };
+    evaluate(from, &format!("keep({to})"));
+    let speed = Speed {
+        connect_millis: seconds(&format!("call({to})"), 300) * 1000.0,
+        round_trip_millis: seconds("ask(kept[-1], '1')", 5000) * 1000.0,
+        mebibytes_per_second: f64::from(BLOCKS / 8)
+            / seconds(&format!("upload({to}, {BLOCKS})"), 5),
+    };
+    let result = format!(
+        "{:.2} ms, {:.3} ms, {:.0} MiB/s",
+        speed.connect_millis, speed.round_trip_millis, speed.mebibytes_per_second
+    );
+    report(&format!("{name}: connect, round trip, throughput"), &result, "");
+    speed
+}
+
+pub(crate) fn service_address() {
+    let mut cluster = Cluster::with(1, &["conduct.match-roles=all"]);
+    let client = start(&cluster, "client", "");
+    start(&cluster, "near", "");
+    // The direct server must be another process too, and in the client's network.
+    evaluate(client, "serve_in_child(7000)");
+    let (direct, near) =
+        (measure("direct", client, "localhost", 7000), measure("same node", client, "near", 8080));
+    let delay = near.round_trip_millis - direct.round_trip_millis;
+    report("a service address adds to a round trip", &format!("{delay:.3} ms"), "0.15 ms");
+    let loss = 100.0 * (1.0 - near.mebibytes_per_second / direct.mebibytes_per_second);
+    report("a service address takes of the throughput", &format!("{loss:.0} %"), "15 %");
+
+    let second = cluster.add();
+    cluster.start_node_with(second, &["conduct.roles=[far]"]);
+    cluster.settle();
+    start(&cluster, "far", "roles = [far]");
+    measure("other node", client, "far", 8080);
+}
+
+pub(crate) fn uplinks() {
+    // The thread leaves the machine's network.
+    let measured = std::thread::spawn(|| {
+        let Some(_outside) = Outside::start() else {
+            return report("veth against pasta", "needs root", "");
+        };
+        for mode in ["veth", "pasta"] {
+            let cluster = Cluster::with(1, &[&format!("conduct.network.mode={mode}")]);
+            measure(mode, start(&cluster, "client", ""), Outside::IP, 8080);
+        }
+    });
+    measured.join().expect("the measurement works");
+}

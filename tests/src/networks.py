@@ -1,0 +1,96 @@
+"""Evaluates each line that it receives on port 8080 or 80, and responds with the value."""
+
+import http.client, os, socket, threading, time
+
+ME = os.environ.get("CONDUCT_INSTANCE", "outside")
+BLOCK = 128 << 10
+kept = []
+
+
+def connect(host, port):
+    connection = socket.create_connection((host, port))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connection
+
+
+def ask(connection, line):
+    connection.sendall(line.encode() + b"\n")
+    return connection.recv(4096).decode().strip()
+
+
+def call(host, port, line="ME"):
+    with connect(host, port) as connection:
+        return ask(connection, line)
+
+
+def keep(host, port):
+    kept.append(connect(host, port))
+    return ask(kept[-1], "ME")
+
+
+def count(connection):
+    connection.sendall(b"go\n")
+    buffer = bytearray(BLOCK)
+    return sum(iter(lambda: connection.recv_into(buffer), 0))
+
+
+def upload(host, port, blocks):
+    """Whether all bytes arrive. The response comes after this side has closed its half."""
+    with connect(host, port) as connection:
+        ask(connection, "count(connection)")
+        block = bytes(BLOCK)
+        for _ in range(blocks):
+            connection.sendall(block)
+        connection.shutdown(socket.SHUT_WR)
+        return int(connection.recv(100)) == blocks * BLOCK
+
+
+def median_seconds(work, times):
+    def once():
+        start = time.perf_counter()
+        work()
+        return time.perf_counter() - start
+    return sorted(once() for _ in range(times))[times // 2]
+
+
+def request(service, method, path):
+    connection = http.client.HTTPConnection(os.environ[service + "_IP"], os.environ[service + "_PORT"])
+    connection.request(method, path)
+    return connection.getresponse()
+
+
+def locate(service):
+    location = request("SERVICE_LOCATOR", "GET", "/services/" + service).headers["location"]
+    return location.split("/")[2].split(":")
+
+
+def serve(connection):
+    with connection:
+        for line in connection.makefile():
+            try:
+                value = eval(line)
+            except Exception as error:
+                value = type(error).__name__
+            connection.sendall(f"{value}\n".encode())
+
+
+def accept(listener):
+    while True:
+        threading.Thread(target=serve, args=[listener.accept()[0]]).start()
+
+
+def serve_in_child(port):
+    listener = socket.create_server(("", port))
+    if os.fork() == 0:
+        accept(listener)
+
+
+listeners = [socket.create_server(address) for address in [("", 8080), ("", 80)]]
+for listener in listeners:
+    threading.Thread(target=accept, args=[listener]).start()
+echo = socket.socket(type=socket.SOCK_DGRAM)
+echo.bind(("", 53))
+if "BUNDLE_ID" in os.environ:
+    request("CONDUCTR_STATUS", "PUT", "/bundles/%s?isStarted=true" % os.environ["BUNDLE_ID"])
+while True:
+    echo.sendto(*echo.recvfrom(100))
