@@ -15,6 +15,7 @@ const TOOLS: &[Tool] = &[
     Tool { program: "openssl", package: "openssl", serves: "the measure for hashing speed" },
     Tool { program: "busybox", package: "busybox-static", serves: "images made on the spot" },
     Tool { program: "runc", package: "runc", serves: "containers" },
+    Tool { program: "tini-static", package: "tini", serves: "containers with init" },
     Tool {
         program: "strace",
         package: "strace",

@@ -4,8 +4,9 @@
 use conduct_bundle::conf::ConfKind;
 use conduct_hocon::{Object, Value};
 use conduct_image::Image;
-use conduct_model::BindProtocol;
+use conduct_model::{BindProtocol, EnvName};
 
+use super::container;
 use super::options::{
     Change, CheckOptions, ComponentOptions, ConfOptions, Defaults, Edit, EndpointOptions,
 };
@@ -17,8 +18,8 @@ pub(crate) const CHECK_COMPONENT: &str = "bundle-status";
 /// Readers find the tag of a component's image here.
 const IMAGE_TAG_KEYS: [&str; 4] = ["com", "lightbend", "conductr", "oci-image-tags"];
 
-/// How patiently the check of an image tries.
-const IMAGE_CHECK_PARAMETERS: &str = "?retry-delay=10&retry-count=6";
+/// Time for an image to become ready after the start period of its `HEALTHCHECK`.
+const AFTER_START_PERIOD_SECS: u64 = 60;
 
 const DEFAULT_MEMORY_BYTES: u64 = 384 << 20;
 
@@ -57,6 +58,9 @@ pub(super) fn apply(conf: &mut Value, options: &ConfOptions) -> Result<(), Failu
     for (name, settings) in &options.keys.secrets {
         conf.set(&["secrets", name.as_str()], settings.clone());
     }
+    for (name, value) in &options.env {
+        conf.set(&["environment", name], value.as_str());
+    }
     let mut replaced = Vec::new();
     for edit in &options.components.edits {
         let component = component_of(conf, edit, &options.components)?;
@@ -64,13 +68,13 @@ pub(super) fn apply(conf: &mut Value, options: &ConfOptions) -> Result<(), Failu
             conf.set(&["components", &component, "endpoints"], Value::object());
             replaced.push(component.clone());
         }
-        let (key, value) = change(&edit.change);
-        let mut keys = vec!["components", &component];
-        keys.extend(key);
-        conf.set(&keys, value);
+        let existing = components(conf).and_then(|all| all.get(&component));
+        let mut changed = existing.cloned().unwrap_or_else(Value::object);
+        change(&mut changed, &edit.change)?;
+        conf.set(&["components", &component], changed);
     }
     if !options.check.addresses.is_empty() {
-        set_check(conf, &options.check, &[], &options.check.addresses);
+        set_check(conf, &options.check);
     }
     Ok(())
 }
@@ -98,21 +102,25 @@ fn component_of(conf: &Value, edit: &Edit, all: &ComponentOptions) -> Result<Str
         Change::StartCommand(_) => "--start-command".to_owned(),
         Change::Volume { name, .. } => format!("--volume {name}"),
         Change::Endpoint(endpoint) => format!("--endpoint {}", endpoint.name),
+        Change::Setting { option, .. } => format!("--{option}"),
     };
     let failure = Failure::new(Exit::Usage, format_args!("{option}: {problem}"));
     Err(failure.hint(format_args!("Name the component: {option} … --component NAME")))
 }
 
-/// The keys below the component, and the value.
-fn change(change: &Change) -> (Vec<&str>, Value) {
+fn change(component: &mut Value, change: &Change) -> Result<(), Failure> {
     match change {
-        Change::Description(text) => (vec!["description"], text.as_str().into()),
+        Change::Description(text) => component.set(&["description"], text.as_str()),
         Change::StartCommand(words) => {
-            (vec!["start-command"], Value::list(words.iter().map(|word| word.as_str().into())))
+            let words = words.iter().map(|word| word.as_str().into());
+            component.set(&["start-command"], Value::list(words));
         }
-        Change::Volume { name, path } => (vec!["volumes", name], path.as_str().into()),
-        Change::Endpoint(endpoint) => (vec!["endpoints", &endpoint.name], endpoint_value(endpoint)),
+        Change::Volume { name, path } => component.set(&["volumes", name], path.as_str()),
+        Change::Endpoint(it) => component.set(&["endpoints", &it.name], endpoint_value(it)),
+        Change::Setting { option, value } => container::apply(component, option, value)
+            .map_err(|why| Failure::new(Exit::Usage, format_args!("--{option} {value}: {why}")))?,
     }
+    Ok(())
 }
 
 fn endpoint_value(options: &EndpointOptions) -> Value {
@@ -144,9 +152,9 @@ fn endpoint_value(options: &EndpointOptions) -> Value {
 }
 
 /// Writes the check component, or gives the one that is there another command.
-fn set_check(conf: &mut Value, options: &CheckOptions, switches: &[&str], addresses: &[String]) {
-    let mut words: Vec<Value> =
-        std::iter::once("check").chain(switches.iter().copied()).map(Value::from).collect();
+fn set_check(conf: &mut Value, options: &CheckOptions) {
+    let mut words = vec![Value::from("check")];
+    words.extend(options.statuses.iter().map(|status| format!("--status={status}").into()));
     for (option, seconds) in [
         ("--initial-delay", &options.initial_delay),
         ("--connection-timeout", &options.connection_timeout),
@@ -155,7 +163,7 @@ fn set_check(conf: &mut Value, options: &CheckOptions, switches: &[&str], addres
             words.extend([option.into(), seconds.as_str().into()]);
         }
     }
-    words.extend(addresses.iter().map(|address| Value::from(address.as_str())));
+    words.extend(options.addresses.iter().map(|address| Value::from(address.as_str())));
     let at = |key| ["components", CHECK_COMPONENT, key];
     let is_new = !has_check(conf);
     if is_new {
@@ -181,6 +189,14 @@ pub(super) fn of_image(image: &Image, name: &str, component: &str, options: &Con
     conf.set(&at("file-system-type"), "oci-image");
     conf.set(&at("start-command"), Value::list([]));
     conf.set(&at("endpoints"), Value::object());
+    // Images do not signal their start.
+    if !options.image.no_default_check && options.check.addresses.is_empty() {
+        conf.set(&at("health"), Value::object());
+        let secs = image.config.config.healthcheck.start_period_nanos / 1_000_000_000;
+        if secs > 0 {
+            conf.set(&["start-timeout"], format!("{}s", secs + AFTER_START_PERIOD_SECS));
+        }
+    }
     if !options.image.no_default_endpoints {
         for (port, protocol) in
             image.config.config.exposed_ports.keys().flat_map(|text| ports(text))
@@ -202,28 +218,11 @@ pub(super) fn of_image(image: &Image, name: &str, component: &str, options: &Con
     conf
 }
 
-/// Images do not report their start, so a check does when one of the endpoints answers. It is added
-/// after all options were applied: they may replace the endpoints.
-pub(super) fn add_image_check(conf: &mut Value, component: &str, options: &ConfOptions) {
-    if options.image.no_default_endpoints
-        || options.image.no_default_check
-        || !options.check.addresses.is_empty()
-    {
-        return;
-    }
-    let component = components(conf).and_then(|all| all.get(component));
-    let endpoints = component.and_then(|it| it.get("endpoints")?.as_object().ok());
-    let names = endpoints.into_iter().flat_map(Object::keys);
-    // The node sets such a variable for each endpoint.
-    let variable = |name: &str| {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        name.replace(|c| !is_plain(c), "_").to_ascii_uppercase()
-    };
-    let addresses: Vec<String> =
-        names.map(|name| format!("${}_HOST{IMAGE_CHECK_PARAMETERS}", variable(name))).collect();
-    if !addresses.is_empty() {
-        set_check(conf, &options.check, &["--any-address"], &addresses);
-    }
+/// Whether this is the bundle of an image that has its own name as its system.
+pub(crate) fn is_image_with_own_system(conf: &Value) -> bool {
+    let mut keys = std::iter::once("annotations").chain(IMAGE_TAG_KEYS);
+    let text = |key| conf.get(key)?.as_str().ok();
+    keys.try_fold(conf, Value::get).is_some() && text("name") == text("system")
 }
 
 /// Labels nest by their dots. One that would be a text and an object at once keeps them.
@@ -336,15 +335,16 @@ pub(super) fn text(conf: &Value, kind: ConfKind) -> String {
 }
 
 /// `runtime-config.sh` with a line for each variable. `$` is not escaped: a value may refer to others.
-pub(super) fn script_with_exports(mut script: Vec<u8>, exports: &[String]) -> Vec<u8> {
-    for export in exports {
+pub(super) fn script_with_exports(mut script: Vec<u8>, exports: &[(EnvName, String)]) -> Vec<u8> {
+    for (name, value) in exports {
         if !script.is_empty() && !script.ends_with(b"\n") {
             script.push(b'\n');
         }
         let escaped = ['\\', '`', '"']
             .iter()
-            .fold(export.clone(), |text, c| text.replace(*c, &format!("\\{c}")));
-        script.extend(format!("export \"{escaped}\"").into_bytes());
+            .fold(value.clone(), |text, c| text.replace(*c, &format!("\\{c}")));
+        let line = format!("export {name}=\"{escaped}\" CONTAINER_ENV=\"$CONTAINER_ENV:{name}\"\n");
+script.extend(line.into_bytes());
     }
     script
 }

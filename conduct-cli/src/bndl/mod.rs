@@ -4,6 +4,7 @@
 //! the archive.
 
 mod conf;
+mod container;
 mod inspect;
 mod options;
 mod pack;
@@ -15,7 +16,7 @@ use std::path::PathBuf;
 
 use clap::{ArgAction, Parser, Subcommand};
 
-pub(crate) use conf::component_names;
+pub(crate) use conf::{component_names, is_image_with_own_system};
 pub(crate) use options::ConfOptions;
 pub(crate) use pack::{Style, Target, pack};
 pub(crate) use pack::{write, write_new};

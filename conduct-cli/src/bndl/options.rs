@@ -7,7 +7,9 @@ use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, ValueEnum};
 use conduct_bundle::conf::SECRET_KEYS;
 use conduct_hocon::{Path, Value};
 use conduct_image::Platform;
-use conduct_model::{BindProtocol, Check, SecretName};
+use conduct_model::{BindProtocol, Check, EnvName, SecretName};
+
+use super::container;
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct ConfOptions {
@@ -17,9 +19,12 @@ pub(crate) struct ConfOptions {
     pub components: ComponentOptions,
     #[command(flatten)]
     pub check: CheckOptions,
-    /// Export this variable in runtime-config.sh; repeatable
-    #[arg(long, value_name = "NAME=VALUE", help_heading = "Configuration")]
-    pub env: Vec<String>,
+    /// Variable that all components get as it stands; repeatable
+    #[arg(long, value_name = "NAME=VALUE", value_parser = variable, help_heading = "Configuration")]
+    pub env: Vec<(String, String)>,
+    /// Variable whose $NAME and $(command) the node expands at each start; repeatable
+    #[arg(long, value_name = "NAME=VALUE", value_parser = shell_variable, help_heading = "Configuration")]
+    pub env_expand: Vec<(EnvName, String)>,
     #[command(flatten)]
     pub image: ImageOptions,
     /// Fill in missing keys with the usual values for this kind of application
@@ -58,6 +63,30 @@ pub(crate) struct KeyOptions {
     /// Disk space for each instance, in bytes or such as 200MiB
     #[arg(long, value_name = "SIZE", value_parser = size, allow_negative_numbers = true)]
     pub disk_space: Option<Value>,
+    /// Processors that an instance can use at most [default: no limit]
+    #[arg(long, value_name = "NUMBER", value_parser = number)]
+    pub cpu_limit: Option<Value>,
+    /// Memory that an instance can use at most [default: --memory]
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    pub memory_limit: Option<Value>,
+    /// Disk space that an instance can use at most [default: --disk-space]
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    pub disk_limit: Option<Value>,
+    /// Network of an instance: own or host [default: own for images]
+    #[arg(long, value_name = "KIND")]
+    pub network: Option<String>,
+    /// When an instance that has ended is replaced: on-failure, always or never [default: on-failure]
+    #[arg(long, value_name = "POLICY")]
+    pub restart: Option<String>,
+    /// Time until an instance must be ready [default: 60s]
+    #[arg(long, value_name = "TIME")]
+    pub start_timeout: Option<String>,
+    /// Time between the stop signal and SIGKILL [default: 10s, with volumes 60s]
+    #[arg(long, value_name = "TIME")]
+    pub stop_grace: Option<String>,
+    /// Condition that a node must meet; repeatable, replaces all constraints
+    #[arg(long = "constraint", value_name = "CONSTRAINT")]
+    pub constraints: Vec<String>,
     /// Role that a node must have; repeatable, replaces all roles
     #[arg(long = "role", alias = "roles", value_name = "ROLE")]
     pub roles: Vec<String>,
@@ -87,6 +116,9 @@ pub(crate) struct CheckOptions {
     /// Seconds that one try may take
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     pub connection_timeout: Option<String>,
+    /// HTTP status that passes the check; repeatable [default: 2xx and 3xx]
+    #[arg(long = "status", value_name = "STATUS", value_delimiter = ',', requires = "addresses")]
+    pub statuses: Vec<u16>,
 }
 
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -101,10 +133,10 @@ pub(crate) struct ImageOptions {
     /// Platform to take, if the image has several, such as linux/arm64 [default: this machine's]
     #[arg(long, value_name = "OS/ARCH[/VARIANT]")]
     pub platform: Option<Platform>,
-    /// Make no endpoints, and so no check, for exposed ports
+    /// Make no endpoints for exposed ports
     #[arg(long)]
     pub no_default_endpoints: bool,
-    /// Make no check for exposed ports
+    /// Make no health checks: the program signals its start by itself
     #[arg(long)]
     pub no_default_check: bool,
     /// Make no volumes for the volumes of the image
@@ -144,6 +176,7 @@ impl ConfOptions {
             && self.keys.annotations.is_empty()
             && self.keys.secrets.is_empty()
             && self.env.is_empty()
+            && self.env_expand.is_empty()
             && self.check.addresses.is_empty())
             || self.components.edits.iter().any(changes_component)
     }
@@ -158,14 +191,21 @@ impl KeyOptions {
             ("compatibility-version", &self.compatibility_version),
             ("system", &self.system),
             ("system-version", &self.system_version),
+("network", &self.network),
+("restart", &self.restart),
         ];
         let texts = texts.map(|(key, text)| (key, text.as_deref().map(Value::from)));
         let numbers = [
             ("nr-of-cpus", self.nr_of_cpus.clone()),
             ("memory", self.memory.clone()),
             ("disk-space", self.disk_space.clone()),
+("cpu-limit", self.cpu_limit.clone()),
+("memory-limit", self.memory_limit.clone()),
+("disk-limit", self.disk_limit.clone()),
+("start-timeout", self.start_timeout.as_deref().map(container::duration)),
+("stop-grace", self.stop_grace.as_deref().map(container::duration)),
         ];
-        let lists = [("roles", &self.roles), ("tags", &self.tags)];
+        let lists = [("roles", &self.roles), ("tags", &self.tags), ("constraints", &self.constraints)];
         let lists = lists.map(|(key, words)| (key, (!words.is_empty()).then(|| unique(words))));
         let all = texts.into_iter().chain(numbers).chain(lists);
         all.filter_map(|(key, value)| Some((key, value?))).collect()
@@ -203,6 +243,16 @@ fn address(text: &str) -> Result<String, String> {
         let cause = std::error::Error::source(&error).map(|cause| format!("{cause}; "));
         format!("{}{hint}", cause.unwrap_or_default())
     })
+}
+
+fn variable(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("a variable is written NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+fn shell_variable(text: &str) -> Result<(EnvName, String), String> {
+    let (name, value) = variable(text)?;
+    Ok((name.parse::<EnvName>().map_err(|why| why.to_string())?, value))
 }
 
 fn secret(text: &str) -> Result<(SecretName, Value), String> {
@@ -258,6 +308,8 @@ pub(crate) enum Change {
     },
     /// The first one replaces all endpoints of its component.
     Endpoint(EndpointOptions),
+    /// One of [`container::OPTIONS`].
+    Setting { option: String, value: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -304,11 +356,13 @@ const COMPONENT_OPTIONS: [(&str, &str, &str); 13] = [
 
 impl clap::Args for ComponentOptions {
     fn augment_args(command: Command) -> Command {
-        command.args(COMPONENT_OPTIONS.map(|(name, value, help)| {
+        let own = COMPONENT_OPTIONS.iter().map(|option| (HEADING, *option));
+        let all = own.chain(container::OPTIONS.iter().map(|option| (container::HEADING, *option)));
+        command.args(all.map(|(heading, (name, value, help))| {
             let arg = Arg::new(name)
                 .long(name)
                 .help(help)
-                .help_heading(HEADING)
+                .help_heading(heading)
                 .action(ArgAction::Append);
             match value {
                 // Without a value of its own a switch would have no place in the order.
@@ -326,7 +380,7 @@ impl clap::Args for ComponentOptions {
 impl FromArgMatches for ComponentOptions {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ComponentOptions, clap::Error> {
         let mut given: Vec<(usize, &str, &String)> = Vec::new();
-        for (name, _, _) in COMPONENT_OPTIONS {
+        for &(name, _, _) in COMPONENT_OPTIONS.iter().chain(container::OPTIONS) {
             let places = matches.indices_of(name).into_iter().flatten();
             let values = matches.get_many::<String>(name).into_iter().flatten();
             given.extend(places.zip(values).map(|(place, value)| (place, name, value)));
@@ -354,9 +408,13 @@ fn group<'a>(given: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Vec<Edit
             "description" | "start-command" | "volume" | "endpoint" => {
                 edits.push(Edit { component: None, change: change(option, value)? });
             }
+            _ if container::OPTIONS.iter().any(|(name, ..)| *name == option) => {
+                let change = Change::Setting { option: option.to_owned(), value: value.to_owned() };
+                edits.push(Edit { component: None, change });
+            }
             "component" => {
                 let edit = edits.last_mut().ok_or(
-                    "--component must follow an --endpoint, --start-command, --volume or --description",
+                    "--component must follow an --endpoint, --start-command or another option of a component",
                 )?;
                 if edit.component.replace(value.to_owned()).is_some() {
                     return Err("two --component follow the same option".to_owned());
@@ -384,7 +442,7 @@ fn group<'a>(given: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Vec<Edit
 fn change(option: &str, value: &str) -> Result<Change, String> {
     Ok(match option {
         "description" => Change::Description(value.to_owned()),
-        "start-command" => Change::StartCommand(start_command(value)?),
+        "start-command" => Change::StartCommand(container::command_words(value).map_err(|why| format!("--{option} {value}: {why}"))?),
         "volume" => match value.split_once('=') {
             Some((name, path)) if !name.is_empty() && !path.is_empty() => {
                 Change::Volume { name: name.to_owned(), path: path.to_owned() }
@@ -399,16 +457,6 @@ fn change(option: &str, value: &str) -> Result<Change, String> {
             acls: Vec::new(),
         }),
     })
-}
-
-fn start_command(hocon: &str) -> Result<Vec<String>, String> {
-    let parsed = conduct_hocon::parse_named("--start-command", &format!("words = {hocon}"));
-    let words = parsed.ok().and_then(|conf| {
-        let words = conf.get("words")?.as_strings().ok()?;
-        Some(words.into_iter().map(str::to_owned).collect())
-    });
-    let example = "a command is a list of words such as '[\"web/bin/run\", \"-v\"]'";
-    words.ok_or_else(|| format!("--start-command {hocon}: {example}"))
 }
 
 impl EndpointOptions {

@@ -138,9 +138,6 @@ fn packing<'s>(
         None => source_conf(source, kind, options)?,
     };
     conf::apply(&mut conf, options)?;
-    if export.is_some() {
-        conf::add_image_check(&mut conf, component, options);
-    }
     let check = &options.check;
     if (check.initial_delay.is_some() || check.connection_timeout.is_some())
         && !conf::has_check(&conf)
@@ -165,9 +162,9 @@ fn packing<'s>(
             .file(&path, Mode::FILE, Box::new(ImageContent(file)))
             .or_fail(Exit::Failed, failed)?;
     }
-    if !options.env.is_empty() {
+    if !options.env_expand.is_empty() {
         let script = source.script_bytes()?.unwrap_or_default();
-        let script = conf::script_with_exports(script, &options.env);
+        let script = conf::script_with_exports(script, &options.env_expand);
         packing.bytes(SCRIPT_NAME, Mode::FILE, script).or_fail(Exit::Failed, failed)?;
     }
     packing.bytes(CONF_NAME, Mode::FILE, conf::text(&conf, kind)).or_fail(Exit::Failed, failed)?;

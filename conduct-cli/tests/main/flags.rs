@@ -176,20 +176,41 @@ fn a_check_is_a_component_of_its_own() {
 }
 
 #[test]
-fn variables_are_added_to_the_script() {
+fn only_variables_to_expand_are_added_to_the_script() {
     let world = World::with_shop();
-    world.write("shop/runtime-config.sh", "# mine\n");
-    let made = world.made(&["shop", "--env", "A=b", "--env", "B=\"`x`\\$HOME"]);
-    let script = file_of(made, "runtime-config.sh");
-    assert_eq!(script, "# mine\nexport \"A=b\"\nexport \"B=\\\"\\`x\\`\\\\$HOME\"");
+    world.write("shop/runtime-config.sh", "# mine");
+    let made = world.made(&["shop", "--env", "a.b=pa$$w0rd", "--env-expand", "B=\"`x`\\$HOME"]);
+    assert_eq!(said(&conf_of(made.clone()), "environment"), r#"{"a.b":"pa$$w0rd"}"#);
+    let line = r#"export B="\"\`x\`\\$HOME" CONTAINER_ENV="$CONTAINER_ENV:B""#;
+    assert_eq!(file_of(made, "runtime-config.sh"), format!("# mine\n{line}\n"));
+}
+
+#[test]
+fn the_options_of_docker_run_become_keys_whose_values_are_checked() {
+    let world = World::new();
+    let line = "-f configuration --name web --read-only --cap-drop all --cap-add CAP_CHOWN \
+        --cap-add kill --user 7:8 --ulimit nofile=10:20 --tmpfs /a.b --stop-signal quit \
+        --stop-grace 30 --health-http 80/up --health-status 200,401 --health-retries 2 \
+        --network host --restart always --cpu-limit 1.5 --memory-limit 1GiB";
+    let conf = world.conf(&line.split(' ').collect::<Vec<_>>());
+    for (key, value) in [
+        ("container.cap-add", r#"["CHOWN","KILL"]"#),
+        ("container.mounts", r#"{"/a.b":{"type":"tmpfs"}}"#),
+        ("stop-signal", r#""SIGQUIT""#),
+        ("health.start", r#"{"type":"http","port":"80","path":"/up","status":["200","401"]}"#),
+        ("health.liveness.retries", r#""2""#),
+    ] {
+        assert_eq!(said(&conf, &format!("components.web.{key}")), value);
+    }
+    assert_eq!(said(&conf, "stop-grace"), r#""30s""#);
+    world.bndl(&["-f", "configuration", "--name", "web", "--cap-add", "FLY"]).failed(1, "FLY");
 }
 
 #[test]
 fn a_configuration_says_only_what_it_is_told_to() {
     let world = World::new();
     let made = world.made(&["-f", "configuration", "--memory", "5", "--env", "A=b"]);
-    assert_eq!(conf_of(made.clone()).to_line(), r#"{"memory":5}"#);
-    assert_eq!(file_of(made, "runtime-config.sh"), "export \"A=b\"");
+    assert_eq!(conf_of(made).to_line(), r#"{"memory":5,"environment":{"A":"b"}}"#);
     world.bndl(&["-f", "configuration", "--endpoint", "e"]).failed(2, "no name for a new one");
     let conf = world.conf(&["-f", "configuration", "--endpoint", "e", "--component", "web"]);
     let expected = r#"{"web":{"endpoints":{"e":{"bind-protocol":"tcp","bind-port":0}}}}"#;

@@ -55,10 +55,7 @@ fn an_image_becomes_a_bundle_that_says_what_the_image_says() {
             "components.feed.endpoints.feed-udp-53",
             r#"{"bind-protocol":"udp","bind-port":53,"service-name":"feed-udp-53"}"#,
         ),
-        (
-            "components.bundle-status.start-command",
-            r#"["check","--any-address","$FEED_UDP_53_HOST?retry-delay=10&retry-count=6","$FEED_TCP_7100_HOST?retry-delay=10&retry-count=6"]"#,
-        ),
+        ("components.feed.health", "{}"),
         ("systemVersion", "\"0\""),
         ("memory", "402653184"),
     ];
@@ -175,8 +172,8 @@ fn flags_take_the_place_of_what_the_image_says() {
     }
     let world = world();
     let conf = world.conf(&["feed.tar", "--endpoint", "web", "--bind-port", "80", "--tag", "x"]);
-    let command = said(&conf, "components.bundle-status.start-command");
-    assert!(command.contains("$WEB_HOST?") && !command.contains("FEED"), "{command}");
+    let endpoints = said(&conf, "components.feed.endpoints");
+    assert_eq!(endpoints, r#"{"web":{"bind-protocol":"tcp","bind-port":80}}"#);
     assert_eq!(said(&conf, "tags"), "[\"x\"]");
     let conf = world.conf(&["feed.tar", "--no-default-endpoints", "--no-default-volumes"]);
     assert_eq!(said(&conf, "components.feed.endpoints"), "{}");
@@ -187,6 +184,7 @@ fn flags_take_the_place_of_what_the_image_says() {
         said(&conf, "components.bundle-status.start-command"),
         r#"["check","$NEWS_TCP_7100_HOST"]"#
     );
+    assert_eq!(said(&conf, "components.news.health"), "nothing");
     assert_eq!(said(&conf, "components.news.file-system-type"), "\"oci-image\"");
 }
 

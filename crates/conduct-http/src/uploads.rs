@@ -47,7 +47,7 @@ pub(crate) fn routes() -> Vec<Route> {
         .body::<LoadForm>("multipart/form-data")
         .json::<Accepted>()
         .error(400, "A part is missing, misplaced, or malformed")
-        .error(403, "No node has enough disk space")
+        .error(403, "No node has enough disk space, or a container needs the role admin")
         .error(408, "The body comes too slowly")
         .error(409, "A service name, path or port belongs to another system")
         .error(413, "The archives are too large")
@@ -161,6 +161,12 @@ fn check_rights(
 ) -> Result<(), ApiError> {
     caller.check_bundle(conf.name.as_str())?;
     caller.check_system(conf.system.name.as_str())?;
+    let (name, role) = (&caller.person.name, caller.person.role);
+    let privilege = conf.components.values().find_map(|it| conf::extra_privilege(&it.container));
+    if let Some(privilege) = privilege.filter(|_| role < Role::Admin) {
+        let text = format!("{privilege} needs the role admin, and {name} has the role {role}");
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
+    }
     claims::check(view, caller, &descriptor(conf, &[]), query.take_over)
 }
 

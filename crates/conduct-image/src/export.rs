@@ -20,9 +20,9 @@ use crate::{
 /// The tag of an image without a tag.
 const NO_TAG: &str = "latest";
 
-/// The settings of an image that are not specific to Docker.
-const RUN_KEYS: [&str; 8] =
-    ["Cmd", "Entrypoint", "Env", "ExposedPorts", "Labels", "User", "Volumes", "WorkingDir"];
+/// The settings of an image that a node uses.
+const RUN_KEYS: [&str; 10] =
+    ["Cmd", "Entrypoint", "Env", "ExposedPorts", "Healthcheck", "Labels", "StopSignal", "User", "Volumes", "WorkingDir"];
 
 /// The files of an image.
 #[derive(Debug)]

@@ -26,6 +26,6 @@ pub use export::{Export, ExportFile, Image};
 pub use files::{FileReader, Files, Kind, TarEntry, TarIndex};
 pub use layout::{Layer, Layout, LayoutImage};
 pub use spec::{
-    Descriptor, ImageConfig, Index, Manifest, Platform, PlatformError, Reference, RunConfig,
+    Descriptor, Healthcheck, ImageConfig, Index, Manifest, Platform, PlatformError, Reference, RunConfig,
 };
 pub use streams::{StoredGzip, Verified, decode};

@@ -118,6 +118,38 @@ pub struct RunConfig {
     pub user: String,
     #[serde(deserialize_with = "or_null")]
     pub labels: BTreeMap<String, String>,
+    /// A name such as `SIGQUIT`, or a number.
+    #[serde(deserialize_with = "or_null")]
+    pub stop_signal: String,
+    #[serde(deserialize_with = "or_null")]
+    pub healthcheck: Healthcheck,
+}
+
+/// The `HEALTHCHECK` of a Dockerfile. 0 means that a number is not set.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Healthcheck {
+    #[serde(deserialize_with = "or_null")]
+    test: Vec<String>,
+    #[serde(rename = "Interval")]
+    pub interval_nanos: u64,
+    #[serde(rename = "Timeout")]
+    pub timeout_nanos: u64,
+    #[serde(rename = "StartPeriod")]
+    pub start_period_nanos: u64,
+    pub retries: u32,
+}
+
+impl Healthcheck {
+    /// The program and its arguments. `None` if the image has no check.
+    pub fn command(&self) -> Option<Vec<String>> {
+        let (kind, words) = self.test.split_first().filter(|(_, words)| !words.is_empty())?;
+        match kind.as_str() {
+            "CMD" => Some(words.to_vec()),
+            "CMD-SHELL" => Some(vec!["/bin/sh".to_owned(), "-c".to_owned(), words.join(" ")]),
+            _ => None,
+        }
+    }
 }
 
 /// Digests of the uncompressed layers.

@@ -77,6 +77,10 @@ pub(super) async fn configuration(
 ) -> Result<Option<Archive>, Error> {
     let mut options = args.conf.clone();
     options.with_defaults = None;
+    // Volumes belong to the system. Two databases of one image must not share their files.
+    if options.keys.system.is_none() && bundle.conf.as_ref().is_some_and(bndl::is_image_with_own_system) {
+        options.keys.system = options.keys.name.clone();
+    }
     // Options without a component are for the first one of the bundle.
     let component = bundle.conf.as_ref().and_then(|conf| bndl::component_names(conf).next());
     for edit in &mut options.components.edits {

@@ -6,10 +6,10 @@ use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use conduct_hocon::{Diagnostic, Value};
-use conduct_model::{Container, HealthChecks, LimitPair, Mount, Probe, ProbeTest, Span};
+use conduct_model::{BindProtocol, Capability, Component, ComponentName, OnChange, SecretUse, Container, HealthChecks, LimitPair, Mount, Probe, ProbeTest, Span};
 
 use crate::conf::values::{
-    Fields, Reader, Refusal, bytes, count, duration, list, name, refusal, text,
+    ConfKind, Fields, Reader, Refusal, bytes, count, duration, list, name, refusal, text,
 };
 
 const CONTAINER: &[&str] = &[
@@ -34,6 +34,67 @@ const PROBE: &[&str] =
 
 const PROBE_SPAN_MAX: Span = Span::secs(24 * 3600);
 const RETRIES_MAX: u32 = 10_000;
+
+/// What Docker gives to a container.
+const DEFAULT_CAPABILITIES: &[&str] = &["AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE", "NET_RAW", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT"];
+
+/// The capabilities that a container gets. As in Docker, `ALL` is applied before single names.
+pub fn capabilities(container: &Container) -> Vec<&'static str> {
+    let adds = |name: &str| container.cap_add.iter().any(|it| it.as_str() == name);
+    let drops = |name: &str| container.cap_drop.iter().any(|it| it.as_str() == name);
+    let has = |name: &&str| {
+        let is_in_base = adds("ALL") || (!drops("ALL") && DEFAULT_CAPABILITIES.contains(name));
+        container.privileged || adds(name) || (is_in_base && !drops(name))
+    };
+    Capability::WORDS.iter().copied().filter(|name| *name != "ALL").filter(has).collect()
+}
+
+/// Names a setting that gives a container more than Docker's defaults, if there is one.
+pub fn extra_privilege(container: &Container) -> Option<String> {
+    if container.privileged {
+        return Some("privileged".to_owned());
+    }
+    let added = capabilities(container).into_iter().find(|it| !DEFAULT_CAPABILITIES.contains(it));
+    let mounted = container.mounts.values().find_map(|mount| match mount {
+        Mount::Host { path, .. } => Some(format!("the host mount {path}")),
+        _ => None,
+    });
+    mounted.or(added.map(|name| format!("the capability {name}")))
+}
+
+/// Reports mounts and checks that need a secret or an endpoint which the bundle does not have.
+pub(crate) fn check_references(
+    reader: &mut Reader<'_>,
+    top: Fields<'_>,
+    name: &ComponentName,
+    component: &Component,
+    secrets: &[SecretUse],
+) {
+    if reader.rules.kind != ConfKind::Bundle {
+        return;
+    }
+    let value = top.object.get("components").and_then(|all| all.get(name.as_str()));
+    let place = |key| value.and_then(|it| it.get(key)).map_or(top.span, Value::span);
+    for (target, mount) in &component.container.mounts {
+        let Mount::Secret(wanted) = mount else { continue };
+        let problem = match secrets.iter().find(|secret| secret.id.name == *wanted) {
+            None => "is not in secrets",
+            // The kernel mounts the file, not its name.
+            Some(secret) if secret.on_change != OnChange::Restart => "needs on-change = restart",
+            Some(_) => continue,
+        };
+        reader.error(place("container"), format!("the secret {wanted} at {target} {problem}"));
+    }
+    let lacks_port = |probe: &Probe| {
+        use ProbeTest::{Grpc, Http, Tcp};
+        matches!(probe.test, Tcp { port: None } | Http { port: None, .. } | Grpc { port: None, .. })
+    };
+    if component.health.as_ref().is_some_and(|it| lacks_port(&it.start) || lacks_port(&it.liveness))
+        && component.endpoints.values().all(|it| it.bind_protocol == BindProtocol::Udp)
+    {
+        reader.error(place("health"), format!("the check needs a port: {name} has no TCP endpoint"));
+    }
+}
 
 pub(crate) fn container(reader: &mut Reader<'_>, component: Fields<'_>) -> Container {
     let Some(fields) = block(reader, component, "container", CONTAINER) else {

@@ -20,8 +20,12 @@ use crate::conf::values::{
 use crate::conf::{container, docker};
 
 const STOP_GRACE_MAX: Duration = Duration::secs(3600);
+/// A program with volumes is often a database, which needs time to write its data.
+const STOP_GRACE_WITH_VOLUMES: Duration = Duration::secs(60);
 const START_TIMEOUT_MAX: Duration = Duration::secs(24 * 3600);
 const PER_NODE_MAX: u32 = 1000;
+/// Each component gets a copy of the variables of the top level. This limits all copies together.
+const SHARED_VARIABLE_BYTES_MAX: usize = 1 << 20;
 const SECRETS_MAX: usize = 64;
 /// For constraints and for host names, which all nodes keep in memory.
 const LIST_ITEMS_MAX: usize = 32;
@@ -65,8 +69,19 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         let limit = Some(bytes(value)?).filter(|bytes| *bytes >= reserved);
         limit.ok_or_else(|| refusal(value.not("at least as much as disk-space")))
     });
+    let environment = container::environment(reader, fields);
 
-    let components = components?;
+    let mut components = components?;
+    let variable_bytes: usize = environment.iter().map(|(name, it)| name.len() + it.len()).sum();
+    if variable_bytes.saturating_mul(components.len()) > SHARED_VARIABLE_BYTES_MAX {
+        reader.error(fields.span, "environment is too large for so many components");
+        return None;
+    }
+    for (name, component) in &mut components {
+        component.environment.extend(environment.clone());
+        container::check_references(reader, fields, name, component, &secrets);
+    }
+    let has_volumes = components.values().any(|component| !component.volumes.is_empty());
     warn_of_unset_variables(reader, fields, &components);
     let mut seen = BTreeSet::new();
     let tags = tags.unwrap_or_default().into_iter().filter(|tag| seen.insert(tag.clone()));
@@ -83,7 +98,7 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         exclusive: policy.exclusive,
         on_quarantine: policy.on_quarantine,
         max_per_node: policy.max_per_node,
-        stop_grace: policy.stop_grace,
+        stop_grace: policy.stop_grace.or(has_volumes.then_some(STOP_GRACE_WITH_VOLUMES)),
         start_timeout: policy.start_timeout,
         secrets,
         restart: restart.unwrap_or_default(),

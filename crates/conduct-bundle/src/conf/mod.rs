@@ -11,6 +11,7 @@ mod document;
 mod endpoints;
 mod values;
 
+pub use container::{capabilities, extra_privilege};
 pub use docker::{DOCKER_ARGS, docker_host_options};
 pub use document::{CONF_SOURCE, CONFIGURATION_SOURCE, Conf};
 pub use values::{ConfKind, Reading, Rules, SECRET_KEYS};

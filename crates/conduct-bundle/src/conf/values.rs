@@ -405,6 +405,7 @@ pub(crate) const TOP: &[&str] = &[
     "cpu-limit",
     "disk-limit",
     "disk-space",
+    "environment",
     "exclusive",
     "hostnames",
     "max-per-node",

@@ -5,6 +5,7 @@
 mod archives;
 mod compatibility;
 mod conf;
+mod conf_containers;
 mod conf_mistakes;
 mod hostile;
 mod properties;

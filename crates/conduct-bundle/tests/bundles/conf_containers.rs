@@ -1,0 +1,120 @@
+//! The keys of `bundle.conf` for containers, variables and health checks.
+
+use std::num::NonZeroU16;
+
+use conduct_bundle::conf::{Reading, capabilities, extra_privilege, read};
+use conduct_model::{Component, HealthChecks, LimitPair, Mount, ProbeTest, Span};
+
+fn reading(component: &str, overlay: Option<&str>) -> Reading {
+    let conf = format!(
+        r#"version = 1, name = db, compatibility-version = 1, system = db, system-version = 1
+        nr-of-cpus = 1, memory = 64 MiB, disk-space = 1 GiB, roles = []
+        secrets {{ key {{}}, rotating.on-change = signal }}
+        components.db {{
+          description = "", file-system-type = oci-image, start-command = [], endpoints {{}}
+          {component}
+        }}"#
+    );
+    read(&conf, overlay)
+}
+
+fn component(text: &str, overlay: Option<&str>) -> Component {
+    let (descriptor, _) = reading(text, overlay).into_result().expect(text);
+    descriptor.components.into_values().next().expect("there is one")
+}
+
+#[test]
+fn a_container_has_literal_commands_limits_and_four_kinds_of_mounts() {
+    let text = r#"container {
+        entrypoint = [], command = ["$(not expanded"], user = 7, shm-size = 1 MiB, init = true
+        ulimits { nofile { soft = 1, hard = 2 }, memlock = -1 }
+        mounts {
+          "/a" { type = tmpfs, size = 1 KiB }
+          "/b.ini" { type = configuration, source = files/b.ini, read-only = true }
+          "/c" { type = secret, source = key }
+          "/d" { type = host, source = /srv }
+        }
+    }"#;
+    let container = component(text, None).container;
+    assert_eq!(container.entrypoint, Some(Vec::new()));
+    assert_eq!(container.command.unwrap(), ["$(not expanded"]);
+    assert_eq!((container.user.as_deref(), container.shm_bytes), (Some("7"), Some(1 << 20)));
+    assert_eq!(
+        container.ulimits.into_values().collect::<Vec<_>>(),
+        [LimitPair { soft: u64::MAX, hard: u64::MAX }, LimitPair { soft: 1, hard: 2 }]
+    );
+    assert_eq!(
+        container.mounts.into_values().collect::<Vec<_>>(),
+        [
+            Mount::Tmpfs { bytes: Some(1024) },
+            Mount::Configuration { path: "files/b.ini".to_owned(), read_only: true },
+            Mount::Secret("key".parse().unwrap()),
+            Mount::Host { path: "/srv".parse().unwrap(), read_only: false },
+        ]
+    );
+}
+
+#[test]
+fn only_more_than_the_defaults_of_docker_is_a_privilege() {
+    for (text, count, privilege) in [
+        ("user = root", 14, None),
+        ("cap-drop = [net_raw]", 13, None),
+        ("cap-drop = [ALL], cap-add = [CHOWN]", 1, None),
+        ("cap-add = [NET_ADMIN]", 15, Some("the capability NET_ADMIN")),
+        ("cap-add = [ALL], cap-drop = [KILL]", 40, Some("the capability DAC_READ_SEARCH")),
+        ("privileged = true", 41, Some("privileged")),
+        ("mounts./a { type = host, source = /srv }", 14, Some("the host mount /srv")),
+    ] {
+        let container = component(&format!("container {{ {text} }}"), None).container;
+        assert_eq!(capabilities(&container).len(), count, "{text}");
+        assert_eq!(extra_privilege(&container).as_deref(), privilege);
+    }
+}
+
+#[test]
+fn variables_of_the_top_level_replace_those_of_components() {
+    let own = r#"environment { "a.b" = "pa$$w0rd", A = own }"#;
+    let all = component(own, Some("environment.A = 1")).environment;
+    assert_eq!((all["a.b"].as_str(), all["A"].as_str()), ("pa$$w0rd", "1"));
+}
+
+#[test]
+fn start_and_liveness_are_separate_checks() {
+    assert_eq!(component("", None).health, None);
+    assert_eq!(component("health {}", None).health, Some(HealthChecks::default()));
+    let text = "health { start { type = http, port = 80, status = [401] }, liveness.interval = 2s }";
+    let HealthChecks { start, liveness } = component(text, None).health.unwrap();
+    let (port, path) = (NonZeroU16::new(80), "/".to_owned());
+    assert_eq!(start.test, ProbeTest::Http { port, path, statuses: vec![401] });
+    assert_eq!((liveness.test, liveness.interval), (ProbeTest::Auto, Some(Span::secs(2))));
+}
+
+#[test]
+fn a_bundle_with_volumes_has_a_minute_to_stop_unless_it_says_otherwise() {
+    let grace = |overlay| reading("volumes.data = /data", overlay).descriptor.unwrap().stop_grace;
+    assert_eq!(grace(None), Some(Span::secs(60)));
+    assert_eq!(grace(Some("stop-grace = 1s")), Some(Span::secs(1)));
+}
+
+#[test]
+fn mistakes_in_containers_and_checks_are_named() {
+    for (text, message) in [
+        ("container.readonly = true", "did you mean read-only?"),
+        ("container.cap-add = [FLY]", "FLY"),
+        ("container.working-dir = srv", "a path that begins with /"),
+        ("container.ulimits.nofile { soft = 2, hard = 1 }", "above the hard limit"),
+        ("container.mounts./a { type = configuration, source = ../x }", "inside the configuration"),
+        ("container.mounts./a { type = secret, source = other }", "is not in secrets"),
+        ("container.mounts./a { type = secret, source = rotating }", "on-change = restart"),
+        ("container.mounts./a.type = nfs", "tmpfs, configuration, secret or host"),
+        ("container.init = true, file-system-type = docker", "needs the file-system-type"),
+        (r#"environment { "A=B" = c }"#, "cannot be the name of a variable"),
+        ("health.start.type = http", "the check needs a port"),
+        ("health.start.port = 80", "type is missing"),
+        ("health.liveness { type = command, command = [] }", "a program and its arguments"),
+        ("stop-signal = SIGSTOP", "SIGSTOP"),
+    ] {
+        let found = reading(text, None).diagnostics;
+        assert!(found.iter().any(|it| it.message().contains(message)), "{text}: {found:?}");
+    }
+}
