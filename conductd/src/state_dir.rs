@@ -6,6 +6,7 @@
 //! | `records.redb` | the cluster's state as far as this node has it, and what the node has promised | `records` |
 //! | `archives/`, `incoming/` | archives by digest, and those that are not complete yet | `archives` |
 //! | `runs/`, `volumes/`, `images/` | instances, their data, their unpacked images | `conduct-runtime` |
+//! | `ids/` | which system has which user ids, and so owns which files | `conduct-runtime` |
 //! | `tokens/`, `seeds` | join tokens, and the members that this node joined by | `joining` |
 //! | `audit/` | who changed what, and who was refused | `audit_files` |
 //! | `bootstrap` | exists from `conductd init` until the new cluster is in the records | `joining` |

@@ -344,7 +344,7 @@ pub(super) fn script_with_exports(mut script: Vec<u8>, exports: &[(EnvName, Stri
             .iter()
             .fold(value.clone(), |text, c| text.replace(*c, &format!("\\{c}")));
         let line = format!("export {name}=\"{escaped}\" CONTAINER_ENV=\"$CONTAINER_ENV:{name}\"\n");
-script.extend(line.into_bytes());
+        script.extend(line.into_bytes());
     }
     script
 }

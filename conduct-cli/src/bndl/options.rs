@@ -191,21 +191,22 @@ impl KeyOptions {
             ("compatibility-version", &self.compatibility_version),
             ("system", &self.system),
             ("system-version", &self.system_version),
-("network", &self.network),
-("restart", &self.restart),
+            ("network", &self.network),
+            ("restart", &self.restart),
         ];
         let texts = texts.map(|(key, text)| (key, text.as_deref().map(Value::from)));
         let numbers = [
             ("nr-of-cpus", self.nr_of_cpus.clone()),
             ("memory", self.memory.clone()),
             ("disk-space", self.disk_space.clone()),
-("cpu-limit", self.cpu_limit.clone()),
-("memory-limit", self.memory_limit.clone()),
-("disk-limit", self.disk_limit.clone()),
-("start-timeout", self.start_timeout.as_deref().map(container::duration)),
-("stop-grace", self.stop_grace.as_deref().map(container::duration)),
+            ("cpu-limit", self.cpu_limit.clone()),
+            ("memory-limit", self.memory_limit.clone()),
+            ("disk-limit", self.disk_limit.clone()),
+            ("start-timeout", self.start_timeout.as_deref().map(container::duration)),
+            ("stop-grace", self.stop_grace.as_deref().map(container::duration)),
         ];
-        let lists = [("roles", &self.roles), ("tags", &self.tags), ("constraints", &self.constraints)];
+        let lists =
+            [("roles", &self.roles), ("tags", &self.tags), ("constraints", &self.constraints)];
         let lists = lists.map(|(key, words)| (key, (!words.is_empty()).then(|| unique(words))));
         let all = texts.into_iter().chain(numbers).chain(lists);
         all.filter_map(|(key, value)| Some((key, value?))).collect()
@@ -309,7 +310,10 @@ pub(crate) enum Change {
     /// The first one replaces all endpoints of its component.
     Endpoint(EndpointOptions),
     /// One of [`container::OPTIONS`].
-    Setting { option: String, value: String },
+    Setting {
+        option: String,
+        value: String,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -442,7 +446,9 @@ fn group<'a>(given: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Vec<Edit
 fn change(option: &str, value: &str) -> Result<Change, String> {
     Ok(match option {
         "description" => Change::Description(value.to_owned()),
-        "start-command" => Change::StartCommand(container::command_words(value).map_err(|why| format!("--{option} {value}: {why}"))?),
+        "start-command" => Change::StartCommand(
+            container::command_words(value).map_err(|why| format!("--{option} {value}: {why}"))?,
+        ),
         "volume" => match value.split_once('=') {
             Some((name, path)) if !name.is_empty() && !path.is_empty() => {
                 Change::Volume { name: name.to_owned(), path: path.to_owned() }

@@ -21,8 +21,18 @@ use crate::{
 const NO_TAG: &str = "latest";
 
 /// The settings of an image that a node uses.
-const RUN_KEYS: [&str; 10] =
-    ["Cmd", "Entrypoint", "Env", "ExposedPorts", "Healthcheck", "Labels", "StopSignal", "User", "Volumes", "WorkingDir"];
+const RUN_KEYS: [&str; 10] = [
+    "Cmd",
+    "Entrypoint",
+    "Env",
+    "ExposedPorts",
+    "Healthcheck",
+    "Labels",
+    "StopSignal",
+    "User",
+    "Volumes",
+    "WorkingDir",
+];
 
 /// The files of an image.
 #[derive(Debug)]

@@ -26,6 +26,7 @@ pub use export::{Export, ExportFile, Image};
 pub use files::{FileReader, Files, Kind, TarEntry, TarIndex};
 pub use layout::{Layer, Layout, LayoutImage};
 pub use spec::{
-    Descriptor, Healthcheck, ImageConfig, Index, Manifest, Platform, PlatformError, Reference, RunConfig,
+    Descriptor, Healthcheck, ImageConfig, Index, Manifest, Platform, PlatformError, Reference,
+    RunConfig,
 };
 pub use streams::{StoredGzip, Verified, decode};

@@ -22,12 +22,25 @@ const PROCESS_GROUP: &str = "run";
 const GROUP_ATTEMPTS_MAX: usize = 3;
 
 /// Resource limits of one instance.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Limits {
     /// `None`: unlimited.
     pub(crate) memory_bytes: Option<u64>,
+    /// When the node is short of memory, the kernel first takes it from instances above this.
+    pub(crate) memory_reserved_bytes: u64,
+    /// The weight among instances that wait for a processor.
     pub(crate) cpu_millis: u64,
+    pub(crate) cpu_limit_millis: Option<u64>,
     pub(crate) processes: u64,
+}
+
+/// The kernel's default for the time in which a group can use its quota.
+pub(crate) const CPU_PERIOD_MICROS: u64 = 100_000;
+
+impl Limits {
+    pub(crate) fn cpu_quota_micros(&self) -> Option<u64> {
+        self.cpu_limit_millis.map(|millis| millis.saturating_mul(CPU_PERIOD_MICROS / 1000))
+    }
 }
 
 /// Mount points of the machine's cgroup hierarchies.
@@ -123,6 +136,15 @@ impl CgroupMounts {
                 ("memory.memsw.limit_in_bytes", old),
             );
         }
+        let reserved = limits.memory_reserved_bytes.to_string();
+        set(
+            &self.memory,
+            ("memory.low", reserved.clone()),
+            ("memory.soft_limit_in_bytes", reserved),
+        );
+        let throttled = limits.cpu_quota_micros().is_none_or(|quota| {
+            set(&self.cpu, ("cpu.max", quota.to_string()), ("cpu.cfs_quota_us", quota.to_string()))
+        });
         let weight = (limits.cpu_millis / 10).clamp(1, 10_000);
         let shares = (limits.cpu_millis.saturating_mul(1024) / 1000).max(2);
         let shared =
@@ -130,12 +152,16 @@ impl CgroupMounts {
         let processes_max = limits.processes.to_string();
         let counted =
             set(&self.pids, ("pids.max", processes_max.clone()), ("pids.max", processes_max));
-        groups.unenforced =
-            [(limited, "memory"), (shared, "processor shares"), (counted, "processes")]
-                .into_iter()
-                .filter(|(is_set, _)| !is_set)
-                .map(|(_, what)| what)
-                .collect();
+        groups.unenforced = [
+            (limited, "memory"),
+            (shared, "processor shares"),
+            (throttled, "cpu-limit"),
+            (counted, "processes"),
+        ]
+        .into_iter()
+        .filter(|(is_set, _)| !is_set)
+        .map(|(_, what)| what)
+        .collect();
         groups.paths = created.iter().map(|tree| tree.join(&place)).collect();
         let others = self.all.iter().filter(|tree| !created.contains(tree));
         groups.runc_paths = others.map(|tree| tree.join(&place)).collect();
@@ -212,6 +238,16 @@ fn set_cpu_weight(tree: &Path, name: &str) {
 impl Cgroups {
     pub(crate) fn from_paths(paths: Vec<PathBuf>, runc_paths: Vec<PathBuf>) -> Cgroups {
         Cgroups { paths, runc_paths, unenforced: Vec::new() }
+    }
+
+    /// Removes the limits of memory and processor time that this machine does not enforce.
+    pub(crate) fn enforced(&self, limits: Limits) -> Limits {
+        let holds = |limit| !self.unenforced.contains(&limit);
+        Limits {
+            memory_bytes: limits.memory_bytes.filter(|_| holds("memory")),
+            cpu_limit_millis: limits.cpu_limit_millis.filter(|_| holds("cpu-limit")),
+            ..limits
+        }
     }
 
     /// The group that runc creates for a component, relative to each hierarchy.
@@ -305,8 +341,13 @@ fn with_descendants(group: &Path) -> Vec<PathBuf> {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits =
-        Limits { memory_bytes: Some(64 << 20), cpu_millis: 100, processes: 1024 };
+    const LIMITS: Limits = Limits {
+        memory_bytes: Some(64 << 20),
+        memory_reserved_bytes: 1 << 20,
+        cpu_millis: 100,
+        cpu_limit_millis: None,
+        processes: 1024,
+    };
 
     #[test]
     fn processes_in_groups_can_be_killed_and_the_groups_removed() {
@@ -366,7 +407,10 @@ mod tests {
         assert_eq!(groups.runc_paths, [folder.path().join("freezer").join(place)]);
 
         let (folder, mounts) = fake(&[], true);
-        let groups = mounts.create("here", "one", &LIMITS);
+        let groups =
+            mounts.create("here", "one", &Limits { cpu_limit_millis: Some(1500), ..LIMITS });
+        assert_eq!(written(&folder, "unified/conduct/here/one/cpu.max"), "150000");
+        assert_eq!(written(&folder, "unified/conduct/here/one/memory.low"), "1048576");
         assert_eq!(groups.unenforced, [""; 0]);
         assert_eq!(written(&folder, "unified/conduct/here/one/memory.max"), "67108864");
         assert_eq!(written(&folder, "unified/conduct/here/one/cpu.weight"), "10");

@@ -6,12 +6,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use conduct_model::{Address, BindProtocol, Check, Liveness, Needed, Span, Target};
-use http_body_util::Empty;
-use hyper::body::Bytes;
-use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
+use hyper::Method;
 use tokio::time::{sleep, timeout};
+
+use crate::health::{Test, duration, request, side_by_side};
 
 /// Exit code of a check whose component is dead. The shim then stops the whole instance.
 pub(crate) const EXIT_NOT_ALIVE: u8 = 75;
@@ -25,8 +23,6 @@ const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 enum CheckError {
     #[error("check must run as part of a bundle: {0} is not set")]
     MissingVariable(&'static str),
-    #[error("cannot check {0}: it is not an address")]
-    NotAnAddress(String),
     #[error("{0}")]
     NoAnswer(String),
     #[error("could not send the start signal to the node: {0}")]
@@ -72,49 +68,30 @@ async fn run(check: &Check) -> Result<(), Failure> {
 
 async fn wait_and_signal(check: &Check) -> Result<(), CheckError> {
     sleep(duration(check.initial_delay)).await;
-    let mut errors = Vec::new();
-    for address in &check.addresses {
-        match wait_until_reachable(address, check.connection_timeout).await {
-            Ok(()) if check.needed == Needed::Any => return signal_start().await,
-            Ok(()) => {}
-            Err(why) if check.needed == Needed::All => return Err(why),
-            Err(why) => errors.push(why.to_string()),
-        }
-    }
-    if errors.is_empty() {
-        return signal_start().await;
-    }
-    Err(CheckError::NoAnswer(errors.join("; ")))
+    let waits = check.addresses.iter().map(|address| wait_until_reachable(check, address));
+    side_by_side(waits, check.needed).await.map_err(CheckError::NoAnswer)?;
+    signal_start().await
 }
 
 /// Tries an address until it responds, at most as often as its settings say.
-async fn wait_until_reachable(address: &Address, connect_timeout: Span) -> Result<(), CheckError> {
-    if address.after_docker
-        && wait_for_container(address, connect_timeout, address.docker_timeout).await
-    {
-        return Ok(());
-    }
-    let mut retries = 0;
-    loop {
-        let Err(why) = try_address(address, connect_timeout).await else {
-            return Ok(());
-        };
-        if retries == address.retry_count {
-            return Err(why);
-        }
-        retries += 1;
-        sleep(duration(address.retry_delay)).await;
-    }
-}
-
-/// Waits until the container behind the address listens. These attempts do not count as retries.
-async fn wait_for_container(address: &Address, connect_timeout: Span, limit: Span) -> bool {
-    let trying = async {
-        while try_address(address, connect_timeout).await.is_err() {
+async fn wait_until_reachable(check: &Check, address: &Address) -> Result<(), String> {
+    let try_once = || try_address(check, address, check.connection_timeout);
+    // The attempts until the container behind the address listens do not count as retries.
+    let container = async {
+        while try_once().await.is_err() {
             sleep(CONTAINER_POLL_INTERVAL).await;
         }
     };
-    timeout(duration(limit), trying).await.is_ok()
+    if address.after_docker && timeout(duration(address.docker_timeout), container).await.is_ok() {
+        return Ok(());
+    }
+    for _ in 0..address.retry_count {
+        if try_once().await.is_ok() {
+            return Ok(());
+        }
+        sleep(duration(address.retry_delay)).await;
+    }
+    try_once().await
 }
 
 /// Checks repeatedly until too many checks in a row have failed. Returns the last error.
@@ -122,57 +99,45 @@ async fn watch_until_dead(check: &Check, liveness: &Liveness) -> String {
     let mut failed = 0;
     loop {
         sleep(duration(liveness.interval)).await;
-        match check_addresses(check, liveness.timeout).await {
+        let tries = check.addresses.iter().map(|it| try_address(check, it, liveness.timeout));
+        match side_by_side(tries, check.needed).await {
             Ok(()) => failed = 0,
             Err(why) => {
                 failed += 1;
                 if failed >= liveness.failures {
-                    return why.to_string();
+                    return why;
                 }
             }
         }
     }
 }
 
-async fn check_addresses(check: &Check, connect_timeout: Span) -> Result<(), CheckError> {
-    let mut outcome = Ok(());
-    for address in &check.addresses {
-        let result = try_address(address, connect_timeout).await;
-        match (&result, check.needed) {
-            (Ok(()), Needed::Any) | (Err(_), Needed::All) => return result,
-            (Ok(()), Needed::All) => {}
-            (Err(_), Needed::Any) => outcome = result,
-        }
-    }
-    outcome
-}
-
-async fn try_address(address: &Address, connect_timeout: Span) -> Result<(), CheckError> {
+async fn try_address(check: &Check, address: &Address, limit: Span) -> Result<(), String> {
     let Target::Socket { protocol, host, port } = &address.target else {
-        return Err(CheckError::NotAnAddress(format!("{:?}", address.target)));
+        return Err(format!("cannot check {:?}: it is not an address", address.target));
     };
-    let authority = format!("{host}:{port}");
-    let attempt = async {
-        match protocol {
-            BindProtocol::Udp => Ok(()),
-            BindProtocol::Tcp => TcpStream::connect(&authority).await.map(drop).map_err(to_text),
-            BindProtocol::Http => {
-                let path = address.path.as_ref().map_or("/", |path| path.as_str());
-                let query = address.query.as_ref();
-                let query = query.map(|query| format!("?{}", query.as_str())).unwrap_or_default();
-                let status = request(Method::GET, &authority, &format!("{path}{query}")).await?;
-                if status.is_server_error() {
-                    Err(format!("it responded with {status}"))
-                } else {
-                    Ok(())
-                }
+    let test = match protocol {
+        // UDP cannot be checked. It must not pass in place of an address that can.
+        BindProtocol::Udp if check.needed == Needed::Any && !check.addresses.iter().all(is_udp) => {
+            return Err(format!("{host}:{port}: UDP cannot be checked"));
+        }
+        BindProtocol::Udp => return Ok(()),
+        BindProtocol::Tcp => Test::Tcp { address: format!("{host}:{port}") },
+        BindProtocol::Http => {
+            let path = address.path.as_ref().map_or("/", |path| path.as_str());
+            let query = address.query.as_ref().map(|query| format!("?{}", query.as_str()));
+            Test::Http {
+                address: format!("{host}:{port}"),
+                path: format!("{path}{}", query.unwrap_or_default()),
+                statuses: check.statuses.clone(),
             }
         }
     };
-    let result = timeout(duration(connect_timeout), attempt).await;
-    result
-        .unwrap_or_else(|_| Err("no response".to_owned()))
-        .map_err(|why| CheckError::NoAnswer(format!("{authority}: {why}")))
+    test.run(duration(limit)).await
+}
+
+fn is_udp(address: &Address) -> bool {
+    matches!(address.target, Target::Socket { protocol: BindProtocol::Udp, .. })
 }
 
 /// Tells the node that the instance is ready.
@@ -188,29 +153,4 @@ async fn signal_start() -> Result<(), CheckError> {
         Ok(Err(why)) => Err(CheckError::Signal(format!("{authority}: {why}"))),
         Err(_) => Err(CheckError::Signal(format!("{authority} did not respond"))),
     }
-}
-
-/// Sends a request without a body on a new connection.
-async fn request(method: Method, authority: &str, path: &str) -> Result<StatusCode, String> {
-    let stream = TcpStream::connect(authority).await.map_err(to_text)?;
-    let io = TokioIo::new(stream);
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(io).await.map_err(to_text)?;
-    tokio::spawn(connection);
-    let request = Request::builder()
-        .method(method)
-        .uri(path)
-        .header("host", authority)
-        .header("user-agent", "conduct-check")
-        .body(Empty::<Bytes>::new())
-        .map_err(to_text)?;
-    Ok(sender.send_request(request).await.map_err(to_text)?.status())
-}
-
-fn to_text(error: impl std::error::Error) -> String {
-    error.to_string()
-}
-
-fn duration(span: Span) -> Duration {
-    Duration::from_millis(span.as_millis())
 }

@@ -5,8 +5,9 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::pin::Pin;
 
-use conduct_model::{BundleId, BundleName, Digest};
+use conduct_model::{BundleId, BundleName, Descriptor, Digest};
 
+use crate::cgroup::Limits;
 use crate::network::NetworkMode;
 use crate::secrets::SecretValue;
 
@@ -37,7 +38,7 @@ pub struct RuntimeConfig {
     pub secrets: Box<dyn Fn(BundleId) -> FetchSecrets + Send + Sync>,
     /// Name of this node's control groups. Several nodes can share a machine.
     pub name: String,
-    /// Folder of the volumes: `<bundle>/<compatibility version>/<volume>`.
+    /// Folder of the volumes: `<system>/<volume>`.
     pub volumes: PathBuf,
     /// `runc`: a path, or a name that is searched in `PATH`.
     pub runc: PathBuf,
@@ -85,6 +86,21 @@ pub struct LimitPolicy {
     pub is_disk_limited: bool,
     /// Maximum size of all unpacked images together.
     pub image_bytes: u64,
+}
+
+impl LimitPolicy {
+    pub(crate) fn of(&self, bundle: &Descriptor) -> Limits {
+        let needs = &bundle.resources;
+        Limits {
+            memory_bytes: self
+                .memory
+                .limit_bytes(bundle.memory_limit_bytes.unwrap_or(needs.memory_bytes)),
+            memory_reserved_bytes: needs.memory_bytes,
+            cpu_millis: needs.cpu_millis,
+            cpu_limit_millis: bundle.cpu_limit_millis,
+            processes: self.processes,
+        }
+    }
 }
 
 impl Default for LimitPolicy {

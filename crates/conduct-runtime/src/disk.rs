@@ -1,14 +1,15 @@
 //! Folders whose content a bundle controls: [`DiskLimit`] compares their size with `disk-space`,
-//! [`remove_tree`] removes them. Nothing here follows links or recurses, since such folders can be
-//! built to mislead.
+//! [`copy_tree`] copies and [`remove_tree`] removes them. Nothing here follows links or recurses,
+//! since such folders can be built to mislead.
 
-use std::collections::BTreeSet;
-use std::fs::{self, Metadata, Permissions};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
 use serde::{Deserialize, Serialize};
 
 /// Time between two measurements of a running instance.
@@ -100,8 +101,14 @@ impl Usage {
     /// A process that has ended has no files.
     fn add_deleted_files(&mut self, pid: u32) {
         let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        for file in open.filter_map(|entry| fs::metadata(entry.path()).ok()) {
-            if file.nlink() == 0 && self.devices.contains(&file.dev()) {
+        for path in open.map(|entry| entry.path()) {
+            // The writable layer of a container has its own device number.
+            let is_in_layer =
+                || statfs(&path).is_ok_and(|it| it.filesystem_type() == OVERLAYFS_SUPER_MAGIC);
+            if let Ok(file) = fs::metadata(&path)
+                && file.nlink() == 0
+                && (self.devices.contains(&file.dev()) || is_in_layer())
+            {
                 self.add(&file);
             }
         }
@@ -146,13 +153,67 @@ pub(crate) fn change_owner(folder: &Path, id: u32) -> io::Result<()> {
     walk(folder, |path, _| lchown(&path, Some(id), Some(id)).map(|()| path))
 }
 
+/// Copies a file or folder with its owners, modes, times and links. `to` must not exist, and no
+/// process of a bundle may be able to change either of the two.
+pub(crate) fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    let mut folders = Vec::new();
+    let mut linked: BTreeMap<u64, PathBuf> = BTreeMap::new();
+    walk(from, |path, file| {
+        let copy: PathBuf = to.iter().chain(path.iter().skip(from.iter().count())).collect();
+        if file.is_dir() {
+            fs::create_dir(&copy)?;
+            folders.push((copy, file.clone()));
+        } else if let Some(first) = linked.get(&file.ino()) {
+            fs::hard_link(first, copy)?;
+        } else {
+            match file.is_symlink() {
+                true => symlink(fs::read_link(&path)?, &copy)?,
+                false => drop(fs::copy(&path, &copy)?),
+            }
+            copy_attributes(file, &copy)?;
+            linked.extend((file.nlink() > 1).then_some((file.ino(), copy)));
+        }
+        Ok(path)
+    })?;
+    // Folders must stay writable until they are full.
+    folders.iter().rev().try_for_each(|(copy, folder)| copy_attributes(folder, copy))
+}
+
+pub(crate) fn copy_attributes(from: &Metadata, to: &Path) -> io::Result<()> {
+    lchown(to, Some(from.uid()), Some(from.gid()))?;
+    if from.is_symlink() {
+        return Ok(());
+    }
+    let file = File::open(to)?;
+    file.set_modified(from.modified()?)?;
+    file.set_permissions(from.permissions())
+}
+
+/// Waits until a folder and its content are on the disk.
+pub(crate) fn sync_tree(top: &Path) -> io::Result<()> {
+    walk(top, |path, file| match file.is_symlink() {
+        true => Ok(path),
+        false => File::open(&path)?.sync_all().map(|()| path),
+    })
+}
+
+/// Lets the owner enter and change all folders.
+pub(crate) fn unlock_tree(top: &Path) -> io::Result<()> {
+    walk(top, |path, file| unlock(&path, file).map(|()| path))
+}
+
+fn unlock(path: &Path, file: &Metadata) -> io::Result<()> {
+    if file.is_dir() && file.mode() & 0o700 != 0o700 {
+        fs::set_permissions(path, Permissions::from_mode(0o700))?;
+    }
+    Ok(())
+}
+
 /// Removes a folder in which no process works any more, also with read-only folders in it, or so many
 /// levels that the standard library would overflow the stack.
 pub(crate) fn remove_tree(top: &Path) -> io::Result<()> {
     walk(top, |path, file| {
-        if file.is_dir() && file.mode() & 0o700 != 0o700 {
-            fs::set_permissions(&path, Permissions::from_mode(0o700))?;
-        }
+        unlock(&path, file)?;
         if !file.is_dir() || path.as_os_str().len() <= PATH_BYTES_MAX {
             return Ok(path);
         }
@@ -176,7 +237,7 @@ mod tests {
         let path = |name: &str| folder.path().join(name);
         fs::write(path("data"), vec![1; 2 << 20]).unwrap();
         fs::hard_link(path("data"), path("same")).unwrap();
-        std::os::unix::fs::symlink("/usr", path("system")).unwrap();
+        symlink("/usr", path("system")).unwrap();
         assert_eq!(limit(folder.path()).violation(&[]).unwrap(), None);
         fs::write(path("more"), vec![1; 2 << 20]).unwrap();
         let why = limit(folder.path()).violation(&[]).unwrap().unwrap();

@@ -4,6 +4,7 @@
 //! The component's process is `docker run`. It forwards signals and output, and ends with the
 //! container's exit code.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -85,6 +86,7 @@ pub(crate) struct DockerRun {
     /// Values of `--publish`.
     pub(crate) ports: Vec<String>,
     pub(crate) limits: Limits,
+    pub(crate) environment: BTreeMap<String, String>,
     /// Whether options with access to the node are refused.
     pub(crate) is_isolated: bool,
     pub(crate) secrets: Option<PathBuf>,
@@ -118,7 +120,8 @@ pub(crate) fn docker_main(folder: PathBuf, component: &str) -> ExitCode {
 fn exec_docker(folder: &RunFolder, component: &str) -> Result<Infallible, RunError> {
     let run: DockerRun = read_json(&folder.container_plan(component))?
         .ok_or_else(|| RuntimeError::Shim("the plan of the container is missing".to_owned()))?;
-    let Expansion { args, variables } = Expansion::read(io::stdin().lock())?;
+    let Expansion { args, mut variables } = Expansion::read(io::stdin().lock())?;
+    variables.extend(run.environment.clone());
     let (options, command) = match args.split_first() {
         Some((first, options)) if first == DOCKER_ARGS => (options, &[][..]),
         _ => (&[][..], &args[..]),
@@ -132,7 +135,7 @@ fn exec_docker(folder: &RunFolder, component: &str) -> Result<Infallible, RunErr
     // rights. In its arguments, every user could read the values.
     let mut lines = String::new();
     for (name, value) in variables {
-        if value.contains('\n') {
+        if name.contains('\n') || value.contains('\n') {
             return Err(RunError::LineBreak(name));
         }
         lines.push_str(&format!("{name}={value}\n"));
@@ -159,6 +162,9 @@ impl DockerRun {
         add("--cpu-shares", &(limits.cpu_millis.saturating_mul(1024) / 1000).max(2).to_string());
         if let Some(bytes) = limits.memory_bytes {
             add("--memory", &bytes.to_string());
+        }
+        if let Some(quota) = limits.cpu_quota_micros() {
+            add("--cpu-quota", &quota.to_string());
         }
         if let Some(files) = &self.secrets {
             add("--volume", &format!("{}:{CONTAINER_SECRETS}:ro", files.display()));

@@ -5,7 +5,7 @@
 //! runs/<instance>/
 //!   record.json    instance, bundle and stage, written before each step
 //!   bundle/ configuration/    unpacked archives
-//!   bin/check      the built-in command
+//!   bin/           the built-in command check, and the scripts of health checks
 //!   tmp/ home/     the instance's /tmp and $HOME
 //!   disk.json      what counts towards disk-space
 //!   <component>.sh start script
@@ -14,6 +14,7 @@
 //!   <component>.plan.json      settings of the container
 //!   <component>.oci/           config.json for runc, and runc's log
 //!   <component>.pid <component>.why    id of the container's first process, or the error
+//!   layers/<component>/        what a container has written, and files that it mounts
 //!   runc/          runc's state of the containers
 //!   shim.json shim.process shim.sock shim.log
 //!   relay.sock hosts resolv.conf       the instance's network
@@ -138,6 +139,11 @@ impl RunFolder {
 
     pub(crate) fn container_rootfs(&self, component: &str) -> PathBuf {
         self.0.join(format!("{component}.rootfs"))
+    }
+
+    /// What containers can write. Scripts do not see it.
+    pub(crate) fn layers(&self) -> PathBuf {
+        self.0.join("layers")
     }
 
     pub(crate) fn container_plan(&self, component: &str) -> PathBuf {

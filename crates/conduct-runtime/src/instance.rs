@@ -187,7 +187,10 @@ impl InstanceTask {
         let known_ports = ports.clone();
         self.report(RuntimeEvent::Launched { instance, pid, ports: known_ports }).await;
         match connect_to_shim(&self.folder).await {
-            Some((_, reader, writer)) => {
+            Some((status, reader, writer)) => {
+                if status.started {
+                    self.report(RuntimeEvent::Started { instance }).await;
+                }
                 let shim = Some(launched.shim);
                 self.state = State::Running(Box::new(Running { ports, shim, reader, writer }));
             }
@@ -270,6 +273,10 @@ impl InstanceTask {
             Ok(FromShim::ChildOutOfMemory) => {
                 self.report(RuntimeEvent::ChildOutOfMemory { instance }).await;
             }
+            Ok(FromShim::Started) => self.report(RuntimeEvent::Started { instance }).await,
+            Ok(FromShim::Health(health)) => {
+                self.report(RuntimeEvent::Health { instance, health }).await;
+            }
             Ok(FromShim::Status { .. }) | Err(_) => {}
         }
     }
@@ -295,13 +302,21 @@ impl InstanceTask {
             }
             // Run folders are kept for a while, which would keep the disk full.
             if exit.as_ref().is_some_and(|exit| exit.out_of_disk)
-                && let Err(error) = folder.writable().iter().try_for_each(|it| remove_tree(it))
+                && let Err(error) = folder
+                    .writable()
+                    .iter()
+                    .chain([&folder.layers()])
+                    .try_for_each(|it| remove_tree(it))
             {
                 tracing::warn!(instance = %instance.short(), %error, "could not remove the files of an instance");
             }
             exit
         });
-        exit_from(read.await.ok().flatten(), false)
+        let record = read.await.ok().flatten();
+        if record.as_ref().is_some_and(|record| record.was_ready) {
+            self.report(RuntimeEvent::Started { instance }).await;
+        }
+        exit_from(record, false)
     }
 
     /// Marks the run folder as done, so that the cleanup can remove it.

@@ -19,7 +19,6 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
-use conduct_model::{Digest, System};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -30,10 +29,11 @@ use nix::unistd::{self, ForkResult, Gid, Pid, Uid, getegid, geteuid};
 use nix::{NixPath, libc};
 use serde::{Deserialize, Serialize};
 
+use crate::ids::FIRST_USER;
 use crate::seccomp;
 
 /// Programs, libraries and settings of the node. Every instance can read those that exist.
-const SYSTEM_PATHS: &[&str] = &[
+pub(crate) const SYSTEM_PATHS: &[&str] = &[
     "/usr",
     "/bin",
     "/sbin",
@@ -62,22 +62,10 @@ const LINKS: &[(&str, &str)] = &[
 /// Where the node's files are while the root is built.
 const NODE_ROOT: &str = "/.node";
 
-/// User ids that neither distributions nor systemd assign. They begin above those of containers.
-const FIRST_USER: u32 = 0x7000_0000;
-const USERS: u32 = 0x0ffe_0000;
-
 /// Name of an instance's user and group, as the instance sees them.
 pub(crate) const USER_NAME: &str = "bundle";
 
 const NONE: Option<&str> = None;
-
-/// The user and group id of a system's processes, the same on all nodes. `None` without root.
-pub(crate) fn user_of(system: &System) -> Option<u32> {
-    let digest = Digest::of(system.name.to_string().as_bytes());
-    let bytes = digest.as_bytes();
-    let number = u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
-    geteuid().is_root().then_some(FIRST_USER + number % USERS)
-}
 
 /// What an instance sees besides the system.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -131,10 +119,6 @@ impl Isolation {
         let namespaces = kinds.map(|kind| File::open(format!("/proc/{init}/ns/{kind}")));
         let namespaces = step("open the namespaces", namespaces.collect::<io::Result<_>>())?;
         Ok(Isolation { user: spec.user, init, connection, namespaces })
-    }
-
-    pub(crate) fn user(&self) -> Option<u32> {
-        self.user
     }
 
     /// Init is a child of the caller, but no process of the bundle.
@@ -403,7 +387,7 @@ fn receive_result(socket: &UnixStream) -> io::Result<u32> {
 }
 
 /// Adds to an error what was tried.
-fn step<T>(what: &str, result: Result<T, impl Into<io::Error>>) -> io::Result<T> {
+pub(crate) fn step<T>(what: &str, result: Result<T, impl Into<io::Error>>) -> io::Result<T> {
     result.map_err(|error| io::Error::other(format!("could not {what}: {}", error.into())))
 }
 

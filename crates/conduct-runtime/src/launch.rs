@@ -16,8 +16,8 @@ use std::time::Duration;
 use conduct_bundle::archive::{self, Archive, extract};
 use conduct_bundle::conf::{Conf, Rules};
 use conduct_model::{
-    BindProtocol, BundleId, Component, ComponentName, Descriptor, Digest, FileSystemType,
-    InstanceId, Part, Span, Time, Word,
+    BindProtocol, BundleId, Component, ComponentName, Descriptor, Digest, EnvName, FileSystemType,
+    InstanceId, Part, Restart, Span, Time, Word,
 };
 use conduct_node::runtime::{Ports, Seed, StartInstance};
 use nix::unistd::setsid;
@@ -25,20 +25,24 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::cgroup::{CgroupMounts, Cgroups, Limits};
+use crate::cgroup::{CgroupMounts, Cgroups};
 use crate::config::{RuntimeConfig, Service};
-use crate::container::{CREATE_MAX, plan_container, prepare_containers, volume_folders};
+use crate::container::{
+    CREATE_MAX, ContainerRoot, plan_container, prepare_containers, volume_folders,
+};
 use crate::disk::{DiskLimit, change_owner};
 use crate::docker::{DockerRun, image_name};
 use crate::error::RuntimeError;
 use crate::expansion::{SCRIPT_END, SCRIPT_START};
-use crate::folder::{Record, RunFolder, Stage, boot_id, write_json};
-use crate::isolation::{Access, IsolationSpec, USER_NAME, user_of};
+use crate::folder::{Record, RunFolder, Stage, boot_id, read_json, write_json};
+use crate::health::{CheckKind, Subject, plan_checks};
+use crate::ids::process_user;
+use crate::isolation::{Access, IsolationSpec, USER_NAME};
 use crate::network::{
     INSTANCE_IP, NAME_FILES, NODE_IP, NetworkSpec, choose_uplink, is_private, write_name_files,
 };
-use crate::processes::INSTANCE_VARIABLE;
-use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec, ShimStart};
+use crate::processes::{INSTANCE_VARIABLE, signal_number};
+use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ProberSpec, ShimSpec, ShimStart};
 use crate::secrets::{
     Reader, SECRETS_VARIABLE, copy_secrets, export_secrets, remove_secrets, secrets_folder,
     write_secrets,
@@ -54,7 +58,7 @@ const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(30).saturating_add
 const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Time for the other components to end after the main component has ended.
-const GRACE_DEFAULT: Span = Span::secs(8);
+const GRACE_DEFAULT: Span = Span::secs(10);
 
 /// A started instance.
 pub(crate) struct Launched {
@@ -105,11 +109,13 @@ impl Launcher<'_> {
     ) -> Result<(u32, Child), RuntimeError> {
         if !prepared.descriptor.secrets.is_empty() {
             let values = (self.config.secrets)(start.bundle).await.map_err(RuntimeError::Secret)?;
-            let user = instance_user(self.config, start.bundle, &prepared.descriptor);
+            let user = instance_user(self.config, start.bundle, &prepared.descriptor)?;
             write_secrets(folder, &values, user.map_or(Reader::Daemon, Reader::User))?;
         }
         let groups = self.groups(start.instance, prepared);
-        let spec = self.spec(folder, prepared, start, ports, network, &groups)?;
+        let spec = self
+            .spec(folder, prepared, start, ports, network, &groups)
+            .inspect_err(|_| groups.remove())?;
         write_json(&folder.shim_spec(), &spec)?;
         let stage = Stage::Started { ports: ports.clone(), has_lease: start.lease.is_some() };
         // From here on a crash can leave processes. The record tells the next daemon to look for
@@ -127,23 +133,13 @@ impl Launcher<'_> {
     }
 
     fn groups(&self, instance: InstanceId, prepared: &Prepared) -> Cgroups {
-        let limits = self.limits(prepared);
+        let limits = self.config.limits.of(&prepared.descriptor);
         let groups = self.mounts.create(&self.config.name, &instance.to_string(), &limits);
         if !groups.unenforced.is_empty() {
             let missing = groups.unenforced.join(", ");
             tracing::debug!(%missing, "limits are not enforced on this machine");
         }
         groups
-    }
-
-    fn limits(&self, prepared: &Prepared) -> Limits {
-        let needs = &prepared.descriptor.resources;
-        let policy = &self.config.limits;
-        Limits {
-            memory_bytes: policy.memory.limit_bytes(needs.memory_bytes),
-            cpu_millis: needs.cpu_millis,
-            processes: policy.processes,
-        }
     }
 
     fn spec(
@@ -172,35 +168,32 @@ impl Launcher<'_> {
         let path = environment.get("PATH").cloned().unwrap_or_default();
         environment.insert("PATH".to_owned(), format!("{}:{path}", folder.bin().display()));
         let is_isolated = self.config.isolation.applies_to(start.bundle, &descriptor.name);
-        let isolation = is_isolated.then(|| self.isolation(folder, descriptor, has_own_network));
+        let user = instance_user(self.config, start.bundle, descriptor)?;
+        let isolation =
+            is_isolated.then(|| self.isolation(folder, descriptor, user, has_own_network));
         if let Some(isolation) = &isolation {
             environment.remove("TMPDIR");
             environment.insert("HOME".to_owned(), isolation.home.display().to_string());
             environment.insert("USER".to_owned(), USER_NAME.to_owned());
         }
+        let ip = if has_own_network { INSTANCE_IP.into() } else { self.config.host_ip };
         let mut components = Vec::new();
         for (name, component) in &descriptor.components {
-            let container =
-                plan_container(self.config, folder, prepared, start.instance, groups, name)?;
+            let container = plan_container(self.config, folder, prepared, start, groups, name)?;
             if let Some(ContainerSpec { id, engine: Engine::Docker(docker) }) = &container {
                 let run = DockerRun {
                     docker: docker.clone(),
                     container: id.clone(),
                     image: image_name(&start.bundle.to_string(), name),
                     ports: self.published_ports(component, ports),
-                    limits: self.limits(prepared),
+                    limits: self.config.limits.of(descriptor),
+                    environment: prepared.variables(name),
                     is_isolated,
                     secrets: copy_secrets(folder, name.as_str(), Reader::Any)?,
                 };
                 write_json(&folder.container_plan(name.as_str()), &run)?;
             }
-            let script = write_script(folder, prepared, name)?;
-            components.push(ComponentSpec {
-                name: name.to_string(),
-                script,
-                main: component.check.is_none(),
-                container,
-            });
+            components.push(self.component(folder, prepared, name, container, ip, ports)?);
         }
         Ok(ShimSpec {
             components,
@@ -209,12 +202,72 @@ impl Launcher<'_> {
             network,
             cgroups: groups.paths.clone(),
             cgroups_aside: groups.runc_paths.clone(),
-            memory_limit_bytes: self
-                .limits(prepared)
-                .memory_bytes
-                .filter(|_| !groups.unenforced.contains(&"memory")),
+            memory_limit_bytes: groups.enforced(self.config.limits.of(descriptor)).memory_bytes,
+            is_ready_without_signal: is_ready_without_signal(descriptor),
             lease_millis: start.lease.map(Time::as_millis),
             grace_millis: descriptor.stop_grace.unwrap_or(GRACE_DEFAULT).as_millis(),
+        })
+    }
+
+    /// Writes the scripts of a component and of its health checks, which reach it at `ip`.
+    fn component(
+        &self,
+        folder: &RunFolder,
+        prepared: &Prepared,
+        name: &ComponentName,
+        container: Option<ContainerSpec>,
+        ip: IpAddr,
+        ports: &BTreeMap<String, Ports>,
+    ) -> Result<ComponentSpec, RuntimeError> {
+        let (descriptor, component) = (&prepared.descriptor, &prepared.descriptor.components[name]);
+        let image: ContainerRoot =
+            read_json(&folder.container_root(name.as_str()))?.unwrap_or_default();
+        let endpoints = component.endpoints.iter().map(|(name, endpoint)| {
+            let Ports { bind, host } = ports[name.as_str()];
+            let is_docker = component.file_system_type == FileSystemType::Docker;
+            (endpoint.bind_protocol, bind, if is_docker { host } else { bind })
+        });
+        let mut checks = plan_checks(&Subject {
+            component,
+            container: container.as_ref(),
+            of_image: &image.healthcheck,
+            is_job: descriptor.restart == Restart::Never,
+            ip,
+            ports: endpoints.collect(),
+        });
+        checks.retain(|it| it.kind == CheckKind::Liveness || is_ready_without_signal(descriptor));
+        let program = shell_quoted(&self.config.program.display().to_string());
+        let mut probers = Vec::new();
+        for probing in checks {
+            let text = match (probing.runs_command(), &container) {
+                (true, Some(_)) => None,
+                // The command gets the variables of its component, whose scripts get no input.
+                (true, None) => Some(format!(
+                    "exec 9<&0 </dev/null\n{}",
+                    prepared.script(name, &format!("{program} probe <&9 9<&-"))
+                )),
+                (false, _) => Some(format!("exec {program} probe\n")),
+            };
+            let path = folder.bin().join(format!("{name}.{}.sh", probing.kind.as_str()));
+            let script = text.map(|text| write_script(path, &text)).transpose()?;
+            probers.push(ProberSpec { script, probing });
+        }
+        let stop_signal = match component.stop_signal.map_or(&*image.stop_signal, |it| it.as_str())
+        {
+            "" => None,
+            text => Some(signal_number(text).ok_or_else(|| RuntimeError::Component {
+                component: name.to_string(),
+                why: format!("its image has the unknown stop signal {text:?}; set stop-signal"),
+            })?),
+        };
+        let text = prepared.script(name, &shell_words(&start_command(component)?));
+        Ok(ComponentSpec {
+            name: name.to_string(),
+            script: write_script(folder.script(name.as_str()), &text)?,
+            main: component.check.is_none(),
+            container,
+            stop_signal,
+            probers,
         })
     }
 
@@ -222,6 +275,7 @@ impl Launcher<'_> {
         &self,
         folder: &RunFolder,
         descriptor: &Descriptor,
+        user: Option<u32>,
         has_own_network: bool,
     ) -> IsolationSpec {
         let policy = &self.config.isolation;
@@ -238,7 +292,7 @@ impl Launcher<'_> {
         let folders = folder.writable().into_iter().filter(|path| path.exists()).map(write);
         let name_files = NAME_FILES.iter().filter(|_| has_own_network);
         IsolationSpec {
-            user: user_of(&descriptor.system),
+            user,
             temporary: Some(folder.temporary()),
             shared,
             hidden: Some(self.config.state.clone()),
@@ -344,18 +398,14 @@ impl Launcher<'_> {
     }
 }
 
-/// Writes the start script of a component.
-fn write_script(
-    folder: &RunFolder,
-    prepared: &Prepared,
-    name: &ComponentName,
-) -> Result<PathBuf, RuntimeError> {
-    let component = &prepared.descriptor.components[name];
-    let configs: Vec<_> = prepared.runtime_configs.iter().map(AsRef::as_ref).collect();
-    let kind = component.file_system_type;
-    let text = script(&prepared.root, &configs, kind, &start_command(component)?);
-    let text = export_secrets(&prepared.descriptor.secrets) + &text;
-    let path = folder.script(name.as_str());
+/// A `check` component decides about the start, if there is one. Jobs signal no start.
+fn is_ready_without_signal(descriptor: &Descriptor) -> bool {
+    let components = || descriptor.components.values();
+    components().all(|it| it.check.is_none())
+        && (descriptor.restart == Restart::Never || components().any(|it| it.health.is_some()))
+}
+
+fn write_script(path: PathBuf, text: &str) -> Result<PathBuf, RuntimeError> {
     std::fs::write(&path, text).map_err(RuntimeError::file("write", &path))?;
     make_readable(&path)?;
     Ok(path)
@@ -414,6 +464,33 @@ pub(crate) struct Prepared {
     pub(crate) root: PathBuf,
     /// Scripts that are sourced before the start command, in this order.
     pub(crate) runtime_configs: Vec<PathBuf>,
+    /// Top folder of the configuration.
+    pub(crate) configuration: Option<PathBuf>,
+}
+
+impl Prepared {
+    /// The `environment` of a component, without the variables that it cannot replace.
+    pub(crate) fn variables(&self, name: &ComponentName) -> BTreeMap<String, String> {
+        let component = &self.descriptor.components[name];
+        let mut all = component.environment.clone();
+        let secrets =
+            self.descriptor.secrets.iter().filter_map(|it| Some(it.env.as_ref()?.as_str()));
+        // `check` is found in the `PATH`.
+        for name in
+            secrets.chain([INSTANCE_VARIABLE]).chain(component.check.as_ref().map(|_| "PATH"))
+        {
+            all.remove(name);
+        }
+        all
+    }
+
+    /// A script that runs `words` as this component. They are quoted for the shell.
+    fn script(&self, name: &ComponentName, words: &str) -> String {
+        let configs: Vec<_> = self.runtime_configs.iter().map(AsRef::as_ref).collect();
+        let kind = self.descriptor.components[name].file_system_type;
+        let text = script(&self.root, &configs, kind, &self.variables(name), words);
+        export_secrets(&self.descriptor.secrets) + &text
+    }
 }
 
 /// Unpacks the archives of a bundle into its run folder, and prepares its containers. The record is
@@ -439,7 +516,7 @@ pub(crate) fn prepare(
     symlink(&config.program, &check).map_err(RuntimeError::file("link", &check))?;
     let prepared = read_prepared(folder, bundle)?;
     prepare_containers(config, folder, bundle, &prepared)?;
-    if let Some(user) = instance_user(config, bundle, &prepared.descriptor) {
+    if let Some(user) = instance_user(config, bundle, &prepared.descriptor)? {
         for path in folder.writable() {
             change_owner(&path, user).map_err(RuntimeError::file("give away", &path))?;
         }
@@ -449,8 +526,15 @@ pub(crate) fn prepare(
 }
 
 /// `None`: the processes of the bundle have the daemon's user.
-fn instance_user(config: &RuntimeConfig, bundle: BundleId, descriptor: &Descriptor) -> Option<u32> {
-    user_of(&descriptor.system).filter(|_| config.isolation.applies_to(bundle, &descriptor.name))
+fn instance_user(
+    config: &RuntimeConfig,
+    bundle: BundleId,
+    descriptor: &Descriptor,
+) -> Result<Option<u32>, RuntimeError> {
+    match config.isolation.applies_to(bundle, &descriptor.name) {
+        true => process_user(&config.state, &descriptor.system.name),
+        false => Ok(None),
+    }
 }
 
 /// Stores what counts towards the `disk-space` of a prepared instance. Fails if that is too much
@@ -464,7 +548,8 @@ pub(crate) fn limit_disk(
     if !config.limits.is_disk_limited {
         return Ok(());
     }
-    let folders = folder.writable().into_iter().chain(volume_folders(config, descriptor)).collect();
+    let own = folder.writable().into_iter().chain([folder.layers()]);
+    let folders = own.chain(volume_folders(config, descriptor)).collect();
     let bytes_max = descriptor.disk_limit_bytes.unwrap_or(descriptor.resources.disk_bytes);
     let limit = DiskLimit { bytes_max, image_bytes, folders };
     match limit.violation(&[]).map_err(RuntimeError::file("measure", folder.path()))? {
@@ -482,8 +567,9 @@ pub(crate) fn read_prepared(
     let conf = read_text(&root.join("bundle.conf"))?;
     let mut runtime_configs = vec![root.join("runtime-config.sh")];
     let mut overlay = None;
-    if bundle.configuration.is_some() {
-        let above = find_root(&folder.configuration())?;
+    let configuration =
+        bundle.configuration.map(|_| find_root(&folder.configuration())).transpose()?;
+    if let Some(above) = &configuration {
         runtime_configs.push(above.join("runtime-config.sh"));
         let path = above.join("bundle.conf");
         overlay = path.is_file().then(|| read_text(&path)).transpose()?;
@@ -495,7 +581,7 @@ pub(crate) fn read_prepared(
         let first = wrong.first().map(|diagnostic| diagnostic.message().to_owned());
         RuntimeError::Descriptor(first.unwrap_or_default())
     })?;
-    Ok(Prepared { descriptor: descriptor.0, root, runtime_configs })
+    Ok(Prepared { descriptor: descriptor.0, root, runtime_configs, configuration })
 }
 
 fn unpack(config: &RuntimeConfig, digest: Digest, target: &Path) -> Result<(), RuntimeError> {
@@ -626,21 +712,37 @@ fn set_others(set: &mut impl FnMut(&str, String), prefix: &str, endpoint: &str, 
     set(&format!("{prefix}_OTHER_PORTS"), list(&|at| found[at].1.port.to_string()));
 }
 
+/// Bash refuses to set these variables, or changes them.
+const SHELL_VARIABLES: &[&str] =
+    &["EUID", "GROUPS", "LINENO", "PPID", "RANDOM", "SECONDS", "SHELLOPTS", "SHLVL", "UID"];
+
 /// The start script of a component. That of a container only prints its expanded command.
 pub(crate) fn script(
     root: &Path,
     runtime_configs: &[&Path],
     kind: FileSystemType,
-    words: &[Word],
+    variables: &BTreeMap<String, String>,
+    words: &str,
 ) -> String {
     let mut text = format!("cd {} || exit\n", shell_quoted(&root.display().to_string()));
     for config in runtime_configs {
         let config = shell_quoted(&config.display().to_string());
         text.push_str(&format!(". {config} || exit\n"));
     }
-    let words = words.iter().map(shell_word).collect::<Vec<_>>().join(" ");
+    // Containers get their variables from their plan. The script needs them only to expand words.
+    let is_needed = kind == FileSystemType::Universal || words.contains('$');
+    let mut by_env = String::new();
+    for (name, value) in variables.iter().filter(|_| is_needed) {
+        let variable = shell_quoted(&format!("{name}={value}"));
+        if name.parse::<EnvName>().is_ok() && !SHELL_VARIABLES.contains(&name.as_str()) {
+            text.push_str(&format!("export {variable}\n"));
+        } else {
+            by_env.push_str(&format!(" {variable}"));
+        }
+    }
     match kind {
-        FileSystemType::Universal => format!("{text}exec {words}\n"),
+        FileSystemType::Universal if by_env.is_empty() => format!("{text}exec {words}\n"),
+        FileSystemType::Universal => format!("{text}exec /usr/bin/env --{by_env} {words}\n"),
         _ => format!("{SCRIPT_START}{text}set -- {words}\n{SCRIPT_END}"),
     }
 }
@@ -648,6 +750,10 @@ pub(crate) fn script(
 /// Quotes a text so that the shell does not change it.
 fn shell_quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+fn shell_words(words: &[Word]) -> String {
+    words.iter().map(shell_word).collect::<Vec<_>>().join(" ")
 }
 
 /// Writes a word for the shell. Variables and commands are in double quotes, so that their values
@@ -733,8 +839,13 @@ mod tests {
     /// Expands words with a shell, one per line.
     fn run(words: &[&str]) -> Vec<String> {
         let print = ["printf", "%s\\n"].iter().chain(words).map(|word| self::word(word));
-        let text =
-            script(Path::new("/"), &[], FileSystemType::Universal, &print.collect::<Vec<_>>());
+        let text = script(
+            Path::new("/"),
+            &[],
+            FileSystemType::Universal,
+            &BTreeMap::new(),
+            &shell_words(&print.collect::<Vec<_>>()),
+        );
         let ran = Command::new("bash").args(["-c", &text]).env("PORT", "8080").output();
         let output = ran.expect("bash runs").stdout;
         String::from_utf8_lossy(&output).lines().map(ToOwned::to_owned).collect()
@@ -758,7 +869,8 @@ mod tests {
             Path::new("/"),
             &[&config],
             FileSystemType::Universal,
-            &["echo", "hello $WHO"].map(word),
+            &BTreeMap::new(),
+            &shell_words(&["echo", "hello $WHO"].map(word)),
         );
         let ran = Command::new("bash").args(["-c", &text]).output().unwrap();
         assert!(!ran.status.success() && ran.stdout.is_empty());

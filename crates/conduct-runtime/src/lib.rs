@@ -18,6 +18,8 @@ mod docker;
 mod error;
 mod expansion;
 mod folder;
+mod health;
+mod ids;
 mod instance;
 mod isolation;
 mod launch;

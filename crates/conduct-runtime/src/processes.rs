@@ -28,6 +28,38 @@ pub(crate) fn signal(pid: u32, signal: Signal) {
     let _ = kill(Pid::from_raw(pid as i32), signal);
 }
 
+/// Signals a process, or a process group if `pid` is negative. Returns whether it exists.
+#[expect(unsafe_code, reason = "nix knows no real-time signals")]
+pub(crate) fn signal_by_number(pid: i32, number: i32) -> bool {
+    // SAFETY: the call takes only numbers.
+    unsafe { nix::libc::kill(pid, number) == 0 }
+}
+
+/// Reads a signal as images name it: `SIGQUIT`, `quit`, `3` or `SIGRTMIN+3`.
+pub(crate) fn signal_number(text: &str) -> Option<i32> {
+    // As in Docker, whatever the C library of this program says.
+    const RTMIN: i32 = 34;
+    const RTMAX: i32 = 64;
+    let text = text.to_ascii_uppercase();
+    let name = text.trim_start_matches("SIG");
+    let number = match name.strip_prefix("RTMIN") {
+        Some("") => RTMIN,
+        Some(offset) => RTMIN + i32::from(offset.parse::<u8>().ok()?),
+        None => format!("SIG{name}").parse::<Signal>().map(|it| it as i32).or(name.parse()).ok()?,
+    };
+    (1..=RTMAX).contains(&number).then_some(number)
+}
+
+/// Whether a process has a handler for a signal, or blocks it to read it later.
+pub(crate) fn handles_signal(pid: u32, number: i32) -> bool {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let mut masks =
+        status.lines().filter_map(|it| it.strip_prefix("SigCgt:").or(it.strip_prefix("SigBlk:")));
+    masks.any(|mask| {
+        u128::from_str_radix(mask.trim(), 16).is_ok_and(|it| it >> (number - 1) & 1 == 1)
+    })
+}
+
 /// The children of a process, including adopted ones.
 pub(crate) fn children(parent: u32) -> Vec<u32> {
     find_processes(|stat| stat.parent == parent)

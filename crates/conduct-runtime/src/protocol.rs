@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use conduct_model::ReloadSignal;
-use conduct_node::runtime::{ExitStatus, StopStage};
+use conduct_node::runtime::{ExitStatus, Health, StopStage};
 use serde::{Deserialize, Serialize};
 
 use crate::container::Runc;
 use crate::docker::remove;
 use crate::error::with_causes;
+use crate::health::Probing;
 use crate::isolation::IsolationSpec;
 use crate::network::NetworkSpec;
 
@@ -41,6 +42,9 @@ pub(crate) struct ShimSpec {
     pub(crate) lease_millis: Option<u64>,
     /// Time for the other components to end after a main component has ended.
     pub(crate) grace_millis: u64,
+    /// The instance is ready when its start checks have passed, without a start signal.
+    #[serde(default)]
+    pub(crate) is_ready_without_signal: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -51,6 +55,18 @@ pub(crate) struct ComponentSpec {
     pub(crate) main: bool,
     #[serde(default)]
     pub(crate) container: Option<ContainerSpec>,
+    /// `None`: SIGTERM.
+    #[serde(default)]
+    pub(crate) stop_signal: Option<i32>,
+    #[serde(default)]
+    pub(crate) probers: Vec<ProberSpec>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ProberSpec {
+    /// Starts the prober in the isolation. `None`: it needs the daemon's rights to enter a container.
+    pub(crate) script: Option<PathBuf>,
+    pub(crate) probing: Probing,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -88,7 +104,7 @@ impl ContainerSpec {
 pub(crate) enum ToShim {
     /// The daemon had contact with a quorum at this time, in milliseconds since boot.
     Lease(u64),
-    /// Stop the instance: SIGTERM, then SIGKILL after this many milliseconds.
+    /// Stop the instance: its stop signal, then SIGKILL after this many milliseconds.
     Stop(u64),
     /// The instance has sent its start signal. The shim tells the next daemon.
     Started,
@@ -109,6 +125,9 @@ pub(crate) enum FromShim {
     },
     Stopping(StopStage),
     ChildOutOfMemory,
+    /// The instance is ready without a start signal.
+    Started,
+    Health(Health),
 }
 
 /// Result of the start, the only line on the shim's standard output.
@@ -128,6 +147,9 @@ pub(crate) struct ExitRecord {
     pub(crate) out_of_disk: bool,
     pub(crate) at_millis: u64,
     pub(crate) by_lease: bool,
+    /// The instance became ready without a start signal. A short job ends before the daemon connects.
+    #[serde(default)]
+    pub(crate) was_ready: bool,
     /// Bytes of output that were dropped because of the rate limit.
     pub(crate) output_dropped_bytes: u64,
 }

@@ -18,6 +18,7 @@ use crate::config::RuntimeConfig;
 use crate::container::container_main;
 use crate::docker::docker_main;
 use crate::error::RuntimeError;
+use crate::health::probe_main;
 use crate::instance::{Command, InstanceTask, Shared, State, adopt_instances};
 use crate::isolation::test_isolation_main;
 use crate::launch::PortPool;
@@ -153,9 +154,8 @@ impl Runtime {
 }
 
 /// Runs a helper process of an instance if `args` ask for one: `check …` by the program's name,
-/// `shim FOLDER`, `relay FOLDER`,
-/// `container FOLDER COMPONENT`, `docker FOLDER COMPONENT` or `test-isolation`.
-/// `args` include the program's name.
+/// `shim FOLDER`, `relay FOLDER`, `container FOLDER COMPONENT`, `docker FOLDER COMPONENT`, `probe`
+/// or `test-isolation`. `args` include the program's name.
 pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let (name, args) = args.split_first()?;
     if Path::new(name).file_name().is_some_and(|name| name == "check") {
@@ -168,6 +168,7 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         ("relay", [folder]) => Some(relay_main(PathBuf::from(folder))),
         ("container", [folder, name]) => Some(container_main(folder.into(), name.to_str()?)),
         ("docker", [folder, name]) => Some(docker_main(folder.into(), name.to_str()?)),
+        ("probe", []) => Some(probe_main()),
         ("test-isolation", []) => Some(test_isolation_main()),
         _ => None,
     }

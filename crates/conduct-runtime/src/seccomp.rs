@@ -447,11 +447,42 @@ pub(crate) fn apply() -> Result<(), seccompiler::Error> {
     seccompiler::apply_filter(&BpfProgram::try_from(filter)?)
 }
 
-pub(crate) fn profile() -> Value {
+/// Calls that a container can make only if it has a capability.
+const BY_CAPABILITY: &[(&str, &[&str])] = &[
+    ("SYS_CHROOT", &["chroot"]),
+    ("SYS_PTRACE", &["kcmp", "pidfd_getfd", "process_vm_readv", "process_vm_writev", "ptrace"]),
+    ("SYS_NICE", &["migrate_pages", "move_pages"]),
+    (
+        "SYS_ADMIN",
+        &[
+            "clone",
+            "fsconfig",
+            "fsmount",
+            "fsopen",
+            "fspick",
+            "mount",
+            "mount_setattr",
+            "move_mount",
+            "open_tree",
+            "pivot_root",
+            "setdomainname",
+            "sethostname",
+            "setns",
+            "umount",
+            "umount2",
+            "unshare",
+        ],
+    ),
+];
+
+pub(crate) fn profile(capabilities: &[String]) -> Value {
+    let granted = BY_CAPABILITY.iter().filter(|(name, _)| capabilities.iter().any(|it| it == name));
+    let mut allowed = allowed();
+    allowed.extend(granted.flat_map(|(_, calls)| *calls));
     let argument =
         |value: u64, operator: &str| json!([{ "index": 0, "value": value, "op": operator }]);
     let mut rules = vec![
-        json!({ "names": allowed(), "action": "SCMP_ACT_ALLOW" }),
+        json!({ "names": allowed, "action": "SCMP_ACT_ALLOW" }),
         json!({ "names": ["socket"], "action": "SCMP_ACT_ALLOW",
                 "args": argument(AF_VSOCK, "SCMP_CMP_NE") }),
         json!({ "names": ["clone"], "action": "SCMP_ACT_ALLOW",
@@ -490,7 +521,7 @@ mod tests {
 
     #[test]
     fn calls_that_affect_the_host_are_not_allowed() {
-        let profile = profile();
+        let profile = profile(&[]);
         let allowed: Vec<&str> = profile["syscalls"]
             .as_array()
             .unwrap()

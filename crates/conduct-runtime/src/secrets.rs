@@ -33,7 +33,7 @@ const FOR_PROCESSES: &str = "processes";
 pub(crate) enum Reader {
     Daemon,
     User(u32),
-    /// Only Docker knows the user, so all users in the container can read the files.
+    /// All users in a container.
     Any,
 }
 
@@ -140,6 +140,8 @@ pub(crate) fn rotate_secrets(folder: &RunFolder, values: &[SecretValue]) -> io::
 
 fn write_copies(folder: &RunFolder, SecretValue { secret, value }: &SecretValue) -> io::Result<()> {
     let mut copies = fs::read_dir(folder.secrets())?.collect::<io::Result<Vec<_>>>()?;
+    // The settings of containers lie beside the folders.
+    copies.retain(|copy| copy.path().is_dir());
     // The copy that is compared comes last, so that the next daemon completes a rotation.
     copies.sort_by_key(|copy| copy.file_name() == FOR_PROCESSES);
     copies.iter().try_for_each(|copy| write_file(&copy.path(), secret.file.as_str(), value))

@@ -78,7 +78,9 @@ pub(super) async fn configuration(
     let mut options = args.conf.clone();
     options.with_defaults = None;
     // Volumes belong to the system. Two databases of one image must not share their files.
-    if options.keys.system.is_none() && bundle.conf.as_ref().is_some_and(bndl::is_image_with_own_system) {
+    if options.keys.system.is_none()
+        && bundle.conf.as_ref().is_some_and(bndl::is_image_with_own_system)
+    {
         options.keys.system = options.keys.name.clone();
     }
     // Options without a component are for the first one of the bundle.

@@ -6,7 +6,10 @@ use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use conduct_hocon::{Diagnostic, Value};
-use conduct_model::{BindProtocol, Capability, Component, ComponentName, OnChange, SecretUse, Container, HealthChecks, LimitPair, Mount, Probe, ProbeTest, Span};
+use conduct_model::{
+    BindProtocol, Capability, Component, ComponentName, Container, HealthChecks, LimitPair, Mount,
+    OnChange, Probe, ProbeTest, SecretUse, Span,
+};
 
 use crate::conf::values::{
     ConfKind, Fields, Reader, Refusal, bytes, count, duration, list, name, refusal, text,
@@ -36,7 +39,22 @@ const PROBE_SPAN_MAX: Span = Span::secs(24 * 3600);
 const RETRIES_MAX: u32 = 10_000;
 
 /// What Docker gives to a container.
-const DEFAULT_CAPABILITIES: &[&str] = &["AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE", "NET_RAW", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT"];
+const DEFAULT_CAPABILITIES: &[&str] = &[
+    "AUDIT_WRITE",
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FOWNER",
+    "FSETID",
+    "KILL",
+    "MKNOD",
+    "NET_BIND_SERVICE",
+    "NET_RAW",
+    "SETFCAP",
+    "SETGID",
+    "SETPCAP",
+    "SETUID",
+    "SYS_CHROOT",
+];
 
 /// The capabilities that a container gets. As in Docker, `ALL` is applied before single names.
 pub fn capabilities(container: &Container) -> Vec<&'static str> {
@@ -92,7 +110,8 @@ pub(crate) fn check_references(
     if component.health.as_ref().is_some_and(|it| lacks_port(&it.start) || lacks_port(&it.liveness))
         && component.endpoints.values().all(|it| it.bind_protocol == BindProtocol::Udp)
     {
-        reader.error(place("health"), format!("the check needs a port: {name} has no TCP endpoint"));
+        reader
+            .error(place("health"), format!("the check needs a port: {name} has no TCP endpoint"));
     }
 }
 

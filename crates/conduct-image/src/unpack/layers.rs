@@ -54,7 +54,7 @@ pub fn unpack_layers(
     limits: Limits,
 ) -> Result<(), ImageError> {
     let mut budget = Budget { limits, entries: 0, bytes: 0 };
-    let mut root = Root::open(rootfs, limits.depth_max)?;
+    let mut root = Root::open(rootfs, ids, limits.depth_max)?;
     for layer in layers {
         unpack_layer(layer, &mut root, ids, &mut budget)?;
     }

@@ -18,16 +18,16 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use conduct_model::Digest;
-use nix::errno::Errno;
-use nix::fcntl::{OFlag, open, openat};
-use nix::sys::stat::{Mode, fstat};
+use nix::fcntl::{OFlag, open};
+use nix::sys::stat::Mode;
 use nix::unistd::syncfs;
 use serde::{Deserialize, Serialize};
 
 use crate::{Files, ImageError, Layer, Layout, Platform, RunConfig};
-use root::{Root, open_in_root, split_path};
+use root::open_in_root;
 
 pub use layers::{Limits, unpack_layers};
+pub use root::find_folder;
 
 /// The largest `/etc/passwd` or `/etc/group` that is read.
 const ACCOUNTS_BYTES_MAX: u64 = 1 << 20;
@@ -49,10 +49,6 @@ pub struct ImageRequest<'a> {
     pub tag: Option<&'a str>,
     /// Ids that own the files.
     pub ids: IdRange,
-    /// Folders to create as mount points.
-    pub folders: &'a [String],
-    /// Files to create as mount points.
-    pub files: &'a [&'a str],
 }
 
 #[derive(Clone, Debug)]
@@ -60,9 +56,6 @@ pub struct UnpackedImage {
     /// Several containers use this folder, so nothing may change it.
     pub rootfs: PathBuf,
     pub config: RunConfig,
-    pub account: Account,
-    /// Owners of the requested mount points.
-    pub owners: Vec<Owner>,
 }
 
 /// User and groups of a container's process, as ids inside the container.
@@ -73,49 +66,18 @@ pub struct Account {
     pub groups: Vec<u32>,
 }
 
-/// Owner and permission bits of a folder, as ids of the host.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Owner {
-    pub user: u32,
-    pub group: u32,
-    pub mode: u32,
-}
-
 /// Unpacks an image below `cache` unless it is there already. Refuses images for other platforms.
 pub fn unpack_image(cache: &Path, request: &ImageRequest<'_>) -> Result<UnpackedImage, ImageError> {
     let layout = Layout::open(Files::folder(request.layout))?;
     let image = layout.resolve(request.tag, Some(&Platform::here()))?;
     let rootfs = unpack_cached(&image.layers()?, cache, request.ids)?;
-    let root = Root::open(&rootfs, Limits::default().depth_max)?;
-    let owners = request.folders.iter().map(|folder| create_folder(&root, folder));
-    let owners = owners.collect::<Result<_, _>>()?;
-    for file in request.files {
-        create_file(&root, file)?;
-    }
-    let read = |path: &str| read_accounts(&rootfs, Path::new(path));
-    let account = account(&image.config.config.user, &read("/etc/passwd")?, &read("/etc/group")?)?;
-    Ok(UnpackedImage { rootfs, config: image.config.config, account, owners })
+    Ok(UnpackedImage { rootfs, config: image.config.config })
 }
 
-fn create_folder(root: &Root, path: &str) -> Result<Owner, ImageError> {
-    let parts = split_path(path.as_bytes(), usize::MAX)?;
-    let folder = root.create_folder(&parts)?;
-    let found = fstat(&folder.fd).map_err(root.failed(&parts))?;
-    Ok(Owner { user: found.st_uid, group: found.st_gid, mode: found.st_mode & 0o7777 })
-}
-
-/// Creates an empty file, unless the name exists. An existing link is not followed.
-fn create_file(root: &Root, path: &str) -> Result<(), ImageError> {
-    let parts = split_path(path.as_bytes(), usize::MAX)?;
-    let Some((name, above)) = parts.split_last() else {
-        return Ok(());
-    };
-    let folder = root.create_folder(above)?;
-    let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
-    match openat(&folder.fd, name.as_os_str(), flags, Mode::from_bits_truncate(0o644)) {
-        Ok(_) | Err(Errno::EEXIST) => Ok(()),
-        Err(errno) => Err(root.failed(&parts)(errno)),
-    }
+/// Looks up `user` or `user:group` in a root file system.
+pub fn find_account(rootfs: &Path, user: &str) -> Result<Account, ImageError> {
+    let read = |path: &str| read_accounts(rootfs, Path::new(path));
+    account(user, &read("/etc/passwd")?, &read("/etc/group")?)
 }
 
 /// Images need no `/etc/passwd` or `/etc/group`; a missing file counts as empty.
@@ -270,8 +232,11 @@ pub fn remove_unused(cache: &Path, used: &[PathBuf]) -> Result<(), ImageError> {
     Ok(())
 }
 
+/// Raise it when the same layers give other files or owners than before.
+const CACHE_VERSION: u32 = 2;
+
 fn cache_key(layers: &[Layer], ids: IdRange) -> Digest {
-    let mut text = format!("{ids:?}\n");
+    let mut text = format!("{CACHE_VERSION} {ids:?}\n");
     for layer in layers {
         text += &format!("{}\n", layer.digest());
     }

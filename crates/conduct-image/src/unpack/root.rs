@@ -13,8 +13,9 @@ use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat2, readlink, readlinkat};
 use nix::sys::stat::{Mode, SFlag, fchmod, fstat, fstatat, futimens, mkdirat};
 use nix::sys::time::{TimeSpec, TimeValLike as _};
-use nix::unistd::{UnlinkatFlags, unlinkat};
+use nix::unistd::{UnlinkatFlags, fchown, unlinkat};
 
+use super::IdRange;
 use crate::ImageError;
 
 /// Links that are followed on the way to a folder that must be created.
@@ -29,6 +30,7 @@ const FOLDER: OFlag = OFlag::O_DIRECTORY.union(OFlag::O_CLOEXEC);
 pub(super) struct Root {
     fd: OwnedFd,
     path: PathBuf,
+    ids: IdRange,
     depth_max: usize,
     /// Mode and time of folders, set at the end: until then folders must be writable, and each new
     /// file changes their time.
@@ -44,12 +46,23 @@ pub(super) struct Folder {
 }
 
 impl Root {
-    pub(super) fn open(path: &Path, depth_max: usize) -> Result<Root, ImageError> {
+    pub(super) fn open(path: &Path, ids: IdRange, depth_max: usize) -> Result<Root, ImageError> {
         let failed = |source| ImageError::Write { path: path.to_owned(), source };
         fs::create_dir_all(path).map_err(failed)?;
         let path = path.canonicalize().map_err(failed)?;
         let fd = open(&path, FOLDER, Mode::empty()).map_err(|errno| failed(errno.into()))?;
-        Ok(Root { fd, path, depth_max, folders: BTreeMap::new() })
+        let root = Root { fd, path, ids, depth_max, folders: BTreeMap::new() };
+        root.set_default_attributes(&root.fd).map_err(root.failed(&[]))?;
+        Ok(root)
+    }
+
+    /// A folder that no layer lists belongs to root in the container, and every user can enter it,
+    /// whatever the umask is.
+    fn set_default_attributes(&self, folder: &OwnedFd) -> Result<(), Errno> {
+        if self.ids.count > 1 {
+            fchown(folder, Some(self.ids.first.into()), Some(self.ids.first.into()))?;
+        }
+        fchmod(folder, Mode::from_bits_truncate(0o755))
     }
 
     /// Path on the host, for messages.
@@ -83,7 +96,8 @@ impl Root {
         }
         let (name, above) = parts.split_last().expect("the root itself is there");
         let parent = self.create_following_links(above.to_vec(), links)?;
-        match self.create_in(&parent, name, 0o755) {
+        let created = self.create_in(&parent, name, 0o700).and_then(|()| parent.inner(name));
+        match created.and_then(|folder| self.set_default_attributes(&folder.fd)) {
             Ok(()) => self.create_following_links(parts, links),
             // A link whose target is missing, or not a folder.
             Err(Errno::EEXIST) if links > 0 => match readlinkat(&parent.fd, name.as_os_str()) {
@@ -164,6 +178,20 @@ pub(super) fn open_in_root(root: &Path, path: &Path) -> Result<File, ImageError>
         Ok(metadata) if metadata.is_file() => Ok(file),
         Ok(_) => Err(failed(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"))),
         Err(source) => Err(failed(source)),
+    }
+}
+
+/// Finds a folder of an unpacked image, and returns its path on the host without any link. Links are
+/// followed as in the container. `None` if the image has no such folder.
+pub fn find_folder(root: &Path, path: &str) -> Result<Option<PathBuf>, ImageError> {
+    let parts = split_path(path.as_bytes(), usize::MAX)?;
+    let found = open(root, FOLDER, Mode::empty())
+        .and_then(|root| open_below(&root, &parts, FOLDER))
+        .and_then(|folder| readlink(format!("/proc/self/fd/{}", raw(&folder)).as_str()));
+    match found {
+        Ok(path) => Ok(Some(path.into())),
+        Err(Errno::ENOENT | Errno::ENOTDIR) => Ok(None),
+        Err(errno) => Err(ImageError::Read { path: path.to_owned(), source: errno.into() }),
     }
 }
 

@@ -1,31 +1,28 @@
 //! The `config.json` of containers. [`config`] writes it for runc. [`read_runtime_bundle`] reads
-//! program, user and variables from the file of an `oci-bundle` component. A bundle never decides
+//! program, user and variables from the file of an `oci-bundle` component. That file never decides
 //! what its container is allowed to do.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path};
 
 use conduct_image::unpack::{Account, IdRange};
+use nix::unistd::{getegid, geteuid};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
-use crate::container::plan::{ContainerRoot, Plan, Volume};
+use crate::cgroup::CPU_PERIOD_MICROS;
+use crate::container::plan::{ContainerRoot, MountSource, Plan};
 use crate::error::ImageFailure;
 use crate::seccomp;
-use crate::secrets::CONTAINER_SECRETS;
 use crate::shim::INSTANCE_OOM_SCORE;
 
 /// Maximum size of a temporary folder. It is in memory and counts towards the instance's memory.
 const TEMPORARY_BYTES_MAX: u64 = 64 << 20;
 
-/// Temporary folders: writable, and lost when the container ends.
+/// Folders that stay writable in a read-only container.
 const TEMPORARY: &[&str] = &["/tmp", "/run", "/var/tmp"];
 
-/// Files for name resolution.
-pub(crate) const HOST_FILES: &[&str] = crate::network::NAME_FILES;
-
-/// Mount points that every root file system needs.
-pub(crate) const FOLDERS: &[&str] = &["/proc", "/dev", "/sys", "/tmp", "/run", "/var/tmp"];
+const SHM_BYTES_DEFAULT: u64 = 64 << 20;
 
 const MASKED: &[&str] = &[
     "/proc/acpi",
@@ -56,23 +53,33 @@ pub(super) fn config(plan: &Plan, process: &Process, rootfs: &Path, host_name: &
     let mut config = json!({
         "ociVersion": "1.0.2",
         "process": process_of(plan, process),
-        "root": { "path": rootfs, "readonly": true },
+        "root": { "path": rootfs, "readonly": plan.options.is_read_only },
         "hostname": host_name,
         "mounts": mounts(plan),
         "annotations": plan.root.labels,
         "linux": {
-            "uidMappings": mapping(plan.ids),
-            "gidMappings": mapping(plan.ids),
+            "uidMappings": mapping(plan.ids, geteuid().as_raw()),
+            "gidMappings": mapping(plan.ids, getegid().as_raw()),
             "namespaces": namespaces(),
-            // The limits are set on the instance's group, which contains the container's group.
             "resources": { "devices": [{ "allow": false, "access": "rwm" }] },
-            "seccomp": seccomp::profile(),
-            "maskedPaths": MASKED,
-            "readonlyPaths": READ_ONLY,
         },
     });
+    let (linux, options) = (&mut config["linux"], &plan.options);
+    if !options.is_privileged {
+        linux["seccomp"] = seccomp::profile(&options.capabilities);
+        linux["maskedPaths"] = json!(MASKED);
+        linux["readonlyPaths"] = json!(READ_ONLY);
+    }
     if let Some(group) = &plan.group {
-        config["linux"]["cgroupsPath"] = json!(group);
+        linux["cgroupsPath"] = json!(group);
+        // The instance's group above enforces the limits, but programs such as Java look at their
+        // own group to size their heap and thread pools.
+        if let Some(bytes) = options.limits.memory_bytes {
+            linux["resources"]["memory"] = json!({ "limit": bytes });
+        }
+        if let Some(quota) = options.limits.cpu_quota_micros() {
+            linux["resources"]["cpu"] = json!({ "quota": quota, "period": CPU_PERIOD_MICROS });
+        }
     }
     config
 }
@@ -87,15 +94,22 @@ fn process_of(plan: &Plan, process: &Process) -> Value {
     } else {
         json!({ "uid": 0, "gid": 0, "umask": 0o022 })
     };
+    let capabilities: Vec<_> =
+        plan.options.capabilities.iter().map(|name| format!("CAP_{name}")).collect();
+    let ulimits = plan.options.ulimits.iter().map(|(name, (soft, hard))| {
+        json!({ "type": format!("RLIMIT_{}", name.to_uppercase()), "soft": soft, "hard": hard })
+    });
     json!({
         "terminal": false,
         "user": user,
         "args": process.args,
         "env": environment,
         "cwd": plan.root.working_folder,
+        // The kernel takes them from all users but root when the program starts.
         "capabilities": {
-            "bounding": [], "effective": [], "permitted": [], "inheritable": [], "ambient": [],
+            "bounding": capabilities, "effective": capabilities, "permitted": capabilities,
         },
+        "rlimits": ulimits.collect::<Value>(),
         "noNewPrivileges": true,
         "oomScoreAdj": INSTANCE_OOM_SCORE,
     })
@@ -107,12 +121,13 @@ fn namespaces() -> Value {
     kinds.iter().map(|kind| json!({ "type": kind })).collect()
 }
 
-fn mapping(ids: IdRange) -> Value {
-    json!([{ "containerID": 0, "hostID": ids.first, "size": ids.count }])
+fn mapping(ids: IdRange, own: u32) -> Value {
+    let first = if ids.count > 1 { ids.first } else { own };
+    json!([{ "containerID": 0, "hostID": first, "size": ids.count }])
 }
 
 fn mounts(plan: &Plan) -> Vec<Value> {
-    let (volumes, secrets): (&[Volume], _) = (&plan.volumes, plan.secrets.as_deref());
+    let shm_size = format!("size={}", plan.options.shm_bytes.unwrap_or(SHM_BYTES_DEFAULT));
     let mount = |target: &str, kind: &str, options: &[&str]| json!({ "destination": target, "type": kind, "source": kind, "options": options });
     let bind = |source: &Path, target: &str, options: &[&str]| json!({ "destination": target, "type": "bind", "source": source, "options": options });
     let mut all = vec![
@@ -123,28 +138,33 @@ fn mounts(plan: &Plan) -> Vec<Value> {
             "devpts",
             &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620"],
         ),
-        mount("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", "size=65536k"]),
+        mount("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm_size]),
         mount("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
         // The kernel does not allow mounting a new /sys in the host's network namespace.
         bind(Path::new("/sys"), "/sys", &["rbind", "nosuid", "noexec", "nodev", "ro"]),
         mount("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", "ro"]),
     ];
     let size = format!("size={TEMPORARY_BYTES_MAX}");
-    for folder in TEMPORARY {
+    for folder in TEMPORARY.iter().filter(|_| plan.options.is_read_only) {
         all.push(mount(folder, "tmpfs", &["nosuid", "nodev", "mode=1777", &size, "tmpcopyup"]));
     }
     for (target, file) in &plan.name_files {
         all.push(bind(file, target, &["bind", "ro", "nosuid", "noexec", "nodev"]));
     }
-    for volume in volumes {
-        all.push(bind(
-            &volume.source,
-            &volume.target,
-            &["rbind", "rw", "nosuid", "nodev", "rprivate"],
-        ));
+    for (target, source) in &plan.mounts {
+        let target = target.to_string_lossy();
+        all.push(match source {
+            MountSource::Memory { bytes } => {
+                // The kernel's default. The memory limit of the instance holds in any case.
+                let size = bytes.map_or("size=50%".to_owned(), |bytes| format!("size={bytes}"));
+                mount(&target, "tmpfs", &["nosuid", "nodev", "mode=1777", &size])
+            }
+            MountSource::Own { path, read_only } | MountSource::Host { path, read_only } => {
+                let access = if *read_only { "ro" } else { "rw" };
+                bind(path, &target, &["bind", access, "nosuid", "nodev", "rprivate"])
+            }
+        });
     }
-    let read_only = ["bind", "ro", "nosuid", "noexec", "nodev"];
-    all.extend(secrets.map(|files| bind(files, CONTAINER_SECRETS, &read_only)));
     all
 }
 
@@ -245,7 +265,7 @@ pub(crate) fn read_runtime_bundle(folder: &Path) -> Result<ContainerRoot, ImageF
             groups: process.user.additional_gids,
         },
         labels: config.annotations,
-        owners: Vec::new(),
+        ..ContainerRoot::default()
     })
 }
 
@@ -278,7 +298,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::container::plan::ContainerRoot;
+    use crate::container::plan::Options;
 
     fn plan() -> Plan {
         Plan {
@@ -286,7 +306,12 @@ mod tests {
             id: "one".to_owned(),
             root: ContainerRoot { working_folder: "/srv".to_owned(), ..ContainerRoot::default() },
             ids: IdRange { first: 600_000, count: 65_536 },
-            volumes: vec![Volume { source: "/volumes/data".into(), target: "/data".to_owned() }],
+            mounts: [(
+                "/data".into(),
+                MountSource::Own { path: "/volumes/data".into(), read_only: false },
+            )]
+            .into(),
+            options: Options::default(),
             secrets: Some("/dev/shm/secrets".into()),
             name_files: Vec::new(),
             group: Some("/conduct/here/one/web".to_owned()),
@@ -303,14 +328,10 @@ mod tests {
     }
 
     #[test]
-    fn containers_get_no_capabilities_and_a_read_only_root() {
+    fn containers_have_their_own_users_and_no_devices() {
         let config = built();
         let process = &config["process"];
         assert_eq!(process["noNewPrivileges"], true);
-        for set in ["bounding", "effective", "permitted", "inheritable", "ambient"] {
-            assert_eq!(process["capabilities"][set], json!([]), "{set}");
-        }
-        assert_eq!(config["root"]["readonly"], true);
         assert_eq!(config["linux"]["uidMappings"][0]["hostID"], 600_000);
         let kinds: Vec<_> = config["linux"]["namespaces"]
             .as_array()

@@ -6,12 +6,15 @@
 //! is then a child of the shim.
 
 mod config;
+mod mounts;
 mod plan;
 mod prepare;
+mod rootfs;
 mod runc;
 
 pub use runc::{ComponentSupport, detect_component_support};
 
+pub(crate) use mounts::volume_folders;
 pub(crate) use plan::ContainerRoot;
-pub(crate) use prepare::{plan_container, prepare_containers, volume_folders};
+pub(crate) use prepare::{plan_container, prepare_containers};
 pub(crate) use runc::{CREATE_MAX, Runc, container_main, find_program, wait};

@@ -2,33 +2,17 @@
 //! container is not the daemon.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use conduct_image::unpack::{Account, IdRange, Owner};
-use conduct_model::{BundleName, CompatibilityVersion, Digest};
+use conduct_image::Healthcheck;
+use conduct_image::unpack::{Account, IdRange};
 use serde::{Deserialize, Serialize};
 
-/// The ids that systemd reserves for containers: the first one, ids per range, and number of
-/// ranges.
-const FIRST_ID: u32 = 0x0008_0000;
-const IDS_EACH: u32 = 0x0001_0000;
-const RANGES: u32 = 28_000;
+use crate::cgroup::Limits;
 
-/// The ids of a bundle's containers. Compatible releases get the same ids, since they share
-/// volumes. Without root there is only the daemon's own id.
-pub(crate) fn container_ids(name: &BundleName, version: &CompatibilityVersion) -> IdRange {
-    let own = nix::unistd::geteuid();
-    if !own.is_root() {
-        return IdRange { first: own.as_raw(), count: 1 };
-    }
-    let digest = Digest::of(format!("{name}\n{version}").as_bytes());
-    let bytes = digest.as_bytes();
-    let number = u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
-    IdRange { first: FIRST_ID + number % RANGES * IDS_EACH, count: IDS_EACH }
-}
-
-/// An unpacked root file system, and the settings of its image.
+/// An unpacked root file system, and the settings of its image as the component changes them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct ContainerRoot {
     /// Several containers use this folder, so nothing may change it.
     pub(crate) rootfs: PathBuf,
@@ -37,15 +21,36 @@ pub(crate) struct ContainerRoot {
     pub(crate) working_folder: String,
     pub(crate) account: Account,
     pub(crate) labels: BTreeMap<String, String>,
-    /// Owners of the requested mount points.
-    pub(crate) owners: Vec<Owner>,
+    /// A name or a number. Empty if the image has none.
+    pub(crate) stop_signal: String,
+    pub(crate) healthcheck: Healthcheck,
 }
 
-/// A host folder that is mounted in a container.
+/// What a container sees at a path in place of its image.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Volume {
-    pub(crate) source: PathBuf,
-    pub(crate) target: String,
+pub(crate) enum MountSource {
+    Memory {
+        bytes: Option<u64>,
+    },
+    /// A file or folder that no bundle can replace.
+    Own {
+        path: PathBuf,
+        read_only: bool,
+    },
+    /// A path without links that the operator shares. Other programs can change it.
+    Host {
+        path: PathBuf,
+        read_only: bool,
+    },
+}
+
+impl MountSource {
+    pub(super) fn path(&self) -> Option<&Path> {
+        match self {
+            MountSource::Memory { .. } => None,
+            MountSource::Own { path, .. } | MountSource::Host { path, .. } => Some(path),
+        }
+    }
 }
 
 /// All settings of a container except for its expanded start command.
@@ -55,7 +60,9 @@ pub(crate) struct Plan {
     pub(crate) id: String,
     pub(crate) root: ContainerRoot,
     pub(crate) ids: IdRange,
-    pub(crate) volumes: Vec<Volume>,
+    /// By path in the container, so that a folder is mounted before those below it.
+    pub(crate) mounts: BTreeMap<PathBuf, MountSource>,
+    pub(crate) options: Options,
     /// Folder with the container's secrets.
     pub(crate) secrets: Option<PathBuf>,
     /// Paths of the files for name resolution, in the container and on the node.
@@ -67,22 +74,23 @@ pub(crate) struct Plan {
     pub(crate) mark: (String, String),
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_compatible_releases_share_user_ids() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
-        let ids = |name: &str, version: &str| {
-            container_ids(&name.parse().unwrap(), &version.parse().unwrap())
-        };
-        assert_eq!(ids("shop", "1"), ids("shop", "1"));
-        assert_ne!(ids("shop", "1"), ids("shop", "2"));
-        assert_ne!(ids("shop", "1"), ids("cart", "1"));
-        let IdRange { first, count } = ids("shop", "1");
-        assert!(first >= 0x8_0000 && first % count == 0 && first + (count - 1) <= 0x6fff_ffff);
-    }
+/// The settings of a component that an image cannot have.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Options {
+    /// Replace variables of the image and of scripts.
+    pub(crate) environment: BTreeMap<String, String>,
+    /// `None`: that of the node.
+    pub(crate) hostname: Option<String>,
+    /// Without the prefix `CAP_`.
+    pub(crate) capabilities: Vec<String>,
+    pub(crate) is_privileged: bool,
+    /// Whether it has more than Docker's defaults, which needs the role admin.
+    pub(crate) needs_admin: bool,
+    pub(crate) is_read_only: bool,
+    pub(crate) has_init: bool,
+    pub(crate) shm_bytes: Option<u64>,
+    /// Soft and hard limit, by names such as `nofile`.
+    pub(crate) ulimits: BTreeMap<String, (u64, u64)>,
+    /// Those of the instance, as far as this machine enforces them.
+    pub(crate) limits: Limits,
 }

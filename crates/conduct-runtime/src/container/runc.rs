@@ -5,25 +5,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fmt;
-use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, ExitStatus, Stdio};
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use conduct_model::FileSystemType;
-use nix::mount::{MsFlags, mount};
-use nix::sched::{CloneFlags, unshare};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 use crate::RuntimeError;
 use crate::cgroup::{CgroupMounts, Limits};
 use crate::container::config::{Process, config};
+use crate::container::mounts::CONTAINER_INIT;
 use crate::container::plan::Plan;
-use crate::expansion::{Expansion, ExpansionError, memory_file};
+use crate::container::rootfs::mount_rootfs;
+use crate::expansion::{Expansion, ExpansionError};
 use crate::folder::{RunFolder, read_json};
 use crate::secrets::{CONTAINER_SECRETS, SECRETS_VARIABLE};
 
@@ -200,10 +199,6 @@ pub(crate) fn find_program(program: &Path) -> Option<PathBuf> {
 /// `PATH` if neither the environment nor the image sets it.
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Possible mount points for the root file system: these folders exist on every machine, and every
-/// user may enter them.
-const MOUNT_POINTS: &[&str] = &["/mnt", "/media", "/srv", "/opt", "/var/tmp", "/tmp"];
-
 #[derive(Debug, thiserror::Error)]
 enum CreateError {
     #[error(transparent)]
@@ -216,6 +211,8 @@ enum CreateError {
     WorkingFolder(String),
     #[error("could not mount the root file system for runc")]
     MountRootfs(#[source] io::Error),
+    #[error("could not read the ulimits of the node")]
+    Ulimits(#[source] nix::Error),
     #[error(transparent)]
     Runc(#[from] RuncError),
 }
@@ -237,19 +234,18 @@ fn create_container(folder: &RunFolder, component: &str) -> Result<(), CreateErr
     let plan: Plan = read_json(&folder.container_plan(component))?
         .ok_or_else(|| RuntimeError::Shim("the plan of the container is missing".to_owned()))?;
     let Expansion { args, variables } = Expansion::read(io::stdin().lock())?;
-    let process =
-        Process { args: command_line(args, &plan)?, environment: environment(&plan, variables) };
-    let plan = with_checked_working_folder(plan)?;
+    let of_node = || nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
+    let host_name = plan.options.hostname.clone().unwrap_or_else(of_node);
+    let environment = environment(&plan, variables, &host_name);
+    let process = Process { args: command_line(args, &plan)?, environment };
+    let mut plan = with_checked_working_folder(plan)?;
+    fit_ulimits(&mut plan.options.ulimits).map_err(CreateError::Ulimits)?;
     let bundle = folder.container_bundle(component);
     std::fs::create_dir_all(&bundle).map_err(RuntimeError::file("create", &bundle))?;
-    let rootfs = visible_rootfs(&plan, folder.path())?;
-    let host_name = nix::unistd::gethostname().unwrap_or_default();
-    let config = config(&plan, &process, &rootfs, &host_name.to_string_lossy());
+    let rootfs = mount_rootfs(&mut plan, folder, component).map_err(CreateError::MountRootfs)?;
+    let config = config(&plan, &process, rootfs, &host_name);
     let path = bundle.join("config.json");
-    let text = serde_json::to_vec_pretty(&config).map_err(io::Error::from);
-    let _in_memory = text
-        .and_then(|text| write_config(&plan, &path, &text))
-        .map_err(RuntimeError::file("write", &path))?;
+    write_config(&plan, &path, &config.to_string()).map_err(RuntimeError::file("write", &path))?;
 
     let runc = Runc { program: plan.runc.clone(), states: folder.container_states() };
     let created = runc
@@ -263,27 +259,75 @@ fn create_container(folder: &RunFolder, component: &str) -> Result<(), CreateErr
     Ok(())
 }
 
-/// Variables and arguments can contain secrets. Then `path` is only a link to the returned file in
-/// memory, which must stay open until runc has read it.
-fn write_config(plan: &Plan, path: &Path, text: &[u8]) -> io::Result<Option<File>> {
-    if plan.secrets.is_none() {
-        return std::fs::write(path, text).map(|()| None);
+/// Variables and arguments can contain secrets. Then `path` is only a link to a file in memory,
+/// beside the secrets. `runc exec` reads it again.
+fn write_config(plan: &Plan, path: &Path, text: &str) -> io::Result<()> {
+    let Some(secrets) = &plan.secrets else {
+        return std::fs::write(path, text);
+    };
+    let file = secrets.with_extension("json");
+    std::fs::write(&file, text)?;
+    symlink(file, path)
+}
+
+const ULIMITS: &[(&str, Resource)] = &[
+    ("as", Resource::RLIMIT_AS),
+    ("core", Resource::RLIMIT_CORE),
+    ("cpu", Resource::RLIMIT_CPU),
+    ("data", Resource::RLIMIT_DATA),
+    ("fsize", Resource::RLIMIT_FSIZE),
+    ("locks", Resource::RLIMIT_LOCKS),
+    ("memlock", Resource::RLIMIT_MEMLOCK),
+    ("msgqueue", Resource::RLIMIT_MSGQUEUE),
+    ("nice", Resource::RLIMIT_NICE),
+    ("nofile", Resource::RLIMIT_NOFILE),
+    ("nproc", Resource::RLIMIT_NPROC),
+    ("rss", Resource::RLIMIT_RSS),
+    ("rtprio", Resource::RLIMIT_RTPRIO),
+    ("rttime", Resource::RLIMIT_RTTIME),
+    ("sigpending", Resource::RLIMIT_SIGPENDING),
+    ("stack", Resource::RLIMIT_STACK),
+];
+
+/// Lowers ulimits to those of the daemon. Otherwise a bundle could take real-time priority, or dump
+/// its secrets. Only open files and locked memory can be higher, since the memory limit covers them.
+#[expect(clippy::print_stderr, reason = "standard error is the instance's log")]
+fn fit_ulimits(wanted: &mut BTreeMap<String, (u64, u64)>) -> nix::Result<()> {
+    // Images expect more than the usual soft limit of 1,024.
+    let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    wanted.entry("nofile".to_owned()).or_insert((files_max, files_max));
+    for &(name, resource) in ULIMITS {
+        let Some((soft, hard)) = wanted.get_mut(name) else { continue };
+        let (own, max) = getrlimit(resource)?;
+        let may_rise = matches!(name, "nofile" | "memlock");
+        if *hard > max && !(may_rise && setrlimit(resource, own, *hard).is_ok()) {
+            eprintln!("conduct: the ulimit {name} is {max}, because the node allows no more");
+            (*soft, *hard) = (max.min(*soft), max);
+        }
     }
-    let file = memory_file(text)?;
-    symlink(format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()), path)?;
-    Ok(Some(file))
+    Ok(())
 }
 
 fn command_line(args: Vec<String>, plan: &Plan) -> Result<Vec<String>, CreateError> {
     let args = if args.is_empty() { plan.root.args.clone() } else { args };
-    if args.is_empty() { Err(CreateError::NoCommand) } else { Ok(args) }
+    if args.is_empty() {
+        return Err(CreateError::NoCommand);
+    }
+    let init = [CONTAINER_INIT, "--"].into_iter().filter(|_| plan.options.has_init);
+    Ok(init.map(str::to_owned).chain(args).collect())
 }
 
-/// Variables of the image, and those of the bundle that `CONTAINER_ENV` names.
-fn environment(plan: &Plan, of_bundle: BTreeMap<String, String>) -> BTreeMap<String, String> {
+/// Variables of the image, those of scripts that `CONTAINER_ENV` names, and those of `environment`.
+fn environment(
+    plan: &Plan,
+    of_scripts: BTreeMap<String, String>,
+    host_name: &str,
+) -> BTreeMap<String, String> {
     let mut all: BTreeMap<String, String> = plan.root.environment.iter().cloned().collect();
     all.entry("PATH".to_owned()).or_insert_with(|| PATH_DEFAULT.to_owned());
-    all.extend(of_bundle);
+    all.entry("HOSTNAME".to_owned()).or_insert_with(|| host_name.to_owned());
+    all.extend(of_scripts);
+    all.extend(plan.options.environment.clone());
     if plan.secrets.is_some() {
         all.insert(SECRETS_VARIABLE.to_owned(), CONTAINER_SECRETS.to_owned());
     }
@@ -307,39 +351,6 @@ fn with_checked_working_folder(mut plan: Plan) -> Result<Plan, CreateError> {
         return Err(CreateError::WorkingFolder(folder.clone()));
     }
     Ok(plan)
-}
-
-/// Returns the path under which runc can read the root file system. Root in a container is an
-/// unprivileged user outside, who may not enter the daemon's folders. So the root file system is
-/// mounted at a public path, visible only to this process and its children.
-fn visible_rootfs(plan: &Plan, folder: &Path) -> Result<PathBuf, CreateError> {
-    if plan.ids.count == 1 {
-        return Ok(plan.root.rootfs.clone());
-    }
-    let mount_point = free_mount_point(plan, folder).ok_or_else(|| {
-        let why = format!("none of {} can be used as mount point", MOUNT_POINTS.join(", "));
-        CreateError::MountRootfs(io::Error::other(why))
-    })?;
-    let none: Option<&str> = None;
-    let mounted = unshare(CloneFlags::CLONE_NEWNS)
-        .and_then(|()| mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none))
-        .and_then(|()| mount(Some(&plan.root.rootfs), mount_point, none, MsFlags::MS_BIND, none));
-    mounted.map_err(|errno| CreateError::MountRootfs(errno.into()))?;
-    Ok(mount_point.to_owned())
-}
-
-/// Returns a mount point that hides no folder that the container needs.
-fn free_mount_point(plan: &Plan, folder: &Path) -> Option<&'static Path> {
-    let sources = plan.volumes.iter().map(|volume| volume.source.as_path());
-    let needed: Vec<&Path> =
-        sources.chain([plan.root.rootfs.as_path(), &plan.runc, folder]).collect();
-    let may_pass = |path: &Path| {
-        std::fs::metadata(path)
-            .is_ok_and(|found| found.is_dir() && found.permissions().mode() & 0o001 != 0)
-    };
-    MOUNT_POINTS.iter().map(Path::new).find(|mount_point| {
-        may_pass(mount_point) && needed.iter().all(|path| !path.starts_with(mount_point))
-    })
 }
 
 /// Time limit for a program to print its version.
@@ -380,7 +391,13 @@ pub fn detect_component_support(runc: &Path, docker: &Path) -> ComponentSupport 
 
 /// Names the limits that this machine cannot enforce.
 fn unenforced_limits() -> Option<String> {
-    let limits = Limits { memory_bytes: Some(1 << 30), cpu_millis: 1000, processes: 1024 };
+    let limits = Limits {
+        memory_bytes: Some(1 << 30),
+        memory_reserved_bytes: 0,
+        cpu_millis: 1000,
+        cpu_limit_millis: Some(1000),
+        processes: 1024,
+    };
     let name = format!("look-{}", std::process::id());
     let groups = CgroupMounts::find().create(&name, "once", &limits);
     groups.remove();

@@ -1,14 +1,17 @@
 //! [`Children`]: the processes of an instance's components, from their start to their exit.
 
 use std::io;
-use std::os::unix::fs::fchown;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use conduct_node::runtime::ExitStatus;
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
+use nix::sys::stat::{Mode, fchmod};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::setsid;
 
@@ -17,8 +20,8 @@ use crate::check::EXIT_NOT_ALIVE;
 use crate::error::RuntimeError;
 use crate::folder::RunFolder;
 use crate::isolation::Isolation;
-use crate::processes::{INSTANCE_VARIABLE, signal};
-use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec};
+use crate::processes::{INSTANCE_VARIABLE, handles_signal, signal, signal_by_number};
+use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ProberSpec, ShimSpec};
 use crate::shim::INSTANCE_OOM_SCORE;
 use crate::shim::output::Output;
 
@@ -35,6 +38,16 @@ struct Child {
     name: String,
     main: bool,
     role: Role,
+    stop_signal: i32,
+    is_container: bool,
+}
+
+impl Child {
+    fn signal_group(&self, number: i32) {
+        if !signal_by_number(-(self.pid as i32), number) {
+            signal_by_number(self.pid as i32, number);
+        }
+    }
 }
 
 /// A component that ended.
@@ -121,10 +134,12 @@ impl Children {
                         name: component.name.clone(),
                         main: component.main,
                         role,
+                        stop_signal: component.stop_signal.unwrap_or(Signal::SIGTERM as i32),
+                        is_container: creates_container(component),
                     });
                 }
                 Err(source) => {
-                    children.signal(Signal::SIGKILL);
+                    children.alive.iter().for_each(|it| it.signal_group(Signal::SIGKILL as i32));
                     return Err(RuntimeError::file("start", &component.script)(source));
                 }
             }
@@ -146,13 +161,16 @@ impl Children {
         self.alive.is_empty()
     }
 
-    /// Signals the process group of each component.
-    pub(super) fn signal(&self, number: Signal) {
+    /// Signals the process group of each component. In a container the first process stops the
+    /// others, as in Docker, unless it would ignore the signal, as a shell does.
+    pub(super) fn send_stop_signals(&self) {
         for child in &self.alive {
-            if nix::sys::signal::killpg(nix::unistd::Pid::from_raw(child.pid as i32), number)
-                .is_err()
-            {
-                signal(child.pid, number);
+            if child.role == Role::ContainerSetup {
+                child.signal_group(Signal::SIGTERM as i32);
+            } else if child.is_container && handles_signal(child.pid, child.stop_signal) {
+                signal_by_number(child.pid as i32, child.stop_signal);
+            } else {
+                child.signal_group(child.stop_signal);
             }
         }
     }
@@ -253,8 +271,7 @@ pub(super) struct Starter<'a> {
 
 impl Starter<'_> {
     fn start(&self, component: &ComponentSpec, output: &mut Output) -> io::Result<u32> {
-        let mut script = Command::new("bash");
-        script.arg(&component.script).env_clear().envs(&self.spec.environment);
+        let mut script = self.script(&component.script);
         let Some(container) = &component.container else {
             script.stdin(Stdio::null());
             return self.spawn(script, self.isolation, output);
@@ -263,18 +280,43 @@ impl Starter<'_> {
         script.stdin(to_helper);
         self.spawn(script, self.isolation, output)?;
 
-        // The helper has the daemon's rights, so it gets no variable that a bundle can choose.
-        let is_safe = |name: &str| ["PATH", "HOME"].contains(&name);
-        let variables = std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_safe));
-        let mode = match container.engine {
+        let mut helper = self.helper(match container.engine {
             Engine::Runc(_) => "container",
             Engine::Docker(_) => "docker",
-        };
-        let mut helper = Command::new("/proc/self/exe");
-        helper.arg(mode).arg(self.folder.path()).arg(&component.name).stdin(from_script);
-        helper.env_clear().envs(variables);
-        helper.envs(self.spec.environment.get_key_value(INSTANCE_VARIABLE));
+        });
+        helper.arg(self.folder.path()).arg(&component.name).stdin(from_script);
         self.spawn(helper, None, output)
+    }
+
+    /// Returns the socket to the prober.
+    pub(super) fn start_prober(
+        &self,
+        spec: &ProberSpec,
+        output: &mut Output,
+    ) -> io::Result<UnixStream> {
+        let (mut command, isolation) = match &spec.script {
+            Some(script) => (self.script(script), self.isolation),
+            None => (self.helper("probe"), None),
+        };
+        let (own, of_prober) = UnixStream::pair()?;
+        command.stdin(OwnedFd::from(of_prober));
+        self.spawn(command, isolation, output).map(|_| own)
+    }
+
+    fn script(&self, path: &Path) -> Command {
+        let mut script = Command::new("bash");
+        script.arg(path).env_clear().envs(&self.spec.environment);
+        script
+    }
+
+    /// A helper has the daemon's rights, so it gets no variable that a bundle can choose.
+    fn helper(&self, mode: &str) -> Command {
+        let is_safe = |name: &str| ["PATH", "HOME"].contains(&name);
+        let variables = std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_safe));
+        let mut helper = Command::new("/proc/self/exe");
+        helper.arg(mode).env_clear().envs(variables);
+        helper.envs(self.spec.environment.get_key_value(INSTANCE_VARIABLE));
+        helper
     }
 
     #[expect(
@@ -288,9 +330,9 @@ impl Starter<'_> {
         output: &mut Output,
     ) -> io::Result<u32> {
         let (stdout, stderr) = output.pipes()?;
-        // Only the owner of a pipe can open it again as /dev/stdout.
-        let user = isolation.and_then(Isolation::user);
-        fchown(&stdout, user, user).and_then(|()| fchown(&stderr, user, user))?;
+        // Any user of the instance can open them again as /dev/stdout. Others have no path to a pipe.
+        let mode = Mode::from_bits_truncate(0o666);
+        fchmod(&stdout, mode).and_then(|()| fchmod(&stderr, mode))?;
         command.stdout(stdout).stderr(stderr);
         let groups = self.groups.clone();
         let limit = move || {

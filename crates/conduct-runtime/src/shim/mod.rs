@@ -8,24 +8,29 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use checks::Checks;
 use children::{Children, Ended, Starter};
 use conduct_model::ReloadSignal;
-use conduct_node::runtime::{ExitStatus, StopStage};
+use conduct_node::runtime::{ExitStatus, Health, StopStage};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::time::{ClockId, clock_gettime};
 use output::Output;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::cgroup::Cgroups;
 use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json, write_json};
+use crate::health::CheckKind;
 use crate::isolation::Isolation;
 use crate::network::OwnNetwork;
 use crate::protocol::{ExitRecord, FromShim, LINE_BYTES_MAX, ShimSpec, ShimStart, ToShim};
 use crate::secrets::remove_secrets;
 use crate::socket;
 
+mod checks;
 mod children;
 mod output;
 
@@ -76,6 +81,8 @@ struct Shim {
     isolation: Option<Isolation>,
     network: Option<OwnNetwork>,
     children: Children,
+    checks: Checks,
+    is_ready_without_signal: bool,
     output: Output,
     daemons: DaemonConnections,
     signals: SignalFd,
@@ -119,6 +126,7 @@ impl Shim {
             groups: &groups,
             isolation: isolation.as_ref(),
         };
+        let checks = Checks::start(&starter, &mut output).map_err(failed("start the checks of"))?;
         let children = Children::start(&starter, &mut output)?;
         Ok(Shim {
             memory_kills: groups.out_of_memory_kills(),
@@ -127,6 +135,8 @@ impl Shim {
             isolation,
             network,
             children,
+            checks,
+            is_ready_without_signal: spec.is_ready_without_signal,
             output,
             daemons,
             signals,
@@ -146,6 +156,7 @@ impl Shim {
 
     fn run(mut self) -> ExitCode {
         self.report_ready();
+        self.check_health(boot_millis());
         loop {
             self.wait();
             let now = boot_millis();
@@ -156,9 +167,12 @@ impl Shim {
             for message in self.daemons.receive() {
                 self.handle(message, now);
             }
+            self.check_health(now);
             // A new daemon must see the effect of messages that an earlier one sent.
             let status = self.status();
-            self.daemons.accept(&status);
+            if self.daemons.accept(&status) && self.started && self.checks.health() == Health::Bad {
+                self.daemons.send(&FromShim::Health(Health::Bad));
+            }
 
             self.check_lease(now);
             self.check_network(now);
@@ -187,6 +201,7 @@ impl Shim {
         let mut fds = vec![PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
         fds.extend(self.output.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
         fds.extend(self.daemons.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
+        fds.extend(self.checks.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
         let timeout = PollTimeout::try_from(due.min(60_000)).unwrap_or(PollTimeout::MAX);
         // An interrupted call needs no special handling: all sources are read next.
         let _ = poll(&mut fds, timeout);
@@ -232,6 +247,7 @@ impl Shim {
             return;
         };
         self.output.log(&why);
+        self.is_ready_without_signal = false;
         if !self.start_is_reported {
             self.start_is_reported = true;
             report_start(&ShimStart::Failed(why));
@@ -245,7 +261,10 @@ impl Shim {
                     lease.renew(stamp);
                 }
             }
-            ToShim::Stop(grace) => self.stop(grace, now),
+            ToShim::Stop(grace) => {
+                self.checks.log_waiting(&mut self.output);
+                self.stop(grace, now);
+            }
             ToShim::Started => self.started = true,
             // An instance that is ending anyway keeps its grace period and its reason.
             ToShim::OutOfDisk(_) if self.stopping.is_some() => {}
@@ -262,16 +281,39 @@ impl Shim {
         }
     }
 
-    /// SIGTERM now, SIGKILL after `grace` milliseconds. Another call can only shorten this.
+    /// The stop signal now, SIGKILL after `grace` milliseconds. Another call can only shorten this.
     fn stop(&mut self, grace: u64, now: u64) {
         let kill_at = now.saturating_add(grace);
         match &mut self.stopping {
             Some(stopping) => stopping.kill_at = stopping.kill_at.min(kill_at),
             None => {
                 self.stopping = Some(Stopping { kill_at, stage: StopStage::Terminating });
-                self.children.signal(Signal::SIGTERM);
+                self.checks.end();
+                self.children.send_stop_signals();
                 self.daemons.send(&FromShim::Stopping(StopStage::Terminating));
             }
+        }
+    }
+
+    /// A failed start check ends the instance. A failed liveness check is only reported, so that the
+    /// scheduler can replace one instance at a time.
+    fn check_health(&mut self, now: u64) {
+        if !self.children.containers_are_created() {
+            return;
+        }
+        if !self.started && self.is_ready_without_signal {
+            self.checks.run(CheckKind::Start, &mut self.output, now);
+            if self.checks.has_started() {
+                self.started = true;
+                self.daemons.send(&FromShim::Started);
+            } else if self.checks.health() == Health::Bad && self.stopping.is_none() {
+                // The status of a `check` component that gives up.
+                self.first_exit = Some((ExitStatus::Code(1), wall_millis()));
+                self.stop(self.grace_millis, now);
+            }
+        }
+        if self.started && self.checks.run(CheckKind::Liveness, &mut self.output, now) {
+            self.daemons.send(&FromShim::Health(self.checks.health()));
         }
     }
 
@@ -366,6 +408,7 @@ impl Shim {
             out_of_disk: self.is_out_of_disk,
             at_millis,
             by_lease: self.by_lease,
+            was_ready: self.started && self.is_ready_without_signal,
             output_dropped_bytes: self.output.dropped_bytes(),
         };
         self.children.delete_containers();
@@ -491,8 +534,9 @@ impl DaemonConnections {
         messages
     }
 
-    /// Accepts new connections, and sends `status` as the first message.
-    pub(super) fn accept(&mut self, status: &FromShim) {
+    /// Accepts new connections, and sends `status` as the first message. Returns whether there was one.
+    pub(super) fn accept(&mut self, status: &FromShim) -> bool {
+        let mut has_new = false;
         while let Ok((stream, _)) = self.listener.accept() {
             if self.connections.len() == CONNECTIONS_MAX {
                 self.connections.remove(0);
@@ -501,9 +545,11 @@ impl DaemonConnections {
                 let mut connection = Connection { stream, received: Vec::new() };
                 if connection.send(status) {
                     self.connections.push(connection);
+                    has_new = true;
                 }
             }
         }
+        has_new
     }
 
     /// Sends a message to all daemons. A connection that does not accept it is closed.
@@ -513,7 +559,7 @@ impl DaemonConnections {
 }
 
 impl Connection {
-    fn send(&mut self, message: &FromShim) -> bool {
+    fn send(&mut self, message: &impl Serialize) -> bool {
         let Ok(mut line) = serde_json::to_vec(message) else {
             return true;
         };
@@ -522,7 +568,7 @@ impl Connection {
     }
 
     /// Reads messages. Returns whether the connection is still open.
-    fn receive(&mut self, messages: &mut Vec<ToShim>) -> bool {
+    fn receive<T: DeserializeOwned>(&mut self, messages: &mut Vec<T>) -> bool {
         let mut chunk = [0; 4096];
         let is_open = loop {
             match self.stream.read(&mut chunk) {
@@ -539,7 +585,7 @@ impl Connection {
         while let Some(end) = self.received.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = self.received.drain(..=end).collect();
             // A newer daemon can send unknown messages.
-            messages.extend(serde_json::from_slice::<ToShim>(&line).ok());
+            messages.extend(serde_json::from_slice::<T>(&line).ok());
         }
         is_open
     }

@@ -129,6 +129,7 @@ impl Output {
     /// Adds a line of our own to the instance's log.
     pub(super) fn log(&mut self, text: &str) {
         self.write(LogStream::Stderr, format!("conduct: {text}").as_bytes());
+        self.flush();
     }
 
     /// Reads and writes what is left.

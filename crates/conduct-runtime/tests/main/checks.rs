@@ -1,10 +1,14 @@
-//! The built-in command `check`.
+//! Health checks, and the built-in command `check`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
+use conduct_node::runtime::{Adopted, Health, RuntimeEvent};
+use serde_json::json;
+
+use crate::containers::image_as_it_is;
 use crate::host::{Host, Setup};
-use crate::tools::alive;
+use crate::tools::{alive, eventually, have_containers};
 
 #[tokio::test]
 async fn a_check_waits_for_its_address_and_signals_the_start() {
@@ -29,4 +33,85 @@ async fn a_check_waits_for_its_address_and_signals_the_start() {
     assert_eq!(line.trim_end(), format!("PUT /bundles/{bundle}?isStarted=true HTTP/1.1"));
     assert!(alive(pid), "the end of a check is not the end of the instance");
     host.stop_and_wait(instance).await;
+}
+
+impl Host {
+    async fn wait_for(&mut self, wanted: RuntimeEvent) {
+        self.wait(|event| (*event == wanted).then_some(())).await;
+    }
+}
+
+#[tokio::test]
+async fn the_healthcheck_of_an_image_runs_in_its_container_also_without_a_daemon() {
+    if !have_containers() {
+        return;
+    }
+    let mut host = Host::new().await;
+    let check =
+        json!({ "Test": ["CMD-SHELL", "cat $FILE"], "Interval": 200_000_000, "Retries": 2 });
+    let run = json!({ "Cmd": ["sleep", "1000"], "Env": ["FILE=/well"], "Healthcheck": check });
+    let (instance, pid, _) =
+        host.start(image_as_it_is(&host, &run, "components.web.health {}")).await;
+    let file = format!("/proc/{pid}/root/well");
+    std::os::unix::fs::symlink("/dev/null", &file).unwrap();
+    host.wait_for(RuntimeEvent::Started { instance }).await;
+
+    let stopped = host.close();
+    std::fs::remove_file(&file).unwrap();
+    let reason =
+        "liveness check of web has failed: the command exited with status 1: cat: can't open";
+    eventually("the reason is in the log", || {
+        let mut logs = std::fs::read_dir(stopped.folder.of(instance, "log")).unwrap();
+        logs.any(|log| std::fs::read_to_string(log.unwrap().path()).unwrap().contains(reason))
+    })
+    .await;
+    let mut host = stopped.open().await;
+    assert!(matches!(host.adopted[&instance], Adopted::Alive { started: true, .. }));
+    host.wait_for(RuntimeEvent::Health { instance, health: Health::Bad }).await;
+    std::os::unix::fs::symlink("/dev/null", &file).unwrap();
+    host.wait_for(RuntimeEvent::Health { instance, health: Health::Good }).await;
+    host.kill_and_wait(instance).await;
+    host.wait_until_nothing_is_left().await;
+}
+
+#[tokio::test]
+async fn a_start_check_does_not_wait_for_its_interval_or_for_all_ports() {
+    let mut host = Host::new().await;
+    let bundle = host.bundle(
+        "exec python3 -m http.server --bind $WEB_BIND_IP $1",
+        "components.shop { health.start.interval = 1h
+                           endpoints.closed { bind-protocol = tcp, bind-port = 0 } }",
+    );
+    let (instance, ..) = host.start(bundle).await;
+    host.wait_for(RuntimeEvent::Started { instance }).await;
+    host.kill_and_wait(instance).await;
+}
+
+#[tokio::test]
+async fn a_start_check_that_gives_up_ends_the_instance_and_says_why() {
+    let mut host = Host::new().await;
+    let bundle = host.bundle(
+        "exec sleep 1000",
+        r#"environment.WHY = "no $database", components.shop.health.start {
+           type = command, command = [sh, "-c", "echo $WHY; exit 2"], interval = 10ms, retries = 2 }"#,
+    );
+    let (instance, ..) = host.start(bundle).await;
+    host.ended(instance).await;
+    let why = "has failed: the command exited with status 2: no $database";
+    assert_eq!(
+        host.output(instance).last(),
+        Some(&format!("conduct: the start check of shop {why}"))
+    );
+}
+
+#[tokio::test]
+async fn even_the_shortest_job_is_ready_before_it_ends_and_gets_its_variables_as_they_stand() {
+    let mut host = Host::new().await;
+    let more = r#"restart = never, components.shop {
+        environment { PW = "pa$$w0rd '`x`", UID = 5, "a.b" = c }
+        start-command = [printenv, PW, UID, a.b] }"#;
+    let (instance, ..) = host.start(host.bundle("", more)).await;
+    host.wait_for(RuntimeEvent::Started { instance }).await;
+    host.ended(instance).await;
+    assert_eq!(host.output(instance), ["pa$$w0rd '`x`", "5", "c"]);
 }

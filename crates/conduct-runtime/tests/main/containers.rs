@@ -1,17 +1,18 @@
 //! Containers through the real runc.
 
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::time::{Duration, Instant};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
 use conduct_bundle::archive::{Mode, Packing};
 use conduct_model::{BundleId, FileSystemType};
-use conduct_node::runtime::{Adopted, ExitStatus, RuntimeEvent};
+use conduct_node::runtime::{Adopted, ExitStatus};
 use conduct_runtime::detect_component_support;
 use serde_json::{Value, json};
 
 use crate::host::{CONF, Host, Setup, next_instance, orders, packing, sigkill};
 use crate::image::{pack_image, pack_runtime_bundle};
-use crate::tools::{alive, eventually, groups_of, have_containers, parent_of};
+use crate::tools::{alive, eventually, groups_of, have, have_containers, have_groups, parent_of};
+
+const DOCKER_CAPABILITIES: &str = "CapEff:\t00000000a80425fb";
 
 /// A descriptor with one container.
 fn conf(kind: &str, words: &[&str], more: &str) -> String {
@@ -39,7 +40,7 @@ pub(crate) fn image(host: &Host, script: &str, more: &str) -> BundleId {
 }
 
 /// A bundle whose image says itself how it is run.
-fn image_as_it_is(host: &Host, run: &Value, more: &str) -> BundleId {
+pub(crate) fn image_as_it_is(host: &Host, run: &Value, more: &str) -> BundleId {
     let mut packing = with_conf(&conf("oci-image", &[], more));
     pack_image(&mut packing, "web", run);
     BundleId::plain(host.folder.store(&packing))
@@ -52,7 +53,7 @@ fn foreign(host: &Host, config: &Value) -> BundleId {
 }
 
 #[tokio::test]
-async fn a_container_has_no_capabilities_and_a_read_only_root() {
+async fn a_container_can_give_up_all_capabilities_and_its_writable_root() {
     if !have_containers() {
         return;
     }
@@ -64,7 +65,8 @@ async fn a_container_has_no_capabilities_and_a_read_only_root() {
         mount -t tmpfs x /tmp || echo "no mounts"
         cat /proc/keys; ls /sys/firmware; echo $$
         exit 7"#;
-    let bundle = image(&host, script, "");
+    let bundle =
+        image(&host, script, "components.web.container { read-only = true, cap-drop = [ALL] }");
     let (instance, ..) = host.start(bundle).await;
     assert_eq!(host.ended(instance).await.status, ExitStatus::Code(7));
     let output = host.output(instance);
@@ -162,7 +164,7 @@ async fn isolated_scripts_expand_the_command_and_choose_the_containers_variables
 }
 
 #[tokio::test]
-async fn a_volume_outlives_its_instances_and_is_shared_by_compatible_releases_only() {
+async fn a_volume_outlives_its_instances_and_is_shared_within_its_system_only() {
     if !have_containers() {
         return;
     }
@@ -173,8 +175,11 @@ async fn a_volume_outlives_its_instances_and_is_shared_by_compatible_releases_on
     let volume = "components.web.volumes { files = /data }";
     let releases = [
         (format!("{volume}, tags = [first]"), vec!["written"]),
-        (format!("{volume}, tags = [second]"), vec!["from first", "written"]),
-        (format!("{volume}, tags = [third], compatibility-version = 2"), vec!["written"]),
+        (
+            format!("{volume}, tags = [second], name = other, system-version = 2"),
+            vec!["from first", "written"],
+        ),
+        (format!("{volume}, tags = [third], system = other"), vec!["written"]),
     ];
     for (more, expected) in releases {
         let bundle = image_as_it_is(&host, &run(""), &more);
@@ -184,7 +189,7 @@ async fn a_volume_outlives_its_instances_and_is_shared_by_compatible_releases_on
         output.retain(|line| !line.contains("No such file"));
         assert_eq!(output, expected, "{more}");
     }
-    let folder = host.folder.path().join("volumes/shop/1/files");
+    let folder = host.folder.path().join("volumes/shop/files");
     let found = std::fs::metadata(folder).unwrap();
     if nix::unistd::geteuid().is_root() {
         assert_eq!(found.uid() % 0x1_0000, 7, "it belongs to whom the image says");
@@ -218,7 +223,7 @@ async fn a_runtime_bundle_cannot_choose_its_capabilities() {
         "root": { "path": "rootfs", "readonly": false },
         "process": {
             "args": ["/bin/busybox", "sh", "-c", "/bin/busybox grep CapEff /proc/self/status
-                      echo $OWN $WEB_BIND_PORT; /bin/busybox touch /x || echo read-only; exit 3"],
+                      echo $OWN $WEB_BIND_PORT; /bin/busybox touch /x && echo writable; exit 3"],
             "env": ["OWN=own"], "cwd": "/",
             "user": { "uid": 0, "gid": 0 },
             "capabilities": { "effective": ["CAP_SYS_ADMIN"], "bounding": ["CAP_SYS_ADMIN"] },
@@ -229,9 +234,9 @@ async fn a_runtime_bundle_cannot_choose_its_capabilities() {
     let (instance, _, ports) = host.start(bundle).await;
     assert_eq!(host.ended(instance).await.status, ExitStatus::Code(3));
     let output = host.output(instance);
-    assert!(output.contains(&"CapEff:\t0000000000000000".to_owned()), "{output:?}");
+    assert!(output.contains(&DOCKER_CAPABILITIES.to_owned()), "{output:?}");
     assert!(output.contains(&format!("own {}", ports["web"].bind)), "{output:?}");
-    assert!(output.contains(&"read-only".to_owned()), "{output:?}");
+    assert!(output.contains(&"writable".to_owned()), "{output:?}");
 }
 
 #[tokio::test]
@@ -278,9 +283,9 @@ async fn images_count_as_disk_space_and_the_least_recently_used_one_makes_room()
         return;
     }
 
-    // With root, each name has its own user ids, and so its own copy of the image.
+    // With root, each system has its own user ids, and so its own copy of the image.
     let [a, b, c] =
-        ["a", "b", "c"].map(|name| image(&host, "exec sleep 1000", &format!("name = {name}")));
+        ["a", "b", "c"].map(|name| image(&host, "exec sleep 1000", &format!("system = {name}")));
     let mut roots = Vec::new();
     for bundle in [a, b, a, c] {
         let (instance, ..) = host.start(bundle).await;
@@ -404,63 +409,146 @@ fn containers_are_supported_only_with_runc() {
     );
 }
 
-/// What we add to what runc itself takes, on a machine that has nothing else to do; on one that is
-/// busy, whatever runc takes is the measure.
-const OVERHEAD_MAX: Duration = Duration::from_millis(100);
+#[tokio::test]
+async fn a_container_changes_its_own_layer_and_its_user_and_still_opens_its_output() {
+    if !have_containers() || !nix::unistd::geteuid().is_root() {
+        return;
+    }
+    let mut host = Host::new().await;
+    let script = "set -e; grep CapEff /proc/self/status; cat /seed/file; rm /seed/file
+        touch /mine /etc/mine; chown 7 /mine
+        su web -s /bin/sh -c 'touch /tmp/a /dev/shm/a; : > /dev/stderr; id -u > /dev/stdout'";
+    let bundle = image(&host, script, "");
+    for _ in 0..2 {
+        assert_eq!(host.run(bundle).await, [DOCKER_CAPABILITIES, "of the image", "7"]);
+    }
+}
 
 #[tokio::test]
-async fn starting_a_container_takes_little_longer_than_runc_itself() {
+async fn the_layer_counts_as_disk_space_with_its_deleted_open_files() {
     if !have_containers() {
         return;
     }
     let mut host = Host::new().await;
-    let bundle = image(&host, "exec sleep 1000", "");
-    // Whoever is root inside must be able to pass, since runc is called without our help here.
-    std::fs::set_permissions(host.folder.path(), PermissionsExt::from_mode(0o755)).unwrap();
-    let images = host.folder.path().join("images");
-    // What the machine does besides is not what is measured: of some tries the best count.
-    let (mut ours, mut runcs) = (Duration::MAX, Duration::MAX);
-    for round in 0..20 {
-        if ours <= runcs.saturating_add(OVERHEAD_MAX.max(runcs)) && round >= 3 {
-            break;
-        }
-        let instance = next_instance();
-        let [prepare, start] = orders(instance, bundle, None, Vec::new());
-        host.runtime.order(prepare);
-        host.wait(|event| matches!(event, RuntimeEvent::Prepared { .. }).then_some(())).await;
-        let started_at = Instant::now();
-        host.runtime.order(start);
-        host.launched(instance).await;
-        ours = ours.min(started_at.elapsed());
-        host.kill_and_wait(instance).await;
+    let script = "exec 3> /hidden; rm /hidden; head -c 8000000 /dev/zero >&3
+        head -c 8000000 /dev/zero > /plain; exec sleep 1000";
+    let (instance, ..) = host.start(image(&host, script, "")).await;
+    assert!(host.ended(instance).await.out_of_disk);
+    assert!(!host.folder.of(instance, "layers").exists());
+}
 
-        let place = host.folder.of(instance, "web.oci");
-        let path = place.join("config.json");
-        let mut config: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
-        let rootfs = std::fs::read_dir(&images).unwrap().next().unwrap().unwrap().path();
-        config["root"]["path"] = json!(rootfs);
-        config["linux"]["cgroupsPath"] =
-            json!(format!("/conduct/{}/plain-{round}", host.folder.name));
-        std::fs::write(&path, config.to_string()).unwrap();
-        let runc = |words: &[&str]| {
-            let status = std::process::Command::new("runc")
-                .arg("--root")
-                .arg(host.folder.path().join("plain"))
-                .args(words)
-                .current_dir(&place)
-                .stdin(std::process::Stdio::null())
-                .stdout(std::process::Stdio::null())
-                .status();
-            assert!(status.unwrap().success(), "{words:?}");
-        };
-        let started_at = Instant::now();
-        runc(&["create", "plain"]);
-        runc(&["start", "plain"]);
-        runcs = runcs.min(started_at.elapsed());
-        runc(&["delete", "--force", "plain"]);
+#[tokio::test]
+async fn the_settings_of_a_component_replace_those_of_its_image() {
+    if !have_containers() || !have_groups() || !have("tini-static", "tini") {
+        return;
     }
-    println!("a container: {ours:?}, of which runc takes {runcs:?}");
-    assert!(ours <= runcs + OVERHEAD_MAX.max(runcs), "{ours:?} against {runcs:?}");
+    let mut host = Host::new().await;
+    let script = r#"echo $(id -u) $PWD $(hostname) $PPID $(ulimit -n) "$PW" $UID
+        grep -o 'size=2048k' /proc/mounts; busybox strings /proc/$$/environ | grep ^a.b; cd /sys/fs/cgroup
+        cat memory.max memory/memory.limit_in_bytes 2> /dev/null
+        grep -sho ^150000 cpu.max cpu/cpu.cfs_quota_us; true"#;
+    let more = format!(
+        r#"cpu-limit = 1.5, memory-limit = 128 MiB
+        environment {{ PW = "pa$$w0rd '", UID = 5, "a.b" = c }}
+        components.web.container {{
+          entrypoint = [sh, "-c"], command = [{script:?}], user = web, working-dir = /new
+          hostname = box, init = true, shm-size = 2 MiB, ulimits.nofile = 500
+        }}"#
+    );
+    let run = json!({ "Entrypoint": ["a"], "Cmd": ["b"], "User": "unknown", "Env": ["PW=image"] });
+    assert_eq!(
+        host.run(image_as_it_is(&host, &run, &more)).await,
+        ["7 /new box 1 500 pa$$w0rd ' 5", "size=2048k", "a.b=c", "134217728", "150000"]
+    );
+}
+
+#[tokio::test]
+async fn a_volume_takes_over_the_folder_of_its_image_once_and_never_one_of_the_node() {
+    if !have_containers() || !nix::unistd::geteuid().is_root() {
+        return;
+    }
+    let mut host = Host::new().await;
+    let script =
+        "cat /seed/file; stat -c '%u %g %a %F' /seed/*; ls /outside/; echo new > /seed/file";
+    let bundle = image(&host, script, "components.web.volumes { a = /seed, b = /outside }");
+    for text in ["of the image", "new"] {
+        assert_eq!(host.run(bundle).await, [text, "7 8 640 regular file", "0 0 777 symbolic link"]);
+    }
+}
+
+#[tokio::test]
+async fn a_container_mounts_its_configuration_and_only_the_host_paths_that_the_operator_shares() {
+    if !have_containers() {
+        return;
+    }
+    let shared = tempfile::tempdir().unwrap();
+    let (file, link) = (shared.path().join("file"), shared.path().join("link"));
+    std::fs::write(&file, "of the host\n").unwrap();
+    std::fs::set_permissions(&file, PermissionsExt::from_mode(0o666)).unwrap();
+    symlink("/var", &link).unwrap();
+    let mut setup = Setup::default();
+    setup.isolation.read_only_paths.push(shared.path().to_owned());
+    let mut host = Host::with(setup).await;
+    let script = "exec 2> /dev/null; cat /etc/one /all/one /memory/host
+        for file in /etc/one /all/one /memory/host /memory/new; do touch $file && echo $file; done";
+    let with = |host: &Host, mount: String| {
+        let mut packing = with_conf(&format!(
+            "components.web.container.mounts {{
+              /etc/one {{ type = configuration, source = files/one, read-only = true }}
+              /all {{ type = configuration, source = files }}
+              /memory.type = tmpfs
+              /memory/host {{ type = host, {mount} }}
+            }}"
+        ));
+        packing.bytes("files/one", Mode::FILE, "one\n").unwrap();
+        let attack = "ln -sf /etc/passwd ${BASH_SOURCE%/*}/files/one";
+        packing.bytes("runtime-config.sh", Mode::FILE, attack).unwrap();
+        BundleId { configuration: Some(host.folder.store(&packing)), ..image(host, script, "") }
+    };
+    assert_eq!(
+        host.run(with(&host, format!("source = {file:?}, read-only = true"))).await,
+        ["one", "one", "of the host", "/all/one", "/memory/new"]
+    );
+    for mount in [format!("source = {file:?}"), format!("source = {link:?}, read-only = true")] {
+        let why = host.start_error(with(&host, mount)).await;
+        assert!(why.contains("the node does not share"), "{why}");
+    }
+    host.wait_until_nothing_is_left().await;
+}
+
+#[tokio::test]
+async fn only_the_operator_can_let_a_container_mount_file_systems() {
+    if !have_containers() {
+        return;
+    }
+    let mut setup = Setup::default();
+    setup.isolation.exempt.push("trusted".to_owned());
+    let mut host = Host::with(setup).await;
+    for setting in ["privileged = true", "cap-add = [SYS_ADMIN]"] {
+        let [other, trusted] = ["other", "trusted"].map(|name| {
+            let more = format!("name = {name}, components.web.container.{setting}");
+            image(&host, "unshare -m mount -t tmpfs x /tmp", &more)
+        });
+        let why = host.start_error(other).await;
+        assert!(why.contains("conduct.isolation.exempt"), "{why}");
+        host.run(trusted).await;
+    }
+}
+
+#[tokio::test]
+async fn a_container_gets_the_stop_signal_of_its_bundle_or_else_of_its_image() {
+    if !have_containers() {
+        return;
+    }
+    let mut host = Host::new().await;
+    let script = "trap 'exit 3' USR1; trap 'exit 4' 37; echo up; sleep 1000 & wait";
+    let run = json!({ "Cmd": ["sh", "-c", script], "StopSignal": "SIGUSR1" });
+    for (more, code) in [("", 3), (r#"components.web.stop-signal = "SIGRTMIN+3""#, 4)] {
+        let (instance, ..) = host.start(image_as_it_is(&host, &run, more)).await;
+        host.lines(instance, 1).await;
+        host.stop(instance, conduct_model::Span::secs(100));
+        assert_eq!(host.ended(instance).await.status, ExitStatus::Code(code));
+    }
 }
 
 impl Host {

@@ -12,7 +12,7 @@ use conduct_bundle::archive::{Mode, Packing, Stamp, Trailer};
 use conduct_model::{BundleId, Digest, InstanceId, Span, System, Time};
 use conduct_node::Descriptor;
 use conduct_node::runtime::{
-    Adopted, Exit, Ports, RuntimeEvent, RuntimeOrder, Seed, StartInstance,
+    Adopted, Exit, ExitStatus, Ports, RuntimeEvent, RuntimeOrder, Seed, StartInstance,
 };
 use conduct_runtime::{IsolationPolicy, LimitPolicy, Runtime, RuntimeConfig, Service, read_logs};
 use tokio::sync::mpsc;
@@ -241,6 +241,14 @@ impl Host {
         let instance = self.order_start(bundle, None, Vec::new());
         let (pid, ports) = self.launched(instance).await;
         (instance, pid, ports)
+    }
+
+    /// Runs a bundle that must exit with 0, and returns its output.
+    pub(crate) async fn run(&mut self, bundle: BundleId) -> Vec<String> {
+        let (instance, ..) = self.start(bundle).await;
+        let (status, output) = (self.ended(instance).await.status, self.output(instance));
+        assert_eq!(status, ExitStatus::Code(0), "{output:?}");
+        output
     }
 
     /// Starts a bundle that cannot start, and returns the error.

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 /// Names under which busybox acts as a program.
 const APPLETS: &[&str] = &[
     "sh", "sleep", "id", "touch", "cat", "grep", "env", "ls", "unshare", "mount", "head", "tail",
-    "stat", "hostname", "nc", "kill", "dd",
+    "stat", "hostname", "nc", "kill", "dd", "chown", "su", "rm", "df",
 ];
 
 fn layer() -> &'static [u8] {
@@ -42,6 +42,9 @@ fn layer() -> &'static [u8] {
         }
         entry("etc/passwd", file, 0o644, (0, 0), "", b"root:x:0:0::/:\nweb:x:7:8::/srv:\n");
         entry("data", folder, 0o700, (7, 8), "", b"");
+        entry("seed/file", file, 0o640, (7, 8), "", b"of the image\n");
+        entry("seed/link", tar::EntryType::Symlink, 0o777, (0, 0), "/etc/shadow", b"");
+        entry("outside", tar::EntryType::Symlink, 0o777, (0, 0), "/usr/share", b"");
         tar.into_inner().expect("in memory")
     })
 }

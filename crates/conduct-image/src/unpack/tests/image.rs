@@ -1,12 +1,12 @@
 //! Whole images, and the cache of unpacked images.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 
 use serde_json::json;
 
 use super::super::{
-    Account, ImageRequest, UnpackedImage, account, remove_unused, unpack_cached, unpack_image,
+    Account, ImageRequest, UnpackedImage, account, find_account, find_folder, remove_unused,
+    unpack_cached, unpack_image,
 };
 use super::{OWN_IDS, World, listing};
 use crate::{ImageError, Platform};
@@ -35,32 +35,28 @@ fn layout(world: &World, user: &str, fill: impl FnOnce(&mut super::Tar)) {
     write("index.json", json!({ "manifests": [manifest] }));
 }
 
-fn unpack(world: &World, folders: &[String], files: &[&str]) -> Result<UnpackedImage, ImageError> {
+fn unpack(world: &World) -> Result<UnpackedImage, ImageError> {
     let (layout, cache) = (world.path(""), world.path("cache"));
-    unpack_image(&cache, &ImageRequest { layout: &layout, tag: None, ids: OWN_IDS, folders, files })
+    unpack_image(&cache, &ImageRequest { layout: &layout, tag: None, ids: OWN_IDS })
 }
 
 #[test]
-fn mount_points_are_created_below_the_root_even_behind_links() {
+fn folders_are_found_only_below_the_root_even_behind_links() {
     let world = World::new();
     let outside = world.outside();
     layout(&world, "web:web", |tar| {
         tar.file("etc/passwd", "web:x:7:8::/:\n");
         tar.file("etc/group", "web:x:9:\n");
         tar.link("data", &outside);
-        tar.link("etc/hosts", &format!("{outside}/hosts"));
+        tar.link("settings", "../../../../etc");
     });
-    let folders = ["/proc".to_owned(), "/data/deep".to_owned()];
-    let image = unpack(&world, &folders, &["/etc/hosts", "/etc/resolv.conf"]).expect("sound");
-    assert_eq!((image.account.user, image.account.group), (7, 9));
+    let image = unpack(&world).expect("sound");
+    let account = find_account(&image.rootfs, &image.config.user).expect("it is defined");
+    assert_eq!((account.user, account.group), (7, 9));
     assert_eq!(image.config.cmd, ["/bin/web"]);
-    assert!(image.rootfs.join("proc").is_dir());
-    assert!(image.rootfs.join("etc/resolv.conf").is_file());
-    assert!(image.rootfs.join(outside.trim_start_matches('/')).join("deep").is_dir());
-    assert_eq!(image.owners[0].mode, 0o755);
-    assert_eq!(image.owners[0].user, fs::metadata(&image.rootfs).expect("there").uid());
-    let left: Vec<_> = fs::read_dir(world.path("outside")).expect("a folder").collect();
-    assert_eq!(left.len(), 1, "files outside of the root changed");
+    let find = |path| find_folder(&image.rootfs, path).expect("readable");
+    assert_eq!(find("/data"), None);
+    assert_eq!(find("/settings"), image.rootfs.join("etc").canonicalize().ok());
 }
 
 #[test]
@@ -69,11 +65,11 @@ fn only_used_images_stay_in_the_cache() {
     layout(&world, "", |tar| {
         tar.file("first", "1");
     });
-    let first = unpack(&world, &[], &[]).expect("sound").rootfs;
+    let first = unpack(&world).expect("sound").rootfs;
     layout(&world, "", |tar| {
         tar.file("second", "2");
     });
-    let second = unpack(&world, &[], &[]).expect("sound").rootfs;
+    let second = unpack(&world).expect("sound").rootfs;
     fs::create_dir_all(world.path("cache/.unpacking-by-a-killed-daemon/rootfs")).expect("a folder");
     remove_unused(&world.path("cache"), std::slice::from_ref(&second)).expect("removed");
     assert!(!first.exists() && second.join("second").is_file());
@@ -95,7 +91,7 @@ fn an_image_for_another_platform_is_refused() {
     let index = json!({ "manifests": [{
         "digest": format!("sha256:{}", manifest_layer.digest()), "size": manifest.len() }] });
     fs::write(world.path("index.json"), index.to_string()).expect("write");
-    let why = unpack(&world, &[], &[]).expect_err("another platform").to_string();
+    let why = unpack(&world).expect_err("another platform").to_string();
     assert!(why.contains("linux/s390x"), "{why}");
 }
 

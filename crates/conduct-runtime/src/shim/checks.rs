@@ -1,0 +1,128 @@
+//! [`Checks`]: the shim's side of health checks. It starts the probers, collects their reports, and
+//! writes the reasons of failures to the instance's log.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+
+use conduct_node::runtime::Health;
+
+use crate::health::{CheckKind, Probing, Report};
+use crate::shim::Connection;
+use crate::shim::children::Starter;
+use crate::shim::output::Output;
+
+/// A start check fails at first. Its reason is logged when this takes long.
+const START_LOG_MILLIS: u64 = 15_000;
+
+struct Prober {
+    component: String,
+    probing: Probing,
+    /// `None`: the prober has ended, or was told to.
+    connection: Option<Connection>,
+    /// When it got its settings, or its reason was last logged. `None` while it waits.
+    since: Option<u64>,
+    report: Option<Report>,
+}
+
+pub(super) struct Checks(Vec<Prober>);
+
+impl Checks {
+    /// Starts all probers, which wait until they are needed. Later, the processes of the instance
+    /// could delay a new process, and with it the shim.
+    pub(super) fn start(starter: &Starter<'_>, output: &mut Output) -> io::Result<Checks> {
+        let mut all = Vec::new();
+        for component in &starter.spec.components {
+            for spec in &component.probers {
+                let stream = starter.start_prober(spec, output)?;
+                stream.set_nonblocking(true)?;
+                all.push(Prober {
+                    component: component.name.clone(),
+                    probing: spec.probing.clone(),
+                    connection: Some(Connection { stream, received: Vec::new() }),
+                    since: None,
+                    report: None,
+                });
+            }
+        }
+        Ok(Checks(all))
+    }
+
+    /// The sockets of the probers at work.
+    pub(super) fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        let working = self.0.iter().filter(|prober| prober.since.is_some());
+        working.filter_map(|prober| Some(prober.connection.as_ref()?.stream.as_fd()))
+    }
+
+    /// Lets the checks of this kind work, and reads their reports. Returns whether there was one.
+    pub(super) fn run(&mut self, kind: CheckKind, output: &mut Output, now: u64) -> bool {
+        if kind == CheckKind::Liveness {
+            self.0.retain(|prober| prober.probing.kind == kind);
+        }
+        let probers = self.0.iter_mut().filter(|prober| prober.probing.kind == kind);
+        probers.fold(false, |any, prober| prober.run(output, now) | any)
+    }
+
+    pub(super) fn has_started(&self) -> bool {
+        let mut starts = self.0.iter().filter(|prober| prober.probing.kind == CheckKind::Start);
+        starts.all(|prober| prober.report == Some(Report::Passed))
+    }
+
+    /// As in Docker, an instance is healthy and gets requests until a check has used its retries.
+    pub(super) fn health(&self) -> Health {
+        let has_failed = self.0.iter().any(|it| matches!(it.report, Some(Report::Failed(_))));
+        if has_failed { Health::Bad } else { Health::Good }
+    }
+
+    /// Logs what the start still waits for.
+    pub(super) fn log_waiting(&self, output: &mut Output) {
+        let starts = self.0.iter().filter(|prober| prober.probing.kind == CheckKind::Start);
+        starts.filter(|it| it.connection.is_some()).for_each(|prober| prober.log(output));
+    }
+
+    pub(super) fn end(&mut self) {
+        self.0.iter_mut().for_each(|prober| prober.connection = None);
+    }
+}
+
+impl Prober {
+    fn run(&mut self, output: &mut Output, now: u64) -> bool {
+        let Some(connection) = &mut self.connection else {
+            return false;
+        };
+        let mut reports = Vec::new();
+        let is_open = (self.since.is_some() || connection.send(&self.probing))
+            && connection.receive(&mut reports);
+        let since = *self.since.get_or_insert(now);
+        let is_start = self.probing.kind == CheckKind::Start;
+        let is_done = is_start && reports.last() == Some(&Report::Passed);
+        if is_done || !is_open {
+            self.connection = None;
+            reports.extend((!is_done).then(|| Report::Failed("its process has ended".to_owned())));
+        }
+        let Some(report) = reports.pop() else {
+            return false;
+        };
+        let is_worth_logging = match (&self.report, &report) {
+            (_, Report::Failing(_)) if is_start => now >= since + START_LOG_MILLIS,
+            (None, Report::Passed) => false,
+            (before, _) => !is_done && before.as_ref() != Some(&report),
+        };
+        self.report = Some(report);
+        if is_worth_logging {
+            self.since = Some(now);
+            self.log(output);
+        }
+        true
+    }
+
+    fn log(&self, output: &mut Output) {
+        let state = match &self.report {
+            None => "has no result yet".to_owned(),
+            Some(Report::Passed) => "passes again".to_owned(),
+            Some(Report::Failing(why)) => format!("does not pass: {why}"),
+            Some(Report::Failed(why)) => format!("has failed: {why}"),
+        };
+        let (kind, state) = (self.probing.kind.as_str(), state.replace(char::is_control, " "));
+        output.log(&format!("the {kind} check of {} {state}", self.component));
+    }
+}
