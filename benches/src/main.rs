@@ -10,6 +10,7 @@ use conduct_tests::{Bundle, Cluster, figures, run};
 
 mod api;
 mod bundles;
+mod containers;
 mod core;
 mod ingress;
 mod networks;
@@ -30,6 +31,7 @@ const FIGURES: &[Figure] = &[
     Figure { name: "sequence", measure: sequence },
     Figure { name: "parallel", measure: parallel },
     Figure { name: "many", measure: many },
+    Figure { name: "container", measure: containers::start },
     Figure { name: "ingress", measure: ingress::ingress },
     Figure { name: "address", measure: networks::service_address },
     Figure { name: "uplink", measure: networks::uplinks },

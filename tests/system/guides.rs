@@ -12,7 +12,7 @@ use conduct_model::Wall;
 use conduct_routing::{EndpointId, ExposedEndpoint, Router, RoutingTable};
 use conduct_tests::tools::{have, without};
 use conduct_tests::transcript::Setting;
-use conduct_tests::{Addresses, Cluster, program, root, run, transcript};
+use conduct_tests::{Addresses, Cluster, images, program, root, run, transcript};
 
 fn guide(name: &str) -> PathBuf {
     root().join("docs/guide").join(name)
@@ -37,6 +37,16 @@ fn on_a_cluster(name: &str, nodes: u8, tools: &[&str]) {
 #[test]
 fn the_guide_to_the_command_line_is_correct() {
     on_a_cluster("cli.md", 3, &[]);
+}
+
+#[test]
+fn the_guide_to_images_is_correct() {
+    if !images::available() || !have("runc", "runc") || !have("curl", "curl") {
+        return;
+    }
+    let (cluster, registry) = (Cluster::start(1), images::registry());
+    let variables = [("CONDUCTR_HOST", cluster[0].ip().to_string()), registry.variable()];
+    transcript::run(&guide("images.md"), &[], &variables);
 }
 
 /// Packs the bundles of Chirper from the programs under test.
@@ -122,7 +132,7 @@ fn the_guide_to_sources_is_correct() {
     if !have("docker-registry", "docker-registry") {
         return;
     }
-    let (cluster, registry) = (Cluster::start(1), conduct_tests::images::Registry::with_password());
+    let (cluster, registry) = (Cluster::start(1), images::Registry::with_password());
     let shop = conduct_tests::Bundle::web(cluster.folder(), "shop").bytes();
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::create_dir(folder.path().join("releases")).expect("a folder");

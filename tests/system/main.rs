@@ -27,6 +27,7 @@ mod event_streams;
 mod guides;
 mod haproxy;
 mod http_security;
+mod images;
 mod ingress;
 mod instances;
 mod isolation;

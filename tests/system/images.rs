@@ -1,0 +1,164 @@
+//! Images of real software run as they do under Docker.
+
+use std::fs::{self, Permissions};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::process::Command;
+
+use conduct_tests::tools::have;
+use conduct_tests::{
+    Addresses, Cluster, Node, TIMEOUT, eventually, holds, http, images, program, run,
+};
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::stat::{Mode, umask};
+
+use crate::access::{WITH_LOGIN, create_token};
+
+const NOBODY: u32 = 65_534;
+
+fn has_tools() -> bool {
+    images::available() && have("runc", "runc")
+}
+
+fn load(node: &Node, image: &str, options: &[&str]) -> Command {
+    let mut conduct = node.conduct(&["load", "-q", "--name", image]);
+    conduct.arg(images::layout(image)).args(options);
+    conduct
+}
+
+fn start(node: &Node, image: &str, options: &[&str]) -> String {
+    let id = run(&mut load(node, image, options)).ok().trim().to_owned();
+    node.scale(&id, 1);
+    id
+}
+
+#[track_caller]
+fn wait_for_output(node: &Node, id: &str, text: &str) {
+    eventually(&format!("the log has {text:?}"), || {
+        let logs = |more: &[&str]| run(node.conduct(&["logs", id, "-n", "200"]).args(more)).stdout;
+        let log = logs(&[]) + &logs(&["--previous"]);
+        holds(log.contains(text), (&log, node.events(id)))
+    });
+}
+
+/// Sends text to a service, and returns the first line of its response.
+fn ask(node: &Node, service: &str, text: &str) -> String {
+    let address = eventually("the service is found", || {
+        let found =
+            http::request(node.locator(), "GET", &format!("/services/{service}"), &[], b"")?;
+        let address = found.header("location").and_then(|url| url.split('/').nth(2));
+        address.map(str::to_owned).ok_or_else(|| found.text())
+    });
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.write_all(text.as_bytes()).unwrap();
+    BufReader::new(stream).lines().next().unwrap().unwrap()
+}
+
+#[test]
+fn real_software_starts_without_special_options_whatever_the_umask_and_keeps_its_data() {
+    if !has_tools() {
+        return;
+    }
+    // What all tests share is built before this thread gets its own umask.
+    let (registry, _) = (images::registry(), program("conductd"));
+    unshare(CloneFlags::CLONE_FS).unwrap();
+    umask(Mode::from_bits_truncate(0o077));
+    let cluster = Cluster::with(1, &["conduct.start-timeout=300s"]);
+    let node = &cluster[0];
+    let app = |name, command| {
+        ["--command", command, "--endpoint", "web", "--bind-port", "8080", "--service-name", name]
+    };
+    let script = r#"[node, "-e", "require('http').createServer((_, r) => r.end()).listen(8080)"]"#;
+    let all: [(&str, &[&str]); 6] = [
+        ("postgres", &["--env", "POSTGRES_PASSWORD=pa$$w0rd"]),
+        ("redis", &[]),
+        ("nginx", &[]),
+        ("nats", &[]),
+        ("python", &app("python", r#"[python, "-m", http.server, 8080]"#)),
+        ("node", &app("node", script)),
+    ];
+    let [postgres, redis, nginx, ..] = all.map(|(image, options)| {
+        let loaded = run(node.conduct(&["load", "-q", &registry.image(image)]).args(options));
+        let id = loaded.ok().trim().to_owned();
+        cluster.run(0, &id, 1);
+        id
+    });
+    for service in ["nginx-tcp-80", "nats-tcp-8222", "python", "node"] {
+        assert!(ask(node, service, "GET / HTTP/1.0\r\n\r\n").ends_with(" 200 OK"), "{service}");
+    }
+    wait_for_output(node, &nginx, "GET / HTTP/1.0");
+    assert_eq!(ask(node, "redis-tcp-6379", "INCR visits\r\n"), ":1");
+
+    let stops = [(&nginx, "(SIGQUIT)"), (&redis, "DB saved"), (&postgres, "is shut down")];
+    for (id, last_words) in stops {
+        cluster.run(0, id, 0);
+        wait_for_output(node, id, last_words);
+    }
+    cluster.run(0, &redis, 1);
+    assert_eq!(ask(node, "redis-tcp-6379", "INCR visits\r\n"), ":2");
+}
+
+#[test]
+fn privileges_need_an_administrator_and_an_unhealthy_container_with_secrets_is_replaced() {
+    if !has_tools() {
+        return;
+    }
+    let cluster = Cluster::with(1, WITH_LOGIN);
+    let node = &cluster[0];
+    let token = create_token(node, "ci", "deploy", "").replace("Bearer ", "");
+    let login = format!("{token}@{}", node.login().unwrap().split_once('@').unwrap().1);
+    let as_ci = |options: &[&str]| run(load(node, "busybox", options).env("CONDUCT_TOKEN", &login));
+    as_ci(&["--privileged"]).failed(5, "privileged needs the role admin");
+    as_ci(&["--cap-add", "NET_ADMIN"]).failed(5, "NET_ADMIN needs the role admin");
+    as_ci(&["--user", "0", "--cap-drop", "ALL", "--cap-add", "CHOWN"]).ok();
+    run(&mut load(node, "busybox", &["--cap-add", "NET_ADMIN"])).ok();
+
+    assert_eq!(node.request("PUT", "/v2/secrets/busybox/key", &[], b"k").unwrap().status, 200);
+    let conf = cluster.folder().join("bundle.conf");
+    let text = r#"secrets.key {}, stop-grace = 0s
+        components.component.container { user = 7, command = [sleep, 1000], mounts {
+          /etc/key { type = secret, source = key }
+          /run/secrets/key { type = secret, source = key }
+          /run/secrets/other/name { type = secret, source = key }
+        } }"#;
+    fs::write(&conf, text).unwrap();
+    let check = "cat /etc/key /run/secrets/key /run/secrets/other/name && test ! -e /ill";
+    let options = ["--health-cmd", check, "--health-interval", "200ms", conf.to_str().unwrap()];
+    let id = start(node, "busybox", &options);
+    cluster.wait_running(0, &id, 1);
+    let pid = node.instances(&id).unwrap()[0].pid;
+    fs::write(format!("/proc/{pid}/root/ill"), "").unwrap();
+    wait_for_output(node, &id, "has failed: the command exited with status 1: kkk");
+    eventually("another instance is ready", || {
+        let now = node.instances(&id)?;
+        holds(now.iter().any(|it| it.is_ready && it.pid != pid), &now)
+    });
+}
+
+#[test]
+fn without_root_a_container_has_a_writable_layer_a_volume_and_a_health_command() {
+    if !has_tools() {
+        return;
+    }
+    let (addresses, folder) = (Addresses::reserve(), tempfile::tempdir().unwrap());
+    chown(folder.path(), Some(NOBODY), None).unwrap();
+    fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).unwrap();
+    let mut node = Node::new(addresses.ip(1), &folder.path().join("state"), &[]);
+    node.run_as(NOBODY);
+    node.init(None);
+    node.start(&["conduct.isolation.read-only-paths=[]".to_owned()]);
+    eventually("the node is ready", || node.ready());
+    let command = r#"[sh, "-c", "echo >> /etc/passwd && touch /data/a /done; sleep 1000"]"#;
+    let options = ["--command", command, "--volume", "data=/data", "--health-cmd", "cat /done"];
+    let id = start(&node, "busybox", &options);
+    eventually("the instance is ready", || {
+        holds(
+            node.instances(&id)?.iter().any(|it| it.is_ready),
+            (node.events(&id), node.output(&id)),
+        )
+    });
+    println!("{:?}", node.output(&id));
+    assert!(node.folder().join("volumes/busybox/data/a").exists());
+}
