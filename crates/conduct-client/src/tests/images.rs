@@ -4,7 +4,7 @@ use conduct_model::Digest;
 
 use super::run;
 use crate::fake::Fake;
-use crate::registry::{ImageCache, ImageName, Platform, Pull, Pulled};
+use crate::registry::{Content, ImageCache, ImageName, Platform, Pull, Pulled};
 use crate::{ByteCounter, ClientError, Credentials};
 
 const CONFIG: &str = "{\"architecture\":\"amd64\",\"os\":\"linux\"}";
@@ -136,4 +136,24 @@ fn an_image_that_is_not_there_is_told() {
     let folder = tempfile::tempdir().expect("a folder");
     let message = pull_error(&fake, &ImageCache::new(folder.path()), "amd64");
     assert!(message.ends_with("the registry has no such image"), "{message}");
+}
+
+#[test]
+fn a_published_compose_file_is_recognized() {
+    let (text, kind) = ("services: {}", "application/vnd.docker.compose.file+yaml");
+    let digest = Digest::of(text.as_bytes());
+    let blob = serde_json::json!({"mediaType": kind, "digest": format!("sha256:{digest}"), "size": text.len()});
+    let [one, two] =
+        [1, 2].map(|files| serde_json::json!({"config": blob, "layers": vec![&blob; files]}));
+    let fake = Fake::new(&format!(
+        "> GET /v2/team/feed/manifests/4.2\n< 200 application/json\n{one}\n\
+         < 200 application/json\n{two}\n\
+         > GET /v2/team/feed/blobs/sha256:{digest}\n< 200 text/plain\n{text}"
+    ));
+    let folder = tempfile::tempdir().expect("a folder");
+    let (name, cache) = (named(&fake), ImageCache::new(folder.path()));
+    let pull = Pull::new(&name, &cache, None).expect("ready");
+    let pulled = run(pull.run(&wanted("amd64"), &ByteCounter::default())).expect("fetched");
+    assert_eq!(pulled.content, Content::ComposeFile(digest));
+    assert!(pull_error(&fake, &cache, "amd64").contains("several files"));
 }
