@@ -1,6 +1,8 @@
 //! The programs that people type: `conduct` talks to a cluster, `bndl` and `shazar` make bundles.
 
+mod archive;
 mod bundles;
+mod compose;
 mod errors;
 mod session;
 mod sources;

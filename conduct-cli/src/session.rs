@@ -509,7 +509,7 @@ fn ids(value: &Value) -> Result<String, Failure> {
 }
 
 /// YAML in its plainest form: blocks, and texts in quotes unless they are words.
-fn yaml(value: &Value) -> String {
+pub(crate) fn yaml(value: &Value) -> String {
     match value {
         Value::Array(items) if !items.is_empty() => {
             // The first line of an item stands behind its dash.

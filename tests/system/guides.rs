@@ -123,6 +123,22 @@ fn the_guide_to_networking_is_correct() {
 }
 
 #[test]
+fn the_guide_to_compose_files_is_correct() {
+    if !have("curl", "curl") || !images::available() {
+        return;
+    }
+    let registry = images::registry();
+    let cluster = Cluster::with(1, &["conduct.ingress.enabled=on"]);
+    let ip = cluster[0].ip().to_string();
+    let setting = Setting {
+        variables: &[("CONDUCTR_HOST", ip.clone()), registry.variable()],
+        addresses: Some(("127.0.10.1", ip)),
+        ..Setting::default()
+    };
+    transcript::run_with(&guide("compose.md"), &setting);
+}
+
+#[test]
 fn the_guide_for_users_of_conductr_is_correct() {
     on_a_cluster("from-conductr.md", 1, &[]);
 }

@@ -17,6 +17,7 @@ mod audit;
 mod chirper;
 mod claims;
 mod cli;
+mod compose;
 mod concurrent_changes;
 mod connection_limits;
 mod containers;

@@ -32,6 +32,7 @@ const TOOLS: &[Tool] = &[
         serves: "components of type docker on a real engine",
     },
     Tool { program: "umoci", package: "umoci", serves: "images in OCI layout" },
+    Tool { program: "buildah", package: "buildah", serves: "build in Compose files" },
     Tool { program: "skopeo", package: "skopeo", serves: "images as docker archives" },
     Tool {
         program: "curl",

@@ -3,12 +3,17 @@
 
 mod acls;
 mod agents;
+mod apply;
 mod audit;
 mod completions;
 mod context;
+mod diff;
+mod down;
 mod drain;
 mod events;
+mod export;
 mod info;
+mod init;
 mod load;
 mod load_license;
 mod login;
@@ -62,6 +67,11 @@ macro_rules! commands {
 }
 
 commands! {
+    Init => init,
+    Apply => apply needs Deploy,
+    Diff => diff needs Deploy,
+    Export => export needs Deploy,
+    Down => down needs Deploy,
     Load => load needs Deploy,
     #[command(visible_alias = "start")]
     Run => run needs Deploy,

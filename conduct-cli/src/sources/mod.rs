@@ -64,7 +64,6 @@ pub(crate) struct Fetched {
     /// If it is the layout of an image.
     pub(crate) image: Option<ImageName>,
     /// Whether it was downloaded. Then the files beside it have nothing to do with it.
-    #[allow(dead_code, reason = "only Compose files name other files")]
     pub(crate) is_remote: bool,
     pub(crate) temporary: Vec<Temporary>,
 }
@@ -356,7 +355,7 @@ impl Sources {
 }
 
 /// The scheme of a URL. It becomes part of the name of a program, so it has only plain characters.
-fn scheme(named: &str) -> Option<&str> {
+pub(crate) fn scheme(named: &str) -> Option<&str> {
     let (scheme, _) = named.split_once("://")?;
     let is_plain = scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
     (is_plain && scheme.starts_with(|c: char| c.is_ascii_alphabetic())).then_some(scheme)

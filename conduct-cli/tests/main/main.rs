@@ -1,6 +1,7 @@
 //! The programs as people run them: real processes, real files, real images.
 #![cfg(unix)]
 
+mod compose;
 mod defaults;
 mod flags;
 mod images;

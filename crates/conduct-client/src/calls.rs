@@ -27,6 +27,15 @@ impl Client {
         self.call(Request::get(paths::BUNDLES), "a list of bundles").await
     }
 
+    /// The `bundle.conf` of a bundle, overridden by that of its configuration.
+    pub async fn bundle_conf(&self, bundle: &str) -> Answer<String> {
+        let request = Request::get(self.path(paths::BUNDLE, bundle)?);
+        let request = request.header("Accept", "application/hocon");
+        // The node may have to fetch the archives first.
+        let bytes = self.send_within(&request, self.limits.upload).await?.bytes().await?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
     /// Requests so many instances of a bundle.
     pub async fn scale(
         &self,
@@ -170,6 +179,15 @@ impl Client {
         let request = Request::new(Method::PUT, self.path(paths::SECRET, id)?);
         self.call(request.body("application/octet-stream", value), "a description of a secret")
             .await
+    }
+
+    /// Whether a secret exists and has this value.
+    pub async fn secret_equals(&self, id: &str, value: Vec<u8>) -> Answer<bool> {
+        let request = Request::new(Method::POST, self.path(paths::SECRET, id)?);
+        match self.send(&request.body("application/octet-stream", value)).await {
+            Err(error) if error.code() == Some("other-value") => Ok(false),
+            answer => answer.map(|_| true),
+        }
     }
 
     pub async fn remove_secret(&self, id: &str) -> Answer<Done> {

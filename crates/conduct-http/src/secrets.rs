@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use bytes::Bytes;
 use conduct_api::{Done, SecretInfo, Timestamp, paths, quoted};
-use conduct_model::{BundleId, SecretId};
+use conduct_model::{BundleId, Digest, SecretId};
 use conduct_node::{Command, Secret, View};
 
 use crate::access::{Caller, Role};
@@ -34,6 +34,14 @@ pub(crate) fn routes() -> Vec<Route> {
         .json::<SecretInfo>()
         .error(400, "The name is not valid, or the body is empty")
         .error(409, "The cluster has too many secrets"),
+        Route::post(
+            Role::Deploy,
+            paths::SECRET,
+            compare,
+            "Compares a secret with the bytes of the body, and changes nothing.",
+        )
+        .json::<SecretInfo>()
+        .error(409, "The secret has another value, or none"),
         Route::delete(Role::Deploy, paths::SECRET, remove, "Removes a secret.")
             .json::<Done>()
             .error(404, "There is no secret with this name")
@@ -67,10 +75,7 @@ async fn set(
         let text = format!("a cluster has at most {SECRETS_MAX} secrets: remove unused ones");
         return Err(ApiError::conflict(text));
     }
-    let Some(key) = &app.secrets_key else {
-        let text = "this node has no key for secrets: use a core node";
-        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no-key", text));
-    };
+    let key = app.secrets_key.as_ref().ok_or_else(no_key)?;
     let secret = Secret {
         encrypted: key.encrypt(&id, &value),
         changed_at: now(),
@@ -86,6 +91,35 @@ async fn set(
              the secret at the same time\nset it again with a new request"
         ))),
     }
+}
+
+/// The caller could also run a bundle that prints the secret, so the answer gives away nothing more.
+async fn compare(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    value: Bytes,
+) -> Result<Json<SecretInfo>, ApiError> {
+    let id = allowed_id(&caller, &name)?;
+    let key = app.secrets_key.as_ref().ok_or_else(no_key)?;
+    let view = app.view().await?;
+    // With digests, the time does not tell how many bytes of a guess are right.
+    let is_equal = |secret: &Secret| {
+        key.decrypt(&id, &secret.encrypted).is_some_and(|it| Digest::of(&it) == Digest::of(&value))
+    };
+    match view.objects.get::<Secret>(&name).filter(is_equal) {
+        Some(secret) => Ok(Json(describe(&view, &id, secret))),
+        None => Err(ApiError::new(
+            StatusCode::CONFLICT,
+            "other-value",
+            format!("{id} does not have this value"),
+        )),
+    }
+}
+
+fn no_key() -> ApiError {
+    let text = "this node has no key for secrets: use a core node";
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no-key", text)
 }
 
 async fn remove(

@@ -6,16 +6,16 @@ mod archive;
 use std::time::Instant;
 
 use conduct_api::Bundle;
-use conduct_client::{ApiVersion, ByteCounter, Part, Upload};
+use conduct_client::{ByteCounter, Upload};
 use serde_json::json;
 
+use crate::archive::parts;
 use crate::bndl::ConfOptions;
 use crate::errors::Error;
 use crate::session::{Session, WaitOptions};
 use crate::sources::{SourceOptions, Sources, with_progress};
 use crate::wait::{End, Goal, wait};
 use crate::{Exit, Failure, count, decimal_size, plain, seconds};
-use archive::Archive;
 
 /// Load a bundle into the cluster, and wait until a node has checked it
 ///
@@ -110,33 +110,4 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let run = session.command(&format!("run {id}{option}"));
     session.hint(format_args!("Run it with: {run}"));
     Ok(Exit::Done)
-}
-
-/// Servers insist on this order.
-fn parts(bundle: &Archive, configuration: Option<&Archive>, api: ApiVersion) -> Vec<Part> {
-    let mut parts = Vec::new();
-    match api {
-        ApiVersion::One => {
-            let fields = bundle.fields(configuration).into_iter();
-            parts.extend(fields.map(|(name, text)| Part::Field { name, text }));
-        }
-        ApiVersion::Two => {
-            let overlay = configuration.and_then(|it| it.text.clone());
-            for (name, text) in
-                [("bundleConf", bundle.text.clone()), ("bundleConfOverlay", overlay)]
-            {
-                let file_name = "bundle.conf".to_owned();
-                parts.extend(text.map(|text| Part::Text { name, file_name, text }));
-            }
-        }
-    }
-    for (name, archive) in [("bundle", Some(bundle)), ("configuration", configuration)] {
-        parts.extend(archive.map(|it| Part::File {
-            name,
-            file_name: it.file_name.to_string(),
-            path: it.path.clone(),
-            bytes: it.bytes,
-        }));
-    }
-    parts
 }

@@ -1,0 +1,50 @@
+//! `conduct diff`
+
+use serde_json::json;
+
+use crate::compose::{Action, Plan, PlanOptions};
+use crate::errors::Error;
+use crate::session::Session;
+use crate::{Exit, plain};
+
+/// Show what applying a Compose file would change
+///
+/// Images are pulled and built, to see whether they have changed. The values of secrets, variables and
+/// commands are not shown.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: conduct diff compose.yaml")]
+pub(crate) struct Args {
+    /// Exit with 1 if something would change
+    #[arg(long)]
+    exit_code: bool,
+    #[command(flatten)]
+    plan: PlanOptions,
+}
+
+pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let project = args.plan.files.read(&args.plan.profile, session).await?;
+    let plan = Plan::new(&project, &args.plan, session).await?;
+    let (mut text, mut changes) = (String::new(), Vec::new());
+    let mut add = |action: &str, kind: &str, name: &str, details: Vec<String>| {
+        text += &format!("{action} {kind} {}\n", plain(name));
+        text.extend(details.iter().map(|line| format!("  {line}\n")));
+        changes.push(json!({"action": action, "kind": kind, "name": name, "details": details}));
+    };
+    plan.secrets.keys().for_each(|id| add("set", "secret", id, Vec::new()));
+    plan.pruned.iter().for_each(|it| add("remove", "service", it.service(), Vec::new()));
+    for step in plan.steps() {
+        let action = match step.action() {
+            Action::Create => "create",
+            Action::Replace => "replace",
+            Action::Scale => "scale",
+            Action::Retry => "retry",
+            Action::Keep => continue,
+        };
+        add(action, "service", &step.service.name, step.differences());
+    }
+    session.show(&text, &json!(changes))?;
+    if changes.is_empty() {
+        session.output.note(format_args!("{} is up to date.", project.name));
+    }
+    Ok(if args.exit_code && !changes.is_empty() { Exit::Failed } else { Exit::Done })
+}

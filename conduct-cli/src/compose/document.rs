@@ -1,0 +1,380 @@
+//! Makes one document of several Compose files: replaces variables, rewrites short forms as long ones,
+//! follows `extends`, and merges.
+
+use std::path::Path;
+
+use conduct_hocon::{Diagnostic, Kind, Object, Severity, Value, nearest_name};
+
+use super::folder::Folder;
+use super::syntax::{Environment, Variables};
+use super::yaml::{
+    self, Budget, DISCARD, Mistake, Parsed, derived, entries, field, flag, items, mapping,
+    required, text,
+};
+use crate::{Exit, Failure, Output, plain};
+
+const EXTENDS_DEPTH_MAX: usize = 16;
+/// For errors, and for warnings.
+const SHOWN_PROBLEMS_MAX: usize = 50;
+
+/// Errors and warnings. Reading goes on after an error, to show all of them at once.
+#[derive(Debug, Default)]
+pub(super) struct Problems {
+    errors: Vec<Diagnostic>,
+    warnings: Vec<Diagnostic>,
+}
+
+impl Problems {
+    pub(super) fn add(&mut self, problem: Diagnostic) {
+        let list = match problem.severity() {
+            Severity::Error => &mut self.errors,
+            Severity::Warning => &mut self.warnings,
+        };
+        // With anchors, several services have the same line.
+        if list.len() < SHOWN_PROBLEMS_MAX
+            && !list.iter().any(|it| it.to_string() == problem.to_string())
+        {
+            list.push(problem);
+        }
+    }
+
+    pub(super) fn warn(&mut self, place: &Value, message: impl Into<String>) {
+        self.add(Diagnostic::warning(place.span(), message));
+    }
+
+    /// Returns the value or records the mistake.
+    pub(super) fn keep<T>(&mut self, result: Parsed<T>) -> Option<T> {
+        result.map_err(|mistake| self.add(*mistake.0)).ok()
+    }
+
+    /// Warns of `ignored` keys, and refuses all that are neither these, nor `supported`, nor extensions.
+    pub(super) fn check_keys(&mut self, value: &Value, supported: &[&str], ignored: &[&str]) {
+        if !value.is_null() {
+            self.keep(value.as_object().map_err(Mistake::from));
+        }
+        for (key, value) in entries(Some(value)).filter(|(key, _)| !supported.contains(key)) {
+            if ignored.contains(&key) {
+                self.warn(value, format!("{key} has no effect here"));
+            } else if !key.starts_with("x-") || key == "x-conduct" {
+                let mistake = Diagnostic::error(value.span(), format!("{key} is not supported"));
+                self.add(match nearest_name(key, supported.iter().copied()) {
+                    Some(near) => mistake.help(format!("did you mean {near}?")),
+                    None => mistake,
+                });
+            }
+        }
+    }
+
+    /// Prints the warnings, and fails with the errors.
+    pub(super) fn report(mut self, output: &mut Output) -> Result<(), Failure> {
+        for list in [&mut self.warnings, &mut self.errors] {
+            list.sort_by_key(|it| {
+                (it.span().source().map(|it| it.name().to_owned()), it.span().start())
+            });
+        }
+        self.warnings.iter().for_each(|it| output.warning(plain(&it.to_string())));
+        let errors: Vec<String> = self.errors.iter().map(Diagnostic::render).collect();
+        match errors.len() {
+            0 => Ok(()),
+            SHOWN_PROBLEMS_MAX => {
+                Err(Failure::new(Exit::Usage, errors.join("\n")).hint("There may be more errors."))
+            }
+            _ => Err(Failure::new(Exit::Usage, errors.join("\n"))),
+        }
+    }
+}
+
+/// What all steps of reading share.
+#[derive(Debug, Default)]
+pub(super) struct Reader {
+    pub folder: Folder,
+    pub variables: Variables,
+    pub problems: Problems,
+    pub budget: Budget,
+}
+
+impl Reader {
+    pub(super) fn parse(&mut self, name: &str, text: &str) -> Parsed<Value> {
+        let file = yaml::parse(name, text, &mut self.budget)?;
+        file.as_object().map_err(|it| it.named("a Compose file"))?;
+        self.budget.spend(text.len(), file.span())?;
+        Ok(file)
+    }
+
+    /// Later files override earlier ones.
+    pub(super) fn merge_files(&mut self, files: &[Value]) -> Parsed<Value> {
+        let mut document = Value::null();
+        for file in files {
+            let file = self.interpolate(file)?;
+            let mut extended = file.clone();
+            for (name, service) in
+                entries(file.get("services")).filter(|it| !it.0.starts_with(DISCARD))
+            {
+                extended.set(&["services", name], self.extend(service, &file, Path::new(""), 0)?);
+            }
+            merge(&mut document, &extended, "");
+        }
+        Ok(yaml::canonical(&document))
+    }
+
+    pub(super) fn interpolate(&mut self, value: &Value) -> Parsed<Value> {
+        yaml::map_texts(value, &mut |text, place| {
+            let text = self.variables.interpolate(text).map_err(|why| Mistake::at(place, why))?;
+            self.warn_of_missing_variables(place);
+            self.budget.spend(text.len(), place.span())?;
+            Ok(text)
+        })
+    }
+
+    pub(super) fn warn_of_missing_variables(&mut self, place: &Value) {
+        for name in std::mem::take(&mut self.variables.missing) {
+            self.problems.warn(place, format!("the variable {name} is not set, so it is empty"));
+        }
+    }
+
+    /// A service with all that it inherits. `folder` is that of `file`, relative to the project.
+    fn extend(
+        &mut self,
+        service: &Value,
+        file: &Value,
+        folder: &Path,
+        depth: usize,
+    ) -> Parsed<Value> {
+        self.budget.spend_on(service, 0, service.span())?;
+        let mut service = long_form(service, folder)?;
+        let Some(extends) = service.remove(&["extends"]) else {
+            return Ok(service);
+        };
+        if depth == EXTENDS_DEPTH_MAX {
+            let message = format!("extends forms a circle, or has more than {depth} steps");
+            return Err(Mistake::at(&extends, message));
+        }
+        self.problems.check_keys(&extends, &["file", "service"], &[]);
+        let other;
+        let (file, folder) = match field(&extends, "file") {
+            None => (file, folder),
+            Some(path) => {
+                let parsed = self.parse(path.as_str()?, &self.folder.read_text(path)?)?;
+                other = self.interpolate(&parsed)?;
+                (&other, Path::new(path.as_str()?).parent().unwrap_or(folder))
+            }
+        };
+        let name = required(&extends, "service")?.as_str()?;
+        let base = file.get("services").and_then(|it| it.get(name));
+        let base =
+            base.ok_or_else(|| Mistake::at(&extends, format!("there is no service {name}")))?;
+        let mut base = self.extend(base, file, folder, depth + 1)?;
+        merge(&mut base, &service, "");
+        Ok(base)
+    }
+
+    /// Replaces `env_file`, and names without a value, by plain entries of `environment`.
+    pub(super) fn resolve_environment(&mut self, service: &mut Value) -> Parsed<()> {
+        let mut all = Environment::new();
+        for file in items(service.remove(&["env_file"]).as_ref()) {
+            self.problems.check_keys(file, &["format", "path", "required"], &[]);
+            let path = required(file, "path")?;
+            if flag(file, "required")? == Some(false) && self.folder.find(path)?.is_none() {
+                continue;
+            }
+            let (name, content) = (path.as_str()?, self.folder.read_text(path)?);
+            self.budget.spend(content.len(), path.span())?;
+            let read =
+                self.variables.read_file(&content, text(file, "format")? == Some("raw"), &mut all);
+            read.map_err(|error| Mistake::at(path, format_args!("{name}:{error}")))?;
+            self.warn_of_missing_variables(path);
+        }
+        let own = service.remove(&["environment"]);
+        self.assign(own.as_ref(), &mut all)?;
+        if !all.is_empty() {
+            let all = derived(own.as_ref().unwrap_or(service), Object::from_iter(all));
+            self.budget.spend_on(&all, 0, all.span())?;
+            service.set(&["environment"], all);
+        }
+        Ok(())
+    }
+
+    /// Adds the entries of a mapping. A name without a value takes that of the variable.
+    pub(super) fn assign(&self, mapping: Option<&Value>, all: &mut Environment) -> Parsed<()> {
+        for (name, value) in entries(mapping) {
+            match (value.is_null(), self.variables.values.get(name)) {
+                (false, _) => all.insert(name.to_owned(), value.as_str()?.to_owned()),
+                (true, Some(value)) => all.insert(name.to_owned(), value.clone()),
+                (true, None) => all.remove(name),
+            };
+        }
+        Ok(())
+    }
+}
+
+/// Mappings are merged, lists are joined, and other values are replaced. `key` names the two values.
+fn merge(base: &mut Value, over: &Value, key: &str) {
+    match (base.kind(), over.kind()) {
+        (Kind::Object(_), Kind::Object(fields)) => {
+            for key in fields.keys().filter_map(|key| key.strip_prefix(DISCARD)) {
+                base.remove(&[key]);
+            }
+            for (key, value) in entries(Some(over)) {
+                match base.get_mut(key) {
+                    Some(earlier) => merge(earlier, value, key),
+                    None => base.set(&[key], value.clone()),
+                }
+            }
+        }
+        _ if matches!(key, "command" | "entrypoint" | "test") && base.as_object().is_err() => {
+            *base = over.clone();
+        }
+        (Kind::List(earlier), Kind::List(later)) => {
+            let identity = |item: &Value| match key {
+                "volumes" | "secrets" | "configs" => {
+                    item.get("target").or(item.get("source")).unwrap_or(item).to_line()
+                }
+                _ => item.to_line(),
+            };
+            let unique: Object =
+                earlier.iter().chain(later).map(|it| (identity(it), it.clone())).collect();
+            *base = derived(over, Value::list(unique.entries().map(|it| it.value.clone())));
+        }
+        (Kind::Object(_) | Kind::List(_), Kind::Null) => {}
+        _ => *base = over.clone(),
+    }
+}
+
+/// Gives each key one form, so that files which use different forms can be merged. Paths become
+/// relative to the project.
+fn long_form(service: &Value, folder: &Path) -> Parsed<Value> {
+    let mut long = derived(service, Value::object());
+    if !service.is_null() {
+        service.as_object().map_err(|it| it.named("a service"))?;
+    }
+    let with_path = |value: &Value, key| rebase(wrap(value, key), key, folder);
+    for (key, value) in entries(Some(service)) {
+        let each = |change: &dyn Fn(&Value) -> Parsed<Value>| {
+            items(Some(value)).iter().map(change).collect::<Parsed<Vec<_>>>().map(Value::from)
+        };
+        let changed = match key {
+            _ if value.is_null() => value.clone(),
+            "environment" | "labels" | "annotations" | "depends_on" | "networks" => {
+                pairs(value, &['='])?
+            }
+            "extra_hosts" => pairs(value, &['=', ':'])?,
+            "extends" => rebase(wrap(value, "service"), "file", folder)?,
+            "env_file" => each(&|it| with_path(it, "path"))?,
+            "secrets" | "configs" => each(&|it| Ok(wrap(it, "source")))?,
+            "tmpfs" => each(&|it| Ok(it.clone()))?,
+            "volumes" => each(&|it| long_volume(it, folder))?,
+            "x-conduct" if text(value, "bundle")?.is_some_and(|it| it.starts_with('.')) => {
+                with_path(value, "bundle")?
+            }
+            "build" => {
+                let mut build = with_path(value, "context")?;
+                for key in ["args", "labels"] {
+                    if let Some(value) = field(value, key) {
+                        build.set(&[key], pairs(value, &['='])?);
+                    }
+                }
+                build
+            }
+            _ => value.clone(),
+        };
+        long.set(&[key], derived(value, changed));
+    }
+    Ok(long)
+}
+
+/// A text becomes a mapping with this one key.
+fn wrap(value: &Value, key: &str) -> Value {
+    match value.kind() {
+        Kind::Object(_) => value.clone(),
+        _ => mapping(value, [(key, value.clone())]),
+    }
+}
+
+fn rebase(mut value: Value, key: &str, folder: &Path) -> Parsed<Value> {
+    if let Some(path) = value.get_mut(key).filter(|_| folder != Path::new(""))
+        && !path.as_str()?.starts_with('~')
+    {
+        *path =
+            derived(path, Path::new(".").join(folder).join(path.as_str()?).display().to_string());
+    }
+    Ok(value)
+}
+
+/// A list of `NAME=VALUE` and `NAME` becomes a mapping.
+fn pairs(value: &Value, separators: &[char]) -> Parsed<Value> {
+    let Kind::List(items) = value.kind() else {
+        return Ok(derived(value, value.as_object()?.clone()));
+    };
+    let mut pairs = Object::default();
+    for item in items {
+        let (name, value) = item.as_str()?.split_once(separators).unzip();
+        pairs.insert(
+            name.unwrap_or(item.as_str()?),
+            derived(item, value.map_or_else(Value::null, Value::from)),
+        );
+    }
+    Ok(derived(value, pairs))
+}
+
+/// `[SOURCE:]TARGET[:OPTIONS]`
+fn long_volume(volume: &Value, folder: &Path) -> Parsed<Value> {
+    let mut long = volume.clone();
+    if let Kind::String(short) = volume.kind() {
+        let mut parts = short.splitn(3, ':');
+        let (source, Some(target)) = (parts.next().unwrap_or_default(), parts.next()) else {
+            return Ok(mapping(volume, [("type", "volume".into()), ("target", long)]));
+        };
+        let kind = if source.starts_with(['.', '/', '~']) { "bind" } else { "volume" };
+        long = mapping(
+            volume,
+            [("type", kind.into()), ("source", source.into()), ("target", target.into())],
+        );
+        for option in parts.flat_map(|options| options.split(',')) {
+            match option {
+                "ro" => long.set(&["read_only"], derived(volume, true)),
+                "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" => {}
+                _ => {
+                    return Err(Mistake::at(
+                        volume,
+                        format!("the option {option} is not supported"),
+                    ));
+                }
+            }
+        }
+    }
+    if text(&long, "type")? == Some("bind") { rebase(long, "source", folder) } else { Ok(long) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn merged_service(texts: &[&str]) -> serde_json::Value {
+        let mut reader = Reader::default();
+        let files: Vec<Value> = texts.iter().map(|it| reader.parse("test", it).unwrap()).collect();
+        reader.merge_files(&files).unwrap().to_json()["services"]["a"].clone()
+    }
+
+    #[test]
+    fn a_later_file_is_merged_as_the_specification_says() {
+        let first = "services: {a: {command: [x], environment: [A=1, B=2], expose: [1, 2], user: u,
+            ports: [1], volumes: ['v:/data']}}";
+        let second = "services: {a: {command: [y], environment: {B: 1.10}, expose: [2, 3],
+            user: !reset null, ports: !override [2], volumes: ['./d:/data:ro']}}";
+        let expected = json!({
+            "command": ["y"], "environment": {"A": "1", "B": "1.10"}, "expose": [1, 2, 3], "ports": [2],
+            "volumes": [{"type": "bind", "source": "./d", "target": "/data", "read_only": true}],
+        });
+        assert_eq!(merged_service(&[first, second]), expected);
+    }
+
+    #[test]
+    fn own_keys_win_over_merge_keys_and_those_over_extends() {
+        let text = "x-1: &one {user: one, image: one}\nx-2: &two {user: two, init: true}\nservices:
+            a: {image: own, <<: [*one, *two], extends: b}
+            b: {user: b, hostname: b}";
+        let expected = json!({"image": "own", "user": "one", "init": true, "hostname": "b"});
+        assert_eq!(merged_service(&[text]), expected);
+    }
+}

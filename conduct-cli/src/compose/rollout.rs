@@ -1,0 +1,331 @@
+//! Carries out a plan. It can be interrupted at any point: the next plan starts from what the cluster
+//! has then.
+
+use std::time::Duration;
+
+use conduct_api::{Bundle, LogQuery};
+use conduct_client::{ByteCounter, Upload};
+use tokio::time::{Instant, sleep};
+
+use super::plan::{Action, Plan, Step};
+use super::release::Release;
+use super::yaml::entries;
+use crate::archive::parts;
+use crate::errors::Error;
+use crate::session::Session;
+use crate::sources::with_progress;
+use crate::{Exit, Failure, count, plain, seconds};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A node may have room in a moment, because an instance on it is ending.
+const NO_ROOM_TIME_MAX: Duration = Duration::from_secs(15);
+/// Of the output of an instance that failed.
+const SHOWN_LINES: u32 = 10;
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct Rollout {
+    /// Seconds to wait for each service
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    wait_timeout: u32,
+}
+
+#[derive(Clone, Copy)]
+enum Goal {
+    /// So many instances are ready or have done their work. Failed ones may be replaced meanwhile.
+    Ready(u32),
+    /// The same for some time, and no instance fails.
+    Stable(u32, Duration),
+    Completed(u32),
+    /// No more than so many instances are left.
+    Stopped(u32),
+}
+
+impl Rollout {
+    pub(crate) async fn apply(
+        self,
+        plan: &Plan<'_>,
+        session: &mut Session<'_>,
+    ) -> Result<(), Error> {
+        let cluster = session.cluster()?;
+        // The cluster checks rights and conflicts when it loads. Nothing that runs has changed by then.
+        for step in plan.steps().filter(|it| it.loaded.is_none()) {
+            let parts = parts(&step.bundle, Some(&step.configuration), cluster.api);
+            let (upload, counter) = (Upload { parts, take_over: false }, ByteCounter::default());
+            let progress = session
+                .output
+                .progress(format!("{}: uploading", step.service.name), Some(upload.bytes()));
+            with_progress(cluster.client.load(&upload, &counter), &counter, progress).await?;
+        }
+        for (id, value) in &plan.secrets {
+            cluster.client.set_secret(id, value.to_vec()).await?;
+            session.output.note(format_args!("secret {id}: stored"));
+        }
+        // A renamed service must free its volumes and ports first.
+        for release in &plan.pruned {
+            self.remove(release, session).await?;
+            session.output.note(format_args!("{}: removed", plain(release.service())));
+        }
+        for stage in &plan.stages {
+            let begin = Instant::now();
+            // Services may need each other without saying so, so all start before any is awaited.
+            for step in
+                stage.iter().filter(|it| !matches!(it.action(), Action::Keep | Action::Replace))
+            {
+                for release in &step.outdated {
+                    self.remove(release, session).await?;
+                }
+                let instances = count(step.service.replicas as usize, "instance", "instances");
+                session.output.note(format_args!("{}: requested {instances}", step.service.name));
+                scale(&step.id, step.service.replicas, session).await?;
+            }
+            // For the same reason, a replacement may be what a failing service waits for.
+            let (replaced, others): (Vec<_>, Vec<_>) =
+                stage.iter().partition(|it| it.action() == Action::Replace);
+            for step in replaced.into_iter().chain(others) {
+                self.finish(step, begin, session).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn finish(
+        self,
+        step: &Step<'_>,
+        begin: Instant,
+        session: &mut Session<'_>,
+    ) -> Result<(), Error> {
+        let (name, replicas, action) = (&step.service.name, step.service.replicas, step.action());
+        if action == Action::Replace {
+            session.output.note(format_args!("{name}: replacing"));
+            self.replace(step, session).await?;
+        }
+        for release in
+            step.outdated.iter().filter(|_| matches!(action, Action::Keep | Action::Replace))
+        {
+            self.unload(release, session).await?;
+        }
+        let (goal, state) = match step.service.is_job {
+            _ if replicas == 0 => (Goal::Stopped(0), "stopped"),
+            true => (Goal::Completed(replicas), "completed"),
+            false => (Goal::Ready(replicas), "ready"),
+        };
+        self.wait(name, &step.id, goal, session).await?;
+        session.output.note(match action {
+            Action::Keep => format!("{name}: unchanged"),
+            _ => format!("{name}: {state} after {}", seconds(begin.elapsed())),
+        });
+        Ok(())
+    }
+
+    /// Moves a service from its old release to the new one, and back if a new instance fails.
+    async fn replace(self, step: &Step<'_>, session: &mut Session<'_>) -> Result<(), Error> {
+        let (service, update) = (step.service, &step.service.update);
+        let (name, replicas) = (&service.name, service.replicas);
+        // Going back would run an old job again, and helps nobody if no old instance works.
+        let old = step.outdated.first().filter(|it| !service.is_job && it.bundle.started() > 0);
+        for release in step.outdated.iter().skip(usize::from(old.is_some())) {
+            self.stop(release, 0, session).await?;
+        }
+        let Some(old) = old else {
+            return scale(&step.id, replicas, session).await;
+        };
+        let overlaps = can_overlap(step);
+        let batch = if overlaps && update.parallelism > 0 { update.parallelism } else { replicas };
+        let first = step.loaded.as_ref().map_or(0, Release::scale);
+        let forward = async {
+            let mut new = first;
+            loop {
+                new = (new + batch).min(replicas);
+                let left = old.scale().min(replicas - new);
+                let stops_first = update.stops_first || !overlaps;
+                if stops_first {
+                    self.stop(old, left, session).await?;
+                }
+                scale(&step.id, new, session).await?;
+                self.wait(name, &step.id, Goal::Stable(new, update.monitor), session).await?;
+                if !stops_first {
+                    self.stop(old, left, session).await?;
+                }
+                if new == replicas {
+                    return Ok::<(), Error>(());
+                }
+                session.output.note(format_args!("{name}: {new} of {replicas} replaced"));
+                sleep(update.delay).await;
+            }
+        };
+        let Err(error) = forward.await else {
+            return Ok(());
+        };
+        let (old_id, before) =
+            (&old.bundle.bundle_id, old.scale().max((old.scale() + first).min(replicas)));
+        let back = async {
+            scale(&step.id, 0, session).await?;
+            self.wait(name, &step.id, Goal::Stopped(0), session).await?;
+            scale(old_id, before, session).await?;
+            self.wait(name, old_id, Goal::Ready(before), session).await
+        };
+        let outcome = match back.await {
+            Ok(()) => format!("Rolled back: the previous version of {name} runs."),
+            Err(error) => format!("The rollback failed too: {}", session.explain(error).message),
+        };
+        Err(session.explain(error).hint(outcome).into())
+    }
+
+    /// Stops all but `left` instances.
+    pub(crate) async fn stop(
+        self,
+        release: &Release,
+        left: u32,
+        session: &mut Session<'_>,
+    ) -> Result<(), Error> {
+        let id = &release.bundle.bundle_id;
+        if release.scale() > left {
+            scale(id, left, session).await?;
+        }
+        self.wait(&plain(release.service()), id, Goal::Stopped(left), session).await
+    }
+
+    pub(crate) async fn remove(
+        self,
+        release: &Release,
+        session: &mut Session<'_>,
+    ) -> Result<(), Error> {
+        self.stop(release, 0, session).await?;
+        self.unload(release, session).await
+    }
+
+    async fn unload(self, release: &Release, session: &mut Session<'_>) -> Result<(), Error> {
+        let (client, begin) = (session.client()?, Instant::now());
+        loop {
+            match client.unload(&release.bundle.bundle_id).await {
+                // An instance that was assigned just before the stop is not listed yet.
+                Err(error)
+                    if error.code() == Some("still-running") && begin.elapsed() < self.limit() =>
+                {
+                    sleep(CHECK_INTERVAL).await;
+                }
+                result => return Ok(result.map(drop)?),
+            }
+        }
+    }
+
+    fn limit(self) -> Duration {
+        Duration::from_secs(self.wait_timeout.into())
+    }
+
+    async fn wait(
+        self,
+        name: &str,
+        id: &str,
+        goal: Goal,
+        session: &mut Session<'_>,
+    ) -> Result<(), Error> {
+        let client = session.client()?;
+        let (mut watch, begin) = (client.watch(), Instant::now());
+        let (mut latest, mut reached_at, mut sound_at) = (None::<Bundle>, None, begin);
+        loop {
+            if let Some(all) = watch.next(Instant::now() + CHECK_INTERVAL).await? {
+                latest = Some(all.into_iter().find(|it| it.bundle_id == id).unwrap_or_default());
+            }
+            let mut state = "the node does not list its bundles".to_owned();
+            if let Some(bundle) = &latest {
+                let failure = bundle.last_failure.as_ref().filter(|_| match goal {
+                    Goal::Stable(..) => true,
+                    Goal::Ready(_) | Goal::Completed(_) => bundle.has_error,
+                    Goal::Stopped(_) => false,
+                });
+                if let Some(failure) = failure {
+                    return Err(with_output(&format!("{name} {}", failure.reason), id, session)
+                        .await?
+                        .into());
+                }
+                let is_reached;
+                (is_reached, state) = goal.check(bundle);
+                reached_at = is_reached.then(|| reached_at.unwrap_or_else(Instant::now));
+                if !bundle.has_error || matches!(goal, Goal::Stopped(_)) {
+                    sound_at = Instant::now();
+                }
+            }
+            match (reached_at, goal) {
+                (Some(at), Goal::Stable(_, time)) if at.elapsed() < time => {}
+                (Some(_), _) => return Ok(()),
+                _ if begin.elapsed() >= self.limit() || sound_at.elapsed() >= NO_ROOM_TIME_MAX => {
+                    let why = client.why(id).await?;
+                    let nodes = why
+                        .nodes
+                        .iter()
+                        .filter(|_| why.unplaceable > 0)
+                        .map(|it| format!("{}  {}", it.host, it.reason));
+                    let reasons =
+                        why.overall.into_iter().chain(why.waits).chain(nodes).map(|it| plain(&it));
+                    let failure = Failure::unfinished(format_args!(
+                        "{name}: {state} after {}",
+                        seconds(begin.elapsed())
+                    ));
+                    let logs = session.command(&format!("logs {}", session.id(id)));
+                    return Err(reasons
+                        .fold(failure, Failure::detail)
+                        .hint(format_args!("See its output: {logs}"))
+                        .into());
+                }
+                _ => {}
+            }
+            session.output.status(format_args!("{name}: {state}"));
+        }
+    }
+}
+
+impl Goal {
+    /// Whether the bundle is as it should be now, and its state in words.
+    fn check(self, bundle: &Bundle) -> (bool, String) {
+        let (completed, ready) = (bundle.completed, bundle.started() as u32 + bundle.completed);
+        let all = bundle.bundle_executions.len() as u32 + bundle.preparing;
+        match self {
+            Goal::Ready(wanted) | Goal::Stable(wanted, _) => {
+                (ready == wanted, format!("{ready} of {wanted} ready"))
+            }
+            Goal::Completed(wanted) => {
+                (completed >= wanted, format!("{completed} of {wanted} completed"))
+            }
+            Goal::Stopped(left) => {
+                (all <= left, format!("{} still stopping", all.saturating_sub(left)))
+            }
+        }
+    }
+}
+
+/// Whether an old and a new instance may run at once. They would share volumes, and with the network of
+/// the node also ports.
+fn can_overlap(step: &Step<'_>) -> bool {
+    let mut conf = conduct_hocon::Value::object();
+    step.bundle.conf.iter().chain(&step.configuration.conf).for_each(|it| conf.overlay(it.clone()));
+    let is_on = |value: Option<&conduct_hocon::Value>| {
+        value.is_some_and(|it| it.as_bool().is_ok_and(|it| it))
+    };
+    let has_data = entries(conf.get("components")).any(|(_, component)| {
+        let mut mounts = entries(component.at("container.mounts"));
+        entries(component.get("volumes")).any(|(_, it)| !it.is_null())
+            || mounts.any(|(_, it)| {
+                it.get("type") == Some(&"host".into()) && !is_on(it.get("read-only"))
+            })
+    });
+    !has_data && !is_on(conf.get("exclusive")) && conf.get("network") != Some(&"host".into())
+}
+
+async fn scale(id: &str, instances: u32, session: &mut Session<'_>) -> Result<(), Error> {
+    let client = session.client()?;
+    session.answer(client.scale(id, instances, None, false)).await.map(drop)
+}
+
+/// A failure with the last lines that the bundle wrote.
+async fn with_output(message: &str, id: &str, session: &mut Session<'_>) -> Result<Failure, Error> {
+    let query = LogQuery { count: Some(SHOWN_LINES), previous: true, ..LogQuery::default() };
+    let mut lines: Vec<String> = match session.client()?.logs(id, &query).await {
+        Ok(lines) => lines.iter().map(|it| plain(&it.message)).collect(),
+        Err(error) => vec![plain(&format!("could not read its output: {error}"))],
+    };
+    lines.dedup();
+    let logs = session.command(&format!("logs {} --previous", session.id(id)));
+    let failure = lines.iter().fold(Failure::new(Exit::Failed, plain(message)), Failure::detail);
+    Ok(failure.hint(format_args!("All output: {logs}")))
+}

@@ -1,0 +1,743 @@
+//! What each key of a Compose service means in terms of `bundle.conf`. Values are checked here only if
+//! they have to be converted; the reader of `bundle.conf` checks the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use conduct_hocon::{Kind, Value};
+use conduct_image::Platform;
+use conduct_model::{Constraint, SECRET_BYTES_MAX};
+
+use super::build::Build;
+use super::document::Reader;
+use super::folder::Entry;
+use super::syntax::{bytes, millis, port_range, words};
+use super::yaml::{Mistake, Parsed, derived, entries, field, flag, items, mapping, required, text};
+
+const SUPPORTED: &[&str] = &[
+    "annotations",
+    "build",
+    "cap_add",
+    "cap_drop",
+    "command",
+    "configs",
+    "container_name",
+    "cpus",
+    "depends_on",
+    "deploy",
+    "entrypoint",
+    "env_file",
+    "environment",
+    "expose",
+    "extends",
+    "extra_hosts",
+    "healthcheck",
+    "hostname",
+    "image",
+    "init",
+    "labels",
+    "links",
+    "mem_limit",
+    "mem_reservation",
+    "network_mode",
+    "networks",
+    "platform",
+    "ports",
+    "privileged",
+    "profiles",
+    "read_only",
+    "restart",
+    "scale",
+    "secrets",
+    "security_opt",
+    "shm_size",
+    "stop_grace_period",
+    "stop_signal",
+    "tmpfs",
+    "ulimits",
+    "user",
+    "volumes",
+    "working_dir",
+    "x-conduct",
+];
+const IGNORED: &[&str] = &["attach", "develop", "logging", "pull_policy", "stdin_open", "tty"];
+
+pub(super) const REPLICAS_MAX: u32 = 1000;
+const PORTS_MAX: usize = 256;
+
+/// Docker has no time limit for a start, and databases create their files during the first one.
+pub(super) const START_MILLIS_MIN: u64 = 120_000;
+const MONITOR_DEFAULT: Duration = Duration::from_secs(2);
+
+/// The folder of a configuration's archive in which mounted files have the paths of their targets.
+pub(super) const FILES: &str = "files";
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    Image(String),
+    Build(Build),
+    LocalBundle(PathBuf),
+    RemoteBundle(String),
+}
+
+/// How the instances of a changed service are replaced.
+#[derive(Debug, Default)]
+pub(super) struct Update {
+    pub stops_first: bool,
+    /// Instances per step. 0 is all.
+    pub parallelism: u32,
+    /// Between two steps.
+    pub delay: Duration,
+    /// How long new instances must run before a step counts as done.
+    pub monitor: Duration,
+}
+
+pub(crate) struct Service {
+    pub name: String,
+    pub replicas: u32,
+    /// Another service waits until this one has ended.
+    pub(super) is_job: bool,
+    pub(super) origin: Origin,
+    pub(super) platform: Option<Platform>,
+    /// As in the merged files.
+    pub(super) definition: Value,
+    /// The top-level volumes, secrets, configs and networks that it uses.
+    pub(super) declarations: Value,
+    /// Keys for the top level of `bundle.conf`.
+    pub(super) conf: Value,
+    /// Keys for the main component.
+    pub(super) component: Value,
+    /// Its TCP ports, and for each the public ports that lead to it.
+    pub(super) ports: BTreeMap<u16, BTreeSet<u16>>,
+    pub(super) constraints: Vec<Constraint>,
+    /// The volumes whose data has to last.
+    pub(super) volumes: BTreeSet<String>,
+    /// External secrets have no value here.
+    pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
+    pub(super) files: BTreeMap<String, Entry>,
+    pub(super) update: Update,
+}
+
+/// The names under which other services reach a service.
+fn hostnames(name: &str, definition: &Value) -> Vec<Value> {
+    let aliases = entries(definition.get("networks")).flat_map(|(_, it)| items(it.get("aliases")));
+    let others =
+        ["container_name", "hostname"].into_iter().filter_map(|key| field(definition, key));
+    let all = others.chain(aliases).cloned().chain([derived(definition, name)]);
+    all.map(|it| (it.to_line(), it)).collect::<BTreeMap<_, _>>().into_values().collect()
+}
+
+pub(super) fn duration(millis: u64) -> Value {
+    format!("{millis} ms").into()
+}
+
+impl Service {
+    /// Records all mistakes in the reader. `None` if it is unknown what the service runs.
+    pub(super) fn read(
+        name: &str,
+        definition: &Value,
+        document: &Value,
+        reader: &mut Reader,
+    ) -> Option<Service> {
+        reader.problems.check_keys(definition, SUPPORTED, IGNORED);
+        let origin = origin(definition, reader);
+        let mut service = Service {
+            name: name.to_owned(),
+            replicas: 1,
+            is_job: false,
+            origin: reader.problems.keep(origin)?,
+            platform: None,
+            definition: definition.clone(),
+            declarations: Value::object(),
+            conf: mapping(definition, [("hostnames", hostnames(name, definition).into())]),
+            component: mapping(definition, []),
+            ports: BTreeMap::new(),
+            constraints: Vec::new(),
+            volumes: BTreeSet::new(),
+            secrets: BTreeMap::new(),
+            files: BTreeMap::new(),
+            update: Update { parallelism: 1, monitor: MONITOR_DEFAULT, ..Update::default() },
+        };
+        // `deploy` comes last, because it wins over the older keys with the same meaning.
+        let mut keys: Vec<_> = entries(Some(definition)).filter(|it| !it.1.is_null()).collect();
+        keys.sort_by_key(|(key, _)| *key == "deploy");
+        for (key, value) in keys {
+            let is_list = matches!(
+                key,
+                "configs" | "expose" | "ports" | "secrets" | "security_opt" | "tmpfs" | "volumes"
+            );
+            for value in if is_list { items(Some(value)) } else { std::slice::from_ref(value) } {
+                let result = service.read_key(key, value, document, reader);
+                reader.problems.keep(result);
+            }
+        }
+        Some(service)
+    }
+
+    /// For a key with a list, `value` is one item.
+    fn read_key(
+        &mut self,
+        key: &str,
+        value: &Value,
+        document: &Value,
+        reader: &mut Reader,
+    ) -> Parsed<()> {
+        let mut container = |it: Value| {
+            self.component.set(&["container", &key.replace('_', "-")], derived(value, it));
+        };
+        match key {
+            "hostname" | "init" | "privileged" | "read_only" | "ulimits" | "user"
+            | "working_dir" => {
+                container(value.clone());
+            }
+            "command" | "entrypoint" => container(words(value)?),
+            "shm_size" => container(bytes(value)?.into()),
+            "cap_add" | "cap_drop" => {
+                let short =
+                    |name: &str| derived(value, name.to_uppercase().trim_start_matches("CAP_"));
+                container(Value::list(value.as_strings()?.into_iter().map(short)));
+            }
+            "extra_hosts" => {
+                for (host, address) in entries(Some(value)) {
+                    let text = address.as_str()?.trim_matches(['[', ']']);
+                    if text == "host-gateway" {
+                        return Err(
+                            unsupported(address, text).help("write the address of the machine")
+                        );
+                    }
+                    self.component.set(&["container", "extra-hosts", host], derived(address, text));
+                }
+            }
+            "environment" => self.component.set(&[key], value.clone()),
+            "stop_signal" => {
+                let name =
+                    format!("SIG{}", value.as_str()?.to_uppercase().trim_start_matches("SIG"));
+                self.component.set(&["stop-signal"], derived(value, name));
+            }
+            "stop_grace_period" => {
+                self.conf.set(&["stop-grace"], derived(value, duration(millis(value)?)));
+            }
+            "labels" | "annotations" => self.conf.set(&["annotations", key], value.clone()),
+            "cpus" => self.read_cpus("cpu-limit", value)?,
+            "mem_limit" => self.read_memory("memory-limit", value)?,
+            "mem_reservation" => self.read_memory("memory", value)?,
+            "scale" => self.replicas = replicas(value)?,
+            "platform" => {
+                self.platform = Some(value.as_str()?.parse().map_err(|it| Mistake::at(value, it))?);
+            }
+            "network_mode" => match value.as_str()? {
+                "host" => self.conf.set(&["network"], derived(value, "host")),
+                "bridge" => {}
+                other => return Err(unsupported(value, &format!("network_mode {other}"))),
+            },
+            "networks" => {
+                for (name, network) in entries(Some(value)) {
+                    reader.problems.check_keys(network, &["aliases"], &["priority"]);
+                    self.declarations.set(&[key, name], Value::object());
+                }
+            }
+            "security_opt" => match value.as_str()?.replace('=', ":").as_str() {
+                // All containers run so.
+                "no-new-privileges" | "no-new-privileges:true" => {}
+                "label:disable" => {
+                    reader.problems.warn(value, "security_opt has no effect here");
+                }
+                other => return Err(unsupported(value, &format!("security_opt {other}"))),
+            },
+            "tmpfs" => {
+                let (target, options) =
+                    value.as_str()?.split_once(':').unwrap_or((value.as_str()?, ""));
+                let size = options.split(',').find_map(|it| it.strip_prefix("size="));
+                if options.split(',').any(|it| !matches!(it, "" | "rw") && !it.starts_with("size="))
+                {
+                    reader
+                        .problems
+                        .warn(value, "options of tmpfs other than size have no effect here");
+                }
+                self.mount_tmpfs(target, size.map(|it| derived(value, it)).as_ref(), value)?;
+            }
+            "restart" => self.read_restart(value, reader)?,
+            "ports" | "expose" => self.read_port(value, key == "ports", reader)?,
+            "volumes" => self.read_volume(value, document, reader)?,
+            "secrets" => self.read_secret(value, document, reader)?,
+            "configs" => self.read_config(value, document, reader)?,
+            "healthcheck" => self.read_healthcheck(value, reader)?,
+            "deploy" => self.read_deploy(value, reader)?,
+            "x-conduct" => {
+                reader.problems.check_keys(value, &["bundle", "component", "conf", "routes"], &[]);
+            }
+            // The project reads the keys that concern several services.
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// In Compose, 0 means that there is no limit.
+    fn read_cpus(&mut self, key: &str, value: &Value) -> Parsed<()> {
+        if value.as_decimal()?.whole() != Some(0) {
+            self.conf.set(&[key], value.clone());
+        }
+        Ok(())
+    }
+
+    fn read_memory(&mut self, key: &str, value: &Value) -> Parsed<()> {
+        if let bytes @ 1.. = bytes(value)? {
+            self.conf.set(&[key], derived(value, bytes));
+        }
+        Ok(())
+    }
+
+    fn read_restart(&mut self, value: &Value, reader: &mut Reader) -> Parsed<()> {
+        let policy = match value.as_str()? {
+            "no" | "none" | "false" => "never",
+            "always" | "unless-stopped" | "any" => "always",
+            "on-failure" => "on-failure",
+            limited if limited.starts_with("on-failure:") => {
+                reader.problems.warn(value, "the number of restarts has no effect here");
+                "on-failure"
+            }
+            _ => return Err(value.not("no, always, on-failure or unless-stopped").into()),
+        };
+        self.conf.set(&["restart"], policy);
+        Ok(())
+    }
+
+    /// `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`, or a mapping.
+    fn read_port(&mut self, port: &Value, is_public: bool, reader: &mut Reader) -> Parsed<()> {
+        let (target, published, address, protocol) = if port.as_object().is_ok() {
+            let supported = ["host_ip", "protocol", "published", "target"];
+            reader.problems.check_keys(port, &supported, &["app_protocol", "mode", "name"]);
+            let target = required(port, "target")?.as_str()?;
+            (target, text(port, "published")?, text(port, "host_ip")?, text(port, "protocol")?)
+        } else {
+            let (numbers, protocol) = port.as_str()?.split_once('/').unzip();
+            let mut parts = numbers.unwrap_or(port.as_str()?).rsplitn(3, ':');
+            (parts.next().unwrap_or_default(), parts.next(), parts.next(), protocol)
+        };
+        if let Some(other) = protocol.filter(|it| !it.eq_ignore_ascii_case("tcp")) {
+            return Err(
+                unsupported(port, other).help("proxies forward only TCP; use network_mode: host")
+            );
+        }
+        let targets = port_range(target, port)?;
+        if self.ports.len() + targets.len() > PORTS_MAX {
+            return Err(Mistake::at(port, format_args!("a service has at most {PORTS_MAX} ports")));
+        }
+        for target in targets.clone() {
+            self.ports.entry(target).or_default();
+        }
+        let address = address.map(|it| it.trim_matches(['[', ']']).parse::<IpAddr>()).transpose();
+        let address =
+            address.map_err(|it| Mistake::at(port, it))?.filter(|it| !it.is_unspecified());
+        match (published.filter(|it| !matches!(*it, "" | "0")), address) {
+            _ if !is_public => {}
+            (Some(published), None) => {
+                let published = port_range(published, port)?;
+                if targets.len() > 1 && published.len() != targets.len() {
+                    return Err(Mistake::at(port, "the two ranges have different lengths"));
+                }
+                for (target, published) in targets.zip(published) {
+                    self.ports.entry(target).or_default().insert(published);
+                }
+            }
+            (_, Some(address)) if !address.is_loopback() => {
+                return Err(
+                    unsupported(port, "a port on a single address").help("leave the address out")
+                );
+            }
+            // The ingress would open to everybody what was meant for one machine.
+            _ => reader.problems.warn(
+                port,
+                format!("port {target} stays private; reach it with conduct port-forward"),
+            ),
+        }
+        Ok(())
+    }
+
+    /// The top-level entry that the `source` of `usage` names.
+    fn declaration<'d>(
+        &mut self,
+        section: &str,
+        usage: &'d Value,
+        document: &'d Value,
+    ) -> Parsed<(&'d str, &'d Value)> {
+        let name = required(usage, "source")?.as_str()?;
+        let Some(found) = document.get(section).and_then(|it| it.get(name)) else {
+            return Err(Mistake::at(
+                usage,
+                format_args!("{name} is not declared in the top-level {section}"),
+            ));
+        };
+        self.declarations.set(&[section, name], found.clone());
+        Ok((name, found))
+    }
+
+    fn mount(&mut self, target: &str, mount: Value) {
+        let target = target.strip_suffix('/').unwrap_or(target);
+        self.component.set(&["container", "mounts", target], mount);
+    }
+
+    fn mount_source(
+        &mut self,
+        target: &str,
+        kind: &str,
+        source: &str,
+        is_read_only: bool,
+        place: &Value,
+    ) {
+        let fields =
+            [("type", kind.into()), ("source", source.into()), ("read-only", is_read_only.into())];
+        self.mount(target, mapping(place, fields));
+    }
+
+    fn mount_tmpfs(&mut self, target: &str, size: Option<&Value>, place: &Value) -> Parsed<()> {
+        let size = size.map(bytes).transpose()?.map_or_else(Value::null, Value::from);
+        self.mount(target, mapping(place, [("type", "tmpfs".into()), ("size", size)]));
+        Ok(())
+    }
+
+    fn mount_volume(&mut self, name: &str, target: &str, place: &Value) -> Parsed<()> {
+        if self.component.get("volumes").is_some_and(|it| it.get(name).is_some()) {
+            return Err(unsupported(place, "mounting a volume twice in one service"));
+        }
+        self.component.set(&["volumes", name], derived(place, target));
+        Ok(())
+    }
+
+    fn read_volume(&mut self, volume: &Value, document: &Value, reader: &mut Reader) -> Parsed<()> {
+        let supported = ["bind", "read_only", "source", "target", "tmpfs", "type", "volume"];
+        reader.problems.check_keys(volume, &supported, &["consistency"]);
+        block(volume, "bind", &[], &["create_host_path", "selinux"], reader);
+        block(volume, "volume", &[], &["labels"], reader);
+        let tmpfs = block(volume, "tmpfs", &["size"], &["mode"], reader);
+        let target = required(volume, "target")?.as_str()?.trim_end_matches('/');
+        let is_read_only = flag(volume, "read_only")? == Some(true);
+        let name = match (required(volume, "type")?.as_str()?, text(volume, "source")?) {
+            ("tmpfs", _) => return self.mount_tmpfs(target, field(&tmpfs, "size"), volume),
+            ("volume", None) => {
+                return self.mount_volume(&volume_name(&self.name, target), target, volume);
+            }
+            ("volume", Some(_)) => {
+                let (name, declared) = self.declaration("volumes", volume, document)?;
+                reader.problems.check_keys(declared, &["driver", "external", "name"], &["labels"]);
+                if let Some(driver) = text(declared, "driver")?.filter(|it| *it != "local") {
+                    return Err(unsupported(declared, &format!("the driver {driver}")));
+                }
+                if flag(declared, "external")? == Some(true) {
+                    return Err(unsupported(declared, "an external volume")
+                        .help("volumes belong to one project"));
+                }
+                if is_read_only {
+                    reader.problems.warn(
+                        volume,
+                        format!("the volume {name} is writable: volumes cannot be read-only here"),
+                    );
+                }
+                text(declared, "name")?.unwrap_or(name).to_owned()
+            }
+            ("bind", Some(source)) if source.ends_with("/docker.sock") => {
+                return Err(unsupported(volume, "the socket of Docker")
+                    .help("Docker does not run these containers"));
+            }
+            ("bind", Some("/")) => {
+                return Err(unsupported(volume, "mounting the root folder of a node"));
+            }
+            ("bind", Some(source)) if source.starts_with('/') => {
+                self.mount_source(target, "host", source, is_read_only, volume);
+                return Ok(());
+            }
+            ("bind", _) => {
+                let path = required(volume, "source")?;
+                let (source, found) = (path.as_str()?, reader.folder.find(path)?);
+                let is_empty = found
+                    .as_ref()
+                    .is_none_or(|it| it.read_dir().is_ok_and(|mut it| it.next().is_none()));
+                if is_read_only || !is_empty {
+                    if !is_read_only && found.is_some_and(|it| it.is_dir()) {
+                        let message = format!(
+                            "each instance gets a copy of {source}, and its changes end with the instance; add :ro, or use a volume for data"
+                        );
+                        reader.problems.warn(volume, message);
+                    }
+                    let name = format!("{FILES}{target}");
+                    self.mount_source(target, "configuration", &name, is_read_only, volume);
+                    return reader.folder.collect(path, &name, &mut self.files);
+                }
+                // Such a folder is meant for data, as in `./data:/var/lib/mysql`.
+                let name = volume_name("folder", source);
+                reader.problems.warn(
+                    volume,
+                    format!("{source} is missing or empty, so the volume {name} takes its place"),
+                );
+                name
+            }
+            (other, _) => return Err(unsupported(volume, &format!("the type {other}"))),
+        };
+        self.mount_volume(&name, target, volume)?;
+        self.volumes.insert(name);
+        Ok(())
+    }
+
+    fn read_secret(&mut self, usage: &Value, document: &Value, reader: &mut Reader) -> Parsed<()> {
+        reader.problems.check_keys(usage, &["source", "target"], &["gid", "mode", "uid"]);
+        let (key, declared) = self.declaration("secrets", usage, document)?;
+        reader.problems.check_keys(
+            declared,
+            &["environment", "external", "file", "name"],
+            &["labels"],
+        );
+        let value = match field(declared, "environment") {
+            _ if flag(declared, "external")? == Some(true) => None,
+            Some(name) => Some(variable(name, reader)?.into_bytes()),
+            None => Some(reader.folder.read(required(declared, "file")?, SECRET_BYTES_MAX)?),
+        };
+        if value.as_ref().is_some_and(Vec::is_empty) {
+            return Err(Mistake::at(declared, format_args!("the secret {key} is empty")));
+        }
+        reader.budget.spend(value.as_ref().map_or(0, Vec::len), usage.span())?;
+        let name = text(declared, "name")?.unwrap_or(key);
+        self.secrets.insert(name.to_owned(), value);
+        self.conf.set(&["secrets", name], mapping(usage, []));
+        // A bundle finds the file in `$CONDUCT_SECRETS`, and may have no container.
+        if matches!(self.origin, Origin::Image(_) | Origin::Build(_))
+            || usage.get("target").is_some()
+        {
+            let target = absolute("/run/secrets", text(usage, "target")?.unwrap_or(key));
+            self.mount_source(&target, "secret", name, true, usage);
+        }
+        Ok(())
+    }
+
+    fn read_config(&mut self, usage: &Value, document: &Value, reader: &mut Reader) -> Parsed<()> {
+        reader.problems.check_keys(usage, &["source", "target"], &["gid", "mode", "uid"]);
+        let (key, declared) = self.declaration("configs", usage, document)?;
+        reader.problems.check_keys(
+            declared,
+            &["content", "environment", "file"],
+            &["labels", "name"],
+        );
+        let target = absolute("", text(usage, "target")?.unwrap_or(key));
+        let name = format!("{FILES}{target}");
+        self.mount_source(&target, "configuration", &name, true, usage);
+        let content = match (text(declared, "content")?, field(declared, "environment")) {
+            (Some(content), _) => content.to_owned(),
+            (None, Some(name)) => variable(name, reader)?,
+            (None, None) => {
+                return reader.folder.collect(required(declared, "file")?, &name, &mut self.files);
+            }
+        };
+        reader.budget.spend(content.len(), usage.span())?;
+        self.files.insert(name, Entry::Text(content));
+        Ok(())
+    }
+
+    fn read_healthcheck(&mut self, check: &Value, reader: &mut Reader) -> Parsed<()> {
+        let supported =
+            ["disable", "interval", "retries", "start_interval", "start_period", "test", "timeout"];
+        reader.problems.check_keys(check, &supported, &[]);
+        let test = match field(check, "test") {
+            _ if flag(check, "disable")? == Some(true) => vec!["NONE"],
+            Some(test) if matches!(test.kind(), Kind::List(_)) => test.as_strings()?,
+            Some(line) => vec!["CMD-SHELL", line.as_str()?],
+            None => Vec::new(),
+        };
+        let command = |words: &[&str]| {
+            let words = Value::list(words.iter().map(|it| Value::from(*it)));
+            mapping(check, [("type", "command".into()), ("command", words)])
+        };
+        let mut liveness = match test.as_slice() {
+            [] => mapping(check, []),
+            ["NONE", ..] => mapping(check, [("type", "none".into())]),
+            ["CMD", words @ ..] => command(words),
+            ["CMD-SHELL", words @ ..] => command(&[&["/bin/sh", "-c"], words].concat()),
+            _ => return Err(Mistake::at(check, "a test begins with CMD, CMD-SHELL or NONE")),
+        };
+        let span =
+            |key| Parsed::Ok(field(check, key).map(millis).transpose()?.filter(|it| *it > 0));
+        let retries = field(check, "retries").map(Value::as_u64).transpose()?.filter(|it| *it > 0);
+        // The defaults are those of Docker. Without a test, those of the image's test stay.
+        let (interval, tries) = (span("interval")?.unwrap_or(30_000), retries.unwrap_or(3));
+        let timeout = span("timeout")?.unwrap_or(30_000);
+        for (key, value) in [
+            ("interval", duration(interval)),
+            ("timeout", duration(timeout)),
+            ("retries", tries.into()),
+        ] {
+            if !test.is_empty() || field(check, key).is_some() {
+                liveness.set(&[key], derived(check, value));
+            }
+        }
+        let mut start = liveness.clone();
+        // Without retries, the node tries until `start-timeout`.
+        start.remove(&["retries"]);
+        if let Some(interval) = span("start_interval")? {
+            start.set(&["interval"], derived(check, duration(interval)));
+        }
+        self.component.set(&["health"], mapping(check, [("start", start), ("liveness", liveness)]));
+        let limit =
+            interval.saturating_mul(tries).saturating_add(span("start_period")?.unwrap_or(0));
+        self.conf.set(&["start-timeout"], derived(check, duration(limit.max(START_MILLIS_MIN))));
+        Ok(())
+    }
+
+    fn read_deploy(&mut self, deploy: &Value, reader: &mut Reader) -> Parsed<()> {
+        reader.problems.check_keys(
+            deploy,
+            &["mode", "placement", "replicas", "resources", "restart_policy", "update_config"],
+            &["endpoint_mode", "labels", "rollback_config"],
+        );
+        self.replicas = field(deploy, "replicas").map_or(Ok(self.replicas), replicas)?;
+
+        let resources = block(deploy, "resources", &["limits", "reservations"], &[], reader);
+        for (key, cpus, memory) in
+            [("limits", "cpu-limit", "memory-limit"), ("reservations", "nr-of-cpus", "memory")]
+        {
+            let amounts = block(&resources, key, &["cpus", "memory"], &[], reader);
+            field(&amounts, "cpus").map_or(Ok(()), |it| self.read_cpus(cpus, it))?;
+            field(&amounts, "memory").map_or(Ok(()), |it| self.read_memory(memory, it))?;
+        }
+
+        let policy = block(
+            deploy,
+            "restart_policy",
+            &["condition"],
+            &["delay", "max_attempts", "window"],
+            reader,
+        );
+        field(&policy, "condition").map_or(Ok(()), |it| self.read_restart(it, reader))?;
+
+        let placement = block(
+            deploy,
+            "placement",
+            &["constraints", "max_replicas_per_node"],
+            &["preferences"],
+            reader,
+        );
+        let constraints = items(placement.get("constraints")).iter();
+        self.constraints =
+            constraints.filter_map(|it| reader.problems.keep(constraint(it))).collect();
+        if let Some(limit) = field(&placement, "max_replicas_per_node") {
+            self.conf.set(&["max-per-node"], limit.clone());
+        }
+
+        let supported = ["delay", "failure_action", "monitor", "order", "parallelism"];
+        let update = block(deploy, "update_config", &supported, &["max_failure_ratio"], reader);
+        for (key, value) in entries(Some(&update)) {
+            match (key, value.as_str()?) {
+                ("delay", _) => self.update.delay = Duration::from_millis(millis(value)?),
+                ("monitor", _) => self.update.monitor = Duration::from_millis(millis(value)?),
+                ("parallelism", _) => self.update.parallelism = replicas(value)?,
+                ("order", order @ ("start-first" | "stop-first")) => {
+                    self.update.stops_first = order == "stop-first";
+                }
+                ("order", _) => return Err(value.not("start-first or stop-first").into()),
+                ("failure_action", action) if action != "rollback" => {
+                    reader.problems.warn(
+                        value,
+                        "failure_action has no effect here: a failed update is rolled back",
+                    );
+                }
+                _ => {}
+            }
+        }
+
+        match text(deploy, "mode")? {
+            None | Some("replicated") => {}
+            Some("replicated-job") => self.is_job = true,
+            Some(other) => {
+                let mistake = unsupported(required(deploy, "mode")?, &format!("the mode {other}"));
+                return Err(mistake.help("use replicas, with max_replicas_per_node: 1"));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn origin(definition: &Value, reader: &mut Reader) -> Parsed<Origin> {
+    let bundle = definition.get("x-conduct").and_then(|it| field(it, "bundle"));
+    match (bundle, field(definition, "build"), text(definition, "image")?) {
+        (Some(bundle), ..) => match crate::sources::scheme(bundle.as_str()?) {
+            Some(scheme) if scheme != "file" => {
+                Ok(Origin::RemoteBundle(bundle.as_str()?.to_owned()))
+            }
+            _ => {
+                // Packing follows links, so all of them are checked first.
+                reader.folder.collect(bundle, FILES, &mut BTreeMap::new())?;
+                let path = reader.folder.resolve(bundle)?;
+                if reader.folder.secrets.iter().any(|secret| secret.starts_with(&path)) {
+                    let mistake =
+                        Mistake::at(bundle, "this bundle would contain the file of a secret");
+                    return Err(mistake.help("move that file out of the bundle's folder"));
+                }
+                Ok(Origin::LocalBundle(path))
+            }
+        },
+        (None, Some(build), _) => {
+            Build::read(build, text(definition, "platform")?, reader).map(Origin::Build)
+        }
+        (None, None, Some(image)) => match image.parse::<conduct_client::registry::ImageName>() {
+            Ok(_) => Ok(Origin::Image(image.to_owned())),
+            Err(_) => Err(required(definition, "image")?.not("an image such as nginx:1.27").into()),
+        },
+        (None, None, None) => {
+            Err(Mistake::at(definition, "a service needs image, build or x-conduct.bundle"))
+        }
+    }
+}
+
+/// A mapping whose keys are checked. Null if it is missing.
+fn block(
+    parent: &Value,
+    key: &str,
+    supported: &[&str],
+    ignored: &[&str],
+    reader: &mut Reader,
+) -> Value {
+    let block = parent.get(key).cloned().unwrap_or_else(Value::null);
+    reader.problems.check_keys(&block, supported, ignored);
+    block
+}
+
+fn unsupported(place: &Value, what: &str) -> Mistake {
+    Mistake::at(place, format_args!("{what} is not supported"))
+}
+
+fn replicas(value: &Value) -> Parsed<u32> {
+    Ok(value.as_whole(0..=REPLICAS_MAX.into())? as u32)
+}
+
+fn variable(name: &Value, reader: &Reader) -> Parsed<String> {
+    let text = name.as_str()?;
+    let value = reader.variables.values.get(text).cloned();
+    value.ok_or_else(|| Mistake::at(name, format_args!("the variable {text} is not set")))
+}
+
+fn absolute(folder: &str, path: &str) -> String {
+    if path.starts_with('/') { path.to_owned() } else { format!("{folder}/{path}") }
+}
+
+/// `folder` and `./db/data` give `folder.db.data`.
+fn volume_name(prefix: &str, path: &str) -> String {
+    let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
+    parts.fold(prefix.to_owned(), |name, part| format!("{name}.{part}"))
+}
+
+/// Nodes have roles instead of labels: `node.labels.disk == ssd` asks for the role `disk.ssd`.
+fn constraint(value: &Value) -> Parsed<Constraint> {
+    let text = value.as_str()?;
+    let operator = if text.contains("!=") { "!=" } else { "==" };
+    let (key, wanted) = text.split_once(operator).unwrap_or_default();
+    let (key, wanted) = (key.trim(), wanted.trim());
+    let own = match (key, key.strip_prefix("node.labels.")) {
+        ("node.role", _) => Some(format!("role {operator} {wanted}")),
+        ("node.ip" | "node.hostname", _) => Some(format!("address {operator} {wanted}")),
+        (_, Some(label)) if wanted == "true" => Some(format!("role {operator} {label}")),
+        (_, label) => label.map(|label| format!("role {operator} {label}.{wanted}")),
+    };
+    own.and_then(|it| it.parse().ok()).ok_or_else(|| {
+        unsupported(value, &format!("the constraint {text}"))
+            .help("use node.role, node.labels.NAME or node.ip")
+    })
+}

@@ -1,0 +1,303 @@
+//! The small languages inside the texts of a Compose file: variables, `.env` files, commands,
+//! durations, sizes and ports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use conduct_hocon::{Decimal, Kind, Value};
+
+use super::yaml::{Mistake, Parsed, derived};
+
+/// For one text, and for all values of an environment file together.
+const EXPANDED_BYTES_MAX: usize = 1 << 20;
+/// For defaults within defaults.
+const NESTING_MAX: usize = 16;
+const RANGE_PORTS_MAX: usize = 128;
+
+pub(super) type Environment = BTreeMap<String, String>;
+
+#[derive(Debug, Default)]
+pub(super) struct Variables {
+    pub values: Environment,
+    /// Names that were used without a value and without a default.
+    pub missing: BTreeSet<String>,
+}
+
+impl Variables {
+    /// Replaces `$NAME`, `${NAME}`, `${NAME:-default}`, `${NAME:?error}`, `${NAME:+other}` and `$$`.
+    pub(super) fn interpolate(&mut self, text: &str) -> Result<String, String> {
+        self.expand(text, &Environment::new(), 0)
+    }
+
+    fn expand(&mut self, text: &str, local: &Environment, depth: usize) -> Result<String, String> {
+        if depth > NESTING_MAX {
+            return Err(format!("variables are nested more than {NESTING_MAX} deep"));
+        }
+        let (mut result, mut rest) = (String::new(), text);
+        while let Some((before, after)) = rest.split_once('$') {
+            result += before;
+            if let Some(inner) = after.strip_prefix('{') {
+                let end = closing_brace(inner).ok_or("${ has no closing }")?;
+                result += &self.evaluate(&inner[..end], local, depth)?;
+                rest = &inner[end + 1..];
+            } else if let (name, tail) = split_name(after)
+                && !name.is_empty()
+            {
+                result += &self.evaluate(name, local, depth)?;
+                rest = tail;
+            } else {
+                result.push('$');
+                rest = after.strip_prefix('$').unwrap_or(after);
+            }
+            check_size(result.len())?;
+        }
+        Ok(result + rest)
+    }
+
+    /// `expression` is what stands between the braces.
+    fn evaluate(
+        &mut self,
+        expression: &str,
+        local: &Environment,
+        depth: usize,
+    ) -> Result<String, String> {
+        let malformed =
+            || "write a variable as ${NAME} or ${NAME:-default}, and a $ as $$".to_owned();
+        let (name, rest) = split_name(expression);
+        if name.is_empty() {
+            return Err(malformed());
+        }
+        let value = self.values.get(name).or(local.get(name)).cloned();
+        if rest.is_empty() {
+            self.missing.extend(value.is_none().then(|| name.to_owned()));
+            return Ok(value.unwrap_or_default());
+        }
+        let value = value.filter(|it| !(it.is_empty() && rest.starts_with(':')));
+        let rest = rest.strip_prefix(':').unwrap_or(rest);
+        let (operator, word) = rest.split_at_checked(1).ok_or_else(malformed)?;
+        match (operator, value) {
+            ("-" | "?", Some(value)) => Ok(value),
+            ("-", None) | ("+", Some(_)) => self.expand(word, local, depth + 1),
+            ("+", None) => Ok(String::new()),
+            ("?", None) => {
+                let reason = self.expand(word, local, depth + 1)?;
+                Err(format!("the variable {name} needs a value: {reason}"))
+            }
+            _ => Err(malformed()),
+        }
+    }
+
+    /// Adds the lines of an environment file to `found`. An error begins with the number of its line,
+    /// and does not quote the line, which may have a password.
+    pub(super) fn read_file(
+        &mut self,
+        text: &str,
+        is_raw: bool,
+        found: &mut Environment,
+    ) -> Result<(), String> {
+        let mut lines = text.trim_start_matches('\u{feff}').lines().zip(1..);
+        let mut bytes: usize = found.values().map(String::len).sum();
+        while let Some((line, number)) = lines.next() {
+            let at_line = |error: String| format!("{number}: {error}");
+            let line = line.trim_start();
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+            let line = line.strip_prefix("export ").unwrap_or(line);
+            let (name, value) = line.split_once(['=', ':']).unzip();
+            let name = name.unwrap_or(line).trim();
+            if name.is_empty() || name.contains(char::is_whitespace) {
+                return Err(at_line("expected NAME=VALUE".to_owned()));
+            }
+            let value = match value {
+                None => self.values.get(name).cloned(),
+                Some(value) if is_raw => Some(value.to_owned()),
+                Some(value) => {
+                    let template = unquote(value, lines.by_ref().map(|it| it.0));
+                    Some(template.and_then(|it| self.expand(&it, found, 0)).map_err(at_line)?)
+                }
+            };
+            bytes += value.as_ref().map_or(0, String::len);
+            check_size(bytes).map_err(at_line)?;
+            found.extend(value.map(|value| (name.to_owned(), value)));
+        }
+        Ok(())
+    }
+}
+
+fn check_size(bytes: usize) -> Result<(), String> {
+    match bytes > EXPANDED_BYTES_MAX {
+        true => Err(format!("variables expand to more than {} MiB", EXPANDED_BYTES_MAX >> 20)),
+        false => Ok(()),
+    }
+}
+
+fn split_name(text: &str) -> (&str, &str) {
+    let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len());
+    text.split_at(if text.starts_with(|c: char| c.is_ascii_digit()) { 0 } else { end })
+}
+
+fn closing_brace(text: &str) -> Option<usize> {
+    let mut open = 1;
+    text.bytes().position(|byte| {
+        open += i32::from(byte == b'{') - i32::from(byte == b'}');
+        open == 0
+    })
+}
+
+/// The value of a line in an environment file, with `$$` for each literal `$`. A quoted value can
+/// continue in the next lines.
+fn unquote<'t>(
+    value: &'t str,
+    next_lines: impl Iterator<Item = &'t str>,
+) -> Result<String, String> {
+    let mut first_line = value.trim_start().chars();
+    let Some(quote @ ('"' | '\'')) = first_line.next() else {
+        return Ok(value.split_once(" #").map_or(value, |it| it.0).trim().to_owned());
+    };
+    let mut chars = first_line.chain(next_lines.flat_map(|line| "\n".chars().chain(line.chars())));
+    let mut next = || chars.next().ok_or("the closing quote is missing");
+    let mut text = String::new();
+    loop {
+        match next()? {
+            c if c == quote && quote == '\'' => return Ok(text.replace('$', "$$")),
+            c if c == quote => return Ok(text),
+            '\\' => match (quote, next()?) {
+                ('"', 'n') => text.push('\n'),
+                ('"', 'r') => text.push('\r'),
+                ('"', 't') => text.push('\t'),
+                ('"', '$') => text += "$$",
+                ('"', c @ ('"' | '\\')) | ('\'', c @ '\'') => text.push(c),
+                (_, c) => text.extend(['\\', c]),
+            },
+            c => text.push(c),
+        }
+    }
+}
+
+/// A list of words, or a text that is split as a shell does it, without expanding anything.
+pub(super) fn words(value: &Value) -> Parsed<Value> {
+    if matches!(value.kind(), Kind::List(_)) {
+        return Ok(value.clone());
+    }
+    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut chars = value.as_str()?.chars();
+    while let Some(c) = chars.next() {
+        match (quote, c) {
+            (Some(open), c) if c == open => quote = None,
+            (None, '"' | '\'') => {
+                quote = Some(c);
+                word.get_or_insert_default();
+            }
+            (None | Some('"'), '\\') => match chars.next().unwrap_or('\\') {
+                '\n' => {}
+                c if quote.is_none() || "\"\\$`".contains(c) => {
+                    word.get_or_insert_default().push(c);
+                }
+                c => word.get_or_insert_default().extend(['\\', c]),
+            },
+            (None, c) if c.is_whitespace() => words.extend(word.take()),
+            (_, c) => word.get_or_insert_default().push(c),
+        }
+    }
+    if quote.is_some() {
+        return Err(Mistake::at(value, "the closing quote of the command is missing"));
+    }
+    Ok(derived(value, Value::list(words.into_iter().chain(word).map(Value::from))))
+}
+
+fn split_number(text: &str) -> (&str, &str) {
+    text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()))
+}
+
+/// `1m30s` in milliseconds.
+pub(super) fn millis(value: &Value) -> Parsed<u64> {
+    let parse = |mut text: &str| {
+        let mut micros = 0_u64;
+        while !matches!(text, "" | "0") {
+            let (number, rest) = split_number(text);
+            let (unit, rest) = rest.split_at(rest.find(char::is_numeric).unwrap_or(rest.len()));
+            let factor = match unit {
+                "us" => 1,
+                "ms" => 1_000,
+                "s" => 1_000_000,
+                "m" => 60_000_000,
+                "h" => 3_600_000_000,
+                _ => return None,
+            };
+            micros = micros.checked_add(Decimal::parse(number)?.times_rounded_up(factor)?)?;
+            text = rest;
+        }
+        Some(micros.div_ceil(1000))
+    };
+    parse(value.as_str()?).ok_or_else(|| value.not("a duration such as 1m30s").into())
+}
+
+/// `512m` or `1.5gb` in bytes. All units are powers of 1024.
+pub(super) fn bytes(value: &Value) -> Parsed<u64> {
+    let text = value.as_str()?.to_ascii_lowercase();
+    let (number, unit) = split_number(&text);
+    let unit = unit.trim().trim_end_matches(['b', 'i']);
+    let power = ["", "k", "m", "g", "t"].iter().position(|it| *it == unit);
+    let bytes = power.and_then(|it| Decimal::parse(number)?.times_rounded_up(1 << (10 * it)));
+    bytes.ok_or_else(|| value.not("a size such as 512m").into())
+}
+
+/// `80` or `8000-8010`.
+pub(super) fn port_range(text: &str, place: &Value) -> Parsed<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    match (first.parse::<u16>(), last.parse()) {
+        (Ok(first @ 1..), Ok(last)) if (1..=RANGE_PORTS_MAX).contains(&(first..=last).len()) => {
+            Ok(first..=last)
+        }
+        _ => {
+            Err(place.not(format!("a port, or a range of at most {RANGE_PORTS_MAX} ports")).into())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn variables() -> Variables {
+        let values = [("A", "1"), ("EMPTY", "")].map(|(name, it)| (name.to_owned(), it.to_owned()));
+        Variables { values: values.into(), ..Variables::default() }
+    }
+
+    #[test]
+    fn variables_are_replaced_as_the_specification_says() {
+        for (text, expected) in [
+            ("$A ${A}x $Ax.", "1 1x ."),
+            ("$$A $$$A $ $1 é$", "$A $1 $ $1 é$"),
+            ("${EMPTY:-d}|${EMPTY-d}|${NO-d}", "d||d"),
+            ("${EMPTY:+o}|${EMPTY+o}|${NO+o}", "|o|"),
+            ("${NO:-${NO:-$A}} ${A:-${NO?unused}} ${NO:-{}}${EMPTY?}", "1 1 {}"),
+        ] {
+            assert_eq!(variables().interpolate(text).as_deref(), Ok(expected));
+        }
+        for text in ["${", "${}", "${A:}", "${Aé}", "${A/x/y}", "${EMPTY:?}", "${NO?}"] {
+            assert!(variables().interpolate(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn environment_files_have_quotes_comments_and_variables() {
+        let text =
+            "# no\nA\nNO\nexport B = x#y # no\r\nC='$B\\n' # no\nD=\"$B\\t\\$A\nz\"\nE=\nF: a=b";
+        let mut found = Environment::new();
+        variables().read_file(text, false, &mut found).unwrap();
+        assert_eq!(Vec::from_iter(found.values()), ["1", "x#y", "$B\\n", "x#y\t$A\nz", "", "a=b"]);
+        let error = variables().read_file("A=1\nB='secret", false, &mut found).unwrap_err();
+        assert_eq!(error, "2: the closing quote is missing");
+    }
+
+    #[test]
+    fn commands_durations_and_sizes_are_read() {
+        let command = words(&r#"sh  -c "a \"b\" \n" '' x\ y'$z'"#.into()).unwrap();
+        assert_eq!(command.as_strings().unwrap(), ["sh", "-c", r#"a "b" \n"#, "", "x y$z"]);
+        assert_eq!(millis(&"1m30.5s".into()).unwrap(), 90_500);
+        assert!(millis(&"10".into()).is_err() && millis(&"s".into()).is_err());
+        assert_eq!(bytes(&"1.5GB".into()).unwrap(), 3 << 29);
+    }
+}

@@ -1,0 +1,7 @@
+services:
+  api: # error: depends_on forms a circle among api, auth
+    image: example/api
+    depends_on: [auth]
+  auth:
+    image: example/auth
+    depends_on: [api]

@@ -1,0 +1,5 @@
+services:
+  base:
+    build: ../app
+    env_file: ../app.env
+    volumes: ["./server.conf:/etc/server.conf:ro"]

@@ -1,0 +1,14 @@
+# valid: server
+networks:
+  gitea: # warning: the network gitea has no effect
+    external: false
+services:
+  server:
+    image: gitea/gitea:1.22
+    networks: [gitea]
+    volumes:
+      - /etc/localtime:/etc/localtime:ro
+      - /srv/gitea:/data
+    ports:
+      - 3000:3000
+      - 22:22

@@ -1,0 +1,7 @@
+# valid: home
+services:
+  home:
+    image: ghcr.io/home-assistant/home-assistant:stable
+    network_mode: host
+    privileged: true
+    volumes: ["/opt/home:/config", "/run/dbus:/run/dbus:ro"]

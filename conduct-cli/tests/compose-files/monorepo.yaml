@@ -1,0 +1,9 @@
+include: # error: include is not supported
+  - conf/common.yaml
+services:
+  docs:
+    build: https://git.example/docs.git#main # error: a URL as context is not supported
+  api:
+    build:
+      context: app
+      ssh: [default] # error: ssh is not supported

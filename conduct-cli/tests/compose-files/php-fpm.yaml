@@ -1,0 +1,13 @@
+# valid: fpm, nginx
+services:
+  fpm:
+    image: php:8.3-fpm
+    volumes: ["public:/var/www/html"]
+  nginx:
+    image: nginx:stable
+    volumes:
+      - public:/var/www/html:ro # warning: the volume public is writable
+      - ./conf/server.conf:/etc/nginx/conf.d/default.conf
+volumes:
+  public:
+    name: site-public

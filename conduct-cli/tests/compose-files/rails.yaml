@@ -1,0 +1,13 @@
+# valid: db, web
+services:
+  db:
+    image: postgres
+    volumes:
+      - ./tmp/db:/var/lib/postgresql/data # warning: the volume folder.tmp.db takes its place
+  web:
+    build: app
+    command: bash -c "rm -f tmp/pids/server.pid && bin/rails s -b '0.0.0.0'"
+    stdin_open: true # warning: stdin_open has no effect
+    tty: true # warning: tty has no effect
+    ports: ["3000:3000"]
+    depends_on: [db]

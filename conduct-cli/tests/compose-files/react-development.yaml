@@ -1,0 +1,15 @@
+# valid: frontend
+services:
+  frontend:
+    build:
+      context: ./app
+      target: development
+      args:
+        - NODE_ENV=development
+        - NPM_TOKEN
+    volumes:
+      - ./app:/usr/src/app:cached # warning: its changes end with the instance
+      - /usr/src/app/node_modules
+    ports: ["5173:5173", "9229-9230:9229-9230"]
+    develop: # warning: develop has no effect
+      watch: [{action: rebuild, path: package.json}]

@@ -1,0 +1,9 @@
+services:
+  vpn:
+    image: lscr.io/linuxserver/wireguard
+    cap_add: [NET_ADMIN]
+    sysctls: # error: sysctls is not supported
+      - net.ipv4.ip_forward=1
+  client:
+    image: alpine
+    network_mode: service:vpn # error: network_mode service:vpn is not supported

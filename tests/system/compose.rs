@@ -1,0 +1,251 @@
+//! `conduct apply` and its companions, with real nodes.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::process::Command;
+use std::time::Instant;
+
+use conduct_tests::tools::have;
+use conduct_tests::{
+    Cluster, Instance, Node, Ran, eventually, holds, http, images, kill, root, run, variable_of,
+};
+use serde_json::Value;
+
+fn conduct(node: &Node, folder: &Path, line: &str) -> Command {
+    let mut command = node.conduct(&Vec::from_iter(line.split(' ')));
+    command.current_dir(folder);
+    command
+}
+
+/// The instances of all bundles with this name.
+fn instances(node: &Node, name: &str) -> Vec<Instance> {
+    let bundles = node.json("/v2/bundles").unwrap();
+    let named =
+        bundles.as_array().unwrap().iter().filter(|it| it["attributes"]["bundleName"] == name);
+    named.flat_map(|it| node.instances(it["bundleId"].as_str().unwrap()).unwrap()).collect()
+}
+
+const PROCESS: &str = r#"
+version = "1", name = app, compatibility-version = "1", system = app, system-version = "1"
+nr-of-cpus = 0.01, memory = 32 MiB, disk-space = 10 MiB, roles = [web]
+components.app { description = "", file-system-type = universal, start-command = [sh, run.sh] }
+"#;
+
+const PROCESSES: &str = "
+name: shop
+services:
+  migrate:
+    x-conduct: {bundle: ./app}
+    environment: {EXIT: '${JOB_EXIT:-0}'}
+  web:
+    x-conduct: {bundle: ./app}
+    environment: {EXIT: '${WEB_EXIT:-}', COLOUR: '${COLOUR:-pa$$word}'}
+    healthcheck: {test: 'test -z \"$$EXIT\"'}
+    secrets: [key]
+    depends_on: {migrate: {condition: service_completed_successfully}}
+    deploy: {replicas: '${REPLICAS:-2}', update_config: {monitor: 0s}}
+secrets:
+  key: {file: key.txt}
+";
+
+#[test]
+fn a_project_changes_only_where_its_files_change_and_a_failed_update_is_rolled_back() {
+    let mut cluster = Cluster::with(1, &["conduct.control.anonymous=off"]);
+    let folder = cluster.folder().join("project");
+    fs::create_dir_all(folder.join("app")).unwrap();
+    let write = |name: &str, text: &str| fs::write(folder.join(name), text).unwrap();
+    write("app/bundle.conf", PROCESS);
+    write("app/run.sh", "[ -z \"$EXIT\" ] && exec sleep 9999\necho leaving\nexit $EXIT\n");
+    write("compose.yaml", PROCESSES);
+    write(
+        "compose.override.yaml",
+        "services: {extra: {extends: {file: compose.yaml, service: web}, deploy: !reset null}}",
+    );
+    write("key.txt", "first-secret");
+    let token =
+        run(&mut conduct(&cluster[0], &folder, "token create ci --role deploy --scope shop-*"));
+    cluster[0].log_in(token.ok().trim());
+    let node = &cluster[0];
+    let conduct = |line: &str| run(&mut conduct(node, &folder, line));
+    let web = || BTreeSet::from_iter(instances(node, "shop-web").iter().map(|it| it.pid));
+    let colours = || Vec::from_iter(web().into_iter().filter_map(|pid| variable_of(pid, "COLOUR")));
+
+    conduct("apply --project bank").failed(5, "bank");
+    conduct("apply --env JOB_EXIT=3").failed(1, "error: migrate exited with");
+    assert!(web().is_empty());
+    conduct("apply").ok();
+    eventually("the variable arrives as it is", || holds(colours() == ["pa$word"; 2], colours()));
+
+    let before = web();
+    let again = conduct("apply");
+    assert_eq!(again.stderr, "migrate: unchanged\nextra: unchanged\nweb: unchanged\n");
+    let exported = conduct("export shop");
+    assert!(!exported.ok().contains("first-secret"));
+    write("exported.yaml", exported.ok());
+    assert_eq!(conduct("diff --exit-code exported.yaml").ok(), "");
+
+    let kept = conduct("apply compose.yaml --env REPLICAS=3");
+    assert!(kept.stderr.contains("extra is no longer in the files"), "{kept:?}");
+    assert!(web().len() == 3 && web().is_superset(&before));
+    assert_eq!(instances(node, "shop-extra").len(), 1);
+    fs::remove_file(folder.join("compose.override.yaml")).unwrap();
+    write(".env", "COLOUR=blue");
+    conduct("apply --prune").ok();
+    eventually("all are replaced", || holds(colours() == ["blue"; 2], colours()));
+    assert_eq!(node.bundles().unwrap().len(), 2);
+
+    let before = web();
+    conduct("apply --env WEB_EXIT=7").failed(1, "Rolled back");
+    assert_eq!(web(), before);
+
+    write("key.txt", "second-secret");
+    assert_eq!(conduct("diff").ok(), "set secret shop/key\n");
+    conduct("apply").ok();
+    eventually("the new secret restarts its users", || holds(web().is_disjoint(&before), web()));
+
+    assert_eq!(conduct("down").stderr, "web: removed\nmigrate: removed\n");
+    assert!(node.bundles().unwrap().is_empty());
+}
+
+const BUILT: &str = "
+name: notes
+services:
+  app:
+    build: {context: app, args: {VERSION: '${VERSION:-1}'}}
+    volumes: ['data:/data']
+    healthcheck: {test: [CMD, /busybox, test, -e, /ready]}
+    stop_signal: KILL
+    deploy: {update_config: {monitor: 0s}}
+volumes: {data: }
+";
+
+const DOCKERFILE: &str = r#"FROM scratch
+COPY busybox /busybox
+ARG VERSION
+ENV VERSION=$VERSION
+CMD ["/busybox", "sh", "-ec", "[ $VERSION != bad ]; echo $VERSION >> /data/starts; : > /ready; exec /busybox sleep 9999"]
+"#;
+
+#[test]
+fn a_built_service_keeps_its_volume_through_updates_and_a_host_mount_needs_the_role() {
+    if !images::available() || !have("buildah", "buildah") {
+        return;
+    }
+    let mut cluster = Cluster::with(2, &["conduct.control.anonymous=off"]);
+    let folder = cluster.folder().join("project");
+    fs::create_dir_all(folder.join("app")).unwrap();
+    let write = |name: &str, text: &str| fs::write(folder.join(name), text).unwrap();
+    write("compose.yaml", BUILT);
+    write("app/Dockerfile", DOCKERFILE);
+    run(Command::new("sh").args(["-c", "cp $(command -v busybox) app"]).current_dir(&folder)).ok();
+    let (graph, state) = (folder.join("graph"), folder.join("state"));
+    write(
+        "storage.conf",
+        &format!("[storage]\ndriver = 'vfs'\ngraphroot = {graph:?}\nrunroot = {state:?}\n"),
+    );
+    let token = run(&mut conduct(&cluster[0], &folder, "token create ci --role deploy"));
+    cluster[0].log_in(token.ok().trim());
+    let conduct = |line: &str| -> Ran {
+        let mut command = conduct(&cluster[0], &folder, line);
+        run(command
+            .env("CONDUCT_BUILDER", "buildah")
+            .env("CONTAINERS_STORAGE_CONF", folder.join("storage.conf")))
+    };
+
+    conduct("apply").ok();
+    assert_eq!(conduct("diff").ok(), "");
+    conduct("apply --env VERSION=bad").failed(1, "Rolled back");
+    conduct("apply --env VERSION=2").ok();
+    conduct("down").ok();
+    conduct("apply --env VERSION=3").ok();
+    let app = instances(&cluster[0], "notes-app").remove(0);
+    assert_eq!(
+        fs::read_to_string(format!("/proc/{}/root/data/starts", app.pid)).unwrap(),
+        "1\n1\n2\n3\n"
+    );
+
+    let change =
+        |keys: &str| write("compose.override.yaml", &format!("services:\n  app:\n    {keys}"));
+    change(&format!("deploy: {{placement: {{constraints: [node.ip != {}]}}}}", app.host));
+    conduct("apply").failed(5, &format!("is on {}", app.host));
+    change("volumes: ['/etc:/host:ro']");
+    conduct("apply").failed(5, "admin");
+    assert_eq!(instances(&cluster[0], "notes-app"), [app]);
+    conduct("down --all").ok();
+}
+
+/// Ends the daemon and all its instances at once.
+fn cut_power(node: &mut Node) {
+    let processes = node.processes();
+    node.kill();
+    processes.into_iter().for_each(|pid| kill(pid, "KILL"));
+}
+
+/// Returns the id of a confirmed order.
+fn order(shop: SocketAddr) -> u64 {
+    eventually("the shop confirms an order", || {
+        let form = [("Content-Type", "application/x-www-form-urlencoded")];
+        let response = http::request(shop, "POST", "/orders", &form, b"item=tea")?;
+        holds(response.status == 201, response.text())?;
+        Ok(response.json()["id"].as_u64().unwrap())
+    })
+}
+
+#[test]
+fn the_example_application_loses_no_confirmed_order_when_nodes_die() {
+    if !images::available() {
+        return;
+    }
+    let registry = images::registry();
+    let mut cluster = Cluster::with(3, &["conduct.ingress.enabled=on"]);
+    // The addresses belong to this cluster, but another program may listen on all addresses.
+    let port =
+        (8080..9000).find(|port| TcpListener::bind((cluster[0].ip(), *port)).is_ok()).unwrap();
+    let line = format!("apply bundles/shop --env PORT={port} --env DB_PASSWORD=pa$$w0rd");
+    let begin = Instant::now();
+    let applied = run(conduct(&cluster[0], &root(), &line).envs([registry.variable()]));
+    assert!(applied.ok().contains(&format!("{}:{port}", cluster[0].ip())), "{applied:?}");
+    assert!(!applied.stderr.contains("warning"), "{applied:?}");
+
+    let node_of = |name| cluster.number_of(&instances(&cluster[0], name)[0]);
+    let database = node_of("shop-db");
+    let others = [node_of("shop-queue"), node_of("shop-worker"), (database + 1) % 3];
+    let victim = others.into_iter().find(|node| *node != database).unwrap();
+    let shop = SocketAddr::from((cluster[3 - database - victim].ip(), port));
+    eventually("the page answers", || {
+        let page = http::request(shop, "GET", "/", &[], b"")?.text();
+        holds(page.contains("<h1>Shop</h1>"), page)
+    });
+    eprintln!("{}the page answers after {:.1?}", applied.stderr, begin.elapsed());
+
+    let mut confirmed = Vec::new();
+    let all_are_shipped = |confirmed: &[u64]| {
+        assert_eq!(BTreeSet::from_iter(confirmed).len(), confirmed.len(), "an id was given twice");
+        eventually("each confirmed order has its parcel", || {
+            let response = http::request(shop, "GET", "/orders", &[], b"")?;
+            let orders: Vec<Value> =
+                serde_json::from_slice(&response.body).map_err(|_| response.text())?;
+            let is_shipped =
+                |id: &u64| orders.iter().any(|it| it["id"] == *id && it["parcel"].is_string());
+            holds(confirmed.iter().all(is_shipped), &orders)
+        });
+    };
+    std::thread::scope(|scope| {
+        let customer = scope.spawn(|| Vec::from_iter((0..10).map(|_| order(shop))));
+        confirmed.extend((0..3).map(|_| order(shop)));
+        cut_power(&mut cluster[victim]);
+        confirmed.extend(customer.join().unwrap());
+    });
+    confirmed.push(order(shop));
+    all_are_shipped(&confirmed);
+
+    cluster.start_node(victim);
+    cluster.settle();
+    confirmed.push(order(shop));
+    cut_power(&mut cluster[database]);
+    cluster.start_node(database);
+    confirmed.push(order(shop));
+    all_are_shipped(&confirmed);
+}
