@@ -44,7 +44,8 @@ fn the_guide_to_images_is_correct() {
     if !images::available() || !have("runc", "runc") || !have("curl", "curl") {
         return;
     }
-    let (cluster, registry) = (Cluster::start(1), images::registry());
+    let registry = images::registry();
+    let cluster = Cluster::with(1, &["conduct.ingress.enabled=on"]);
     let variables = [("CONDUCTR_HOST", cluster[0].ip().to_string()), registry.variable()];
     transcript::run(&guide("images.md"), &[], &variables);
 }

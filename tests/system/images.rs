@@ -36,9 +36,9 @@ fn start(node: &Node, image: &str, options: &[&str]) -> String {
 #[track_caller]
 fn wait_for_output(node: &Node, id: &str, text: &str) {
     eventually(&format!("the log has {text:?}"), || {
-        let logs = |more: &[&str]| run(node.conduct(&["logs", id, "-n", "200"]).args(more)).stdout;
-        let log = logs(&[]) + &logs(&["--previous"]);
-        holds(log.contains(text), (&log, node.events(id)))
+        let logs = |more: &[&str]| run(node.conduct(&["logs", id, "-n", "100"]).args(more));
+        let logs = [logs(&[]), logs(&["--previous"])];
+        holds(logs.iter().any(|log| log.stdout.contains(text)), &logs)
     });
 }
 
@@ -159,6 +159,5 @@ fn without_root_a_container_has_a_writable_layer_a_volume_and_a_health_command()
             (node.events(&id), node.output(&id)),
         )
     });
-    println!("{:?}", node.output(&id));
     assert!(node.folder().join("volumes/busybox/data/a").exists());
 }

@@ -9,7 +9,6 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32};
 use std::os::fd::AsFd;
-use std::path::Path;
 use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
@@ -33,7 +32,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::isolation::step;
 use crate::processes::children;
-use crate::protocol::{ContainerSpec, Engine};
 
 /// Defaults for a liveness check, and for the time-out of a start check, as in Docker.
 const INTERVAL_DEFAULT: Duration = Duration::from_secs(30);
@@ -110,7 +108,8 @@ pub(crate) enum Report {
 /// A component as its checks see it.
 pub(crate) struct Subject<'a> {
     pub(crate) component: &'a Component,
-    pub(crate) container: Option<&'a ContainerSpec>,
+    /// Words in front of a command that run it in the container. Empty for a process.
+    pub(crate) exec_prefix: Vec<String>,
     pub(crate) of_image: &'a Healthcheck,
     /// A job has another purpose than the server that its image may describe.
     pub(crate) is_job: bool,
@@ -185,18 +184,7 @@ impl Subject<'_> {
     }
 
     fn command(&self, words: &[String]) -> Test {
-        let mut all = Vec::new();
-        if let Some(ContainerSpec { id, engine }) = self.container {
-            let engine: &[&Path] = match engine {
-                Engine::Runc(runc) => &[&runc.program, "--root".as_ref(), &runc.states],
-                Engine::Docker(docker) => &[docker],
-            };
-            all.extend(engine.iter().map(|word| word.display().to_string()));
-            // Behind the dashes, no word of the bundle can be an option of the engine.
-            all.extend(["exec", "--", id].map(str::to_owned));
-        }
-        all.extend_from_slice(words);
-        Test::Command(all)
+        Test::Command([&self.exec_prefix, words].concat())
     }
 }
 

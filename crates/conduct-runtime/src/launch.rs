@@ -229,7 +229,7 @@ impl Launcher<'_> {
         });
         let mut checks = plan_checks(&Subject {
             component,
-            container: container.as_ref(),
+            exec_prefix: container.iter().flat_map(ContainerSpec::exec_prefix).collect(),
             of_image: &image.healthcheck,
             is_job: descriptor.restart == Restart::Never,
             ip,

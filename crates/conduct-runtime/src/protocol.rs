@@ -4,7 +4,7 @@
 //! messages are ignored.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use conduct_model::ReloadSignal;
 use conduct_node::runtime::{ExitStatus, Health, StopStage};
@@ -86,6 +86,17 @@ pub(crate) enum Engine {
 }
 
 impl ContainerSpec {
+    /// Words in front of a command that run it in the container, with its user and variables.
+    pub(crate) fn exec_prefix(&self) -> Vec<String> {
+        let engine: &[&Path] = match &self.engine {
+            Engine::Runc(runc) => &[&runc.program, "--root".as_ref(), &runc.states],
+            Engine::Docker(docker) => &[docker],
+        };
+        let engine = engine.iter().map(|word| word.display().to_string());
+        // Behind the dashes, no word of the bundle can be an option of the engine.
+        engine.chain(["exec", "--", &self.id].map(str::to_owned)).collect()
+    }
+
     /// Removes the container in any state.
     pub(crate) fn delete(&self) {
         let deleted = match &self.engine {

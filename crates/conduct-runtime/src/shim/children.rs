@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use conduct_node::runtime::ExitStatus;
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigHandler, SigSet, Signal};
 use nix::sys::stat::{Mode, fchmod};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::setsid;
@@ -344,6 +344,11 @@ impl Starter<'_> {
         };
         let detach = || {
             SigSet::empty().thread_set_mask()?;
+            // A daemon that was started with `nohup` or `&` ignores these, but they can be stop signals.
+            for number in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT] {
+                // SAFETY: no handler is installed.
+                unsafe { nix::sys::signal::signal(number, SigHandler::SigDfl) }?;
+            }
             Ok(setsid().map(drop)?)
         };
         // SAFETY: the shim has one thread, so nothing can hold a lock that the child would wait for.
