@@ -341,7 +341,8 @@ impl Host {
             part: LogPart::Newest(1000),
         };
         let page = read_logs(self.runtime.runs(), &request).expect("logs are read");
-        let lines = page.lines.into_iter();
+        // This line depends on the file system of the temporary folder.
+        let lines = page.lines.into_iter().filter(|it| !it.message.contains("copying the image"));
         lines.map(|line| (line.stream, line.message)).collect()
     }
 
