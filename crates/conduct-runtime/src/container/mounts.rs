@@ -12,7 +12,7 @@ use conduct_image::unpack::{IdRange, find_folder};
 use conduct_model::{ComponentName, Descriptor, Mount, VolumeName};
 
 use crate::config::RuntimeConfig;
-use crate::container::plan::{ContainerRoot, MountSource};
+use crate::container::plan::{CONTAINER_INIT, ContainerRoot, MountSource};
 use crate::container::runc::find_program;
 use crate::disk::{change_owner, copy_attributes, copy_tree, remove_tree, sync_tree, tree_bytes};
 use crate::error::ImageFailure;
@@ -28,9 +28,8 @@ const VOLUME_PARENT_MODE: u32 = 0o700;
 /// `bndl` names the volumes that an image declares so.
 const IMAGE_VOLUME_PREFIX: &str = "volume-";
 
-/// Static programs that can be the first process of a container, and where a container finds it.
+/// Static programs that can be the first process of a container.
 const INIT_PROGRAMS: &[&str] = &["tini-static", "catatonit", "docker-init"];
-pub(super) const CONTAINER_INIT: &str = "/dev/init";
 
 /// Instances of one system can be prepared at the same time. Only one may fill a volume.
 static FILLING_VOLUME: Mutex<()> = Mutex::new(());

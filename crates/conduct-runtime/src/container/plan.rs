@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Limits;
 
+/// Where a container with `init` finds that program.
+pub(super) const CONTAINER_INIT: &str = "/dev/init";
+
 /// An unpacked root file system, and the settings of its image as the component changes them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
