@@ -38,10 +38,10 @@ fn shim_of(pid: u64) -> u32 {
     status.lines().find_map(|it| it.strip_prefix("PPid:")?.trim().parse().ok()).expect("a parent")
 }
 
-/// The relay is the first child of the shim.
-fn relay_of(pid: u64) -> u32 {
-    let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", shim_of(pid)));
-    children.expect("it runs").split(' ').find_map(|it| it.parse().ok()).expect("a child")
+/// The relay is the first of them.
+fn children_of(shim: u32) -> Vec<u64> {
+    let children = fs::read_to_string(format!("/proc/{shim}/task/{shim}/children"));
+    children.expect("it runs").split(' ').filter_map(|it| it.parse().ok()).collect()
 }
 
 #[test]
@@ -235,26 +235,39 @@ fn each_uplink_reaches_the_outside_but_not_the_node_and_leaves_nothing_after_a_k
         wait_value(front, seen_as, Outside::OWN_IP);
         assert_eq!(evaluate(front, "connect('127.0.0.1', 7000)"), "ConnectionRefusedError");
 
-        let container = Bundle::sample(place, "hello-image").with("hostnames = [page]");
+        let container = Bundle::sample(place, "hello-image").with(
+            "hostnames = [page], stop-grace = 1s
+            components.hello.container { hostname = box, extra-hosts.mail = \"192.0.2.9\" }",
+        );
         let page = node.load(&container);
         node.scale(&page, 1);
         address(&node, &page, "hello");
         wait_value(front, "call('hello-image', 80, 'GET / HTTP/1.0\\r\\n\\r')[9:12]", "200");
+        let pid = node.instances(&page).unwrap()[0].pid;
+        let hosts = fs::read_to_string(format!("/proc/{pid}/root/etc/hosts")).unwrap();
+        assert!(hosts.contains("192.0.2.9 mail\n10.254.254.2 box\n"), "{hosts}");
         // The host name of another system is an outside name.
         wait_value(front, "socket.gethostbyname('page')", Outside::IP);
         node.scale(&page, 0);
         node.wait_instances(&page, &[]);
 
         let pid = node.instances(&id).unwrap()[0].pid;
-        kill(if mode == "pasta" { relay_of(pid) } else { shim_of(pid) }, "KILL");
+        kill(children_of(shim_of(pid))[0], "KILL");
         wait_ended(pid);
-        node.scale(&id, 0);
+        let shim = shim_of(eventually("an instance without its relay is replaced", || {
+            let new = node.instances(&id)?.into_iter().find(|it| it.is_ready && it.pid != pid);
+            Ok(new.ok_or("none is ready")?.pid)
+        }));
+
+        let children = children_of(shim);
+        node.kill();
+        kill(shim, "KILL");
         eventually("no interface and no process is left", || {
             let links = run(Command::new("ip").arg("link")).stdout;
-            let children = run(Command::new("sh")
-                .args(["-c", &format!("cat /proc/{}/task/*/children", node.pid())]))
-            .stdout;
-            holds(!links.contains("conduct") && children.is_empty(), (links, children))
+            // A process that has ended has no command line.
+            let words = |pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).ok();
+            let left: String = children.iter().filter_map(words).collect();
+            holds(!links.contains("conduct") && left.is_empty(), (links, left))
         });
     }
 }

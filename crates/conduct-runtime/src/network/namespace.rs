@@ -244,6 +244,12 @@ impl OwnNetwork {
         } else {
             command.arg(self.relay.to_string());
         }
+        // Otherwise pasta would run forever if the shim and the daemon are both killed.
+        #[expect(unsafe_code, reason = "the signal is requested between fork and exec")]
+        // SAFETY: the closure makes one system call.
+        unsafe {
+            command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?))
+        };
         self.pasta = Some(spawn(command, spec)?);
         let started_at = Instant::now();
         while !has_default_route(self.relay)? {

@@ -45,6 +45,7 @@ use crate::network::spec::{
     read_node_file,
 };
 use crate::protocol::ShimSpec;
+use crate::shim::INSTANCE_OOM_SCORE;
 
 /// The name of the process.
 pub(crate) const RELAY_NAME: &CStr = c"conduct-relay";
@@ -67,7 +68,7 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(2);
 /// Silence after which the kernel checks that a caller still exists.
 const KEEP_ALIVE_TIME: Duration = Duration::from_secs(60);
 
-const PIPE_BYTES: usize = 1 << 20;
+const PIPE_BYTES: usize = 256 * 1024;
 const UNUSED_PIPES_MAX: usize = 2;
 
 /// Standard input is a connection to the shim. The relay reports its start there, and ends with it.
@@ -111,6 +112,8 @@ impl Relay {
         let spec: Option<ShimSpec> = read_json(&folder.shim_spec()).map_err(io::Error::other)?;
         let spec = spec.and_then(|it| it.network).ok_or(ErrorKind::NotFound)?;
         nix::sys::prctl::set_name(RELAY_NAME)?;
+        // The instance decides how much the relay buffers, so it must not have the shim's protection.
+        let _ = fs::write("/proc/self/oom_score_adj", INSTANCE_OOM_SCORE.to_string());
         let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
         setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
         if !geteuid().is_root() {

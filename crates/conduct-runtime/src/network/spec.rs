@@ -115,7 +115,15 @@ impl NetworkSpec {
             }
             (Uplink::None, _) => format!("address add {INSTANCE_IP} dev lo\n"),
         };
-        format!("link set lo up\nroute add local {CALLER_IP} dev lo\n{uplink}")
+        // Where BBR is the default, its pacing would halve the throughput of relayed connections.
+        let local = [
+            format!("{SERVICES}/{SERVICES_PREFIX_BITS} src 127.0.0.1"),
+            Ipv4Addr::LOCALHOST.to_string(),
+            INSTANCE_IP.to_string(),
+            CALLER_IP.to_string(),
+        ];
+        let local = local.map(|to| format!("route replace local {to} dev lo congctl reno\n"));
+        format!("link set lo up\n{uplink}{}", local.concat())
     }
 
     /// For `nft`. `outside_ip` is the address under which the node routes to this network.
