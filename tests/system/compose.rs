@@ -187,7 +187,14 @@ fn cut_power(node: &mut Node) {
 fn order(shop: SocketAddr) -> u64 {
     eventually("the shop confirms an order", || {
         let form = [("Content-Type", "application/x-www-form-urlencoded")];
-        let response = http::request(shop, "POST", "/orders", &form, b"item=tea")?;
+        let begin = Instant::now();
+        let response = http::request(shop, "POST", "/orders", &form, b"item=tea");
+        eprintln!(
+            "order: {:?} after {:.1?}",
+            response.as_ref().map(|it| it.status),
+            begin.elapsed()
+        );
+        let response = response?;
         holds(response.status == 201, response.text())?;
         Ok(response.json()["id"].as_u64().unwrap())
     })

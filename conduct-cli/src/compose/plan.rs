@@ -72,7 +72,7 @@ pub(crate) enum Action {
     Create,
     Replace,
     Scale,
-    /// Its starts have failed, or it is a job that has failed.
+    /// It is unchanged, and its instances have failed.
     Retry,
     Keep,
 }
@@ -83,7 +83,7 @@ impl Step<'_> {
             _ if self.outdated.iter().any(|it| it.scale() > 0) => Action::Replace,
             None => Action::Create,
             Some(it) if it.scale() != self.service.replicas => Action::Scale,
-            Some(it) if it.bundle.has_error && it.bundle.last_failure.is_some() => Action::Retry,
+            Some(it) if it.is_failing() => Action::Retry,
             Some(_) => Action::Keep,
         }
     }

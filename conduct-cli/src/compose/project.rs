@@ -248,7 +248,7 @@ fn read_services(
         if field(network, "external").is_some_and(|it| *it != false.into()) {
             let mistake = Mistake::at(network, "an external network is not supported");
             reader.problems.add(*mistake.help("other projects are reached by service names").0);
-        } else {
+        } else if name != "default" || entries(Some(network)).next().is_some() {
             let message = format!(
                 "the network {name} has no effect here: all services of a project reach each other and the outside"
             );

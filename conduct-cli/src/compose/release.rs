@@ -41,6 +41,12 @@ impl Release {
         &self.bundle.attributes.system_version
     }
 
+    pub(super) fn is_failing(&self) -> bool {
+        let bundle = &self.bundle;
+        let has_no_result = self.scale() > 0 && bundle.started() == 0 && bundle.completed == 0;
+        bundle.last_failure.is_some() && (bundle.has_error || has_no_result)
+    }
+
     pub(crate) fn scale(&self) -> u32 {
         self.bundle.bundle_scale.as_ref().map_or(0, |it| it.scale)
     }

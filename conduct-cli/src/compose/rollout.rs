@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use conduct_api::{Bundle, LogQuery};
 use conduct_client::{ByteCounter, Upload};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::plan::{Action, Plan, Step};
 use super::release::Release;
@@ -19,6 +19,10 @@ use crate::{Exit, Failure, count, plain, seconds};
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A node may have room in a moment, because an instance on it is ending.
 const NO_ROOM_TIME_MAX: Duration = Duration::from_secs(15);
+/// A program without a check is ready as soon as it runs. Most wrong settings end it within this time.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// The cluster restarts such a program for ever. After so many restarts, waiting for it ends.
+const RESTARTS_MAX: u64 = 5;
 /// Of the output of an instance that failed.
 const SHOWN_LINES: u32 = 10;
 
@@ -84,6 +88,12 @@ impl Rollout {
             for step in replaced.into_iter().chain(others) {
                 self.finish(step, begin, session).await?;
             }
+        }
+        let settled = Instant::now() + SETTLE_TIME;
+        for step in plan.steps().filter(|it| it.action() != Action::Keep) {
+            sleep_until(settled).await;
+            self.wait(&step.service.name, &step.id, Goal::Ready(step.service.replicas), session)
+                .await?;
         }
         Ok(())
     }
@@ -223,15 +233,19 @@ impl Rollout {
         let client = session.client()?;
         let (mut watch, begin) = (client.watch(), Instant::now());
         let (mut latest, mut reached_at, mut sound_at) = (None::<Bundle>, None, begin);
+        let mut first_restarts = None;
         loop {
             if let Some(all) = watch.next(Instant::now() + CHECK_INTERVAL).await? {
                 latest = Some(all.into_iter().find(|it| it.bundle_id == id).unwrap_or_default());
             }
             let mut state = "the node does not list its bundles".to_owned();
             if let Some(bundle) = &latest {
+                let restarts = bundle.bundle_scale.as_ref().map_or(0, |it| it.nr_of_reschedules);
+                let keeps_failing =
+                    restarts >= *first_restarts.get_or_insert(restarts) + RESTARTS_MAX;
                 let failure = bundle.last_failure.as_ref().filter(|_| match goal {
                     Goal::Stable(..) => true,
-                    Goal::Ready(_) | Goal::Completed(_) => bundle.has_error,
+                    Goal::Ready(_) | Goal::Completed(_) => bundle.has_error || keeps_failing,
                     Goal::Stopped(_) => false,
                 });
                 if let Some(failure) = failure {
@@ -246,8 +260,10 @@ impl Rollout {
                     sound_at = Instant::now();
                 }
             }
+            let has_failed = latest.as_ref().is_some_and(|it| it.last_failure.is_some());
             match (reached_at, goal) {
                 (Some(at), Goal::Stable(_, time)) if at.elapsed() < time => {}
+                (Some(at), Goal::Ready(_)) if has_failed && at.elapsed() < SETTLE_TIME => {}
                 (Some(_), _) => return Ok(()),
                 _ if begin.elapsed() >= self.limit() || sound_at.elapsed() >= NO_ROOM_TIME_MAX => {
                     let why = client.why(id).await?;
@@ -256,8 +272,9 @@ impl Rollout {
                         .iter()
                         .filter(|_| why.unplaceable > 0)
                         .map(|it| format!("{}  {}", it.host, it.reason));
+                    let waits = why.waits.into_iter().filter(|_| why.unplaceable == 0);
                     let reasons =
-                        why.overall.into_iter().chain(why.waits).chain(nodes).map(|it| plain(&it));
+                        why.overall.into_iter().chain(waits).chain(nodes).map(|it| plain(&it));
                     let failure = Failure::unfinished(format_args!(
                         "{name}: {state} after {}",
                         seconds(begin.elapsed())
