@@ -8,7 +8,7 @@ use conduct_tests::networks::{Outside, address, bundle, evaluate};
 use crate::report;
 
 /// Blocks of 128 KiB.
-const BLOCKS: u32 = 4096;
+const BLOCKS: u32 = 2048;
 
 struct Speed {
     connect_millis: f64,

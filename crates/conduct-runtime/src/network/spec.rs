@@ -104,7 +104,8 @@ impl NetworkSpec {
     /// For `ip -batch`. Pasta configures its interface itself.
     pub(super) fn interface_commands(&self) -> String {
         let uplink = match (self.uplink, self.host_ip) {
-            (Uplink::Pasta, _) => String::new(),
+            // Pasta drops segments when its socket is full, and BBR then stalls for seconds.
+            (Uplink::Pasta, _) => format!("route replace default via {GATEWAY_IP} congctl reno\n"),
             (Uplink::Veth, _) => format!(
                 "address add {INSTANCE_IP}/{PREFIX_BITS} dev eth0
                  link set eth0 arp off up
