@@ -4,6 +4,8 @@ mod archive;
 mod bundles;
 mod compose;
 mod errors;
+mod instance;
+mod job;
 mod session;
 mod sources;
 mod times;

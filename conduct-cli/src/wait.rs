@@ -24,7 +24,7 @@ const OTHER_SCALE_PATIENCE: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Goal {
-    /// So many instances are ready, and no others are left.
+    /// So many instances are ready or have completed, and no others are left.
     Ready(u32),
     /// A node has the archive.
     Loaded,
@@ -125,7 +125,8 @@ impl Goal {
         match (self, bundle) {
             (Goal::Ready(0), bundle) => bundle.is_none_or(|it| it.bundle_executions.is_empty()),
             (Goal::Ready(scale), Some(bundle)) => {
-                bundle.started() == scale as usize
+                let completed = if bundle.has_error { 0 } else { bundle.completed };
+                bundle.started() + completed as usize == scale as usize
                     && !bundle.bundle_executions.iter().any(is_stopping)
             }
             (Goal::Loaded, Some(bundle)) => !bundle.bundle_installations.is_empty(),

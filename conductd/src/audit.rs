@@ -483,6 +483,14 @@ impl AuditLog for Audit {
         Box::pin(async { task.await.map_err(|_| NodeGone)? })
     }
 
+    fn record_access(
+        &self,
+        author: Author,
+        access: String,
+    ) -> BoxFuture<'_, Result<(), ChangeError>> {
+        Box::pin(self.record(author, access))
+    }
+
     fn record_refusal(&self, author: Author, code: &'static str, reason: String) {
         let mut limit = lock(&self.0.refusals);
         if limit.recorded == 0 {

@@ -10,13 +10,14 @@ use conduct_http::EventRequest;
 use conduct_model::NodeKey;
 use conduct_net::{IncomingStream, Net, RequestHandler};
 use conduct_node::Event;
+use conduct_runtime::Runtime;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use tokio::sync::watch;
 
 use crate::audit::Audit;
 use crate::identity::Signer;
-use crate::peers::{PeerRequest, StreamRequest, own_held_ports, read_own_logs};
+use crate::peers::{PeerRequest, StreamRequest, own_held_ports, read_own_logs, read_own_usage};
 use crate::secrets::Decrypter;
 use crate::service_addresses::ServiceAddresses;
 use crate::transfers::Transfers;
@@ -43,6 +44,7 @@ impl RequestHandler for PeerHandler {
         Box::pin(async move {
             let response = match serde_json::from_slice(&request) {
                 Ok(PeerRequest::Logs(request)) => json(&self.logs(request).await),
+                Ok(PeerRequest::Usage) => json(&with_causes(read_own_usage(&self.runs).await)),
                 Ok(PeerRequest::Events(request)) => json(&self.events(&request)),
                 Ok(PeerRequest::HeldPorts(ports)) => {
                     json(&with_causes(own_held_ports(self.ingress_ip, ports).await))
@@ -100,6 +102,7 @@ impl PeerHandler {
 #[derive(Clone)]
 pub(crate) struct StreamHandler {
     pub(crate) addresses: Arc<ServiceAddresses>,
+    pub(crate) runtime: Runtime,
 }
 
 impl StreamHandler {
@@ -117,6 +120,10 @@ impl StreamHandler {
     async fn serve(self, incoming: IncomingStream) -> anyhow::Result<()> {
         let IncomingStream { from, request, stream } = incoming;
         match serde_json::from_slice(&request)? {
+            StreamRequest::Session(request) => {
+                self.runtime.serve_session(&request, stream).await;
+                Ok(())
+            }
             StreamRequest::Service { caller, destination, target } => {
                 self.addresses.serve_peer(from, caller, &destination, target, stream).await
             }

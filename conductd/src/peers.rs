@@ -1,16 +1,16 @@
 //! Requests between daemons, and the logs and events that people see of other nodes.
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conduct_api::{LogPage, LogRequest};
-use conduct_http::{EventRequest, Journal, SourceError};
+use conduct_api::{LogPage, LogRequest, NodeUsage, SessionFrame, SessionRequest};
+use conduct_http::{EventRequest, InstanceAccess, Journal, SessionStream, SourceError};
 use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId};
 use conduct_net::{Net, NetError, PeerStream};
 use conduct_node::Event;
-use conduct_runtime::{Destination, other_listener, read_logs};
+use conduct_runtime::{Destination, Runtime, other_listener, read_logs, read_usage};
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -27,6 +27,7 @@ pub(crate) enum PeerRequest {
     /// Add lines of the sender to the audit log, and say how much of their file is on disk.
     StoreAudit(Chunk),
     ListAudit,
+    Usage,
     /// Say which of these ports of the ingress other programs hold.
     HeldPorts(Vec<u16>),
     ReadAudit {
@@ -56,6 +57,8 @@ pub(crate) enum PeerRequest {
 pub(crate) enum StreamRequest {
     /// Connect an instance of the sender with one of the receiver. One byte confirms that.
     Service { caller: InstanceId, destination: Destination, target: InstanceId },
+    /// Exchange the frames of a session with an instance of the receiver.
+    Session(SessionRequest),
 }
 
 pub(crate) async fn open_stream(
@@ -105,15 +108,20 @@ pub(crate) async fn own_held_ports(
         .await?)
 }
 
-/// Logs and events of any node, for the control API.
-pub(crate) struct ClusterJournal {
+pub(crate) async fn read_own_usage(runs: &Path) -> anyhow::Result<NodeUsage> {
+    let runs = runs.to_owned();
+    Ok(spawn_blocking(move || read_usage(&runs)).await??)
+}
+
+/// Logs, events and instances of any node, for the control API.
+pub(crate) struct AnyNode {
     pub(crate) own: NodeKey,
     pub(crate) net: Net,
-    pub(crate) runs: PathBuf,
+    pub(crate) runtime: Runtime,
     pub(crate) ingress_ip: Option<IpAddr>,
 }
 
-impl Journal for ClusterJournal {
+impl Journal for AnyNode {
     fn logs(
         &self,
         node: NodeKey,
@@ -123,7 +131,7 @@ impl Journal for ClusterJournal {
             if node != self.own {
                 return self.ask(node, PeerRequest::Logs(request)).await;
             }
-            let read = read_own_logs(&self.runs, request).await;
+            let read = read_own_logs(self.runtime.runs(), request).await;
             read.map_err(|error| SourceError::Failed(error.into()))
         })
     }
@@ -152,7 +160,39 @@ impl Journal for ClusterJournal {
     }
 }
 
-impl ClusterJournal {
+impl InstanceAccess for AnyNode {
+    fn usage(&self, node: NodeKey) -> BoxFuture<'_, Result<NodeUsage, SourceError>> {
+        Box::pin(async move {
+            if node != self.own {
+                return self.ask(node, PeerRequest::Usage).await;
+            }
+            read_own_usage(self.runtime.runs())
+                .await
+                .map_err(|error| SourceError::Failed(error.into()))
+        })
+    }
+
+    fn open_session(
+        &self,
+        node: NodeKey,
+        request: SessionRequest,
+    ) -> BoxFuture<'_, Result<Box<dyn SessionStream>, SourceError>> {
+        Box::pin(async move {
+            if node != self.own {
+                let stream = open_stream(&self.net, node, &StreamRequest::Session(request)).await;
+                return Ok(
+                    Box::new(stream.map_err(|error| SourceError::Failed(error.into()))?) as _
+                );
+            }
+            let (near, far) = tokio::io::duplex(SessionFrame::CONTENT_BYTES_MAX);
+            let runtime = self.runtime.clone();
+            tokio::spawn(async move { runtime.serve_session(&request, far).await });
+            Ok(Box::new(near) as _)
+        })
+    }
+}
+
+impl AnyNode {
     async fn ask<T: DeserializeOwned>(
         &self,
         node: NodeKey,

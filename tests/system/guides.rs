@@ -50,6 +50,16 @@ fn the_guide_to_images_is_correct() {
     transcript::run(&guide("images.md"), &[], &variables);
 }
 
+#[test]
+fn the_guide_to_debugging_is_correct() {
+    if !images::available() || !have("curl", "curl") {
+        return;
+    }
+    let (registry, cluster) = (images::registry(), Cluster::start(1));
+    let variables = [("CONDUCTR_HOST", cluster[0].ip().to_string()), registry.variable()];
+    transcript::run(&guide("debugging.md"), &[], &variables);
+}
+
 /// Packs the bundles of Chirper from the programs under test.
 fn chirper(folder: &Path) {
     let xtask = program("xtask");

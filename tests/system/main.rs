@@ -42,6 +42,7 @@ mod registry;
 mod samples;
 mod secrets;
 mod service_locator;
+mod sessions;
 mod speed;
 mod state_folder;
 mod uploads;

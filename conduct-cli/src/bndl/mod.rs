@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, Parser, Subcommand};
 
 pub(crate) use conf::{component_names, is_image_with_own_system};
-pub(crate) use options::ConfOptions;
+pub(crate) use options::{ConfOptions, secret, size, variable};
 pub(crate) use pack::{Style, Target, pack};
 pub(crate) use pack::{write, write_new};
 pub(crate) use source::add_tar;

@@ -225,7 +225,7 @@ fn number(text: &str) -> Result<Value, String> {
 }
 
 /// In plain bytes, whatever the unit was: old readers know no others.
-fn size(text: &str) -> Result<Value, String> {
+pub(crate) fn size(text: &str) -> Result<Value, String> {
     let bytes = Value::string(text).as_bytes();
     bytes.map(Value::from).map_err(|_| "a size is written 402653184 or 384MiB".to_owned())
 }
@@ -246,7 +246,7 @@ fn address(text: &str) -> Result<String, String> {
     })
 }
 
-fn variable(text: &str) -> Result<(String, String), String> {
+pub(crate) fn variable(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("a variable is written NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
 }
@@ -256,7 +256,7 @@ fn shell_variable(text: &str) -> Result<(EnvName, String), String> {
     Ok((name.parse::<EnvName>().map_err(|why| why.to_string())?, value))
 }
 
-fn secret(text: &str) -> Result<(SecretName, Value), String> {
+pub(crate) fn secret(text: &str) -> Result<(SecretName, Value), String> {
     const FORM: &str = "write the name without its system, as in db-password,env=DB_PASSWORD";
     let mut parts = text.split(',');
     let name = parts.next().unwrap_or_default().parse().map_err(|why| format!("{why}; {FORM}"))?;

@@ -7,10 +7,12 @@ mod apply;
 mod audit;
 mod completions;
 mod context;
+mod cp;
 mod diff;
 mod down;
 mod drain;
 mod events;
+mod exec;
 mod export;
 mod info;
 mod init;
@@ -23,12 +25,14 @@ mod logout_registry;
 mod logs;
 mod members;
 mod node;
+mod port_forward;
 mod restart;
 mod run;
 mod secret;
 mod service_names;
 mod stop;
 mod token;
+mod top;
 mod undrain;
 mod unload;
 mod version;
@@ -82,6 +86,10 @@ commands! {
     Info => info needs View,
     Why => why needs View,
     Logs => logs needs Logs,
+    Top => top needs View,
+    Exec => exec needs Deploy,
+    Cp => cp needs Deploy,
+    PortForward => port_forward needs Deploy,
     Events => events needs View,
     Audit => audit needs Admin,
     Watch => watch needs View,
@@ -150,6 +158,8 @@ pub fn main(output: &mut Output) -> Result<Exit, Failure> {
         .or_fail(Exit::Failed, "could not set up the network")?;
     let mut session = Session::new(cli.options, output);
     let done = runtime.block_on(cli.command.run(&mut session));
+    // A thread may still wait for standard input.
+    runtime.shutdown_background();
     done.map_err(|error| session.explain(error))
 }
 

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::bundles::{by_address, instances};
 use crate::errors::Error;
+use crate::job::{self, JobOptions};
 use crate::session::{Session, WaitOptions};
 use crate::wait::{End, Goal, Outcome, wait};
 use crate::{Exit, Failure, plain, seconds};
@@ -20,7 +21,7 @@ const EVENTS_MAX: u32 = 100;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct run shop --scale 3")]
 pub(crate) struct Args {
-    /// Bundle to run
+    /// Bundle to run; with --once an image or file, as for conduct load
     bundle: String,
     /// Number of instances
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
@@ -36,9 +37,14 @@ pub(crate) struct Args {
     /// Scripts for ConductR pass it; without effect.
     #[arg(long, hide = true)]
     utc: bool,
+    #[command(flatten)]
+    job: JobOptions,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    if args.job.once {
+        return job::run(&args.bundle, &args.job, &args.wait, session).await;
+    }
     let affinity = match &args.affinity {
         Some(_) if session.cluster()?.api == ApiVersion::One => {
             return Err(
@@ -83,6 +89,9 @@ pub(crate) async fn scale(
     let text = match outcome.end {
         End::Reached if session.output.quiet => String::new(),
         End::Reached if scale == 0 => format!("Stopped {name}.\n"),
+        End::Reached if ready < scale as usize => {
+            format!("{} of {scale} completed\n", scale as usize - ready)
+        }
         End::Reached => match url {
             Some(url) => format!("{ready} of {scale} ready at {url}\n"),
             None => format!("{ready} of {scale} ready\n"),
@@ -102,7 +111,9 @@ pub(crate) async fn scale(
     let missed = |what: String| Failure::unfinished(format!("{subject}{what}"));
     let failure = match outcome.end {
         End::Reached => return Ok(Exit::Done),
-        End::Failed => failed_start(session, before, &accepted).await?,
+        End::Failed => {
+            failed_start(session, outcome.bundle.as_ref().unwrap_or(before), &accepted).await?
+        }
         End::NoRoom(why) => {
             let text =
                 format!("{ready} of {scale} ready. No node has room for {} more:", why.unplaceable);
@@ -149,7 +160,11 @@ async fn failed_start(
     let (client, id) = (session.client()?, &accepted.bundle_id);
     let name = plain(bundle.name());
     let events = client.bundle_events(id, EVENTS_MAX).await.unwrap_or_default();
-    let failure = Failure::new(Exit::Failed, start_failure(&name, &events, &accepted.request_id));
+    let message = match bundle.last_failure.as_ref().filter(|_| bundle.completed > 0) {
+        Some(of_job) => format!("{name} {}", plain(&of_job.reason)),
+        None => start_failure(&name, &events, &accepted.request_id),
+    };
+    let failure = Failure::new(Exit::Failed, message);
     let query = LogQuery { count: Some(SHOWN_LINES as u32), previous: true, ..LogQuery::default() };
     let mut lines = client.logs(id, &query).await.unwrap_or_default();
     // Each try wrote the same.

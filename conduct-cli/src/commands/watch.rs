@@ -40,11 +40,7 @@ async fn watch(session: &mut Session<'_>) -> Result<Exit, Error> {
             continue;
         }
         match session.format() {
-            // Each list overwrites the one before it, line by line so that nothing flickers.
-            Format::Table => {
-                let text = text.replace('\n', "\x1b[K\n");
-                session.output.print(&format!("\x1b[H{text}\x1b[J"))?;
-            }
+            Format::Table => session.output.redraw(&text)?,
             _ => session.show_next(&text, &document)?,
         }
     }

@@ -22,7 +22,7 @@ use crate::identity::{self, Keys, Renewal, ServerIdentity, Signer};
 use crate::joining::{BootstrapPermit, RefusedTries, TokenHandler, Tokens, read_seeds};
 use crate::node_loop::{EffectHandlers, Ended, Inputs, NodeLoop, StartedNode};
 use crate::peer_server::{PeerHandler, StreamHandler};
-use crate::peers::ClusterJournal;
+use crate::peers::AnyNode;
 use crate::process::{Heartbeat, Signals, StopReason, notify_service_manager};
 use crate::records::Records;
 use crate::runtime::InstanceSignals;
@@ -182,7 +182,7 @@ async fn run_node(
         join_handler,
         request_handler: Arc::new(PeerHandler {
             audit: audit.clone(),
-            runs: runs.clone(),
+            runs,
             ingress_ip,
             events: read_events,
             signer,
@@ -215,7 +215,7 @@ async fn run_node(
     let relays = ServiceListener::open(state_dir.path())
         .context("could not open the socket for service addresses")?;
     let addresses = ServiceAddresses::start(relays, handle.clone(), net.clone(), runtime.clone())?;
-    tokio::spawn(StreamHandler { addresses }.run(net.clone()));
+    tokio::spawn(StreamHandler { addresses, runtime: runtime.clone() }.run(net.clone()));
     // The cluster does not need this server, so a port in use must not fail an upgrade.
     if let Err(error) = dns::start(settings.dns_address(), handle.clone()).await {
         tracing::error!(address = %settings.dns_address(), %error, "could not start the DNS server; change conduct.dns.port");
@@ -244,13 +244,16 @@ async fn run_node(
         shutdown: shutdown.clone(),
     };
     let uploads = Arc::new(transfers);
+    let any_node =
+        Arc::new(AnyNode { own, net: net.clone(), runtime: runtime.clone(), ingress_ip });
     let services = Services {
         node: handle,
         audit: Arc::new(audit.clone()),
         secrets_key: secrets_key.map(|key| Arc::new(key) as _),
         uploads: Arc::clone(&uploads) as _,
         archives: uploads,
-        journal: Arc::new(ClusterJournal { own, net: net.clone(), runs, ingress_ip }),
+        instances: Arc::clone(&any_node) as _,
+        journal: any_node,
         signals: Arc::new(InstanceSignals(runtime)),
         registry,
     };

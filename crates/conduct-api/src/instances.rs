@@ -36,11 +36,9 @@ pub struct Usage {
     pub memory_bytes: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_limit_bytes: Option<u64>,
-    /// Since the start. Missing for an instance on the network of its node.
+    /// In both directions, since the start. Missing for an instance on the network of its node.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub received_bytes: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub sent_bytes: Option<u64>,
+    pub network_bytes: Option<u64>,
 }
 
 /// The value of the header `Upgrade` that opens a session.

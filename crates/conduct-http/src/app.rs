@@ -12,7 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::access::Caller;
 use crate::daemon::{
-    ArchiveSource, AuditLog, Journal, NodeHandle, SecretCipher, Settings, Signals, UploadStore,
+    ArchiveSource, AuditLog, InstanceAccess, Journal, NodeHandle, SecretCipher, Settings, Signals,
+    UploadStore,
 };
 use crate::error::ApiError;
 use crate::feed::Feed;
@@ -30,6 +31,7 @@ pub(crate) struct Shared {
     pub(crate) secrets_key: Option<Arc<dyn SecretCipher>>,
     pub(crate) uploads: Arc<dyn UploadStore>,
     pub(crate) archives: Arc<dyn ArchiveSource>,
+    pub(crate) instances: Arc<dyn InstanceAccess>,
     pub(crate) journal: Arc<dyn Journal>,
     pub(crate) signals: Arc<dyn Signals>,
     /// Cancelled once the node has [settled](NodeHandle::settled).

@@ -10,7 +10,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use conduct_api::{AuditEntry, AuditQuery, AuditVerification, LogPage, LogRequest};
+use conduct_api::{
+    AuditEntry, AuditQuery, AuditVerification, LogPage, LogRequest, NodeUsage, SessionRequest,
+};
 use conduct_listener::proxy_protocol::Ends;
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, SecretId, Wall};
 use conduct_node::{Command, Event, Reply, View, Why};
@@ -19,6 +21,7 @@ use futures_util::stream::BoxStream;
 use prometheus_client::registry::Registry;
 use rand::TryRng;
 use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use crate::external::ExternalAddress;
@@ -152,6 +155,7 @@ pub struct Services {
     pub secrets_key: Option<Arc<dyn SecretCipher>>,
     pub uploads: Arc<dyn UploadStore>,
     pub archives: Arc<dyn ArchiveSource>,
+    pub instances: Arc<dyn InstanceAccess>,
     pub journal: Arc<dyn Journal>,
     pub signals: Arc<dyn Signals>,
     /// Metrics of the rest of the daemon. `/metrics` reports them with those of HTTP.
@@ -199,6 +203,13 @@ pub trait AuditLog: Send + Sync + 'static {
         bundle: Option<BundleId>,
         command: Command,
     ) -> BoxFuture<'_, Result<Reply, ChangeError>>;
+
+    /// Records that a caller enters an instance. After an error, the caller must be refused.
+    fn record_access(
+        &self,
+        author: Author,
+        access: String,
+    ) -> BoxFuture<'_, Result<(), ChangeError>>;
 
     /// Never waits. Of many refusals with the same address and `code`, only the number is recorded.
     fn record_refusal(&self, author: Author, code: &'static str, reason: String);
@@ -297,6 +308,22 @@ pub enum SourceError {
     #[error("it could not be read")]
     Failed(#[source] BoxError),
 }
+
+/// The running instances of each node, also of this one.
+pub trait InstanceAccess: Send + Sync + 'static {
+    fn usage(&self, node: NodeKey) -> BoxFuture<'_, Result<NodeUsage, SourceError>>;
+
+    fn open_session(
+        &self,
+        node: NodeKey,
+        request: SessionRequest,
+    ) -> BoxFuture<'_, Result<Box<dyn SessionStream>, SourceError>>;
+}
+
+/// Carries the frames of a session.
+pub trait SessionStream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> SessionStream for T {}
 
 /// Logs and events of each node.
 pub trait Journal: Send + Sync + 'static {

@@ -14,6 +14,7 @@ mod error;
 mod events;
 mod external;
 mod feed;
+mod instances;
 mod logs;
 mod members;
 mod metrics;
@@ -30,9 +31,10 @@ mod uploads;
 
 pub use app::host_of;
 pub use daemon::{
-    ArchiveSource, AuditEntries, AuditLog, Author, Authority, ChangeError, EventRequest, Journal,
-    LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, ReadSeek, SecretCipher, Services,
-    Settings, Signals, SourceError, Upload, UploadError, UploadStore, random_id,
+    ArchiveSource, AuditEntries, AuditLog, Author, Authority, ChangeError, EventRequest,
+    InstanceAccess, Journal, LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, ReadSeek,
+    SecretCipher, Services, SessionStream, Settings, Signals, SourceError, Upload, UploadError,
+    UploadStore, random_id,
 };
 pub use external::{ExternalAddress, ExternalError};
 pub use proxies::exposed_endpoints;

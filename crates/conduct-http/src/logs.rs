@@ -11,7 +11,7 @@ use conduct_api::{
     Frame, LogLine, LogPage, LogPart, LogPositions, LogQuery, LogRequest, Timestamp, paths,
 };
 use conduct_model::NodeKey;
-use conduct_node::{Duty, View};
+use conduct_node::{BundleView, Duty, View};
 use futures_util::stream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Interval, MissedTickBehavior};
@@ -56,7 +56,10 @@ async fn list(
         except: running.map(|(instance, _)| *instance).collect(),
         since: query.since,
         stream: query.stream,
-        part: LogPart::Newest(count(query.count, "lines", &bundle.to_string())?),
+        part: match query.job && query.follow {
+            true => LogPart::After(LogPositions::new()),
+            false => LogPart::Newest(count(query.count, "lines", &bundle.to_string())?),
+        },
     };
     let mut reader =
         LogReader { app: Arc::clone(&app), request, positions: BTreeMap::new(), begun_at: None };
@@ -66,8 +69,15 @@ async fn list(
     }
     let mut pause = tokio::time::interval(READ_EVERY);
     pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let follower =
-        Follower { reader, pause, has_more: false, quiet: 0, _slot: app.feed.reserve_stream()? };
+    let follower = Follower {
+        reader,
+        pause,
+        is_job: query.job,
+        has_ended: false,
+        has_more: false,
+        quiet: 0,
+        _slot: app.feed.reserve_stream()?,
+    };
     Ok(event_stream(stream::unfold(follower, |mut follower| async move {
         follower.next().await.map(|text| (text, follower))
     })))
@@ -149,6 +159,8 @@ const QUIET_MAX: u32 = 2;
 struct Follower {
     reader: LogReader,
     pause: Interval,
+    is_job: bool,
+    has_ended: bool,
     /// A node has more lines than it sent.
     has_more: bool,
     quiet: u32,
@@ -156,9 +168,9 @@ struct Follower {
 }
 
 impl Follower {
-    /// The next frames; nothing when the daemon stops.
+    /// The next frames; nothing when the daemon stops, or after the end of a job.
     async fn next(&mut self) -> Option<String> {
-        loop {
+        while !self.has_ended {
             let app = Arc::clone(&self.reader.app);
             tokio::select! {
                 _ = self.pause.tick(), if !self.has_more => {}
@@ -176,6 +188,13 @@ impl Follower {
                     }
                     let lines = read.lines.iter();
                     lines.for_each(|line| text += &json_frame("line", line).text());
+                    // The view is older than the pages, so they have the last lines.
+                    let bundle = read.view.bundles.get(&self.reader.request.bundle);
+                    let is_read = !self.has_more && read.answers.iter().all(|(_, it)| it.is_ok());
+                    if self.is_job && is_read && bundle.is_none_or(is_finished) {
+                        self.has_ended = true;
+                        text += &Frame::event("end", "").text();
+                    }
                 }
                 Err(error) if error.code == STOPPING => return None,
                 // The next time a node may answer.
@@ -189,5 +208,11 @@ impl Follower {
                 return Some(text);
             }
         }
+        None
     }
+}
+
+/// Whether all instances have ended, and no others will start.
+fn is_finished(bundle: &BundleView) -> bool {
+    bundle.desired.is_some_and(|desired| bundle.completed >= desired.scale)
 }

@@ -21,8 +21,8 @@ use crate::app::App;
 use crate::error::ApiError;
 use crate::route::Route;
 use crate::{
-    audit, bundles, events, logs, members, metrics, proxies, secrets, services, status, tokens,
-    uploads,
+    audit, bundles, events, instances, logs, members, metrics, proxies, secrets, services, status,
+    tokens, uploads,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,6 +51,7 @@ fn sections() -> Vec<Section> {
     others.push(description.text("application/json"));
     vec![
         section("Bundles", Port::Control, bundles),
+        section("Instances", Port::Control, instances::routes()),
         section("Members and agents", Port::Control, members::routes()),
         section("Events", Port::Control, events::routes()),
         section("Access", Port::Control, tokens::routes()),

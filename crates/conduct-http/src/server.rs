@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::middleware::{from_fn_with_state, map_response};
 use axum::{Extension, Router};
+use conduct_api::SESSION_PROTOCOL;
 use conduct_listener::proxy_protocol::Ends;
 use conduct_listener::{
     ConnectionError, HttpSettings, Listener, SlowRequest, WhenFull, serve_http,
@@ -97,6 +98,7 @@ pub fn serve(
         secrets_key: services.secrets_key,
         uploads: services.uploads,
         archives: services.archives,
+        instances: services.instances,
         journal: services.journal,
         signals: services.signals,
         settled: CancellationToken::new(),
@@ -162,6 +164,8 @@ const CONNECTION_SETTINGS: HttpSettings = HttpSettings {
     stall_time_max: Duration::from_secs(14),
     shutdown_time_max: Duration::from_secs(5),
 };
+const CONTROL_SETTINGS: HttpSettings =
+    HttpSettings { session_protocol: Some(SESSION_PROTOCOL), ..CONNECTION_SETTINGS };
 
 /// Until a caller has said whether it speaks TLS, and until both have agreed on a key.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -188,7 +192,7 @@ async fn serve_port(
             let ends = Ends { source, destination: socket.local_addr()? };
             let Some(tls) = tls else {
                 let connection = Connection { ends, transport: Transport::Plain };
-                return answer(socket, connection, router, shutdown).await;
+                return answer(socket, &CONNECTION_SETTINGS, connection, router, shutdown).await;
             };
             // When the daemon stops, a caller that has said nothing yet gets the time for one request.
             let first = shutdown.run_until_cancelled(speaks_tls(&socket));
@@ -196,10 +200,10 @@ async fn serve_port(
                 let socket = timeout(HANDSHAKE_TIME_MAX, tls.acceptor().accept(socket)).await;
                 let socket = socket.map_err(|_| SlowRequest)??;
                 let connection = Connection { ends, transport: Transport::Tls };
-                return answer(socket, connection, router, shutdown).await;
+                return answer(socket, &CONTROL_SETTINGS, connection, router, shutdown).await;
             }
             let connection = Connection { ends, transport: Transport::Plain };
-            answer(socket, connection, router, shutdown).await
+            answer(socket, &CONTROL_SETTINGS, connection, router, shutdown).await
         }
     };
     let serve_and_record = |socket, source: SocketAddr| {
@@ -252,7 +256,8 @@ async fn serve_admins(
                 continue;
             }
             let connection = Connection { ends, transport: Transport::Socket { user } };
-            let answered = answer(caller, connection, router.clone(), shutdown.clone());
+            let answered =
+                answer(caller, &CONTROL_SETTINGS, connection, router.clone(), shutdown.clone());
             tasks.spawn(async move {
                 if let Err(error) = answered.await {
                     tracing::debug!(error, user, "connection ended early");
@@ -267,6 +272,7 @@ async fn serve_admins(
 /// Answers the requests of one connection.
 async fn answer<S>(
     socket: S,
+    settings: &'static HttpSettings,
     connection: Connection,
     router: Router,
     shutdown: CancellationToken,
@@ -279,5 +285,5 @@ where
         let response = router.clone().call(request.map(Body::new));
         async move { response.await.unwrap_or_else(|never| match never {}) }
     };
-    serve_http(socket, &CONNECTION_SETTINGS, shutdown, handler).await
+    serve_http(socket, settings, shutdown, handler).await
 }

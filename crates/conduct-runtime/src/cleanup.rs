@@ -27,6 +27,9 @@ use crate::socket;
 /// Number of run folders of a bundle that are kept after their instances have ended.
 const FOLDERS_KEPT_MAX: usize = 2;
 
+/// The same for all configurations of a bundle together. Each job has a configuration of its own.
+const FOLDERS_PER_ARCHIVE_MAX: usize = 16;
+
 /// Total size of all run folders above which old ones of any bundle are removed.
 const STORAGE_BYTES_MAX: u64 = 4 << 30;
 
@@ -196,7 +199,9 @@ fn ended_runs(runs: &Path) -> Result<Vec<EndedRun>, RuntimeError> {
 /// Removes the folders of a bundle's ended instances, except for the newest `keep`.
 fn remove_old_runs(runs: &Path, bundle: BundleId, keep: usize) -> Result<(), RuntimeError> {
     let of_bundle = ended_runs(runs)?.into_iter().filter(|run| run.bundle == bundle);
-    of_bundle.skip(keep).try_for_each(|run| run.folder.remove())
+    of_bundle.skip(keep).try_for_each(|run| run.folder.remove())?;
+    let of_archive = ended_runs(runs)?.into_iter().filter(|run| run.bundle.bundle == bundle.bundle);
+    of_archive.skip(FOLDERS_PER_ARCHIVE_MAX).try_for_each(|run| run.folder.remove())
 }
 
 /// Removes folders older than `age_max`, oldest first, until all together are below `bytes_max`.

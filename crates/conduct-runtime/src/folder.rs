@@ -16,7 +16,7 @@
 //!   <component>.pid <component>.why    id of the container's first process, or the error
 //!   layers/<component>/        what a container has written, and files that it mounts
 //!   runc/          runc's state of the containers
-//!   shim.json shim.process shim.sock shim.log
+//!   shim.json shim.process shim.sock shim.log init.process
 //!   relay.sock hosts resolv.conf       the instance's network
 //!   secrets        link to a folder in memory
 //!   log/           output of the instance
@@ -173,6 +173,15 @@ impl RunFolder {
 
     pub(crate) fn shim_pid(&self) -> PathBuf {
         self.0.join("shim.process")
+    }
+
+    pub(crate) fn init_pid(&self) -> PathBuf {
+        self.0.join("init.process")
+    }
+
+    /// Runs its arguments with the variables of a process component.
+    pub(crate) fn exec_script(&self, component: &str) -> PathBuf {
+        self.bin().join(format!("{component}.exec.sh"))
     }
 
     pub(crate) fn socket(&self) -> PathBuf {

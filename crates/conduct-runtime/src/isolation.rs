@@ -95,10 +95,15 @@ pub(crate) enum Access {
 
 /// The namespaces of one instance. Only a subreaper with a single thread may use this type.
 pub(crate) struct Isolation {
-    user: Option<u32>,
     init: u32,
     /// Init ends when this connection closes.
     connection: UnixStream,
+    pub(crate) entrance: Entrance,
+}
+
+/// Starts programs in the namespaces of an instance. Only for a subreaper with a single thread.
+pub(crate) struct Entrance {
+    user: Option<u32>,
     namespaces: Vec<File>,
 }
 
@@ -114,16 +119,30 @@ impl Isolation {
         drop(inside);
         let connection = outside.expect("only the child has closed its copy");
         receive_result(&connection)?;
-        // The user namespace comes first: it gives the right to join the others.
-        let kinds = spec.user.is_none().then_some("user").into_iter().chain(["pid", "ipc", "mnt"]);
-        let namespaces = kinds.map(|kind| File::open(format!("/proc/{init}/ns/{kind}")));
-        let namespaces = step("open the namespaces", namespaces.collect::<io::Result<_>>())?;
-        Ok(Isolation { user: spec.user, init, connection, namespaces })
+        Ok(Isolation { init, connection, entrance: Entrance::open(init, spec.user)? })
     }
 
     /// Init is a child of the caller, but no process of the bundle.
     pub(crate) fn init_pid(&self) -> u32 {
         self.init
+    }
+
+    /// Kills all processes inside and waits for their end. Other children of the caller that end
+    /// meanwhile are reaped too, because init waits for that.
+    pub(crate) fn end(self) {
+        drop(self.connection);
+        let init = Some(Pid::from_raw(self.init as i32));
+        while waitpid(None, None).is_ok_and(|status| status.pid() != init) {}
+    }
+}
+
+impl Entrance {
+    pub(crate) fn open(init: u32, user: Option<u32>) -> io::Result<Entrance> {
+        // The user namespace comes first: it gives the right to join the others.
+        let kinds = user.is_none().then_some("user").into_iter().chain(["pid", "ipc", "mnt"]);
+        let namespaces = kinds.map(|kind| File::open(format!("/proc/{init}/ns/{kind}")));
+        let namespaces = step("open the namespaces", namespaces.collect::<io::Result<_>>())?;
+        Ok(Entrance { user, namespaces })
     }
 
     /// Starts a program inside, as a child of the caller. `prepare` runs before with the caller's
@@ -142,14 +161,6 @@ impl Isolation {
             drop_privileges(self.user)?;
             Ok(command.spawn()?.id())
         })
-    }
-
-    /// Kills all processes inside and waits for their end. Other children of the caller that end
-    /// meanwhile are reaped too, because init waits for that.
-    pub(crate) fn end(self) {
-        drop(self.connection);
-        let init = Some(Pid::from_raw(self.init as i32));
-        while waitpid(None, None).is_ok_and(|status| status.pid() != init) {}
     }
 }
 
@@ -417,7 +428,7 @@ pub(crate) fn test_isolation_main() -> ExitCode {
         let isolation = Isolation::create(&IsolationSpec { user, ..IsolationSpec::default() })?;
         let mut command = Command::new("/bin/sh");
         command.args(["-c", ":"]).env_clear();
-        let pid = isolation.spawn(command, || Ok(()))?;
+        let pid = isolation.entrance.spawn(command, || Ok(()))?;
         let status = waitpid(Pid::from_raw(pid as i32), None)?;
         isolation.end();
         match status {

@@ -260,6 +260,12 @@ impl Launcher<'_> {
                 why: format!("its image has the unknown stop signal {text:?}; set stop-signal"),
             })?),
         };
+        if container.is_none() {
+            // The scripts of the bundle get neither the arguments nor the input and output.
+            let script = prepared.script(name, r#""${conduct_command[@]}" <&8 >&9 8<&- 9>&-"#);
+            let start = r#"conduct_command=("$@"); set --; exec 8<&0 9>&1 </dev/null >&2"#;
+            write_script(folder.exec_script(name.as_str()), &format!("{start}\n{script}"))?;
+        }
         let text = prepared.script(name, &shell_words(&start_command(component)?));
         Ok(ComponentSpec {
             name: name.to_string(),

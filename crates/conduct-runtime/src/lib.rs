@@ -16,6 +16,7 @@ mod container;
 mod disk;
 mod docker;
 mod error;
+mod exec;
 mod expansion;
 mod folder;
 mod health;
@@ -30,8 +31,10 @@ mod protocol;
 mod runtime;
 mod seccomp;
 mod secrets;
+mod session;
 mod shim;
 pub mod socket;
+mod usage;
 
 pub use cleanup::stop_all;
 pub use config::{FetchSecrets, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig, Service};
@@ -46,3 +49,4 @@ pub use network::{
 pub use processes::{connection_owner, other_listener};
 pub use runtime::{Runtime, run_helper};
 pub use secrets::SecretValue;
+pub use usage::read_usage;

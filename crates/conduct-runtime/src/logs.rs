@@ -38,10 +38,8 @@ pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeEr
     let mut page = LogPage::default();
     let mut budget = PAGE_BYTES_MAX;
     for (instance, folder) in RunFolder::all(runs)? {
-        let is_selected = match request.instance {
-            Some(selected) => selected == instance,
-            None => known.contains_key(&instance) || belongs_to(&folder, request.bundle)?,
-        };
+        let is_selected = request.instance.is_none_or(|selected| selected == instance)
+            && (known.contains_key(&instance) || belongs_to(&folder, request.bundle)?);
         if !is_selected || request.except.contains(&instance) {
             continue;
         }

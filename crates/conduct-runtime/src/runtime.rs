@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use conduct_api::{SessionAction, SessionRequest};
 use conduct_model::InstanceId;
 use conduct_node::runtime::{RuntimeEvent, RuntimeOrder};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
@@ -18,12 +20,15 @@ use crate::config::RuntimeConfig;
 use crate::container::container_main;
 use crate::docker::docker_main;
 use crate::error::RuntimeError;
+use crate::exec::{copy_main, enter_main};
+use crate::folder::RunFolder;
 use crate::health::probe_main;
 use crate::instance::{Command, InstanceTask, Shared, State, adopt_instances};
 use crate::isolation::test_isolation_main;
 use crate::launch::PortPool;
 use crate::network::{self, Origin, relay_main};
 use crate::secrets::SecretValue;
+use crate::session;
 use crate::shim::shim_main;
 
 /// Maximum number of waiting commands per instance. An instance gets only a handful in all.
@@ -123,6 +128,30 @@ impl Runtime {
         network::connect(&self.shared.config, instance, port, Origin::Outside).await
     }
 
+    /// Serves a session in an instance until it ends. The caller gets errors as frames.
+    pub async fn serve_session(
+        &self,
+        request: &SessionRequest,
+        stream: impl AsyncRead + AsyncWrite,
+    ) {
+        let folder = RunFolder::for_instance(self.runs(), request.instance);
+        let work = |caller| async move {
+            let terminal = match request.action {
+                SessionAction::Connect { port } => {
+                    let failed = |why| {
+                        std::io::Error::other(format!("could not connect to port {port}: {why}"))
+                    };
+                    let connection = self.connect(request.instance, port).await.map_err(failed)?;
+                    return session::forward(caller, connection).await;
+                }
+                SessionAction::Exec { terminal, .. } => terminal,
+                SessionAction::Download { .. } | SessionAction::Upload { .. } => None,
+            };
+            session::run(caller, &self.shared.config.program, &folder, request, terminal).await
+        };
+        session::serve(stream, work).await;
+    }
+
     /// Folder that holds the run folders of all instances.
     pub fn runs(&self) -> &Path {
         &self.shared.config.runs
@@ -154,8 +183,8 @@ impl Runtime {
 }
 
 /// Runs a helper process of an instance if `args` ask for one: `check …` by the program's name,
-/// `shim FOLDER`, `relay FOLDER`, `container FOLDER COMPONENT`, `docker FOLDER COMPONENT`, `probe`
-/// or `test-isolation`. `args` include the program's name.
+/// `shim FOLDER`, `relay FOLDER`, `container FOLDER COMPONENT`, `docker FOLDER COMPONENT`, `probe`,
+/// `enter FOLDER`, `copy` or `test-isolation`. `args` include the program's name.
 pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let (name, args) = args.split_first()?;
     if Path::new(name).file_name().is_some_and(|name| name == "check") {
@@ -168,6 +197,8 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         ("relay", [folder]) => Some(relay_main(PathBuf::from(folder))),
         ("container", [folder, name]) => Some(container_main(folder.into(), name.to_str()?)),
         ("docker", [folder, name]) => Some(docker_main(folder.into(), name.to_str()?)),
+        ("enter", [folder]) => Some(enter_main(folder.into())),
+        ("copy", []) => Some(copy_main()),
         ("probe", []) => Some(probe_main()),
         ("test-isolation", []) => Some(test_isolation_main()),
         _ => None,

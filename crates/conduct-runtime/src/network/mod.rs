@@ -20,7 +20,7 @@ pub use namespace::{NetworkMode, NetworkSupport, detect_network_support};
 pub use protocol::{Destination, ServiceCall, ServiceListener, ServiceRequest};
 pub use spec::{DOMAIN, Uplink};
 
-pub(crate) use namespace::{OwnNetwork, choose_uplink};
+pub(crate) use namespace::{Namespaces, OwnNetwork, choose_uplink};
 pub(crate) use protocol::{Origin, connect};
 pub(crate) use relay::{RELAY_NAME, relay_main};
 pub(crate) use spec::{

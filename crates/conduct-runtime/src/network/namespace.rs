@@ -182,7 +182,7 @@ pub(crate) async fn choose_uplink(
 pub(crate) struct Namespaces(Vec<File>);
 
 impl Namespaces {
-    fn of_process(pid: u32) -> io::Result<Namespaces> {
+    pub(crate) fn of_process(pid: u32) -> io::Result<Namespaces> {
         // The user namespace comes first: it gives the right to join the other.
         let kinds = (!geteuid().is_root()).then_some("user").into_iter().chain(["net"]);
         let files = kinds.map(|kind| File::open(format!("/proc/{pid}/ns/{kind}")));

@@ -261,6 +261,15 @@ fn creates_container(component: &ComponentSpec) -> bool {
 /// the kernel would pass to a program.
 const CORE_BYTES_MAX: u64 = 1;
 
+/// Puts this process under the limits of an instance.
+pub(crate) fn limit_process(groups: &Cgroups) -> io::Result<()> {
+    groups.add_process(std::process::id())?;
+    // Without the privilege to change the score, the child keeps its own.
+    let _ = std::fs::write("/proc/self/oom_score_adj", INSTANCE_OOM_SCORE.to_string());
+    let core_bytes = getrlimit(Resource::RLIMIT_CORE)?.1.min(CORE_BYTES_MAX);
+    Ok(setrlimit(Resource::RLIMIT_CORE, core_bytes, core_bytes)?)
+}
+
 /// Starts the processes of components.
 pub(super) struct Starter<'a> {
     pub(super) folder: &'a RunFolder,
@@ -335,13 +344,7 @@ impl Starter<'_> {
         fchmod(&stdout, mode).and_then(|()| fchmod(&stderr, mode))?;
         command.stdout(stdout).stderr(stderr);
         let groups = self.groups.clone();
-        let limit = move || {
-            groups.add_process(std::process::id())?;
-            // Without the privilege to change the score, the child keeps its own.
-            let _ = std::fs::write("/proc/self/oom_score_adj", INSTANCE_OOM_SCORE.to_string());
-            let core_bytes = getrlimit(Resource::RLIMIT_CORE)?.1.min(CORE_BYTES_MAX);
-            Ok(setrlimit(Resource::RLIMIT_CORE, core_bytes, core_bytes)?)
-        };
+        let limit = move || limit_process(&groups);
         let detach = || {
             SigSet::empty().thread_set_mask()?;
             // A daemon that was started with `nohup` or `&` ignores these, but they can be stop signals.
@@ -354,7 +357,7 @@ impl Starter<'_> {
         // SAFETY: the shim has one thread, so nothing can hold a lock that the child would wait for.
         unsafe { command.pre_exec(detach) };
         match isolation {
-            Some(isolation) => isolation.spawn(command, limit),
+            Some(isolation) => isolation.entrance.spawn(command, limit),
             // SAFETY: as above.
             None => Ok(unsafe { command.pre_exec(limit) }.spawn()?.id()),
         }

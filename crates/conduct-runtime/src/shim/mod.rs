@@ -34,6 +34,8 @@ mod checks;
 mod children;
 mod output;
 
+pub(crate) use children::limit_process;
+
 /// Time between two checks of the kernel's count of out-of-memory kills.
 const MEMORY_CHECK_MILLIS: u64 = 1000;
 
@@ -118,6 +120,9 @@ impl Shim {
         // Init is a copy of this process. It must not inherit the socket and the log.
         let isolation = spec.isolation.as_ref().map(Isolation::create).transpose();
         let isolation = isolation.map_err(RuntimeError::Isolation)?;
+        if let Some(isolation) = &isolation {
+            write_json(&folder.init_pid(), &isolation.init_pid())?;
+        }
         let daemons = DaemonConnections::listen(&folder.socket())?;
         let mut output = Output::open(&folder.logs())?;
         let starter = Starter {

@@ -1,0 +1,96 @@
+//! `conduct exec`
+
+use std::io::{self, IsTerminal as _};
+
+use conduct_api::{SessionAction, SessionFrame, TerminalSize};
+use conduct_client::SessionSender;
+use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
+use tokio::io::AsyncReadExt as _;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::errors::Error;
+use crate::instance::exchange;
+use crate::session::Session;
+use crate::{Exit, OrFail as _};
+
+/// Run a command inside a running instance
+///
+/// The command has the user, variables, files and network of the instance. It gets a terminal if you
+/// are at one. conduct exits with the status of the command.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: conduct exec shop-db -- psql -U postgres")]
+pub(crate) struct Args {
+    /// Bundle, or the id of one of its instances
+    bundle: String,
+    /// Program and its arguments [default: sh]
+    #[arg(trailing_var_arg = true)]
+    command: Vec<String>,
+    /// Component to enter [default: the first]
+    #[arg(long, value_name = "NAME")]
+    component: Option<String>,
+    /// Give the command no terminal
+    #[arg(short = 'T', long)]
+    no_tty: bool,
+}
+
+pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let has_terminal = !args.no_tty && io::stdin().is_terminal() && io::stdout().is_terminal();
+    let command =
+        if args.command.is_empty() { vec!["sh".to_owned()] } else { args.command.clone() };
+    let action = SessionAction::Exec { command, terminal: has_terminal.then(terminal_size) };
+    let (mut sender, receiver) =
+        session.enter(&args.bundle, args.component.as_deref(), &action).await?;
+    let _raw = has_terminal
+        .then(RawMode::enter)
+        .transpose()
+        .or_fail(Exit::Failed, "could not set up the terminal")?;
+    let sending = async {
+        match has_terminal {
+            true => send_keys(&mut sender).await,
+            false => sender.send_all(tokio::io::stdin()).await,
+        }
+    };
+    exchange(sending, receiver, tokio::io::stdout()).await.map(Exit::Remote)
+}
+
+async fn send_keys(sender: &mut SessionSender) -> io::Result<()> {
+    let mut resized = signal(SignalKind::window_change())?;
+    let (mut stdin, mut keys) = (tokio::io::stdin(), [0; 1024]);
+    loop {
+        let frame = tokio::select! {
+            count = stdin.read(&mut keys) => SessionFrame::Data(keys[..count?].to_vec()),
+            _ = resized.recv() => SessionFrame::Resize(terminal_size()),
+        };
+        if frame == SessionFrame::Data(Vec::new()) {
+            return Err(io::Error::other("the terminal was closed"));
+        }
+        if !sender.send(&frame).await {
+            return Ok(());
+        }
+    }
+}
+
+fn terminal_size() -> TerminalSize {
+    let (rows, columns) = console::Term::stdout().size();
+    TerminalSize { rows, columns }
+}
+
+/// While it exists, every key goes to the command, also Ctrl-C.
+struct RawMode(Termios);
+
+impl RawMode {
+    fn enter() -> nix::Result<RawMode> {
+        let before = tcgetattr(io::stdin())?;
+        let mut raw = before.clone();
+        cfmakeraw(&mut raw);
+        tcsetattr(io::stdin(), SetArg::TCSANOW, &raw)?;
+        Ok(RawMode(before))
+    }
+}
+
+impl Drop for RawMode {
+    fn drop(&mut self) {
+        // Fails only if the terminal is gone.
+        let _ = tcsetattr(io::stdin(), SetArg::TCSANOW, &self.0);
+    }
+}

@@ -1,0 +1,263 @@
+//! `conduct run --once`: loads an image as a job, shows its output, and removes it again.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::time::Duration;
+
+use conduct_api::{Bundle, LogLine, LogQuery, LogStream};
+use conduct_client::{ByteCounter, Client, ClientError, Upload};
+use conduct_hocon::Value;
+use conduct_model::{Check, SecretName};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::archive::{Archive, pack, parts};
+use crate::bndl::{self, ConfOptions, Format};
+use crate::errors::Error;
+use crate::session::{Session, WaitOptions};
+use crate::sources::{Fetched, Kind, SourceOptions, Sources, with_progress};
+use crate::{Exit, Failure, OrFail as _, plain, seconds};
+
+const PAUSE: Duration = Duration::from_millis(200);
+/// After this time without output, the state of the job is read.
+const QUIET: Duration = Duration::from_secs(2);
+/// A node that restarts, or a job that stops, can take so long.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Jobs")]
+pub(crate) struct JobOptions {
+    /// Run an image or a bundle file once, show its output, and exit with its status
+    #[arg(long, conflicts_with_all = ["scale", "affinity", "take_over", "no_wait"])]
+    pub once: bool,
+    /// Command of the job; write -- before it if it has options [default: that of the image]
+    #[arg(requires = "once")]
+    command: Vec<String>,
+    /// Variable for the job
+    #[arg(long, value_name = "NAME=VALUE", value_parser = bndl::variable, requires = "once")]
+    env: Vec<(String, String)>,
+    /// System or Compose project whose host names and secrets the job can use
+    #[arg(long, value_name = "NAME", requires = "once")]
+    system: Option<String>,
+    /// Secret of that system, as for conduct load
+    #[arg(long, value_name = "NAME[,KEY=VALUE…]", value_parser = bndl::secret, requires = "system")]
+    secret: Vec<(SecretName, Value)>,
+    /// Memory for the job, such as 2GiB
+    #[arg(long, value_name = "SIZE", value_parser = bndl::size, requires = "once")]
+    memory: Option<Value>,
+    #[command(flatten)]
+    sources: SourceOptions,
+}
+
+pub(crate) async fn run(
+    source: &str,
+    options: &JobOptions,
+    wait: &WaitOptions,
+    session: &mut Session<'_>,
+) -> Result<Exit, Error> {
+    let id = load(source, options, session).await?;
+    let client = session.client()?;
+    let listen = |kind| signal(kind).or_fail(Exit::Failed, "could not listen for signals");
+    let (mut interrupt, mut terminate) =
+        (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let ended = tokio::select! {
+        ended = follow(&id, wait.limit(), session) => ended,
+        _ = interrupt.recv() => Ok(Exit::Remote(130)),
+        _ = terminate.recv() => Ok(Exit::Remote(143)),
+    };
+    let short = session.id(&id);
+    if matches!(&ended, Err(Error::Client(error)) if error.is_connection()) {
+        let logs = session.command(&format!("logs {short}"));
+        session.output.warning(format_args!("the job may still run; see: {logs}"));
+    } else if let Err(error) = remove(&client, &id).await {
+        let unload = session.command(&format!("unload {short}"));
+        session.output.warning(format_args!("could not remove the job: {error}; run: {unload}"));
+    }
+    ended
+}
+
+async fn load(
+    source: &str,
+    options: &JobOptions,
+    session: &mut Session<'_>,
+) -> Result<String, Error> {
+    let cluster = session.cluster()?;
+    let sources = Sources::new(&options.sources, session)?;
+    let fetched = sources.fetch(source, Kind::Bundle, None, session).await?;
+    let mut conf = ConfOptions::default();
+    conf.keys.name = fetched.image.as_ref().map(|image| image.short().to_owned());
+    let bundle = Archive::of_bundle(fetched, conf, session.output)?;
+
+    let overlay = overlay(&bundle, options).to_hocon();
+    let folder = tempfile::tempdir()
+        .and_then(|it| std::fs::write(it.path().join("bundle.conf"), overlay).map(|()| it));
+    let folder = folder.or_fail(Exit::Failed, "could not write the settings of the job")?;
+    let settings = Fetched::file(folder.path(), "the settings of the job");
+    let configuration =
+        pack(settings, Some(Format::Configuration), &ConfOptions::default(), session.output)?;
+
+    let upload =
+        Upload { parts: parts(&bundle, Some(&configuration), cluster.api), take_over: false };
+    let (counter, progress) =
+        (ByteCounter::default(), session.output.progress("uploading", Some(upload.bytes())));
+    Ok(with_progress(cluster.client.load(&upload, &counter), &counter, progress).await?.bundle_id)
+}
+
+/// Makes a job of a bundle. It gets a name and a start gate of its own, no callers and no volumes, so
+/// that it cannot disturb a running instance of the same image.
+fn overlay(bundle: &Archive, options: &JobOptions) -> Value {
+    let own_system = format!("{}-job", bundle.file_name.label);
+    let system = options.system.as_deref().unwrap_or(&own_system);
+    let job = format!("{:08x}", RandomState::new().hash_one(()) as u32);
+    let name = format!("{}-job-{job}", options.system.as_ref().unwrap_or(&bundle.file_name.label));
+    let mut conf = Value::object();
+    for (key, text) in
+        [("name", &*name), ("system", system), ("system-version", &job), ("restart", "never")]
+    {
+        conf.set(&[key], text);
+    }
+    conf.set(&["hostnames"], Value::null());
+    options.memory.iter().for_each(|memory| conf.set(&["memory"], memory.clone()));
+    for (name, settings) in &options.secret {
+        conf.set(&["secrets", name.as_str()], settings.clone());
+    }
+    let mut command = Some(&options.command).filter(|words| !words.is_empty());
+    let components = bundle.conf.as_ref().and_then(|it| it.get("components")?.as_object().ok());
+    for component in components.iter().flat_map(|it| it.entries()) {
+        let mut set = |keys: &[&str], value: Value| {
+            conf.set(&[&["components", component.key], keys].concat(), value);
+        };
+        let words = component.value.get("start-command").and_then(|it| it.as_strings().ok());
+        if words.is_some_and(|words| words.first() == Some(&Check::COMMAND)) {
+            set(&[], Value::null());
+            continue;
+        }
+        for key in ["endpoints", "health", "volumes"] {
+            set(&[key], Value::null());
+        }
+        for (name, value) in &options.env {
+            set(&["environment", name], Value::string(value));
+        }
+        if let Some(words) =
+            command.take().map(|words| Value::list(words.iter().map(Value::string)))
+        {
+            match component.value.get("file-system-type").and_then(|it| it.as_str().ok()) {
+                Some("oci-image" | "oci-bundle") => {
+                    set(&["start-command"], Value::list([]));
+                    set(&["container", "command"], words);
+                }
+                _ => set(&["start-command"], words),
+            }
+        }
+    }
+    conf
+}
+
+/// Starts the job and shows its output until it ends. `limit` is the time to find a node.
+async fn follow(id: &str, limit: Duration, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let client = session.client()?;
+    client.scale(id, 1, None, false).await?;
+    let (begin, mut shown, mut answered) = (Instant::now(), 0_u64, Instant::now());
+    'connect: loop {
+        let mut stream =
+            match client.follow_logs(id, &LogQuery { job: true, ..LogQuery::default() }).await {
+                Err(error) if error.is_connection() && answered.elapsed() < PATIENCE => {
+                    sleep(PAUSE).await;
+                    continue;
+                }
+                stream => stream?,
+            };
+        // Each stream begins with the first line.
+        let mut received = 0;
+        loop {
+            let next = timeout(QUIET, stream.next()).await;
+            answered = Instant::now();
+            match next {
+                Ok(Ok(Some(frame))) => match frame.event.as_deref() {
+                    Some("end") => break 'connect,
+                    Some("lagged") => {
+                        session.output.warning("some lines are missing here: they came too fast");
+                    }
+                    _ => {
+                        received += 1;
+                        if received > shown {
+                            shown = received;
+                            show(&frame.data, session)?;
+                        }
+                    }
+                },
+                Ok(_) => break sleep(PAUSE).await,
+                Err(_) => match check_progress(&client, id, begin.elapsed(), limit).await {
+                    Err(Error::Client(error)) if error.is_connection() => break,
+                    checked => checked?,
+                },
+            }
+        }
+    }
+    result(client.bundles().await?.iter().find(|it| it.bundle_id == id))
+}
+
+fn show(json: &str, session: &mut Session<'_>) -> Result<(), Failure> {
+    let line: LogLine =
+        serde_json::from_str(json).or_fail(Exit::Failed, "could not read the output of the job")?;
+    match line.stream {
+        LogStream::Stderr if session.is_for_people() => {
+            use std::io::Write as _;
+            writeln!(std::io::stderr(), "{}", line.message)
+                .or_fail(Exit::Failed, "could not write the output of the job")
+        }
+        _ => session.show_next(&line.message, &serde_json::json!(line)),
+    }
+}
+
+/// Fails if the job cannot be prepared, or has found no node in time.
+async fn check_progress(
+    client: &Client,
+    id: &str,
+    waited: Duration,
+    limit: Duration,
+) -> Result<(), Error> {
+    let all = client.bundles().await?;
+    let Some(job) = all.iter().find(|it| it.bundle_id == id && it.has_error && it.completed == 0)
+    else {
+        return Ok(());
+    };
+    if job.last_failure.is_some() {
+        return result(Some(job)).map(drop);
+    }
+    if waited < limit {
+        return Ok(());
+    }
+    let failure = Failure::new(
+        Exit::Timeout,
+        format_args!("no node had room for the job within {}", seconds(limit)),
+    );
+    let nodes = client.why(id).await?.nodes.into_iter();
+    Err(nodes
+        .fold(failure, |all, it| all.detail(plain(&format!("{}  {}", it.host, it.reason))))
+        .into())
+}
+
+fn result(job: Option<&Bundle>) -> Result<Exit, Error> {
+    let (exit, reason) = match job {
+        Some(Bundle { last_failure: Some(failure), .. }) => {
+            let status = failure.exit_status.and_then(|it| u8::try_from(it).ok());
+            (status.map_or(Exit::Failed, Exit::Remote), plain(&failure.reason))
+        }
+        Some(Bundle { completed: 1.., .. }) => return Ok(Exit::Done),
+        _ => (Exit::Failed, "was stopped by another request".to_owned()),
+    };
+    Err(Failure::new(exit, format_args!("the job {reason}")).into())
+}
+
+async fn remove(client: &Client, id: &str) -> Result<(), ClientError> {
+    client.scale(id, 0, None, false).await?;
+    let begin = Instant::now();
+    loop {
+        match client.unload(id).await {
+            Err(error) if error.code() == Some("still-running") && begin.elapsed() < PATIENCE => {
+                sleep(PAUSE).await;
+            }
+            removed => return removed.map(drop),
+        }
+    }
+}

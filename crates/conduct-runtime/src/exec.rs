@@ -1,0 +1,286 @@
+//! The helper process `enter`: runs the command or the copy of a session inside an instance.
+//!
+//! A command gets no more rights than the component has. The helper stays outside and outlives it,
+//! because an instance cannot end while one of its processes is not reaped.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use conduct_api::{SessionAction, SessionRequest};
+use conduct_image::copy::{pack, unpack};
+use nix::libc;
+use nix::sched::{CloneFlags, setns};
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::stat::{Mode, umask};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::{self, Gid, Pid, Uid, alarm, geteuid};
+
+use crate::cgroup::Cgroups;
+use crate::container::Plan;
+use crate::folder::{RunFolder, read_json};
+use crate::isolation::Entrance;
+use crate::network::Namespaces;
+use crate::processes::{signal_by_number, supervised};
+use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec};
+use crate::shim::limit_process;
+
+/// Has the JSON of the [`SessionRequest`]. In an argument, every user of the node could read it.
+pub(crate) const REQUEST_VARIABLE: &str = "CONDUCT_SESSION";
+
+/// From SIGHUP to SIGKILL, for a command whose caller has hung up.
+const HANGUP_SECONDS: u32 = 2;
+
+pub(crate) fn enter_main(folder: PathBuf) -> ExitCode {
+    finish(
+        request()
+            .and_then(|request| Target::find(RunFolder::at(folder), &request)?.enter(&request)),
+    )
+}
+
+/// The helper `copy`, which runs as a command of a process component.
+pub(crate) fn copy_main() -> ExitCode {
+    finish(request().and_then(|request| copy(&request.action)))
+}
+
+fn request() -> io::Result<SessionRequest> {
+    Ok(serde_json::from_str(&std::env::var(REQUEST_VARIABLE).map_err(io::Error::other)?)?)
+}
+
+#[expect(clippy::print_stderr, reason = "its standard error is the caller's")]
+fn finish(status: io::Result<u8>) -> ExitCode {
+    ExitCode::from(status.unwrap_or_else(|why| {
+        eprintln!("error: {}", why.to_string().split(" (os error").next().unwrap_or_default());
+        1
+    }))
+}
+
+/// A component of a running instance.
+struct Target {
+    folder: RunFolder,
+    spec: ShimSpec,
+    component: ComponentSpec,
+}
+
+impl Target {
+    fn find(folder: RunFolder, request: &SessionRequest) -> io::Result<Target> {
+        if supervised(&folder).is_empty() {
+            return Err(has_ended());
+        }
+        let spec: ShimSpec = read(&folder.shim_spec())?;
+        let components = || spec.components.iter().filter(|it| it.main);
+        let is_meant =
+            |it: &&ComponentSpec| request.component.as_ref().is_none_or(|name| *name == it.name);
+        let Some(component) = components().find(is_meant).cloned() else {
+            let names: Vec<&str> = components().map(|it| it.name.as_str()).collect();
+            return Err(io::Error::other(format!(
+                "the instance has only these components: {}",
+                names.join(", ")
+            )));
+        };
+        let target = Target { folder, spec, component };
+        if !request.is_admin && target.reaches_node()? {
+            return Err(io::Error::other(
+                "the instance has access to its node, so entering it needs the role admin",
+            ));
+        }
+        Ok(target)
+    }
+
+    fn reaches_node(&self) -> io::Result<bool> {
+        let plan = self.folder.container_plan(&self.component.name);
+        let is_runc =
+            matches!(self.component.container, Some(ContainerSpec { engine: Engine::Runc(_), .. }));
+        Ok(self.spec.isolation.is_none() || is_runc && read::<Plan>(&plan)?.options.needs_admin)
+    }
+
+    fn enter(&self, request: &SessionRequest) -> io::Result<u8> {
+        if self.spec.network.is_some() {
+            Namespaces::of_process(read(&self.folder.shim_pid())?)?.enter()?;
+        }
+        match (&request.action, &self.component.container) {
+            (SessionAction::Exec { command, terminal }, Some(container)) => {
+                self.run_in_container(container, command, terminal.is_some())
+            }
+            (SessionAction::Exec { command, terminal }, None) => {
+                let mut script = self.script();
+                script.args(command).envs(terminal.map(|_| ("TERM", "xterm")));
+                self.run_as_process(script, terminal.is_some())
+            }
+            (_, None) => {
+                let mut script = self.script();
+                script.arg(fs::read_link(self.folder.bin().join("check"))?).arg("copy");
+                script.env(REQUEST_VARIABLE, serde_json::to_string(request)?);
+                self.run_as_process(script, false)
+            }
+            (action, Some(ContainerSpec { engine: Engine::Runc(_), .. })) => {
+                self.become_root_of_container()?;
+                copy(action)
+            }
+            (_, Some(_)) => Err(io::Error::other(
+                "cp cannot reach a component of type docker; use conduct exec with cat or tar",
+            )),
+        }
+    }
+
+    fn script(&self) -> Command {
+        let mut script = Command::new("bash");
+        script
+            .arg(self.folder.exec_script(&self.component.name))
+            .env_clear()
+            .envs(&self.spec.environment);
+        script
+    }
+
+    #[expect(
+        unsafe_code,
+        reason = "a child must be in its groups before it runs a line of its own"
+    )]
+    fn run_as_process(&self, mut script: Command, has_terminal: bool) -> io::Result<u8> {
+        let signals = detach(&mut script, has_terminal)?;
+        let groups = self.groups();
+        let limit = move || limit_process(&groups);
+        let pid = match &self.spec.isolation {
+            Some(isolation) => {
+                let entrance = Entrance::open(self.pid(&self.folder.init_pid())?, isolation.user)?;
+                entrance.spawn(script, limit)?
+            }
+            // SAFETY: this process has one thread, so no lock is held in the child.
+            None => unsafe { script.pre_exec(limit) }.spawn()?.id(),
+        };
+        wait(&signals, pid, || pid)
+    }
+
+    fn run_in_container(
+        &self,
+        container: &ContainerSpec,
+        command: &[String],
+        has_terminal: bool,
+    ) -> io::Result<u8> {
+        let pid_file = tempfile::NamedTempFile::new_in(self.folder.path())?;
+        let mut engine;
+        match &container.engine {
+            Engine::Runc(runc) => {
+                engine = Command::new(&runc.program);
+                engine
+                    .arg("--root")
+                    .arg(&runc.states)
+                    .args(["exec", "--pid-file"])
+                    .arg(pid_file.path());
+            }
+            Engine::Docker(docker) => {
+                engine = Command::new(docker);
+                engine.args(["exec", "--interactive"]);
+            }
+        }
+        if has_terminal {
+            engine.args(["--tty", "--env", "TERM=xterm"]);
+        }
+        engine.args(["--", &container.id]).args(command).env_remove("NOTIFY_SOCKET");
+        let signals = detach(&mut engine, has_terminal)?;
+        let pid = engine.spawn()?.id();
+        // After the end of the command, runc still waits for processes that have its output open.
+        let command =
+            || read(pid_file.path()).ok().filter(|it| crate::processes::children(pid).contains(it));
+        wait(&signals, pid, || command().unwrap_or(pid))
+    }
+
+    /// Joins the users and files of the container, but not its processes: they cannot see this one.
+    /// From here on, no link in the container leads to the node.
+    fn become_root_of_container(&self) -> io::Result<()> {
+        let pid = self.pid(&self.folder.container_pid(&self.component.name))?;
+        let plan: Plan = read(&self.folder.container_plan(&self.component.name))?;
+        let [user, mounts] =
+            ["user", "mnt"].map(|kind| File::open(format!("/proc/{pid}/ns/{kind}")));
+        limit_process(&self.groups())?;
+        if geteuid().is_root() {
+            unistd::setgroups(&[])?;
+        }
+        setns(user?, CloneFlags::CLONE_NEWUSER)?;
+        setns(mounts?, CloneFlags::CLONE_NEWNS)?;
+        // Without root the container has only one user, and this process is that user.
+        if plan.ids.count > 1 {
+            unistd::setgid(Gid::from_raw(0))?;
+            unistd::setuid(Uid::from_raw(0))?;
+        }
+        umask(Mode::from_bits_truncate(0o022));
+        std::env::set_current_dir(Path::new("/").join(plan.root.working_folder))
+    }
+
+    fn groups(&self) -> Cgroups {
+        Cgroups::from_paths(self.spec.cgroups.clone(), Vec::new())
+    }
+
+    /// The process that a file names, if it still belongs to the instance.
+    fn pid(&self, file: &Path) -> io::Result<u32> {
+        let pid = read(file)?;
+        // A list of children can skip one while others end.
+        (0..3).any(|_| supervised(&self.folder).contains(&pid)).then_some(pid).ok_or_else(has_ended)
+    }
+}
+
+fn read<T: serde::de::DeserializeOwned>(file: &Path) -> io::Result<T> {
+    read_json(file).map_err(|error| io::Error::other(error.with_causes()))?.ok_or_else(has_ended)
+}
+
+fn has_ended() -> io::Error {
+    io::Error::other("the instance has ended, or has not started yet")
+}
+
+fn copy(action: &SessionAction) -> io::Result<u8> {
+    let (verb, path, copied) = match action {
+        SessionAction::Download { path } => {
+            ("read", path, pack(Path::new(path), BufWriter::new(io::stdout().lock())))
+        }
+        SessionAction::Upload { path, name } => {
+            ("write", path, unpack(io::stdin().lock(), Path::new(path), name))
+        }
+        _ => return Err(io::Error::other("the session is not a copy")),
+    };
+    copied
+        .map(|()| 0)
+        .map_err(|why| io::Error::other(format!("could not {verb} {path} in the instance: {why}")))
+}
+
+/// Gives the command a session of its own, and returns the signals for [`wait`].
+#[expect(unsafe_code, reason = "a session and its terminal are set between fork and exec")]
+fn detach(command: &mut Command, has_terminal: bool) -> io::Result<SigSet> {
+    nix::sys::prctl::set_child_subreaper(true)?;
+    let signals =
+        Signal::SIGCHLD | Signal::SIGHUP | Signal::SIGINT | Signal::SIGTERM | Signal::SIGALRM;
+    signals.thread_block()?;
+    // A daemon that dies hangs up too.
+    nix::sys::prctl::set_pdeathsig(Signal::SIGHUP)?;
+    let in_child = move || {
+        SigSet::empty().thread_set_mask()?;
+        unistd::setsid()?;
+        // SAFETY: the call takes only numbers.
+        if has_terminal && unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+        Ok(())
+    };
+    // SAFETY: this process has one thread, so no lock is held in the child.
+    unsafe { command.pre_exec(in_child) };
+    Ok(signals)
+}
+
+/// Returns the exit status of a child. After a hangup it ends the process group that `group` finds.
+fn wait(signals: &SigSet, child: u32, group: impl Fn() -> u32) -> io::Result<u8> {
+    loop {
+        match waitpid(Pid::from_raw(child as i32), Some(WaitPidFlag::WNOHANG))? {
+            WaitStatus::Exited(_, status) => return Ok(status as u8),
+            WaitStatus::Signaled(_, signal, _) => return Ok(128 + signal as u8),
+            _ => {}
+        }
+        let signal = match signals.wait()? {
+            Signal::SIGCHLD => continue,
+            Signal::SIGALRM => Signal::SIGKILL,
+            _ => Signal::SIGHUP,
+        };
+        signal_by_number(-(group() as i32), signal as i32);
+        alarm::set(HANGUP_SECONDS);
+    }
+}

@@ -1,0 +1,105 @@
+//! Reads what the machine and its instances use, from control groups and `/proc`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use conduct_api::{InstanceUsage, NodeUsage, Usage};
+
+use crate::error::RuntimeError;
+use crate::folder::{RunFolder, read_json};
+use crate::processes::supervised;
+use crate::protocol::{Engine, ShimSpec};
+use crate::shim::boot_millis;
+
+/// `/proc` counts processor time in these steps on all architectures that we support.
+const TICK_MILLIS: u64 = 10;
+
+pub fn read_usage(runs: &Path) -> Result<NodeUsage, RuntimeError> {
+    let instances = RunFolder::all(runs)?.into_iter().filter_map(|(instance, folder)| {
+        Some(InstanceUsage { instance: instance.to_string(), usage: of_instance(&folder)? })
+    });
+    Ok(NodeUsage {
+        host: String::new(),
+        instances: instances.collect(),
+        machine: of_machine(),
+        cpus: std::thread::available_parallelism().map_or(1, std::num::NonZero::get) as u32,
+        uptime_ms: boot_millis(),
+    })
+}
+
+fn of_machine() -> Option<Usage> {
+    let ticks = numbers(fs::read_to_string("/proc/stat").ok()?.lines().next()?);
+    let [user, nice, system, _idle, _waiting, interrupts, soft_interrupts] =
+        *ticks.first_chunk()?;
+    let memory = |key| field("/proc/meminfo", key).map(|kibibytes| kibibytes * 1024);
+    let total = memory("MemTotal:")?;
+    Some(Usage {
+        cpu_ms: (user + nice + system + interrupts + soft_interrupts) * TICK_MILLIS,
+        memory_bytes: total.saturating_sub(memory("MemAvailable:")?),
+        memory_limit_bytes: Some(total),
+        network_bytes: traffic(std::process::id()),
+    })
+}
+
+/// `None` if the instance does not run, or if its processes belong to a Docker engine.
+fn of_instance(folder: &RunFolder) -> Option<Usage> {
+    let pids = Some(supervised(folder)).filter(|pids| !pids.is_empty())?;
+    let spec: ShimSpec = read_json(&folder.shim_spec()).ok()??;
+    let mut containers = spec.components.iter().flat_map(|it| &it.container);
+    if containers.any(|it| matches!(it.engine, Engine::Docker(_))) {
+        return None;
+    }
+    let shim = read_json(&folder.shim_pid()).ok()??;
+    // Without control groups, the sums over the processes have to do.
+    let sum = |of: fn(u32) -> Option<u64>| pids.iter().filter_map(|pid| of(*pid)).sum();
+    let groups = || spec.cgroups.iter().map(PathBuf::as_path);
+    Some(Usage {
+        cpu_ms: groups().find_map(group_cpu_millis).unwrap_or_else(|| sum(process_cpu_millis)),
+        memory_bytes: groups().find_map(group_memory).unwrap_or_else(|| sum(process_memory)),
+        memory_limit_bytes: spec.memory_limit_bytes,
+        network_bytes: spec.network.as_ref().and_then(|_| traffic(shim)),
+    })
+}
+
+fn group_cpu_millis(group: &Path) -> Option<u64> {
+    field(group.join("cpu.stat"), "usage_usec ").map(|micros| micros / 1000)
+}
+
+fn group_memory(group: &Path) -> Option<u64> {
+    let versions =
+        [("memory.current", "inactive_file "), ("memory.usage_in_bytes", "total_inactive_file ")];
+    versions.into_iter().find_map(|(file, cache)| {
+        Some(field(group.join(file), "")?.saturating_sub(field(group.join("memory.stat"), cache)?))
+    })
+}
+
+/// With the time of children that have ended.
+fn process_cpu_millis(pid: u32) -> Option<u64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4);
+    Some(times.filter_map(|ticks| ticks.parse::<u64>().ok()).sum::<u64>() * TICK_MILLIS)
+}
+
+fn process_memory(pid: u32) -> Option<u64> {
+    field(format!("/proc/{pid}/status"), "VmRSS:").map(|kibibytes| kibibytes * 1024)
+}
+
+/// Bytes in the network of a process. Connections to services use its loopback, which has no direction.
+fn traffic(pid: u32) -> Option<u64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/net/dev")).ok()?;
+    let mut interfaces = text.lines().filter_map(|line| line.trim_start().split_once(':'));
+    interfaces.try_fold(0, |all, (name, line)| {
+        let [received, .., sent] = *numbers(line).first_chunk::<9>()?;
+        Some(all + received + if name == "lo" { 0 } else { sent })
+    })
+}
+
+/// The number in the first line that begins with `key`.
+fn field(file: impl AsRef<Path>, key: &str) -> Option<u64> {
+    let text = fs::read_to_string(file).ok()?;
+    numbers(text.lines().find_map(|line| line.strip_prefix(key))?).first().copied()
+}
+
+fn numbers(line: &str) -> Vec<u64> {
+    line.split_whitespace().filter_map(|word| word.parse().ok()).collect()
+}

@@ -1,0 +1,201 @@
+//! `conduct exec`, `cp`, `port-forward`, `top` and `run --once`, through a node that does not run the
+//! instance.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+
+use conduct_tests::{Bundle, Cluster, Node, eventually, holds, http, images, run};
+use serde_json::Value;
+
+/// Types into a shell on a terminal, changes the size, and interrupts a command.
+const AT_A_TERMINAL: &str = r#"
+import fcntl, os, pty, signal, struct, sys, termios
+signal.alarm(100)
+pid, terminal = pty.fork()
+if pid == 0:
+    os.execv(sys.argv[1], sys.argv[1:])
+def type_until(keys, expected):
+    os.write(terminal, keys)
+    seen = b""
+    while expected not in seen:
+        seen += os.read(terminal, 1000)
+        print(seen, flush=True)
+type_until(b"", b"begin")
+fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", 31, 113, 0, 0))
+type_until(b"world\r", b"hello world")
+os.write(terminal, b"\x03")
+sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+"#;
+const ON_THE_TERMINAL: &str = r#"trap 'exit 9' INT; echo begin; read name
+    until [ "$(stty size)" = "31 113" ]; do sleep 0.1; done; echo hello $name; while :; do sleep 0.1; done"#;
+
+/// A command that is killed with this value.
+struct Background(Child);
+
+impl Background {
+    /// Returns when it has printed its first line.
+    fn start(mut command: Command) -> (Background, String) {
+        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut line = String::new();
+        BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        (Background(child), line.trim().to_owned())
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).unwrap();
+    }
+}
+
+fn conduct(node: &Node, arguments: &[&str]) -> conduct_tests::Ran {
+    run(node.conduct(arguments).stdin(Stdio::null()))
+}
+
+/// Runs the web server `id`, which has the name `web` and the variable `PW`, and enters it in all ways.
+fn enter_in_all_ways(cluster: &Cluster, id: &str) {
+    conduct(&cluster[0], &["exec", "web", "true"]).failed(3, "no instance of web runs");
+    cluster.run(0, id, 1);
+    let bundle = cluster.wait_running(1, id, 1);
+    let home = cluster.number_of(&cluster[0].instances(id).unwrap()[0]);
+    let node = &cluster[1 - home];
+    let shell = |script: &str| conduct(node, &["exec", "web", "--", "sh", "-c", script]);
+
+    let ran = shell("echo $PW; echo warning >&2; exit 7");
+    ran.failed(7, "warning");
+    assert_eq!(ran.stdout, "pa$$\n");
+    let keys = cluster[home].folder().join("keys");
+    shell(&format!("ls {} || exit 1", keys.display())).failed(1, "No such file");
+    shell("grep -q 'Seccomp:.2' /proc/self/status").ok();
+    let large = "0123456789\n".repeat(300_000);
+    let local = |name: &str| cluster.folder().join(name).display().to_string();
+    fs::create_dir(local("files")).unwrap();
+    fs::write(local("files/large"), &large).unwrap();
+    let mut cat = cluster[home].conduct(&["exec", "web", "cat"]);
+    let echoed = cat.stdin(File::open(local("files/large")).unwrap()).output().unwrap();
+    assert!(echoed.stdout == large.as_bytes(), "{} bytes came back", echoed.stdout.len());
+
+    let exec = node.conduct(&["exec", "web", "--", "sh", "-c", ON_THE_TERMINAL]);
+    let mut python = Command::new("python3");
+    python.args(["-c", AT_A_TERMINAL]).arg(exec.get_program()).args(exec.get_args());
+    run(python.envs(exec.get_envs().filter_map(|(name, value)| Some((name, value?)))))
+        .failed(9, "");
+
+    let (caller, pid) = Background::start(node.conduct(&[
+        "exec",
+        "web",
+        "--",
+        "sh",
+        "-c",
+        "trap '' HUP; echo $$; sleep 999",
+    ]));
+    shell(&format!("kill -0 {pid}")).ok();
+    drop(caller);
+    eventually("the command ends with its caller", || {
+        holds(shell(&format!("kill -0 {pid} || echo gone")).stdout == "gone\n", &pid)
+    });
+
+    conduct(node, &["cp", &local("files"), "web:/tmp"]).ok();
+    shell(&format!("echo more >> /tmp/files/large; ln -s {} /tmp/link", keys.display())).ok();
+    conduct(node, &["cp", "web:/tmp/files", &local("back")]).ok();
+    assert!(fs::read_to_string(local("back/large")).unwrap() == large + "more\n");
+    conduct(node, &["cp", "web:/tmp/link/node.key", &local("key")])
+        .failed(1, "could not read /tmp/link/node.key");
+
+    let endpoints = bundle["bundleExecutions"][0]["endpoints"].as_object().unwrap();
+    let port = format!(":{}", endpoints.values().next().unwrap()["bindPort"]);
+    let (_forward, line) = Background::start(node.conduct(&["port-forward", "web", &port]));
+    let address = line.split(' ').next().unwrap().parse().unwrap();
+    for _ in 0..2 {
+        assert_eq!(http::request(address, "GET", "/", &[], b"").unwrap().status, 200);
+    }
+
+    eventually("top shows the instance and both nodes", || {
+        let top: Value = serde_json::from_str(conduct(node, &["top", "-o", "json"]).ok()).unwrap();
+        let rows =
+            [&top["instances"][0], &top["nodes"][0], &top["nodes"][1]].map(|it| &it["usage"]);
+        holds(
+            rows.iter()
+                .all(|it| it["memoryBytes"].as_u64() > Some(100_000) && it["cpuPercent"].is_u64()),
+            &top,
+        )
+    });
+    let audit = conduct(node, &["audit", "-o", "json"]);
+    assert!(audit.ok().contains("exec sh in web") && !audit.ok().contains("warning"), "{audit:?}");
+
+    // An open session does not keep its instance alive.
+    let _open =
+        Background::start(node.conduct(&["exec", "web", "--", "sh", "-c", "echo; sleep 999"]));
+    cluster.run(0, id, 0);
+}
+
+#[test]
+fn a_process_can_be_entered_with_its_own_rights() {
+    let cluster = Cluster::start(2);
+    let bundle = Bundle::answerer(cluster.folder(), "web", "1");
+    let loaded = run(cluster[0].conduct(&["load", "-q", "--env", "PW=pa$$"]).arg(bundle.archive()));
+    enter_in_all_ways(&cluster, loaded.ok().trim());
+}
+
+#[test]
+fn a_container_can_be_entered_with_its_own_rights() {
+    if !images::available() {
+        return;
+    }
+    let layout = images::layout("nginx");
+    let cluster = Cluster::start(2);
+    let loaded =
+        run(cluster[0].conduct(&["load", "-q", "--name", "web", "--env", "PW=pa$$"]).arg(layout));
+    enter_in_all_ways(&cluster, loaded.ok().trim());
+}
+
+#[test]
+fn a_session_needs_its_role_and_scope_and_ends_with_its_token() {
+    let cluster =
+        Cluster::with(1, &["conduct.control.anonymous=off", "conduct.isolation.exempt=[free]"]);
+    let node = &cluster[0];
+    for name in ["web", "free"] {
+        cluster.run(0, &cluster.load(0, &Bundle::ready(cluster.folder(), name, "")), 1);
+    }
+    let exec = |token: &[&str], bundle: &str| {
+        let login = conduct(node, &[&["token", "create", "-q"], token].concat());
+        let mut command = node.conduct(&["exec", bundle, "--", "sh", "-c", "echo in; sleep 999"]);
+        command.env("CONDUCT_TOKEN", login.ok().trim()).stdin(Stdio::null());
+        command
+    };
+    run(&mut exec(&["a", "--role", "logs"], "web")).failed(5, "role deploy");
+    run(&mut exec(&["b", "--role", "deploy", "--scope", "shop"], "web")).failed(3, "no bundle");
+    run(&mut exec(&["c", "--role", "deploy"], "free")).failed(1, "needs the role admin");
+    let (mut open, line) = Background::start(exec(&["d", "--role", "deploy"], "web"));
+    assert_eq!(line, "in");
+    assert_eq!(node.delete("/v2/tokens/d").status, 200);
+    let status =
+        eventually("the session ends", || open.0.try_wait().unwrap().ok_or_else(String::new));
+    assert!(!status.success());
+}
+
+#[test]
+fn a_job_runs_once_shows_all_its_output_and_leaves_no_bundle() {
+    if !images::available() {
+        return;
+    }
+    let image = images::layout("busybox").display().to_string();
+    let cluster = Cluster::start(2);
+    let job = |script| {
+        cluster[0].conduct(&["run", "--once", "--env", "A=$b", &image, "--", "sh", "-c", script])
+    };
+    let numbers: String = (1..=5000).map(|number| format!("{number}\n")).collect();
+    assert_eq!(run(&mut job("echo $A; seq 5000")).ok(), format!("$b\n{numbers}"));
+    let failed = run(&mut job("echo once; echo why >&2; exit 3"));
+    failed.failed(3, "why\nerror: the job exited with 3");
+    assert_eq!(failed.stdout, "once\n");
+    conduct(&cluster[0], &["run", "--once", &image, "missing"]).failed(1, "missing");
+    conduct(&cluster[0], &["run", "--once", &image, "--memory", "99TiB", "--wait-timeout", "1"])
+        .failed(4, "of memory");
+
+    let (mut endless, _) = Background::start(job("trap exit TERM; echo; sleep 999 & wait"));
+    conduct_tests::kill(endless.0.id(), "TERM");
+    assert_eq!(endless.0.wait().unwrap().code(), Some(143));
+    assert_eq!(cluster[0].bundles().unwrap(), [""; 0]);
+}
