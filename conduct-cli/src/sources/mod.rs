@@ -193,6 +193,16 @@ impl Sources {
         if self.is_offline
             && let Some(path) = self.newest(kind, named)
         {
+            // The image `redis` is a better match than `redis-admin.zip`.
+            if kind == Kind::Bundle
+                && !has_name(&path, named)
+                && let Ok(image) = named.parse()
+            {
+                match self.fetch_image(image, kind, platform, output).await {
+                    Err(failure) if failure.exit == Exit::NotFound => {}
+                    fetched => return fetched,
+                }
+            }
             return Ok(Fetched::remote(path, named));
         }
         match named.parse() {
@@ -331,7 +341,7 @@ impl Sources {
         Ok(folder)
     }
 
-    /// The newest file whose name begins so. Part of a path is never meant.
+    /// The newest file of this name, or else whose name begins so. Part of a path is never meant.
     fn newest(&self, kind: Kind, named: &str) -> Option<PathBuf> {
         if named.is_empty() || named.contains(['/', '\\', '.']) {
             return None;
@@ -339,7 +349,8 @@ impl Sources {
         let matches = |name: &str| name.starts_with(named) && !name.ends_with(".tmp");
         let folder = self.folder(kind).ok()?;
         let of_urls = entries(&folder.join(URLS_FOLDER)).flat_map(|url| entries(&url.path()));
-        files(entries(folder).chain(of_urls), matches).pop()
+        let found = files(entries(folder).chain(of_urls), matches);
+        found.iter().rfind(|path| has_name(path, named)).or(found.last()).cloned()
     }
 
     /// Removes old archives of the same name.
@@ -359,6 +370,17 @@ pub(crate) fn scheme(named: &str) -> Option<&str> {
     let (scheme, _) = named.split_once("://")?;
     let is_plain = scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
     (is_plain && scheme.starts_with(|c: char| c.is_ascii_alphabetic())).then_some(scheme)
+}
+
+/// Whether a file is called `NAME[-vVERSION][-DIGEST].ENDING`.
+fn has_name(path: &Path, name: &str) -> bool {
+    let file = path.file_name().unwrap_or_default().to_string_lossy();
+    let label = file.parse::<ArchiveName>().map_or_else(|_| file.to_string(), |it| it.label);
+    let stem = label.split('.').next().unwrap_or_default();
+    stem == name
+        || stem
+            .rsplit_once("-v")
+            .is_some_and(|(it, version)| it == name && version.parse::<u64>().is_ok())
 }
 
 /// A mistyped file name should not be sent to a registry.
@@ -534,5 +556,9 @@ mod tests {
         );
         assert_eq!(cache.newest(Kind::Bundle, "sh"), Some(left("shop", "3")));
         assert_eq!(cache.newest(Kind::Bundle, "../sh"), None);
+        fs::write(left("shop-admin", "5"), "").expect("a file");
+        assert_eq!(cache.newest(Kind::Bundle, "shop"), Some(left("shop", "3")));
+        fs::write(left("shop-v2", "6"), "").expect("a file");
+        assert_eq!(cache.newest(Kind::Bundle, "shop"), Some(left("shop-v2", "6")));
     }
 }
