@@ -98,6 +98,9 @@ fn a_project_changes_only_where_its_files_change_and_a_failed_update_is_rolled_b
 
     let before = web();
     conduct("apply --env WEB_EXIT=7").failed(1, "Rolled back");
+    let keys = "restart: 'no', healthcheck: !reset null, deploy: {update_config: {monitor: 1m}}";
+    write("ends.yaml", &format!("services: {{web: {{{keys}}}}}"));
+    conduct("apply compose.yaml -f ends.yaml --env WEB_EXIT=0").failed(1, "has to keep running");
     assert_eq!(web(), before);
 
     write("key.txt", "second-secret");
@@ -114,11 +117,10 @@ name: notes
 services:
   app:
     build: {context: app, args: {VERSION: '${VERSION:-1}'}}
-    volumes: ['data:/data']
+    volumes: ['./data:/data']
     healthcheck: {test: [CMD, /busybox, test, -e, /ready]}
     stop_signal: KILL
     deploy: {update_config: {monitor: 0s}}
-volumes: {data: }
 ";
 
 const DOCKERFILE: &str = r#"FROM scratch
@@ -159,6 +161,8 @@ fn a_built_service_keeps_its_volume_through_updates_and_a_host_mount_needs_the_r
     conduct("apply --env VERSION=bad").failed(1, "Rolled back");
     conduct("apply --env VERSION=2").ok();
     conduct("down").ok();
+    assert_ne!(conduct("apply --env VERSION=bad --wait-timeout 0").code, 0);
+    assert_eq!(cluster[0].bundles().unwrap().len(), 2, "the release that worked stays loaded");
     conduct("apply --env VERSION=3").ok();
     let app = instances(&cluster[0], "notes-app").remove(0);
     assert_eq!(
@@ -173,6 +177,16 @@ fn a_built_service_keeps_its_volume_through_updates_and_a_host_mount_needs_the_r
     change("volumes: ['/etc:/host:ro']");
     conduct("apply").failed(5, "admin");
     assert_eq!(instances(&cluster[0], "notes-app"), [app]);
+
+    fs::create_dir(folder.join("data")).unwrap();
+    write("data/stray", "");
+    conduct("apply compose.yaml").failed(5, "would replace the volume folder.data");
+
+    write("other.yaml", "name: notes\nservices: {other: {build: app, scale: 0}}");
+    let pruned = conduct("apply --prune other.yaml");
+    assert!(pruned.stderr.contains("app: stopped, its data stays on"), "{pruned:?}");
+    assert_eq!(cluster[0].bundles().unwrap().len(), 2);
+    assert_eq!(conduct("diff --prune other.yaml").ok(), "");
     conduct("down --all").ok();
 }
 

@@ -13,6 +13,8 @@ use super::yaml::{Mistake, Parsed};
 
 const TEXT_BYTES_MAX: usize = 1 << 20;
 const MOUNTED_FILES_MAX: usize = 50_000;
+/// Tools leave these files in folders that people regard as empty.
+const PLACEHOLDERS: [&str; 4] = [".DS_Store", ".gitignore", ".gitkeep", ".keep"];
 
 #[derive(Debug, Default)]
 pub(super) struct Folder {
@@ -56,6 +58,27 @@ impl Folder {
         let text = path.as_str()?;
         self.find(path)?
             .ok_or_else(|| Mistake::at(path, format!("there is no file or folder {text}")))
+    }
+
+    /// The source of a mount as a path from the project, or `None` if it is a path of the node.
+    /// `${PWD}/conf` is absolute, and still means a part of the project.
+    pub(super) fn relative<'s>(&self, source: &'s str) -> Option<&'s str> {
+        if !source.starts_with('/') {
+            return Some(source);
+        }
+        let base = self.base.as_ref().filter(|it| it.parent().is_some())?;
+        let path = Path::new(source);
+        let start = path.ancestors().find(|it| it.canonicalize().is_ok_and(|it| it == *base))?;
+        path.strip_prefix(start).ok()?.to_str()
+    }
+
+    /// Whether nothing is there, or a folder with nothing but placeholders.
+    pub(super) fn is_empty(&self, path: &Value) -> Parsed<bool> {
+        let is_placeholder =
+            |it: fs::DirEntry| PLACEHOLDERS.iter().any(|name| it.file_name() == *name);
+        Ok(self.find(path)?.is_none_or(|found| {
+            found.read_dir().is_ok_and(|mut all| all.all(|it| it.is_ok_and(is_placeholder)))
+        }))
     }
 
     fn check_inside(&self, real: &Path, shown: &Path, place: &Value) -> Parsed<()> {

@@ -6,7 +6,7 @@
 //! | from texts to one document | `yaml`, `syntax`, `folder`, `document` |
 //! | from the document to `bundle.conf` | `project`, `service`, `overlay` |
 //! | archives, compared with the cluster | `build`, `release`, `plan` |
-//! | changing the cluster | `rollout` |
+//! | changing the cluster | `rollout`, `retry` |
 
 mod build;
 mod document;
@@ -15,6 +15,7 @@ mod overlay;
 mod plan;
 mod project;
 mod release;
+mod retry;
 mod rollout;
 mod service;
 mod syntax;

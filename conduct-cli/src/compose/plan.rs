@@ -20,6 +20,7 @@ use super::folder::Entry;
 use super::overlay::{Base, IMAGE_COMPONENT, overlay};
 use super::project::{FileOptions, Project};
 use super::release::{ANNOTATION, Record, Release, in_stop_order, releases};
+use super::retry::retry;
 use super::service::{FILES, Origin, Service};
 use super::yaml::{canonical, entries, items};
 use crate::archive::Archive;
@@ -122,6 +123,7 @@ impl<'p> Plan<'p> {
                     .into());
             }
         }
+        check_copies(&services, &releases)?;
         let secrets = changed_secrets(&project.name, &services, session).await?;
         let agents = session.client()?.agents().await?;
         let nodes = place_volumes(&project.name, &services, &releases, &agents, session.output)?;
@@ -155,6 +157,8 @@ impl<'p> Plan<'p> {
             stages.push(steps);
         }
         releases.retain(|it| !project.declared.contains(it.service()));
+        let plan = Plan { stages, secrets, pruned: Vec::new() };
+        releases.retain(|it| it.scale() > 0 || plan.node_known_only_to(it).is_none());
         if !options.prune {
             for name in releases.drain(..).map(|it| plain(it.service())).collect::<BTreeSet<_>>() {
                 session
@@ -162,12 +166,33 @@ impl<'p> Plan<'p> {
                     .warning(format_args!("{name} is no longer in the files; --prune removes it"));
             }
         }
-        Ok(Plan { stages, secrets, pruned: in_stop_order(releases) })
+        Ok(Plan { pruned: in_stop_order(releases), ..plan })
+    }
+
+    /// The node of a volume that no service of the plan uses. Unloading the release would forget it.
+    pub(super) fn node_known_only_to(&self, release: &Release) -> Option<IpAddr> {
+        let is_used = |volume| self.steps().any(|it| it.record.volumes.contains(volume));
+        release.record.node.filter(|_| !release.record.volumes.iter().all(is_used))
     }
 
     pub(crate) fn steps(&self) -> impl Iterator<Item = &Step<'p>> {
         self.stages.iter().flatten()
     }
+}
+
+/// A stray file in `./data` must not take the volume away from a database.
+fn check_copies(services: &[&Service], releases: &[Release]) -> Result<(), Failure> {
+    for (volume, source) in services.iter().flat_map(|it| &it.copies) {
+        if releases.iter().any(|it| it.record.volumes.contains(volume)) {
+            let message = format!(
+                "{source} is no longer empty, so a copy of it would replace the volume {volume}"
+            );
+            return Err(Failure::new(Exit::Refused, plain(&message))
+                .hint("To keep the data, empty the folder or mount the volume by its name.")
+                .hint("To use the copy, add :ro or rename the folder."));
+        }
+    }
+    Ok(())
 }
 
 /// The node compares the values, so that not even a digest of a secret is stored in the open.
@@ -177,13 +202,15 @@ async fn changed_secrets<'p>(
     session: &mut Session<'_>,
 ) -> Result<BTreeMap<String, &'p [u8]>, Error> {
     let client = session.client()?;
-    let stored = client.secrets().await?;
+    let stored = retry(|| client.secrets()).await?;
     let mut changed = BTreeMap::new();
     for (name, value) in services.iter().flat_map(|it| &it.secrets).collect::<BTreeMap<_, _>>() {
         let id = format!("{project}/{name}");
         let exists = stored.iter().any(|it| it.id == id);
         match value {
-            Some(value) if !exists || !client.secret_equals(&id, value.clone()).await? => {
+            Some(value)
+                if !exists || !retry(|| client.secret_equals(&id, value.clone())).await? =>
+            {
                 changed.insert(id, value.as_slice());
             }
             None if !exists => {

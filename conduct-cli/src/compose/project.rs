@@ -112,12 +112,17 @@ impl FileOptions {
         let sources = Sources::new(&self.sources, session)?;
         let (mut reader, mut files) = (Reader::default(), Vec::new());
         let (mut base, mut has_download) = (self.project_directory.clone(), false);
+        reader.folder.allowed =
+            self.allow_path.iter().map(|it| canonical(it)).collect::<Result<_, _>>()?;
         for name in &named {
             let fetched = sources.fetch(name, Kind::Compose, None, session).await?;
             has_download |= fetched.is_remote;
             let is_folder = fetched.path.is_dir();
-            let paths =
-                if is_folder { files_in(&fetched.path)? } else { vec![fetched.path.clone()] };
+            let paths = if is_folder {
+                files_in(&fetched.path, &reader.folder.allowed)?
+            } else {
+                vec![fetched.path.clone()]
+            };
             if files.is_empty() && base.is_none() && !fetched.is_remote {
                 base = Some(
                     paths[0].parent().filter(|_| name != "-").unwrap_or(Path::new(".")).to_owned(),
@@ -134,9 +139,13 @@ impl FileOptions {
             }
         }
         reader.folder.base = base.as_deref().map(canonical).transpose()?;
-        reader.folder.allowed =
-            self.allow_path.iter().map(|it| canonical(it)).collect::<Result<_, _>>()?;
         self.read_variables(has_download, &mut reader)?;
+        if has_download && self.given_name(&reader).is_none() {
+            let message = "a downloaded Compose file cannot choose its project, because it gets the secrets and volumes of that project";
+            return Err(Failure::new(Exit::Usage, message)
+                .hint("Name the project: --project NAME")
+                .into());
+        }
         Ok((reader, files))
     }
 
@@ -173,19 +182,23 @@ impl FileOptions {
         Ok(())
     }
 
+    /// The name that the user has chosen outside of the Compose files.
+    fn given_name<'a>(&'a self, reader: &'a Reader) -> Option<&'a String> {
+        let variable = reader.variables.values.get("COMPOSE_PROJECT_NAME");
+        self.project.as_ref().or(variable.filter(|it| !it.is_empty()))
+    }
+
     fn choose_name(&self, files: &[Value], reader: &mut Reader) -> Result<String, Failure> {
-        let variable =
-            reader.variables.values.get("COMPOSE_PROJECT_NAME").filter(|it| !it.is_empty());
-        let name = match (
-            self.project.as_ref().or(variable),
-            files.iter().rev().find_map(|it| field(it, "name")),
-        ) {
-            (Some(name), _) => name.clone(),
-            (None, Some(name)) => {
-                reader.interpolate(name)?.as_str().map_err(Mistake::from)?.to_owned()
-            }
-            (None, None) => reader.folder.base.as_deref().map(name_of_folder).unwrap_or_default(),
-        };
+        let name =
+            match (self.given_name(reader), files.iter().rev().find_map(|it| field(it, "name"))) {
+                (Some(name), _) => name.clone(),
+                (None, Some(name)) => {
+                    reader.interpolate(name)?.as_str().map_err(Mistake::from)?.to_owned()
+                }
+                (None, None) => {
+                    reader.folder.base.as_deref().map(name_of_folder).unwrap_or_default()
+                }
+            };
         if name.len() <= NAME_BYTES_MAX
             && name.starts_with(char::is_alphanumeric)
             && name.chars().all(is_in_name)
@@ -200,7 +213,7 @@ impl FileOptions {
 }
 
 /// The Compose file of a folder, and its override file.
-fn files_in(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+fn files_in(folder: &Path, allowed: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
     let main = default_file(folder).ok_or_else(|| {
         Failure::new(
             Exit::NotFound,
@@ -209,7 +222,18 @@ fn files_in(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
         .hint("Name a file, or create one: conduct init")
     })?;
     let overrides = ["override.yaml", "override.yml"].map(|it| main.with_extension(it));
-    Ok([main].into_iter().chain(overrides.into_iter().find(|it| it.exists())).collect())
+    let paths =
+        Vec::from_iter([main].into_iter().chain(overrides.into_iter().find(|it| it.exists())));
+    let folder = canonical(folder)?;
+    for path in &paths {
+        let real = canonical(path)?;
+        if !allowed.iter().chain([&folder]).any(|it| real.starts_with(it)) {
+            let message = format!("{} leads outside the folder of the project", path.display());
+            return Err(Failure::new(Exit::Usage, message)
+                .hint("If you trust this link, add: --allow-path FOLDER"));
+        }
+    }
+    Ok(paths)
 }
 
 fn read_project(

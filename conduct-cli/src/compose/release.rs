@@ -8,6 +8,7 @@ use conduct_api::Bundle;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::retry::retry;
 use super::yaml::{canonical, map_texts};
 use crate::errors::Error;
 use crate::session::Session;
@@ -69,7 +70,7 @@ pub(super) async fn releases(
             continue;
         }
         let failed = format!("could not read the bundle.conf of {}", plain(bundle.name()));
-        let conf = conduct_hocon::parse(&client.bundle_conf(&bundle.bundle_id).await?)
+        let conf = conduct_hocon::parse(&retry(|| client.bundle_conf(&bundle.bundle_id)).await?)
             .or_fail(Exit::Failed, &failed)?;
         if let Some(text) = conf.get("annotations").and_then(|it| it.get(ANNOTATION)?.as_str().ok())
         {

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::plan::{Action, Plan, Step};
 use super::release::Release;
+use super::retry::retry;
 use super::yaml::entries;
 use crate::archive::parts;
 use crate::errors::Error;
@@ -37,7 +38,7 @@ pub(crate) struct Rollout {
 enum Goal {
     /// So many instances are ready or have done their work. Failed ones may be replaced meanwhile.
     Ready(u32),
-    /// The same for some time, and no instance fails.
+    /// So many instances are ready for some time, and none fails or ends.
     Stable(u32, Duration),
     Completed(u32),
     /// No more than so many instances are left.
@@ -58,16 +59,23 @@ impl Rollout {
             let progress = session
                 .output
                 .progress(format!("{}: uploading", step.service.name), Some(upload.bytes()));
-            with_progress(cluster.client.load(&upload, &counter), &counter, progress).await?;
+            with_progress(retry(|| cluster.client.load(&upload, &counter)), &counter, progress)
+                .await?;
         }
         for (id, value) in &plan.secrets {
-            cluster.client.set_secret(id, value.to_vec()).await?;
+            retry(|| cluster.client.set_secret(id, value.to_vec())).await?;
             session.output.note(format_args!("secret {id}: stored"));
         }
         // A renamed service must free its volumes and ports first.
         for release in &plan.pruned {
-            self.remove(release, session).await?;
-            session.output.note(format_args!("{}: removed", plain(release.service())));
+            let name = plain(release.service());
+            if let Some(node) = plan.node_known_only_to(release) {
+                self.stop(release, 0, session).await?;
+                session.output.note(format_args!("{name}: stopped, its data stays on {node}"));
+            } else {
+                self.remove(release, session).await?;
+                session.output.note(format_args!("{name}: removed"));
+            }
         }
         for stage in &plan.stages {
             let begin = Instant::now();
@@ -76,7 +84,7 @@ impl Rollout {
                 stage.iter().filter(|it| !matches!(it.action(), Action::Keep | Action::Replace))
             {
                 for release in &step.outdated {
-                    self.remove(release, session).await?;
+                    self.stop(release, 0, session).await?;
                 }
                 let instances = count(step.service.replicas as usize, "instance", "instances");
                 session.output.note(format_args!("{}: requested {instances}", step.service.name));
@@ -95,6 +103,10 @@ impl Rollout {
             self.wait(&step.service.name, &step.id, Goal::Ready(step.service.replicas), session)
                 .await?;
         }
+        // Until here, an old release may be the only one that works.
+        for release in plan.steps().flat_map(|it| &it.outdated) {
+            self.unload(release, session).await?;
+        }
         Ok(())
     }
 
@@ -108,11 +120,6 @@ impl Rollout {
         if action == Action::Replace {
             session.output.note(format_args!("{name}: replacing"));
             self.replace(step, session).await?;
-        }
-        for release in
-            step.outdated.iter().filter(|_| matches!(action, Action::Keep | Action::Replace))
-        {
-            self.unload(release, session).await?;
         }
         let (goal, state) = match step.service.is_job {
             _ if replicas == 0 => (Goal::Stopped(0), "stopped"),
@@ -207,13 +214,15 @@ impl Rollout {
     async fn unload(self, release: &Release, session: &mut Session<'_>) -> Result<(), Error> {
         let (client, begin) = (session.client()?, Instant::now());
         loop {
-            match client.unload(&release.bundle.bundle_id).await {
+            match retry(|| client.unload(&release.bundle.bundle_id)).await {
                 // An instance that was assigned just before the stop is not listed yet.
                 Err(error)
                     if error.code() == Some("still-running") && begin.elapsed() < self.limit() =>
                 {
                     sleep(CHECK_INTERVAL).await;
                 }
+                // An attempt that was not confirmed has taken effect.
+                Err(error) if error.status() == Some(404) => return Ok(()),
                 result => return Ok(result.map(drop)?),
             }
         }
@@ -252,6 +261,10 @@ impl Rollout {
                     return Err(with_output(&format!("{name} {}", failure.reason), id, session)
                         .await?
                         .into());
+                }
+                if matches!(goal, Goal::Stable(..)) && bundle.completed > 0 {
+                    let message = format!("{name} exited with 0, but has to keep running");
+                    return Err(with_output(&message, id, session).await?.into());
                 }
                 let is_reached;
                 (is_reached, state) = goal.check(bundle);
@@ -331,7 +344,14 @@ fn can_overlap(step: &Step<'_>) -> bool {
 
 async fn scale(id: &str, instances: u32, session: &mut Session<'_>) -> Result<(), Error> {
     let client = session.client()?;
-    session.answer(client.scale(id, instances, None, false)).await.map(drop)
+    let request = || async {
+        match client.scale(id, instances, None, false).await {
+            // It is stored, and callers wait for its effect. A second request would run a job again.
+            Err(error) if error.status() == Some(504) && instances > 0 => Ok(None),
+            answer => answer.map(Some),
+        }
+    };
+    session.answer(retry(request)).await.map(drop)
 }
 
 /// A failure with the last lines that the bundle wrote.

@@ -12,7 +12,7 @@ use conduct_model::{Constraint, SECRET_BYTES_MAX};
 
 use super::build::Build;
 use super::document::Reader;
-use super::folder::Entry;
+use super::folder::{Entry, Folder};
 use super::syntax::{bytes, millis, port_range, words};
 use super::yaml::{Mistake, Parsed, derived, entries, field, flag, items, mapping, required, text};
 
@@ -114,6 +114,8 @@ pub(crate) struct Service {
     pub(super) constraints: Vec<Constraint>,
     /// The volumes whose data has to last.
     pub(super) volumes: BTreeSet<String>,
+    /// The sources of writable copies, by the volume that each would be if it were empty.
+    pub(super) copies: BTreeMap<String, String>,
     /// External secrets have no value here.
     pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
     pub(super) files: BTreeMap<String, Entry>,
@@ -156,6 +158,7 @@ impl Service {
             ports: BTreeMap::new(),
             constraints: Vec::new(),
             volumes: BTreeSet::new(),
+            copies: BTreeMap::new(),
             secrets: BTreeMap::new(),
             files: BTreeMap::new(),
             update: Update { parallelism: 1, monitor: MONITOR_DEFAULT, ..Update::default() },
@@ -429,12 +432,6 @@ impl Service {
                     return Err(unsupported(declared, "an external volume")
                         .help("volumes belong to one project"));
                 }
-                if is_read_only {
-                    reader.problems.warn(
-                        volume,
-                        format!("the volume {name} is writable: volumes cannot be read-only here"),
-                    );
-                }
                 text(declared, "name")?.unwrap_or(name).to_owned()
             }
             ("bind", Some(source)) if source.ends_with("/docker.sock") => {
@@ -444,18 +441,18 @@ impl Service {
             ("bind", Some("/")) => {
                 return Err(unsupported(volume, "mounting the root folder of a node"));
             }
-            ("bind", Some(source)) if source.starts_with('/') => {
-                self.mount_source(target, "host", source, is_read_only, volume);
-                return Ok(());
-            }
             ("bind", _) => {
                 let path = required(volume, "source")?;
-                let (source, found) = (path.as_str()?, reader.folder.find(path)?);
-                let is_empty = found
-                    .as_ref()
-                    .is_none_or(|it| it.read_dir().is_ok_and(|mut it| it.next().is_none()));
-                if is_read_only || !is_empty {
-                    if !is_read_only && found.is_some_and(|it| it.is_dir()) {
+                let source = path.as_str()?;
+                let Some(name) = folder_volume(source, &reader.folder) else {
+                    self.mount_source(target, "host", source, is_read_only, volume);
+                    return Ok(());
+                };
+                if !reader.folder.is_empty(path)?
+                    || is_read_only && !has_writer(&name, document, &reader.folder)
+                {
+                    if !is_read_only {
+                        self.copies.insert(name, source.to_owned());
                         let message = format!(
                             "each instance gets a copy of {source}, and its changes end with the instance; add :ro, or use a volume for data"
                         );
@@ -466,7 +463,6 @@ impl Service {
                     return reader.folder.collect(path, &name, &mut self.files);
                 }
                 // Such a folder is meant for data, as in `./data:/var/lib/mysql`.
-                let name = volume_name("folder", source);
                 reader.problems.warn(
                     volume,
                     format!("{source} is missing or empty, so the volume {name} takes its place"),
@@ -475,6 +471,11 @@ impl Service {
             }
             (other, _) => return Err(unsupported(volume, &format!("the type {other}"))),
         };
+        if is_read_only {
+            let message =
+                format!("the volume {name} is writable: volumes cannot be read-only here");
+            reader.problems.warn(volume, message);
+        }
         self.mount_volume(&name, target, volume)?;
         self.volumes.insert(name);
         Ok(())
@@ -722,6 +723,21 @@ fn absolute(folder: &str, path: &str) -> String {
 fn volume_name(prefix: &str, path: &str) -> String {
     let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
     parts.fold(prefix.to_owned(), |name, part| format!("{name}.{part}"))
+}
+
+/// The volume that takes the place of an empty folder. `None` for a path of the node.
+fn folder_volume(source: &str, folder: &Folder) -> Option<String> {
+    folder.relative(source).map(|path| volume_name("folder", path))
+}
+
+/// Whether any service mounts the folder of this volume without `:ro`.
+fn has_writer(volume: &str, document: &Value, folder: &Folder) -> bool {
+    entries(document.get("services"))
+        .flat_map(|(_, service)| items(service.get("volumes")))
+        .filter(|it| matches!(text(it, "type"), Ok(Some("bind"))))
+        .filter(|it| !matches!(flag(it, "read_only"), Ok(Some(true))))
+        .filter_map(|it| folder_volume(it.get("source")?.as_str().ok()?, folder))
+        .any(|name| name == volume)
 }
 
 /// Nodes have roles instead of labels: `node.labels.disk == ssd` asks for the role `disk.ssd`.

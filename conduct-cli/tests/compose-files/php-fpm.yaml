@@ -6,8 +6,8 @@ services:
   nginx:
     image: nginx:stable
     volumes:
-      - public:/var/www/html:ro # warning: the volume public is writable
-      - ./conf/server.conf:/etc/nginx/conf.d/default.conf
+      - public:/var/www/html:ro # warning: the volume site-public is writable
+      - ./conf/server.conf:/etc/nginx/conf.d/default.conf # warning: its changes end with the instance
 volumes:
   public:
     name: site-public

@@ -115,11 +115,37 @@ fn hostile_files_are_refused() {
     }
     fs::write(folder.join("compose.yaml"), service("env_file: ../key")).unwrap();
     conduct(&folder, &["apply", "--check", "--allow-path", ".."]).ok();
+
+    fs::write(folder.join("compose.yaml"), service("")).unwrap();
+    fs::write(outside.path().join("other.yaml"), service("")).unwrap();
+    symlink("../other.yaml", folder.join("compose.override.yaml")).unwrap();
+    conduct(&folder, &["apply", "--check"]).failed(2, is_outside);
+    conduct(&folder, &["apply", "--check", "--allow-path", ".."]).ok();
+}
+
+#[test]
+fn a_folder_with_only_placeholders_is_one_volume_for_its_writer_and_its_readers() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    fs::create_dir(folder.join("static")).unwrap();
+    fs::write(folder.join("static/.gitkeep"), "").unwrap();
+    for (option, users) in [("rw", 2), ("ro", 0)] {
+        let text = format!(
+            "services:
+            a: {{image: a, volumes: ['./static/:/in:ro']}}
+            b: {{image: b, volumes: ['{}/static:/out:{option}']}}",
+            folder.display()
+        );
+        fs::write(folder.join("compose.yaml"), text).unwrap();
+        let ran = conduct(folder, &["apply", "--check"]);
+        ran.ok();
+        assert_eq!(ran.stderr.matches("folder.static takes its place").count(), users, "{ran:?}");
+    }
 }
 
 #[test]
 fn a_downloaded_file_gets_only_the_files_and_variables_that_options_give_it() {
-    let text = "name: far\nservices: {a: {image: a, user: '${HOME?}', env_file: a.env}}";
+    let text = "name: bank\nservices: {a: {image: a, user: '${HOME?}', env_file: a.env}}";
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/compose.yaml", server.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -131,8 +157,12 @@ fn a_downloaded_file_gets_only_the_files_and_variables_that_options_give_it() {
     });
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("a.env"), "").unwrap();
-    let check =
-        |more: &[&str]| conduct(folder.path(), &[&["apply", "--check", &url], more].concat());
+    let check = |more: &[&str]| {
+        conduct(folder.path(), &[&["apply", "--check", "--project=far", &url], more].concat())
+    };
+    for command in ["apply", "down"] {
+        conduct(folder.path(), &[command, &url]).failed(2, "--project NAME");
+    }
     check(&[]).failed(2, "HOME needs a value");
     check(&["--env=HOME=x"]).failed(2, "cannot use the local file a.env");
     assert_eq!(check(&["--env=HOME=x", "--project-directory=."]).ok(), "far is valid: a\n");

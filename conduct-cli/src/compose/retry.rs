@@ -1,0 +1,46 @@
+//! Lets a rollout outlast a short quarantine of the node that it talks to.
+
+use std::time::Duration;
+
+use conduct_client::ClientError;
+use tokio::time::{Instant, sleep};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Repeats a request while the node accepts none (503) or cannot confirm it (504). So the request must
+/// do no harm if it takes effect twice.
+pub(super) async fn retry<T, F>(request: impl Fn() -> F) -> Result<T, ClientError>
+where
+    F: Future<Output = Result<T, ClientError>>,
+{
+    let mut first_failure = None;
+    loop {
+        let result = request().await;
+        let is_temporary = result.as_ref().is_err_and(|it| matches!(it.status(), Some(503 | 504)));
+        if !is_temporary
+            || first_failure.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIME_MAX
+        {
+            return result;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_temporary_errors_are_retried() {
+        let statuses = RefCell::new([503, 504, 403].into_iter());
+        let request = || async {
+            let status = statuses.borrow_mut().next().expect("no request after a refusal");
+            let (url, phrase, code, body) = Default::default();
+            Err::<(), _>(ClientError::Status { url, status, phrase, code, body })
+        };
+        assert_eq!(retry(request).await.unwrap_err().status(), Some(403));
+    }
+}
