@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use conduct_http::{NodeHandle, random_id, service_endpoints};
-use conduct_model::{InstanceId, NodeKey};
+use conduct_model::{InstanceId, NodeKey, SystemName};
 use conduct_net::{Net, PeerStream};
-use conduct_node::{BundleView, Descriptor, InstanceState, InstanceView, Status, View};
+use conduct_node::{BundleView, Descriptor, Endpoint, InstanceState, InstanceView, Status, View};
 use conduct_routing::{Candidate, balance};
 use conduct_runtime::{DOMAIN, Destination, Runtime, ServiceCall, ServiceListener, ServiceRequest};
 use nix::libc::linger;
@@ -17,7 +17,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::peers::{StreamRequest, open_stream};
@@ -53,14 +53,27 @@ fn hosts<'v>(view: &'v View, caller: &Descriptor, name: &str) -> Vec<&'v BundleV
     view.bundles.values().filter(|it| it.descriptor.as_deref().is_some_and(is_meant)).collect()
 }
 
-/// A service name with dots needs the domain. Otherwise any bundle could be `example.com` for all.
-fn service_name(name: &str) -> Option<&str> {
-    name.strip_suffix(DOMAIN).or((!name.contains('.')).then_some(name))
+/// The endpoints that a caller means by a service name.
+fn services<'v>(
+    view: &'v View,
+    caller: &Descriptor,
+    name: &str,
+) -> Vec<(&'v BundleView, &'v str, &'v Endpoint)> {
+    if let Some(name) = name.strip_suffix(DOMAIN) {
+        return service_endpoints(view, name);
+    }
+    // Without these limits any bundle could be `example.com` for all, or the `db` of a system that has
+    // not loaded its own at the moment.
+    let is_meant = |it: &Descriptor| {
+        !name.contains('.') && (caller.hostnames.is_empty() || it.system.name == caller.system.name)
+    };
+    let mut endpoints = service_endpoints(view, name);
+    endpoints.retain(|(bundle, ..)| bundle.descriptor.as_deref().is_some_and(is_meant));
+    endpoints
 }
 
 fn name_exists(view: &View, caller: &Descriptor, name: &str) -> bool {
-    !hosts(view, caller, name).is_empty()
-        || service_name(name).is_some_and(|it| !service_endpoints(view, it).is_empty())
+    !hosts(view, caller, name).is_empty() || !services(view, caller, name).is_empty()
 }
 
 /// `None` if the caller may reach nothing there, even when more instances run.
@@ -89,7 +102,7 @@ fn targets(view: &View, caller: &Descriptor, destination: &Destination) -> Optio
             .filter(|(_, it)| it.active || (!has_ready && it.state == InstanceState::Starting));
         return Some(usable.map(|it| target(it, port)).collect());
     }
-    let mut endpoints = service_endpoints(view, service_name(name)?);
+    let mut endpoints = services(view, caller, name);
     endpoints.retain(|(_, _, it)| it.protocol != "udp" && [0, port].contains(&it.bind_port));
     let ready = endpoints.iter().flat_map(|(bundle, endpoint, _)| {
         let ready = bundle.instances.iter().filter(|(_, it)| it.active);
@@ -103,6 +116,9 @@ pub(crate) struct ServiceAddresses {
     net: Net,
     runtime: Runtime,
     connections: Arc<Semaphore>,
+    /// One system gets half of the connections, so that it cannot lock out the others.
+    share_max: usize,
+    shares: Mutex<BTreeMap<SystemName, Arc<Semaphore>>>,
     /// Open connections from this node to each instance.
     loads: Mutex<BTreeMap<InstanceId, usize>>,
 }
@@ -133,8 +149,15 @@ impl ServiceAddresses {
     ) -> anyhow::Result<Arc<ServiceAddresses>> {
         let (files_max, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
         let connections = Arc::new(Semaphore::new((files_max / FILES_PER_CONNECTION) as usize));
-        let addresses =
-            Arc::new(ServiceAddresses { node, net, runtime, connections, loads: Mutex::default() });
+        let addresses = Arc::new(ServiceAddresses {
+            node,
+            net,
+            runtime,
+            share_max: connections.available_permits() / 2,
+            shares: Mutex::default(),
+            connections,
+            loads: Mutex::default(),
+        });
         tokio::spawn(Arc::clone(&addresses).accept_calls(listener));
         Ok(addresses)
     }
@@ -159,7 +182,7 @@ impl ServiceAddresses {
 
     async fn serve_call(&self, call: ServiceCall) -> anyhow::Result<()> {
         let (caller, request) = call.request().await?;
-        let (destination, socket) = {
+        let (destination, socket, share) = {
             let view = self.view();
             let (bundle, _) =
                 find_instance(&view, caller).context("the caller is not known yet")?;
@@ -167,9 +190,12 @@ impl ServiceAddresses {
                 ServiceRequest::Resolve(name) => {
                     return Ok(call.resolve(name_exists(&view, bundle, &name))?);
                 }
-                ServiceRequest::Connect(destination, socket) => (destination, socket),
+                ServiceRequest::Connect(destination, socket) => {
+                    (destination, socket, self.take_share(bundle))
+                }
             }
         };
+        let Some(_share) = share else { return Ok(call.refuse()?) };
         match self.connect(caller, &destination).await {
             Ok((Connection::Local(target), _reservation)) => {
                 drop(socket);
@@ -185,6 +211,20 @@ impl ServiceAddresses {
                     .context(format!("could not connect {} to {destination:?}", caller.short())))
             }
         }
+    }
+
+    fn take_share(&self, caller: &Descriptor) -> Option<OwnedSemaphorePermit> {
+        let system = &caller.system.name;
+        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        shares.retain(|_, share| share.available_permits() < self.share_max);
+        let share = shares
+            .entry(system.clone())
+            .or_insert_with(|| Arc::new(Semaphore::new(self.share_max)));
+        let permit = Arc::clone(share).try_acquire_owned().ok()?;
+        if share.available_permits() == 0 {
+            tracing::warn!(%system, "more connections to services are refused; raise the daemon's limit of open files");
+        }
+        Some(permit)
     }
 
     /// No byte has been sent yet, so every instance can be tried.
@@ -262,11 +302,13 @@ impl ServiceAddresses {
         mut stream: PeerStream,
     ) -> anyhow::Result<()> {
         let _permit = self.connections.try_acquire().context("too many connections")?;
+        let _share;
         let target = {
             let view = self.view();
             let (bundle, instance) =
                 find_instance(&view, caller).context("the caller is not known")?;
             ensure!(instance.node == peer, "the caller runs on another node");
+            _share = self.take_share(bundle).context("too many connections of the system")?;
             let mut allowed = targets(&view, bundle, destination).into_iter().flatten();
             allowed
                 .find(|it| it.instance == target)

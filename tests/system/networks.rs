@@ -66,12 +66,14 @@ fn instances_on_one_node_share_a_port_and_reach_only_what_is_declared_also_witho
         ("'db', 8080", "store"),
         ("'DB', 80", "store"),
         ("'self', 8080", "front"),
-        ("'stranger', 8080", "stranger"),
+        ("'front', 8080", "front"),
         ("'stranger.conduct', 8080", "stranger"),
         ("*locate('stranger')", "stranger"),
     ] {
         wait_value(front, &name_at(target), name);
     }
+    wait_value(stranger, &name_at("'front', 8080"), "front");
+    assert_ne!(evaluate(front, &name_at("'stranger', 8080")), "stranger");
     assert_eq!(evaluate(front, "upload('db', 80, 100)"), "True");
     assert_eq!(evaluate(front, "call('db', 80, 'connection.getpeername()[0]')"), "10.254.254.3");
     let db_ip = evaluate(front, "socket.gethostbyname('db')");
@@ -124,6 +126,7 @@ fn a_service_address_spreads_connections_over_nodes_and_skips_dead_instances() {
     wait_value(front, &format!("call('db', 8080, '{close}')"), "None");
     cluster[dead].kill();
     kill(victim.pid, "KILL");
+    wait_value(front, host, &cluster[alive].ip().to_string());
     for _ in 0..8 {
         assert_eq!(evaluate(front, host), cluster[alive].ip().to_string());
     }
@@ -161,7 +164,10 @@ fn a_published_fixed_port_serves_several_instances_and_names_the_program_that_ho
         seen.extend(response.strip_prefix("is ").map(str::to_owned));
         holds(seen.len() == 2, response)
     });
-    assert_eq!(run(&mut node.conduct(&["info"])).stderr, "");
+    eventually("the warning is gone", || {
+        let ran = run(&mut node.conduct(&["info"]));
+        holds(ran.stderr.is_empty(), ran)
+    });
 
     start(
         node,
