@@ -1,6 +1,6 @@
 //! Loopback addresses that no other test on this machine uses.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// A bound socket at this address reserves the block.
@@ -10,6 +10,17 @@ const RESERVATION_HOST: u8 = 250;
 /// Blocks use addresses from 127.100.0.0 on. Lower addresses are left to people.
 const FIRST: u32 = 100;
 const SECONDS: u32 = 100;
+
+/// A TCP port of 127.0.0.1 that stays free until the test binds it. The kernel could give a port that
+/// it has assigned to the next test, so this one is below its range.
+pub fn free_port() -> SocketAddr {
+    let mut ports = (16_000..19_000).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+    // The same port for UDP reserves it until this process ends.
+    let free = ports.find(|it| {
+        UdpSocket::bind(it).map(std::mem::forget).is_ok() && TcpStream::connect(it).is_err()
+    });
+    free.expect("a port is free")
+}
 
 /// A block of 249 addresses, reserved until it is dropped.
 #[derive(Debug)]

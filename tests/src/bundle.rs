@@ -29,7 +29,10 @@ server = http.server.ThreadingHTTPServer((os.environ["WEB_BIND_IP"], int(os.envi
 print("listening on port", server.server_port, flush=True)
 print("this goes to the other stream", file=sys.stderr, flush=True)
 status = "%s/bundles/%s?isStarted=true" % (os.environ["CONDUCTR_STATUS"], os.environ["BUNDLE_ID"])
-urllib.request.urlopen(urllib.request.Request(status, method="PUT")).read()
+try:
+    urllib.request.urlopen(urllib.request.Request(status, method="PUT")).read()
+except ConnectionResetError:
+    pass  # A test has killed the daemon after it took the signal.
 server.serve_forever()
 "#;
 

@@ -26,7 +26,7 @@ pub mod strace;
 pub mod tools;
 pub mod transcript;
 
-pub use addresses::Addresses;
+pub use addresses::{Addresses, free_port};
 pub use bundle::Bundle;
 pub use cluster::Cluster;
 pub use load::Load;

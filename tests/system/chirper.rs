@@ -1,6 +1,6 @@
 //! The demo application without a cluster: its services as processes, and its page in a browser.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
 use conduct_tests::http::{Events, Response};
@@ -17,9 +17,7 @@ struct Service {
 
 /// Starts a service with these variables and waits until it responds.
 fn start(name: &str, variables: &[(&str, String)]) -> Service {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = listener.local_addr().expect("it is bound");
-    drop(listener);
+    let address = conduct_tests::free_port();
     start_at(address, name, variables)
 }
 
@@ -259,9 +257,7 @@ pub(crate) struct Browser<'a> {
 
 impl Driver {
     pub(crate) fn start() -> Driver {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("bound");
-        drop(listener);
+        let address = conduct_tests::free_port();
         let child = Command::new("chromedriver")
             .arg(format!("--port={}", address.port()))
             .stdin(Stdio::null())

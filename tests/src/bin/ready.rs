@@ -17,8 +17,9 @@ fn main() -> io::Result<()> {
          Content-Length: 0\r\nConnection: close\r\n\r\n"
     )?;
     let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    if !answer.starts_with("HTTP/1.1 20") {
+    // A test can kill the daemon after it has taken the signal, and before it responds.
+    let _ = stream.read_to_string(&mut answer);
+    if !answer.is_empty() && !answer.starts_with("HTTP/1.1 20") {
         return Err(io::Error::other(answer));
     }
     loop {

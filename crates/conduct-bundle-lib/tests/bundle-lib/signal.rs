@@ -17,7 +17,8 @@ async fn the_signal_is_the_same_as_that_of_other_libraries() {
 
 #[tokio::test]
 async fn the_signal_is_repeated_until_a_restarting_node_accepts_it() {
-    let away = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    // On 127.0.0.1 the server of another test could get the same port.
+    let away = TcpListener::bind("127.0.0.2:0").await.expect("a port");
     let address = away.local_addr().expect("bound");
     drop(away); // The port is closed now.
     let environment = Environment::from_pairs([

@@ -29,7 +29,8 @@ fn target(fake: &Fake) -> Target {
 
 /// A port where nobody listens.
 fn nobody() -> Target {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    // On 127.0.0.1 the server of another test could get the same port.
+    let listener = std::net::TcpListener::bind("127.0.0.2:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     Target::new(&address).expect("an address")
 }

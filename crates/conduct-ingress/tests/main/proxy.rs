@@ -9,6 +9,7 @@ use std::time::Duration;
 use conduct_haproxy::config;
 use conduct_ingress::{Ingress, Limits, PortSockets, Routing, Settings, Sockets};
 use conduct_routing::{ExposedEndpoint, RoutingTable};
+pub(crate) use conduct_tests::free_port;
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -143,10 +144,4 @@ impl Embedded {
         drop(self.running);
         self.ingress
     }
-}
-
-/// An address that nobody listens on.
-pub(crate) fn free_port() -> SocketAddr {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap()
 }
