@@ -76,7 +76,7 @@ fn an_ambiguous_request_is_refused_and_nothing_after_it_is_read() {
 }
 
 #[test]
-fn a_request_after_an_upgrade_header_is_checked_too() {
+fn a_request_after_an_upgrade_header_is_checked_or_not_served() {
     let cluster = Cluster::start(1);
     let ip = cluster[0].ip();
     for port in [9005, 9007, 9008] {
@@ -87,6 +87,11 @@ fn a_request_after_an_upgrade_header_is_checked_too() {
         connection.send(text.as_bytes()).expect("sent");
         let first = connection.response().expect("a response");
         assert_eq!(first.status, 404, "{port}: {}", first.text());
+        // The control API can switch to a session, so it closes the connection when it does not.
+        if port == 9005 {
+            assert!(connection.response().is_err());
+            continue;
+        }
         let second = connection.response().expect("a response");
         assert_eq!(second.status, 400, "{port}: {}", second.text());
     }

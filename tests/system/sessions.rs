@@ -156,7 +156,8 @@ fn a_session_needs_its_role_and_scope_and_ends_with_its_token() {
         Cluster::with(1, &["conduct.control.anonymous=off", "conduct.isolation.exempt=[free]"]);
     let node = &cluster[0];
     for name in ["web", "free"] {
-        cluster.run(0, &cluster.load(0, &Bundle::ready(cluster.folder(), name, "")), 1);
+        run(node.conduct(&["load"]).arg(Bundle::ready(cluster.folder(), name, "").archive())).ok();
+        conduct(node, &["run", name]).ok();
     }
     let exec = |token: &[&str], bundle: &str| {
         let login = conduct(node, &[&["token", "create", "-q"], token].concat());
@@ -169,7 +170,7 @@ fn a_session_needs_its_role_and_scope_and_ends_with_its_token() {
     run(&mut exec(&["c", "--role", "deploy"], "free")).failed(1, "needs the role admin");
     let (mut open, line) = Background::start(exec(&["d", "--role", "deploy"], "web"));
     assert_eq!(line, "in");
-    assert_eq!(node.delete("/v2/tokens/d").status, 200);
+    assert_eq!(node.request("DELETE", "/v2/tokens/d", &[], b"").unwrap().status, 200);
     let status =
         eventually("the session ends", || open.0.try_wait().unwrap().ok_or_else(String::new));
     assert!(!status.success());

@@ -33,6 +33,11 @@ const TOOLS: &[Tool] = &[
     },
     Tool { program: "umoci", package: "umoci", serves: "images in OCI layout" },
     Tool { program: "buildah", package: "buildah", serves: "build in Compose files" },
+    Tool {
+        program: "/usr/lib/podman/netavark",
+        package: "netavark",
+        serves: "build in Compose files",
+    },
     Tool { program: "skopeo", package: "skopeo", serves: "images as docker archives" },
     Tool {
         program: "curl",

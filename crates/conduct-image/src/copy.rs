@@ -12,20 +12,34 @@ const CONTENT: &str = "content";
 /// The last entry. An archive that is cut between two entries would look complete without it.
 const END: &str = "end";
 
-/// Follows `source` if it is a link, but no link inside it.
+/// Follows `source` if it is a link, but no link inside it. Leaves out sockets, pipes and devices.
 pub fn pack(source: &Path, output: impl Write) -> io::Result<()> {
     let source = source.canonicalize()?;
     let mut archive = tar::Builder::new(output);
     archive.follow_symlinks(false);
-    match source.is_dir() {
-        true => archive.append_dir_all(CONTENT, &source)?,
-        false => archive.append_path_with_name(&source, CONTENT)?,
+    if !source.is_dir() && !source.is_file() {
+        return Err(io::Error::other("it is neither a file nor a folder"));
     }
+    append(&mut archive, &source, Path::new(CONTENT))?;
     let mut end = tar::Header::new_gnu();
     end.set_size(0);
     end.set_mode(0o600);
     archive.append_data(&mut end, END, io::empty())?;
     archive.into_inner()?.flush()
+}
+
+fn append(archive: &mut tar::Builder<impl Write>, path: &Path, name: &Path) -> io::Result<()> {
+    let kind = path.symlink_metadata()?.file_type();
+    if kind.is_dir() || kind.is_file() || kind.is_symlink() {
+        archive.append_path_with_name(path, name)?;
+    }
+    if kind.is_dir() {
+        for entry in fs::read_dir(path)? {
+            let entry = entry?;
+            append(archive, &entry.path(), &name.join(entry.file_name()))?;
+        }
+    }
+    Ok(())
 }
 
 /// As `cp -r`: if `target` is a folder, the copy gets `name` inside it.
@@ -51,7 +65,20 @@ pub fn unpack(input: impl Read, target: &Path, name: &str) -> io::Result<()> {
 fn merge(from: &Path, to: &Path) -> io::Result<()> {
     let is_folder = |path: &Path| path.symlink_metadata().is_ok_and(|it| it.is_dir());
     if !is_folder(from) || !is_folder(to) {
-        return fs::rename(from, to);
+        let is_mount = |error: &io::Error| {
+            matches!(error.kind(), ErrorKind::CrossesDevices | ErrorKind::ResourceBusy)
+        };
+        match fs::rename(from, to) {
+            // The target is a mounted file, or lies in a volume.
+            Err(error) if is_mount(&error) && !from.is_symlink() && !to.is_symlink() => {
+                if !is_folder(from) {
+                    return fs::copy(from, to).map(drop);
+                }
+                fs::create_dir(to)?;
+                fs::set_permissions(to, from.metadata()?.permissions())?;
+            }
+            moved => return moved,
+        }
     }
     for entry in fs::read_dir(from)? {
         let name = entry?.file_name();
@@ -72,6 +99,7 @@ mod tests {
             fs::create_dir_all(path(file).parent().unwrap()).unwrap();
             fs::write(path(file), text).unwrap();
         }
+        std::os::unix::net::UnixListener::bind(path("from/socket")).unwrap();
         let mut archive = Vec::new();
         pack(&path("from"), &mut archive).unwrap();
         let read = || ["to/from/a", "to/from/b"].map(|it| fs::read_to_string(path(it)).unwrap());

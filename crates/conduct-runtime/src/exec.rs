@@ -33,6 +33,24 @@ pub(crate) const REQUEST_VARIABLE: &str = "CONDUCT_SESSION";
 /// From SIGHUP to SIGKILL, for a command whose caller has hung up.
 const HANGUP_SECONDS: u32 = 2;
 
+/// Only administrators may enter an instance that has access to its node.
+pub(crate) fn check_role(folder: &RunFolder, request: &SessionRequest) -> io::Result<()> {
+    let spec: ShimSpec = read(&folder.shim_spec())?;
+    let mut reaches_node = spec.isolation.is_none();
+    for component in &spec.components {
+        if let Some(ContainerSpec { engine: Engine::Runc(_), .. }) = component.container {
+            reaches_node |=
+                read::<Plan>(&folder.container_plan(&component.name))?.options.needs_admin;
+        }
+    }
+    if reaches_node && !request.is_admin {
+        return Err(io::Error::other(
+            "the instance has access to its node, so entering it needs the role admin",
+        ));
+    }
+    Ok(())
+}
+
 pub(crate) fn enter_main(folder: PathBuf) -> ExitCode {
     finish(
         request()
@@ -80,20 +98,7 @@ impl Target {
                 names.join(", ")
             )));
         };
-        let target = Target { folder, spec, component };
-        if !request.is_admin && target.reaches_node()? {
-            return Err(io::Error::other(
-                "the instance has access to its node, so entering it needs the role admin",
-            ));
-        }
-        Ok(target)
-    }
-
-    fn reaches_node(&self) -> io::Result<bool> {
-        let plan = self.folder.container_plan(&self.component.name);
-        let is_runc =
-            matches!(self.component.container, Some(ContainerSpec { engine: Engine::Runc(_), .. }));
-        Ok(self.spec.isolation.is_none() || is_runc && read::<Plan>(&plan)?.options.needs_admin)
+        Ok(Target { folder, spec, component })
     }
 
     fn enter(&self, request: &SessionRequest) -> io::Result<u8> {

@@ -323,6 +323,25 @@ mod tests {
     }
 
     #[test]
+    fn the_id_of_an_instance_does_not_open_the_log_of_another_bundle() {
+        let writer = Writer::new();
+        writer.write(1..3);
+        for (bundle, lines) in
+            [(writer.bundle, 2), (BundleId::plain(conduct_model::Digest::of(b"other")), 0)]
+        {
+            let request = LogRequest {
+                bundle,
+                instance: Some(INSTANCE),
+                except: Vec::new(),
+                since: None,
+                stream: None,
+                part: LogPart::Newest(9),
+            };
+            assert_eq!(read_logs(writer.runs.path(), &request).unwrap().lines.len(), lines);
+        }
+    }
+
+    #[test]
     fn lines_are_read_as_they_were_written() {
         for text in ["", "plain", "1 o 2 e", "  spaces  "] {
             let line = format_line(17, LogStream::Stderr, text.as_bytes());

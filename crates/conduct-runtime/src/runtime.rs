@@ -20,7 +20,7 @@ use crate::config::RuntimeConfig;
 use crate::container::container_main;
 use crate::docker::docker_main;
 use crate::error::RuntimeError;
-use crate::exec::{copy_main, enter_main};
+use crate::exec::{check_role, copy_main, enter_main};
 use crate::folder::RunFolder;
 use crate::health::probe_main;
 use crate::instance::{Command, InstanceTask, Shared, State, adopt_instances};
@@ -136,6 +136,7 @@ impl Runtime {
     ) {
         let folder = RunFolder::for_instance(self.runs(), request.instance);
         let work = |caller| async move {
+            check_role(&folder, request)?;
             let terminal = match request.action {
                 SessionAction::Connect { port } => {
                     let failed = |why| {

@@ -138,6 +138,10 @@ fn create_volume(
         fs::rename(&copy, volume)?;
         return File::open(parent)?.sync_all();
     }
+    // A container that runs may have written during the copy.
+    if fs::read_dir(volume)?.next().is_some() {
+        return remove_tree(&copy);
+    }
     // Another container can have the folder mounted, so it must stay. `rename` follows no link in it.
     let entries = fs::read_dir(&copy)?.collect::<io::Result<Vec<_>>>()?;
     entries.iter().try_for_each(|it| fs::rename(it.path(), volume.join(it.file_name())))?;

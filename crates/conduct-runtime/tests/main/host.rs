@@ -332,8 +332,13 @@ impl Host {
     }
 
     fn log(&self, instance: InstanceId) -> Vec<(LogStream, String)> {
+        let folder = self.runtime.runs().join(format!("{:032x}", instance.as_u128()));
+        let record =
+            ["record.json", "done.json"].iter().find_map(|it| std::fs::read(folder.join(it)).ok());
+        let record: serde_json::Value =
+            serde_json::from_slice(&record.expect("it was prepared")).expect("JSON");
         let request = LogRequest {
-            bundle: BundleId { bundle: Digest::of(b"any"), configuration: None },
+            bundle: serde_json::from_value(record["bundle"].clone()).expect("an id"),
             instance: Some(instance),
             except: Vec::new(),
             since: None,
