@@ -14,6 +14,7 @@ mod resources;
 mod secrets;
 mod time;
 mod trace;
+mod volumes;
 mod voters;
 
 pub use acl::{
@@ -42,4 +43,5 @@ pub use resources::{Constraint, ConstraintError, Resources, Roles};
 pub use secrets::{SECRET_BYTES_MAX, SecretId, SecretIdError, SecretUse};
 pub use time::{Now, Span, Time, Wall};
 pub use trace::{Answer, Happening, TraceLine};
+pub use volumes::{VolumeCopy, VolumeEpoch, VolumeId, VolumeIdError, VolumeUse};
 pub use voters::Voters;

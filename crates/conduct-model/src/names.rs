@@ -114,7 +114,7 @@ name_type!(
     FormatVersion, "a version", 64, in_label, begins_word, []
 );
 name_type!(
-    /// Bundles with equal ones may replace each other: they share volumes.
+    /// Bundles with equal ones may replace each other.
     CompatibilityVersion, "a compatibility version", 128, in_label, begins_word, []
 );
 name_type!(
@@ -133,7 +133,16 @@ name_type!(
     ["services", "service-hosts", "v1", "v2"]
 );
 name_type!(Hostname, "a host name", 63, in_word, begins_word, ["localhost"]);
-name_type!(VolumeName, "a volume's name", 128, in_word, begins_word, []);
+name_type!(
+    #[derive(serde::Serialize, serde::Deserialize)]
+    #[serde(try_from = "String", into = "String")]
+    VolumeName,
+    "a volume's name",
+    128,
+    in_word,
+    begins_word,
+    []
+);
 name_type!(
     /// The name of a secret within its system, or of its file.
     #[derive(serde::Serialize, serde::Deserialize)]
@@ -181,7 +190,7 @@ macro_rules! stored_as_text {
         })+
     };
 }
-stored_as_text!(SystemName, Role, SecretName, EnvName);
+stored_as_text!(VolumeName, SystemName, Role, SecretName, EnvName);
 
 impl SystemName {
     /// In bytes.

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use conduct_model::{BundleId, InstanceId, Resources, Span, Time, Wall};
+use conduct_model::{
+    BundleId, InstanceId, NodeKey, Resources, Span, Time, VolumeCopy, VolumeEpoch, Wall,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Descriptor;
@@ -47,6 +49,48 @@ pub struct StartInstance {
     /// The last contact with a quorum, when its lease begins; `None` for bundles that keep running
     /// in quarantine.
     pub lease: Option<Time>,
+}
+
+/// For the store of volumes. An order may come twice, and must then have no second effect. Each is
+/// answered by one [`VolumeEvent`] about its new copy, unless a `Delete` cancels it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum VolumeOrder {
+    /// Make a copy that is empty, or has the files of a snapshot. Answered by `Complete` or `Failed`.
+    Create { copy: VolumeCopy, size_bytes: Option<u64>, snapshot: Option<String> },
+    /// Make the copy `copy` on the node `to`, which may be this one, equal to this node's copy of the
+    /// epoch `from`. Answered by `Sent` or `Failed`.
+    Send {
+        copy: VolumeCopy,
+        size_bytes: Option<u64>,
+        from: VolumeEpoch,
+        to: NodeKey,
+        /// No instance uses the volume, and none may start meanwhile. Afterwards the store of `to`
+        /// reports `Complete`. Before that the copy is incomplete, and files may change while they are
+        /// read.
+        is_final: bool,
+    },
+    /// Cancel all work for a copy, and delete what this node has of it. Answered by `Deleted`.
+    Delete { copy: VolumeCopy },
+}
+
+/// From the store of volumes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum VolumeEvent {
+    /// After a start of the daemon, before [`RuntimeEvent::Adopted`]: all complete copies. The store
+    /// deletes incomplete ones by itself.
+    Found { copies: Vec<VolumeCopy> },
+    /// Another node, or this one, has begun to send the copy.
+    Receiving { copy: VolumeCopy },
+    /// The copy is whole and synced to this node's disk.
+    Complete { copy: VolumeCopy },
+    /// The target has all that was sent.
+    Sent { copy: VolumeCopy },
+    /// `why` is for people.
+    Failed { copy: VolumeCopy, why: String },
+    /// The copy is not on this disk, whether by an order or not.
+    Deleted { copy: VolumeCopy },
+    /// A copy has become nearly full, or has room again.
+    Full { copy: VolumeCopy, is_full: bool },
 }
 
 /// The ports of one endpoint of a running instance.

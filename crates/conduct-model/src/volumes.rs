@@ -1,0 +1,83 @@
+//! Volumes as people and nodes name them.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::names::{SystemName, VolumeName, WordError};
+
+/// `shop/data`. All versions of the system share the volume.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct VolumeId {
+    pub system: SystemName,
+    pub name: VolumeName,
+}
+
+/// Names one folder of a volume. A volume gets a new epoch when it is created, moved or restored, and
+/// instances start only on the folder of the present epoch.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct VolumeEpoch {
+    pub number: u32,
+    /// Tells the folder from one of a removed volume with the same name.
+    pub nonce: u32,
+}
+
+/// One folder of a volume on one node.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct VolumeCopy {
+    pub volume: VolumeId,
+    pub epoch: VolumeEpoch,
+}
+
+/// What the cluster needs to know of a volume that a bundle mounts.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VolumeUse {
+    pub name: VolumeName,
+    pub size_bytes: Option<u64>,
+    /// Several instances may use it at once, if all of them say so.
+    pub is_shared: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum VolumeIdError {
+    #[error("write SYSTEM/NAME, such as shop/data, with the system of your bundle")]
+    NoSystem,
+    #[error(transparent)]
+    Name(#[from] WordError),
+    #[error("an epoch is written like 3-0a1b2c3d")]
+    Epoch,
+}
+
+impl FromStr for VolumeId {
+    type Err = VolumeIdError;
+
+    fn from_str(text: &str) -> Result<VolumeId, VolumeIdError> {
+        let (system, name) = text.split_once('/').ok_or(VolumeIdError::NoSystem)?;
+        Ok(VolumeId { system: system.parse()?, name: name.parse()? })
+    }
+}
+
+impl fmt::Display for VolumeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.system, self.name)
+    }
+}
+
+impl FromStr for VolumeEpoch {
+    type Err = VolumeIdError;
+
+    fn from_str(text: &str) -> Result<VolumeEpoch, VolumeIdError> {
+        let parse = |(number, nonce): (&str, &str)| {
+            let nonce = u32::from_str_radix(nonce, 16).ok()?;
+            Some(VolumeEpoch { number: number.parse().ok()?, nonce })
+        };
+        text.split_once('-').and_then(parse).ok_or(VolumeIdError::Epoch)
+    }
+}
+
+impl fmt::Display for VolumeEpoch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:08x}", self.number, self.nonce)
+    }
+}
