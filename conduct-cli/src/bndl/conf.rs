@@ -1,7 +1,7 @@
 //! What a `bundle.conf` says after all options, and the text that is written. Keys have their spelling
 //! of today until [`text`] writes them.
 
-use conduct_bundle::conf::ConfKind;
+use conduct_bundle::conf::{ConfKind, IMAGE_VOLUME_PREFIX};
 use conduct_hocon::{Object, Value};
 use conduct_image::Image;
 use conduct_model::{BindProtocol, EnvName};
@@ -115,12 +115,22 @@ fn change(component: &mut Value, change: &Change) -> Result<(), Failure> {
             let words = words.iter().map(|word| word.as_str().into());
             component.set(&["start-command"], Value::list(words));
         }
-        Change::Volume { name, path } => component.set(&["volumes", name], path.as_str()),
+        Change::Volume { name, keys } => component.set(&["volumes", name], volume_value(keys)),
         Change::Endpoint(it) => component.set(&["endpoints", &it.name], endpoint_value(it)),
         Change::Setting { option, value } => container::apply(component, option, value)
             .map_err(|why| Failure::new(Exit::Usage, format_args!("--{option} {value}: {why}")))?,
     }
     Ok(())
+}
+
+/// Old readers know only the short form.
+fn volume_value(keys: &[(String, String)]) -> Value {
+    let mut volume = Value::object();
+    match keys {
+        [(key, path)] if key == "path" => volume = path.as_str().into(),
+        _ => keys.iter().for_each(|(key, value)| volume.set(&[key], value.as_str())),
+    }
+    volume
 }
 
 fn endpoint_value(options: &EndpointOptions) -> Value {
@@ -266,7 +276,7 @@ fn ports(text: &str) -> Vec<(u16, &str)> {
 /// `/var/lib/x` becomes `volume-var-lib-x`.
 fn volume_name(path: &str) -> String {
     let parts = path.split(|c: char| !c.is_ascii_alphanumeric()).filter(|part| !part.is_empty());
-    std::iter::once("volume").chain(parts).collect::<Vec<_>>().join("-")
+    format!("{IMAGE_VOLUME_PREFIX}{}", parts.collect::<Vec<_>>().join("-"))
 }
 
 /// Adds the keys that are missing, as this kind of application usually has them.

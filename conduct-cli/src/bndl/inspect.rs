@@ -3,7 +3,7 @@
 use conduct_bundle::archive::{Archive, Entry};
 use conduct_bundle::conf::{Conf, ConfKind, Rules};
 use conduct_hocon::{Diagnostic, Span};
-use conduct_model::{BundleId, Descriptor, Digest, Word};
+use conduct_model::{BundleId, Descriptor, Digest, VolumeAccess, Word};
 use serde_json::json;
 
 use super::source::{Content, Format, Source};
@@ -147,8 +147,15 @@ fn describe(descriptor: &Descriptor, add: &mut impl FnMut(&str, &str)) {
             let service = service.unwrap_or_default();
             add("  endpoint", &format!("{name}  {}  {port}{service}", endpoint.bind_protocol));
         }
-        for (name, path) in &component.volumes {
-            add("  volume", &format!("{name}  {path}"));
+        for (name, volume) in &component.volumes {
+            let access = match volume.access {
+                VolumeAccess::Exclusive => None,
+                VolumeAccess::Shared => Some("shared".to_owned()),
+                VolumeAccess::PerNode => Some("per-node".to_owned()),
+            };
+            let path = volume.path.as_ref().map(ToString::to_string);
+            let parts = [Some(name.to_string()), path, volume.size_bytes.map(binary_size), access];
+            add("  volume", &parts.into_iter().flatten().collect::<Vec<_>>().join("  "));
         }
     }
 }

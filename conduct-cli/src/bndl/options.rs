@@ -305,7 +305,8 @@ pub(crate) enum Change {
     StartCommand(Vec<String>),
     Volume {
         name: String,
-        path: String,
+        /// Keys of `bundle.conf` with their values.
+        keys: Vec<(String, String)>,
     },
     /// The first one replaces all endpoints of its component.
     Endpoint(EndpointOptions),
@@ -333,7 +334,11 @@ const HEADING: &str = "Keys of components (an option belongs to the one before i
 const COMPONENT_OPTIONS: [(&str, &str, &str); 13] = [
     ("description", "TEXT", "Description of a component"),
     ("start-command", "HOCON", "Start command of a component, such as '[\"web/bin/run\", \"-v\"]'"),
-    ("volume", "NAME=PATH", "Volume of a component; repeatable"),
+    (
+        "volume",
+        "NAME=PATH[,OPTION…]",
+        "Volume of a component, with the options size=10GiB, owner=UID[:GID], mode=0750, shared, per-node; repeatable",
+    ),
     ("endpoint", "NAME", "Endpoint of a component; repeatable, replaces all endpoints"),
     (
         "component",
@@ -449,12 +454,7 @@ fn change(option: &str, value: &str) -> Result<Change, String> {
         "start-command" => Change::StartCommand(
             container::command_words(value).map_err(|why| format!("--{option} {value}: {why}"))?,
         ),
-        "volume" => match value.split_once('=') {
-            Some((name, path)) if !name.is_empty() && !path.is_empty() => {
-                Change::Volume { name: name.to_owned(), path: path.to_owned() }
-            }
-            _ => return Err(format!("--volume {value}: a volume is written NAME=PATH")),
-        },
+        "volume" => volume(value).map_err(|why| format!("--volume {value}: {why}"))?,
         _ => Change::Endpoint(EndpointOptions {
             name: value.to_owned(),
             bind_protocol: None,
@@ -463,6 +463,21 @@ fn change(option: &str, value: &str) -> Result<Change, String> {
             acls: Vec::new(),
         }),
     })
+}
+
+/// The reader of `bundle.conf` checks the values. A process needs no path: `data=` or `data=,shared`.
+fn volume(text: &str) -> Result<Change, String> {
+    let mut parts = text.split(',');
+    let start = parts.next().and_then(|it| it.split_once('=')).filter(|it| !it.0.is_empty());
+    let (name, path) = start.ok_or("a volume is written NAME=PATH")?;
+    let options = parts.map(|option| match option.split_once('=') {
+        Some(pair @ ("size" | "owner" | "mode", _)) => Ok(pair),
+        None if matches!(option, "shared" | "per-node") => Ok((option, "true")),
+        _ => Err(format!("{option:?} is none of size=…, owner=…, mode=…, shared and per-node")),
+    });
+    let keys = (!path.is_empty()).then_some(Ok(("path", path))).into_iter().chain(options);
+    let keys = keys.map(|pair| pair.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    Ok(Change::Volume { name: name.to_owned(), keys: keys.collect::<Result<_, _>>()? })
 }
 
 impl EndpointOptions {

@@ -153,6 +153,10 @@ fn components_are_named_where_there_are_several() {
     world.bndl(&["two.conf", "--description", "x"]).failed(2, "several components, api, web");
     let conf = world.conf(&["two.conf", "--volume", "data=/data", "--component", "api"]);
     assert_eq!(said(&conf, "components.api.volumes"), r#"{"data":"/data"}"#);
+    let conf =
+        world.conf(&["two.conf", "--volume", "data=/data,size=1GiB,shared", "--component", "api"]);
+    let expected = r#"{"path":"/data","size":"1GiB","shared":"true"}"#;
+    assert_eq!(said(&conf, "components.api.volumes.data"), expected);
 }
 
 #[test]
@@ -240,9 +244,10 @@ roles += data
 #[test]
 fn wrong_usage_ends_with_two_and_says_what_is_right() {
     let world = World::with_shop();
-    let cases: [(&[&str], &str); 9] = [
+    let cases: [(&[&str], &str); 10] = [
         (&["--annotation", "x"], "KEY=VALUE"),
         (&["--volume", "x"], "NAME=PATH"),
+        (&["--volume", "x=/x,ro"], "\"ro\" is none of size="),
         (&["--component", "x"], "--component must follow"),
         (&["--endpoint", "e", "--acl", "[7000]"], "tcp:[7000]"),
         (&["--endpoint", "e", "--acl", "ftp:/x"], "a family is http, tcp or udp"),

@@ -12,9 +12,11 @@ use crate::choices::{BindProtocol, FileSystemType, Network, OnQuarantine, Restar
 use crate::container::{Container, HealthChecks};
 use crate::names::{
     BundleName, CompatibilityVersion, ComponentName, EndpointName, FormatVersion, Hostname,
-    MountPoint, ServiceName, Tag, VolumeName, text_type,
+    ServiceName, Tag, VolumeName, text_type,
 };
-use crate::{Constraint, Resources, Roles, SecretUse, Span, System};
+use crate::{
+    Constraint, Resources, Roles, SecretUse, Span, System, Volume, VolumeAccess, VolumeUse,
+};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Descriptor {
@@ -62,7 +64,7 @@ pub struct Component {
     /// If it is empty, the image says what to run.
     pub start_command: Vec<Word>,
     pub endpoints: BTreeMap<EndpointName, Endpoint>,
-    pub volumes: BTreeMap<VolumeName, MountPoint>,
+    pub volumes: BTreeMap<VolumeName, Volume>,
     /// If the start command is `check`.
     pub check: Option<Check>,
     /// Variables that the program gets as they stand.
@@ -91,6 +93,23 @@ impl Descriptor {
     /// The endpoints of all components. No two have the same name.
     pub fn endpoints(&self) -> impl Iterator<Item = (&EndpointName, &Endpoint)> {
         self.components.values().flat_map(|component| &component.endpoints)
+    }
+
+    /// The volumes of all components, each once. The path is that of any of its components.
+    pub fn volumes(&self) -> BTreeMap<&VolumeName, &Volume> {
+        self.components.values().flat_map(|component| &component.volumes).collect()
+    }
+
+    /// The volumes that the cluster keeps track of.
+    pub fn volume_uses(&self) -> Vec<VolumeUse> {
+        let all = self.volumes().into_iter();
+        let tracked = all.filter(|(_, volume)| volume.access != VolumeAccess::PerNode);
+        let uses = tracked.map(|(name, volume)| VolumeUse {
+            name: name.clone(),
+            size_bytes: volume.size_bytes,
+            is_shared: volume.access == VolumeAccess::Shared,
+        });
+        uses.collect()
     }
 
     /// The components that an instance consists of: all but checks.

@@ -43,5 +43,7 @@ pub use resources::{Constraint, ConstraintError, Resources, Roles};
 pub use secrets::{SECRET_BYTES_MAX, SecretId, SecretIdError, SecretUse};
 pub use time::{Now, Span, Time, Wall};
 pub use trace::{Answer, Happening, TraceLine};
-pub use volumes::{VolumeCopy, VolumeEpoch, VolumeId, VolumeIdError, VolumeUse};
+pub use volumes::{
+    Volume, VolumeAccess, VolumeCopy, VolumeEpoch, VolumeId, VolumeIdError, VolumeUse,
+};
 pub use voters::Voters;

@@ -201,11 +201,19 @@ impl EndpointName {
     /// The beginning of the endpoint's variables: `akka-remote` has `AKKA_REMOTE_HOST` and others.
     /// Different names may share it.
     pub fn env_prefix(&self) -> String {
-        let variable = |c: char| {
-            if in_variable(c) { c.to_ascii_uppercase() } else { '_' }
-        };
-        self.as_str().chars().map(variable).collect()
+        as_variable(self.as_str())
     }
+}
+
+impl VolumeName {
+    /// The variable with the path of the volume: `CONDUCT_VOLUME_DB_DATA` for `db-data`.
+    pub fn variable(&self) -> String {
+        format!("CONDUCT_VOLUME_{}", as_variable(self.as_str()))
+    }
+}
+
+fn as_variable(name: &str) -> String {
+    name.chars().map(|c| if in_variable(c) { c.to_ascii_uppercase() } else { '_' }).collect()
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -221,7 +229,7 @@ pub enum MountPointError {
 }
 
 text_type!(
-    /// Where a volume appears in a container.
+    /// Where a volume appears in an instance.
     MountPoint, MountPointError, |text| {
         let Some(path) = text.strip_prefix('/').filter(|path| !path.is_empty()) else {
             return Err(MountPointError::Relative);

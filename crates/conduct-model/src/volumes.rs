@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::names::{SystemName, VolumeName, WordError};
+use crate::names::{MountPoint, SystemName, VolumeName, WordError};
 
 /// `shop/data`. All versions of the system share the volume.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -28,6 +28,29 @@ pub struct VolumeEpoch {
 pub struct VolumeCopy {
     pub volume: VolumeId,
     pub epoch: VolumeEpoch,
+}
+
+/// A volume as a component declares it. The components of a bundle differ only in `path`.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Volume {
+    /// Only a process can do without it: a variable tells it the folder.
+    pub path: Option<MountPoint>,
+    pub size_bytes: Option<u64>,
+    /// User and group in the container. An empty volume gets them, and the mode.
+    pub owner: Option<(u32, u32)>,
+    pub mode: Option<u32>,
+    pub access: VolumeAccess,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum VolumeAccess {
+    /// One instance at a time.
+    #[default]
+    Exclusive,
+    /// Several instances on the node of the volume.
+    Shared,
+    /// Each node has a folder of its own, which the cluster does not know.
+    PerNode,
 }
 
 /// What the cluster needs to know of a volume that a bundle mounts.

@@ -248,7 +248,7 @@ fn block<'v>(
 }
 
 /// Reads an object whose keys are names. Wrong entries are reported and left out.
-fn map<K: FromStr<Err: Error> + Ord, V>(
+pub(crate) fn map<K: FromStr<Err: Error> + Ord, V>(
     reader: &mut Reader<'_>,
     parent: Fields<'_>,
     key: &str,
@@ -261,7 +261,7 @@ fn map<K: FromStr<Err: Error> + Ord, V>(
     entries.filter_map(|entry| name(reader, entry).zip(read(reader, entry.value))).collect()
 }
 
-fn flag(reader: &mut Reader<'_>, fields: Fields<'_>, key: &str) -> bool {
+pub(crate) fn flag(reader: &mut Reader<'_>, fields: Fields<'_>, key: &str) -> bool {
     reader.optional(fields, key, |value| value.as_bool().map_err(refusal)).unwrap_or(false)
 }
 

@@ -7,9 +7,9 @@ use std::str::FromStr;
 use conduct_hocon::{Diagnostic, Entry, Source, Value};
 use conduct_model::{
     BundleName, Check, CompatibilityVersion, Component, ComponentName, Container, Descriptor,
-    EndpointName, EnvName, FileSystemType, Liveness, MountPoint, Network, OnChange, OnQuarantine,
-    ReloadSignal, Resources, Restart, Role, SecretId, SecretName, SecretUse, Span as Duration,
-    StopSignal, System, SystemName, Tag, Target, VolumeName, Word,
+    EndpointName, EnvName, FileSystemType, Liveness, Network, OnChange, OnQuarantine, ReloadSignal,
+    Resources, Restart, Role, SecretId, SecretName, SecretUse, Span as Duration, StopSignal,
+    System, SystemName, Tag, Target, Word,
 };
 
 use crate::conf::endpoints::{self, Names};
@@ -17,7 +17,7 @@ use crate::conf::values::{
     COMPONENT, ConfKind, Fields, LIVENESS, Reader, Reading, Rules, SECRET_KEYS, TOP, annotations,
     bytes, choice, count, cpu_millis, duration, list, name, prose, refusal, text, words, wrong,
 };
-use crate::conf::{container, docker};
+use crate::conf::{container, docker, volumes};
 
 const STOP_GRACE_MAX: Duration = Duration::secs(3600);
 /// A program with volumes is often a database, which needs time to write its data.
@@ -81,6 +81,7 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         component.environment.extend(environment.clone());
         container::check_references(reader, fields, name, component, &secrets);
     }
+    volumes::check_agreement(reader, fields, &components);
     let has_volumes = components.values().any(|component| !component.volumes.is_empty());
     warn_of_unset_variables(reader, fields, &components);
     let mut seen = BTreeSet::new();
@@ -309,10 +310,10 @@ fn component(reader: &mut Reader<'_>, entry: Entry<'_>, names: &mut Names) -> Op
     });
     let command = reader.required(fields, "start-command", |value| words("start-command", value));
     let endpoints = endpoints::read(reader, fields, names);
-    let volumes = volumes(reader, fields, kind);
     let environment = container::environment(reader, fields);
     let health = container::health(reader, fields);
     let container = container::container(reader, fields);
+    let volumes = volumes::read(reader, fields, kind, &container);
     let stop_signal =
         reader.optional(fields, "stop-signal", |it| choice("stop-signal", StopSignal::WORDS, it));
     if matches!(kind, Some(FileSystemType::Universal | FileSystemType::Docker))
@@ -331,7 +332,7 @@ fn component(reader: &mut Reader<'_>, entry: Entry<'_>, names: &mut Names) -> Op
         file_system_type: kind,
         start_command: command,
         endpoints: endpoints?,
-        volumes: volumes?,
+        volumes,
         check,
         environment,
         stop_signal,
@@ -396,42 +397,4 @@ fn liveness(reader: &mut Reader<'_>, value: &Value, defaults: Liveness) -> Optio
         timeout: timeout.unwrap_or(defaults.timeout),
         failures: failures.map_or(defaults.failures, std::num::NonZeroU32::get),
     })
-}
-
-fn volumes(
-    reader: &mut Reader<'_>,
-    fields: Fields<'_>,
-    kind: Option<FileSystemType>,
-) -> Option<BTreeMap<VolumeName, MountPoint>> {
-    let Some(value) = fields.object.get("volumes").filter(|value| !value.is_null()) else {
-        return Some(BTreeMap::new());
-    };
-    let object = match value.as_object() {
-        Ok(object) => object,
-        Err(error) => {
-            reader.report(error.named("volumes").into());
-            return None;
-        }
-    };
-    if object.is_empty() {
-        reader.report(Diagnostic::error(value.span(), "volumes is empty").help("leave it out"));
-    }
-    if kind == Some(FileSystemType::Universal) {
-        reader.warn(
-            value.span(),
-            "volumes have no effect, because this component is not a container",
-        );
-    }
-    let mut all = Some(BTreeMap::new());
-    for entry in object.entries().filter(|entry| !entry.value.is_null()) {
-        let name = name::<VolumeName>(reader, entry);
-        let place = reader.kept(text::<MountPoint>(entry.value));
-        match (name, place, &mut all) {
-            (Some(name), Some(place), Some(all)) => {
-                all.insert(name, place);
-            }
-            _ => all = None,
-        }
-    }
-    all
 }

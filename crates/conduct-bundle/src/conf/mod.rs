@@ -10,11 +10,13 @@ mod docker;
 mod document;
 mod endpoints;
 mod values;
+mod volumes;
 
 pub use container::{capabilities, extra_privilege};
 pub use docker::{DOCKER_ARGS, docker_host_options};
 pub use document::{CONF_SOURCE, CONFIGURATION_SOURCE, Conf};
 pub use values::{ConfKind, Reading, Rules, SECRET_KEYS};
+pub use volumes::{IMAGE_VOLUME_PREFIX, VOLUME_KEYS};
 
 /// Reads a `bundle.conf`, with the text of a configuration laid over it.
 pub fn read(conf: &str, overlay: Option<&str>) -> Reading {

@@ -467,6 +467,7 @@ pub(crate) const EXAMPLES: &[(&str, &str)] = &[
     ("memory", "memory = 384 MiB"),
     ("name", "name = shop"),
     ("nr-of-cpus", "nr-of-cpus = 0.1"),
+    ("path", "path = \"/var/lib/data\""),
     ("roles", "roles = [web]"),
     ("start-command", "start-command = [\"bin/shop\"]"),
     ("system", "system = shop"),

@@ -128,7 +128,7 @@ fn all_keys_are_read() {
     assert_eq!(rules[2].rewrite().unwrap().as_str(), "/x/\\1-\\2");
 
     assert_eq!(all.components["cache"].file_system_type, FileSystemType::Docker);
-    assert_eq!(all.components["cache"].volumes["data"].as_str(), "/data");
+    assert_eq!(all.components["cache"].volumes["data"].path.as_ref().unwrap().as_str(), "/data");
     let (name, check, liveness) = all.liveness().next().unwrap();
     assert_eq!(name.as_str(), "friend-status");
     assert_eq!(check.needed, Needed::Any);

@@ -119,3 +119,38 @@ fn mistakes_in_containers_and_checks_are_named() {
         assert!(found.iter().any(|it| it.message().contains(message)), "{text}: {found:?}");
     }
 }
+
+#[test]
+fn the_cluster_learns_only_of_volumes_that_are_mounted_and_not_per_node() {
+    let volumes = r#"
+        container.mounts."/tmp" { type = tmpfs }
+        volumes {
+          volume-data = /data/, volume-tmp = /tmp, volume-logs = /logs
+          data { path = /data, size = 1 GiB, owner = "999:70", mode = 0750, shared = true }
+          cache { path = /cache, per-node = true }
+        }"#;
+    let descriptor = reading(volumes, None).descriptor.unwrap();
+    let uses = descriptor.volume_uses();
+    let uses: Vec<_> =
+        uses.iter().map(|it| (it.name.as_str(), it.size_bytes, it.is_shared)).collect();
+    assert_eq!(uses, [("data", Some(1 << 30), true), ("volume-logs", None, false)]);
+    let data =
+        descriptor.volumes().into_iter().find(|(name, _)| name.as_str() == "data").unwrap().1;
+    assert_eq!((data.owner, data.mode), (Some((999, 70)), Some(0o750)));
+}
+
+#[test]
+fn components_may_differ_only_in_the_path_of_a_volume() {
+    let with = |volume: &str| {
+        let other = format!(
+            r#"components.other {{
+              description = "", file-system-type = universal, start-command = [run], endpoints {{}}
+              volumes.data {volume}
+            }}"#
+        );
+        let reading = reading("volumes.data { path = /data, shared = true }", Some(&other));
+        reading.errors().map(|it| it.message().to_owned()).collect::<String>()
+    };
+    assert_eq!(with("{ shared = true }"), "");
+    assert!(with("= /data").contains("declare the volume data differently"));
+}

@@ -123,9 +123,15 @@ fn each_mistake_has_its_own_message() {
         ),
         (&component("liveness {}"), "liveness needs a start-command that runs check"),
         (&component("volumes {}, file-system-type = docker"), "volumes is empty"),
+        (&component("volumes { a = /x, b = /x/ }"), "a and b have the same path"),
         (
-            &component("volumes.data = /x"),
-            "volumes have no effect, because this component is not a container",
+            &component("volumes { a-b = /x, a_b = /y }"),
+            "the volumes a-b and a_b have too similar names",
+        ),
+        (&component("volumes.data {}, file-system-type = docker"), "path is missing"),
+        (
+            &component("volumes.data { shared = true, per-node = true }"),
+            "shared cannot go with per-node",
         ),
         (
             &component("volumes.data = \"/x:ro\", file-system-type = docker"),

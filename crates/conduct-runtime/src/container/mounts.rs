@@ -25,9 +25,6 @@ use crate::secrets::CONTAINER_SECRETS;
 /// Mode of the folders above volumes: only the daemon may enter them.
 const VOLUME_PARENT_MODE: u32 = 0o700;
 
-/// `bndl` names the volumes that an image declares so.
-const IMAGE_VOLUME_PREFIX: &str = "volume-";
-
 /// Static programs that can be the first process of a container.
 const INIT_PROGRAMS: &[&str] = &["tini-static", "catatonit", "docker-init"];
 
@@ -44,18 +41,14 @@ fn volume_folder(config: &RuntimeConfig, descriptor: &Descriptor, name: &VolumeN
     config.volumes.join(file_name(descriptor.system.name.as_str())).join(file_name(name.as_str()))
 }
 
-/// The volumes that a component mounts, by their path in the container. A volume that the image
-/// declares gives way to another one at the same path, and every volume to a mount.
+/// The volumes that a component mounts, by their path in the container.
 fn volumes(
     config: &RuntimeConfig,
     descriptor: &Descriptor,
     name: &ComponentName,
 ) -> BTreeMap<PathBuf, PathBuf> {
-    let component = &descriptor.components[name];
-    let mut all: Vec<_> = component.volumes.iter().collect();
-    all.retain(|(_, target)| !component.container.mounts.contains_key(*target));
-    all.sort_by_key(|(name, _)| !name.as_str().starts_with(IMAGE_VOLUME_PREFIX));
-    let all = all.into_iter();
+    let all = descriptor.components[name].volumes.iter();
+    let all = all.filter_map(|(name, volume)| Some((name, volume.path.as_ref()?)));
     all.map(|(name, at)| (at.as_str().into(), volume_folder(config, descriptor, name))).collect()
 }
 

@@ -1,0 +1,154 @@
+//! Reads the block `volumes` of a component.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use conduct_hocon::{Diagnostic, Value};
+use conduct_model::{
+    Component, ComponentName, Container, FileSystemType, MountPoint, Volume, VolumeAccess,
+    VolumeName,
+};
+
+use crate::conf::container::{flag, map};
+use crate::conf::values::{Fields, Reader, Refusal, bytes, refusal, text};
+
+pub const VOLUME_KEYS: &[&str] = &["mode", "owner", "path", "per-node", "shared", "size"];
+
+/// The names of the volumes that an image declares begin so.
+pub const IMAGE_VOLUME_PREFIX: &str = "volume-";
+
+const VOLUMES_MAX: usize = 32;
+
+/// A file system needs some room for itself.
+const SIZE_BYTES_MIN: u64 = 8 << 20;
+
+/// The kernel's own folders, which the node needs while it isolates a process.
+const KERNEL_FOLDERS: &[&str] = &["/dev", "/proc", "/sys"];
+
+/// Wrong volumes are reported and left out. A volume gives way to a mount at its path, and a volume
+/// of the image also to another volume.
+pub(crate) fn read(
+    reader: &mut Reader<'_>,
+    component: Fields<'_>,
+    kind: Option<FileSystemType>,
+    container: &Container,
+) -> BTreeMap<VolumeName, Volume> {
+    let Some(block) = component.object.get("volumes") else {
+        return BTreeMap::new();
+    };
+    if block.as_object().is_ok_and(conduct_hocon::Object::is_empty) {
+        reader.report(Diagnostic::error(block.span(), "volumes is empty").help("leave it out"));
+    }
+    let declared: BTreeMap<VolumeName, Volume> =
+        map(reader, component, "volumes", |reader, value| volume(reader, value, kind));
+    let is_of_image = |name: &VolumeName| name.as_str().starts_with(IMAGE_VOLUME_PREFIX);
+    let mut declared: Vec<_> = declared.into_iter().collect();
+    declared.sort_by_key(|(name, _)| is_of_image(name));
+    let mut kept: BTreeMap<VolumeName, Volume> = BTreeMap::new();
+    for (name, volume) in declared {
+        let is_at_its_path =
+            |other: &MountPoint| volume.path.as_ref().is_some_and(|it| path(it) == path(other));
+        let other = kept.iter().find(|(_, it)| it.path.as_ref().is_some_and(is_at_its_path));
+        match other.map(|(other, _)| other) {
+            _ if container.mounts.keys().any(is_at_its_path) => {}
+            Some(other) if is_of_image(&name) && !is_of_image(other) => {}
+            Some(other) => {
+                reader.error(block.span(), format!("{other} and {name} have the same path"));
+            }
+            None if kept.len() == VOLUMES_MAX => {
+                reader.error(block.span(), format!("a bundle has at most {VOLUMES_MAX} volumes"));
+                break;
+            }
+            None => drop(kept.insert(name, volume)),
+        }
+    }
+    kept
+}
+
+fn path(mount_point: &MountPoint) -> &Path {
+    Path::new(mount_point.as_str())
+}
+
+/// A path, or a block with [`VOLUME_KEYS`].
+fn volume(reader: &mut Reader<'_>, value: &Value, kind: Option<FileSystemType>) -> Option<Volume> {
+    let is_process = kind == Some(FileSystemType::Universal);
+    let mount_point = |value: &Value| {
+        let found: MountPoint = text(value)?;
+        if is_process && KERNEL_FOLDERS.iter().any(|it| path(&found).starts_with(it)) {
+            return Err(refusal(value.not("a path outside of /dev, /proc and /sys")));
+        }
+        Ok(found)
+    };
+    if value.as_object().is_err() {
+        return Some(Volume { path: Some(reader.kept(mount_point(value))?), ..Volume::default() });
+    }
+    let fields = reader.fields("a volume", value, VOLUME_KEYS)?;
+    if kind.is_some() && !is_process {
+        reader.demand(fields, "path");
+    }
+    let access = match (flag(reader, fields, "shared"), flag(reader, fields, "per-node")) {
+        (false, false) => VolumeAccess::Exclusive,
+        (true, false) => VolumeAccess::Shared,
+        (false, true) => VolumeAccess::PerNode,
+        (true, true) => {
+            let mistake = Diagnostic::error(value.span(), "shared cannot go with per-node");
+            reader.report(mistake.help("the instances on one node always share a per-node volume"));
+            return None;
+        }
+    };
+    Some(Volume {
+        path: reader.optional(fields, "path", mount_point),
+        size_bytes: reader.optional(fields, "size", |value| {
+            let size = Some(bytes(value)?).filter(|bytes| *bytes >= SIZE_BYTES_MIN);
+            size.ok_or_else(|| refusal(value.not(format!("at least {} MiB", SIZE_BYTES_MIN >> 20))))
+        }),
+        owner: reader.optional(fields, "owner", owner),
+        mode: reader.optional(fields, "mode", mode),
+        access,
+    })
+}
+
+fn owner(value: &Value) -> Result<(u32, u32), Refusal> {
+    let text = value.as_str().map_err(refusal)?;
+    let (user, group) = text.split_once(':').unwrap_or((text, text));
+    let id = |text: &str| text.parse::<u16>().ok().map(u32::from);
+    let wanted = "\"USER\" or \"USER:GROUP\" as numbers up to 65535, such as \"999:999\"";
+    id(user).zip(id(group)).ok_or_else(|| refusal(value.not(wanted)))
+}
+
+fn mode(value: &Value) -> Result<u32, Refusal> {
+    let digits = value.as_str().map_err(refusal)?.trim_start_matches("0o");
+    let mode = u32::from_str_radix(digits, 8).ok().filter(|mode| *mode <= 0o7777);
+    mode.ok_or_else(|| refusal(value.not("octal permissions such as \"0750\"")))
+}
+
+/// Reports volumes that several components declare differently, or that would have one variable.
+pub(crate) fn check_agreement(
+    reader: &mut Reader<'_>,
+    top: Fields<'_>,
+    components: &BTreeMap<ComponentName, Component>,
+) {
+    let mut first = BTreeMap::new();
+    for (component, declared) in components {
+        let value = top.object.get("components").and_then(|all| all.get(component.as_str()));
+        let block = value.and_then(|it| it.get("volumes"));
+        let place = block.map_or(top.span, Value::span);
+        for (name, volume) in &declared.volumes {
+            let settings = Volume { path: None, ..volume.clone() };
+            let entry = first.entry(name.variable());
+            let (known, other, expected) = entry.or_insert((name, component, settings.clone()));
+            if *known != name {
+                reader
+                    .error(place, format!("the volumes {known} and {name} have too similar names"));
+            } else if *expected != settings {
+                let message =
+                    format!("{other} and {component} declare the volume {name} differently");
+                let help = "write the same keys in both components; only the path may differ";
+                reader.report(Diagnostic::error(place, message).help(help));
+            }
+        }
+    }
+    if first.len() > VOLUMES_MAX {
+        reader.error(top.span, format!("a bundle has at most {VOLUMES_MAX} volumes"));
+    }
+}
