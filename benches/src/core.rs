@@ -3,7 +3,9 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use conduct_model::{BundleId, Digest as Sha, InstanceId, NodeKey, Resources, Restart, Span, Wall};
+use conduct_model::{
+    BundleId, Digest as Sha, InstanceId, NodeKey, Resources, Restart, Span, System, Wall,
+};
 use conduct_scheduler::{
     ClusterView, ComponentKind, InstanceState, NewInstance, Offer, ReportedInstance, Requirements,
     Revision, RoleMatching, SlotId, place,
@@ -35,6 +37,10 @@ fn fastest<T>(mut prepare: impl FnMut() -> T, mut work: impl FnMut(T)) -> Durati
 pub(crate) fn place_instances() {
     let requirements = Requirements {
         name: "web".into(),
+        system: System {
+            name: "web".parse().expect("a name"),
+            version: "1".parse().expect("a name"),
+        },
         resources: Resources { cpu_millis: 100, memory_bytes: 256 << 20, disk_bytes: 256 << 20 },
         roles: ["web".parse().expect("a role")].into(),
         kinds: [ComponentKind::Universal].into_iter().collect(),

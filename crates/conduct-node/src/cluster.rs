@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use conduct_model::{
     AccessRole, BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart,
-    Roles, SecretUse, Span, System, Wall,
+    Roles, SecretUse, Span, System, SystemName, Wall,
 };
 use conduct_scheduler::{
     Assignment, ComponentKind, InstanceState, Offer, ReportedInstance, Requirements,
@@ -412,11 +412,11 @@ pub(crate) struct Cluster {
     start_timeout: Span,
     stop_grace: Span,
     pub(crate) bundles: BTreeMap<BundleId, Bundle>,
-    pub(crate) systems: BTreeMap<System, BTreeSet<BundleId>>,
+    pub(crate) systems: BTreeMap<SystemName, BTreeSet<BundleId>>,
     /// Each archive with the loaded bundles that need it.
     needed: BTreeSet<(Digest, BundleId)>,
     pub(crate) nodes: BTreeMap<NodeKey, NodeState>,
-    pub(crate) assignments: BTreeMap<System, Arc<Assignment>>,
+    pub(crate) assignments: BTreeMap<SystemName, Arc<Assignment>>,
     pub(crate) objects: Objects,
     /// Records that this version cannot read, or must not read.
     pub(crate) unreadable: BTreeSet<RecordKey>,
@@ -459,7 +459,7 @@ pub(crate) enum Change {
         got: Vec<BundleId>,
         lost: Vec<BundleId>,
     },
-    Assignment(System),
+    Assignment(SystemName),
     Object {
         kind: Arc<str>,
         name: Arc<str>,
@@ -510,6 +510,7 @@ impl Descriptor {
     fn requirements(&self, start_timeout: Span, stop_grace: Span) -> Requirements {
         Requirements {
             name: self.name.as_str().into(),
+            system: self.system.clone(),
             resources: self.needs,
             roles: self.roles.clone(),
             kinds: self.kinds.iter().copied().collect(),
@@ -670,7 +671,7 @@ impl Cluster {
     fn set_bundle(&mut self, bundle: BundleId, now: Option<Bundle>) -> Change {
         let before = self.bundles.remove(&bundle).map(|before| before.loaded);
         if let Some(before) = &before {
-            let system = &before.descriptor.system;
+            let system = &before.descriptor.system.name;
             if let Some(bundles) = self.systems.get_mut(system) {
                 bundles.remove(&bundle);
                 if bundles.is_empty() {
@@ -682,7 +683,7 @@ impl Cluster {
             }
         }
         if let Some(now) = now {
-            let system = now.loaded.descriptor.system.clone();
+            let system = now.loaded.descriptor.system.name.clone();
             self.systems.entry(system).or_default().insert(bundle);
             self.needed.extend(digests(&bundle).map(|digest| (digest, bundle)));
             self.bundles.insert(bundle, now);
@@ -822,7 +823,7 @@ impl Cluster {
     }
 
     /// Whether a record about a system is unreadable: then other nodes decide for the system.
-    pub(crate) fn is_barred(&self, system: &System) -> bool {
+    pub(crate) fn is_barred(&self, system: &SystemName) -> bool {
         let bundles = self.systems.get(system);
         self.unreadable.iter().any(|key| match key {
             RecordKey::Assignment(unread) => unread == system,

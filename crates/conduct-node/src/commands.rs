@@ -411,7 +411,7 @@ impl Node {
         let scale = self.shared.state.scale(bundle);
         let is_desired = scale.is_some_and(|scale| scale.desired > 0);
         let descriptor = cluster.descriptor(&bundle).filter(|_| is_desired);
-        let assignment = descriptor.and_then(|it| cluster.assignments.get(&it.system));
+        let assignment = descriptor.and_then(|it| cluster.assignments.get(&it.system.name));
         let assigned = assignment.map_or(0, |assignment| {
             let instances = assignment.instances();
             instances.filter(|(slot, _)| slot.bundle == bundle).count()

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use conduct_membership::{Delivery, Status};
-use conduct_model::{Digest, NodeKey, RequestId, Span, System, Time, Wall};
+use conduct_model::{Digest, NodeKey, RequestId, Span, SystemName, Time, Wall};
 use conduct_scheduler::{SchedulerInput, Version};
 use conduct_state::{OfBundle, RecordKey, WriteId};
 
@@ -46,7 +46,7 @@ pub(crate) enum Purpose {
     /// A client waits.
     Request(RequestId),
     /// The owner of a system waits.
-    Assignment { system: System, version: Version },
+    Assignment { system: SystemName, version: Version },
 }
 
 /// The present voters.

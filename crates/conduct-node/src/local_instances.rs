@@ -10,7 +10,9 @@ use std::mem::{replace, take};
 use std::sync::Arc;
 
 use conduct_membership::Delivery;
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Resources, Span, System, Time, Wall};
+use conduct_model::{
+    BundleId, Digest, InstanceId, NodeKey, Resources, Span, SystemName, Time, Wall,
+};
 use conduct_scheduler::{
     Action, Assignment, Cause, Closed, ComponentKinds, Decision, DecisionEvent, Epoch,
     InstanceReport, InstanceState, Offer, Order, Phase, Rejection, ReportedInstance, Requirements,
@@ -55,7 +57,7 @@ const LEASE_RENEWAL_SPAN: Span = Span::millis(500);
 
 pub(crate) struct LocalInstances {
     instances: BTreeMap<InstanceId, LocalInstance>,
-    systems: BTreeMap<System, LocalSystem>,
+    systems: BTreeMap<SystemName, LocalSystem>,
     /// Counts the changes of this node's offer and instances.
     revision: Revision,
     /// The resources for all instances together, used or not.
@@ -129,13 +131,13 @@ impl LocalInstances {
         config: &Config,
         generation: u64,
         (records, unreadable): (Vec<InstanceRecord>, BTreeSet<InstanceId>),
-        obeyed: Vec<(System, Version)>,
+        obeyed: Vec<(SystemName, Version)>,
     ) -> LocalInstances {
         let mut closed = BTreeSet::from([Closed::Quarantined]);
         if !config.duty.runs_instances() {
             closed.insert(Closed::CoreOnly);
         }
-        let mut systems: BTreeMap<System, LocalSystem> = BTreeMap::new();
+        let mut systems: BTreeMap<SystemName, LocalSystem> = BTreeMap::new();
         for (system, version) in obeyed {
             systems.entry(system).or_default().obey(version);
         }
@@ -191,7 +193,7 @@ impl LocalInstances {
     }
 
     /// The systems that have or had an instance on this node.
-    pub(crate) fn systems(&self) -> Vec<System> {
+    pub(crate) fn systems(&self) -> Vec<SystemName> {
         self.systems.keys().cloned().collect()
     }
 
@@ -318,7 +320,7 @@ impl LocalInstances {
     fn admit(
         &mut self,
         shared: &mut Shared,
-        (system, version): (System, Version),
+        (system, version): (SystemName, Version),
         (id, bundle): (InstanceId, BundleId),
         requirements: Arc<Requirements>,
     ) {
@@ -376,7 +378,12 @@ impl LocalInstances {
     }
 
     /// Reports that an instance does not exist here, once no earlier order can create it any more.
-    fn deny(&mut self, shared: &mut Shared, (system, version): (System, Version), id: InstanceId) {
+    fn deny(
+        &mut self,
+        shared: &mut Shared,
+        (system, version): (SystemName, Version),
+        id: InstanceId,
+    ) {
         let report = match self.is_adopting {
             true => InstanceReport::Adopting,
             false => {
@@ -865,7 +872,7 @@ impl LocalInstances {
     pub(crate) fn handle_assignment(
         &mut self,
         shared: &mut Shared,
-        system: &System,
+        system: &SystemName,
         assignment: Option<Arc<Assignment>>,
     ) {
         let Some(local) = self.systems.get_mut(system) else {
@@ -883,7 +890,7 @@ impl LocalInstances {
     }
 
     /// Ends instances that the assignment stops or does not have.
-    fn end_surplus(&mut self, shared: &mut Shared, system: &System) {
+    fn end_surplus(&mut self, shared: &mut Shared, system: &SystemName) {
         let Some(local) = self.systems.get(system).filter(|_| !self.is_adopting) else {
             return;
         };
@@ -957,7 +964,7 @@ impl LocalInstances {
     }
 
     /// Forgets a system without loaded bundles and without instances here.
-    fn forget_system(&mut self, shared: &mut Shared, system: &System) {
+    fn forget_system(&mut self, shared: &mut Shared, system: &SystemName) {
         let is_over = |local: &LocalSystem| {
             matches!(local.assignment, KnownAssignment::Nothing) && local.instances.is_empty()
         };

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use conduct_membership::Delivery;
-use conduct_model::{BundleId, Digest, NodeKey, System, Wall};
+use conduct_model::{BundleId, Digest, NodeKey, SystemName, Wall};
 use conduct_scheduler::Epoch;
 use conduct_state::codec::{DATAGRAM_BYTES_MAX, append_message, finish_packet, new_packet};
 use conduct_state::{Delta, Summary, WriteId};
@@ -65,7 +65,7 @@ pub(crate) enum Subject {
     /// The voter should keep these archives, too. The sender has them.
     Archives(Vec<(Digest, u64)>),
     /// A voter that promised a later epoch must not confirm the assignment.
-    Assignment(System, Epoch),
+    Assignment(SystemName, Epoch),
     /// A voter answers `Overtaken` if it knows that another request replaced this one, or that its
     /// loads were removed.
     Request(Option<(BundleId, Vec<WriteId>)>),

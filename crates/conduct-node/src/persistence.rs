@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_membership::{AfterWrite as MembershipAfterWrite, DiskKey, DiskRecord};
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, Span, System, Time, Wall};
+use conduct_model::{
+    BundleId, Digest, InstanceId, NodeKey, RequestId, Span, SystemName, Time, Wall,
+};
 use conduct_scheduler::{
     PromisesStored, ReportedInstance, Requirements, Seed, StoredPromises, Version,
 };
@@ -59,7 +61,7 @@ pub(crate) enum AfterWrite {
     /// Own records up to this version may be sent to other nodes.
     OwnRecords(u64),
     /// Instances without this assignment may end.
-    Assignment(System),
+    Assignment(SystemName),
     /// This node's disk counts for the confirmation.
     Confirm(ConfirmationId),
 }
@@ -255,8 +257,8 @@ pub(crate) enum Entry<'a> {
     Membership(&'a DiskKey),
     Instance(InstanceId),
     /// The latest decision that this node obeyed.
-    Obeyed(&'a System),
-    Promise(&'a System),
+    Obeyed(&'a SystemName),
+    Promise(&'a SystemName),
     /// See [`StoredPromises::forgotten`].
     ForgottenPromises,
     Request(RequestId),
@@ -305,7 +307,7 @@ fn from_disk<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 /// An instance that this node admitted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct InstanceRecord {
-    pub(crate) system: System,
+    pub(crate) system: SystemName,
     /// The latest decision with an order for it.
     pub(crate) version: Version,
     pub(crate) requirements: Arc<Requirements>,
@@ -385,7 +387,7 @@ pub(crate) struct Entries {
     pub(crate) instances: Vec<InstanceRecord>,
     /// Instances whose records this version cannot read.
     pub(crate) unreadable_instances: BTreeSet<InstanceId>,
-    pub(crate) obeyed: Vec<(System, Version)>,
+    pub(crate) obeyed: Vec<(SystemName, Version)>,
     pub(crate) promises: StoredPromises,
     pub(crate) requests: Vec<(RequestId, RequestRecord)>,
     /// How many entries this version cannot read.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_membership::{Delivery, Input as MembershipInput, Status};
-use conduct_model::{BundleId, NodeKey, SecretId, System, Wall};
+use conduct_model::{BundleId, NodeKey, SecretId, SystemName, Wall};
 use conduct_scheduler::{
     Assignment, Closed, Desired, DesiredState, NodeStatus, Participation, PromiseWrites,
     SchedulerEffect, SchedulerInput,
@@ -257,7 +257,7 @@ impl Node {
             RecordKey::Assignment(system) => Some(system.clone()),
             key => {
                 let descriptor = key.bundle().and_then(|it| self.shared.cluster.descriptor(&it));
-                descriptor.map(|descriptor| descriptor.system.clone())
+                descriptor.map(|descriptor| descriptor.system.name.clone())
             }
         };
         if let Some(system) = system {
@@ -301,7 +301,7 @@ impl Node {
             }
             Change::Scale(bundle) => {
                 if let Some(descriptor) = self.shared.cluster.descriptor(&bundle) {
-                    let system = descriptor.system.clone();
+                    let system = descriptor.system.name.clone();
                     self.update_scheduler_desired_state(&system);
                 }
             }
@@ -343,11 +343,8 @@ impl Node {
                 }
             }
             Change::Object { kind, name, .. } if *kind == *Secret::KIND => {
-                let Ok(secret) = name.parse::<SecretId>() else { return };
-                let systems = self.shared.cluster.systems.keys();
-                let versions = systems.filter(|system| system.name == secret.system);
-                for system in versions.cloned().collect::<Vec<_>>() {
-                    self.update_scheduler_desired_state(&system);
+                if let Ok(secret) = name.parse::<SecretId>() {
+                    self.update_scheduler_desired_state(&secret.system);
                 }
             }
             Change::Object { .. } | Change::Other => {}
@@ -375,8 +372,8 @@ impl Node {
             self.watch.claims_changed();
         }
         let systems = [
-            before.map(|before| before.descriptor.system.clone()),
-            now.map(|now| now.system.clone()),
+            before.map(|before| before.descriptor.system.name.clone()),
+            now.map(|now| now.system.name.clone()),
         ];
         for system in systems.into_iter().flatten() {
             self.update_scheduler_desired_state(&system);
@@ -507,7 +504,7 @@ impl Node {
         for node in reports.collect::<BTreeSet<NodeKey>>() {
             self.update_scheduler_report(node);
         }
-        let systems: Vec<System> = self.shared.cluster.systems.keys().cloned().collect();
+        let systems: Vec<SystemName> = self.shared.cluster.systems.keys().cloned().collect();
         for system in systems {
             self.update_scheduler_desired_state(&system);
         }
@@ -533,7 +530,7 @@ impl Node {
         self.shared.step_scheduler(SchedulerInput::Participation(participation));
     }
 
-    pub(crate) fn update_scheduler_desired_state(&mut self, system: &System) {
+    pub(crate) fn update_scheduler_desired_state(&mut self, system: &SystemName) {
         if self.shared.scheduler.is_voter() {
             let desired = self.desired_state(system);
             self.shared.step_scheduler(SchedulerInput::Desired { system: system.clone(), desired });
@@ -541,7 +538,7 @@ impl Node {
     }
 
     /// An entry for each loaded bundle of a system.
-    pub(crate) fn desired_state(&self, system: &System) -> DesiredState {
+    pub(crate) fn desired_state(&self, system: &SystemName) -> DesiredState {
         let bundles = self.shared.cluster.systems.get(system).into_iter().flatten();
         let desired = bundles.filter_map(|bundle| {
             let known = self.shared.cluster.bundles.get(bundle)?;
@@ -614,7 +611,7 @@ impl Node {
 
     /// Ends instances of this node without an assignment. A node that has not synced yet may lack
     /// assignments, and ends nothing.
-    pub(crate) fn apply_assignment(&mut self, system: &System) {
+    pub(crate) fn apply_assignment(&mut self, system: &SystemName) {
         let cluster = &self.shared.cluster;
         let is_decided = cluster.assignments.contains_key(system);
         let is_sure = is_decided || !cluster.systems.contains_key(system);
@@ -625,7 +622,7 @@ impl Node {
 
     /// As [`Node::apply_assignment`], even without an assignment: then all instances of
     /// the system here are surplus, although it may have been loaded again meanwhile.
-    pub(crate) fn apply_present_assignment(&mut self, system: &System) {
+    pub(crate) fn apply_present_assignment(&mut self, system: &SystemName) {
         let record = self.shared.state.get(&RecordKey::Assignment(system.clone()));
         // A crash would undo an own write that is not on disk. Instances that ended because of it
         // would then be missing.
@@ -638,7 +635,7 @@ impl Node {
     }
 
     /// Writes a decision of an owner to the disks of a quorum.
-    pub(crate) fn propose(&mut self, system: &System, assignment: &Arc<Assignment>) {
+    pub(crate) fn propose(&mut self, system: &SystemName, assignment: &Arc<Assignment>) {
         let version = assignment.version;
         let purpose = Purpose::Assignment { system: system.clone(), version };
         if self.confirmations.iter().any(|(_, it)| it.purpose == purpose) {
@@ -654,7 +651,7 @@ impl Node {
     /// if this node may not write.
     pub(crate) fn write_assignment(
         &mut self,
-        system: &System,
+        system: &SystemName,
         assignment: &Arc<Assignment>,
     ) -> Option<WriteId> {
         let key = RecordKey::Assignment(system.clone());

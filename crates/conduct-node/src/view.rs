@@ -251,7 +251,7 @@ impl Node {
     fn bundle(&self, bundle: BundleId) -> BundleView {
         let cluster = &self.shared.cluster;
         let descriptor = cluster.descriptor(&bundle);
-        let assignment = descriptor.and_then(|it| cluster.assignments.get(&it.system));
+        let assignment = descriptor.and_then(|it| cluster.assignments.get(&it.system.name));
         let assigned = assignment.and_then(|it| it.bundles.get(&bundle));
         // Until the owner has seen a new request, the assignment has the results of the one before.
         let current = assigned
@@ -319,9 +319,9 @@ impl Node {
             epoch: Epoch { number: 0, owner: self.shared.me },
             sequence: 0,
         });
-        let assignment = self.shared.cluster.assignments.get(&descriptor.system);
+        let assignment = self.shared.cluster.assignments.get(&descriptor.system.name);
         let assignment = assignment.map_or(&nothing, |assignment| &**assignment);
-        let desired = self.desired_state(&descriptor.system);
+        let desired = self.desired_state(&descriptor.system.name);
         let why = why(&self.nodes_for_owners(now), &desired, assignment, bundle);
         if why.is_met() {
             return None;

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, Constraint, Digest, InstanceId, NodeKey, Resources, Restart, Roles, Span,
+    BundleId, Constraint, Digest, InstanceId, NodeKey, Resources, Restart, Roles, Span, System,
 };
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,8 @@ use serde::{Deserialize, Serialize};
 pub struct Requirements {
     /// What people call the bundle.
     pub name: Arc<str>,
+    /// One owner decides for all versions of a system, but each has its own start gate.
+    pub system: System,
     /// What one instance takes.
     pub resources: Resources,
     pub roles: Roles,

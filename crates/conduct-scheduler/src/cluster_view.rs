@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, Constraint, InstanceId, NodeKey, Resources, Roles, Span, System, Time,
+    BundleId, Constraint, InstanceId, NodeKey, Resources, Roles, Span, SystemName, Time,
 };
 use serde::{Deserialize, Serialize};
 
@@ -170,7 +170,7 @@ pub enum RoleMatching {
 /// Sent again until the node reports that it is done. An order that comes twice does nothing new.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Order {
-    pub system: System,
+    pub system: SystemName,
     /// The confirmed decision behind it. A node refuses orders of an earlier decision than the latest
     /// that it knows.
     pub version: Version,
@@ -207,7 +207,7 @@ pub struct Updates {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Update {
-    pub system: System,
+    pub system: SystemName,
     pub instance: InstanceId,
     pub report: InstanceReport,
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use conduct_model::{BundleId, InstanceId, NodeKey, Role, Roles, Span, System};
+use conduct_model::{BundleId, InstanceId, NodeKey, Role, Roles, Span, SystemName};
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
@@ -23,8 +23,8 @@ pub struct DecisionEvent {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Decision {
     // This node decides for the system from now on.
-    Owned { system: System, epoch: u64 },
-    Disowned { system: System },
+    Owned { system: SystemName, epoch: u64 },
+    Disowned { system: SystemName },
     Placed { on: NodeKey },
     // Another node is asked.
     Rejected { on: NodeKey, why: Rejection },
@@ -318,7 +318,10 @@ pub fn why(
         let reported = cluster.instance(&assigned.node, assigned.instance);
         reported.is_some_and(|instance| instance.state == InstanceState::Starting)
     };
-    let mut instances = assignment.instances();
+    let system = &desired.requirements.system;
+    let mut instances = assignment.instances().filter(|(id, _)| {
+        desired_state.get(&id.bundle).is_none_or(|other| other.requirements.system == *system)
+    });
     let gate = instances.find(|(_, it)| it.phase == Phase::HoldsGate && has_process(it));
     let gate = gate.map(|(id, assigned)| (id.bundle, assigned.node));
     let assigned = assignment.bundles.get(&bundle);

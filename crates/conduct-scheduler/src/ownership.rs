@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-use conduct_model::{NodeKey, Span, System, Time, Voters};
+use conduct_model::{NodeKey, Span, SystemName, Time, Voters};
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{Assignment, Epoch, Version, hash_of_node, mix};
@@ -56,9 +56,9 @@ pub enum SchedulerMessage {
         votes: Vec<Vote>,
     },
     /// From an owner that gives systems up to the voters.
-    Releases(Vec<(System, Epoch)>),
+    Releases(Vec<(SystemName, Epoch)>),
     /// From a voter: it has these releases on disk.
-    Released(Vec<(System, Epoch)>),
+    Released(Vec<(SystemName, Epoch)>),
     /// From an owner to a node that runs instances, perhaps its own.
     Orders(Vec<Order>),
     /// From a node that runs instances to an owner.
@@ -68,7 +68,7 @@ pub enum SchedulerMessage {
 /// A claim to own a system.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Claim {
-    pub system: System,
+    pub system: SystemName,
     /// Its owner is the candidate.
     pub epoch: Epoch,
     /// The assignment that the candidate has: voters answer only with a later one.
@@ -77,7 +77,7 @@ pub struct Claim {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Vote {
-    pub system: System,
+    pub system: SystemName,
     /// The claimed epoch.
     pub epoch: Epoch,
     pub answer: Answer,
@@ -130,7 +130,7 @@ pub struct Promise {
 /// What a voter finds on its disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StoredPromises {
-    pub promises: Vec<(System, Promise)>,
+    pub promises: Vec<(SystemName, Promise)>,
     /// The highest epoch of all systems that were forgotten. A node that was away may remember it,
     /// so a system that begins anew begins above.
     pub forgotten: u64,
@@ -140,7 +140,7 @@ pub struct StoredPromises {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PromiseWrites {
     /// `None` removes one.
-    pub promises: Vec<(System, Option<Promise>)>,
+    pub promises: Vec<(SystemName, Option<Promise>)>,
     /// As in [`StoredPromises::forgotten`], if it rose.
     pub forgotten: Option<u64>,
     pub then: PromisesStored,
@@ -155,9 +155,9 @@ enum AfterPromise {
     /// The promise may be sent to the candidate.
     Vote { to: NodeKey, claim: Claim },
     /// This node's own promise counts for its claim.
-    CountOwn { system: System, epoch: Epoch },
+    CountOwn { system: SystemName, epoch: Epoch },
     /// The release may be acknowledged to the owner that gave the epoch up.
-    Released { to: NodeKey, system: System, epoch: Epoch },
+    Released { to: NodeKey, system: SystemName, epoch: Epoch },
 }
 
 /// What the node does for the elections.
@@ -171,19 +171,19 @@ pub(crate) enum ElectionEffect {
     Persist(PromiseWrites),
     /// This node owns the system from now on, and begins with this assignment.
     Won {
-        system: System,
+        system: SystemName,
         epoch: Epoch,
         assignment: Option<Arc<Assignment>>,
     },
     Lost {
-        system: System,
+        system: SystemName,
     },
 }
 
 /// This node as voter and as candidate, for all systems.
 #[derive(Clone, Debug)]
 pub(crate) struct Elections {
-    systems: BTreeMap<System, Election>,
+    systems: BTreeMap<SystemName, Election>,
     shared: Shared,
 }
 
@@ -198,11 +198,11 @@ struct Shared {
     unreachable: BTreeSet<NodeKey>,
     /// When the last message of each voter came.
     last_messages: BTreeMap<NodeKey, Time>,
-    due: BTreeSet<(Time, System)>,
+    due: BTreeSet<(Time, SystemName)>,
     forgotten: u64,
     effects: Vec<ElectionEffect>,
     outboxes: BTreeMap<NodeKey, Outbox>,
-    promises: Vec<(System, Option<Promise>)>,
+    promises: Vec<(SystemName, Option<Promise>)>,
     after_write: Vec<AfterPromise>,
     forgotten_rose: bool,
 }
@@ -212,14 +212,14 @@ struct Shared {
 struct Outbox {
     claims: Vec<Claim>,
     votes: Vec<Vote>,
-    releases: Vec<(System, Epoch)>,
-    released: Vec<(System, Epoch)>,
+    releases: Vec<(SystemName, Epoch)>,
+    released: Vec<(SystemName, Epoch)>,
 }
 
 /// One system.
 #[derive(Clone, Debug)]
 struct Election {
-    system: System,
+    system: SystemName,
     hash: u64,
     role: Role,
     /// What this node promised.
@@ -311,16 +311,16 @@ impl Elections {
     }
 
     /// Whether this voter may confirm a write of `epoch`.
-    pub(crate) fn may_confirm(&self, system: &System, epoch: Epoch) -> bool {
+    pub(crate) fn may_confirm(&self, system: &SystemName, epoch: Epoch) -> bool {
         let promised = self.systems.get(system).and_then(|election| election.promised);
         promised.is_none_or(|promise| promise.epoch <= epoch)
     }
 
-    pub(crate) fn highest_epoch(&self, system: &System) -> Option<Epoch> {
+    pub(crate) fn highest_epoch(&self, system: &SystemName) -> Option<Epoch> {
         self.systems.get(system).and_then(Election::highest)
     }
 
-    pub(crate) fn owner(&self, system: &System) -> Option<NodeKey> {
+    pub(crate) fn owner(&self, system: &SystemName) -> Option<NodeKey> {
         self.systems.get(system).and_then(Election::owner)
     }
 
@@ -388,7 +388,7 @@ impl Elections {
     pub(crate) fn set_wanted(
         &mut self,
         now: Time,
-        system: &System,
+        system: &SystemName,
         (wanted, barred): (bool, bool),
     ) -> Vec<ElectionEffect> {
         if !wanted && !self.systems.contains_key(system) {
@@ -407,7 +407,7 @@ impl Elections {
     pub(crate) fn handle_assignment(
         &mut self,
         now: Time,
-        system: &System,
+        system: &SystemName,
         assignment: Arc<Assignment>,
     ) -> Vec<ElectionEffect> {
         let (election, shared) = self.election(now, system);
@@ -426,7 +426,7 @@ impl Elections {
     pub(crate) fn handle_epoch(
         &mut self,
         now: Time,
-        system: &System,
+        system: &SystemName,
         epoch: Epoch,
     ) -> Vec<ElectionEffect> {
         if self.systems.contains_key(system) {
@@ -439,7 +439,7 @@ impl Elections {
 
     /// Something is known of this node's own epoch that it did not decide: the number was used
     /// before all nodes forgot the system. Claims a later one.
-    pub(crate) fn claim_again(&mut self, now: Time, system: &System) -> Vec<ElectionEffect> {
+    pub(crate) fn claim_again(&mut self, now: Time, system: &SystemName) -> Vec<ElectionEffect> {
         if self.systems.contains_key(system) {
             let (election, shared) = self.election(now, system);
             if matches!(election.role, Role::Owner(_)) {
@@ -532,7 +532,7 @@ impl Elections {
     }
 
     /// Nothing of a system is left anywhere.
-    pub(crate) fn forget(&mut self, system: &System) -> Vec<ElectionEffect> {
+    pub(crate) fn forget(&mut self, system: &SystemName) -> Vec<ElectionEffect> {
         if let Some(election) = self.systems.get_mut(system) {
             election.is_over = true;
         }
@@ -540,7 +540,7 @@ impl Elections {
         self.finish()
     }
 
-    fn election(&mut self, now: Time, system: &System) -> (&mut Election, &mut Shared) {
+    fn election(&mut self, now: Time, system: &SystemName) -> (&mut Election, &mut Shared) {
         self.shared.now = now;
         let election = self.systems.entry(system.clone());
         (election.or_insert_with(|| Election::new(system)), &mut self.shared)
@@ -553,7 +553,7 @@ impl Elections {
     }
 
     /// Forgets a system once every reachable voter has acknowledged the release.
-    fn remove_if_over(&mut self, system: &System) {
+    fn remove_if_over(&mut self, system: &SystemName) {
         let Some(election) = self.systems.get(system) else {
             return;
         };
@@ -656,7 +656,7 @@ impl Elections {
 
     /// An answer without what no voter can have meant: it stays an answer, so that the claim does
     /// not wait for another.
-    fn checked(&mut self, system: &System, epoch: Epoch, answer: Answer) -> Answer {
+    fn checked(&mut self, system: &SystemName, epoch: Epoch, answer: Answer) -> Answer {
         match answer {
             Answer::Refused { highest, wait } => {
                 let followed = highest.followed(self.highest_epoch(system), self.shared.me);
@@ -728,7 +728,7 @@ impl Shared {
 }
 
 impl Election {
-    fn new(system: &System) -> Election {
+    fn new(system: &SystemName) -> Election {
         Election {
             system: system.clone(),
             hash: hash_of_system(system),
@@ -1186,10 +1186,9 @@ fn batches(votes: Vec<Vote>) -> Vec<Vec<Vote>> {
     batches
 }
 
-fn hash_of_system(system: &System) -> u64 {
+fn hash_of_system(system: &SystemName) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    let name = system.name.as_str().bytes();
-    for byte in name.chain([0]).chain(system.version.as_str().bytes()) {
+    for byte in system.as_str().bytes() {
         hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     }
     mix(hash)

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{discriminant, take};
 use std::sync::Arc;
 
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Restart, Span, System, Time};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Restart, Span, SystemName, Time};
 
 use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Cause, Content, DesiredState, Epoch, Outcome, Phase,
@@ -68,7 +68,7 @@ const SEEDS_SPAN_MAX: Span = Span::secs(5);
 /// The owner's side of one system.
 #[derive(Clone, Debug)]
 pub(crate) struct Reconciler {
-    system: System,
+    system: SystemName,
     /// Makes the names of instances unique even where an epoch is used twice, because all nodes had
     /// forgotten it.
     salt: u64,
@@ -156,7 +156,7 @@ impl Reconciler {
     pub(crate) fn new(
         now: Time,
         generation: u64,
-        (system, epoch): (System, Epoch),
+        (system, epoch): (SystemName, Epoch),
         assignment: Option<Arc<Assignment>>,
         desired: DesiredState,
     ) -> Reconciler {
@@ -188,7 +188,7 @@ impl Reconciler {
         };
         reconciler.set_desired(now, desired);
         // The last owner may have ordered it to start a moment ago.
-        if let Some(id) = reconciler.gate_holder() {
+        for id in reconciler.gate_holders().collect::<Vec<_>>() {
             let until = reconciler.start_ends(now, id);
             reconciler.memory_mut(id).starting_until = Some(until);
         }
@@ -760,9 +760,7 @@ impl Reconciler {
     fn name_instance(&self, slot: SlotId) -> InstanceId {
         let (system, version) = (&self.system, self.next_version);
         let mut bytes = Vec::with_capacity(256);
-        bytes.extend_from_slice(system.name.as_str().as_bytes());
-        bytes.push(0);
-        bytes.extend_from_slice(system.version.as_str().as_bytes());
+        bytes.extend_from_slice(system.as_str().as_bytes());
         bytes.push(0);
         bytes.extend_from_slice(&version.epoch.number.to_be_bytes());
         bytes.extend_from_slice(version.epoch.owner.digest().as_bytes());
@@ -849,7 +847,7 @@ impl Reconciler {
         true
     }
 
-    // The start gate: one instance of a system starts at a time.
+    // The start gate: one instance of a version of a system starts at a time.
 
     /// Gives the start gate to the next instance, unless the one that has it may be starting. That
     /// one keeps it until it signals that it is ready, ends, or its time is over.
@@ -858,20 +856,32 @@ impl Reconciler {
     /// quorum that confirms where it runs also confirms that it may start.
     fn give_start_gate(&mut self, cluster: &ClusterView) {
         self.take_gate_from_overdue(cluster);
-        if self.is_anything_starting(cluster) {
-            return;
-        }
-        let holder = self.gate_holder();
-        let next = self.next_to_start(cluster);
-        if next != holder {
+        let bundles = self.assignment.bundles.keys();
+        let gates: BTreeSet<&SystemName> = bundles.filter_map(|it| self.gate_of(*it)).collect();
+        let free = gates.into_iter().filter(|gate| !self.is_anything_starting(cluster, gate));
+        let changes = free.map(|gate| {
+            let holder = self.gate_holders().find(|id| self.uses_gate(*id, gate));
+            (holder, self.next_to_start(cluster, gate))
+        });
+        for (holder, next) in changes.filter(|(holder, next)| holder != next).collect::<Vec<_>>() {
             holder.inspect(|id| self.set_phase(*id, Phase::Pending));
             next.inspect(|id| self.set_phase(*id, Phase::HoldsGate));
         }
     }
 
-    fn gate_holder(&self) -> Option<SlotId> {
-        let mut instances = self.assignment.instances();
-        instances.find(|(_, it)| it.phase == Phase::HoldsGate).map(|(id, _)| id)
+    /// The version of the system that a bundle belongs to.
+    fn gate_of(&self, bundle: BundleId) -> Option<&SystemName> {
+        self.desired.get(&bundle).map(|it| &it.requirements.system.version)
+    }
+
+    /// A bundle that is not loaded any more may belong to any version.
+    fn uses_gate(&self, id: SlotId, gate: &SystemName) -> bool {
+        self.gate_of(id.bundle).is_none_or(|own| own == gate)
+    }
+
+    fn gate_holders(&self) -> impl Iterator<Item = SlotId> {
+        let instances = self.assignment.instances();
+        instances.filter(|(_, it)| it.phase == Phase::HoldsGate).map(|(id, _)| id)
     }
 
     /// Whether its node may have started it: only before that it can be placed elsewhere.
@@ -914,8 +924,9 @@ impl Reconciler {
     }
 
     /// An instance that was ordered to end counts as long as it could still be starting.
-    fn is_anything_starting(&self, cluster: &ClusterView) -> bool {
-        self.assignment.instances().any(|(id, assigned)| match assigned.phase {
+    fn is_anything_starting(&self, cluster: &ClusterView, gate: &SystemName) -> bool {
+        let mut instances = self.assignment.instances().filter(|(id, _)| self.uses_gate(*id, gate));
+        instances.any(|(id, assigned)| match assigned.phase {
             Phase::HoldsGate => self.may_have_started(id, assigned),
             Phase::Stopping(_) => {
                 let reported = cluster.instance(&assigned.node, assigned.instance);
@@ -929,9 +940,10 @@ impl Reconciler {
 
     /// Prepared instances come first. Of those bundles that start well come before those that fail,
     /// the first instance of each bundle before any second, and then the one that waits longest.
-    fn next_to_start(&self, cluster: &ClusterView) -> Option<SlotId> {
+    fn next_to_start(&self, cluster: &ClusterView, gate: &SystemName) -> Option<SlotId> {
         let instances = self.assignment.instances().filter(|(id, assigned)| {
             matches!(assigned.phase, Phase::Pending | Phase::HoldsGate)
+                && self.uses_gate(*id, gate)
                 && cluster.is_reachable(&assigned.node)
                 && cluster.closed(&assigned.node) != Some(Closed::Draining)
                 && !self.may_not_start(id.bundle)
@@ -947,12 +959,12 @@ impl Reconciler {
         next.map(|(id, _)| id)
     }
 
-    /// The addresses of the running instances of the system, oldest first. Applications that form a
+    /// The addresses of the running instances of one version, oldest first. Applications that form a
     /// cluster, as those with Akka do, use them to join it: an instance that gets none begins a
     /// cluster of its own, and the application is split in two. So instances on silent nodes are
     /// listed as well, and a new owner waits a while (`None`) until it knows the address of each.
-    fn seeds(&self, cluster: &ClusterView) -> Option<Vec<Seed>> {
-        let instances = self.assignment.instances();
+    fn seeds(&self, cluster: &ClusterView, gate: &SystemName) -> Option<Vec<Seed>> {
+        let instances = self.assignment.instances().filter(|(id, _)| self.uses_gate(*id, gate));
         let running = instances.filter(|(_, assigned)| assigned.phase == Phase::Running);
         let mut running: Vec<(SlotId, &Assigned)> = running.collect();
         running.sort_unstable_by_key(|(id, assigned)| (assigned.since, *id));
@@ -1068,7 +1080,7 @@ impl Reconciler {
                 requirements: self.desired.get(&id.bundle)?.requirements.clone(),
             },
             OrderKind::Start { prepared_at } => {
-                Action::Start { prepared_at, seeds: self.seeds(cluster)? }
+                Action::Start { prepared_at, seeds: self.seeds(cluster, self.gate_of(id.bundle)?)? }
             }
             OrderKind::Stop => Action::Stop,
             OrderKind::Report => Action::Report,

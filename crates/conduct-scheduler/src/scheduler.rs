@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use conduct_model::{BundleId, NodeKey, Span, System, Time, Voters};
+use conduct_model::{BundleId, NodeKey, Span, SystemName, Time, Voters};
 
 use crate::assignment::{Assignment, DesiredState, Epoch, Version};
 use crate::cluster_view::{
@@ -42,12 +42,12 @@ pub enum SchedulerInput {
     /// A node is no member any more, and no assignment names it.
     Forgotten(NodeKey),
     /// Empty when nothing of the system is loaded. As for `Node`.
-    Desired { system: System, desired: DesiredState },
+    Desired { system: SystemName, desired: DesiredState },
     /// As another node wrote it, merged and not yet on the disk of this one; `None` when nothing of
     /// the system is loaded any more.
-    Assignment { system: System, assignment: Option<Arc<Assignment>> },
+    Assignment { system: SystemName, assignment: Option<Arc<Assignment>> },
     /// This node cannot read a record of the system, and leaves it to others.
-    Barred { system: System, barred: bool },
+    Barred { system: SystemName, barred: bool },
     Message {
         /// Who wrote it; proven by the transport. This node itself reports its instances here, too.
         from: NodeKey,
@@ -56,9 +56,9 @@ pub enum SchedulerInput {
     /// The promises of an [`SchedulerEffect::Persist`] are on disk.
     Stored(PromisesStored),
     /// The proposal is on the disks of a quorum of the voters.
-    Confirmed { system: System, version: Version },
+    Confirmed { system: SystemName, version: Version },
     /// A voter would not confirm a proposal: it promised this epoch.
-    Refused { system: System, epoch: Epoch },
+    Refused { system: SystemName, epoch: Epoch },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -73,7 +73,7 @@ pub enum SchedulerEffect {
     /// Put this on the disks of a quorum of voters, then [`SchedulerInput::Confirmed`]. Each voter
     /// asks its own [`Scheduler::may_confirm`] first. May come again.
     Propose {
-        system: System,
+        system: SystemName,
         assignment: Arc<Assignment>,
     },
     Event(Box<DecisionEvent>),
@@ -91,21 +91,21 @@ pub struct Scheduler {
     voters: Voters,
     elections: Elections,
     cluster: ClusterView,
-    desired: BTreeMap<System, DesiredState>,
+    desired: BTreeMap<SystemName, DesiredState>,
     /// Systems whose assignment still names something.
-    assigned: BTreeSet<System>,
-    barred: BTreeSet<System>,
+    assigned: BTreeSet<SystemName>,
+    barred: BTreeSet<SystemName>,
     /// Of the systems that this node owns.
-    owned: BTreeMap<System, Reconciler>,
+    owned: BTreeMap<SystemName, Reconciler>,
     /// The system of every bundle that is desired or assigned.
-    systems: BTreeMap<BundleId, System>,
+    systems: BTreeMap<BundleId, SystemName>,
     /// Owned systems that a change of the cluster may help.
-    waiting: BTreeSet<System>,
+    waiting: BTreeSet<SystemName>,
     /// When they may look for room again, and whether there is any that they have not seen.
     next_look: Time,
     has_room: bool,
-    due: BTreeSet<(Time, System)>,
-    due_at: BTreeMap<System, Time>,
+    due: BTreeSet<(Time, SystemName)>,
+    due_at: BTreeMap<SystemName, Time>,
     effects: Vec<SchedulerEffect>,
 }
 
@@ -146,22 +146,22 @@ impl Scheduler {
 
     /// Whether this voter may acknowledge an assignment of `epoch` to its owner. An acknowledgement
     /// without asking this would let two owners decide at once.
-    pub fn may_confirm(&self, system: &System, epoch: Epoch) -> bool {
+    pub fn may_confirm(&self, system: &SystemName, epoch: Epoch) -> bool {
         self.elections.may_confirm(system, epoch)
     }
 
     /// What a voter tells an owner whose assignment it may not confirm.
-    pub fn highest_epoch(&self, system: &System) -> Option<Epoch> {
+    pub fn highest_epoch(&self, system: &SystemName) -> Option<Epoch> {
         self.elections.highest_epoch(system)
     }
 
     /// Who owns a system, as far as this node knows.
-    pub fn owner(&self, system: &System) -> Option<NodeKey> {
+    pub fn owner(&self, system: &SystemName) -> Option<NodeKey> {
         self.elections.owner(system)
     }
 
     /// Whether this node owns a system.
-    pub fn owns(&self, system: &System) -> bool {
+    pub fn owns(&self, system: &SystemName) -> bool {
         self.owned.contains_key(system)
     }
 
@@ -271,7 +271,7 @@ impl Scheduler {
         let closed = self.cluster.closed(&node);
         let touched = self.cluster.report(node, offer, instances);
         let systems = touched.iter().filter_map(|bundle| self.systems.get(bundle));
-        for system in systems.cloned().collect::<BTreeSet<System>>() {
+        for system in systems.cloned().collect::<BTreeSet<SystemName>>() {
             self.reconcile(&system, |owner, _| owner.look_again());
         }
         if closed != self.cluster.closed(&node) {
@@ -285,7 +285,7 @@ impl Scheduler {
             return;
         }
         self.cluster.update_instances(from, &updates);
-        let mut by_system: BTreeMap<System, Vec<Update>> = BTreeMap::new();
+        let mut by_system: BTreeMap<SystemName, Vec<Update>> = BTreeMap::new();
         for update in updates.updates {
             by_system.entry(update.system.clone()).or_default().push(update);
         }
@@ -300,7 +300,7 @@ impl Scheduler {
         self.offer_room();
     }
 
-    fn handle_desired_state(&mut self, system: &System, desired: DesiredState) {
+    fn handle_desired_state(&mut self, system: &SystemName, desired: DesiredState) {
         if !self.is_voter() {
             return;
         }
@@ -314,7 +314,7 @@ impl Scheduler {
         self.update_election(system);
     }
 
-    fn handle_assignment(&mut self, system: &System, assignment: Option<Arc<Assignment>>) {
+    fn handle_assignment(&mut self, system: &SystemName, assignment: Option<Arc<Assignment>>) {
         let Some(assignment) = assignment else {
             self.assigned.remove(system);
             self.update_election(system);
@@ -338,7 +338,7 @@ impl Scheduler {
         self.update_election(system);
     }
 
-    fn index(&mut self, system: &System, bundles: impl Iterator<Item = BundleId>) {
+    fn index(&mut self, system: &SystemName, bundles: impl Iterator<Item = BundleId>) {
         for bundle in bundles {
             if self.systems.get(&bundle) != Some(system) {
                 self.systems.insert(bundle, system.clone());
@@ -347,7 +347,7 @@ impl Scheduler {
     }
 
     /// Tells the election whether anything has to be decided for a system.
-    fn update_election(&mut self, system: &System) {
+    fn update_election(&mut self, system: &SystemName) {
         let mut desired = self.desired.get(system).into_iter().flat_map(DesiredState::values);
         let owned = self.owned.get(system).map(Reconciler::assignment);
         let is_wanted = desired.any(|desired| desired.scale > 0)
@@ -375,7 +375,7 @@ impl Scheduler {
         }
     }
 
-    fn begin_owning(&mut self, system: &System, epoch: Epoch, known: Option<Arc<Assignment>>) {
+    fn begin_owning(&mut self, system: &SystemName, epoch: Epoch, known: Option<Arc<Assignment>>) {
         self.publish(Decision::Owned { system: system.clone(), epoch: epoch.number });
         let bundles = known.iter().flat_map(|assignment| assignment.bundles.keys());
         self.index(system, bundles.copied());
@@ -386,7 +386,7 @@ impl Scheduler {
         self.reconcile(system, |_, _| ());
     }
 
-    fn end_owning(&mut self, system: &System) {
+    fn end_owning(&mut self, system: &SystemName) {
         let Some(owner) = self.owned.remove(system) else {
             return;
         };
@@ -407,7 +407,7 @@ impl Scheduler {
     /// Lets the owner of a system take a change and do what follows, if it is here.
     fn reconcile(
         &mut self,
-        system: &System,
+        system: &SystemName,
         change: impl FnOnce(&mut Reconciler, &mut ClusterView),
     ) {
         let Some(owner) = self.owned.get_mut(system) else {
@@ -424,7 +424,7 @@ impl Scheduler {
         self.carry_out(system, decisions);
     }
 
-    fn carry_out(&mut self, system: &System, decisions: Decisions) {
+    fn carry_out(&mut self, system: &SystemName, decisions: Decisions) {
         let Decisions { events, proposal, orders, later_epoch, epoch_reused } = decisions;
         self.effects
             .extend(events.into_iter().map(|event| SchedulerEffect::Event(Box::new(event))));
@@ -491,7 +491,7 @@ impl Scheduler {
         }
     }
 
-    fn wake_at(&mut self, system: &System, due: Option<Time>) {
+    fn wake_at(&mut self, system: &SystemName, due: Option<Time>) {
         let before = match due {
             Some(at) => self.due_at.insert(system.clone(), at),
             None => self.due_at.remove(system),

@@ -9,7 +9,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
-use conduct_model::{BundleId, Digest, NodeKey, RequestId, System};
+use conduct_model::{BundleId, Digest, NodeKey, RequestId, SystemName};
 use serde::de::{DeserializeOwned, Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -34,7 +34,7 @@ pub enum RecordKey {
     Bundle(BundleId, OfBundle),
     Node(NodeKey, OfNode),
     /// Which instances of a system run on which node.
-    Assignment(System),
+    Assignment(SystemName),
     /// Writers that were removed from the version vector.
     Forgotten,
     /// An object that operators set, by its kind and its name.

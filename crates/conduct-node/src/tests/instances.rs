@@ -38,8 +38,8 @@ fn web() -> BundleId {
     BundleId::plain(Digest::of(b"web"))
 }
 
-fn shop() -> System {
-    descriptor("shop").system.clone()
+fn shop() -> SystemName {
+    descriptor("shop").system.name.clone()
 }
 
 fn version(sequence: u64) -> Version {
@@ -66,6 +66,7 @@ impl Host {
             effects: Vec::new(),
             updates: Vec::new(),
             web: Requirements {
+                system: descriptor("shop").system.clone(),
                 name: "web".into(),
                 resources: Resources {
                     cpu_millis: 100,

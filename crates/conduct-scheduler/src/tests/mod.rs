@@ -11,7 +11,7 @@ mod scale;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use conduct_model::{BundleId, Digest, NodeKey, Resources, Restart, Span, System};
+use conduct_model::{BundleId, Digest, NodeKey, Resources, Restart, Span, System, SystemName};
 
 use crate::assignment::{ComponentKind, Desired, DesiredState, Epoch, Requirements, Version};
 use crate::cluster_view::{ClusterView, Offer, RoleMatching};
@@ -31,6 +31,7 @@ impl Bundle {
             id: BundleId::plain(Digest::of(name.as_bytes())),
             requirements: Requirements {
                 name: name.into(),
+                system: System { name: system("shop"), version: system("1") },
                 resources: Resources {
                     cpu_millis: 100,
                     memory_bytes: 64 * MIB,
@@ -64,8 +65,8 @@ fn desired(bundles: &[(&Bundle, u32)]) -> DesiredState {
     desired.collect::<BTreeMap<_, _>>()
 }
 
-fn system(name: &str) -> System {
-    System { name: name.parse().unwrap(), version: "1".parse().unwrap() }
+fn system(name: &str) -> SystemName {
+    name.parse().unwrap()
 }
 
 fn node(name: &str) -> NodeKey {

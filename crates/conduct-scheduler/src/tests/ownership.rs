@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use conduct_model::{System, Time, Voters};
+use conduct_model::{SystemName, Time, Voters};
 
 use super::*;
 use crate::assignment::Assignment;
@@ -16,10 +16,10 @@ struct Voting {
     now: Time,
     voters: Voters,
     nodes: BTreeMap<NodeKey, Elections>,
-    disks: BTreeMap<NodeKey, BTreeMap<System, Promise>>,
+    disks: BTreeMap<NodeKey, BTreeMap<SystemName, Promise>>,
     forgotten: BTreeMap<NodeKey, u64>,
     /// Who owns what, as the effects say.
-    owners: BTreeSet<(NodeKey, System)>,
+    owners: BTreeSet<(NodeKey, SystemName)>,
     won: Vec<(NodeKey, Epoch)>,
     /// What each new owner began with.
     assignments: Vec<Option<Arc<Assignment>>>,
@@ -30,7 +30,7 @@ fn key(n: u8) -> NodeKey {
     NodeKey::from_digest(Digest::of(&[n]))
 }
 
-fn shop() -> System {
+fn shop() -> SystemName {
     system("shop")
 }
 
@@ -139,7 +139,7 @@ impl Voting {
     fn write(
         &mut self,
         node: NodeKey,
-        promises: Vec<(System, Option<Promise>)>,
+        promises: Vec<(SystemName, Option<Promise>)>,
         then: PromisesStored,
     ) {
         let disk = self.disks.entry(node).or_default();
