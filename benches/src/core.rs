@@ -50,6 +50,7 @@ pub(crate) fn place_instances() {
         stop_grace: Span::secs(8),
         restart: Restart::default(),
         constraints: Vec::new(),
+        volumes: Vec::new(),
     };
     for nodes in NODES {
         let full = cluster(nodes);
@@ -62,6 +63,7 @@ pub(crate) fn place_instances() {
                         slot,
                         requirements: &requirements,
                         affinity: None,
+                        volume_node: None,
                         prefer: None,
                         avoid: &[],
                         rejected_by: &[],

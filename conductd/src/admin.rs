@@ -186,7 +186,8 @@ async fn carry_out(
     };
     match request {
         AdminRequest::Drain => {
-            let answer = answer_to(&command("drain", Command::Drain { node: own }).await?);
+            let answer =
+                answer_to(&command("drain", Command::Drain { node: own, is_forced: false }).await?);
             match answer {
                 Answer::Done => Ok(wait_until_drained(node, write).await?),
                 refused => Ok(refused),

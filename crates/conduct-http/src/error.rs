@@ -148,6 +148,7 @@ impl From<Refusal> for ApiError {
             R::Busy { .. } => (S::TOO_MANY_REQUESTS, "busy"),
             R::NoRoomForArchive(_) => (S::FORBIDDEN, "no-room"),
             R::Departing => (S::CONFLICT, "departing"),
+            R::HasVolume(_) => (S::CONFLICT, "has-volume"),
             R::DiskFailed => (S::SERVICE_UNAVAILABLE, "disk-failed"),
             R::NoSuchInstance(_) => (S::NOT_FOUND, "unknown-instance"),
             R::SignalLate(_) => (S::GONE, "signal-late"),

@@ -230,7 +230,7 @@ fn component(kind: &EventKind) -> &'static str {
         | K::ReplicationFailed { .. }
         | K::ArchiveLost { .. }
         | K::ArchiveDeleted { .. } => "replicator",
-        K::Scheduling(_) | K::Draining { .. } => "scaleScheduler",
+        K::Scheduling(_) | K::Draining { .. } | K::VolumeFull { .. } => "scaleScheduler",
         K::Starting { .. }
         | K::Launched { .. }
         | K::Stopping { .. }

@@ -269,7 +269,7 @@ async fn set_drain(
 ) -> Result<Json<Done>, ApiError> {
     let node = find(&*app.view().await?, name)?;
     let (action, command) = match on {
-        true => ("drain", Command::Drain { node }),
+        true => ("drain", Command::Drain { node, is_forced: false }),
         false => ("undrain", Command::Undrain { node }),
     };
     change(app, caller, action, &node.to_string(), command).await

@@ -374,6 +374,7 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         secrets: conf.secrets.clone(),
         restart: conf.restart,
         constraints: conf.constraints.clone(),
+        volumes: conf.volume_uses(),
         hostnames: conf.hostnames.iter().map(ToString::to_string).collect(),
     }
 }

@@ -17,10 +17,11 @@ use std::sync::Arc;
 
 use conduct_model::{
     AccessRole, BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart,
-    Roles, SecretUse, Span, System, SystemName, Wall,
+    Roles, SecretUse, Span, System, SystemName, VolumeId, VolumeUse, Wall,
 };
 use conduct_scheduler::{
-    Assignment, ComponentKind, InstanceState, Offer, ReportedInstance, Requirements,
+    Assignment, ComponentKind, InstanceState, Offer, ReportedInstance, Requirements, Volume,
+    VolumeRequest, VolumeRequests,
 };
 use conduct_state::{OfBundle, OfNode, Record, RecordKey, Unreadable, codec};
 use serde::de::DeserializeOwned;
@@ -90,6 +91,8 @@ pub struct Descriptor {
     pub constraints: Vec<Constraint>,
     /// Instances of the same system reach its endpoints by these names.
     pub hostnames: Vec<String>,
+    /// Without those that each node has for itself.
+    pub volumes: Vec<VolumeUse>,
 }
 
 /// What happens to instances on a node without a quorum.
@@ -255,10 +258,18 @@ impl Object for Secret {
 /// A node whose instances move to other nodes, and that gets no new ones. Its name is the node's
 /// key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Drain {}
+pub(crate) struct Drain {
+    /// Instances stop even if they can run nowhere else.
+    pub is_forced: bool,
+}
 
 impl Object for Drain {
     const KIND: &'static str = "drain";
+}
+
+/// Its name is that of the volume: `SYSTEM/NAME`.
+impl Object for VolumeRequest {
+    const KIND: &'static str = "volume-request";
 }
 
 /// A node that was removed from the cluster: no member talks to it again. Its name is the node's
@@ -503,7 +514,13 @@ impl Descriptor {
             restart: Restart::default(),
             constraints: Vec::new(),
             hostnames: Vec::new(),
+            volumes: Vec::new(),
         }
+    }
+
+    /// An instance on a lost node must have ended before its volume is restored elsewhere.
+    pub fn is_exclusive(&self) -> bool {
+        self.exclusive || !self.volumes.is_empty()
     }
 
     /// What the scheduler needs to know of a bundle.
@@ -515,11 +532,12 @@ impl Descriptor {
             roles: self.roles.clone(),
             kinds: self.kinds.iter().copied().collect(),
             max_per_node: self.max_per_node.max(1),
-            exclusive: self.exclusive,
+            exclusive: self.is_exclusive(),
             start_timeout: self.start_timeout.unwrap_or(start_timeout),
             stop_grace: self.stop_grace.unwrap_or(stop_grace),
             restart: self.restart,
             constraints: self.constraints.clone(),
+            volumes: self.volumes.clone(),
         }
     }
 }
@@ -658,8 +676,24 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn is_drained(&self, node: &NodeKey) -> bool {
-        self.objects.get::<Drain>(&node.to_string()).is_some()
+    pub(crate) fn drain(&self, node: &NodeKey) -> Option<Drain> {
+        self.objects.get::<Drain>(&node.to_string())
+    }
+
+    pub(crate) fn volume(&self, id: &VolumeId) -> Option<&Volume> {
+        self.assignments.get(&id.system)?.volumes.get(&id.name)
+    }
+
+    pub(crate) fn volume_requests(&self) -> BTreeMap<SystemName, VolumeRequests> {
+        let mut systems: BTreeMap<SystemName, VolumeRequests> = BTreeMap::new();
+        for (text, request) in self.objects.iter::<VolumeRequest>() {
+            if let Ok(VolumeId { system, name }) = text.parse()
+                && let Some(id) = self.objects.version::<VolumeRequest>(text)
+            {
+                systems.entry(system).or_default().insert(name, (id, request));
+            }
+        }
+        systems
     }
 
     pub(crate) fn is_revoked(&self, node: &NodeKey) -> bool {

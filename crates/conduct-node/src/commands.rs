@@ -88,13 +88,15 @@ impl Node {
                 let what = format!("run {} {more}", by.unsigned_abs());
                 self.change(from, (what, Some(bundle)), |node| node.offset(id, bundle, by))
             }
-            Command::Drain { node } => {
+            Command::Drain { node, is_forced } => {
                 let what = format!("drain {}", node.short());
-                self.change(from, (what, None), |it| it.set_drained(id, node, true))
+                self.change(from, (what, None), |it| {
+                    it.set_drain(id, node, Some(&Drain { is_forced }))
+                })
             }
             Command::Undrain { node } => {
                 let what = format!("undrain {}", node.short());
-                self.change(from, (what, None), |it| it.set_drained(id, node, false))
+                self.change(from, (what, None), |it| it.set_drain(id, node, None))
             }
             Command::RemoveNode { node } => {
                 let what = format!("remove node {}", node.short());
@@ -316,7 +318,7 @@ impl Node {
         if !digests(&bundle).all(|digest| self.archives.has(&digest)) {
             return Err(Refusal::ArchiveMissing(bundle));
         }
-        if load.descriptor.exclusive && load.descriptor.on_quarantine == OnQuarantine::Keep {
+        if load.descriptor.is_exclusive() && load.descriptor.on_quarantine == OnQuarantine::Keep {
             return Err(Refusal::ExclusiveKept);
         }
         let others = self.shared.answering_cores().filter(|it| *it != self.shared.me);
@@ -474,16 +476,16 @@ impl Node {
         Ok(record.id().into())
     }
 
-    fn set_drained(
+    fn set_drain(
         &mut self,
         request: RequestId,
         node: NodeKey,
-        drained: bool,
+        drain: Option<&Drain>,
     ) -> Result<Change, Refusal> {
         if self.shared.membership.status(&node).is_none() {
             return Err(Refusal::NoSuchNode(node));
         }
-        let value = drained.then(|| codec::encode(&Drain {}));
+        let value = drain.map(codec::encode);
         self.set_object(request, Drain::KIND, &node.to_string(), value)
     }
 

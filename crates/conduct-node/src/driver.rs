@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use conduct_model::{
     Answer, BundleId, Digest, InstanceId, NodeKey, RequestId, Resources, Roles, Span, Time,
+    VolumeId,
 };
 use conduct_scheduler::{ComponentKind, RoleMatching};
 use conduct_state::codec;
@@ -346,7 +347,11 @@ pub enum Command {
     /// Change the desired number of instances.
     Offset { bundle: BundleId, by: i32 },
     /// Move the instances of a node to other nodes, and give it no new ones.
-    Drain { node: NodeKey },
+    Drain {
+        node: NodeKey,
+        /// Also stop the instances that can run nowhere else.
+        is_forced: bool,
+    },
     /// End a drain.
     Undrain { node: NodeKey },
     /// Revoke the key of another node. Members ignore the node from now on, so they declare it down
@@ -468,8 +473,12 @@ pub enum Refusal {
     #[error("no second node has room for the archive of bundle {}", .0.short())]
     NoRoomForArchive(BundleId),
     /// `exclusive = true` with `on-quarantine = keep`: it could run twice.
-    #[error("an exclusive bundle cannot keep running in quarantine")]
+    #[error("a bundle that is exclusive or has volumes cannot keep running in quarantine")]
     ExclusiveKept,
+    #[error(
+        "the volume {0} is on this node\nmove all volumes first: conduct drain NODE --move-volumes"
+    )]
+    HasVolume(VolumeId),
     #[error("the value takes {bytes} bytes, at most {max} fit into a record")]
     RecordSize { bytes: usize, max: usize },
     #[error("a bundle has at most {max} instances, {wanted} were asked for")]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, Span, Uid, Wall};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, Span, Uid, VolumeId, Wall};
 use conduct_scheduler::Decision;
 use serde::{Deserialize, Serialize};
 
@@ -74,6 +74,8 @@ pub enum EventKind {
     Exited { exit: Exit },
     ChildOutOfMemory,
     Draining { node: NodeKey, on: bool },
+    // A volume on this node is nearly full, or has room again.
+    VolumeFull { volume: VolumeId, is_full: bool },
     // A proxy on this node reports something about a bundle.
     Noted { what: String },
 
@@ -178,6 +180,8 @@ impl EventKind {
             K::Exited { .. } => "exited",
             K::ChildOutOfMemory => "childOutOfMemory",
             K::Draining { .. } => "draining",
+            K::VolumeFull { is_full: true, .. } => "volumeFull",
+            K::VolumeFull { .. } => "volumeHasRoom",
             K::Noted { .. } => "noted",
             K::Unreadable { .. } => "unreadable",
             K::Diverged { .. } => "diverged",
@@ -263,6 +267,10 @@ impl EventKind {
             K::ChildOutOfMemory => "a child was killed for memory".to_owned(),
             K::Draining { node, on: true } => format!("{} is being drained", name(*node)),
             K::Draining { node, on: false } => format!("{} is drained no more", name(*node)),
+            K::VolumeFull { volume, is_full: true } => {
+                format!("the volume {volume} is nearly full")
+            }
+            K::VolumeFull { volume, .. } => format!("the volume {volume} has room again"),
             K::Noted { what } => what.clone(),
             K::Unreadable { record, why } => {
                 format!("cannot read {record} ({why}); it is passed on and left to others")

@@ -19,6 +19,7 @@ mod confirmations;
 mod driver;
 mod event;
 mod local_instances;
+mod local_volumes;
 mod members;
 mod messages;
 mod node;
@@ -35,7 +36,10 @@ pub use cluster::{
     AccessToken, Claim, Descriptor, Duty, Endpoint, Object, Objects, OnQuarantine, Secret,
 };
 pub use conduct_membership::Status;
-pub use conduct_scheduler::{Cause, ComponentKind, Decision, InstanceState, RoleMatching};
+pub use conduct_scheduler::{
+    Cause, ComponentKind, CopyState, Decision, InstanceState, Location, Operation, OperationKind,
+    RoleMatching, Volume, VolumeAction, VolumeFailure, VolumeRequest,
+};
 pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};
 pub use driver::{
@@ -48,7 +52,9 @@ pub use node::Node;
 pub use persistence::{
     Crash, Fingerprint, Restored, Settled, SettledMember, entries_of, state_on_disk,
 };
-pub use view::{BundleView, DesiredView, InstanceView, MemberView, View, ViewMark, Why};
+pub use view::{
+    BundleView, DesiredView, InstanceView, MemberView, View, ViewMark, VolumeView, Why,
+};
 
 #[cfg(test)]
 mod tests;

@@ -14,16 +14,17 @@ use conduct_model::{
     BundleId, Digest, InstanceId, NodeKey, Resources, Span, SystemName, Time, Wall,
 };
 use conduct_scheduler::{
-    Action, Assignment, Cause, Closed, ComponentKinds, Decision, DecisionEvent, Epoch,
+    Action, Assignment, Cause, Closed, ComponentKinds, Copies, Decision, DecisionEvent, Epoch,
     InstanceReport, InstanceState, Offer, Order, Phase, Rejection, ReportedInstance, Requirements,
     Revision, SchedulerMessage, Seed, SeedEndpoint, Termination, Update, Updates, Version,
-    shortage,
+    VolumeOrder, epochs, shortage,
 };
 
 use crate::archives::Archives;
 use crate::cluster::{Descriptor, ListedInstance, OnQuarantine, digests};
 use crate::driver::{Config, Effect, Refusal, Reply};
 use crate::event::EventKind;
+use crate::local_volumes::LocalVolumes;
 use crate::messages::Message;
 use crate::persistence::{AfterWrite, Entry, InstanceRecord};
 use crate::runtime::{
@@ -58,6 +59,9 @@ const LEASE_RENEWAL_SPAN: Span = Span::millis(500);
 pub(crate) struct LocalInstances {
     instances: BTreeMap<InstanceId, LocalInstance>,
     systems: BTreeMap<SystemName, LocalSystem>,
+    volumes: LocalVolumes,
+    /// Instances that the runtime found without a record, until they have ended.
+    strays: BTreeSet<InstanceId>,
     /// Counts the changes of this node's offer and instances.
     revision: Revision,
     /// The resources for all instances together, used or not.
@@ -150,6 +154,8 @@ impl LocalInstances {
         LocalInstances {
             instances: instances.map(|it| (it.instance.id, LocalInstance::restored(it))).collect(),
             systems,
+            volumes: LocalVolumes::default(),
+            strays: BTreeSet::new(),
             revision: Revision { generation, change: 0 },
             capacity: config.capacity,
             closed,
@@ -175,7 +181,12 @@ impl LocalInstances {
             capacity: self.capacity,
             free: self.free(),
             address: Some(config.address.ip()),
+            copies: self.copies().clone(),
         }
+    }
+
+    pub(crate) const fn copies(&self) -> &Copies {
+        &self.volumes.copies
     }
 
     /// Ended instances stay in the list until their assignment drops them.
@@ -268,6 +279,41 @@ impl LocalInstances {
         }
     }
 
+    /// The owner repeats an order that is ignored.
+    pub(crate) fn handle_volume_order(
+        &mut self,
+        shared: &mut Shared,
+        from: NodeKey,
+        (version, order): (Version, VolumeOrder),
+    ) {
+        let volume = order.copy().volume.clone();
+        if version.epoch.owner != from || self.is_adopting || shared.is_quarantined() {
+            return;
+        }
+        let known = shared.cluster.assignments.get(&volume.system).map(|it| it.version.epoch);
+        let local = self.systems.entry(volume.system.clone()).or_default();
+        let known = known.max(local.highest_epoch());
+        if local.obeyed > Some(version)
+            || known > Some(version.epoch)
+            || !version.epoch.is_likely(known, Epoch::JUMP_MAX)
+        {
+            return;
+        }
+        // From now on no late order starts an instance on a copy that is sent or deleted.
+        if local.obeyed.replace(version) != Some(version) {
+            shared.persistence.write(Entry::Obeyed(&volume.system), Some(&version));
+        }
+        let is_used = |epoch| {
+            let mut live = self.instances.values().filter(|local| !local.has_ended());
+            !self.strays.is_empty()
+                || live.any(|LocalInstance { record, .. }| {
+                    record.system == volume.system
+                        && record.volumes.get(&volume.name) == Some(&epoch)
+                })
+        };
+        self.has_changed |= self.volumes.obey(shared, order, is_used);
+    }
+
     /// Obeys an order, or answers why not.
     fn obey(&mut self, shared: &mut Shared, order: Order) {
         let Order { system, version, instance, action } = order;
@@ -291,8 +337,21 @@ impl LocalInstances {
         local.obey(version);
         let Some(here) = self.instances.get_mut(&instance) else {
             return match action {
-                Action::Prepare { bundle, requirements } => {
-                    self.admit(shared, (system, version), (instance, bundle), requirements);
+                Action::Prepare { bundle, requirements, volumes } => {
+                    let (state, revision) = (InstanceState::Preparing, Revision::default());
+                    let (id, address) = (instance, None);
+                    let instance = ReportedInstance {
+                        id,
+                        bundle,
+                        state,
+                        revision,
+                        address,
+                        is_outdated: false,
+                    };
+                    self.admit(
+                        shared,
+                        InstanceRecord { system, version, requirements, instance, volumes },
+                    );
                 }
                 Action::Start { .. } | Action::Stop | Action::Report => {
                     self.deny(shared, (system, version), instance);
@@ -317,23 +376,14 @@ impl LocalInstances {
     }
 
     /// Admits an instance, or rejects it. It is on disk before any other node knows.
-    fn admit(
-        &mut self,
-        shared: &mut Shared,
-        (system, version): (SystemName, Version),
-        (id, bundle): (InstanceId, BundleId),
-        requirements: Arc<Requirements>,
-    ) {
-        if let Some(rejection) = self.rejection(&shared.config, bundle, &requirements) {
+    fn admit(&mut self, shared: &mut Shared, record: InstanceRecord) {
+        let (system, version, id) = (record.system.clone(), record.version, record.instance.id);
+        if let Some(rejection) = self.rejection(&shared.config, &record) {
             let report = InstanceReport::Rejected(rejection);
             return self.answer(version.epoch.owner, Update { system, instance: id, report });
         }
         shared.persistence.write(Entry::Obeyed(&system), Some(&version));
-        self.systems.entry(system.clone()).or_default().instances.insert(id);
-        let (state, revision, address) = (InstanceState::Preparing, Revision::default(), None);
-        let instance =
-            ReportedInstance { id, bundle, state, revision, address, is_outdated: false };
-        let record = InstanceRecord { system, version, requirements, instance };
+        self.systems.entry(system).or_default().instances.insert(id);
         self.instances.insert(id, LocalInstance::admitted(record));
         self.note(shared, id);
         shared.persistence.after_writes(AfterWrite::Prepare(id));
@@ -341,13 +391,11 @@ impl LocalInstances {
 
     /// Why this node has no room for one more instance, checked in the same order as on owners.
     /// Owners alone check roles and affinity, which need no resources of this node.
-    fn rejection(
-        &self,
-        config: &Config,
-        bundle: BundleId,
-        requirements: &Requirements,
-    ) -> Option<Rejection> {
-        let closed = self.closed.first().copied();
+    fn rejection(&self, config: &Config, record: &InstanceRecord) -> Option<Rejection> {
+        let (bundle, requirements) = (record.instance.bundle, &*record.requirements);
+        // An instance with volumes can run nowhere else.
+        let counts = |why: &Closed| *why != Closed::Draining || requirements.volumes.is_empty();
+        let closed = self.closed.iter().copied().find(counts);
         if let Some(closed) = closed.or(self.is_adopting.then_some(Closed::Adopting)) {
             return Some(Rejection::Closed(closed));
         }
@@ -357,6 +405,11 @@ impl LocalInstances {
             return Some(Rejection::Kinds { lacking });
         }
         let live = || self.instances.values().filter(|local| !local.has_ended());
+        let writers = live().map(|local| Some(&*local.record.requirements));
+        let writers = writers.chain(self.strays.iter().map(|_| None));
+        if let Some(rejection) = self.volumes.rejection(requirements, &record.volumes, writers) {
+            return Some(rejection);
+        }
         let same = live().filter(|local| local.bundle() == bundle).count();
         if same >= requirements.max_per_node as usize {
             return Some(Rejection::MaxPerNode {
@@ -461,7 +514,8 @@ impl LocalInstances {
         local.descriptor = Some(Arc::clone(&descriptor));
         if missing.is_empty() {
             local.is_waiting = false;
-            return order(shared, RuntimeOrder::Prepare { instance, bundle, descriptor });
+            let volumes = local.record.volumes.clone();
+            return order(shared, RuntimeOrder::Prepare { instance, bundle, descriptor, volumes });
         }
         for (digest, bytes) in missing {
             archives.want(shared, digest, bytes, None);
@@ -502,7 +556,7 @@ impl LocalInstances {
             return self.end(shared, instance, Cause::NotLaunched(why), false);
         };
         local.started_at = Some(now);
-        let bundle = local.bundle();
+        let (bundle, volumes) = (local.bundle(), local.record.volumes.clone());
         let lease = match descriptor.on_quarantine {
             OnQuarantine::Keep => None,
             OnQuarantine::Stop => Some(shared.membership.quorum_contact().unwrap_or_default()),
@@ -511,7 +565,7 @@ impl LocalInstances {
         self.report(instance);
         let starting = EventKind::Starting { seeds: seeds.len() as u32 };
         shared.publish_about((bundle, instance), starting);
-        let start = StartInstance { instance, bundle, descriptor, seeds, lease };
+        let start = StartInstance { instance, bundle, descriptor, seeds, lease, volumes };
         order(shared, RuntimeOrder::Start(Box::new(start)));
     }
 
@@ -523,12 +577,13 @@ impl LocalInstances {
     ) {
         use InstanceState as S;
         let is_quarantined = self.closed.contains(&Closed::Quarantined);
-        // Events that the runtime repeats anyway need not wait.
+        // Events that the runtime repeats anyway need not wait, nor those that name no instance.
         let is_repeated = matches!(
             event,
             RuntimeEvent::Health { .. }
                 | RuntimeEvent::ChildOutOfMemory { .. }
                 | RuntimeEvent::Capacity(_)
+                | RuntimeEvent::Volume(_)
         );
         if !self.unreadable.is_empty() && is_quarantined && !is_repeated {
             return self.delayed_events.push(event);
@@ -594,6 +649,9 @@ impl LocalInstances {
                 self.publish(shared, instance, EventKind::ChildOutOfMemory);
             }
             RuntimeEvent::Capacity(capacity) => self.set_capacity(capacity),
+            RuntimeEvent::Volume(event) => {
+                self.has_changed |= self.volumes.handle_event(shared, event);
+            }
         }
     }
 
@@ -658,6 +716,7 @@ impl LocalInstances {
     fn end(&mut self, shared: &mut Shared, instance: InstanceId, cause: Cause, daemon_away: bool) {
         if !self.instances.contains_key(&instance) {
             // It is from before this node had any records.
+            self.strays.remove(&instance);
             return order(shared, RuntimeOrder::Forget { instance });
         }
         self.advance(shared, instance, |local, now| {
@@ -766,6 +825,8 @@ impl LocalInstances {
             self.note(shared, instance);
             self.report(instance);
         }
+        let alive = found.iter().filter(|(_, it)| matches!(it, Adopted::Alive { .. }));
+        self.strays = alive.map(|(instance, _)| *instance).collect();
         // No record has these instances, so they are not needed.
         for instance in found.into_keys().filter(|instance| !unreadable.contains(instance)) {
             order(shared, RuntimeOrder::Stop { instance, grace: UNKNOWN_GRACE });
@@ -791,6 +852,7 @@ impl LocalInstances {
                 system: system.clone(),
                 version: assignment.version,
                 requirements: Arc::clone(&known.requirements),
+                volumes: epochs(assignment, &known.requirements),
                 instance: ReportedInstance {
                     id,
                     bundle: slot.bundle,

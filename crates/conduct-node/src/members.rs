@@ -2,8 +2,8 @@
 
 use conduct_membership::QuarantineReason as Reason;
 use conduct_membership::{Effect as MembershipEffect, Input, Member, Notice, Status};
-use conduct_model::{Generation, NodeKey, RequestId, Span, Time, Voters};
-use conduct_scheduler::{Closed, Participation, SchedulerInput};
+use conduct_model::{Generation, NodeKey, RequestId, Span, Time, VolumeCopy, Voters};
+use conduct_scheduler::{Closed, Location, Participation, SchedulerInput};
 
 use crate::cluster::keys_of;
 use crate::driver::{
@@ -268,6 +268,16 @@ impl Node {
         if self.departure.is_some() {
             return Some(Reply::Refused(Refusal::Departing));
         }
+        let mut copies = self.instances.copies().iter().map(|(copy, _)| copy);
+        let is_present = |copy: &VolumeCopy| {
+            let volume = self.shared.cluster.volume(&copy.volume);
+            volume.and_then(|it| it.present)
+                == Some(Location { node: self.shared.me, epoch: copy.epoch })
+        };
+        if let Some(copy) = copies.find(is_present).filter(|_| *command == Command::Leave) {
+            return Some(Reply::Refused(Refusal::HasVolume(copy.volume)));
+        }
+        drop(copies);
         let now = self.shared.now.time;
         let only_stops = *command == Command::StopDaemon;
         let (stage, next_look) = match only_stops {
@@ -290,10 +300,20 @@ impl Node {
         if !only_stops {
             let (node, on) = (self.shared.me, true);
             self.shared.publish(EventKind::Draining { node, on });
-            self.instances.set_closed(Closed::Draining, true);
+            self.follow_own_drain();
             self.update_scheduler_participation();
         }
         None
+    }
+
+    /// A node that leaves or shuts down is drained by force.
+    pub(crate) fn follow_own_drain(&mut self) {
+        let drain = self.shared.cluster.drain(&self.shared.me);
+        let is_over = |it: &Departure| matches!(it.stage, DepartureStage::Over(_));
+        let is_departing = self.departure.as_ref().is_some_and(|it| !is_over(it));
+        self.instances.set_closed(Closed::Draining, drain.is_some());
+        let is_forced = is_departing || drain.is_some_and(|it| it.is_forced);
+        self.instances.set_closed(Closed::Emptying, is_forced);
     }
 
     pub(crate) fn check_departure(&mut self) {

@@ -10,6 +10,7 @@
 //! | a client sends a command | `commands.rs`: `handle_request` |
 //! | the runtime reports an instance | `local_instances.rs`: `handle_runtime_event` |
 //! | an owner sends an order | `local_instances.rs`: `handle_orders` |
+//! | an owner sends an order for a volume | `local_volumes.rs`: `obey` |
 //! | a record changes, here or on another node | `records.rs`: `follow` |
 //! | membership returns an effect | `members.rs`: `perform_membership` |
 //! | the scheduler returns an effect | `records.rs`: `perform_scheduler` |
@@ -409,8 +410,7 @@ impl Node {
             });
         }
         self.renew_writer_if_needed();
-        let is_drained = self.shared.cluster.is_drained(&self.shared.me);
-        self.instances.set_closed(Closed::Draining, is_drained);
+        self.follow_own_drain();
         self.update_scheduler_assignments();
         let voters = self.shared.membership.voters().clone();
         if voters.epoch > 0 {
@@ -566,6 +566,9 @@ impl Node {
         match message {
             SchedulerMessage::Orders(orders) => {
                 self.instances.handle_orders(&mut self.shared, from, orders);
+            }
+            SchedulerMessage::VolumeOrder(version, order) => {
+                self.instances.handle_volume_order(&mut self.shared, from, (version, order));
             }
             message => self.shared.deliver_to_scheduler(from, message),
         }

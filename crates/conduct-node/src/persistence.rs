@@ -10,7 +10,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use conduct_membership::{AfterWrite as MembershipAfterWrite, DiskKey, DiskRecord};
 use conduct_model::{
-    BundleId, Digest, InstanceId, NodeKey, RequestId, Span, SystemName, Time, Wall,
+    BundleId, Digest, InstanceId, NodeKey, RequestId, Span, SystemName, Time, VolumeEpoch,
+    VolumeName, Wall,
 };
 use conduct_scheduler::{
     PromisesStored, ReportedInstance, Requirements, Seed, StoredPromises, Version,
@@ -312,6 +313,8 @@ pub(crate) struct InstanceRecord {
     pub(crate) version: Version,
     pub(crate) requirements: Arc<Requirements>,
     pub(crate) instance: ReportedInstance,
+    /// The copies that it uses.
+    pub(crate) volumes: BTreeMap<VolumeName, VolumeEpoch>,
 }
 
 /// A change that a client requested through this node.

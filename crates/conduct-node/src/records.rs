@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_membership::{Delivery, Input as MembershipInput, Status};
-use conduct_model::{BundleId, NodeKey, SecretId, SystemName, Wall};
+use conduct_model::{BundleId, NodeKey, SecretId, SystemName, VolumeId, Wall};
 use conduct_scheduler::{
-    Assignment, Closed, Desired, DesiredState, NodeStatus, Participation, PromiseWrites,
-    SchedulerEffect, SchedulerInput,
+    Assignment, Desired, DesiredState, NodeStatus, Participation, PromiseWrites, SchedulerEffect,
+    SchedulerInput, VolumeRequest,
 };
 use conduct_state::{
     Applied, Change as Changed, Delta, Digest, Draft, OfBundle, OfNode, Rank, Record, RecordKey,
@@ -324,13 +324,17 @@ impl Node {
             }
             Change::Object { kind, name, was_set } if *kind == *Drain::KIND => {
                 let on = self.shared.cluster.objects.get::<Drain>(&name).is_some();
-                if let Ok(node) = name.parse::<NodeKey>()
-                    && on != was_set
-                {
-                    if node == self.shared.me {
-                        self.instances.set_closed(Closed::Draining, on);
-                    }
+                let Ok(node) = name.parse::<NodeKey>() else { return };
+                self.follow_own_drain();
+                if on != was_set {
                     self.shared.publish(EventKind::Draining { node, on });
+                }
+            }
+            Change::Object { kind, name, .. } if *kind == *VolumeRequest::KIND => {
+                if let Ok(VolumeId { system, .. }) = name.parse() {
+                    let requests = self.shared.cluster.volume_requests().remove(&system);
+                    let requests = requests.unwrap_or_default();
+                    self.shared.step_scheduler(SchedulerInput::VolumeRequests { system, requests });
                 }
             }
             Change::Object { kind, .. } if *kind == *Claim::KIND => self.watch.claims_changed(),
@@ -507,6 +511,9 @@ impl Node {
         let systems: Vec<SystemName> = self.shared.cluster.systems.keys().cloned().collect();
         for system in systems {
             self.update_scheduler_desired_state(&system);
+        }
+        for (system, requests) in self.shared.cluster.volume_requests() {
+            self.shared.step_scheduler(SchedulerInput::VolumeRequests { system, requests });
         }
     }
 
@@ -686,14 +693,14 @@ impl Node {
         }
     }
 
-    /// A system without loaded bundles and assigned instances: its owner removes the record.
+    /// A system without loaded bundles, assigned instances and volumes: its owner removes the record.
     pub(crate) fn remove_idle_assignments(&mut self) {
         let is_owner =
             |system| self.shared.scheduler.owner(system).is_none_or(|it| it == self.shared.me);
         let assignments = self.shared.cluster.assignments.iter();
         let idle = assignments.filter(|(system, assignment)| {
             !self.shared.cluster.systems.contains_key(*system)
-                && !assignment.has_slots()
+                && !assignment.is_in_use()
                 && is_owner(system)
         });
         for system in idle.map(|(system, _)| system.clone()).collect::<Vec<_>>() {

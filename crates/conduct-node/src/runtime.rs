@@ -5,13 +5,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, InstanceId, NodeKey, Resources, Span, Time, VolumeCopy, VolumeEpoch, Wall,
+    BundleId, InstanceId, Resources, Span, Time, VolumeCopy, VolumeEpoch, VolumeName, Wall,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Descriptor;
 
-pub use conduct_scheduler::{Seed, SeedEndpoint};
+pub use conduct_scheduler::{Seed, SeedEndpoint, VolumeOrder};
 
 /// An order may come twice (after a restart, or because an answer was lost), and must then have no
 /// second effect. Answered by [`RuntimeEvent`]s.
@@ -19,7 +19,13 @@ pub use conduct_scheduler::{Seed, SeedEndpoint};
 pub enum RuntimeOrder {
     /// Make a new run directory: unpack the archives, which are on this disk and verified, and do
     /// all other work that needs no process. Answered by `Prepared` or `Failed`.
-    Prepare { instance: InstanceId, bundle: BundleId, descriptor: Arc<Descriptor> },
+    Prepare {
+        instance: InstanceId,
+        bundle: BundleId,
+        descriptor: Arc<Descriptor>,
+        /// The copies that it uses. They are complete on this disk.
+        volumes: BTreeMap<VolumeName, VolumeEpoch>,
+    },
     /// Allocate ports, record the instance on disk, start its supervisor with its lease, and its
     /// components. Answered by `Launched` or `Failed`, later by `Started` and at the end by
     /// `Ended`.
@@ -27,7 +33,10 @@ pub enum RuntimeOrder {
     /// Send SIGTERM and, after the grace, SIGKILL to the whole control group. Also for an instance
     /// that is only prepared. Answered by `Stopping` for each signal, and by `Ended`; at once with
     /// an unknown exit if the instance is gone.
-    Stop { instance: InstanceId, grace: Span },
+    Stop {
+        instance: InstanceId,
+        grace: Span,
+    },
     /// Give this time of contact with a quorum to the supervisors of all instances that have a
     /// lease: SIGTERM 12 s after it, SIGKILL after 15 s. The time only rises. Not answered.
     Lease {
@@ -35,7 +44,10 @@ pub enum RuntimeOrder {
         stamp: Time,
     },
     /// The record of the instance is not needed any more. Not answered.
-    Forget { instance: InstanceId },
+    Forget {
+        instance: InstanceId,
+    },
+    Volume(VolumeOrder),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,28 +61,8 @@ pub struct StartInstance {
     /// The last contact with a quorum, when its lease begins; `None` for bundles that keep running
     /// in quarantine.
     pub lease: Option<Time>,
-}
-
-/// For the store of volumes. An order may come twice, and must then have no second effect. Each is
-/// answered by one [`VolumeEvent`] about its new copy, unless a `Delete` cancels it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum VolumeOrder {
-    /// Make a copy that is empty, or has the files of a snapshot. Answered by `Complete` or `Failed`.
-    Create { copy: VolumeCopy, size_bytes: Option<u64>, snapshot: Option<String> },
-    /// Make the copy `copy` on the node `to`, which may be this one, equal to this node's copy of the
-    /// epoch `from`. Answered by `Sent` or `Failed`.
-    Send {
-        copy: VolumeCopy,
-        size_bytes: Option<u64>,
-        from: VolumeEpoch,
-        to: NodeKey,
-        /// No instance uses the volume, and none may start meanwhile. Afterwards the store of `to`
-        /// reports `Complete`. Before that the copy is incomplete, and files may change while they are
-        /// read.
-        is_final: bool,
-    },
-    /// Cancel all work for a copy, and delete what this node has of it. Answered by `Deleted`.
-    Delete { copy: VolumeCopy },
+    /// As in [`RuntimeOrder::Prepare`].
+    pub volumes: BTreeMap<VolumeName, VolumeEpoch>,
 }
 
 /// From the store of volumes.
@@ -111,7 +103,9 @@ pub enum RuntimeEvent {
         instances: BTreeMap<InstanceId, Adopted>,
     },
     /// The run directory is ready.
-    Prepared { instance: InstanceId },
+    Prepared {
+        instance: InstanceId,
+    },
     /// Processes exist.
     Launched {
         instance: InstanceId,
@@ -129,19 +123,36 @@ pub enum RuntimeEvent {
     /// The instance is ready, according to a check of the runtime or to its supervisor. A signal of
     /// a client comes as [`Command::SignalStarted`](crate::Command::SignalStarted), which gets an
     /// answer.
-    Started { instance: InstanceId },
+    Started {
+        instance: InstanceId,
+    },
     /// A repeated health check failed, or works again.
-    Health { instance: InstanceId, health: Health },
+    Health {
+        instance: InstanceId,
+        health: Health,
+    },
     /// Whether the instance needs a restart to get the present values of its secrets.
-    Outdated { instance: InstanceId, is_outdated: bool },
+    Outdated {
+        instance: InstanceId,
+        is_outdated: bool,
+    },
     /// A signal was sent to it on the way to its end.
-    Stopping { instance: InstanceId, stage: StopStage },
+    Stopping {
+        instance: InstanceId,
+        stage: StopStage,
+    },
     /// The instance has no process any more; its ports are free.
-    Ended { instance: InstanceId, exit: Exit },
+    Ended {
+        instance: InstanceId,
+        exit: Exit,
+    },
     /// The kernel killed a child because of memory; the instance continues.
-    ChildOutOfMemory { instance: InstanceId },
+    ChildOutOfMemory {
+        instance: InstanceId,
+    },
     /// The resources for all instances together, used or not.
     Capacity(Resources),
+    Volume(VolumeEvent),
 }
 
 /// The state of an instance after the daemon was away.

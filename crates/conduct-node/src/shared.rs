@@ -142,6 +142,7 @@ impl Shared {
         let problem = match &decision {
             Decision::Unplaced { missing, .. } => Some(format!("no node can take {missing} more")),
             Decision::CrashLoop { failed_starts } => Some(format!("{failed_starts} starts failed")),
+            Decision::WaitsForVolume(wait) => Some(format!("waits for the volume {}", wait.volume)),
             _ => None,
         };
         if let Some(why) = problem {

@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use conduct_membership::{Member, Status};
 use conduct_model::{
-    BundleId, Generation, InstanceId, NodeKey, Now, Resources, Restart, Roles, Uid, Wall,
+    BundleId, Generation, InstanceId, NodeKey, Now, Resources, Restart, Roles, Time, Uid, VolumeId,
+    Wall,
 };
 use conduct_scheduler::{
-    Assignment, Closed, ClusterView, Content, Epoch, InstanceState, Termination, Version, why,
+    Assignment, Closed, ClusterView, Content, CopyState, Epoch, InstanceState, Location,
+    Termination, Version, Volume, Wait, why,
 };
 
 use crate::cluster::{Descriptor, Duty, ListedInstance, LoadedBundle, Objects, SCALE_MAX};
@@ -32,6 +34,7 @@ pub struct View {
     pub voters: Vec<NodeKey>,
     pub voters_epoch: u64,
     pub bundles: BTreeMap<BundleId, BundleView>,
+    pub volumes: BTreeMap<VolumeId, VolumeView>,
     /// The objects that operators set.
     pub objects: Objects,
     /// Rises whenever active instances or endpoints change. A proxy that has applied this view
@@ -138,6 +141,26 @@ pub struct BundleView {
     pub last_failure: Option<Termination>,
 }
 
+/// A volume that the cluster knows, or of which a node has a copy.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct VolumeView {
+    pub decided: Option<Volume>,
+    /// What the members report, also those that are down.
+    pub copies: BTreeMap<Location, CopyState>,
+}
+
+impl VolumeView {
+    /// The copy that instances use.
+    pub fn present(&self) -> Option<Location> {
+        self.decided.as_ref()?.present
+    }
+
+    pub fn is_full(&self) -> bool {
+        let state = self.present().and_then(|it| self.copies.get(&it));
+        state == Some(&CopyState::Complete { is_full: true })
+    }
+}
+
 /// The desired state of a bundle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DesiredView {
@@ -175,6 +198,8 @@ pub struct Why {
     pub archive: Option<String>,
     /// Per node, the first reason against it, with its numbers.
     pub nodes: BTreeMap<NodeKey, String>,
+    /// Why instances keep running on these drained nodes.
+    pub stays: BTreeMap<NodeKey, String>,
 }
 
 impl Node {
@@ -206,6 +231,8 @@ impl Node {
                 bundle.instances.insert(instance.id(), view);
             }
         }
+        let volumes = self.volumes();
+        self.note_volume_problems(&mut bundles, &volumes);
         let members = self.shared.membership.members();
         let (removed, members) = members
             .map(|it| (it.key, self.member(it)))
@@ -220,15 +247,66 @@ impl Node {
             voters: voters.keys.iter().copied().collect(),
             voters_epoch: voters.epoch,
             bundles,
+            volumes,
             objects: cluster.objects.clone(),
             routing_version: self.watch.routing_version(),
         }
     }
 
+    fn volumes(&self) -> BTreeMap<VolumeId, VolumeView> {
+        let mut volumes: BTreeMap<VolumeId, VolumeView> = BTreeMap::new();
+        for (system, assignment) in &self.shared.cluster.assignments {
+            for (name, volume) in &assignment.volumes {
+                let id = VolumeId { system: system.clone(), name: name.clone() };
+                volumes.entry(id).or_default().decided = Some(volume.clone());
+            }
+        }
+        for Member { key: node, .. } in self.shared.membership.members() {
+            let report = self.shared.report_of(*node);
+            for (copy, state) in report.iter().flat_map(|it| it.offer.copies.iter()) {
+                let at = Location { node: *node, epoch: copy.epoch };
+                volumes.entry(copy.volume).or_default().copies.insert(at, state.clone());
+            }
+        }
+        volumes
+    }
+
+    /// The problem of a volume explains the other problems of its bundles.
+    fn note_volume_problems(
+        &self,
+        bundles: &mut BTreeMap<BundleId, BundleView>,
+        volumes: &BTreeMap<VolumeId, VolumeView>,
+    ) {
+        let mut nodes = None;
+        for (id, bundle) in bundles {
+            let scale = bundle.desired.map_or(0, |it| it.scale) as usize;
+            let descriptor = bundle.descriptor.as_ref();
+            let Some(descriptor) = descriptor.filter(|it| scale > 0 && !it.volumes.is_empty())
+            else {
+                continue;
+            };
+            let wait = (bundle.instances.len() < scale).then(|| {
+                let nodes =
+                    nodes.get_or_insert_with(|| self.nodes_for_owners(self.shared.now.time));
+                self.scheduler_why(nodes, *id, descriptor).waits.into_iter().find_map(|wait| {
+                    let lasts = matches!(&wait, Wait::Volume { wait, .. } if wait.problem.lasts());
+                    lasts.then(|| wait.sentence(&|node| self.name_of(node)))
+                })
+            });
+            let problem = wait.flatten().or_else(|| full_volume(descriptor, volumes));
+            bundle.error = problem.or(bundle.error.take());
+        }
+    }
+
+    fn name_of(&self, node: NodeKey) -> String {
+        let member = self.shared.membership.member(&node);
+        member.map_or_else(|| node.short(), |member| member.address().ip().to_string())
+    }
+
     fn member(&self, member: &Member) -> MemberView {
         let report = self.shared.report_of(member.key);
         let offer = report.as_ref().map(|report| &report.offer);
-        let is_draining = offer.is_some_and(|offer| offer.closed == Some(Closed::Draining));
+        let is_draining = offer.is_some_and(|offer| offer.closed == Some(Closed::Emptying));
         MemberView {
             uid: member.key.uid(member.generation),
             address: Some(member.address()),
@@ -238,7 +316,7 @@ impl Node {
             ready: member.is_synced(),
             capacity: offer.map(|offer| offer.capacity).unwrap_or_default(),
             free: offer.map(|offer| offer.free).unwrap_or_default(),
-            draining: is_draining || self.shared.cluster.is_drained(&member.key),
+            draining: is_draining || self.shared.cluster.drain(&member.key).is_some(),
             // The record of this node itself may be from its last generation.
             adopting: match member.key == self.shared.me {
                 true => self.instances.is_adopting(),
@@ -311,32 +389,40 @@ impl Node {
         }
     }
 
-    /// Why there are fewer instances of a bundle than desired; `None` if there are enough.
-    pub fn why(&self, now: Now, bundle: BundleId) -> Option<Why> {
-        let known = self.shared.cluster.bundles.get(&bundle)?;
-        let descriptor = &known.loaded.descriptor;
+    fn scheduler_why(
+        &self,
+        nodes: &ClusterView,
+        bundle: BundleId,
+        descriptor: &Descriptor,
+    ) -> conduct_scheduler::Why {
         let nothing = Assignment::empty(Version {
             epoch: Epoch { number: 0, owner: self.shared.me },
             sequence: 0,
         });
         let assignment = self.shared.cluster.assignments.get(&descriptor.system.name);
         let assignment = assignment.map_or(&nothing, |assignment| &**assignment);
-        let desired = self.desired_state(&descriptor.system.name);
-        let why = why(&self.nodes_for_owners(now), &desired, assignment, bundle);
-        if why.is_met() {
+        why(nodes, &self.desired_state(&descriptor.system.name), assignment, bundle)
+    }
+
+    /// Why there are fewer instances of a bundle than desired, or why they stay on a drained node.
+    /// `None` if nothing is wrong.
+    pub fn why(&self, now: Now, bundle: BundleId) -> Option<Why> {
+        let known = self.shared.cluster.bundles.get(&bundle)?;
+        let descriptor = &known.loaded.descriptor;
+        let why = self.scheduler_why(&self.nodes_for_owners(now.time), bundle, descriptor);
+        let full = full_volume(descriptor, &self.volumes());
+        if why.is_met() && why.stays.is_empty() && full.is_none() {
             return None;
         }
-        let name = |node: NodeKey| {
-            let member = self.shared.membership.member(&node);
-            member.map_or_else(|| node.short(), |member| member.address().ip().to_string())
-        };
+        let name = |node| self.name_of(node);
         let mut replicas = self.shared.cluster.nodes_with_archives(&bundle);
         let has_archive = replicas.any(|node| self.shared.serves(&node));
         let waits = why.waits.iter().map(|wait| wait.sentence(&name));
         Some(Why {
-            missing: why.desired - why.running,
+            missing: why.desired.saturating_sub(why.running),
             overall: Some(why.headline(&name)),
-            waits: waits.collect(),
+            waits: waits.chain(full).collect(),
+            stays: why.stays.iter().map(|(node, why)| (*node, why.to_string())).collect(),
             unplaceable: why.unplaceable(),
             archive: (!has_archive).then(|| {
                 let name = &descriptor.name;
@@ -347,13 +433,13 @@ impl Node {
     }
 
     /// The nodes as owners see them. A node that is no voter computes that on request.
-    fn nodes_for_owners(&self, now: Now) -> ClusterView {
+    fn nodes_for_owners(&self, now: Time) -> ClusterView {
         if self.shared.scheduler.is_voter() {
             return self.shared.scheduler.cluster().clone();
         }
         let mut nodes = ClusterView::new(self.shared.config.role_matching);
         for member in self.shared.membership.members() {
-            nodes.set_status(now.time, member.key, self.node_status(member.status()));
+            nodes.set_status(now, member.key, self.node_status(member.status()));
             if let Some(report) = self.shared.report_of(member.key) {
                 let instances = self.shared.cluster.instances_on(&member.key);
                 let instances: Vec<_> = instances.map(|it| it.scheduled.clone()).collect();
@@ -362,4 +448,15 @@ impl Node {
         }
         nodes
     }
+}
+
+fn full_volume(
+    descriptor: &Descriptor,
+    volumes: &BTreeMap<VolumeId, VolumeView>,
+) -> Option<String> {
+    let system = &descriptor.system.name;
+    let used = descriptor.volumes.iter();
+    let mut used = used.map(|it| VolumeId { system: system.clone(), name: it.name.clone() });
+    let full = used.find(|id| volumes.get(id).is_some_and(VolumeView::is_full))?;
+    Some(format!("the volume {full} is nearly full. Make room: conduct volume resize {full} SIZE"))
 }

@@ -82,11 +82,13 @@ fn run_command(runtime: &Runtime, line: &str) -> Result<(), Box<dyn std::error::
             let system = System { name: "shop".parse()?, version: "1".parse()? };
             let descriptor = Arc::new(Descriptor::plain("shop", system));
             runtime.order(RuntimeOrder::Prepare {
+                volumes: std::collections::BTreeMap::new(),
                 instance,
                 bundle,
                 descriptor: Arc::clone(&descriptor),
             });
             runtime.order(RuntimeOrder::Start(Box::new(StartInstance {
+                volumes: std::collections::BTreeMap::new(),
                 instance,
                 bundle,
                 descriptor,

@@ -79,7 +79,7 @@ impl Runtime {
     /// Carries out an order, after earlier ones for the same instance. Never blocks.
     pub fn order(&self, order: RuntimeOrder) {
         match order {
-            RuntimeOrder::Prepare { instance, bundle, descriptor: _ } => {
+            RuntimeOrder::Prepare { instance, bundle, .. } => {
                 self.send(instance, Command::Prepare(bundle));
             }
             RuntimeOrder::Start(start) => self.send(start.instance, Command::Start(start)),
@@ -91,6 +91,9 @@ impl Runtime {
                     // A task whose queue is full gets the next stamp.
                     let _ = task.try_send(Command::Lease { millis: stamp.as_millis() });
                 }
+            }
+            RuntimeOrder::Volume(order) => {
+                tracing::error!(?order, "this node has no store of volumes");
             }
             RuntimeOrder::Forget { instance } => self.send(instance, Command::Forget),
         }

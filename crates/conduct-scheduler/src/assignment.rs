@@ -8,7 +8,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, Constraint, Digest, InstanceId, NodeKey, Resources, Restart, Roles, Span, System,
+    BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart, Roles, Span,
+    System, VolumeEpoch, VolumeName, VolumeUse,
 };
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +29,7 @@ pub struct Requirements {
     /// The kinds of all its components.
     pub kinds: ComponentKinds,
     pub max_per_node: u32,
-    /// Never more instances than desired, not even across a cut.
+    /// Never more instances than desired, not even across a cut. True for all bundles with volumes.
     pub exclusive: bool,
     /// From the start of its process to its start signal.
     pub start_timeout: Span,
@@ -36,6 +37,7 @@ pub struct Requirements {
     pub stop_grace: Span,
     pub restart: Restart,
     pub constraints: Vec<Constraint>,
+    pub volumes: Vec<VolumeUse>,
 }
 
 /// How a component is run.
@@ -103,6 +105,70 @@ pub struct SlotId {
 pub struct Assignment {
     pub version: Version,
     pub bundles: BTreeMap<BundleId, BundleAssignment>,
+    pub volumes: BTreeMap<VolumeName, Volume>,
+}
+
+/// What is decided for one volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Volume {
+    /// The copy that instances use. `None` before the volume was created, and after its removal.
+    pub present: Option<Location>,
+    pub size_bytes: Option<u64>,
+    pub operation: Option<Operation>,
+    /// Changes with each request that is handled.
+    pub revision: u64,
+    /// The last request that was handled.
+    pub request: Option<RequestId>,
+    /// Why the last request or operation had no effect.
+    pub failure: Option<VolumeFailure>,
+    /// Its first restore has not succeeded yet, so it must not be created empty.
+    pub awaits_restore: bool,
+    /// The highest number of an epoch that an owner has made or accepted.
+    pub last_number: u32,
+    /// Copies that nodes have to delete, the oldest first.
+    pub obsolete: Vec<VolumeEpoch>,
+}
+
+/// Where a copy of a volume is.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Location {
+    pub node: NodeKey,
+    pub epoch: VolumeEpoch,
+}
+
+/// The way to another present copy. Volumes that move together have the same target.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Operation {
+    pub kind: OperationKind,
+    pub target: Location,
+    pub size_bytes: Option<u64>,
+    /// The first pass is over: instances are stopped, and none starts.
+    pub is_final: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum OperationKind {
+    Create,
+    Move,
+    Restore { snapshot: Arc<str> },
+    UseCopy,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum VolumeFailure {
+    /// An operation of this volume is under way.
+    Busy(VolumeName),
+    Exists,
+    NotCreated,
+    /// By the bundle with this name.
+    InUse(Arc<str>),
+    NoSuchCopy(VolumeEpoch),
+    /// With the reasons against the first few nodes.
+    NoNode(Vec<(NodeKey, Arc<str>)>),
+    NodeDown(NodeKey),
+    /// The node could not do its part, for this reason.
+    Node(NodeKey, Arc<str>),
+    Cancelled,
 }
 
 /// What is decided for one bundle, and what went wrong with it lately.
@@ -190,6 +256,8 @@ pub enum StopReason {
     Overdue,
     /// One of its secrets has changed; another takes its place.
     Outdated,
+    /// One of its volumes is moved or restored; another takes its place afterwards.
+    VolumeChanges,
 }
 
 /// How an instance ended.
@@ -236,6 +304,87 @@ pub(crate) enum Outcome {
     Failed,
     /// It is not to blame: it starts again at once. This is a restart, but no failure.
     Interrupted,
+}
+
+impl Requirements {
+    /// Of something that needs only room.
+    pub(crate) fn only(resources: Resources) -> Requirements {
+        let name = || "volume".parse().expect("it is a name");
+        Requirements {
+            name: "volume".into(),
+            system: System { name: name(), version: name() },
+            resources,
+            roles: Roles::new(),
+            kinds: ComponentKinds::default(),
+            max_per_node: u32::MAX,
+            exclusive: false,
+            start_timeout: Span::ZERO,
+            stop_grace: Span::ZERO,
+            restart: Restart::default(),
+            constraints: Vec::new(),
+            volumes: Vec::new(),
+        }
+    }
+
+    pub fn volume(&self, name: &VolumeName) -> Option<&VolumeUse> {
+        self.volumes.iter().find(|it| it.name == *name)
+    }
+
+    /// A volume that keeps instances of the two bundles from running at the same time.
+    pub fn conflict(&self, other: &Requirements) -> Option<&VolumeName> {
+        let conflicts = |own: &&VolumeUse| {
+            other.volume(&own.name).is_some_and(|it| !(it.is_shared && own.is_shared))
+        };
+        let found = self.volumes.iter().find(conflicts);
+        found.filter(|_| self.system.name == other.system.name).map(|it| &it.name)
+    }
+}
+
+impl Volume {
+    pub(crate) const OBSOLETE_MAX: usize = 8;
+
+    /// The longest entry: a name, a failure, the id of a snapshot, and some keys.
+    const BYTES_MAX: usize = 850;
+
+    /// Where the volume is once its operation has finished.
+    pub(crate) fn future(&self) -> Option<Location> {
+        self.operation.as_ref().map(|it| it.target).or(self.present)
+    }
+
+    /// The node that sends the volume, while it moves.
+    pub(crate) fn source(&self) -> Option<NodeKey> {
+        let is_moving = self.operation.as_ref().is_some_and(|it| it.kind == OperationKind::Move);
+        self.present.filter(|_| is_moving).map(|it| it.node)
+    }
+
+    /// Whether the entry is only kept until the copies are deleted.
+    pub const fn is_removed(&self) -> bool {
+        self.present.is_none()
+            && self.operation.is_none()
+            && self.failure.is_none()
+            && !self.awaits_restore
+    }
+}
+
+impl VolumeFailure {
+    pub(crate) fn no_node(rejections: Vec<(NodeKey, impl fmt::Display)>) -> VolumeFailure {
+        const NODES_MAX: usize = 3;
+        const BYTES_MAX: usize = 80;
+        let first = rejections.into_iter().take(NODES_MAX);
+        let texts = first.map(|(node, why)| (node, shortened(&why.to_string(), BYTES_MAX)));
+        VolumeFailure::NoNode(texts.collect())
+    }
+}
+
+/// Reasons travel in every report and every assignment.
+pub(crate) const WHY_BYTES_MAX: usize = 200;
+
+pub(crate) fn shortened(text: &str, bytes_max: usize) -> Arc<str> {
+    const CUT: &str = " …";
+    match text.len() > bytes_max {
+        true => format!("{}{CUT}", &text[..text.floor_char_boundary(bytes_max - CUT.len())]).into(),
+        false => text.into(),
+    }
 }
 
 impl ComponentKind {
@@ -397,16 +546,19 @@ impl Assignment {
     /// fit into one record, whatever happens to its instances.
     pub const SLOTS_MAX: usize = 1_024;
 
+    /// At most this many volumes per system, for the same reason.
+    pub const VOLUMES_MAX: usize = 64;
+
     /// The longest slot: two keys and some numbers.
     const SLOT_BYTES_MAX: usize = 200;
 
     pub const fn empty(version: Version) -> Assignment {
-        let bundles = BTreeMap::new();
-        Assignment { version, bundles }
+        Assignment { version, bundles: BTreeMap::new(), volumes: BTreeMap::new() }
     }
 
-    pub fn has_slots(&self) -> bool {
-        self.bundles.values().any(|bundle| !bundle.slots.is_empty())
+    /// Whether it has slots or volumes. Then it needs an owner, and must not be removed.
+    pub fn is_in_use(&self) -> bool {
+        !self.volumes.is_empty() || self.bundles.values().any(|bundle| !bundle.slots.is_empty())
     }
 
     /// How many of [`Assignment::SLOTS_MAX`] are taken.
@@ -437,22 +589,15 @@ impl Assignment {
 
     /// An upper bound of its bytes in a message.
     pub(crate) fn size_hint(&self) -> usize {
-        self.slots_taken() * Assignment::SLOT_BYTES_MAX
+        self.slots_taken() * Assignment::SLOT_BYTES_MAX + self.volumes.len() * Volume::BYTES_MAX
     }
 }
 
 impl Cause {
-    /// Reasons travel in every report and every assignment.
-    const WHY_BYTES_MAX: usize = 200;
-
-    /// The same with a reason of at most [`Cause::WHY_BYTES_MAX`].
+    /// The same with a reason of at most [`WHY_BYTES_MAX`].
     pub fn shortened(self) -> Cause {
-        const CUT: &str = " …";
         match self {
-            Cause::NotLaunched(why) if why.len() > Cause::WHY_BYTES_MAX => {
-                let end = why.floor_char_boundary(Cause::WHY_BYTES_MAX - CUT.len());
-                Cause::NotLaunched(format!("{}{CUT}", &why[..end]).into())
-            }
+            Cause::NotLaunched(why) => Cause::NotLaunched(shortened(&why, WHY_BYTES_MAX)),
             cause => cause,
         }
     }

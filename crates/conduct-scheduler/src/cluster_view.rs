@@ -7,10 +7,14 @@ use std::sync::Arc;
 
 use conduct_model::{
     BundleId, Constraint, InstanceId, NodeKey, Resources, Roles, Span, SystemName, Time,
+    VolumeCopy, VolumeEpoch, VolumeId, VolumeName,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::assignment::{ComponentKinds, Requirements, Termination, Version, hash_of_node};
+use crate::assignment::{
+    ComponentKinds, Location, Requirements, Termination, Version, WHY_BYTES_MAX, hash_of_node,
+    shortened,
+};
 
 /// An instance, as its node reports it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -85,13 +89,71 @@ pub struct Offer {
     pub free: Resources,
     /// For constraints. `None` until the node has reported.
     pub address: Option<IpAddr>,
+    pub copies: Copies,
+}
+
+/// The copies of volumes that a node has, or works on.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Copies(Arc<BTreeMap<SystemName, BTreeMap<VolumeName, CopyStates>>>);
+
+type CopyStates = BTreeMap<VolumeEpoch, CopyState>;
+
+/// The source of a move reports its progress under the epoch of the new copy.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum CopyState {
+    /// The node creates it, or receives it.
+    Incomplete,
+    Complete {
+        is_full: bool,
+    },
+    Sending {
+        is_final: bool,
+    },
+    Sent {
+        is_final: bool,
+    },
+    Failed(Arc<str>),
+    Deleting,
+}
+
+/// Why no instance can start on a volume.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VolumeWait {
+    pub volume: VolumeId,
+    pub problem: VolumeProblem,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum VolumeProblem {
+    NotCreated,
+    /// It is created on, moved to, or restored on this node.
+    Changing(NodeKey),
+    /// Its last user has not ended yet.
+    Stopping,
+    /// By the bundle with this name.
+    InUse {
+        by: Arc<str>,
+    },
+    NodeDown(NodeKey),
+    /// Its node does not have the present copy.
+    Missing(NodeKey),
+    NotRestored,
+    /// This copy is newer than all that the assignment knows.
+    UnknownCopy(Location),
+    /// The bundle also needs this volume, which is on another node.
+    Apart {
+        other: VolumeName,
+    },
 }
 
 /// Why a node takes no new instances.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Closed {
     CoreOnly,
-    /// Its instances are moved to other nodes.
+    /// It leaves, shuts down, or is drained by force: its instances stop even if they can run nowhere
+    /// else.
+    Emptying,
+    /// Its instances are moved to other nodes, as far as they can run there.
     Draining,
     Quarantined,
     /// As in [`Offer::adopting`].
@@ -141,6 +203,19 @@ pub enum Rejection {
     /// Its system has as many instances as one may, wherever they are.
     SystemFull,
     Constraint(Constraint),
+    /// The volumes of the bundle are on another node.
+    VolumeElsewhere,
+    /// It does not have the present copy of this volume.
+    VolumeMissing(VolumeName),
+    /// Another instance may still write to this volume.
+    VolumeInUse(VolumeName),
+    /// It could not create a volume.
+    VolumeFailed {
+        why: Arc<str>,
+    },
+    TooManyVolumes,
+    /// The volume that should move is there.
+    HasVolume,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -181,7 +256,12 @@ pub struct Order {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Action {
     /// Admit the instance, fetch and unpack its archives.
-    Prepare { bundle: BundleId, requirements: Arc<Requirements> },
+    Prepare {
+        bundle: BundleId,
+        requirements: Arc<Requirements>,
+        /// The only copies that it may use.
+        volumes: BTreeMap<VolumeName, VolumeEpoch>,
+    },
     /// Start its process: it holds the start gate.
     Start {
         /// When the node last said that it was prepared. An order that was long on its way is
@@ -194,6 +274,28 @@ pub enum Action {
     Stop,
     /// Only report it.
     Report,
+}
+
+/// For the store of volumes. An order may come twice, and must then have no second effect. Each is
+/// answered by one `VolumeEvent` about its new copy, unless a `Delete` cancels it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum VolumeOrder {
+    /// Make a copy that is empty, or has the files of a snapshot. Answered by `Complete` or `Failed`.
+    Create { copy: VolumeCopy, size_bytes: Option<u64>, snapshot: Option<String> },
+    /// Make the copy `copy` on the node `to`, which may be this one, equal to this node's copy of the
+    /// epoch `from`. Answered by `Sent` or `Failed`.
+    Send {
+        copy: VolumeCopy,
+        size_bytes: Option<u64>,
+        from: VolumeEpoch,
+        to: NodeKey,
+        /// No instance uses the volume, and none may start meanwhile. Afterwards the store of `to`
+        /// reports `Complete`. Before that the copy is incomplete, and files may change while they are
+        /// read.
+        is_final: bool,
+    },
+    /// Cancel all work for a copy, and delete what this node has of it. Answered by `Deleted`.
+    Delete { copy: VolumeCopy },
 }
 
 /// What a node reports to an owner at once. The records that it writes for everybody come later.
@@ -235,6 +337,87 @@ impl Action {
     /// The oldest [`Action::Start`] that is obeyed: bounds how long after an owner's last look a
     /// process may begin to start.
     pub const PREPARED_SPAN_MAX: Span = Span::secs(1);
+}
+
+impl VolumeOrder {
+    pub const fn copy(&self) -> &VolumeCopy {
+        let (VolumeOrder::Create { copy, .. }
+        | VolumeOrder::Send { copy, .. }
+        | VolumeOrder::Delete { copy }) = self;
+        copy
+    }
+}
+
+impl Copies {
+    /// A node gets no more than this many, so that its report fits into one record.
+    const COUNT_MAX: usize = 500;
+
+    pub fn get(&self, copy: &VolumeCopy) -> Option<&CopyState> {
+        self.0.get(&copy.volume.system)?.get(&copy.volume.name)?.get(&copy.epoch)
+    }
+
+    /// Returns whether that changed anything.
+    pub fn set(&mut self, copy: &VolumeCopy, state: Option<CopyState>) -> bool {
+        if self.get(copy) == state.as_ref() {
+            return false;
+        }
+        let systems = Arc::make_mut(&mut self.0);
+        let volumes = systems.entry(copy.volume.system.clone()).or_default();
+        let states = volumes.entry(copy.volume.name.clone()).or_default();
+        match state {
+            Some(state) => states.insert(copy.epoch, state),
+            None => states.remove(&copy.epoch),
+        };
+        volumes.retain(|_, states| !states.is_empty());
+        systems.retain(|_, volumes| !volumes.is_empty());
+        true
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (VolumeCopy, &CopyState)> {
+        let volumes =
+            self.0.iter().flat_map(|(system, all)| all.iter().map(move |it| (system, it)));
+        volumes.flat_map(|(system, (name, states))| {
+            let volume = || VolumeId { system: system.clone(), name: name.clone() };
+            states
+                .iter()
+                .map(move |(&epoch, state)| (VolumeCopy { volume: volume(), epoch }, state))
+        })
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.0.values().flat_map(BTreeMap::values).map(BTreeMap::len).sum::<usize>()
+            >= Copies::COUNT_MAX
+    }
+
+    fn of(&self, system: &SystemName, name: &VolumeName) -> Option<&CopyStates> {
+        self.0.get(system)?.get(name)
+    }
+
+    /// The systems whose copies differ.
+    pub(crate) fn differences(&self, other: &Copies) -> BTreeSet<SystemName> {
+        let systems = self.0.keys().chain(other.0.keys());
+        systems.filter(|system| self.0.get(*system) != other.0.get(*system)).cloned().collect()
+    }
+}
+
+impl CopyState {
+    pub fn failed(why: &str) -> CopyState {
+        CopyState::Failed(shortened(why, WHY_BYTES_MAX))
+    }
+
+    pub const fn is_complete(&self) -> bool {
+        matches!(self, CopyState::Complete { .. })
+    }
+}
+
+impl VolumeProblem {
+    /// Whether it needs an operator or another node. The others end by themselves.
+    pub const fn lasts(&self) -> bool {
+        !matches!(
+            self,
+            VolumeProblem::NotCreated | VolumeProblem::Changing(_) | VolumeProblem::Stopping
+        )
+    }
 }
 
 impl InstanceState {
@@ -353,6 +536,17 @@ impl ClusterView {
         self.status(node) == Some(NodeStatus::Reachable)
     }
 
+    /// Whether a node is down, or no member any more.
+    pub(crate) fn is_gone(&self, node: &NodeKey) -> bool {
+        matches!(self.status(node), None | Some(NodeStatus::Down { .. }))
+    }
+
+    /// Whether its instances move to other nodes. A node that is silent as well is judged by that.
+    pub(crate) fn is_drained(&self, node: &NodeKey) -> bool {
+        self.is_reachable(node)
+            && matches!(self.closed(node), Some(Closed::Draining | Closed::Emptying))
+    }
+
     pub(crate) fn closed(&self, node: &NodeKey) -> Option<Closed> {
         self.nodes.get(node)?.closed()
     }
@@ -363,6 +557,45 @@ impl ClusterView {
         instance: InstanceId,
     ) -> Option<&ReportedInstance> {
         self.nodes.get(node)?.instances.get(&instance)
+    }
+
+    /// What all nodes report of a volume, also those that are down.
+    pub(crate) fn copies<'a>(
+        &'a self,
+        system: &SystemName,
+        name: &VolumeName,
+    ) -> impl Iterator<Item = (Location, &'a CopyState)> {
+        self.nodes().flat_map(|node| {
+            let states = node.offer.copies.of(system, name).into_iter().flatten();
+            states.map(|(&epoch, state)| (Location { node: node.key, epoch }, state))
+        })
+    }
+
+    pub(crate) fn copy(
+        &self,
+        at: Location,
+        system: &SystemName,
+        name: &VolumeName,
+    ) -> Option<&CopyState> {
+        self.nodes.get(&at.node)?.offer.copies.of(system, name)?.get(&at.epoch)
+    }
+
+    /// Whether a node that answers has the whole copy.
+    pub(crate) fn has_complete(
+        &self,
+        at: Location,
+        system: &SystemName,
+        name: &VolumeName,
+    ) -> bool {
+        self.is_reachable(&at.node)
+            && self.copy(at, system, name).is_some_and(CopyState::is_complete)
+    }
+
+    /// Whether a node has listed its copies, and this one is not among them.
+    pub(crate) fn lacks(&self, at: Location, system: &SystemName, name: &VolumeName) -> bool {
+        let node = self.nodes.get(&at.node);
+        node.is_some_and(|node| node.has_reported && !node.offer.adopting)
+            && self.copy(at, system, name).is_none()
     }
 
     pub fn set_status(&mut self, now: Time, key: NodeKey, status: NodeStatus) {

@@ -2,15 +2,22 @@
 
 use std::fmt;
 
-use conduct_model::{BundleId, InstanceId, NodeKey, Role, Roles, Span, SystemName};
+use conduct_model::{
+    BundleId, InstanceId, NodeKey, Restart, Role, Roles, Span, SystemName, VolumeId,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
-    Assigned, Assignment, BundleAssignment, Cause, Content, DesiredState, Phase, SlotId,
-    StopReason, Termination,
+    Assigned, Assignment, BundleAssignment, Cause, Content, Desired, DesiredState, OperationKind,
+    Phase, SlotId, StopReason, Termination, VolumeFailure,
 };
-use crate::cluster_view::{Closed, ClusterView, InstanceState, Rejection, Resource, RoleMatching};
-use crate::placement::{NewInstance, rejections};
+use crate::cluster_view::{
+    Closed, ClusterView, InstanceState, Rejection, Resource, RoleMatching, VolumeProblem,
+    VolumeWait,
+};
+use crate::placement::{NewInstance, place_volumes, rejections, stays};
+use crate::volume_access;
+use crate::volumes::VolumeDecision;
 
 /// A decision, and what it is about.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,6 +64,8 @@ pub enum Decision {
     Moving,
     // The assignment does not name it, so its node ends it.
     Surplus,
+    Volume(VolumeId, VolumeDecision),
+    WaitsForVolume(VolumeWait),
 }
 
 impl Decision {
@@ -76,6 +85,9 @@ impl Decision {
             Decision::CrashLoop { .. } => "crashLoop",
             Decision::Stopping(_) => "stopping",
             Decision::Surplus => "surplus",
+            Decision::Volume(_, VolumeDecision::Failed(_)) => "volumeFailed",
+            Decision::Volume(..) => "volumeChanged",
+            Decision::WaitsForVolume(_) => "waitsForVolume",
             _ => "noted",
         }
     }
@@ -119,7 +131,94 @@ impl Decision {
             Decision::Stopped => "stopped".to_owned(),
             Decision::Moving => "moves to another node, because its node is drained".to_owned(),
             Decision::Surplus => "is not assigned to this node and stops".to_owned(),
+            Decision::Volume(volume, decision) => decision.sentence(volume, name),
+            Decision::WaitsForVolume(wait) => wait.sentence(name),
         }
+    }
+}
+
+impl VolumeDecision {
+    fn sentence(&self, volume: &VolumeId, name: &dyn Fn(NodeKey) -> String) -> String {
+        use OperationKind::{Create, Move, Restore, UseCopy};
+        use VolumeDecision::{Began, Finished};
+        let (what, node) = match self {
+            Began(Create, node) => ("is being created on", node),
+            Began(Move, node) => ("is being copied to", node),
+            Began(Restore { .. } | UseCopy, node) => ("is being restored on", node),
+            Finished(Create, node) => ("was created on", node),
+            Finished(Move, node) => ("was moved to", node),
+            Finished(Restore { .. } | UseCopy, node) => ("was restored on", node),
+            VolumeDecision::Failed(failure) => return failure.sentence(volume, name),
+            VolumeDecision::CopyDeleted(epoch) => {
+                return format!("the copy {epoch} of the volume {volume} is deleted");
+            }
+            VolumeDecision::Removed => return format!("the volume {volume} was removed"),
+        };
+        format!("the volume {volume} {what} {}", name(*node))
+    }
+}
+
+impl VolumeFailure {
+    /// `name` is how nodes are called.
+    pub fn sentence(&self, volume: &VolumeId, name: &dyn Fn(NodeKey) -> String) -> String {
+        let why = match self {
+            VolumeFailure::Busy(other) => {
+                format!("{}/{other} is being created, moved or restored", volume.system)
+            }
+            VolumeFailure::Exists => "it exists already".to_owned(),
+            VolumeFailure::NotCreated => "it has no data yet".to_owned(),
+            VolumeFailure::InUse(bundle) => format!("{bundle} uses it"),
+            VolumeFailure::NoSuchCopy(epoch) => format!("no node has another copy {epoch}"),
+            VolumeFailure::NoNode(rejections) => {
+                let each = rejections.iter().map(|(node, why)| format!("; {} {why}", name(*node)));
+                format!("no node can take it{}", each.collect::<String>())
+            }
+            VolumeFailure::NodeDown(node) => format!("{} is down", name(*node)),
+            VolumeFailure::Node(node, why) => format!("{}: {why}", name(*node)),
+            VolumeFailure::Cancelled => "the operation was cancelled".to_owned(),
+        };
+        format!("the volume {volume} is unchanged: {why}")
+    }
+}
+
+impl VolumeWait {
+    /// Names the commands that help. `name` is how nodes are called.
+    pub fn sentence(&self, name: &dyn Fn(NodeKey) -> String) -> String {
+        let volume = &self.volume;
+        let restore = format!("conduct volume restore {volume}");
+        let problem = match &self.problem {
+            VolumeProblem::NotCreated => "is not created yet".to_owned(),
+            VolumeProblem::Changing(node) => format!("is being prepared on {}", name(*node)),
+            VolumeProblem::Stopping => "is used by an instance that stops".to_owned(),
+            VolumeProblem::InUse { by } => format!(
+                "allows one writer, and {by} uses it. For several instances, declare it with shared \
+                 = true or per-node = true"
+            ),
+            VolumeProblem::NodeDown(node) => format!(
+                "is on {}, which is down. If the node is lost: {restore}. To leave the node when it \
+                 is back: conduct volume move {volume}",
+                name(*node)
+            ),
+            VolumeProblem::Missing(node) => {
+                format!("is missing on the disk of {}. Restore it: {restore}", name(*node))
+            }
+            VolumeProblem::NotRestored => format!(
+                "could not be restored. Try again: {restore}. Or begin without data: conduct volume \
+                 create {volume}"
+            ),
+            VolumeProblem::UnknownCopy(copy) => format!(
+                "has a copy on {} that the cluster does not know. Use it: {restore} --copy {epoch}. \
+                 Or delete it: conduct volume remove {volume} --copy {epoch}",
+                name(copy.node),
+                epoch = copy.epoch
+            ),
+            VolumeProblem::Apart { other } => format!(
+                "is not on the node of {}/{other}. Move both to one node: conduct volume move \
+                 {volume} --to NODE",
+                volume.system
+            ),
+        };
+        format!("the volume {volume} {problem}")
     }
 }
 
@@ -130,6 +229,7 @@ impl fmt::Display for StopReason {
             StopReason::Unloaded => "its bundle was unloaded",
             StopReason::Moved => "its node is drained",
             StopReason::Outdated => "one of its secrets has changed",
+            StopReason::VolumeChanges => "its volume is moved or restored",
             StopReason::Unhealthy => "its health check failed too often",
             StopReason::CrashLoop => "its bundle is in a crash loop",
             StopReason::Overdue => "it did not become ready in time",
@@ -188,6 +288,16 @@ impl fmt::Display for Rejection {
                     write!(f, "needs {} of disk, {} free", Bytes(*needed), Bytes(*free))
                 }
             },
+            Rejection::VolumeElsewhere => f.write_str("does not have the volumes"),
+            Rejection::VolumeMissing(name) => write!(f, "does not have the volume {name}"),
+            Rejection::VolumeInUse(name) => write!(f, "still runs a writer of the volume {name}"),
+            Rejection::VolumeFailed { why } => write!(f, "could not create a volume: {why}"),
+            Rejection::TooManyVolumes => write!(
+                f,
+                "gets no more volumes: a node has at most 500, and a system {}",
+                Assignment::VOLUMES_MAX
+            ),
+            Rejection::HasVolume => f.write_str("has the volume now"),
             Rejection::Full { instances } => {
                 write!(f, "already runs {instances} instances, the most that a node may")
             }
@@ -204,7 +314,7 @@ impl fmt::Display for Closed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Closed::CoreOnly => "runs no bundles",
-            Closed::Draining => "is being drained",
+            Closed::Draining | Closed::Emptying => "is being drained",
             Closed::Quarantined => "is quarantined",
             Closed::Adopting => "has just started and still looks for its instances",
             Closed::DiskFailing => "has a failing disk",
@@ -264,6 +374,28 @@ pub struct Why {
     /// The first thing that stands against one more instance on each node; nodes that would take
     /// one are left out.
     pub nodes: Vec<(NodeKey, Rejection)>,
+    /// Instances that keep running on these drained nodes.
+    pub stays: Vec<(NodeKey, Stay)>,
+}
+
+/// Why an instance does not leave its drained node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Stay {
+    Volume(VolumeId),
+    Job,
+    NoNode,
+    CrashLoop,
+}
+
+impl fmt::Display for Stay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Stay::Volume(volume) => write!(f, "its volume {volume} is on this node"),
+            Stay::Job => f.write_str("it is a job that has not ended yet"),
+            Stay::NoNode => f.write_str("no other node can take it"),
+            Stay::CrashLoop => f.write_str("its replacement does not start"),
+        }
+    }
 }
 
 /// What an instance waits for.
@@ -300,6 +432,10 @@ pub enum Wait {
     Unplaced {
         missing: u32,
     },
+    Volume {
+        missing: u32,
+        wait: VolumeWait,
+    },
 }
 
 /// Explains why fewer instances of a bundle run than desired. Any node can: it takes what every
@@ -325,9 +461,15 @@ pub fn why(
     let gate = instances.find(|(_, it)| it.phase == Phase::HoldsGate && has_process(it));
     let gate = gate.map(|(id, assigned)| (id.bundle, assigned.node));
     let assigned = assignment.bundles.get(&bundle);
+    let requirements = &desired.requirements;
+    let volume_wait = volume_access::check(cluster, assignment, requirements);
     for slot in assigned.into_iter().flat_map(|it| it.slots.values()) {
         match &slot.content {
+            // It keeps its slot until its lease is over.
+            Content::Assigned(it) if volume_wait.is_some() && cluster.is_gone(&it.node) => {}
             Content::Assigned(assigned) => {
+                let stay = stay(cluster, assignment, (bundle, desired), assigned);
+                why.stays.extend(stay.map(|stay| (assigned.node, stay)));
                 why.count(assigned, has_process(assigned), gate);
             }
             Content::Completed => why.waits.push(Wait::Completed),
@@ -339,28 +481,79 @@ pub fn why(
         }
     }
     let missing = desired.scale.saturating_sub(why.running + why.waits.len() as u32);
-    if missing > 0 {
-        why.waits.push(match assigned {
-            Some(it) if it.is_crash_loop() => Wait::CrashLoop {
-                failed_starts: it.failed_starts,
-                last_failure: it.last_failure.clone(),
-            },
-            Some(BundleAssignment { missing: 1.., .. }) => Wait::NoNode { missing },
-            _ => Wait::Unplaced { missing },
-        });
-        why.nodes = rejections(
-            cluster,
-            &NewInstance {
-                slot: SlotId { bundle, number: 0 },
-                requirements: &desired.requirements,
-                affinity: desired.affinity,
-                prefer: None,
-                avoid: &[],
-                rejected_by: &[],
-            },
-        );
+    let others = assignment.instances().map(|(id, it)| (id.bundle, it.is_stopping()));
+    let volume_wait =
+        volume_wait.or_else(|| volume_access::other_writer(desired_state, requirements, others));
+    let volume_node = volume_access::node_of(assignment, requirements);
+    let nodes =
+        || rejections(cluster, &NewInstance { volume_node, ..NewInstance::first(bundle, desired) });
+    match volume_wait {
+        _ if missing == 0 && why.stays.iter().any(|(_, stay)| *stay == Stay::NoNode) => {
+            why.nodes = nodes();
+        }
+        _ if missing == 0 => {}
+        Some(wait) if wait.problem != VolumeProblem::NotCreated => {
+            why.waits.push(Wait::Volume { missing, wait });
+        }
+        uncreated => {
+            why.waits.push(match assigned {
+                Some(it) if it.is_crash_loop() => Wait::CrashLoop {
+                    failed_starts: it.failed_starts,
+                    last_failure: it.last_failure.clone(),
+                },
+                Some(BundleAssignment { missing: 1.., .. }) => Wait::NoNode { missing },
+                _ => Wait::Unplaced { missing },
+            });
+            why.nodes = match uncreated {
+                Some(_) => volume_rejections(cluster, desired_state, assignment, desired),
+                None => nodes(),
+            };
+        }
     }
     why
+}
+
+/// Why the volumes of a bundle are not created on each node.
+fn volume_rejections(
+    cluster: &ClusterView,
+    desired_state: &DesiredState,
+    assignment: &Assignment,
+    desired: &Desired,
+) -> Vec<(NodeKey, Rejection)> {
+    let sizes = volume_access::uncreated(desired_state, assignment, &desired.requirements);
+    let failures = sizes.keys().filter_map(|name| match &assignment.volumes.get(name)?.failure {
+        Some(VolumeFailure::Node(node, why)) => {
+            Some((*node, Rejection::VolumeFailed { why: why.clone() }))
+        }
+        _ => None,
+    });
+    let failures: Vec<_> = failures.collect();
+    let node = volume_access::node_of(assignment, &desired.requirements);
+    place_volumes(cluster, desired_state, &sizes, (node, &failures)).err().unwrap_or(failures)
+}
+
+fn stay(
+    cluster: &ClusterView,
+    assignment: &Assignment,
+    (bundle, desired): (BundleId, &Desired),
+    assigned: &Assigned,
+) -> Option<Stay> {
+    if assigned.phase != Phase::Running || !cluster.is_drained(&assigned.node) {
+        return None;
+    }
+    let (requirements, problems) = (&desired.requirements, assignment.bundles.get(&bundle)?);
+    let is_kept = stays(cluster, (SlotId { bundle, number: 0 }, assigned), desired);
+    match requirements.volumes.first() {
+        _ if requirements.restart == Restart::Never => Some(Stay::Job),
+        _ if cluster.closed(&assigned.node) == Some(Closed::Emptying) => None,
+        Some(volume) => {
+            let (system, name) = (requirements.system.name.clone(), volume.name.clone());
+            Some(Stay::Volume(VolumeId { system, name }))
+        }
+        None if requirements.exclusive => is_kept.then_some(Stay::NoNode),
+        None if problems.is_crash_loop() => Some(Stay::CrashLoop),
+        None => (is_kept && problems.missing > 0).then_some(Stay::NoNode),
+    }
 }
 
 impl Why {
@@ -388,6 +581,7 @@ impl Why {
     pub fn unplaceable(&self) -> u32 {
         let waits = self.waits.iter().map(|wait| match wait {
             Wait::NoNode { missing } => *missing,
+            Wait::Volume { missing, wait } if wait.problem.lasts() => *missing,
             _ => 0,
         });
         waits.sum()
@@ -426,6 +620,7 @@ impl Wait {
             }
             Wait::NoNode { .. } => "no node can take another".to_owned(),
             Wait::Unplaced { .. } => "not placed yet".to_owned(),
+            Wait::Volume { wait, .. } => wait.sentence(name),
         }
     }
 }

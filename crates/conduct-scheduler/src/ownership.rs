@@ -14,7 +14,7 @@ use conduct_model::{NodeKey, Span, SystemName, Time, Voters};
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{Assignment, Epoch, Version, hash_of_node, mix};
-use crate::cluster_view::{InstanceReport, Order, Updates};
+use crate::cluster_view::{InstanceReport, Order, Updates, VolumeOrder};
 
 /// A voter that received a message from an owner within this time refuses others.
 const OWNER_SPAN: Span = Span::secs(3);
@@ -63,6 +63,8 @@ pub enum SchedulerMessage {
     Orders(Vec<Order>),
     /// From a node that runs instances to an owner.
     Updates(Updates),
+    /// From an owner to a node that has or gets a volume. The node answers with its report.
+    VolumeOrder(Version, VolumeOrder),
 }
 
 /// A claim to own a system.
@@ -490,7 +492,9 @@ impl Elections {
                     self.remove_if_over(&system);
                 }
             }
-            SchedulerMessage::Orders(_) | SchedulerMessage::Updates(_) => {}
+            SchedulerMessage::Orders(_)
+            | SchedulerMessage::Updates(_)
+            | SchedulerMessage::VolumeOrder(..) => {}
         }
         self.finish()
     }

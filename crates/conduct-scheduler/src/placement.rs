@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use conduct_model::{BundleId, InstanceId, NodeKey, Resources, Restart};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Resources, Restart, VolumeName};
 
 use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Content, Desired, DesiredState, Phase, Requirements,
@@ -15,8 +15,9 @@ use crate::assignment::{
 };
 use crate::cluster_view::{
     Closed, ClusterView, InstanceState, LOAD_MAX, Node, NodeStatus, Rejection, ReportedInstance,
-    Resource, RoleMatching,
+    Resource, RoleMatching, VolumeProblem, VolumeWait,
 };
+use crate::volume_access::{self, users};
 
 /// An instance that needs a node.
 #[derive(Clone, Copy, Debug)]
@@ -25,12 +26,29 @@ pub struct NewInstance<'a> {
     pub requirements: &'a Requirements,
     /// Only on a node where this bundle runs.
     pub affinity: Option<BundleId>,
+    /// Only on this node, which has its volumes.
+    pub volume_node: Option<NodeKey>,
     /// Taken if it fits, whatever its load.
     pub prefer: Option<NodeKey>,
     /// Taken only if no other fits: the bundle failed there.
     pub avoid: &'a [NodeKey],
     /// These nodes rejected the bundle a moment ago.
     pub rejected_by: &'a [(NodeKey, Rejection)],
+}
+
+impl<'a> NewInstance<'a> {
+    /// Of a bundle without a past, and without volumes that exist.
+    pub(crate) fn first(bundle: BundleId, desired: &'a Desired) -> NewInstance<'a> {
+        NewInstance {
+            slot: SlotId { bundle, number: 0 },
+            requirements: &desired.requirements,
+            affinity: desired.affinity,
+            volume_node: None,
+            prefer: None,
+            avoid: &[],
+            rejected_by: &[],
+        }
+    }
 }
 
 /// Nodes whose loads differ by at most 10 % count as equally loaded.
@@ -59,6 +77,42 @@ pub fn place(cluster: &ClusterView, new: &NewInstance<'_>) -> Option<NodeKey> {
     equal.map(|node| (mix(slot ^ node.hash), node.key)).max().map(|(_, key)| key)
 }
 
+/// Chooses a node that has room for new copies and can run all their users. `excluded` has further
+/// reasons against nodes. Fails with the reason against each node.
+pub(crate) fn place_volumes(
+    cluster: &ClusterView,
+    desired: &DesiredState,
+    sizes: &BTreeMap<VolumeName, Option<u64>>,
+    (requested, excluded): (Option<NodeKey>, &[(NodeKey, Rejection)]),
+) -> Result<NodeKey, Vec<(NodeKey, Rejection)>> {
+    let users: BTreeMap<_, _> = sizes.keys().flat_map(|name| users(desired, name)).collect();
+    let mut rejected_by = excluded.to_vec();
+    for (bundle, desired) in &users {
+        rejected_by.extend(rejections(cluster, &NewInstance::first(*bundle, desired)));
+    }
+    let crowded = cluster.nodes().filter(|node| node.offer.copies.is_full());
+    rejected_by.extend(crowded.map(|node| (node.key, Rejection::TooManyVolumes)));
+    let disk_bytes = sizes.values().flatten().fold(0, |sum: u64, size| sum.saturating_add(*size));
+    let requirements = Requirements::only(Resources { disk_bytes, ..Resources::default() });
+    // Spreads volumes over equal nodes.
+    let name = sizes.keys().next().map_or("", VolumeName::as_str);
+    let bundle = users.keys().next().copied();
+    let bundle = bundle.unwrap_or_else(|| BundleId::plain(Digest::of(name.as_bytes())));
+    let new = NewInstance {
+        slot: SlotId { bundle, number: 0 },
+        requirements: &requirements,
+        affinity: None,
+        volume_node: None,
+        prefer: requested,
+        avoid: &[],
+        rejected_by: &rejected_by,
+    };
+    let is_requested = |node: &NodeKey| requested.is_none_or(|it| it == *node);
+    place(cluster, &new).filter(is_requested).ok_or_else(|| {
+        rejections(cluster, &new).into_iter().filter(|(node, _)| is_requested(node)).collect()
+    })
+}
+
 /// The first thing that stands against each node; nodes that would take the instance are left out.
 pub(crate) fn rejections(
     cluster: &ClusterView,
@@ -74,7 +128,8 @@ fn rejection(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Optio
 
 /// What can stand against a node, in the order in which it is checked: the first that does is what
 /// `conduct why` tells.
-const FILTERS: [Filter; 11] = [
+const FILTERS: [Filter; 12] = [
+    volume_elsewhere,
     rejected_lately,
     unreachable,
     flapping,
@@ -90,6 +145,10 @@ const FILTERS: [Filter; 11] = [
 
 type Filter = fn(&ClusterView, &Node, &NewInstance<'_>) -> Option<Rejection>;
 
+fn volume_elsewhere(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    new.volume_node.is_some_and(|it| it != node.key).then_some(Rejection::VolumeElsewhere)
+}
+
 fn rejected_lately(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
     let lately = new.rejected_by.iter().find(|(by, _)| *by == node.key);
     lately.map(|(_, rejection)| rejection.clone())
@@ -104,16 +163,19 @@ fn unreachable(_: &ClusterView, node: &Node, _: &NewInstance<'_>) -> Option<Reje
     }
 }
 
-fn flapping(_: &ClusterView, node: &Node, _: &NewInstance<'_>) -> Option<Rejection> {
-    node.flapping_until.is_some().then_some(Rejection::Flapping)
+fn flapping(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    (node.flapping_until.is_some() && new.volume_node.is_none()).then_some(Rejection::Flapping)
 }
 
 fn unreported(_: &ClusterView, node: &Node, _: &NewInstance<'_>) -> Option<Rejection> {
     (!node.has_reported).then_some(Rejection::Unreported)
 }
 
-fn closed(_: &ClusterView, node: &Node, _: &NewInstance<'_>) -> Option<Rejection> {
-    node.closed().map(Rejection::Closed)
+/// An instance restarts on a drained node if its volumes are there.
+fn closed(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    node.closed()
+        .filter(|why| *why != Closed::Draining || new.volume_node.is_none())
+        .map(Rejection::Closed)
 }
 
 fn component_kinds(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
@@ -197,7 +259,13 @@ pub(crate) struct Plan {
     pub(crate) moves: Vec<(SlotId, bool)>,
     pub(crate) stops: Vec<(SlotId, StopReason)>,
     pub(crate) starts: Vec<(SlotId, InstanceId, NodeKey)>,
+    /// Bundles whose missing volumes are created on these nodes first.
+    pub(crate) creations: Vec<(BundleId, NodeKey)>,
     pub(crate) shortages: BTreeMap<BundleId, Shortage>,
+    /// An instance stays on a drained node until another node has room.
+    pub(crate) waits_for_room: bool,
+    /// Bundles that should run, and whose volumes have a problem that lasts.
+    pub(crate) volume_waits: BTreeMap<BundleId, VolumeWait>,
 }
 
 /// Instances that no node can take.
@@ -214,6 +282,9 @@ pub(crate) fn plan(cluster: &mut ClusterView, situation: &Situation<'_>) -> Plan
     let (mut missing, mut beyond, mut moving) = (Vec::new(), Vec::new(), Vec::new());
     for (bundle, desired) in situation.desired {
         let tally = Tally::settle(cluster, situation, (*bundle, desired), &mut plan);
+        let wait = volume_access::check(cluster, situation.assignment, &desired.requirements);
+        let wait = wait.filter(|it| desired.scale > 0 && it.problem.lasts());
+        plan.volume_waits.extend(wait.map(|wait| (*bundle, wait)));
         let assigned = situation.assignment.bundles.get(bundle);
         let fails = assigned.is_some_and(|it| it.failed_starts > 0);
         // Bundles that start well come first, and each gets its first before any gets its second.
@@ -235,7 +306,7 @@ pub(crate) fn plan(cluster: &mut ClusterView, situation: &Situation<'_>) -> Plan
         }
     }
     for tally in moving {
-        tally.end_moves(situation, &mut plan);
+        tally.end_moves(cluster, situation, &mut plan);
     }
     plan
 }
@@ -253,6 +324,9 @@ fn fill_slot(
         return;
     }
     let new = new_instance(situation, slot);
+    if let Some(wait) = volume_wait(cluster, situation, new.requirements, plan) {
+        return wait_for_volume(cluster, situation, &new, wait, plan);
+    }
     let rejections = match place(cluster, &new) {
         Some(node) if room.take(situation.assignment, slot) => {
             let instance = (situation.name)(slot);
@@ -265,6 +339,49 @@ fn fill_slot(
     };
     let shortage = Shortage { missing: 1, rejections };
     plan.shortages.insert(slot.bundle, shortage);
+}
+
+fn volume_wait(
+    cluster: &ClusterView,
+    situation: &Situation<'_>,
+    requirements: &Requirements,
+    plan: &Plan,
+) -> Option<VolumeWait> {
+    let is_stopped = |id| plan.stops.iter().any(|(stopped, _)| *stopped == id);
+    let assigned = situation.assignment.instances();
+    let assigned = assigned.map(|(id, it)| (id.bundle, it.is_stopping() || is_stopped(id)));
+    let others = assigned.chain(plan.starts.iter().map(|(id, ..)| (id.bundle, false)));
+    volume_access::check(cluster, situation.assignment, requirements)
+        .or_else(|| volume_access::other_writer(situation.desired, requirements, others))
+}
+
+/// Plans to create the volumes of an instance, if that is what it waits for.
+fn wait_for_volume(
+    cluster: &ClusterView,
+    situation: &Situation<'_>,
+    new: &NewInstance<'_>,
+    wait: VolumeWait,
+    plan: &mut Plan,
+) {
+    let (bundle, Situation { desired, assignment, .. }) = (new.slot.bundle, situation);
+    let sizes = volume_access::uncreated(desired, assignment, new.requirements);
+    let is_planned = |(other, _): &(BundleId, NodeKey)| {
+        sizes.keys().any(|name| desired[other].requirements.volume(name).is_some())
+    };
+    let rejections = if wait.problem.lasts() {
+        plan.volume_waits.insert(bundle, wait);
+        Vec::new()
+    } else if wait.problem != VolumeProblem::NotCreated || plan.creations.iter().any(is_planned) {
+        return;
+    } else if assignment.volumes.len() + sizes.len() > Assignment::VOLUMES_MAX {
+        cluster.nodes().map(|node| (node.key, Rejection::TooManyVolumes)).collect()
+    } else {
+        match place_volumes(cluster, desired, &sizes, (new.volume_node, new.rejected_by)) {
+            Ok(node) => return plan.creations.push((bundle, node)),
+            Err(rejections) => rejections,
+        }
+    };
+    plan.shortages.insert(bundle, Shortage { missing: 1, rejections });
 }
 
 /// After this many quick ends in a row another node is tried.
@@ -287,6 +404,7 @@ fn new_instance<'a>(situation: &Situation<'a>, slot: SlotId) -> NewInstance<'a> 
         slot,
         requirements: &desired.requirements,
         affinity: desired.affinity,
+        volume_node: volume_access::node_of(situation.assignment, &desired.requirements),
         prefer: prefer.filter(|node| !avoid.contains(node)),
         avoid,
         rejected_by: rejected_by.map_or(&[], Vec::as_slice),
@@ -379,7 +497,7 @@ impl Tally {
     fn leave_drained_nodes(&mut self, cluster: &ClusterView, desired: &Desired, plan: &mut Plan) {
         for (id, assigned) in std::mem::take(&mut self.counted) {
             match assigned.phase {
-                _ if !is_drained(cluster, &assigned) => self.counted.push((id, assigned)),
+                _ if !cluster.is_drained(&assigned.node) => self.counted.push((id, assigned)),
                 // It keeps the start gate until it has signalled or failed.
                 Phase::HoldsGate | Phase::Overdue => self.counted.push((id, assigned)),
                 // A job that moved would run twice.
@@ -389,6 +507,10 @@ impl Tally {
                 Phase::Running if !desired.requirements.exclusive => {
                     plan.moves.push((id, true));
                     self.moving.push((id, assigned));
+                }
+                Phase::Running | Phase::Pending if stays(cluster, (id, &assigned), desired) => {
+                    plan.waits_for_room |= desired.requirements.volumes.is_empty();
+                    self.counted.push((id, assigned));
                 }
                 // An exclusive instance ends before its successor starts; one that has not started
                 // has nothing to lose.
@@ -405,7 +527,7 @@ impl Tally {
         for (id, assigned) in std::mem::take(&mut self.moving) {
             let begun = self.counted.iter().filter(|(_, other)| other.phase != Phase::Pending);
             let fits = begun.count() + self.stopping < self.wanted;
-            if fits && !is_drained(cluster, &assigned) {
+            if fits && !cluster.is_drained(&assigned.node) {
                 plan.moves.push((id, false));
                 self.counted.push((id, assigned));
             } else {
@@ -448,8 +570,9 @@ impl Tally {
         u32::try_from(beyond).ok().filter(|_| !is_held)
     }
 
-    /// Ends moving instances as far as others are ready, or as none can come.
-    fn end_moves(mut self, situation: &Situation<'_>, plan: &mut Plan) {
+    /// Ends moving instances as far as others are ready. On a node that is emptied, also as far as none
+    /// can come.
+    fn end_moves(mut self, cluster: &ClusterView, situation: &Situation<'_>, plan: &mut Plan) {
         let assigned = situation.assignment.bundles.get(&self.bundle);
         let shortage = plan.shortages.get(&self.bundle);
         let unplaced = shortage.map_or(0, |shortage| shortage.missing as usize);
@@ -458,10 +581,14 @@ impl Tally {
             false => self.missing.saturating_sub(unplaced),
         };
         let running = self.counted.len() - self.unstarted();
-        let needed = self.wanted.saturating_sub(running).min(self.unstarted() + awaited);
-        self.moving.sort_unstable_by_key(|(id, assigned)| (assigned.since, id.number));
-        let replaced = self.moving.iter().skip(needed);
-        plan.stops.extend(replaced.map(|(id, _)| (*id, StopReason::Moved)));
+        let (needed, coming) = (self.wanted.saturating_sub(running), self.unstarted() + awaited);
+        let must_go = |it: &Assigned| cluster.closed(&it.node) == Some(Closed::Emptying);
+        self.moving.sort_unstable_by_key(|(id, it)| (must_go(it), it.since, id.number));
+        for (place, (id, assigned)) in self.moving.iter().enumerate() {
+            if place >= needed || must_go(assigned) && place >= coming {
+                plan.stops.push((*id, StopReason::Moved));
+            }
+        }
     }
 
     fn unstarted(&self) -> usize {
@@ -481,9 +608,16 @@ fn stop_unloaded(situation: &Situation<'_>, plan: &mut Plan) {
     }
 }
 
-/// A node that is silent as well is judged by that first.
-fn is_drained(cluster: &ClusterView, assigned: &Assigned) -> bool {
-    cluster.is_reachable(&assigned.node) && cluster.closed(&assigned.node) == Some(Closed::Draining)
+/// Whether an instance that cannot run beside a successor stays on its drained node.
+pub(crate) fn stays(
+    cluster: &ClusterView,
+    (id, assigned): (SlotId, &Assigned),
+    desired: &Desired,
+) -> bool {
+    let has_no_node = || place(cluster, &NewInstance::first(id.bundle, desired)).is_none();
+    cluster.closed(&assigned.node) == Some(Closed::Draining)
+        && (!desired.requirements.volumes.is_empty()
+            || assigned.phase == Phase::Running && has_no_node())
 }
 
 fn hash_of_slot(slot: &SlotId) -> u64 {

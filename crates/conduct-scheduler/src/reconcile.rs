@@ -13,14 +13,16 @@ use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Restart, Span, System
 
 use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Cause, Content, DesiredState, Epoch, Outcome, Phase,
-    Slot, SlotId, StopReason, Termination, Version, mix,
+    Slot, SlotId, StopReason, Termination, Version, hash_of_node, mix,
 };
 use crate::cluster_view::{
-    Action, Closed, ClusterView, InstanceReport, InstanceState, NodeStatus, Order, Rejection, Seed,
-    Update,
+    Action, ClusterView, InstanceReport, InstanceState, NodeStatus, Order, Rejection, Seed, Update,
+    VolumeOrder, VolumeWait,
 };
 use crate::explain::{Decision, DecisionEvent};
 use crate::placement::{Holds, Plan, Shortage, Situation, plan};
+use crate::volume_access::epochs;
+use crate::volumes::{VolumeChanges, VolumeOwner, VolumeRequests, VolumeStep};
 
 /// How long the next instance waits after this many failures in a row: not at all after the first,
 /// then 1 s, 2 s, 4 s … 60 s. Each delay is up to a fifth longer or shorter, so that many instances do
@@ -46,6 +48,9 @@ const REPEAT_SPAN: Span = Span::secs(1);
 
 /// How long a node that rejected a bundle is not asked again.
 const REJECTION_SPAN: Span = Span::secs(2);
+
+/// How long a node that could not create a volume is not asked again.
+const VOLUME_FAILURE_SPAN: Span = Span::secs(20);
 
 /// After this time the last lease of a node that is down has surely ended its instances.
 const LEASE_SPAN_MAX: Span = Span::secs(16);
@@ -92,6 +97,11 @@ pub(crate) struct Reconciler {
     /// How many instances of a bundle no node can take.
     missing: BTreeMap<BundleId, u32>,
     crash_loops: CrashLoops,
+    volumes: VolumeOwner,
+    /// The number of the decision that last changed a volume: orders wait until that is confirmed.
+    last_volume_decision: u64,
+    /// As they were published.
+    volume_waits: BTreeMap<BundleId, VolumeWait>,
     /// Whether another plan could differ from the last one.
     replan: bool,
     /// When the last plan was made and [`ClusterView::changes`] at that moment, if it found no node for
@@ -109,6 +119,7 @@ pub(crate) struct Decisions {
     /// To be put on the disks of a quorum of voters that promised no later epoch.
     pub(crate) proposal: Option<Arc<Assignment>>,
     pub(crate) orders: BTreeMap<NodeKey, Vec<Order>>,
+    pub(crate) volume_orders: Vec<(NodeKey, Version, VolumeOrder)>,
     /// A node obeys an owner of this later epoch.
     pub(crate) later_epoch: Option<Epoch>,
     /// A node obeyed this epoch before this owner had it: it was forgotten and used again.
@@ -164,9 +175,14 @@ impl Reconciler {
         let assignment = assignment.map_or_else(empty, Arc::unwrap_or_clone);
         let missing = assignment.bundles.iter().filter(|(_, it)| it.missing > 0);
         let memory = assignment.slots().map(|(id, slot)| (id, SlotMemory::restored(now, slot)));
+        let salt = mix(generation) ^ now.as_millis();
+        let seed = salt ^ mix(epoch.number) ^ hash_of_node(&epoch.owner);
         let mut reconciler = Reconciler {
+            volumes: VolumeOwner::new(system.clone(), seed),
+            last_volume_decision: 0,
+            volume_waits: BTreeMap::new(),
             system,
-            salt: mix(generation) ^ now.as_millis(),
+            salt,
             began: now,
             now,
             desired: DesiredState::new(),
@@ -199,6 +215,7 @@ impl Reconciler {
     pub(crate) fn reconcile(&mut self, now: Time, cluster: &mut ClusterView) -> Decisions {
         self.now = now;
         self.follow_instances(cluster);
+        self.change_volumes(cluster, &[]);
         self.retry_crash_loop(cluster);
         self.adjust_scale(cluster);
         self.restart_outdated(cluster);
@@ -238,6 +255,10 @@ impl Reconciler {
                 self.has_changed = true;
             }
         }
+    }
+
+    pub(crate) fn set_volume_requests(&mut self, requests: VolumeRequests) {
+        self.volumes.requests = requests;
     }
 
     /// Somebody set the scale again: failures are forgiven, and completed instances run again.
@@ -702,6 +723,45 @@ impl Reconciler {
         }
     }
 
+    /// Takes a step of [`crate::volumes`], and does what follows for instances.
+    fn change_volumes(&mut self, cluster: &mut ClusterView, creations: &[(BundleId, NodeKey)]) {
+        let before = self.assignment.volumes.clone();
+        let mut volumes = VolumeStep {
+            owner: &mut self.volumes,
+            cluster,
+            desired: &self.desired,
+            assignment: &mut self.assignment,
+            changes: VolumeChanges::default(),
+        };
+        volumes.run(creations);
+        let VolumeChanges { events, stops, rejections } = volumes.changes;
+        if self.assignment.volumes != before {
+            (self.has_changed, self.replan) = (true, true);
+            self.last_volume_decision = self.next_version.sequence;
+        }
+        for (volume, decision) in events {
+            // People look for it in the events of the bundle.
+            let mut users = self
+                .desired
+                .iter()
+                .filter(|(_, it)| it.requirements.volume(&volume.name).is_some());
+            let running = users.clone().find(|(_, it)| it.scale > 0);
+            let bundle = running.or(users.next()).map(|(bundle, _)| *bundle);
+            let decision = Decision::Volume(volume, decision);
+            self.decisions.events.push(DecisionEvent { bundle, instance: None, decision });
+        }
+        for id in stops {
+            self.stop(id, StopReason::VolumeChanges);
+        }
+        for (bundle, node, why) in rejections {
+            self.rejections.entry(bundle).or_default().push((
+                node,
+                why,
+                self.now + VOLUME_FAILURE_SPAN,
+            ));
+        }
+    }
+
     // How many instances run where.
 
     fn adjust_scale(&mut self, cluster: &mut ClusterView) {
@@ -724,7 +784,11 @@ impl Reconciler {
                 name: &|slot| self.name_instance(slot),
             },
         );
-        self.last_shortage = (!plan.shortages.is_empty()).then(|| (self.now, cluster.changes()));
+        let is_short = !plan.shortages.is_empty() || plan.waits_for_room;
+        self.last_shortage = is_short.then(|| (self.now, cluster.changes()));
+        if !plan.creations.is_empty() {
+            self.change_volumes(cluster, &plan.creations);
+        }
         self.apply(plan);
     }
 
@@ -810,7 +874,19 @@ impl Reconciler {
             self.set_phase(id, Phase::Pending);
             self.publish(id, &assigned, Decision::Placed { on: node });
         }
+        self.note_volume_waits(plan.volume_waits);
         self.note_shortages(plan.shortages);
+    }
+
+    fn note_volume_waits(&mut self, waits: BTreeMap<BundleId, VolumeWait>) {
+        let before = std::mem::replace(&mut self.volume_waits, waits.clone());
+        let is_over = |it: &&BundleId| !waits.contains_key(it) && !self.missing.contains_key(it);
+        for bundle in before.keys().filter(is_over).copied().collect::<Vec<_>>() {
+            self.publish_about_bundle(bundle, Decision::AllPlaced);
+        }
+        for (bundle, wait) in waits.into_iter().filter(|(it, wait)| before.get(it) != Some(wait)) {
+            self.publish_about_bundle(bundle, Decision::WaitsForVolume(wait));
+        }
     }
 
     /// Tells whenever the number of instances changes that no node can take.
@@ -822,7 +898,7 @@ impl Reconciler {
         }
         for (bundle, Shortage { missing, rejections }) in shortages {
             self.crash_loops.stop_retrying(bundle);
-            if self.count_missing(bundle, missing) {
+            if self.count_missing(bundle, missing) && !self.volume_waits.contains_key(&bundle) {
                 let rejections = distinct(rejections);
                 self.publish_about_bundle(bundle, Decision::Unplaced { missing, rejections });
             }
@@ -867,6 +943,10 @@ impl Reconciler {
             holder.inspect(|id| self.set_phase(*id, Phase::Pending));
             next.inspect(|id| self.set_phase(*id, Phase::HoldsGate));
         }
+    }
+
+    fn has_volumes(&self, bundle: BundleId) -> bool {
+        self.desired.get(&bundle).is_some_and(|it| !it.requirements.volumes.is_empty())
     }
 
     /// The version of the system that a bundle belongs to.
@@ -945,7 +1025,7 @@ impl Reconciler {
             matches!(assigned.phase, Phase::Pending | Phase::HoldsGate)
                 && self.uses_gate(*id, gate)
                 && cluster.is_reachable(&assigned.node)
-                && cluster.closed(&assigned.node) != Some(Closed::Draining)
+                && (!cluster.is_drained(&assigned.node) || self.has_volumes(id.bundle))
                 && !self.may_not_start(id.bundle)
         });
         let next = instances.min_by_key(|(id, assigned)| {
@@ -1007,6 +1087,11 @@ impl Reconciler {
         let Some(confirmed) = self.confirmed else {
             return;
         };
+        if self.last_volume_decision <= confirmed.sequence {
+            let orders = self.volumes.orders(self.now, cluster, (&self.desired, &self.assignment));
+            let orders = orders.into_iter().map(|(node, order)| (node, confirmed, order));
+            self.decisions.volume_orders.extend(orders);
+        }
         for (node, instance) in take(&mut self.surplus) {
             self.order(confirmed, node, instance, Action::Stop);
         }
@@ -1075,10 +1160,11 @@ impl Reconciler {
 
     fn action(&self, cluster: &ClusterView, id: SlotId, kind: OrderKind) -> Option<Action> {
         Some(match kind {
-            OrderKind::Prepare => Action::Prepare {
-                bundle: id.bundle,
-                requirements: self.desired.get(&id.bundle)?.requirements.clone(),
-            },
+            OrderKind::Prepare => {
+                let requirements = self.desired.get(&id.bundle)?.requirements.clone();
+                let volumes = epochs(&self.assignment, &requirements);
+                Action::Prepare { bundle: id.bundle, requirements, volumes }
+            }
             OrderKind::Start { prepared_at } => {
                 Action::Start { prepared_at, seeds: self.seeds(cluster, self.gate_of(id.bundle)?)? }
             }
@@ -1104,6 +1190,7 @@ impl Reconciler {
         let mut due: Vec<Time> = proposed.into_iter().chain(retry).collect();
         due.extend(shortage.map(|(at, _)| at + PLAN_SPAN));
         let later = |at: &Time| *at > self.now;
+        due.extend(self.volumes.next_due().filter(later));
         due.extend(self.rejections.values().flatten().map(|(.., until)| *until).filter(later));
         // From then on instances start although the address of a running one is not known.
         due.extend(Some(self.began + SEEDS_SPAN_MAX).filter(later));

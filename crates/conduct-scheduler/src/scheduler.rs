@@ -18,6 +18,7 @@ use crate::ownership::{
     StoredPromises,
 };
 use crate::reconcile::{Decisions, Reconciler};
+use crate::volumes::{VolumeRequests, reservation};
 
 /// At most this many owners with unplaced instances look for room per millisecond. With thousands of
 /// them, each change of the cluster would otherwise keep this node busy until after the next.
@@ -43,6 +44,8 @@ pub enum SchedulerInput {
     Forgotten(NodeKey),
     /// Empty when nothing of the system is loaded. As for `Node`.
     Desired { system: SystemName, desired: DesiredState },
+    /// What operators have asked for. As for `Node`.
+    VolumeRequests { system: SystemName, requests: VolumeRequests },
     /// As another node wrote it, merged and not yet on the disk of this one; `None` when nothing of
     /// the system is loaded any more.
     Assignment { system: SystemName, assignment: Option<Arc<Assignment>> },
@@ -92,6 +95,7 @@ pub struct Scheduler {
     elections: Elections,
     cluster: ClusterView,
     desired: BTreeMap<SystemName, DesiredState>,
+    volume_requests: BTreeMap<SystemName, VolumeRequests>,
     /// Systems whose assignment still names something.
     assigned: BTreeSet<SystemName>,
     barred: BTreeSet<SystemName>,
@@ -125,6 +129,7 @@ impl Scheduler {
             elections: Elections::new(now, me, stored),
             cluster: ClusterView::new(role_rule),
             desired: BTreeMap::new(),
+            volume_requests: BTreeMap::new(),
             assigned: BTreeSet::new(),
             barred: BTreeSet::new(),
             owned: BTreeMap::new(),
@@ -200,7 +205,13 @@ impl Scheduler {
             SchedulerInput::Report { node, offer, instances } => {
                 return self.handle_report(node, &offer, &instances);
             }
-            SchedulerInput::Forgotten(node) => return self.cluster.forget(&node),
+            SchedulerInput::Forgotten(node) => {
+                self.cluster.forget(&node);
+                return self.look_at_users_of(&node);
+            }
+            SchedulerInput::VolumeRequests { system, requests } => {
+                return self.handle_volume_requests(&system, requests);
+            }
             SchedulerInput::Desired { system, desired } => {
                 return self.handle_desired_state(&system, desired);
             }
@@ -245,7 +256,8 @@ impl Scheduler {
                 // What it knows of the others is of no use to it any more.
                 self.cluster = ClusterView::new(self.role_rule);
                 self.systems.clear();
-                for system in std::mem::take(&mut self.desired).into_keys() {
+                let requested = std::mem::take(&mut self.volume_requests).into_keys();
+                for system in std::mem::take(&mut self.desired).into_keys().chain(requested) {
                     self.update_election(&system);
                 }
             }
@@ -269,9 +281,12 @@ impl Scheduler {
             return;
         }
         let closed = self.cluster.closed(&node);
+        let copies = self.cluster.node(&node).map(|it| it.offer.copies.clone()).unwrap_or_default();
         let touched = self.cluster.report(node, offer, instances);
         let systems = touched.iter().filter_map(|bundle| self.systems.get(bundle));
-        for system in systems.cloned().collect::<BTreeSet<SystemName>>() {
+        let mut systems: BTreeSet<SystemName> = systems.cloned().collect();
+        systems.append(&mut copies.differences(&offer.copies));
+        for system in systems {
             self.reconcile(&system, |owner, _| owner.look_again());
         }
         if closed != self.cluster.closed(&node) {
@@ -314,6 +329,18 @@ impl Scheduler {
         self.update_election(system);
     }
 
+    fn handle_volume_requests(&mut self, system: &SystemName, requests: VolumeRequests) {
+        if !self.is_voter() {
+            return;
+        }
+        self.reconcile(system, |owner, _| owner.set_volume_requests(requests.clone()));
+        match requests.is_empty() {
+            true => self.volume_requests.remove(system),
+            false => self.volume_requests.insert(system.clone(), requests),
+        };
+        self.update_election(system);
+    }
+
     fn handle_assignment(&mut self, system: &SystemName, assignment: Option<Arc<Assignment>>) {
         let Some(assignment) = assignment else {
             self.assigned.remove(system);
@@ -322,7 +349,7 @@ impl Scheduler {
             self.systems.retain(|_, known| known != system);
             return self.follow_elections(changes);
         };
-        match assignment.has_slots() {
+        match assignment.is_in_use() {
             true => self.assigned.insert(system.clone()),
             false => self.assigned.remove(system),
         };
@@ -350,8 +377,10 @@ impl Scheduler {
     fn update_election(&mut self, system: &SystemName) {
         let mut desired = self.desired.get(system).into_iter().flat_map(DesiredState::values);
         let owned = self.owned.get(system).map(Reconciler::assignment);
+        let mut requests = self.volume_requests.get(system).into_iter().flat_map(BTreeMap::values);
         let is_wanted = desired.any(|desired| desired.scale > 0)
-            || owned.is_some_and(Assignment::has_slots)
+            || requests.any(|(_, request)| request.based_on.is_none())
+            || owned.is_some_and(Assignment::is_in_use)
             || self.assigned.contains(system);
         let barred = self.barred.contains(system);
         let changes = self.elections.set_wanted(self.now, system, (is_wanted, barred));
@@ -381,7 +410,8 @@ impl Scheduler {
         self.index(system, bundles.copied());
         let desired = self.desired.get(system).cloned().unwrap_or_default();
         let subject = (system.clone(), epoch);
-        let owner = Reconciler::new(self.now, self.generation, subject, known, desired);
+        let mut owner = Reconciler::new(self.now, self.generation, subject, known, desired);
+        owner.set_volume_requests(self.volume_requests.get(system).cloned().unwrap_or_default());
         self.owned.insert(system.clone(), owner);
         self.reconcile(system, |_, _| ());
     }
@@ -393,6 +423,10 @@ impl Scheduler {
         // What it reserved and never ordered is free again; what it ordered is in the reports.
         for (_, assigned) in owner.assignment().instances() {
             self.cluster.release(&assigned.node, assigned.instance);
+        }
+        for operation in owner.assignment().volumes.values().filter_map(|it| it.operation.as_ref())
+        {
+            self.cluster.release(&operation.target.node, reservation(operation.target));
         }
         self.waiting.remove(system);
         self.wake_at(system, None);
@@ -425,7 +459,8 @@ impl Scheduler {
     }
 
     fn carry_out(&mut self, system: &SystemName, decisions: Decisions) {
-        let Decisions { events, proposal, orders, later_epoch, epoch_reused } = decisions;
+        let Decisions { events, proposal, orders, volume_orders, later_epoch, epoch_reused } =
+            decisions;
         self.effects
             .extend(events.into_iter().map(|event| SchedulerEffect::Event(Box::new(event))));
         if let Some(assignment) = proposal {
@@ -434,6 +469,10 @@ impl Scheduler {
                 assignment: Arc::clone(&assignment),
             });
             self.handle_assignment(system, Some(assignment));
+        }
+        for (to, version, order) in volume_orders {
+            let message = SchedulerMessage::VolumeOrder(version, order);
+            self.effects.push(SchedulerEffect::Send { to, message });
         }
         for (to, orders) in orders {
             for orders in orders.chunks(ORDERS_MAX) {
@@ -454,7 +493,9 @@ impl Scheduler {
     fn look_at_users_of(&mut self, node: &NodeKey) {
         let uses = |owner: &Reconciler| {
             let mut instances = owner.assignment().instances();
+            // Any node may have an obsolete copy of a volume.
             instances.any(|(_, assigned)| assigned.node == *node)
+                || !owner.assignment().volumes.is_empty()
         };
         let users = self.owned.iter().filter(|(_, owner)| uses(owner));
         for system in users.map(|(system, _)| system.clone()).collect::<Vec<_>>() {

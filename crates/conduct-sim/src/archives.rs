@@ -105,7 +105,7 @@ impl World {
         self.report_archive(node, ArchiveEvent::Verified { digest, bytes });
     }
 
-    fn can_fetch(&self, from: usize, to: usize) -> bool {
+    pub(crate) fn can_fetch(&self, from: usize, to: usize) -> bool {
         let is_awake = self.machines.get(from).is_some_and(Machine::is_awake);
         is_awake && self.network.passes(from, to) && self.network.passes(to, from)
     }

@@ -31,6 +31,10 @@ pub enum Bug {
     SecretCut,
     /// A node without a majority acknowledges commands.
     TwoMajorities,
+    /// The final pass of a move copies nothing.
+    SkippedFinalPass,
+    /// The runtime reports the end of an instance when it sends SIGTERM.
+    EarlyEnd,
 }
 
 /// The planted bugs of one simulation.

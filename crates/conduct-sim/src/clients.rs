@@ -124,7 +124,7 @@ impl World {
             Request::Unload => Command::Unload { bundle },
             Request::Scale(scale) => Command::Scale { bundle, scale, affinity: None },
             Request::Offset(by) => Command::Offset { bundle, by },
-            Request::Drain(node) => Command::Drain { node: key(node) },
+            Request::Drain(node) => Command::Drain { node: key(node), is_forced: false },
             Request::Undrain(node) => Command::Undrain { node: key(node) },
             Request::Leave => Command::Leave,
         }

@@ -53,6 +53,7 @@ impl World {
         self.note_sides();
         self.fact(node, &Fact::DaemonStarted);
         self.step(node, Input::Start);
+        self.open_volumes(node);
         let machine = &mut self.machines[node];
         let archives = machine.archives.iter();
         let archives = archives.map(|(digest, archive)| (*digest, archive.bytes));

@@ -28,7 +28,7 @@ macro_rules! kinds {
 
 pub const KINDS: &[FaultKind] = kinds![
     cut, flap, weather, clog, kill, power, pause, clock, disk, rot, replace, instance, attack,
-    drain, join, poison, secret
+    drain, join, poison, secret, volume
 ];
 
 /// The choices for a fault.
@@ -62,7 +62,8 @@ type Action = Arc<dyn Fn(&mut World) + Send + Sync>;
 /// An occasional activity of a machine, during which a fault should happen.
 type Activity = (&'static str, fn(&World, usize) -> bool);
 
-static ACTIVITIES: [Activity; 6] = [
+static ACTIVITIES: [Activity; 7] = [
+    ("copying a volume", World::is_copying_volume),
     ("writing", is_writing),
     ("writing", is_writing),
     ("starting an instance", |world, node| {
@@ -248,6 +249,11 @@ fn secret(_: &mut Target<'_>) -> Fault {
     Fault::new("the secrets of all instances change").begin(World::change_secrets)
 }
 
+/// Only worlds with this kind have bundles with volumes.
+fn volume(_: &mut Target<'_>) -> Fault {
+    Fault::new("an operator moves or restores a volume").begin(World::operate_volumes)
+}
+
 fn attack(_: &mut Target<'_>) -> Fault {
     Fault::new("an attacker sends recorded packets again")
         .begin(|world| world.attack(true))
@@ -380,6 +386,14 @@ impl FaultKind {
             fault.during = dice.pick(&ACTIVITIES);
         }
         fault
+    }
+
+    /// An operator who changes volumes from the beginning to the end, so that other faults meet that.
+    pub(crate) fn draw_lasting_operator(dice: &mut Dice, lasts: Moment) -> Fault {
+        let every = secs(dice.within(3..12));
+        let fault = Fault::new(format!("an operator moves or restores a volume every {every} s"));
+        Fault { kind: "volume", at: secs(4), lasts, every: Some(every), ..fault }
+            .begin(World::operate_volumes)
     }
 
     /// A bad network from the beginning to the end.
@@ -581,6 +595,7 @@ impl World {
                 self.lose_copy(digest);
             }
         }
+        self.lose_volumes(node);
         self.disturb(node);
         self.fact(node, &Fact::DiskReplaced);
     }

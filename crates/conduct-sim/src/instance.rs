@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use conduct_model::{BundleId, Time};
+use conduct_model::{BundleId, Time, VolumeCopy};
 use conduct_node::Descriptor;
 use conduct_node::runtime::{Adopted, Exit, ExitStatus, Ports};
 
@@ -101,6 +101,8 @@ pub struct Instance {
     pub bundle: BundleId,
     pub descriptor: Arc<Descriptor>,
     pub phase: Phase,
+    /// The folders that it writes to.
+    pub volumes: Vec<VolumeCopy>,
     /// The supervisor ends the instance some time after this stamp. `None`: it has no lease.
     pub lease: Option<Time>,
     /// When the supervisor sends SIGKILL, after it has sent SIGTERM because the lease ran out. A
@@ -150,6 +152,7 @@ impl Instance {
             bundle,
             descriptor,
             phase: Phase::Preparing,
+            volumes: Vec::new(),
             lease: None,
             kill_at: None,
             ports: BTreeMap::new(),

@@ -28,6 +28,7 @@ mod timeline;
 pub mod trace;
 mod transport;
 mod views;
+mod volumes;
 pub mod world;
 
 pub use bugs::Bug;

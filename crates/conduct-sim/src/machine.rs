@@ -10,6 +10,7 @@ use conduct_state::Summary;
 use crate::disk::{Disk, Records};
 use crate::instance::{Instance, Phase};
 use crate::time::{Dice, Moment, micros};
+use crate::volumes::VolumeStore;
 
 pub struct Machine {
     /// The settings of every daemon that starts on this machine.
@@ -19,6 +20,7 @@ pub struct Machine {
     pub archives: BTreeMap<Digest, Archive>,
     pub(crate) transfers: BTreeMap<Digest, Transfer>,
     pub instances: BTreeMap<InstanceId, Instance>,
+    pub volumes: VolumeStore,
     /// How often the machine was switched on.
     pub(crate) boot: u32,
     pub(crate) last_pid: u32,
@@ -97,6 +99,7 @@ impl Machine {
             archives: BTreeMap::new(),
             transfers: BTreeMap::new(),
             instances: BTreeMap::new(),
+            volumes: VolumeStore::default(),
             boot: 1,
             last_pid: 0,
             is_powered: true,

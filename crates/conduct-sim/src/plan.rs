@@ -1,7 +1,7 @@
 //! The plan of a world: its bundles, the requests of clients, and the faults. The seed decides all
 //! of it before the start. So a plan can be printed, and played again with a part of its faults.
 
-use conduct_model::{BundleId, Span, System};
+use conduct_model::{BundleId, Span, System, VolumeUse};
 use conduct_node::runtime::ExitStatus;
 use conduct_node::{Descriptor, Endpoint, OnQuarantine};
 
@@ -44,7 +44,7 @@ impl Plan {
     pub fn draw(seed: u64, nodes: usize, lasts: Moment, kinds: Option<&[FaultKind]>) -> Plan {
         let kinds = kinds.map_or_else(|| draw_kinds(seed), <[FaultKind]>::to_vec);
         let faults = draw_faults(seed, &kinds, nodes, lasts);
-        let (bundles, requests) = draw_workload(seed, nodes, lasts);
+        let (bundles, requests) = draw_workload(seed, nodes, lasts, has_volumes(&kinds));
         Plan { seed, nodes, lasts, kinds, bundles, requests, faults, chosen: None }
     }
 
@@ -163,17 +163,28 @@ fn draw_faults(seed: u64, kinds: &[FaultKind], nodes: usize, lasts: Moment) -> V
     if has_weather && dice.hits(PerMillion::percent(30)) {
         faults.insert(0, FaultKind::draw_lasting_weather(&mut dice, lasts));
     }
+    if has_volumes(kinds) {
+        faults
+            .insert(0, FaultKind::draw_lasting_operator(&mut Dice::of(seed, "operator", 0), lasts));
+    }
     faults
+}
+
+fn has_volumes(kinds: &[FaultKind]) -> bool {
+    kinds.iter().any(|kind| kind.name == "volume")
 }
 
 type Workload = (Vec<(Descriptor, Program)>, Vec<PlannedRequest>);
 
 /// The requests of clients: load, run, scale, stop and unload, sometimes at the same time and
 /// through different nodes.
-fn draw_workload(seed: u64, nodes: usize, lasts: Moment) -> Workload {
+fn draw_workload(seed: u64, nodes: usize, lasts: Moment, has_volumes: bool) -> Workload {
     let mut dice = Dice::of(seed, "workload", 0);
     let count = dice.within(1..5) as usize;
-    let bundles: Vec<_> = (0..count).map(|number| draw_bundle(&mut dice, number)).collect();
+    let mut bundles: Vec<_> = (0..count).map(|number| draw_bundle(&mut dice, number)).collect();
+    if has_volumes {
+        add_volumes(&mut Dice::of(seed, "volumes", 0), &mut bundles);
+    }
     let mut requests = Vec::new();
     let mut ask = |at, node, bundle, request| {
         requests.push(PlannedRequest { at, node, bundle, request });
@@ -248,6 +259,22 @@ fn draw_bundle(dice: &mut Dice, number: usize) -> (Descriptor, Program) {
         _ => {}
     }
     (descriptor, program)
+}
+
+/// The first two bundles compete for volumes, sometimes as two versions of their system.
+fn add_volumes(dice: &mut Dice, bundles: &mut [(Descriptor, Program)]) {
+    let system = bundles[0].0.system.name.clone();
+    for (descriptor, _) in bundles.iter_mut().take(2) {
+        let version = if dice.below(2) == 0 { "1" } else { "2" };
+        descriptor.system =
+            System { name: system.clone(), version: version.parse().expect("a name") };
+        descriptor.on_quarantine = OnQuarantine::Stop;
+        for name in &["data", "wal"][..1 + dice.below(2) as usize] {
+            let (name, is_shared) =
+                (name.parse().expect("a name"), dice.hits(PerMillion::percent(25)));
+            descriptor.volumes.push(VolumeUse { name, size_bytes: None, is_shared });
+        }
+    }
 }
 
 /// A bundle of one plain process with one endpoint.

@@ -1,7 +1,7 @@
 //! The runtime of each machine: prepares, starts and stops instances. Supervisors hold their leases
 //! whether a daemon runs or not.
 
-use conduct_model::{InstanceId, Span, Time};
+use conduct_model::{InstanceId, Span, Time, VolumeCopy, VolumeId};
 use conduct_node::Input;
 use conduct_node::runtime::{
     Exit, ExitStatus, Health, Ports, RuntimeEvent, RuntimeOrder, StartInstance, StopStage,
@@ -27,11 +27,19 @@ const SIGTERM: i32 = 15;
 impl World {
     pub(crate) fn runtime_order(&mut self, node: usize, order: RuntimeOrder) {
         match order {
-            RuntimeOrder::Prepare { instance: id, bundle, descriptor } => {
+            RuntimeOrder::Prepare { instance: id, bundle, descriptor, volumes } => {
                 let generation = self.machines[node].generation;
-                let instance = Instance::new(node, bundle, descriptor, generation);
+                let system = &descriptor.system.name;
+                let copy = |(name, epoch)| VolumeCopy {
+                    volume: VolumeId { system: system.clone(), name },
+                    epoch,
+                };
+                let volumes = volumes.into_iter().map(copy).collect();
+                let instance =
+                    Instance { volumes, ..Instance::new(node, bundle, descriptor, generation) };
                 self.prepare(node, id, instance);
             }
+            RuntimeOrder::Volume(order) => self.volume_order(node, order),
             RuntimeOrder::Start(start) => self.start_instance(node, &start),
             RuntimeOrder::Stop { instance, grace } => self.stop_instance(node, instance, grace),
             RuntimeOrder::Lease { stamp } => {
@@ -159,6 +167,7 @@ impl World {
         (instance.pid, instance.forked) = (pid, now);
         let ports = instance.ports.clone();
         self.fact(node, &Fact::Forked(id));
+        self.write_volumes(node, id);
         let launched = |instance| RuntimeEvent::Launched { instance, pid, ports };
         self.report_instance(node, launched(id));
         let (ready, ends) = program.draw_fate(&mut dice_of(self.seed, id));
@@ -245,6 +254,9 @@ impl World {
         let machine = &self.machines[node];
         let phase = machine.instance(id).map(|known| known.phase);
         let exit = match phase {
+            Some(Phase::Running { .. }) if self.bugs.has(Bug::EarlyEnd) => {
+                Exit::seen(ExitStatus::Signal(SIGTERM), machine.clock.wall(self.now))
+            }
             Some(Phase::Running { .. }) => {
                 self.send_sigterm(node, id);
                 let grace = millis(grace.as_millis());
@@ -321,6 +333,7 @@ impl World {
         };
         instance.phase = Phase::Ended(exit);
         instance.ended = Some(now);
+        self.write_volumes(node, id);
         self.fact(node, &Fact::Ended(id, exit));
         self.report_instance(node, RuntimeEvent::Ended { instance: id, exit });
     }

@@ -21,7 +21,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use conduct_model::{BundleId, Happening, InstanceId, Span};
+use conduct_model::{BundleId, Happening, InstanceId, Span, VolumeUse};
 use conduct_node::{Command, Config, Descriptor, Node, OnQuarantine, Reply, Status};
 
 use crate::checkers;
@@ -322,6 +322,12 @@ impl BundleSpec {
     #[must_use]
     pub fn exclusive(self) -> BundleSpec {
         self.describe(|descriptor| descriptor.exclusive = true)
+    }
+
+    #[must_use]
+    pub fn volume(self, name: &str) -> BundleSpec {
+        let name = name.parse().expect("simulated volumes have simple names");
+        self.describe(|it| it.volumes.push(VolumeUse { name, size_bytes: None, is_shared: false }))
     }
 
     /// The instances continue on a node without a quorum.

@@ -18,6 +18,7 @@ use crate::machine::Machine;
 use crate::network::{Conditions, LinkSet, Network};
 use crate::time::{Moment, Schedule, millis, secs};
 use crate::views::Views;
+use crate::volumes::VolumeHistory;
 
 pub struct World {
     pub seed: u64,
@@ -29,6 +30,7 @@ pub struct World {
 
     pub network: Network,
     pub history: History,
+    pub volumes: VolumeHistory,
     pub(crate) clients: Clients,
     /// Counts the transfers of archives.
     pub(crate) transfers: u64,
@@ -145,6 +147,7 @@ impl World {
             machines: (0..nodes).map(|node| Machine::new(seed, node)).collect(),
             network: Network::new(seed, nodes),
             history: History::default(),
+            volumes: VolumeHistory::default(),
             clients: Clients::new(seed),
             transfers: 0,
             disturbed: Moment::ZERO,

@@ -201,3 +201,24 @@ fn a_timeout_that_depends_on_the_wall_clock_is_noticed() {
     assert_eq!(compare(None), Ok(()));
     assert!(compare(Some(Bug::WallClockTimeouts)).is_err());
 }
+
+fn move_a_volume(sim: &mut Sim) {
+    sim.load(bundle("db").volume("data"));
+    sim.run(secs(1));
+    let action = conduct_node::VolumeAction::Move { node: None, size_bytes: None };
+    let command = sim.volume_command(0, &"db/data".parse().expect("an id"), action);
+    sim.command(0, command);
+    sim.run(secs(10));
+}
+
+#[test]
+fn a_move_that_misses_the_last_writes_is_noticed() {
+    let rules =
+        ["no instance starts on an older folder", "the latest write to a volume is on a disk"];
+    assert_caught(Bug::SkippedFinalPass, &rules, move_a_volume);
+}
+
+#[test]
+fn a_second_writer_is_noticed() {
+    assert_caught(Bug::EarlyEnd, &["a volume has one writer"], move_a_volume);
+}

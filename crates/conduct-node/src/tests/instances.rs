@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use conduct_model::{Resources, Restart, Span};
+use conduct_model::{Resources, Restart, Span, SystemName};
 use conduct_scheduler::{
     Action, Assigned, Assignment, Cause, Closed, Content, Epoch, InstanceReport, InstanceState,
     Order, Phase, Rejection, Requirements, Resource, SchedulerMessage, Slot, StopReason,
@@ -81,6 +81,7 @@ impl Host {
                 stop_grace: Span::secs(8),
                 restart: Restart::default(),
                 constraints: Vec::new(),
+                volumes: Vec::new(),
             },
             write_span: Span::ZERO,
             disk: BTreeMap::new(),
@@ -197,7 +198,11 @@ impl Host {
 
     fn prepare(&mut self, version: Version, instance: InstanceId) {
         let requirements = Arc::new(self.web.clone());
-        self.order(version, instance, Action::Prepare { bundle: web(), requirements });
+        self.order(
+            version,
+            instance,
+            Action::Prepare { bundle: web(), requirements, volumes: BTreeMap::new() },
+        );
     }
 
     fn start(&mut self, version: Version, instance: InstanceId) {

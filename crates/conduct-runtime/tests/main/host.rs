@@ -408,7 +408,19 @@ pub(crate) fn orders(
     let system = System { name: name("shop"), version: name("1") };
     let descriptor = Arc::new(Descriptor::plain("shop", system));
     [
-        RuntimeOrder::Prepare { instance, bundle, descriptor: Arc::clone(&descriptor) },
-        RuntimeOrder::Start(Box::new(StartInstance { instance, bundle, descriptor, seeds, lease })),
+        RuntimeOrder::Prepare {
+            instance,
+            bundle,
+            descriptor: Arc::clone(&descriptor),
+            volumes: BTreeMap::new(),
+        },
+        RuntimeOrder::Start(Box::new(StartInstance {
+            instance,
+            bundle,
+            descriptor,
+            seeds,
+            lease,
+            volumes: BTreeMap::new(),
+        })),
     ]
 }

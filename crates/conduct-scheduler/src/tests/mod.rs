@@ -45,6 +45,7 @@ impl Bundle {
                 stop_grace: Span::secs(8),
                 restart: Restart::default(),
                 constraints: Vec::new(),
+                volumes: Vec::new(),
             },
         }
     }

@@ -17,6 +17,7 @@ fn new_instance(bundle: &Bundle) -> NewInstance<'_> {
         slot: SlotId { bundle: bundle.id, number: 0 },
         requirements: &bundle.requirements,
         affinity: None,
+        volume_node: None,
         prefer: None,
         avoid: &[],
         rejected_by: &[],

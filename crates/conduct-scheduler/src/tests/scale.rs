@@ -170,14 +170,24 @@ fn an_instance_stays_if_its_node_is_drained_no_more_and_its_successor_has_not_be
 }
 
 #[test]
-fn an_instance_on_a_drained_node_ends_at_once_if_no_node_can_take_it_or_it_is_exclusive() {
-    for (exclusive, room) in [(false, 1), (true, 1024)] {
+fn an_instance_that_no_node_can_take_stays_on_a_drained_node_unless_the_node_is_emptied() {
+    use Closed::{Draining, Emptying};
+    let cases = [
+        (false, 1, Draining, false),
+        (true, 1, Draining, false),
+        (true, 1024, Draining, true),
+        (false, 1, Emptying, true),
+        (true, 1, Emptying, true),
+    ];
+    for (exclusive, room, closed, is_stopped) in cases {
         let mut web = Bundle::new("web");
         web.requirements.exclusive = exclusive;
         let mut case = Case::new(&[(&web, 1)]);
         let id = case.assign(&web, 0, "a", Phase::Running);
-        let plan = case.plan(&mut cluster(&[("a", draining()), ("b", offer(room))]));
-        assert_eq!((plan.stops, plan.starts), (vec![(id, StopReason::Moved)], vec![]));
+        let closed = Offer { closed: Some(closed), ..offer(1024) };
+        let plan = case.plan(&mut cluster(&[("a", closed), ("b", offer(room))]));
+        let stops = Vec::from_iter(is_stopped.then_some((id, StopReason::Moved)));
+        assert_eq!((plan.stops, plan.starts), (stops, vec![]));
     }
 }
 

@@ -67,7 +67,7 @@ impl NotTooMany {
     fn check(&self, world: &World, bundle: BundleId) -> Option<String> {
         let instances = world.running_of(bundle).map(|(_, instance)| instance);
         let running: Vec<&Instance> = instances.filter(|i| i.stopping.is_none()).collect();
-        let is_exclusive = running.first()?.descriptor.exclusive;
+        let is_exclusive = running.first()?.descriptor.is_exclusive();
         let is_calm = world.now.since(world.disturbed) >= STEADY;
         let unsettled = if is_calm { GRACE } else { UNSETTLED };
         // A cut delays a lower scale, and a node that learns of it later stops instances later.
@@ -105,7 +105,7 @@ impl NotTooMany {
 }
 
 /// No process runs on a suspended machine. After it resumes, it has a moment to end instances.
-fn is_just_awake(world: &World, node: usize) -> bool {
+pub(super) fn is_just_awake(world: &World, node: usize) -> bool {
     let machine = &world.machines[node];
     let awake = machine.awake_since;
     machine.is_suspended() || awake.is_some_and(|at| world.now.since(at) < AWAKE)
@@ -122,7 +122,7 @@ const LEASE_TIMEOUT: Moment = secs(15 + 16 + 4);
 
 /// Every bundle has the desired number of instances, or as many as the machines have room for.
 /// Exempt are bundles that do not start well or failed lately, and those that share a start gate
-/// with them.
+/// with them. Bundles with volumes have a rule of their own.
 fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
     let core = &recovery.core;
     let joined = world.network.sides.now().peers(*core.first()?);
@@ -130,7 +130,7 @@ fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
     let is_open = |node: &&usize| !world.history.may_be_drained(**node, world.now, Moment::ZERO);
     let open = core.iter().filter(is_open).count() as u32;
     world.history.bundles.iter().find_map(|(id, bundle)| {
-        if may_wait(world, *id, bundle) {
+        if !bundle.descriptor.volumes.is_empty() || may_wait(world, *id, bundle) {
             return None;
         }
         let instances = world.running_of(*id).filter(|(_, i)| i.is_ready());
@@ -156,8 +156,8 @@ fn restarts_for_a_secret(world: &World, bundle: BundleId) -> bool {
     stopped.any(|it| it.ended.is_none_or(|at| world.now.since(at) < REPLACED_WITHIN))
 }
 
-fn may_wait(world: &World, id: BundleId, bundle: &Bundle) -> bool {
-    let restart = match bundle.descriptor.exclusive {
+pub(super) fn may_wait(world: &World, id: BundleId, bundle: &Bundle) -> bool {
+    let restart = match bundle.descriptor.is_exclusive() {
         true => LEASE_TIMEOUT,
         false => RESTART_TIMEOUT,
     };

@@ -15,6 +15,7 @@ mod runs;
 mod start_gate;
 mod state;
 mod traffic;
+mod volumes;
 
 pub use runs::{compare_decisions, missing_coverage};
 pub use state::state_bytes;
@@ -32,6 +33,7 @@ const PROMISES: &[fn(&mut Rules)] = &[
     start_gate::rules,
     state::rules,
     traffic::rules,
+    volumes::rules,
 ];
 
 pub fn all() -> Vec<Rule> {

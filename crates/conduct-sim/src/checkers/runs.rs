@@ -62,6 +62,9 @@ const REQUIRED: &[(&str, u64)] = &[
     ("poisonSkipped", 1),
     ("record rotted", 1),
     ("old state put back", 10),
+    ("volumeChanged", 100),
+    ("volumeFailed", 10),
+    ("waitsForVolume", 10),
 ];
 
 /// States that were reached less often than required.

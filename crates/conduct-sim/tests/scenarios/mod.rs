@@ -9,3 +9,4 @@ mod membership;
 mod packets;
 mod partitions;
 mod pauses;
+mod volumes;

@@ -1,0 +1,595 @@
+//! How the owner of a system creates, moves, restores and removes its volumes.
+//!
+//! The assignment of a system names the *present* copy of each volume, and instances start on no
+//! other. Every [`Operation`] works in the same way: a node makes a new copy while the instances run,
+//! the owner stops them, and one decision makes the new copy the present one. Before that decision the
+//! operation can fail or be cancelled without any loss.
+//!
+//! A copy is deleted only if the assignment lists it as obsolete. A copy that nobody expects may hold
+//! the only data, so it stays until an operator decides.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use conduct_model::{
+    BundleId, InstanceId, NodeKey, RequestId, Restart, Span, SystemName, Time, VolumeCopy,
+    VolumeEpoch, VolumeId, VolumeName, VolumeUse,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::assignment::{
+    Assigned, Assignment, DesiredState, Location, Operation, OperationKind, Phase, SlotId, Volume,
+    VolumeFailure, mix,
+};
+use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeOrder};
+use crate::placement::place_volumes;
+use crate::volume_access::{declared_size, uncreated, users};
+
+/// What an operator asks for. The owner handles each request at most once.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VolumeRequest {
+    /// The [`Volume::revision`] that the operator saw; `None` for an unknown volume. Any other
+    /// revision makes the request void, so an old request never replaces newer data.
+    pub based_on: Option<u64>,
+    pub action: VolumeAction,
+}
+
+/// The owner chooses a node that is `None`. A size that is `None` stays, or is that of the bundles.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum VolumeAction {
+    Create {
+        node: Option<NodeKey>,
+        size_bytes: Option<u64>,
+    },
+    /// Also moves the volumes that bundles use together with this one.
+    Move {
+        node: Option<NodeKey>,
+        size_bytes: Option<u64>,
+    },
+    /// The copy that was present stays on its node.
+    Restore {
+        snapshot: Arc<str>,
+        node: Option<NodeKey>,
+        size_bytes: Option<u64>,
+    },
+    /// Makes another copy the present one, as `Restore` does with a new one.
+    UseCopy(VolumeEpoch),
+    DeleteCopy(VolumeEpoch),
+    /// Deletes all copies.
+    Remove,
+    /// Ends the operation that is under way.
+    Cancel,
+}
+
+/// The latest request for each volume of a system.
+pub type VolumeRequests = BTreeMap<VolumeName, (RequestId, VolumeRequest)>;
+
+/// An order that was not obeyed is sent again after this time.
+const REPEAT_SPAN: Span = Span::secs(1);
+
+/// The volume and all that must be on the same node, because bundles use them together.
+fn group(desired: &DesiredState, name: &VolumeName) -> BTreeSet<VolumeName> {
+    let (mut group, mut open) = (BTreeSet::new(), vec![name]);
+    while let Some(name) = open.pop() {
+        if group.insert(name.clone()) {
+            let volumes = users(desired, name).into_iter().map(|(_, it)| &it.requirements.volumes);
+            open.extend(volumes.flatten().map(|it| &it.name));
+        }
+    }
+    group
+}
+
+/// What an owner remembers of its volumes beyond the assignment.
+#[derive(Clone, Debug)]
+pub(crate) struct VolumeOwner {
+    system: SystemName,
+    pub(crate) requests: VolumeRequests,
+    /// The source of nonces and revisions.
+    random: u64,
+    /// Sizes to which this owner has tried to grow volumes.
+    tried_sizes: BTreeSet<(VolumeName, u64)>,
+    /// The orders that were sent last, and when.
+    sent: Option<(Vec<(NodeKey, VolumeOrder)>, Time)>,
+}
+
+/// What follows from a step.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct VolumeChanges {
+    pub(crate) events: Vec<(VolumeId, VolumeDecision)>,
+    pub(crate) stops: BTreeSet<SlotId>,
+    /// Nodes that could not create a volume, with the bundles that need it.
+    pub(crate) rejections: Vec<(BundleId, NodeKey, Rejection)>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum VolumeDecision {
+    Began(OperationKind, NodeKey),
+    /// The new copy is the present one.
+    Finished(OperationKind, NodeKey),
+    Failed(VolumeFailure),
+    CopyDeleted(VolumeEpoch),
+    Removed,
+}
+
+/// One step of the owner for its volumes. The caller finds changes by comparing the assignment.
+pub(crate) struct VolumeStep<'a> {
+    pub(crate) owner: &'a mut VolumeOwner,
+    pub(crate) cluster: &'a mut ClusterView,
+    pub(crate) desired: &'a DesiredState,
+    pub(crate) assignment: &'a mut Assignment,
+    pub(crate) changes: VolumeChanges,
+}
+
+impl VolumeStep<'_> {
+    /// `creations` are the bundles whose volumes the plan creates, with their nodes.
+    pub(crate) fn run(&mut self, creations: &[(BundleId, NodeKey)]) {
+        for (bundle, node) in creations {
+            self.create_for(*bundle, *node);
+        }
+        self.handle_requests();
+        self.grow();
+        let operations = self.assignment.volumes.values().filter_map(|it| it.operation.as_ref());
+        for target in operations.map(|it| it.target).collect::<BTreeSet<_>>() {
+            self.advance(target);
+        }
+        let (cluster, system) = (&*self.cluster, &self.owner.system);
+        self.assignment.volumes.retain(|name, volume| {
+            !volume.is_removed() || cluster.copies(system, name).next().is_some()
+        });
+    }
+
+    /// Creates the volumes that a bundle lacks, and keeps room for its instance meanwhile.
+    fn create_for(&mut self, bundle: BundleId, node: NodeKey) {
+        let requirements = &self.desired[&bundle].requirements;
+        let sizes = uncreated(self.desired, self.assignment, requirements);
+        let target = self.begin(&OperationKind::Create, node, sizes);
+        self.cluster.reserve(node, (reservation(target), bundle), requirements.resources);
+    }
+
+    fn handle_requests(&mut self) {
+        let revision = |name| self.assignment.volumes.get(name).map(|it| it.revision);
+        let new = self.owner.requests.iter().filter(|(name, it)| it.1.based_on == revision(*name));
+        for (name, (id, request)) in new.map(|(a, b)| (a.clone(), b.clone())).collect::<Vec<_>>() {
+            let is_known = self.assignment.volumes.contains_key(&name);
+            if !is_known && self.assignment.volumes.len() >= Assignment::VOLUMES_MAX {
+                continue;
+            }
+            let revision = self.owner.draw();
+            let volume = self.volume(&name);
+            (volume.revision, volume.request, volume.failure) = (revision, Some(id), None);
+            if let Err(failure) = self.handle_request(&name, request.action) {
+                self.fail(&name, failure);
+            }
+        }
+    }
+
+    fn handle_request(
+        &mut self,
+        name: &VolumeName,
+        action: VolumeAction,
+    ) -> Result<(), VolumeFailure> {
+        let volume = self.volume(name).clone();
+        match (action, &volume.operation) {
+            (VolumeAction::Cancel, Some(it)) => self.abort(it.target, &VolumeFailure::Cancelled),
+            (VolumeAction::Cancel, None) => {}
+            (_, Some(_)) => return Err(VolumeFailure::Busy(name.clone())),
+            (VolumeAction::Create { .. }, _) if volume.present.is_some() => {
+                return Err(VolumeFailure::Exists);
+            }
+            (VolumeAction::Create { node, size_bytes }, _) => {
+                self.begin_beside(&OperationKind::Create, name, node, size_bytes)?;
+                self.volume(name).awaits_restore = false;
+            }
+            (VolumeAction::Restore { snapshot, node, size_bytes }, _) => {
+                self.volume(name).awaits_restore = volume.present.is_none();
+                let kind = OperationKind::Restore { snapshot };
+                self.begin_beside(&kind, name, node, size_bytes.or(volume.size_bytes))?;
+            }
+            (VolumeAction::Move { node, size_bytes }, _) => {
+                self.begin_move(name, node, size_bytes)?;
+            }
+            (VolumeAction::UseCopy(epoch), _) => {
+                let target = self.other_copy(name, epoch)?;
+                let size_bytes = volume.size_bytes.or(declared_size(self.desired, name));
+                self.volume(name).obsolete.retain(|it| *it != epoch);
+                self.begin_with(
+                    &OperationKind::UseCopy,
+                    target,
+                    [(name.clone(), size_bytes)].into(),
+                );
+            }
+            (VolumeAction::DeleteCopy(epoch), _) => {
+                self.other_copy(name, epoch)?;
+                self.make_obsolete(name, epoch);
+                self.publish(name, VolumeDecision::CopyDeleted(epoch));
+            }
+            (VolumeAction::Remove, _) => self.remove(name)?,
+        }
+        Ok(())
+    }
+
+    /// A complete copy that is not the present one.
+    fn other_copy(&self, name: &VolumeName, epoch: VolumeEpoch) -> Result<Location, VolumeFailure> {
+        let present = self.assignment.volumes[name].present;
+        let mut copies = self.cluster.copies(&self.owner.system, name);
+        let found = copies
+            .find(|(it, state)| it.epoch == epoch && state.is_complete() && Some(*it) != present);
+        found.map(|(copy, _)| copy).ok_or(VolumeFailure::NoSuchCopy(epoch))
+    }
+
+    /// Begins a new copy, by default where the volume and its group are.
+    fn begin_beside(
+        &mut self,
+        kind: &OperationKind,
+        name: &VolumeName,
+        node: Option<NodeKey>,
+        size_bytes: Option<u64>,
+    ) -> Result<(), VolumeFailure> {
+        let sizes = [(name.clone(), size_bytes.or(declared_size(self.desired, name)))].into();
+        let group = group(self.desired, name);
+        let known =
+            [name].into_iter().chain(&group).filter_map(|it| self.assignment.volumes.get(it));
+        let mut nodes = known.filter_map(Volume::future).map(|it| it.node);
+        // The users may run there, and so take the room that a choice would look for.
+        let beside =
+            nodes.find(|it| self.cluster.is_reachable(it) && node.is_none_or(|n| n == *it));
+        let choose = || place_volumes(self.cluster, self.desired, &sizes, (node, &[]));
+        let node = beside.map_or_else(choose, Ok).map_err(VolumeFailure::no_node)?;
+        self.begin(kind, node, sizes);
+        Ok(())
+    }
+
+    fn begin_move(
+        &mut self,
+        name: &VolumeName,
+        node: Option<NodeKey>,
+        size_bytes: Option<u64>,
+    ) -> Result<(), VolumeFailure> {
+        let own = self.assignment.volumes[name].present.ok_or(VolumeFailure::NotCreated)?.node;
+        let (mut sizes, mut excluded) = (BTreeMap::new(), Vec::new());
+        for member in group(self.desired, name) {
+            let Some(volume) = self.assignment.volumes.get(&member) else { continue };
+            if volume.operation.is_some() {
+                return Err(VolumeFailure::Busy(member));
+            }
+            let size = size_bytes.filter(|_| member == *name).or(volume.size_bytes);
+            if volume.present.is_some_and(|it| Some(it.node) != node || size != volume.size_bytes) {
+                sizes.insert(member, size);
+            }
+        }
+        let target = match node {
+            _ if sizes.is_empty() => return Ok(()),
+            Some(node) if node == own => node,
+            _ => {
+                excluded.push((own, Rejection::HasVolume));
+                place_volumes(self.cluster, self.desired, &sizes, (node, &excluded))
+                    .map_err(VolumeFailure::no_node)?
+            }
+        };
+        self.begin(&OperationKind::Move, target, sizes);
+        Ok(())
+    }
+
+    /// A volume grows by a move on its own node, when a running bundle declares a larger size.
+    fn grow(&mut self) {
+        let running = self.desired.values().filter(|it| it.scale > 0);
+        for VolumeUse { name, size_bytes, .. } in running.flat_map(|it| &it.requirements.volumes) {
+            if let Some(volume) = self.assignment.volumes.get(name)
+                && let (Some(present), Some(size)) = (volume.present, *size_bytes)
+                && volume.operation.is_none()
+                && volume.size_bytes < Some(size)
+                && self.cluster.has_complete(present, &self.owner.system, name)
+                && self.owner.tried_sizes.insert((name.clone(), size))
+            {
+                self.begin(&OperationKind::Move, present.node, [(name.clone(), Some(size))].into());
+            }
+        }
+    }
+
+    fn remove(&mut self, name: &VolumeName) -> Result<(), VolumeFailure> {
+        let running = users(self.desired, name).into_iter().find(|(_, it)| it.scale > 0);
+        let user = running.map(|(bundle, _)| bundle);
+        if let Some(bundle) = user.or(self.instances_using(name).next().map(|(id, _)| id.bundle)) {
+            let known = self.desired.get(&bundle).map(|it| Arc::clone(&it.requirements.name));
+            return Err(VolumeFailure::InUse(known.unwrap_or_else(|| bundle.short().into())));
+        }
+        let copies = self.cluster.copies(&self.owner.system, name).map(|(copy, _)| copy);
+        let copies = copies.chain(self.assignment.volumes[name].present);
+        for copy in copies.collect::<Vec<_>>() {
+            self.make_obsolete(name, copy.epoch);
+        }
+        let volume = self.volume(name);
+        (volume.present, volume.size_bytes, volume.awaits_restore) = (None, None, false);
+        self.publish(name, VolumeDecision::Removed);
+        Ok(())
+    }
+
+    /// Begins one operation for these volumes, with a new epoch.
+    fn begin(
+        &mut self,
+        kind: &OperationKind,
+        node: NodeKey,
+        sizes: BTreeMap<VolumeName, Option<u64>>,
+    ) -> Location {
+        let highest = sizes.keys().map(|name| self.highest_number(name)).max().unwrap_or(0);
+        let (number, nonce) = (highest.saturating_add(1), self.owner.draw() as u32);
+        let target = Location { node, epoch: VolumeEpoch { number, nonce } };
+        self.begin_with(kind, target, sizes);
+        target
+    }
+
+    fn begin_with(
+        &mut self,
+        kind: &OperationKind,
+        target: Location,
+        sizes: BTreeMap<VolumeName, Option<u64>>,
+    ) {
+        for (name, size_bytes) in sizes {
+            let last_number = self.highest_number(&name).max(target.epoch.number);
+            let volume = self.volume(&name);
+            let operation = Operation { kind: kind.clone(), target, size_bytes, is_final: false };
+            (volume.operation, volume.failure) = (Some(operation), None);
+            volume.last_number = last_number;
+            self.publish(&name, VolumeDecision::Began(kind.clone(), target.node));
+        }
+    }
+
+    fn highest_number(&self, name: &VolumeName) -> u32 {
+        let reported = self.cluster.copies(&self.owner.system, name).map(|(it, _)| it.epoch.number);
+        reported
+            .chain(self.assignment.volumes.get(name).map(|it| it.last_number))
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// The volumes of one operation. They finish together or not at all.
+    fn members(&self, target: Location) -> Vec<(VolumeName, Operation)> {
+        let all = self.assignment.volumes.iter();
+        let all = all.filter_map(|(name, it)| Some((name, it.operation.as_ref()?)));
+        let members = all.filter(|(_, operation)| operation.target == target);
+        members.map(|(name, operation)| (name.clone(), operation.clone())).collect()
+    }
+
+    fn advance(&mut self, target: Location) {
+        let members = self.members(target);
+        let (mut is_copied, mut is_free) = (true, true);
+        for (name, operation) in &members {
+            match self.is_copied(name, operation) {
+                Ok(is) => is_copied &= is,
+                Err(failure) => return self.abort(target, &failure),
+            }
+            is_free &= self.instances_using(name).next().is_none();
+        }
+        if members.iter().all(|(_, operation)| operation.is_final) {
+            match is_copied && is_free {
+                true => self.finish(target),
+                false => members.iter().for_each(|(name, _)| self.stop_users(name)),
+            }
+        } else if is_copied {
+            for (name, operation) in members {
+                self.volume(&name).operation = Some(Operation { is_final: true, ..operation });
+            }
+            self.advance(target);
+        }
+    }
+
+    /// Whether the nodes have done all that this stage of an operation needs.
+    fn is_copied(&self, name: &VolumeName, operation: &Operation) -> Result<bool, VolumeFailure> {
+        let (system, target) = (&self.owner.system, operation.target);
+        let source = self.assignment.volumes[name].source();
+        let state = |node| self.cluster.copy(Location { node, ..target }, system, name);
+        // After the final pass the target has all data. A later owner must not go back to the source,
+        // because an earlier one may have finished the operation.
+        if source.and_then(state) == Some(&CopyState::Sent { is_final: true })
+            || operation.is_final && state(target.node).is_some_and(CopyState::is_complete)
+        {
+            return Ok(true);
+        }
+        for node in source.into_iter().chain([target.node]) {
+            match state(node) {
+                Some(CopyState::Failed(why)) => return Err(VolumeFailure::Node(node, why.clone())),
+                _ if self.cluster.is_gone(&node) => return Err(VolumeFailure::NodeDown(node)),
+                _ => {}
+            }
+        }
+        if operation.kind == OperationKind::UseCopy && self.cluster.lacks(target, system, name) {
+            return Err(VolumeFailure::NoSuchCopy(target.epoch));
+        }
+        Ok(match source {
+            Some(node) => state(node) == Some(&CopyState::Sent { is_final: operation.is_final }),
+            None => state(target.node).is_some_and(CopyState::is_complete),
+        })
+    }
+
+    fn instances_using(&self, name: &VolumeName) -> impl Iterator<Item = (SlotId, &Assigned)> {
+        instances_using(self.desired, self.assignment, name)
+    }
+
+    fn stop_users(&mut self, name: &VolumeName) {
+        let stops = self.instances_using(name).filter(|(id, assigned)| {
+            let requirements = self.desired.get(&id.bundle).map(|it| &it.requirements);
+            // A job that was stopped would run twice, so the operation waits for its end.
+            let is_job = requirements.is_some_and(|it| it.restart == Restart::Never);
+            !assigned.is_stopping() && (!is_job || assigned.phase == Phase::Pending)
+        });
+        let stops: Vec<SlotId> = stops.map(|(id, _)| id).collect();
+        self.changes.stops.extend(stops);
+    }
+
+    fn finish(&mut self, target: Location) {
+        self.cluster.release(&target.node, reservation(target));
+        for (name, Operation { kind, size_bytes, .. }) in self.members(target) {
+            let volume = self.volume(&name);
+            (volume.operation, volume.size_bytes, volume.awaits_restore) =
+                (None, size_bytes, false);
+            if let (Some(before), OperationKind::Move) = (volume.present.replace(target), &kind) {
+                self.make_obsolete(&name, before.epoch);
+            }
+            self.publish(&name, VolumeDecision::Finished(kind, target.node));
+        }
+    }
+
+    fn abort(&mut self, target: Location, failure: &VolumeFailure) {
+        self.cluster.release(&target.node, reservation(target));
+        for (name, operation) in self.members(target) {
+            self.volume(&name).operation = None;
+            if operation.kind != OperationKind::UseCopy {
+                self.make_obsolete(&name, target.epoch);
+            }
+            if let (OperationKind::Create, VolumeFailure::Node(node, why)) =
+                (operation.kind, failure)
+            {
+                let users = users(self.desired, &name).into_iter();
+                let rejection = Rejection::VolumeFailed { why: Arc::clone(why) };
+                let rejections = users.map(|(bundle, _)| (bundle, *node, rejection.clone()));
+                self.changes.rejections.extend(rejections);
+            }
+            self.fail(&name, failure.clone());
+        }
+    }
+
+    fn make_obsolete(&mut self, name: &VolumeName, epoch: VolumeEpoch) {
+        let reported = self.cluster.copies(&self.owner.system, name).map(|(it, _)| it.epoch);
+        let reported: Vec<VolumeEpoch> = reported.collect();
+        let volume = self.volume(name);
+        volume.last_number = volume.last_number.max(epoch.number);
+        volume.obsolete.retain(|it| *it != epoch);
+        if volume.obsolete.len() >= Volume::OBSOLETE_MAX {
+            let deleted = volume.obsolete.iter().position(|it| !reported.contains(it));
+            volume.obsolete.remove(deleted.unwrap_or(0));
+        }
+        volume.obsolete.push(epoch);
+    }
+
+    fn fail(&mut self, name: &VolumeName, failure: VolumeFailure) {
+        self.volume(name).failure = Some(failure.clone());
+        self.publish(name, VolumeDecision::Failed(failure));
+    }
+
+    fn volume(&mut self, name: &VolumeName) -> &mut Volume {
+        let new = || Volume { revision: self.owner.draw(), ..Volume::default() };
+        self.assignment.volumes.entry(name.clone()).or_insert_with(new)
+    }
+
+    fn publish(&mut self, name: &VolumeName, decision: VolumeDecision) {
+        self.changes.events.push((self.owner.id(name), decision));
+    }
+}
+
+/// The instances that may write to a volume.
+fn instances_using<'a>(
+    desired: &'a DesiredState,
+    assignment: &'a Assignment,
+    name: &VolumeName,
+) -> impl Iterator<Item = (SlotId, &'a Assigned)> {
+    let node = assignment.volumes.get(name).and_then(|it| it.present).map(|it| it.node);
+    assignment.instances().filter(move |(id, assigned)| match desired.get(&id.bundle) {
+        Some(desired) => desired.requirements.volume(name).is_some(),
+        None => Some(assigned.node) == node,
+    })
+}
+
+/// The name under which room is reserved for the instance that waits for a new volume.
+pub(crate) fn reservation(target: Location) -> InstanceId {
+    InstanceId::from_u128(u128::from(target.epoch.number) << 32 | u128::from(target.epoch.nonce))
+}
+
+impl VolumeOwner {
+    /// No other owner may have the same `seed`.
+    pub(crate) fn new(system: SystemName, seed: u64) -> VolumeOwner {
+        let (requests, tried_sizes) = (VolumeRequests::new(), BTreeSet::new());
+        VolumeOwner { system, requests, random: seed, tried_sizes, sent: None }
+    }
+
+    fn draw(&mut self) -> u64 {
+        self.random = mix(self.random);
+        self.random
+    }
+
+    fn id(&self, name: &VolumeName) -> VolumeId {
+        VolumeId { system: self.system.clone(), name: name.clone() }
+    }
+
+    /// The orders to send now. A quorum must have all decisions about volumes.
+    pub(crate) fn orders(
+        &mut self,
+        now: Time,
+        cluster: &ClusterView,
+        (desired, assignment): (&DesiredState, &Assignment),
+    ) -> Vec<(NodeKey, VolumeOrder)> {
+        let mut orders = Vec::new();
+        for (name, volume) in &assignment.volumes {
+            orders.extend(self.deletions(cluster, name, volume));
+            let is_free = || instances_using(desired, assignment, name).next().is_none();
+            if volume.operation.as_ref().is_some_and(|it| !it.is_final || is_free()) {
+                orders.extend(self.next_order(cluster, name, volume));
+            }
+        }
+        orders.retain(|(node, _)| cluster.is_reachable(node));
+        let is_recent = |(sent, at): &(_, Time)| *sent == orders && now.since(*at) < REPEAT_SPAN;
+        if self.sent.as_ref().is_some_and(is_recent) {
+            return Vec::new();
+        }
+        self.sent = (!orders.is_empty()).then(|| (orders.clone(), now));
+        orders
+    }
+
+    pub(crate) fn next_due(&self) -> Option<Time> {
+        self.sent.as_ref().map(|(_, at)| *at + REPEAT_SPAN)
+    }
+
+    fn next_order(
+        &self,
+        cluster: &ClusterView,
+        name: &VolumeName,
+        volume: &Volume,
+    ) -> Option<(NodeKey, VolumeOrder)> {
+        let Operation { kind, target, size_bytes, is_final } = volume.operation.clone()?;
+        let copy = VolumeCopy { volume: self.id(name), epoch: target.epoch };
+        let node = volume.source().unwrap_or(target.node);
+        let state = cluster.copy(Location { node, ..target }, &self.system, name);
+        let order = match (kind, state) {
+            (OperationKind::Create, None) => {
+                VolumeOrder::Create { copy, size_bytes, snapshot: None }
+            }
+            (OperationKind::Restore { snapshot }, None) => {
+                VolumeOrder::Create { copy, size_bytes, snapshot: Some(snapshot.to_string()) }
+            }
+            (OperationKind::Move, None | Some(CopyState::Sent { is_final: false })) => {
+                let (from, to) = (volume.present?.epoch, target.node);
+                if state.is_some() && !is_final {
+                    return None;
+                }
+                VolumeOrder::Send { copy, size_bytes, from, to, is_final }
+            }
+            _ => return None,
+        };
+        Some((node, order))
+    }
+
+    /// Obsolete copies, and what finished operations have left on their source.
+    fn deletions(
+        &self,
+        cluster: &ClusterView,
+        name: &VolumeName,
+        volume: &Volume,
+    ) -> Vec<(NodeKey, VolumeOrder)> {
+        // An obsolete copy is better than none.
+        let is_safe = volume.present.is_none_or(|it| cluster.has_complete(it, &self.system, name));
+        let target = volume.operation.as_ref().map(|it| it.target.epoch);
+        let unneeded = cluster.copies(&self.system, name).filter(|(copy, state)| match state {
+            CopyState::Complete { .. } => is_safe && volume.obsolete.contains(&copy.epoch),
+            CopyState::Deleting => false,
+            _ => Some(*copy) != volume.present && Some(copy.epoch) != target,
+        });
+        // A report can be late: the copy may be complete by now, and the only one with its data.
+        let is_known = |copy: &Location| {
+            volume.obsolete.contains(&copy.epoch)
+                || volume.present.is_some_and(|it| it.epoch == copy.epoch)
+        };
+        let delete = |Location { node, epoch }| {
+            (node, VolumeOrder::Delete { copy: VolumeCopy { volume: self.id(name), epoch } })
+        };
+        unneeded.map(|(copy, _)| copy).filter(is_known).map(delete).collect()
+    }
+}

@@ -1,0 +1,133 @@
+//! A volume has one writer, and an instance never starts on an empty or older folder unless an
+//! operator has restored it.
+
+use conduct_model::{VolumeCopy, VolumeId};
+
+use super::Rules;
+use super::instances::{is_just_awake, may_wait};
+use crate::fact::Fact;
+use crate::instance::Instance;
+use crate::time::{Moment, secs};
+use crate::volumes::Data;
+use crate::world::{Checker, Recovery, World};
+
+pub(super) fn rules(rules: &mut Rules) {
+    rules.always("a volume has one writer", OneWriter);
+    rules.always("no instance starts on an older folder", NoOlderFolder);
+    rules.always("the latest write to a volume is on a disk", NoWriteDeleted);
+    rules.after_faults("every move and restore ends", |_| secs(25), endless_operation);
+    rules.after_faults("a bundle runs where its volumes are", |_| secs(30), idle_volume);
+}
+
+struct OneWriter;
+
+impl Checker for OneWriter {
+    fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
+        let Fact::Forked(id) = fact else { return None };
+        let new = world.instance(node, *id)?;
+        let mut others = world.running().filter(|(other, _)| other != id);
+        others.find_map(|(other_id, other)| {
+            let copy = new.volumes.iter().find(|copy| conflicts(world, new, copy, other))?;
+            let (volume, at) = (&copy.volume, other.node);
+            Some(format!(
+                "{} on n{node} and {} on n{at} write to {volume}",
+                id.short(),
+                other_id.short()
+            ))
+        })
+    }
+}
+
+fn conflicts(world: &World, new: &Instance, copy: &VolumeCopy, other: &Instance) -> bool {
+    let is_shared = |it: &Instance| {
+        it.descriptor.volumes.iter().any(|it| it.name == copy.volume.name && it.is_shared)
+    };
+    match other.volumes.iter().find(|it| it.volume == copy.volume) {
+        None => false,
+        Some(same) if same == copy => !(is_shared(new) && is_shared(other)),
+        // After a restore, only its lease ends the writer of the replaced folder.
+        Some(_) => other.has_supervisor() && !is_just_awake(world, other.node),
+    }
+}
+
+struct NoOlderFolder;
+
+impl Checker for NoOlderFolder {
+    fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
+        let Fact::Forked(id) = fact else { return None };
+        world.instance(node, *id)?.volumes.iter().find_map(|copy| {
+            let folder = world.machines[node].volumes.folders.get(copy);
+            let data = folder.filter(|it| it.is_complete).map(|it| it.data);
+            let latest = world.volumes.latest.get(&copy.volume).copied().unwrap_or(Data::Empty);
+            let (id, volume) = (id.short(), &copy.volume);
+            (data != Some(latest) && data != Some(Data::Restored))
+                .then(|| format!("{id} on n{node} finds {data:?} in {volume}, not {latest:?}"))
+        })
+    }
+}
+
+/// No operator of a simulation deletes data.
+struct NoWriteDeleted;
+
+impl Checker for NoWriteDeleted {
+    fn look(&mut self, world: &World) -> Option<String> {
+        let mut kept =
+            world.volumes.latest.iter().filter(|(it, _)| !world.volumes.lost.contains(it));
+        let (volume, latest) = kept.find(|(volume, latest)| {
+            let mut folders = world.machines.iter().flat_map(|machine| &machine.volumes.folders);
+            !folders
+                .any(|(copy, it)| copy.volume == **volume && it.is_complete && it.data == **latest)
+        })?;
+        Some(format!("no folder of {volume} has {latest:?}"))
+    }
+}
+
+/// Volumes wait for their nodes, so these rules hold only if all nodes are back.
+fn is_whole(world: &World, recovery: &Recovery) -> bool {
+    recovery.core.len() == world.machines.len()
+}
+
+fn endless_operation(world: &World, recovery: &Recovery) -> Option<String> {
+    if world.volumes.latest.is_empty() || !is_whole(world, recovery) {
+        return None;
+    }
+    let view = world.view(recovery.core[0])?;
+    view.volumes.iter().find_map(|(id, volume)| {
+        let decided = volume.decided.as_ref()?;
+        let is_lost = world.volumes.lost.contains(id);
+        let left = volume.copies.iter().find(|(at, state)| {
+            !state.is_complete() || decided.obsolete.contains(&at.epoch) && !is_lost
+        });
+        match &decided.operation {
+            Some(operation) => Some(format!("{id} still has the operation {operation:?}")),
+            None => {
+                left.map(|(at, state)| format!("{id} still has a copy {}: {state:?}", at.epoch))
+            }
+        }
+    })
+}
+
+/// If a bundle should run, it runs, or another user of its volumes does.
+fn idle_volume(world: &World, recovery: &Recovery) -> Option<String> {
+    world.history.bundles.iter().find_map(|(id, bundle)| {
+        let descriptor = &bundle.descriptor;
+        let id_of = |name| VolumeId { system: descriptor.system.name.clone(), name };
+        let volumes: Vec<_> = descriptor.volumes.iter().map(|it| id_of(it.name.clone())).collect();
+        let is_drained = |node| world.history.may_be_drained(node, world.now, Moment::ZERO);
+        let is_excused = volumes.is_empty()
+            || !is_whole(world, recovery)
+            || volumes.iter().any(|volume| world.volumes.lost.contains(volume))
+            || world.history.scales(*id, world.now, Moment::ZERO).contains(0)
+            || may_wait(world, *id, bundle)
+            || world.everyone().into_iter().all(is_drained);
+        let uses = |it: &Instance| it.volumes.iter().any(|copy| volumes.contains(&copy.volume));
+        // Restores of single volumes can leave them on different nodes, until an operator moves one.
+        let is_apart = || {
+            let view = world.view(recovery.core[0]);
+            let node = |id| Some(view.as_ref()?.volumes.get(id)?.present()?.node);
+            volumes.iter().any(|id| node(id) != node(&volumes[0]))
+        };
+        (!is_excused && !world.running().any(|(_, it)| uses(it)) && !is_apart())
+            .then(|| format!("{} does not run", descriptor.name))
+    })
+}

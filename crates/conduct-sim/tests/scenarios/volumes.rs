@@ -1,0 +1,193 @@
+//! Instances follow their volumes, and volumes survive what happens to nodes.
+
+use conduct_model::{BundleId, VolumeId};
+use conduct_node::{Command, Refusal, Reply, VolumeAction, VolumeFailure, VolumeView};
+use conduct_sim::{Request, Sim, bundle, millis, secs};
+
+fn data() -> VolumeId {
+    "db/data".parse().expect("an id")
+}
+
+fn database() -> (Sim, BundleId, usize) {
+    let mut sim = Sim::with_seed(5).start();
+    let db = sim.load(bundle("db").volume("data"));
+    sim.run(secs(1));
+    let node = sim.starts(db)[0];
+    (sim, db, node)
+}
+
+fn ask(sim: &mut Sim, node: usize, action: VolumeAction) {
+    let command = sim.volume_command(node, &data(), action);
+    assert!(matches!(sim.command(node, command), Reply::Acknowledged { .. }));
+}
+
+fn volume(sim: &Sim, node: usize) -> VolumeView {
+    sim.view(node).and_then(|mut view| view.volumes.remove(&data())).unwrap_or_default()
+}
+
+fn problem(sim: &Sim, node: usize, bundle: BundleId) -> String {
+    sim.view(node).and_then(|view| view.bundles[&bundle].error.clone()).unwrap_or_default()
+}
+
+fn restore() -> VolumeAction {
+    VolumeAction::Restore { snapshot: "latest".into(), node: None, size_bytes: None }
+}
+
+#[test]
+fn an_instance_waits_for_the_node_of_its_volume_and_says_so() {
+    let (mut sim, db, home) = database();
+    sim.power_off(home);
+    sim.run(secs(10));
+    let said = problem(&sim, (home + 1) % 3, db);
+    assert!(said.contains("which is down") && said.contains("volume restore db/data"), "{said}");
+    assert!(!sim.events("waitsForVolume").is_empty());
+    sim.run(secs(60));
+    sim.power_on(home);
+    sim.until_ready(db, 1, secs(5));
+    assert_eq!(sim.starts(db), [home, home]);
+}
+
+#[test]
+fn after_a_power_failure_an_instance_is_back_soon_in_any_order_of_nodes() {
+    for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+        let (mut sim, db, home) = database();
+        (0..3).for_each(|node| sim.power_off(node));
+        let mut on = Vec::new();
+        for node in order {
+            sim.run(secs(20));
+            sim.power_on(node);
+            on.push(node);
+            if on.len() > 1 && on.contains(&home) {
+                sim.until_ready(db, 1, secs(15));
+            }
+        }
+        assert_eq!(sim.starts(db), [home, home], "{order:?}");
+    }
+}
+
+#[test]
+fn a_node_that_lost_its_volume_starts_nothing_until_a_restore() {
+    let (mut sim, db, home) = database();
+    sim.power_off(home);
+    sim.wipe_disk(home);
+    sim.power_on(home);
+    sim.run(secs(40));
+    assert_eq!(sim.starts(db), [home]);
+    assert!(problem(&sim, home, db).contains("is missing on the disk"));
+    ask(&mut sim, home, restore());
+    sim.until_ready(db, 1, secs(10));
+}
+
+#[test]
+fn a_second_writer_waits_until_the_first_has_ended_even_in_another_version_of_the_system() {
+    let (mut sim, db, home) = database();
+    let next = bundle("db").volume("data").scale(0);
+    let next = sim.load(next.describe(|it| it.system.version = "2".parse().expect("a version")));
+    sim.ok(0, next, Request::Scale(1));
+    sim.run(secs(10));
+    assert!(problem(&sim, 0, next).contains("allows one writer, and db uses it"));
+    sim.ok(0, db, Request::Scale(0));
+    sim.until_ready(next, 1, secs(3));
+    assert_eq!(sim.starts(next), [home]);
+}
+
+#[test]
+fn instances_that_share_a_volume_run_on_its_node() {
+    let mut sim = Sim::with_seed(5).start();
+    let shared = bundle("db").volume("data").describe(|it| it.volumes[0].is_shared = true);
+    let db = sim.load(shared.scale(3).per_node(3));
+    assert_eq!(sim.ready_on(&sim.starts(db)[..1], db), 3);
+}
+
+#[test]
+fn volumes_of_one_bundle_move_together_and_leave_nothing_behind() {
+    let mut sim = Sim::with_seed(5).start();
+    let db = sim.load(bundle("db").volume("data").volume("wal"));
+    let home = sim.starts(db)[0];
+    sim.run(secs(1));
+    ask(&mut sim, 0, VolumeAction::Move { node: None, size_bytes: None });
+    sim.until_ready(db, 0, secs(10));
+    assert!(sim.until_ready(db, 1, secs(10)) < secs(2));
+    sim.run(secs(3));
+    let target = sim.starts(db)[1];
+    assert_ne!(target, home);
+    assert_eq!([home, target].map(|node| sim.machines[node].volumes.folders.len()), [0, 2]);
+}
+
+#[test]
+fn a_move_to_a_node_that_fails_leaves_the_volume_where_it_was() {
+    let (mut sim, db, home) = database();
+    let target = (home + 1) % 3;
+    let node = Some(sim.machines[target].key());
+    ask(&mut sim, home, VolumeAction::Move { node, size_bytes: None });
+    sim.run(millis(60));
+    sim.power_off(target);
+    sim.run(secs(20));
+    assert!(volume(&sim, home).decided.is_some_and(|it| it.failure.is_some()));
+    assert_eq!((sim.ready(db), sim.starts(db)), (1, vec![home]));
+}
+
+#[test]
+fn a_restore_replaces_a_node_that_is_cut_off_and_keeps_its_copy() {
+    let (mut sim, db, home) = database();
+    let (other, before) = ((home + 1) % 3, volume(&sim, home).present().expect("it exists"));
+    let others = sim.others(&[home]);
+    sim.cut(&[home], &others);
+    sim.run(secs(8));
+    ask(&mut sim, other, restore());
+    sim.until(secs(30), "a second start", |world| world.running().any(|(_, it)| it.node != home));
+    sim.heal();
+    sim.run(secs(20));
+    assert_eq!((sim.ready(db), sim.processes_on(&[home], db)), (1, 0));
+    assert!(volume(&sim, home).copies[&before].is_complete());
+
+    ask(&mut sim, other, VolumeAction::DeleteCopy(before.epoch));
+    sim.run(secs(3));
+    assert!(sim.machines[home].volumes.folders.is_empty());
+}
+
+#[test]
+fn a_request_that_knows_an_older_revision_has_no_effect() {
+    let (mut sim, db, home) = database();
+    let late = sim.volume_command(0, &data(), restore());
+    ask(&mut sim, 0, VolumeAction::Cancel);
+    sim.run(secs(1));
+    sim.command(0, late);
+    sim.run(secs(10));
+    assert_eq!(sim.starts(db), [home]);
+}
+
+#[test]
+fn a_volume_is_removed_only_when_nothing_uses_it() {
+    let mut sim = Sim::with_seed(5).start();
+    ask(&mut sim, 0, VolumeAction::Create { node: None, size_bytes: None });
+    let broken = bundle("db").volume("data").program(|it| it.start = conduct_sim::Start::Fails);
+    let db = sim.load(broken);
+    sim.run(secs(3));
+    ask(&mut sim, 0, VolumeAction::Remove);
+    sim.run(secs(1));
+    let failure = volume(&sim, 0).decided.and_then(|it| it.failure);
+    assert_eq!(failure, Some(VolumeFailure::InUse("db".into())));
+    sim.ok(0, db, Request::Scale(0));
+    sim.run(secs(1));
+    ask(&mut sim, 0, VolumeAction::Remove);
+    sim.run(secs(3));
+    assert_eq!(volume(&sim, 0), VolumeView::default());
+    assert!(sim.machines.iter().all(|machine| machine.volumes.folders.is_empty()));
+}
+
+#[test]
+fn a_drained_node_keeps_and_restarts_an_instance_with_a_volume_and_does_not_leave() {
+    let (mut sim, db, home) = database();
+    sim.ok(0, db, Request::Drain(home));
+    sim.run(secs(10));
+    let (_, instance) = sim.instances_on(&[home], db)[0];
+    sim.kill_instance(home, instance);
+    sim.until_ready(db, 1, secs(3));
+    assert_eq!(sim.starts(db), [home, home]);
+    assert_eq!(sim.command(home, Command::Leave), Reply::Refused(Refusal::HasVolume(data())));
+    let node = sim.machines[home].key();
+    sim.command(0, Command::Drain { node, is_forced: true });
+    sim.run(secs(10));
+    assert_eq!(sim.running_of(db).count(), 0);
+}
