@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use conduct_api::{LogPage, LogRequest};
@@ -29,6 +29,8 @@ pub(crate) struct PeerHandler {
     pub(crate) audit: Audit,
     /// Where the instances of this node have their logs.
     pub(crate) runs: PathBuf,
+    /// Set when the instances are adopted.
+    pub(crate) runtime: Arc<OnceLock<Runtime>>,
     pub(crate) ingress_ip: Option<IpAddr>,
     /// Set when the control API serves.
     pub(crate) events: watch::Receiver<Option<ReadEvents>>,
@@ -44,7 +46,10 @@ impl RequestHandler for PeerHandler {
         Box::pin(async move {
             let response = match serde_json::from_slice(&request) {
                 Ok(PeerRequest::Logs(request)) => json(&self.logs(request).await),
-                Ok(PeerRequest::Usage) => json(&with_causes(read_own_usage(&self.runs).await)),
+                Ok(PeerRequest::Usage) => json(&match self.runtime.get() {
+                    Some(runtime) => with_causes(read_own_usage(runtime.clone()).await),
+                    None => Err("this node is starting".to_owned()),
+                }),
                 Ok(PeerRequest::Events(request)) => json(&self.events(&request)),
                 Ok(PeerRequest::HeldPorts(ports)) => {
                     json(&with_causes(own_held_ports(self.ingress_ip, ports).await))
@@ -122,6 +127,10 @@ impl StreamHandler {
         match serde_json::from_slice(&request)? {
             StreamRequest::Session(request) => {
                 self.runtime.serve_session(&request, stream).await;
+                Ok(())
+            }
+            StreamRequest::Volume => {
+                self.runtime.volumes().receive(Box::new(stream)).await;
                 Ok(())
             }
             StreamRequest::Service { caller, destination, target } => {

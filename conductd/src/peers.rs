@@ -10,7 +10,7 @@ use conduct_http::{EventRequest, InstanceAccess, Journal, SessionStream, SourceE
 use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId};
 use conduct_net::{Net, NetError, PeerStream};
 use conduct_node::Event;
-use conduct_runtime::{Destination, Runtime, other_listener, read_logs, read_usage};
+use conduct_runtime::{Destination, Runtime, other_listener, read_logs};
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -59,6 +59,8 @@ pub(crate) enum StreamRequest {
     Service { caller: InstanceId, destination: Destination, target: InstanceId },
     /// Exchange the frames of a session with an instance of the receiver.
     Session(SessionRequest),
+    /// Copy a volume of the sender to the receiver.
+    Volume,
 }
 
 pub(crate) async fn open_stream(
@@ -108,9 +110,8 @@ pub(crate) async fn own_held_ports(
         .await?)
 }
 
-pub(crate) async fn read_own_usage(runs: &Path) -> anyhow::Result<NodeUsage> {
-    let runs = runs.to_owned();
-    Ok(spawn_blocking(move || read_usage(&runs)).await??)
+pub(crate) async fn read_own_usage(runtime: Runtime) -> anyhow::Result<NodeUsage> {
+    Ok(spawn_blocking(move || runtime.usage()).await??)
 }
 
 /// Logs, events and instances of any node, for the control API.
@@ -166,7 +167,7 @@ impl InstanceAccess for AnyNode {
             if node != self.own {
                 return self.ask(node, PeerRequest::Usage).await;
             }
-            read_own_usage(self.runtime.runs())
+            read_own_usage(self.runtime.clone())
                 .await
                 .map_err(|error| SourceError::Failed(error.into()))
         })

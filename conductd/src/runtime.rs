@@ -8,13 +8,15 @@ use std::thread::available_parallelism;
 use anyhow::Context;
 use conduct_http::Signals;
 use conduct_listener::proxy_protocol::Ends;
-use conduct_model::{FileSystemType, InstanceId, Resources};
+use conduct_model::{FileSystemType, InstanceId, NodeKey, Resources};
+use conduct_net::Net;
 use conduct_node::{ComponentKind, Duty};
 use conduct_runtime::{
     IsolationPolicy, Runtime, RuntimeConfig, Service, connection_owner, detect_component_support,
     test_isolation,
 };
 
+use crate::peers::{StreamRequest, open_stream};
 use crate::secrets::Secrets;
 use crate::settings::{Capacity, IsolationMode, Settings};
 use crate::state_dir::free_bytes;
@@ -24,6 +26,7 @@ pub(crate) fn config(
     settings: &Settings,
     transfers: Transfers,
     secrets: Secrets,
+    (node, net): (NodeKey, Net),
 ) -> anyhow::Result<RuntimeConfig> {
     let service = |port| Service { ip: settings.local_ip(), port };
     let folder = |name| settings.state_dir.join(name);
@@ -48,7 +51,19 @@ pub(crate) fn config(
         archive: Box::new(move |digest| transfers.verified_path(digest)),
         secrets: Box::new(move |bundle| Box::pin(secrets.clone().fetch_for_start(bundle))),
         name: format!("{}-{}", settings.ip, settings.cluster_port),
+        node,
         volumes: folder("volumes"),
+        restore_snapshot: Box::new(|_, snapshot, _| {
+            Box::pin(async move { Err(format!("this node does not know the snapshot {snapshot}")) })
+        }),
+        open_volume_stream: Box::new(move |peer| {
+            let net = net.clone();
+            Box::pin(async move {
+                let stream = open_stream(&net, peer, &StreamRequest::Volume).await;
+                let failed = |error| format!("{:#}", anyhow::Error::from(error));
+                Ok(Box::new(stream.map_err(failed)?) as _)
+            })
+        }),
         runc: settings.runc.clone(),
         docker: settings.docker.clone(),
         images: folder("images"),

@@ -270,11 +270,13 @@ pub(crate) async fn stop_all(
     folder.write(record)
 }
 
-/// Ends the instances of a node whose daemon has ended.
+/// Ends the instances of a node whose daemon has ended, and unmounts its volumes.
 pub(crate) fn end_instances(folder: &Folder, node: &Node, grace: Duration) -> Result<(), Failure> {
     let name = format!("{}-{CLUSTER_PORT}", node.address);
     let ended = conduct_runtime::stop_all(&folder.state(node.number).join("runs"), &name, grace);
-    ended.or_fail(Exit::Failed, format_args!("could not end the instances of {node}"))
+    ended.or_fail(Exit::Failed, format_args!("could not end the instances of {node}"))?;
+    let unmounted = conduct_runtime::unmount_volumes(&folder.state(node.number).join("volumes"));
+    unmounted.or_fail(Exit::Failed, format_args!("could not unmount the volumes of {node}"))
 }
 
 async fn end_daemons(folder: &Folder, record: &Record) -> Result<(), Failure> {

@@ -30,7 +30,7 @@ pub use addresses::{Addresses, free_port};
 pub use bundle::Bundle;
 pub use cluster::Cluster;
 pub use load::Load;
-pub use node::{Instance, Node, host_pid, is_alive, kill, variable_of, wait_ended};
+pub use node::{Instance, Node, host_pid, is_alive, kill, unmount_below, variable_of, wait_ended};
 pub use programs::{Ran, program, root, run};
 
 use std::fmt::Debug;

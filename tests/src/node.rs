@@ -468,6 +468,7 @@ impl Drop for Node {
             std::thread::sleep(std::time::Duration::from_millis(20));
         }
         remove_groups(&format!("{}-9004", self.ip));
+        unmount_below(&self.folder.join("volumes"));
         // Killed shims leave the secrets of their instances in memory. Most instances have none.
         for run in fs::read_dir(self.folder.join("runs")).into_iter().flatten().flatten() {
             let _ = fs::read_link(run.path().join("secrets")).and_then(fs::remove_dir_all);
@@ -478,6 +479,16 @@ impl Drop for Node {
             let last = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
             eprintln!("the log of {}:\n{}", self.ip, last.join("\n"));
         }
+    }
+}
+
+/// Unmounts the file systems of volumes, which outlive their daemon.
+pub fn unmount_below(folder: &Path) {
+    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    let paths = mounts.lines().filter_map(|line| line.split(' ').nth(1).map(Path::new));
+    for path in paths.filter(|path| path.starts_with(folder)) {
+        // Fails only if the daemon has unmounted it meanwhile.
+        let _ = nix::mount::umount2(path, nix::mount::MntFlags::MNT_DETACH);
     }
 }
 

@@ -159,5 +159,6 @@ fn without_root_a_container_has_a_writable_layer_a_volume_and_a_health_command()
             (node.events(&id), node.output(&id)),
         )
     });
-    assert!(node.folder().join("volumes/busybox/data/a").exists());
+    let mut copies = fs::read_dir(node.folder().join("volumes/busybox/data")).unwrap();
+    assert!(copies.next().unwrap().unwrap().path().join("data/a").exists());
 }

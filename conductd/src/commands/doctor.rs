@@ -10,7 +10,9 @@ use std::time::Duration;
 use conduct_model::Wall;
 use conduct_net::Validity;
 use conduct_node::Duty;
-use conduct_runtime::{NetworkSupport, Uplink, detect_component_support, detect_network_support};
+use conduct_runtime::{
+    NetworkSupport, Uplink, detect_component_support, detect_network_support, test_volume_sizes,
+};
 use jiff::Timestamp;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::{Uid, geteuid};
@@ -126,6 +128,7 @@ fn check(settings: &Settings) -> Vec<Finding> {
         check_control_groups(),
         check_isolation(settings),
         check_network(settings),
+        check_volumes(),
     ]);
     if !is_running {
         findings.extend(check_ports(settings));
@@ -204,6 +207,16 @@ fn check_folder(settings: &Settings) -> Finding {
             error(SUBJECT, format!("{shown} belongs to user {}, not to this one", found.uid()))
         }
         Ok(_) => ok(SUBJECT, format!("{shown} exists")),
+    }
+}
+
+fn check_volumes() -> Finding {
+    match test_volume_sizes() {
+        Ok(()) => ok("volumes", "a volume with a size gets a file system of its own"),
+        Err(why) => warning(
+            "volumes",
+            format!("sizes are only measured, and an instance that exceeds one is killed: {why}"),
+        ),
     }
 }
 

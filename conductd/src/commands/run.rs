@@ -1,7 +1,7 @@
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
 use conduct_http::{NodeHandle, Services};
@@ -160,7 +160,7 @@ async fn run_node(
     let transfers = Transfers::new(archives, archive_events);
     let (events, read_events) = watch::channel(None);
     let (net_events, net_inputs) = mpsc::channel(NET_EVENTS_MAX);
-    let runs = state_dir.path().join("runs");
+    let (runs, open_runtime) = (state_dir.path().join("runs"), Arc::new(OnceLock::new()));
     let ingress_ip = settings.ingress.as_ref().map(|ingress| ingress.ip);
     let join_handler = authority.clone().map(|authority| {
         Arc::new(TokenHandler {
@@ -183,6 +183,7 @@ async fn run_node(
         request_handler: Arc::new(PeerHandler {
             audit: audit.clone(),
             runs,
+            runtime: Arc::clone(&open_runtime),
             ingress_ip,
             events: read_events,
             signer,
@@ -206,8 +207,10 @@ async fn run_node(
     // Instances.
     let (runtime_events, runtime_inputs) = mpsc::channel(EVENTS_MAX);
     let secrets = Secrets { decrypter, views: handle.views(), net: net.clone() };
-    let runtime = runtime::config(settings, transfers.clone(), secrets.clone())?;
+    let runtime =
+        runtime::config(settings, transfers.clone(), secrets.clone(), (own, net.clone()))?;
     let runtime = Runtime::open(runtime, runtime_events).await?;
+    open_runtime.get_or_init(|| runtime.clone());
     tokio::spawn(secrets.keep_current(runtime.clone()));
     tokio::spawn(transfers.clone().verify_regularly());
 

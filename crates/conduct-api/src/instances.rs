@@ -17,6 +17,17 @@ pub struct NodeUsage {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<Usage>,
     pub instances: Vec<InstanceUsage>,
+    pub volumes: Vec<VolumeUsage>,
+}
+
+/// One copy of a volume. The number is some seconds old, and older for a volume with many files.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct VolumeUsage {
+    /// `SYSTEM/NAME`.
+    pub volume: String,
+    pub epoch: String,
+    pub used_bytes: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

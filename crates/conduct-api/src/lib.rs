@@ -24,7 +24,7 @@ pub use bundles::{
 };
 pub use instances::{
     InstanceUsage, NodeUsage, SESSION_PROTOCOL, SessionAction, SessionFrame, SessionFrameError,
-    SessionQuery, SessionRequest, TerminalSize, Usage,
+    SessionQuery, SessionRequest, TerminalSize, Usage, VolumeUsage,
 };
 pub use logs::{
     EventLine, EventQuery, LogLine, LogPage, LogPart, LogPosition, LogPositions, LogQuery,

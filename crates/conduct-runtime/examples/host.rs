@@ -48,6 +48,13 @@ fn config(
         secrets: Box::new(|_| Box::pin(async { Err("this host has no secrets".to_owned()) })),
         archive: Box::new(move |digest| Some(archives.join(digest.to_string()))),
         name,
+        node: conduct_model::NodeKey::from_digest(conduct_model::Digest::of(b"host")),
+        restore_snapshot: Box::new(|_, _, _| {
+            Box::pin(async { Err("this host has no snapshots".to_owned()) })
+        }),
+        open_volume_stream: Box::new(|_| {
+            Box::pin(async { Err("this host has no peers".to_owned()) })
+        }),
         volumes: folder.join("volumes"),
         runc: "runc".into(),
         docker: "docker".into(),

@@ -5,14 +5,15 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::pin::Pin;
 
-use conduct_model::{BundleId, BundleName, Descriptor, Digest};
+use conduct_model::{BundleId, BundleName, Descriptor, Digest, NodeKey, VolumeCopy};
 
 use crate::cgroup::Limits;
 use crate::network::NetworkMode;
 use crate::secrets::SecretValue;
+use crate::volumes::VolumeStream;
 
-/// The values of a bundle's secrets, or a reason for people.
-pub type FetchSecrets = Pin<Box<dyn Future<Output = Result<Vec<SecretValue>, String>> + Send>>;
+/// Work that the daemon does for the runtime. The error is a reason for people.
+pub type Hook<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 
 pub struct RuntimeConfig {
     /// The daemon's state folder, which instances do not see.
@@ -35,11 +36,17 @@ pub struct RuntimeConfig {
     /// Returns the path of a verified archive.
     pub archive: Box<dyn Fn(Digest) -> Option<PathBuf> + Send + Sync>,
     /// Called before each start of a bundle with secrets.
-    pub secrets: Box<dyn Fn(BundleId) -> FetchSecrets + Send + Sync>,
+    pub secrets: Box<dyn Fn(BundleId) -> Hook<Vec<SecretValue>> + Send + Sync>,
     /// Name of this node's control groups. Several nodes can share a machine.
     pub name: String,
-    /// Folder of the volumes: `<system>/<volume>`.
+    pub node: NodeKey,
+    /// Folder of the volumes.
     pub volumes: PathBuf,
+    /// Writes the files of a snapshot into the empty folder of a new copy. The future is dropped when
+    /// the copy is deleted, and must not write after that.
+    pub restore_snapshot: Box<dyn Fn(VolumeCopy, String, PathBuf) -> Hook<()> + Send + Sync>,
+    /// Opens a stream that another node passes to [`Volumes::receive`](crate::Volumes::receive).
+    pub open_volume_stream: Box<dyn Fn(NodeKey) -> Hook<Box<dyn VolumeStream>> + Send + Sync>,
     /// `runc`: a path, or a name that is searched in `PATH`.
     pub runc: PathBuf,
     /// `docker`: a path, or a name that is searched in `PATH`.

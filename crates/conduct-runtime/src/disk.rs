@@ -9,8 +9,11 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use conduct_model::{Descriptor, VolumeName};
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
 use serde::{Deserialize, Serialize};
+
+use crate::config::LimitPolicy;
 
 /// Time between two measurements of a running instance.
 pub(crate) const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -29,22 +32,47 @@ pub(crate) struct DiskLimit {
     pub(crate) image_bytes: u64,
     /// Folders in which the instance can write.
     pub(crate) folders: Vec<PathBuf>,
+    #[serde(default)]
+    pub(crate) volumes: Vec<MeasuredVolume>,
+}
+
+/// A volume without a file system of its own. Without a size it counts towards `disk-space`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct MeasuredVolume {
+    pub(crate) name: VolumeName,
+    pub(crate) data: PathBuf,
+    pub(crate) size_bytes: Option<u64>,
 }
 
 impl DiskLimit {
     /// Says why the instance must not run, if so. `pids` are its processes: files that they have
     /// deleted but keep open count too.
     pub(crate) fn violation(&self, pids: &[u32]) -> io::Result<Option<String>> {
-        let mut usage = Usage::default();
-        match self.folders.iter().try_for_each(|folder| usage.add_tree(folder)) {
+        match self.measure(pids) {
             // Otherwise an instance could hide any amount of data.
-            Err(error) if is_hidden(&error) => {
+            Err(error) if is_hidden(&error) => Ok(Some(format!(
+                "the instance has a folder whose size cannot be measured for its disk-space: {error}"
+            ))),
+            measured => measured,
+        }
+    }
+
+    fn measure(&self, pids: &[u32]) -> io::Result<Option<String>> {
+        let mut usage = Usage::default();
+        self.folders.iter().try_for_each(|folder| usage.add_tree(folder))?;
+        for MeasuredVolume { name, data, size_bytes } in &self.volumes {
+            let Some(size_bytes) = *size_bytes else {
+                usage.add_tree(data)?;
+                continue;
+            };
+            let bytes = tree_bytes(data)?;
+            if bytes > size_bytes {
                 return Ok(Some(format!(
-                    "the instance has a folder whose size cannot be measured for its disk-space: \
-                     {error}"
+                    "the volume {name} holds {}, but its size is {}; raise its size",
+                    mebibytes(bytes),
+                    mebibytes(size_bytes)
                 )));
             }
-            measured => measured?,
         }
         pids.iter().for_each(|pid| usage.add_deleted_files(*pid));
         let bytes = usage.bytes + self.image_bytes;
@@ -147,10 +175,41 @@ fn unless_gone(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Gives a folder and its content to a user and the group with the same id. No process of the bundle
-/// may have started.
-pub(crate) fn change_owner(folder: &Path, id: u32) -> io::Result<()> {
-    walk(folder, |path, _| lchown(&path, Some(id), Some(id)).map(|()| path))
+/// Gives a folder and its content to a user and a group. No process of the bundle may see it yet.
+pub(crate) fn change_owner(folder: &Path, (user, group): (u32, u32)) -> io::Result<()> {
+    walk(folder, |path, _| lchown(&path, Some(user), Some(group)).map(|()| path))
+}
+
+/// The same with a new id for each old one.
+pub(crate) fn map_owners(folder: &Path, new: impl Fn(u32) -> Option<u32>) -> io::Result<()> {
+    walk(folder, |path, file| {
+        let changed = |id| new(id).filter(|new| *new != id);
+        let (user, group) = (changed(file.uid()), changed(file.gid()));
+        if user.or(group).is_some() {
+            lchown(&path, user, group)?;
+            // A new owner clears the setuid bits.
+            if !file.is_symlink() {
+                fs::set_permissions(&path, file.permissions())?;
+            }
+        }
+        Ok(path)
+    })
+}
+
+/// Bytes that may still be copied for an instance. A bundle can mount one folder many times.
+pub(crate) struct CopyBudget(u64);
+
+impl CopyBudget {
+    pub(crate) fn new(limits: &LimitPolicy, bundle: &Descriptor) -> CopyBudget {
+        let bytes = bundle.disk_limit_bytes.unwrap_or(bundle.resources.disk_bytes);
+        CopyBudget(if limits.is_disk_limited { bytes } else { u64::MAX })
+    }
+
+    pub(crate) fn copy(&mut self, from: &Path, to: &Path) -> io::Result<()> {
+        let left = self.0.checked_sub(tree_bytes(from)?);
+        self.0 = left.ok_or_else(|| io::Error::other("it is too large; raise disk-space"))?;
+        copy_tree(from, to)
+    }
 }
 
 /// Copies a file or folder with its owners, modes, times and links. `to` must not exist, and no
@@ -228,7 +287,12 @@ mod tests {
     use super::*;
 
     fn limit(folder: &Path) -> DiskLimit {
-        DiskLimit { bytes_max: 3 << 20, image_bytes: 0, folders: vec![folder.to_owned()] }
+        DiskLimit {
+            bytes_max: 3 << 20,
+            image_bytes: 0,
+            folders: vec![folder.to_owned()],
+            volumes: Vec::new(),
+        }
     }
 
     #[test]

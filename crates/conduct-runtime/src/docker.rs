@@ -85,6 +85,8 @@ pub(crate) struct DockerRun {
     pub(crate) image: String,
     /// Values of `--publish`.
     pub(crate) ports: Vec<String>,
+    /// The path in the container, and the folder on the node.
+    pub(crate) volumes: Vec<(PathBuf, PathBuf)>,
     pub(crate) limits: Limits,
     pub(crate) environment: BTreeMap<String, String>,
     /// Whether options with access to the node are refused.
@@ -169,6 +171,13 @@ impl DockerRun {
         if let Some(files) = &self.secrets {
             add("--volume", &format!("{}:{CONTAINER_SECRETS}:ro", files.display()));
             add("--env", &format!("{SECRETS_VARIABLE}={CONTAINER_SECRETS}"));
+        }
+        for (path, folder) in &self.volumes {
+            // Unlike `--volume`, this never creates a missing folder.
+            add(
+                "--mount",
+                &format!("type=bind,source={},target={}", folder.display(), path.display()),
+            );
         }
         for port in &self.ports {
             add("--publish", port);

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use conduct_bundle::archive::ArchiveError;
+use conduct_model::{VolumeCopy, VolumeId};
 
 pub(crate) type ImageFailure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -35,6 +36,10 @@ pub enum RuntimeError {
         "could not create the instance's own network: {0}; run conductd doctor on the node, or set network = host"
     )]
     Network(io::Error),
+    #[error("could not use the volume {volume}")]
+    Volume { volume: VolumeId, source: ImageFailure },
+    #[error("the folder of the volume {} is missing on this node", .0.volume)]
+    VolumeMissing(VolumeCopy),
     #[error("{0}")]
     DiskSpace(String),
     #[error("{0}")]

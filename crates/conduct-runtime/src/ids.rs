@@ -40,6 +40,25 @@ pub(crate) fn container_ids(state: &Path, system: &SystemName) -> Result<IdRange
     Ok(IdRange { first: FOR_CONTAINERS.allocate(state, system)?, count: CONTAINER_IDS })
 }
 
+/// Translates the ids that a system has on any node into those that it has on this one.
+pub(crate) struct OwnerMap(Option<(u32, IdRange)>);
+
+impl OwnerMap {
+    pub(crate) fn of(state: &Path, system: &SystemName) -> Result<OwnerMap, RuntimeError> {
+        let containers = container_ids(state, system)?;
+        Ok(OwnerMap(process_user(state, system)?.map(|user| (user, containers))))
+    }
+
+    /// `None` without root. Other ids stay: Docker and exempt bundles use those of the node.
+    pub(crate) fn map(&self, id: u32) -> Option<u32> {
+        self.0.map(|(user, containers)| match id {
+            _ if FOR_PROCESSES.contains(id) => user,
+            _ if FOR_CONTAINERS.contains(id) => containers.first + id % CONTAINER_IDS,
+            _ => id,
+        })
+    }
+}
+
 struct Pool {
     first: u32,
     ids_each: u32,
@@ -47,6 +66,10 @@ struct Pool {
 }
 
 impl Pool {
+    fn contains(&self, id: u32) -> bool {
+        (self.first..self.first + self.systems_max * self.ids_each).contains(&id)
+    }
+
     fn allocate(&self, state: &Path, system: &SystemName) -> Result<u32, RuntimeError> {
         let (folder, name) = (state.join("ids"), system.to_string());
         let [a, b, c, d, ..] = *Digest::of(name.as_bytes()).as_bytes();

@@ -29,6 +29,7 @@ use crate::processes::supervised;
 use crate::protocol::{ExitRecord, FromShim, ToShim};
 use crate::secrets::{Rotation, SecretValue, remove_secrets, rotate_secrets};
 use crate::socket;
+use crate::volumes::Volumes;
 
 /// Commands to the task of an instance.
 pub(crate) enum Command {
@@ -46,6 +47,7 @@ pub(crate) struct Shared {
     pub(crate) pool: PortPool,
     pub(crate) mounts: CgroupMounts,
     pub(crate) cleanup: Arc<Cleanup>,
+    pub(crate) volumes: Volumes,
     pub(crate) events: mpsc::Sender<RuntimeEvent>,
 }
 
@@ -171,11 +173,11 @@ impl InstanceTask {
         let launched = match &self.state {
             State::Running(_) | State::Ended(_) => return,
             State::New => match self.unpack(start.bundle).await {
-                Ok(prepared) => self.launch(&prepared, &start).await,
+                Ok(prepared) => self.launch(prepared, &start).await,
                 Err(why) => Err(why),
             },
             State::Prepared(bundle) => match read_prepared(&self.folder, *bundle) {
-                Ok(prepared) => self.launch(&prepared, &start).await,
+                Ok(prepared) => self.launch(prepared, &start).await,
                 Err(why) => Err(why),
             },
         };
@@ -206,12 +208,18 @@ impl InstanceTask {
 
     async fn launch(
         &self,
-        prepared: &Prepared,
+        prepared: Prepared,
         start: &StartInstance,
     ) -> Result<Launched, RuntimeError> {
-        let Shared { config, pool, mounts, .. } = &*self.shared;
+        let Shared { config, pool, mounts, volumes, .. } = &*self.shared;
+        let (settings, folder, order) = (Arc::clone(config), self.folder.clone(), start.clone());
+        let attached = spawn_blocking(move || prepared.with_volumes(&settings, &folder, &order));
+        let prepared = attached.await.map_err(|error| RuntimeError::Shim(error.to_string()))?;
+        if let Err(RuntimeError::VolumeMissing(copy)) = &prepared {
+            volumes.report_missing(copy.clone()).await;
+        }
         let launcher = Launcher { config, pool, mounts };
-        launcher.launch(&self.folder, prepared, start).await
+        launcher.launch(&self.folder, &prepared?, start).await
     }
 
     async fn stop(&mut self, grace_millis: u64) {

@@ -11,19 +11,22 @@
 //! the kernel kills everything inside. The root file system starts empty and gets only the listed
 //! paths, each under the name that it has on the node. The network is the shim's.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 use nix::errno::Errno;
+use nix::fcntl::{OFlag, open, openat};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{SigHandler, Signal};
-use nix::sys::stat::{Mode, umask};
+use nix::sys::stat::{Mode, mkdirat, umask};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{self, ForkResult, Gid, Pid, Uid, getegid, geteuid};
 use nix::{NixPath, libc};
@@ -80,6 +83,9 @@ pub(crate) struct IsolationSpec {
     pub(crate) hidden: Option<PathBuf>,
     /// The instance's own files, which can lie in the hidden folder.
     pub(crate) own: Vec<(PathBuf, Access)>,
+    /// Paths that the bundle has chosen, each with the one of its own folders that also appears there.
+    #[serde(default)]
+    pub(crate) volumes: BTreeMap<PathBuf, PathBuf>,
     pub(crate) home: PathBuf,
     /// Files of the system, each with the file that the instance sees in its place.
     #[serde(default)]
@@ -250,8 +256,32 @@ fn build_root(spec: &IsolationSpec) -> io::Result<()> {
     add_line("/etc/group", &format!("{USER_NAME}:x:{group}:"))?;
     step("hide the node's files", umount2(NODE_ROOT, MntFlags::MNT_DETACH))?;
     fs::remove_dir(NODE_ROOT)?;
-    let mut created = hidden.as_deref().into_iter().chain([Path::new("/")]);
-    created.try_for_each(|folder| restrict(folder, Access::Read, 0))
+    hidden.iter().try_for_each(|folder| restrict(folder, Access::Read, 0))?;
+    // Last, because nothing above may read what a bundle has written.
+    for (path, folder) in &spec.volumes {
+        let mut names = hidden.iter().chain(&spec.hidden);
+        let mounted = match names.any(|it| it.starts_with(path) || path.starts_with(it)) {
+            true => Err(io::Error::other("the instance needs the files there")),
+            false => mount_volume(folder, path),
+        };
+        let hint = |error| io::Error::other(format!("{error}; choose another path, such as /data"));
+        step(&format!("mount a volume at {}", path.display()), mounted.map_err(hint))?;
+    }
+    restrict(Path::new("/"), Access::Read, 0)
+}
+
+/// Follows no link: the path can lead through another volume, and this process is still root.
+fn mount_volume(folder: &Path, path: &Path) -> io::Result<()> {
+    let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    let mut target = open("/", flags, Mode::empty())?;
+    for name in path.iter().skip(1) {
+        if openat(&target, name, flags, Mode::empty()).is_err_and(|it| it == Errno::ENOENT) {
+            mkdirat(&target, name, Mode::from_bits_truncate(0o755))?;
+        }
+        target = openat(&target, name, flags, Mode::empty())?;
+    }
+    let target = format!("/proc/self/fd/{}", target.as_raw_fd());
+    Ok(mount(Some(folder), target.as_str(), NONE, MsFlags::MS_BIND, NONE)?)
 }
 
 fn enter_empty_root() -> io::Result<()> {

@@ -17,7 +17,7 @@ use conduct_bundle::archive::{self, Archive, extract};
 use conduct_bundle::conf::{Conf, Rules};
 use conduct_model::{
     BindProtocol, BundleId, Component, ComponentName, Descriptor, Digest, EnvName, FileSystemType,
-    InstanceId, Part, Restart, Span, Time, Word,
+    InstanceId, Part, Restart, Span, Time, VolumeName, Word,
 };
 use conduct_node::runtime::{Ports, Seed, StartInstance};
 use nix::unistd::setsid;
@@ -27,9 +27,7 @@ use tokio::time::timeout;
 
 use crate::cgroup::{CgroupMounts, Cgroups};
 use crate::config::{RuntimeConfig, Service};
-use crate::container::{
-    CREATE_MAX, ContainerRoot, plan_container, prepare_containers, volume_folders,
-};
+use crate::container::{CREATE_MAX, ContainerRoot, plan_container, prepare_containers};
 use crate::disk::{DiskLimit, change_owner};
 use crate::docker::{DockerRun, image_name};
 use crate::error::RuntimeError;
@@ -47,6 +45,7 @@ use crate::secrets::{
     Reader, SECRETS_VARIABLE, copy_secrets, export_secrets, remove_secrets, secrets_folder,
     write_secrets,
 };
+use crate::volumes::{Attached, attach};
 
 /// Time limit for a shim to start its components.
 const SHIM_START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -170,7 +169,7 @@ impl Launcher<'_> {
         let is_isolated = self.config.isolation.applies_to(start.bundle, &descriptor.name);
         let user = instance_user(self.config, start.bundle, descriptor)?;
         let isolation =
-            is_isolated.then(|| self.isolation(folder, descriptor, user, has_own_network));
+            is_isolated.then(|| self.isolation(folder, prepared, user, has_own_network));
         if let Some(isolation) = &isolation {
             environment.remove("TMPDIR");
             environment.insert("HOME".to_owned(), isolation.home.display().to_string());
@@ -186,6 +185,7 @@ impl Launcher<'_> {
                     container: id.clone(),
                     image: image_name(&start.bundle.to_string(), name),
                     ports: self.published_ports(component, ports),
+                    volumes: prepared.mounted_volumes(name).collect(),
                     limits: self.config.limits.of(descriptor),
                     environment: prepared.variables(name),
                     is_isolated,
@@ -200,6 +200,7 @@ impl Launcher<'_> {
             environment,
             isolation,
             network,
+            volume_locks: prepared.volumes.values().map(|it| it.lock.clone()).collect(),
             cgroups: groups.paths.clone(),
             cgroups_aside: groups.runc_paths.clone(),
             memory_limit_bytes: groups.enforced(self.config.limits.of(descriptor)).memory_bytes,
@@ -280,11 +281,11 @@ impl Launcher<'_> {
     fn isolation(
         &self,
         folder: &RunFolder,
-        descriptor: &Descriptor,
+        prepared: &Prepared,
         user: Option<u32>,
         has_own_network: bool,
     ) -> IsolationSpec {
-        let policy = &self.config.isolation;
+        let (descriptor, policy) = (&prepared.descriptor, &self.config.isolation);
         let (read, write) = (|path| (path, Access::Read), |path| (path, Access::Write));
         let java = std::env::var_os("JAVA_HOME").map(PathBuf::from);
         let java = java.filter(|path| path.is_absolute() && path.is_dir());
@@ -295,7 +296,14 @@ impl Launcher<'_> {
         shared.sort();
         let scripts = descriptor.components.keys().map(|name| folder.script(name.as_str()));
         let programs = scripts.chain([folder.bin(), self.config.program.clone()]).map(read);
-        let folders = folder.writable().into_iter().filter(|path| path.exists()).map(write);
+        let processes = descriptor.components.iter();
+        let processes =
+            processes.filter(|(_, it)| it.file_system_type == FileSystemType::Universal);
+        let volumes = processes.clone().flat_map(|(_, it)| it.volumes.keys());
+        let volumes: BTreeSet<_> =
+            volumes.map(|name| prepared.volumes[name].data.clone()).collect();
+        let folders = folder.writable().into_iter().filter(|path| path.exists());
+        let folders = folders.chain(volumes).map(write);
         let name_files = NAME_FILES.iter().filter(|_| has_own_network);
         IsolationSpec {
             user,
@@ -303,6 +311,7 @@ impl Launcher<'_> {
             shared,
             hidden: Some(self.config.state.clone()),
             own: programs.chain(folders).chain(secrets_folder(folder).map(read)).collect(),
+            volumes: processes.flat_map(|(name, _)| prepared.mounted_volumes(name)).collect(),
             home: folder.home(),
             replaced: name_files.map(|file| (file.into(), folder.name_file(file))).collect(),
         }
@@ -472,9 +481,53 @@ pub(crate) struct Prepared {
     pub(crate) runtime_configs: Vec<PathBuf>,
     /// Top folder of the configuration.
     pub(crate) configuration: Option<PathBuf>,
+    /// Empty until [`Prepared::with_volumes`].
+    volumes: BTreeMap<VolumeName, Attached>,
+    /// Whether processes see their volumes at the declared paths.
+    is_isolated: bool,
 }
 
 impl Prepared {
+    /// The last step before the launch. It blocks, and fails if the volumes hold too much.
+    pub(crate) fn with_volumes(
+        self,
+        config: &RuntimeConfig,
+        folder: &RunFolder,
+        start: &StartInstance,
+    ) -> Result<Prepared, RuntimeError> {
+        let volumes = attach(config, folder, &self.descriptor, start)?;
+        let measured: Vec<_> = volumes.values().filter_map(|it| it.measured.clone()).collect();
+        if !measured.is_empty()
+            && let Some(limit) = read_json(&folder.disk_limit())?
+        {
+            store_disk_limit(folder, &DiskLimit { volumes: measured, ..limit })?;
+        }
+        let is_isolated = config.isolation.applies_to(start.bundle, &self.descriptor.name);
+        Ok(Prepared { volumes, is_isolated, ..self })
+    }
+
+    /// The paths of a component's volumes, each with its folder on the node.
+    pub(crate) fn mounted_volumes(
+        &self,
+        name: &ComponentName,
+    ) -> impl Iterator<Item = (PathBuf, PathBuf)> {
+        self.descriptor.components[name].volumes.iter().filter_map(|(name, volume)| {
+            Some((volume.path.as_ref()?.as_str().into(), self.volumes[name].data.clone()))
+        })
+    }
+
+    /// The variables that say where a component finds its volumes.
+    fn volume_variables(&self, name: &ComponentName) -> impl Iterator<Item = (String, String)> {
+        let component = &self.descriptor.components[name];
+        let has_mounts =
+            self.is_isolated || component.file_system_type != FileSystemType::Universal;
+        component.volumes.iter().map(move |(name, volume)| {
+            let on_node = || self.volumes[name].data.display().to_string();
+            let path = volume.path.as_ref().filter(|_| has_mounts);
+            (name.variable(), path.map_or_else(on_node, ToString::to_string))
+        })
+    }
+
     /// The `environment` of a component, without the variables that it cannot replace.
     pub(crate) fn variables(&self, name: &ComponentName) -> BTreeMap<String, String> {
         let component = &self.descriptor.components[name];
@@ -487,6 +540,7 @@ impl Prepared {
         {
             all.remove(name);
         }
+        all.extend(self.volume_variables(name));
         all
     }
 
@@ -495,7 +549,10 @@ impl Prepared {
         let configs: Vec<_> = self.runtime_configs.iter().map(AsRef::as_ref).collect();
         let kind = self.descriptor.components[name].file_system_type;
         let text = script(&self.root, &configs, kind, &self.variables(name), words);
-        export_secrets(&self.descriptor.secrets) + &text
+        // The scripts of the bundle, which come before its other variables, need these too.
+        let export = |(name, path)| format!("export {}\n", shell_quoted(&format!("{name}={path}")));
+        let volumes: String = self.volume_variables(name).map(export).collect();
+        export_secrets(&self.descriptor.secrets) + &volumes + &text
     }
 }
 
@@ -524,7 +581,7 @@ pub(crate) fn prepare(
     prepare_containers(config, folder, bundle, &prepared)?;
     if let Some(user) = instance_user(config, bundle, &prepared.descriptor)? {
         for path in folder.writable() {
-            change_owner(&path, user).map_err(RuntimeError::file("give away", &path))?;
+            change_owner(&path, (user, user)).map_err(RuntimeError::file("give away", &path))?;
         }
     }
     Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared }.write(folder)?;
@@ -554,13 +611,15 @@ pub(crate) fn limit_disk(
     if !config.limits.is_disk_limited {
         return Ok(());
     }
-    let own = folder.writable().into_iter().chain([folder.layers()]);
-    let folders = own.chain(volume_folders(config, descriptor)).collect();
+    let folders = folder.writable().into_iter().chain([folder.layers()]).collect();
     let bytes_max = descriptor.disk_limit_bytes.unwrap_or(descriptor.resources.disk_bytes);
-    let limit = DiskLimit { bytes_max, image_bytes, folders };
+    store_disk_limit(folder, &DiskLimit { bytes_max, image_bytes, folders, volumes: Vec::new() })
+}
+
+fn store_disk_limit(folder: &RunFolder, limit: &DiskLimit) -> Result<(), RuntimeError> {
     match limit.violation(&[]).map_err(RuntimeError::file("measure", folder.path()))? {
         Some(why) => Err(RuntimeError::DiskSpace(why)),
-        None => write_json(&folder.disk_limit(), &limit),
+        None => write_json(&folder.disk_limit(), limit),
     }
 }
 
@@ -587,7 +646,14 @@ pub(crate) fn read_prepared(
         let first = wrong.first().map(|diagnostic| diagnostic.message().to_owned());
         RuntimeError::Descriptor(first.unwrap_or_default())
     })?;
-    Ok(Prepared { descriptor: descriptor.0, root, runtime_configs, configuration })
+    Ok(Prepared {
+        descriptor: descriptor.0,
+        root,
+        runtime_configs,
+        configuration,
+        volumes: BTreeMap::new(),
+        is_isolated: false,
+    })
 }
 
 fn unpack(config: &RuntimeConfig, digest: Digest, target: &Path) -> Result<(), RuntimeError> {

@@ -35,9 +35,10 @@ mod session;
 mod shim;
 pub mod socket;
 mod usage;
+mod volumes;
 
 pub use cleanup::stop_all;
-pub use config::{FetchSecrets, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig, Service};
+pub use config::{Hook, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig, Service};
 pub use container::{ComponentSupport, detect_component_support};
 pub use error::RuntimeError;
 pub use isolation::test_isolation;
@@ -49,4 +50,4 @@ pub use network::{
 pub use processes::{connection_owner, other_listener};
 pub use runtime::{Runtime, run_helper};
 pub use secrets::SecretValue;
-pub use usage::read_usage;
+pub use volumes::{HeldCopy, VolumeStream, Volumes, test_volume_sizes, unmount_volumes};

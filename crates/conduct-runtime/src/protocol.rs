@@ -16,6 +16,7 @@ use crate::error::with_causes;
 use crate::health::Probing;
 use crate::isolation::IsolationSpec;
 use crate::network::NetworkSpec;
+use crate::volumes::VolumeLock;
 
 /// Maximum length of a message.
 pub(crate) const LINE_BYTES_MAX: usize = 64 * 1024;
@@ -30,6 +31,8 @@ pub(crate) struct ShimSpec {
     /// `None`: the components use the node's network.
     #[serde(default)]
     pub(crate) network: Option<NetworkSpec>,
+    #[serde(default)]
+    pub(crate) volume_locks: Vec<VolumeLock>,
     /// Control groups that hold all components.
     pub(crate) cgroups: Vec<PathBuf>,
     /// Groups that runc creates in other hierarchies.

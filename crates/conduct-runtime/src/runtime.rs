@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use conduct_api::{SessionAction, SessionRequest};
+use conduct_api::{NodeUsage, SessionAction, SessionRequest};
 use conduct_model::InstanceId;
 use conduct_node::runtime::{RuntimeEvent, RuntimeOrder};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -30,6 +30,8 @@ use crate::network::{self, Origin, relay_main};
 use crate::secrets::SecretValue;
 use crate::session;
 use crate::shim::shim_main;
+use crate::usage::read_usage;
+use crate::volumes::Volumes;
 
 /// Maximum number of waiting commands per instance. An instance gets only a handful in all.
 const COMMANDS_MAX: usize = 256;
@@ -42,7 +44,7 @@ pub struct Runtime {
 }
 
 impl Runtime {
-    /// Adopts the instances of an earlier daemon, and reports them as the first event.
+    /// Reports the volumes on the disk, and then the instances of an earlier daemon, which it adopts.
     pub async fn open(
         config: RuntimeConfig,
         events: mpsc::Sender<RuntimeEvent>,
@@ -53,11 +55,13 @@ impl Runtime {
         if let Err(errno) = nix::sys::prctl::set_child_subreaper(true) {
             tracing::warn!(%errno, "could not become a subreaper; processes of killed shims may stay unnoticed");
         }
+        let config = Arc::new(config);
         let shared = Arc::new(Shared {
+            volumes: Volumes::open(Arc::clone(&config), events.clone()).await?,
             pool: PortPool::new(config.host_ip, config.ports.clone()),
             mounts: CgroupMounts::find(),
             cleanup: Arc::default(),
-            config: Arc::new(config),
+            config,
             events,
         });
         let runtime = Runtime { shared, tasks: Arc::default() };
@@ -92,9 +96,7 @@ impl Runtime {
                     let _ = task.try_send(Command::Lease { millis: stamp.as_millis() });
                 }
             }
-            RuntimeOrder::Volume(order) => {
-                tracing::error!(?order, "this node has no store of volumes");
-            }
+            RuntimeOrder::Volume(order) => self.shared.volumes.order(order),
             RuntimeOrder::Forget { instance } => self.send(instance, Command::Forget),
         }
     }
@@ -154,6 +156,15 @@ impl Runtime {
             session::run(caller, &self.shared.config.program, &folder, request, terminal).await
         };
         session::serve(stream, work).await;
+    }
+
+    pub fn volumes(&self) -> &Volumes {
+        &self.shared.volumes
+    }
+
+    /// What the machine, its instances and its volumes use. Blocks while it reads files of the kernel.
+    pub fn usage(&self) -> Result<NodeUsage, RuntimeError> {
+        read_usage(self.runs(), self.shared.volumes.usage())
     }
 
     /// Folder that holds the run folders of all instances.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use conduct_api::{InstanceUsage, NodeUsage, Usage};
+use conduct_api::{InstanceUsage, NodeUsage, Usage, VolumeUsage};
 
 use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json};
@@ -14,13 +14,17 @@ use crate::shim::boot_millis;
 /// `/proc` counts processor time in these steps on all architectures that we support.
 const TICK_MILLIS: u64 = 10;
 
-pub fn read_usage(runs: &Path) -> Result<NodeUsage, RuntimeError> {
+pub(crate) fn read_usage(
+    runs: &Path,
+    volumes: Vec<VolumeUsage>,
+) -> Result<NodeUsage, RuntimeError> {
     let instances = RunFolder::all(runs)?.into_iter().filter_map(|(instance, folder)| {
         Some(InstanceUsage { instance: instance.to_string(), usage: of_instance(&folder)? })
     });
     Ok(NodeUsage {
         host: String::new(),
         instances: instances.collect(),
+        volumes,
         machine: of_machine(),
         cpus: std::thread::available_parallelism().map_or(1, std::num::NonZero::get) as u32,
         uptime_ms: boot_millis(),

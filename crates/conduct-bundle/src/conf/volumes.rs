@@ -128,12 +128,19 @@ pub(crate) fn check_agreement(
     top: Fields<'_>,
     components: &BTreeMap<ComponentName, Component>,
 ) {
-    let mut first = BTreeMap::new();
+    let (mut first, mut of_processes) = (BTreeMap::new(), BTreeMap::new());
     for (component, declared) in components {
         let value = top.object.get("components").and_then(|all| all.get(component.as_str()));
         let block = value.and_then(|it| it.get("volumes"));
         let place = block.map_or(top.span, Value::span);
         for (name, volume) in &declared.volumes {
+            // All processes of an instance see the same files.
+            if let Some(at) = &volume.path
+                && declared.file_system_type == FileSystemType::Universal
+                && let Some(other) = of_processes.insert(path(at), name).filter(|it| *it != name)
+            {
+                reader.error(place, format!("{other} and {name} have the same path"));
+            }
             let settings = Volume { path: None, ..volume.clone() };
             let entry = first.entry(name.variable());
             let (known, other, expected) = entry.or_insert((name, component, settings.clone()));

@@ -14,7 +14,6 @@ mod runc;
 
 pub use runc::{ComponentSupport, detect_component_support};
 
-pub(crate) use mounts::volume_folders;
 pub(crate) use plan::{ContainerRoot, Plan};
 pub(crate) use prepare::{plan_container, prepare_containers};
 pub(crate) use runc::{CREATE_MAX, Runc, container_main, find_program, wait};

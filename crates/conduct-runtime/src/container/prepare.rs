@@ -13,10 +13,10 @@ use conduct_node::runtime::StartInstance;
 use crate::cgroup::Cgroups;
 use crate::config::RuntimeConfig;
 use crate::container::config::{read_runtime_bundle, variables};
-use crate::container::mounts::{CopyBudget, plan_mounts, prepare_mounts};
+use crate::container::mounts::{plan_mounts, prepare_mounts};
 use crate::container::plan::{ContainerRoot, Options, Plan};
 use crate::container::runc::{Runc, find_program};
-use crate::disk::change_owner;
+use crate::disk::{CopyBudget, change_owner};
 use crate::docker::{build, image_name};
 use crate::error::{ImageFailure, RuntimeError};
 use crate::folder::{RunFolder, read_json, write_json};
@@ -39,8 +39,7 @@ pub(crate) fn prepare_containers(
     prepared: &Prepared,
 ) -> Result<(), RuntimeError> {
     let descriptor = &prepared.descriptor;
-    let disk_bytes = descriptor.disk_limit_bytes.unwrap_or(descriptor.resources.disk_bytes);
-    let mut budget = CopyBudget(if config.limits.is_disk_limited { disk_bytes } else { u64::MAX });
+    let mut budget = CopyBudget::new(&config.limits, descriptor);
     for (name, component) in &descriptor.components {
         let component_folder = prepared.root.join(name.as_str());
         match component.file_system_type {
@@ -56,7 +55,7 @@ pub(crate) fn prepare_containers(
                 };
                 let root =
                     root.and_then(|it| with_settings(it, container, ids)).map_err(failed(name))?;
-                prepare_mounts(config, folder, prepared, name, (&root, ids), &mut budget)
+                prepare_mounts(folder, prepared, name, (&root, ids), &mut budget)
                     .map_err(failed(name))?;
                 write_json(&folder.container_root(name.as_str()), &root)?;
             }
@@ -115,7 +114,7 @@ fn prepare_runtime_bundle(
     root.rootfs = moved;
     if ids.count > 1 {
         // Archives store no owners, so all files belong to root in the container.
-        change_owner(&root.rootfs, ids.first)
+        change_owner(&root.rootfs, (ids.first, ids.first))
             .map_err(RuntimeError::file("give away", &root.rootfs))?;
     }
     if let Some(user) = &container.user {
@@ -204,7 +203,7 @@ pub(crate) fn plan_container(
         Reader::Daemon
     };
     let secrets = copy_secrets(folder, name.as_str(), reader)?;
-    let mounts = plan_mounts(config, folder, descriptor, name, secrets.as_deref(), is_isolated);
+    let mounts = plan_mounts(config, folder, prepared, name, secrets.as_deref(), is_isolated);
     let ulimits = container.ulimits.iter();
     let options = Options {
         environment: prepared.variables(name),

@@ -29,6 +29,7 @@ use crate::network::OwnNetwork;
 use crate::protocol::{ExitRecord, FromShim, LINE_BYTES_MAX, ShimSpec, ShimStart, ToShim};
 use crate::secrets::remove_secrets;
 use crate::socket;
+use crate::volumes::{CopyLock, VolumeLock};
 
 mod checks;
 mod children;
@@ -82,6 +83,7 @@ struct Shim {
     groups: Cgroups,
     isolation: Option<Isolation>,
     network: Option<OwnNetwork>,
+    volume_locks: Vec<CopyLock>,
     children: Children,
     checks: Checks,
     is_ready_without_signal: bool,
@@ -109,6 +111,8 @@ impl Shim {
         let spec: ShimSpec = read_json(&folder.shim_spec())?
             .ok_or_else(|| RuntimeError::Shim("shim.json is missing".to_owned()))?;
         let failed = |what| RuntimeError::file(what, folder.path());
+        let volume_locks =
+            spec.volume_locks.iter().map(VolumeLock::take).collect::<Result<_, _>>()?;
         let signals = block_signals().map_err(failed("watch signals for"))?;
         nix::sys::prctl::set_child_subreaper(true)
             .map_err(|errno| failed("become the reaper of")(errno.into()))?;
@@ -139,6 +143,7 @@ impl Shim {
             groups,
             isolation,
             network,
+            volume_locks,
             children,
             checks,
             is_ready_without_signal: spec.is_ready_without_signal,
@@ -417,6 +422,7 @@ impl Shim {
             output_dropped_bytes: self.output.dropped_bytes(),
         };
         self.children.delete_containers();
+        self.volume_locks.clear();
         self.groups.remove();
         remove_secrets(&self.folder);
         let written = write_json(&self.folder.exit(), &exit);

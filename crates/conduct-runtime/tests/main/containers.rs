@@ -169,6 +169,8 @@ async fn a_volume_outlives_its_instances_and_is_shared_within_its_system_only() 
         return;
     }
     let mut host = Host::new().await;
+    let files = host.create_volume("shop/files", None).await;
+    host.create_volume("other/files", None).await;
     let script = "cat /data/*; echo \"from $BUNDLE_TAGS\" >> /data/log; echo written";
     let run =
         |more: &str| json!({ "Cmd": ["/bin/sh", "-c", format!("{script}{more}")], "User": "web" });
@@ -189,8 +191,7 @@ async fn a_volume_outlives_its_instances_and_is_shared_within_its_system_only() 
         output.retain(|line| !line.contains("No such file"));
         assert_eq!(output, expected, "{more}");
     }
-    let folder = host.folder.path().join("volumes/shop/files");
-    let found = std::fs::metadata(folder).unwrap();
+    let found = std::fs::metadata(host.volume_folder(&files).await).unwrap();
     if nix::unistd::geteuid().is_root() {
         assert_eq!(found.uid() % 0x1_0000, 7, "it belongs to whom the image says");
         assert_eq!(found.mode() & 0o777, 0o700);
@@ -470,9 +471,25 @@ async fn a_volume_takes_over_the_folder_of_its_image_once_and_never_one_of_the_n
     let mut host = Host::new().await;
     let script =
         "cat /seed/file; stat -c '%u %g %a %F' /seed/*; ls /outside/; echo new > /seed/file";
-    let bundle = image(&host, script, "components.web.volumes { a = /seed, b = /outside }");
+    host.create_volume("shop/a", Some(8 << 20)).await;
+    let volumes = "components.web.volumes { a = /seed, b { path = /outside, per-node = true } }";
+    let bundle = image(&host, script, volumes);
     for text in ["of the image", "new"] {
         assert_eq!(host.run(bundle).await, [text, "7 8 640 regular file", "0 0 777 symbolic link"]);
+    }
+}
+
+#[tokio::test]
+async fn an_empty_volume_gets_the_declared_owner_and_mode_and_one_with_data_keeps_its_own() {
+    if !have_containers() || !nix::unistd::geteuid().is_root() {
+        return;
+    }
+    let mut host = Host::new().await;
+    host.create_volume("shop/a", None).await;
+    for settings in [r#"owner = "40:41", mode = 0750"#, "owner = 50, mode = 0700"] {
+        let volumes = format!("components.web.volumes.a {{ path = /seed, {settings} }}");
+        let bundle = image(&host, "stat -c '%u %g %a' $CONDUCT_VOLUME_A /seed/file", &volumes);
+        assert_eq!(host.run(bundle).await, ["40 41 750", "40 41 640"]);
     }
 }
 

@@ -51,7 +51,8 @@ fn calls(folder: &Path) -> Vec<String> {
 async fn an_image_is_built_run_with_its_ports_and_variables_and_removed() {
     let folder = tempfile::tempdir().unwrap();
     let mut host = Host::with(engine(folder.path(), "true")).await;
-    let bundle = bundle(&host, r#"[dockerArgs, "--label", "a b"]"#);
+    let volume = host.create_volume("shop/data", None).await;
+    let bundle = bundle(&host, r#"[dockerArgs, "--label", "a b"], volumes.data = /data"#);
     let (instance, _, ports) = host.start(bundle).await;
     assert_eq!(ports["web"].bind, 80);
     assert!(ports["web"].host >= host.first_port);
@@ -71,6 +72,7 @@ async fn an_image_is_built_run_with_its_ports_and_variables_and_removed() {
         " --env CONDUCT_INSTANCE ".to_owned(),
         " --security-opt no-new-privileges ".to_owned(),
         " --memory 67108864 ".to_owned(),
+        format!(",source={},target=/data ", host.volume_folder(&volume).await.display()),
         format!(" --env-file /dev/stdin {image}"),
     ] {
         assert!(format!("{run} ").contains(&part), "{part}: {run}");

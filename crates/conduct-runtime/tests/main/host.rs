@@ -9,10 +9,13 @@ use std::time::Instant;
 
 use conduct_api::{LogPart, LogRequest, LogStream};
 use conduct_bundle::archive::{Mode, Packing, Stamp, Trailer};
-use conduct_model::{BundleId, Digest, InstanceId, Span, System, Time};
+use conduct_model::{
+    BundleId, Digest, InstanceId, Span, System, Time, VolumeCopy, VolumeEpoch, VolumeName,
+};
 use conduct_node::Descriptor;
 use conduct_node::runtime::{
-    Adopted, Exit, ExitStatus, Ports, RuntimeEvent, RuntimeOrder, Seed, StartInstance,
+    Adopted, Exit, ExitStatus, Ports, RuntimeEvent, RuntimeOrder, Seed, StartInstance, VolumeEvent,
+    VolumeOrder,
 };
 use conduct_runtime::{IsolationPolicy, LimitPolicy, Runtime, RuntimeConfig, Service, read_logs};
 use tokio::sync::mpsc;
@@ -85,6 +88,7 @@ impl Drop for Folder {
             }
             let _ = std::fs::remove_dir(&group);
         }
+        conduct_runtime::unmount_volumes(&self.path().join("volumes")).expect("they are unmounted");
         for place in places_of(&self.name) {
             let _ = std::fs::remove_dir(place);
         }
@@ -98,6 +102,8 @@ pub(crate) struct Setup {
     pub(crate) isolation: IsolationPolicy,
     pub(crate) runc: PathBuf,
     pub(crate) docker: PathBuf,
+    /// What instances are started with.
+    pub(crate) epochs: BTreeMap<VolumeName, VolumeEpoch>,
 }
 
 impl Default for Setup {
@@ -108,6 +114,7 @@ impl Default for Setup {
             isolation: IsolationPolicy::default(),
             runc: "runc".into(),
             docker: "docker".into(),
+            epochs: BTreeMap::new(),
         }
     }
 }
@@ -119,6 +126,7 @@ pub(crate) struct Host {
     pub(crate) runtime: Runtime,
     pub(crate) events: mpsc::Receiver<RuntimeEvent>,
     pub(crate) adopted: BTreeMap<InstanceId, Adopted>,
+    pub(crate) found: Vec<VolumeCopy>,
 }
 
 /// A node whose daemon is dead.
@@ -152,6 +160,19 @@ pub(crate) fn config(folder: &Folder, setup: &Setup, first_port: u16) -> Runtime
         secrets: Box::new(|_| Box::pin(async { Err("this host has no secrets".to_owned()) })),
         archive: Box::new(move |digest: Digest| Some(archives.join(digest.to_string()))),
         name: folder.name.clone(),
+        node: conduct_model::NodeKey::from_digest(Digest::of(b"host")),
+        // The id of a snapshot is a script that writes its files.
+        restore_snapshot: Box::new(|_, script, folder| {
+            Box::pin(async move {
+                let mut shell = tokio::process::Command::new("sh");
+                let status =
+                    shell.args(["-c", &script]).current_dir(folder).kill_on_drop(true).status();
+                status.await.expect("sh runs").success().then_some(()).ok_or("it failed".to_owned())
+            })
+        }),
+        open_volume_stream: Box::new(|_| {
+            Box::pin(async { Err("this host has no peers".to_owned()) })
+        }),
         volumes: folder.path().join("volumes"),
         runc: setup.runc.clone(),
         docker: setup.docker.clone(),
@@ -184,10 +205,13 @@ impl StoppedHost {
         let runtime = Runtime::open(config(&folder, &setup, first_port), sender)
             .await
             .expect("the runtime opens");
-        let Some(RuntimeEvent::Adopted { instances }) = events.recv().await else {
-            panic!("the first event tells what was adopted");
+        let Some(RuntimeEvent::Volume(VolumeEvent::Found { copies })) = events.recv().await else {
+            panic!("the first event lists the volumes");
         };
-        Host { folder, setup, first_port, runtime, events, adopted: instances }
+        let Some(RuntimeEvent::Adopted { instances }) = events.recv().await else {
+            panic!("the second event tells what was adopted");
+        };
+        Host { folder, setup, first_port, runtime, events, adopted: instances, found: copies }
     }
 }
 
@@ -221,6 +245,39 @@ impl Host {
         BundleId::plain(self.folder.store(&packing))
     }
 
+    /// Gives an order to the store of volumes, and returns the answer.
+    pub(crate) async fn order_volume(&mut self, order: VolumeOrder) -> VolumeEvent {
+        self.runtime.order(RuntimeOrder::Volume(order.clone()));
+        self.wait(|event| match (event, &order) {
+            (RuntimeEvent::Volume(event @ VolumeEvent::Failed { .. }), _)
+            | (
+                RuntimeEvent::Volume(event @ VolumeEvent::Complete { .. }),
+                VolumeOrder::Create { .. },
+            )
+            | (RuntimeEvent::Volume(event @ VolumeEvent::Sent { .. }), VolumeOrder::Send { .. })
+            | (
+                RuntimeEvent::Volume(event @ VolumeEvent::Deleted { .. }),
+                VolumeOrder::Delete { .. },
+            ) => Some(event.clone()),
+            _ => None,
+        })
+        .await
+    }
+
+    /// Creates the first copy of `SYSTEM/NAME`, which instances use from now on.
+    pub(crate) async fn create_volume(&mut self, id: &str, size_bytes: Option<u64>) -> VolumeCopy {
+        let epoch = VolumeEpoch { number: 1, nonce: 0 };
+        let copy = VolumeCopy { volume: id.parse().expect("an id"), epoch };
+        let order = VolumeOrder::Create { copy: copy.clone(), size_bytes, snapshot: None };
+        assert_eq!(self.order_volume(order).await, VolumeEvent::Complete { copy: copy.clone() });
+        self.setup.epochs.insert(copy.volume.name.clone(), epoch);
+        copy
+    }
+
+    pub(crate) async fn volume_folder(&self, copy: &VolumeCopy) -> PathBuf {
+        self.runtime.volumes().hold(copy).await.expect("it is complete").folder().to_owned()
+    }
+
     pub(crate) fn order_start(
         &self,
         bundle: BundleId,
@@ -228,7 +285,10 @@ impl Host {
         seeds: Vec<Seed>,
     ) -> InstanceId {
         let instance = next_instance();
-        let [prepare, start] = orders(instance, bundle, lease, seeds);
+        let [prepare, mut start] = orders(instance, bundle, lease, seeds);
+        if let RuntimeOrder::Start(start) = &mut start {
+            start.volumes = self.setup.epochs.clone();
+        }
         self.runtime.order(prepare);
         self.runtime.order(start);
         instance

@@ -17,3 +17,4 @@ mod starting;
 mod stopping;
 mod tools;
 mod versions;
+mod volumes;

@@ -1,0 +1,228 @@
+//! Gives an instance its volumes. [`attach`] finds their folders just before the start, and fills
+//! the empty ones; the shim locks them with [`VolumeLock`].
+
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use conduct_image::unpack::find_folder;
+use conduct_model::{
+    ComponentName, Descriptor, FileSystemType, Volume, VolumeAccess, VolumeCopy, VolumeId,
+    VolumeName,
+};
+use conduct_node::runtime::StartInstance;
+use nix::unistd::geteuid;
+use serde::{Deserialize, Serialize};
+
+use crate::config::RuntimeConfig;
+use crate::container::ContainerRoot;
+use crate::disk::{
+    CopyBudget, MeasuredVolume, change_owner, copy_attributes, remove_tree, sync_tree,
+};
+use crate::error::{ImageFailure, RuntimeError};
+use crate::folder::{RunFolder, read_json};
+use crate::ids::{CONTAINER_IDS, container_ids, process_user};
+use crate::volumes::folder::{CopyFolder, CopyLock, CopyRecord, sync};
+
+/// Time for the processes of a killed instance to end, and so to give up their lock.
+const LOCK_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Instances of one system can start at the same time. Only one may create or fill a volume.
+static FILLING: Mutex<()> = Mutex::new(());
+
+/// A volume that is ready for an instance.
+pub(crate) struct Attached {
+    /// What the instance sees.
+    pub(crate) data: PathBuf,
+    pub(crate) lock: VolumeLock,
+    /// `None` if a file system of its own limits it.
+    pub(crate) measured: Option<MeasuredVolume>,
+}
+
+/// Keeps a second writer out, whatever the cluster believes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct VolumeLock {
+    volume: VolumeId,
+    file: PathBuf,
+    is_shared: bool,
+}
+
+impl VolumeLock {
+    pub(crate) fn take(&self) -> Result<CopyLock, RuntimeError> {
+        let in_use = "another instance uses it, or it is being moved or removed; only instances \
+                      with shared = true can use a volume together";
+        CopyLock::take(&self.file, self.is_shared, LOCK_TIME_MAX)
+            .and_then(|lock| lock.ok_or_else(|| io::Error::other(in_use)))
+            .map_err(|error| failed(&self.volume, error))
+    }
+}
+
+fn failed(volume: &VolumeId, source: impl Into<ImageFailure>) -> RuntimeError {
+    RuntimeError::Volume { volume: volume.clone(), source: source.into() }
+}
+
+/// Never creates a copy that the cluster keeps track of: a database must not start empty because its
+/// folder is gone.
+pub(crate) fn attach(
+    config: &RuntimeConfig,
+    folder: &RunFolder,
+    descriptor: &Descriptor,
+    start: &StartInstance,
+) -> Result<BTreeMap<VolumeName, Attached>, RuntimeError> {
+    let mut all = BTreeMap::new();
+    let mut budget = CopyBudget::new(&config.limits, descriptor);
+    for (component, declared) in &descriptor.components {
+        for (name, volume) in &declared.volumes {
+            let id = VolumeId { system: descriptor.system.name.clone(), name: name.clone() };
+            let copy = find_copy(config, &id, volume, start)?;
+            let first_use = FirstUse::of(config, folder, descriptor, start, component, volume);
+            let first_use = first_use.map_err(|error| failed(&id, error))?;
+            let mut ready = || {
+                let data = copy.data()?;
+                first_use.apply(&copy, &data, &mut budget)?;
+                let size_bytes = match volume.access {
+                    VolumeAccess::PerNode => volume.size_bytes,
+                    _ => copy.record()?.size_bytes,
+                };
+                let measured =
+                    MeasuredVolume { name: name.clone(), data: data.clone(), size_bytes };
+                let is_shared = volume.access != VolumeAccess::Exclusive;
+                io::Result::Ok(Attached {
+                    data,
+                    lock: VolumeLock { volume: id.clone(), file: copy.lock_file(), is_shared },
+                    measured: (!copy.has_file_system()).then_some(measured),
+                })
+            };
+            all.insert(name.clone(), ready().map_err(|error| failed(&id, error))?);
+        }
+    }
+    Ok(all)
+}
+
+fn find_copy(
+    config: &RuntimeConfig,
+    id: &VolumeId,
+    volume: &Volume,
+    start: &StartInstance,
+) -> Result<CopyFolder, RuntimeError> {
+    if volume.access == VolumeAccess::PerNode {
+        let folder = CopyFolder::per_node(&config.volumes, id);
+        let _only_one = FILLING.lock().unwrap_or_else(PoisonError::into_inner);
+        if !folder.exists().map_err(|error| failed(id, error))? {
+            let record = CopyRecord { copy: None, size_bytes: volume.size_bytes };
+            let created = folder.begin(&record).and_then(|_| folder.complete(true));
+            created.map_err(|error| failed(id, error))?;
+        }
+        return Ok(folder);
+    }
+    let epoch = start.volumes.get(&id.name);
+    let epoch = *epoch.ok_or_else(|| failed(id, "the cluster has not placed it on this node"))?;
+    let copy = VolumeCopy { volume: id.clone(), epoch };
+    let folder = CopyFolder::of(&config.volumes, &copy);
+    match folder.exists().map_err(|error| failed(id, error))? {
+        true => Ok(folder),
+        false => Err(RuntimeError::VolumeMissing(copy)),
+    }
+}
+
+/// What an empty volume gets from a component. Users and groups are those of the node.
+#[derive(Default)]
+struct FirstUse {
+    /// The folder of the image at the path of the volume.
+    content: Option<PathBuf>,
+    /// Who runs the component.
+    user: Option<(u32, u32)>,
+    owner: Option<(u32, u32)>,
+    mode: Option<u32>,
+}
+
+impl FirstUse {
+    fn of(
+        config: &RuntimeConfig,
+        folder: &RunFolder,
+        descriptor: &Descriptor,
+        start: &StartInstance,
+        component: &ComponentName,
+        volume: &Volume,
+    ) -> Result<FirstUse, ImageFailure> {
+        let system = &descriptor.system.name;
+        let mut first = FirstUse { mode: volume.mode, ..FirstUse::default() };
+        match descriptor.components[component].file_system_type {
+            FileSystemType::Universal => {
+                if config.isolation.applies_to(start.bundle, &descriptor.name) {
+                    first.user = process_user(&config.state, system)?.map(|id| (id, id));
+                }
+            }
+            FileSystemType::Docker => first.owner = volume.owner.filter(|_| geteuid().is_root()),
+            FileSystemType::OciImage | FileSystemType::OciBundle => {
+                let root: ContainerRoot = read_json(&folder.container_root(component.as_str()))?
+                    .ok_or("the image is not prepared")?;
+                if let Some(path) = &volume.path {
+                    first.content = find_folder(&root.rootfs, path.as_str())?;
+                }
+                let ids = container_ids(&config.state, system)?;
+                let on_node = |owner: Option<(u32, u32)>| {
+                    let owner = owner.filter(|_| ids.count > 1);
+                    owner.map(|(user, group)| (ids.first + user, ids.first + group))
+                };
+                first.user = on_node(Some((root.account.user, root.account.group)));
+                first.owner = on_node(volume.owner);
+            }
+        }
+        Ok(first)
+    }
+
+    /// The files of a volume with data are never changed.
+    fn apply(&self, copy: &CopyFolder, data: &Path, budget: &mut CopyBudget) -> io::Result<()> {
+        let _only_one = FILLING.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_unused = data.metadata()?.uid() == 0;
+        if let Some((user, group)) = self.user.filter(|_| is_unused) {
+            lchown(data, Some(user), Some(group))?;
+        }
+        if !is_empty(data)? {
+            return Ok(());
+        }
+        let Some(content) = &self.content else {
+            return self.set_owner_and_mode(data);
+        };
+        // An empty folder of root must not take the volume from a user who is about to write there.
+        let is_of_root = content.metadata()?.uid().is_multiple_of(CONTAINER_IDS);
+        if !is_unused && is_of_root && is_empty(content)? {
+            return self.set_owner_and_mode(data);
+        }
+        // No instance sees this folder, and after a crash half a copy does not count as data.
+        let filled = data.with_file_name("first-use");
+        remove_tree(&filled)?;
+        budget.copy(content, &filled)?;
+        self.owner.map_or(Ok(()), |owner| change_owner(&filled, owner))?;
+        self.set_owner_and_mode(&filled)?;
+        sync_tree(&filled)?;
+        let lock = CopyLock::take(&copy.lock_file(), false, Duration::ZERO)?;
+        // An instance that runs may have written during the copy.
+        if !is_empty(data)? {
+            return remove_tree(&filled);
+        }
+        if lock.is_some() {
+            fs::rename(&filled, data)?;
+            return data.parent().map_or(Ok(()), sync);
+        }
+        // Another instance has the folder mounted, so it must stay. `rename` follows no link in it.
+        let entries = fs::read_dir(&filled)?.collect::<io::Result<Vec<_>>>()?;
+        entries.iter().try_for_each(|it| fs::rename(it.path(), data.join(it.file_name())))?;
+        copy_attributes(&filled.metadata()?, data)?;
+        fs::remove_dir(filled)
+    }
+
+    fn set_owner_and_mode(&self, folder: &Path) -> io::Result<()> {
+        self.owner.map_or(Ok(()), |(user, group)| lchown(folder, Some(user), Some(group)))?;
+        self.mode.map_or(Ok(()), |mode| fs::set_permissions(folder, Permissions::from_mode(mode)))
+    }
+}
+
+fn is_empty(folder: &Path) -> io::Result<bool> {
+    Ok(fs::read_dir(folder)?.next().is_none())
+}

@@ -1,0 +1,340 @@
+//! The files of one copy of a volume, [`CopyFolder`].
+//!
+//! ```text
+//! volumes/<system>/<name>/<epoch>/
+//!   copy.json    which copy this is, and its size
+//!   lock         locked while an instance uses the copy
+//!   data/        what instances see, or with a file system of its own:
+//!   disk.ext4    the file system, which is mounted at
+//!   mount/       and holds data/ beside lost+found
+//! ```
+//!
+//! A folder has the name `<epoch>.incomplete` until all of it is on the disk, and again while it is
+//! deleted. A per-node volume has `per-node` in place of the epoch.
+
+use std::fs::{self, File, Permissions, TryLockError};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use conduct_model::{VolumeCopy, VolumeId};
+use nix::mount::{MntFlags, umount2};
+use nix::sys::statvfs::statvfs;
+use nix::unistd::{geteuid, syncfs};
+use serde::{Deserialize, Serialize};
+
+use crate::container::{find_program, wait};
+use crate::disk::{mebibytes, remove_tree};
+use crate::isolation::step;
+
+/// Only the daemon may enter the folders above the data.
+const FOLDER_MODE: u32 = 0o700;
+const INCOMPLETE: &str = "incomplete";
+
+/// A file system of its own must leave this much of the disk to the node.
+const NODE_RESERVE_BYTES: u64 = 64 << 20;
+
+/// Time limit for `mkfs.ext4` and for `mount`, which replays the journal after a power failure.
+const PROGRAM_TIME_MAX: Duration = Duration::from_secs(300);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Two threads must not both find a file system unmounted.
+static MOUNTING: Mutex<()> = Mutex::new(());
+
+#[derive(Clone, Debug)]
+pub(super) struct CopyFolder(PathBuf);
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct CopyRecord {
+    /// `None` for a per-node volume.
+    pub(super) copy: Option<VolumeCopy>,
+    pub(super) size_bytes: Option<u64>,
+}
+
+impl CopyFolder {
+    pub(super) fn of(top: &Path, copy: &VolumeCopy) -> CopyFolder {
+        CopyFolder(volume_folder(top, &copy.volume).join(copy.epoch.to_string()))
+    }
+
+    pub(super) fn per_node(top: &Path, volume: &VolumeId) -> CopyFolder {
+        CopyFolder(volume_folder(top, volume).join("per-node"))
+    }
+
+    /// Complete and incomplete ones.
+    pub(super) fn all(top: &Path) -> io::Result<Vec<CopyFolder>> {
+        let mut level: Vec<PathBuf> =
+            top.try_exists()?.then(|| top.to_owned()).into_iter().collect();
+        for _ in ["system", "name", "epoch"] {
+            for folder in std::mem::take(&mut level) {
+                for entry in fs::read_dir(folder)? {
+                    level.extend(Some(entry?.path()).filter(|path| path.is_dir()));
+                }
+            }
+        }
+        Ok(level.into_iter().map(CopyFolder).collect())
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(super) fn exists(&self) -> io::Result<bool> {
+        self.0.try_exists()
+    }
+
+    pub(super) fn incomplete(&self) -> CopyFolder {
+        CopyFolder(self.0.with_extension(INCOMPLETE))
+    }
+
+    pub(super) fn is_incomplete(&self) -> bool {
+        self.0.extension().is_some_and(|it| it == INCOMPLETE)
+    }
+
+    /// Gives an incomplete folder a name that no new copy needs.
+    pub(super) fn set_aside(&self, number: u128) -> io::Result<CopyFolder> {
+        let aside = CopyFolder(self.0.with_file_name(format!("{number:x}"))).incomplete();
+        fs::rename(&self.0, &aside.0).map(|()| aside)
+    }
+
+    pub(super) fn record(&self) -> io::Result<CopyRecord> {
+        Ok(serde_json::from_slice(&fs::read(self.0.join("copy.json"))?)?)
+    }
+
+    pub(super) fn lock_file(&self) -> PathBuf {
+        self.0.join("lock")
+    }
+
+    fn image(&self) -> PathBuf {
+        self.0.join("disk.ext4")
+    }
+
+    fn mount_point(&self) -> PathBuf {
+        self.0.join("mount")
+    }
+
+    pub(super) fn has_file_system(&self) -> bool {
+        self.image().exists()
+    }
+
+    /// The folder that instances see. Mounts the file system first, if the copy has one.
+    pub(super) fn data(&self) -> io::Result<PathBuf> {
+        if !self.image().try_exists()? {
+            return Ok(self.0.join("data"));
+        }
+        if !self.is_mounted()? {
+            let _only_one = MOUNTING.lock().unwrap_or_else(PoisonError::into_inner);
+            if !self.is_mounted()? {
+                // `mount` reuses the loop device of an earlier daemon in another mount namespace. A
+                // second device would corrupt the file system. Zeroing the tables of inodes in the
+                // background would punch holes into the image, which is all zeros there anyway.
+                let options = ["-t", "ext4", "-o", "loop,nosuid,nodev,noinit_itable"];
+                run("mount", &options, &[&self.image(), &self.mount_point()])?;
+            }
+        }
+        Ok(self.mount_point().join("data"))
+    }
+
+    fn is_mounted(&self) -> io::Result<bool> {
+        match self.mount_point().metadata() {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            found => Ok(found?.dev() != self.0.metadata()?.dev()),
+        }
+    }
+
+    fn unmount(&self) -> io::Result<()> {
+        if self.is_mounted()? {
+            step("unmount a volume", umount2(&self.mount_point(), MntFlags::MNT_DETACH))?;
+        }
+        Ok(())
+    }
+
+    /// Makes a new incomplete folder for this copy, and returns its empty data folder.
+    pub(super) fn begin(&self, record: &CopyRecord) -> io::Result<PathBuf> {
+        let new = self.incomplete();
+        new.remove()?;
+        fs::DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(&new.0)?;
+        fs::write(new.0.join("copy.json"), serde_json::to_vec(record)?)?;
+        fs::write(new.lock_file(), "")?;
+        if let Some(bytes) = record.size_bytes.filter(|_| test_volume_sizes().is_ok()) {
+            new.create_file_system(bytes)?;
+        }
+        let data = new.data()?;
+        fs::create_dir(&data)?;
+        fs::set_permissions(&data, Permissions::from_mode(0o755))?;
+        Ok(data)
+    }
+
+    fn create_file_system(&self, bytes: u64) -> io::Result<()> {
+        let available = Space::of(&self.0)?.free_bytes.saturating_sub(NODE_RESERVE_BYTES);
+        if available < bytes {
+            return Err(io::Error::other(format!(
+                "its size is {}, but the disk of the node has only {} free",
+                mebibytes(bytes),
+                mebibytes(available)
+            )));
+        }
+        let image = File::options().write(true).create_new(true).mode(0o600).open(self.image())?;
+        let length = bytes.try_into().map_err(io::Error::other)?;
+        step("reserve its disk space", nix::fcntl::posix_fallocate(&image, 0, length))?;
+        let options = ["-q", "-m", "0", "-E", "nodiscard,lazy_itable_init=1,lazy_journal_init=1"];
+        run("mkfs.ext4", &options, &[&self.image()])?;
+        fs::create_dir(self.mount_point())
+    }
+
+    /// Makes the incomplete folder the complete one. `is_empty` spares a sync of the whole disk.
+    pub(super) fn complete(&self, is_empty: bool) -> io::Result<()> {
+        let new = self.incomplete();
+        let data = File::open(new.data()?)?;
+        if is_empty { data.sync_all() } else { Ok(syncfs(&data)?) }?;
+        for entry in fs::read_dir(&new.0)? {
+            sync(&entry?.path())?;
+        }
+        sync(&new.0)?;
+        fs::rename(&new.0, &self.0)?;
+        // Up to the state folder, since all folders between can be new.
+        self.0.ancestors().skip(1).take(4).try_for_each(sync)
+    }
+
+    /// Deletes the complete and the incomplete folder. The caller must hold the lock.
+    pub(super) fn delete(&self) -> io::Result<()> {
+        let old = self.incomplete();
+        old.remove()?;
+        if self.exists()? {
+            // After a crash, half a copy must not count as complete.
+            fs::rename(&self.0, &old.0)?;
+            self.0.parent().map_or(Ok(()), sync)?;
+            old.remove()?;
+        }
+        Ok(())
+    }
+
+    /// Only for an incomplete folder.
+    pub(super) fn remove(&self) -> io::Result<()> {
+        assert!(self.is_incomplete(), "complete copies are deleted with `delete`");
+        self.unmount()?;
+        remove_tree(&self.0)
+    }
+}
+
+fn volume_folder(top: &Path, volume: &VolumeId) -> PathBuf {
+    top.join(file_name(volume.system.as_str())).join(file_name(volume.name.as_str()))
+}
+
+/// Bytes that could lead elsewhere are written as `%` and their code.
+fn file_name(name: &str) -> String {
+    let mut text = String::new();
+    for byte in name.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-_".contains(&byte) || byte == b'.' && !text.is_empty()
+        {
+            text.push(byte.into());
+        } else {
+            text.push_str(&format!("%{byte:02x}"));
+        }
+    }
+    text
+}
+
+pub(super) fn sync(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+/// The numbers of a file system, as `df` shows them.
+pub(super) struct Space {
+    pub(super) used_bytes: u64,
+    pub(super) free_bytes: u64,
+}
+
+impl Space {
+    pub(super) fn of(path: &Path) -> io::Result<Space> {
+        let found = statvfs(path)?;
+        Ok(Space {
+            used_bytes: found.blocks().saturating_sub(found.blocks_free()) * found.fragment_size(),
+            free_bytes: found.blocks_available() * found.fragment_size(),
+        })
+    }
+}
+
+/// The lock of a copy, until it is dropped.
+pub(crate) struct CopyLock(File);
+
+impl CopyLock {
+    /// Returns `None` if others still hold the lock after `time_max`.
+    pub(crate) fn take(
+        file: &Path,
+        is_shared: bool,
+        time_max: Duration,
+    ) -> io::Result<Option<CopyLock>> {
+        let (open, started_at) = (File::open(file)?, Instant::now());
+        loop {
+            match if is_shared { open.try_lock_shared() } else { open.try_lock() } {
+                // The last holder may have deleted the copy.
+                Ok(()) => return file.metadata().map(|_| Some(CopyLock(open))),
+                Err(TryLockError::Error(error)) => return Err(error),
+                Err(TryLockError::WouldBlock) if started_at.elapsed() >= time_max => {
+                    return Ok(None);
+                }
+                Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_POLL_INTERVAL),
+            }
+        }
+    }
+}
+
+impl Drop for CopyLock {
+    fn drop(&mut self) {
+        // A child between fork and exec has the file open too. At worst the lock ends with that.
+        let _ = self.0.unlock();
+    }
+}
+
+/// `PATH` of services often lacks the folders for administrators.
+fn program(name: &str) -> Option<PathBuf> {
+    ["", "/usr/sbin", "/sbin"].iter().find_map(|folder| find_program(&Path::new(folder).join(name)))
+}
+
+fn run(name: &str, options: &[&str], paths: &[&Path]) -> io::Result<()> {
+    let failed = |why: &str| io::Error::other(format!("{name} failed: {}", why.trim()));
+    let mut command = Command::new(program(name).ok_or_else(|| failed("it is not installed"))?);
+    command.args(options).args(paths).stdin(Stdio::null()).stdout(Stdio::null());
+    let mut child = command.stderr(Stdio::piped()).spawn()?;
+    match (wait(&mut child, PROGRAM_TIME_MAX)?, child.stderr.take()) {
+        (Some(status), _) if status.success() => Ok(()),
+        (Some(_), Some(errors)) => Err(failed(&io::read_to_string(errors)?)),
+        _ => Err(failed(&format!("it took longer than {} s", PROGRAM_TIME_MAX.as_secs()))),
+    }
+}
+
+/// Whether a volume with a size gets a file system of its own. The error says what is missing.
+pub fn test_volume_sizes() -> Result<(), String> {
+    if !geteuid().is_root() {
+        return Err("the daemon does not run as root".to_owned());
+    }
+    let control = File::options().write(true).open("/dev/loop-control");
+    control.map_err(|error| format!("/dev/loop-control cannot be opened: {error}"))?;
+    let needed = [("mkfs.ext4", "e2fsprogs"), ("mount", "mount")];
+    match needed.into_iter().find(|(name, _)| program(name).is_none()) {
+        Some((name, package)) => Err(format!("{name} is missing; install the package {package}")),
+        None => Ok(()),
+    }
+}
+
+/// Unmounts all volumes in the folder of volumes. Their data stays. No daemon may use the folder.
+pub fn unmount_volumes(top: &Path) -> io::Result<()> {
+    CopyFolder::all(top)?.iter().try_for_each(CopyFolder::unmount)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn different_names_give_different_folder_names() {
+        assert_eq!(file_name("shop-1.2_x"), "shop-1.2_x");
+        assert_eq!(file_name("../etc"), "%2e.%2fetc");
+        assert_eq!(file_name(".."), "%2e.");
+        assert_ne!(file_name("@a"), file_name("\u{40a}"));
+        assert_ne!(file_name("%2e"), file_name("."));
+    }
+}
