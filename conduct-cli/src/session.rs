@@ -253,6 +253,20 @@ impl<'o> Session<'o> {
         }
     }
 
+    /// Says what will be lost, and fails unless `yes` is given or a person agrees.
+    pub(crate) fn confirm(&mut self, yes: bool, loss: &str) -> Result<(), Failure> {
+        if yes {
+            return Ok(());
+        }
+        match self.output.ask(&format!("{loss} Go on? [y/N] "))? {
+            Some(answer) if ["y", "yes"].contains(&answer.to_lowercase().as_str()) => Ok(()),
+            Some(_) => Err(Failure::new(Exit::Failed, "nothing was changed")),
+            None => Err(Failure::new(Exit::Usage, "nothing was changed without a confirmation")
+                .detail(loss)
+                .hint("To go on, add --yes.")),
+        }
+    }
+
     /// Suggests what to do next.
     pub(crate) fn hint(&mut self, text: impl std::fmt::Display) {
         if !self.options.output.disable_instructions && self.is_for_people() {

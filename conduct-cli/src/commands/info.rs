@@ -35,12 +35,22 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         super::acls::warn_of_ports(session, bundle).await?;
     }
     let failing: Vec<&Bundle> = bundles.iter().filter(|it| it.has_error).collect();
+    for bundle in &failing {
+        if let (problem, Some(help)) = split_error(bundle.error.as_deref().unwrap_or_default()) {
+            session.hint(plain(&format!("{}: {problem}. {help}", bundle.name())));
+        }
+    }
     if let Some(first) = failing.first() {
         let problems = count(failing.len(), "bundle has a problem", "bundles have problems");
         let why = session.command(&format!("why {}", session.id(&first.bundle_id)));
         session.hint(format_args!("{problems}: {why}"));
     }
     Ok(Exit::Done)
+}
+
+/// The problem, and the sentences that say what helps.
+fn split_error(error: &str) -> (&str, Option<&str>) {
+    error.split_once(". ").map_or((error, None), |(problem, help)| (problem, Some(help)))
 }
 
 /// All bundles, a row each. Releases of one bundle stand together.
@@ -55,7 +65,7 @@ pub(crate) fn list(session: &Session<'_>, bundles: &[Bundle]) -> String {
         let scale = bundle.bundle_scale.as_ref().map_or(0, |it| it.scale) as usize;
         let (ready, all) = (bundle.started(), bundle.bundle_executions.len());
         let state = match &bundle.error {
-            Some(error) => error.as_str(),
+            Some(error) => split_error(error).0,
             None if bundle.bundle_installations.is_empty() => "loading",
             None if ready < scale => "starting",
             None if all > scale => "stopping",
@@ -154,7 +164,7 @@ fn details(session: &Session<'_>, bundle: &Bundle) -> String {
 }
 
 /// Labels with their values; those without a value are left out.
-fn labelled<const N: usize>(rows: [(&str, Option<String>); N]) -> String {
+pub(super) fn labelled<const N: usize>(rows: [(&str, Option<String>); N]) -> String {
     let mut table = Table::new(&["", ""]);
     for (label, value) in rows {
         if let Some(value) = value.filter(|value| !value.is_empty()) {

@@ -36,6 +36,7 @@ mod top;
 mod undrain;
 mod unload;
 mod version;
+mod volume;
 mod watch;
 mod why;
 
@@ -83,6 +84,7 @@ commands! {
     Restart => restart needs Deploy,
     Unload => unload needs Deploy,
     Secret => secret needs Deploy,
+    Volume => volume needs Deploy,
     Info => info needs View,
     Why => why needs View,
     Logs => logs needs Logs,

@@ -20,7 +20,7 @@ enum Action {
     Remove {
         /// Address or key of the node
         node: String,
-        /// Remove it although it is not down. Its instances are replaced like those of a lost node
+        /// Remove it although it is not down, or has volumes. Its instances are replaced like those of a lost node
         #[arg(long)]
         yes: bool,
     },
@@ -30,11 +30,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let Action::Remove { node, yes } = &args.action;
     let (client, name) = (session.client()?, plain(node));
     let done = session.answer(client.remove_node(node, *yes)).await.map_err(|error| {
-        let is_running = matches!(&error, Error::Client(error) if error.code() == Some("not-down"));
+        let needs_yes = matches!(&error, Error::Client(error) if matches!(error.code(), Some("not-down" | "has-volume")));
         let failure = session.explain(error);
-        let drain = session.command(&format!("drain {name}"));
+        let drain = session.command(&format!("drain {name} --move-volumes"));
         let remove = session.command(&format!("node remove {name} --yes"));
-        match is_running {
+        match needs_yes {
             true => failure
                 .hint(format_args!("Move its instances first: {drain}"))
                 .hint(format_args!("Remove it anyway: {remove}")),

@@ -114,6 +114,12 @@ pub(crate) async fn scale(
         End::Failed => {
             failed_start(session, outcome.bundle.as_ref().unwrap_or(before), &accepted).await?
         }
+        // No node is to blame, but a volume.
+        End::NoRoom(why) if why.nodes.is_empty() && !why.waits.is_empty() => {
+            let text = format!("{ready} of {scale} ready. {} cannot start:", why.unplaceable);
+            let details = why.waits.last().into_iter().flat_map(|it| it.split(". ")).map(plain);
+            details.fold(missed(text), Failure::detail).hint("The request stays in force.")
+        }
         End::NoRoom(why) => {
             let text =
                 format!("{ready} of {scale} ready. No node has room for {} more:", why.unplaceable);
@@ -134,7 +140,7 @@ pub(crate) async fn scale(
 }
 
 /// Why each node takes no more instances.
-fn obstacles(why: &Why) -> Vec<String> {
+pub(super) fn obstacles(why: &Why) -> Vec<String> {
     let mut nodes: Vec<&_> = why.nodes.iter().collect();
     nodes.sort_by_key(|it| by_address(&it.host));
     let width = nodes.iter().map(|it| it.host.chars().count()).max().unwrap_or(0);

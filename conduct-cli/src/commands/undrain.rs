@@ -19,7 +19,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let node = find_node(session, &args.node).await?;
     let client = session.client()?;
-    session.answer(client.drain(node_id(&node), false)).await?;
+    session.answer(client.undrain(node_id(&node))).await?;
     let text = format!("{} gets instances again.\n", plain(node.host()));
     let document = json!({"id": node.key, "host": node.host()});
     session.show(if session.output.quiet { "" } else { &text }, &document)?;

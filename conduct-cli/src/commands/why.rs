@@ -36,6 +36,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "archive": why.archive,
         "nodes": nodes.collect::<Vec<_>>(),
         "clashes": why.clashes,
+        "stays": why.stays,
     });
     session.show(&text(&bundle, &id, scale, &why), &document)?;
     Ok(Exit::Done)
@@ -51,6 +52,9 @@ fn text(bundle: &Bundle, id: &str, scale: u32, why: &Why) -> String {
     let mut waits: Vec<String> = why.waits.iter().chain(&why.archive).map(|it| plain(it)).collect();
     waits.dedup();
     lines.extend(waits);
+    lines.extend(why.stays.iter().map(|it| {
+        format!("An instance stays on {}, which is drained: {}", plain(&it.host), plain(&it.reason))
+    }));
     let width = why.nodes.iter().map(|it| it.host.chars().count()).max().unwrap_or(0);
     for node in &why.nodes {
         lines.push(format!("  {:width$}  {}", plain(&node.host), plain(&node.reason)));

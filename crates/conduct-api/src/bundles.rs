@@ -234,6 +234,9 @@ pub struct Why {
     /// Paths and ports that the bundle claims and that belong to other bundles.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub clashes: Vec<String>,
+    /// Why instances keep running on drained nodes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stays: Vec<WhyNode>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

@@ -16,6 +16,7 @@ mod routing;
 mod sse;
 mod tokens;
 mod values;
+mod volumes;
 
 pub use audit::{AuditEntry, AuditQuery, AuditResult, AuditVerification, INCOMPLETE_HEADER};
 pub use bundles::{
@@ -31,8 +32,8 @@ pub use logs::{
     LogRequest, LogStream,
 };
 pub use members::{
-    Agent, AgentObserver, AgentResources, Done, Member, MemberDetail, Members, RemovalQuery,
-    TextUid, UniqueAddress, Unreachable, Voters,
+    Agent, AgentObserver, AgentResources, Done, DrainQuery, Member, MemberDetail, Members,
+    RemovalQuery, TextUid, UniqueAddress, Unreachable, Voters,
 };
 pub use resolve::{Named, Unresolved, resolve};
 pub use routing::{
@@ -42,6 +43,7 @@ pub use routing::{
 pub use sse::{Frame, FrameReader};
 pub use tokens::{Access, Login, LoginError, NewToken, SecretInfo, Token, TokenRequest};
 pub use values::{Cpus, Timestamp, TimestampError, quoted};
+pub use volumes::{Volume, VolumeAction, VolumeChange, VolumeLocation, VolumeUser};
 
 /// The header of an error response that holds its code, for programs. The body is for people.
 pub const ERROR_CODE_HEADER: &str = "conduct-error";

@@ -183,7 +183,15 @@ pub struct AgentResources {
 #[serde(default)]
 #[into_params(parameter_in = Query)]
 pub struct RemovalQuery {
-    /// Remove the node although it is not down
+    /// Remove the node although it is not down, or has volumes
+    pub force: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[serde(default)]
+#[into_params(parameter_in = Query)]
+pub struct DrainQuery {
+    /// Also stop the instances that can run nowhere else
     pub force: bool,
 }
 

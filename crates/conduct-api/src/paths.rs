@@ -34,3 +34,6 @@ pub const ACCESS: &str = "/v2/access";
 
 pub const SECRETS: &str = "/v2/secrets";
 pub const SECRET: &str = "/v2/secrets/{*secret}";
+
+pub const VOLUMES: &str = "/v2/volumes";
+pub const VOLUME: &str = "/v2/volumes/{*volume}";

@@ -1,9 +1,9 @@
 //! The control API, call by call.
 
 use conduct_api::{
-    Accepted, Access, Agent, Bundle, Done, EventLine, EventQuery, LogLine, LogQuery, Members,
-    NewToken, NodeUsage, RemovalQuery, Routes, ScaleQuery, SecretInfo, Token, TokenRequest, Why,
-    paths,
+    Accepted, Access, Agent, Bundle, Done, DrainQuery, EventLine, EventQuery, LogLine, LogQuery,
+    Members, NewToken, NodeUsage, RemovalQuery, Routes, ScaleQuery, SecretInfo, Token,
+    TokenRequest, Volume, VolumeChange, Why, paths,
 };
 use reqwest::Method;
 use serde::de::DeserializeOwned;
@@ -139,11 +139,30 @@ impl Client {
         self.call(Request::get(paths::AGENTS), "a list of agents").await
     }
 
-    /// Moves the instances of a node to others and keeps new ones away from it, or ends that.
-    pub async fn drain(&self, node: &str, on: bool) -> Answer<Done> {
-        let method = if on { Method::PUT } else { Method::DELETE };
-        let request = Request::new(method, self.path(paths::DRAIN, node)?);
-        self.call(request, "an acceptance").await
+    /// Moves the instances of a node to others and keeps new ones away from it. With `force`, those
+    /// that can run nowhere else stop.
+    pub async fn drain(&self, node: &str, force: bool) -> Answer<Done> {
+        let request = Request::new(Method::PUT, self.path(paths::DRAIN, node)?);
+        self.call(request.query(&DrainQuery { force }), "an acceptance").await
+    }
+
+    pub async fn undrain(&self, node: &str) -> Answer<Done> {
+        self.call(Request::new(Method::DELETE, self.path(paths::DRAIN, node)?), "an acceptance")
+            .await
+    }
+
+    pub async fn volumes(&self) -> Answer<Vec<Volume>> {
+        self.call(Request::get(paths::VOLUMES), "a list of volumes").await
+    }
+
+    pub async fn volume(&self, id: &str) -> Answer<Volume> {
+        self.call(Request::get(self.path(paths::VOLUME, id)?), "a description of a volume").await
+    }
+
+    /// Returns when the work has begun.
+    pub async fn change_volume(&self, id: &str, change: &VolumeChange) -> Answer<Volume> {
+        let request = Request::new(Method::POST, self.path(paths::VOLUME, id)?).json(change);
+        self.call(request, "a description of a volume").await
     }
 
     /// Revokes the key of a node. Only with `force` if the node is not down.

@@ -505,7 +505,7 @@ mod tests {
     fn access(names: &[&str], is_anonymous: bool) -> AccessRules {
         let node = conduct_model::NodeKey::from_digest(Digest::of(b"node"));
         let view = View {
-            volumes: std::collections::BTreeMap::new(),
+            volumes: BTreeMap::new(),
             node,
             uid: node.uid(conduct_model::Generation::default()),
             quarantine: None,

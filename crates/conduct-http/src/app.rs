@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::access::Caller;
 use crate::daemon::{
     ArchiveSource, AuditLog, InstanceAccess, Journal, NodeHandle, SecretCipher, Settings, Signals,
-    UploadStore,
+    UploadStore, random_id,
 };
 use crate::error::ApiError;
 use crate::feed::Feed;
@@ -88,6 +88,12 @@ impl Shared {
         let reply = self.audit.change(caller.author, change, bundle, command).await;
         let outcome = reply.map_err(ApiError::from).and_then(|it| self.outcome(caller.request, it));
         outcome.map_err(|error| ApiError { is_recorded: true, ..error })
+    }
+
+    /// Sends a command that is no change of a caller, and so has no entry in the audit log.
+    pub(crate) async fn send(&self, command: Command) -> Result<u32, ApiError> {
+        let request = random_id();
+        self.outcome(request, self.node.command(request, command).await?)
     }
 
     /// The number of disks that have a change, or the error for the caller.

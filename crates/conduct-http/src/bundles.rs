@@ -15,7 +15,7 @@ use conduct_api::{
 };
 use conduct_bundle::archive::{Archive, ArchiveName, Limits};
 use conduct_bundle::conf::Conf;
-use conduct_model::{BundleId, Digest, InstanceId, Wall};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Wall};
 use conduct_node::{
     BundleView, Cause, Command, Descriptor, Endpoint, InstanceState, InstanceView, View,
 };
@@ -212,12 +212,13 @@ async fn why(
         answer.clashes.extend(held_ports_of(&app, &view, descriptor).await);
     }
     if let Some(why) = app.node.why(bundle).await? {
-        let nodes = why.nodes.into_iter().map(|(node, reason)| WhyNode {
+        let on_node = |(node, reason): (NodeKey, String)| WhyNode {
             node: node.to_string(),
             host: host_of(&view, node),
             reason,
-        });
-        answer.nodes = nodes.collect();
+        };
+        answer.nodes = why.nodes.into_iter().map(on_node).collect();
+        answer.stays = why.stays.into_iter().map(on_node).collect();
         answer.missing = why.missing;
         answer.overall = why.overall;
         answer.waits = why.waits;

@@ -232,14 +232,14 @@ pub(crate) async fn acquire(
         return if is_running { Ok(()) } else { check(view, caller, bundle, false) };
     }
     // A pending claim must not replace one that another node has granted a moment ago.
-    send(app, Command::ReadQuorum).await?;
+    app.send(Command::ReadQuorum).await?;
     let mut view = app.view().await?;
     check(&view, caller, bundle, takes_over)?;
     if !takes_over && !is_granted(&view) {
-        send(app, Command::set(&key, &Claim::Pending)).await?;
-        send(app, Command::ReadQuorum).await?;
+        app.send(Command::set(&key, &Claim::Pending)).await?;
+        app.send(Command::ReadQuorum).await?;
         if let Err(refusal) = wait_for_rivals(app, caller, id, bundle).await {
-            send(app, Command::delete::<Claim>(&key)).await?;
+            app.send(Command::delete::<Claim>(&key)).await?;
             return Err(refusal);
         }
         view = app.view().await?;
@@ -252,12 +252,6 @@ pub(crate) async fn acquire(
     let action = if takes_over { "take over the names of" } else { "claim the names of" };
     let subject = format!("{} {}", bundle.name, id.short());
     app.change(caller, action, &subject, Command::set(&key, &granted)).await.map(drop)
-}
-
-/// For steps that give nobody a name, and so need no entry in the audit log.
-async fn send(app: &App, command: Command) -> Result<u32, ApiError> {
-    let request = random_id();
-    app.outcome(request, app.node.command(request, command).await?)
 }
 
 /// Succeeds once no other system claims a name of the bundle. Of two pending claims that know each

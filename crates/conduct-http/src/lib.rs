@@ -28,6 +28,7 @@ mod services;
 mod status;
 mod tokens;
 mod uploads;
+mod volumes;
 
 pub use app::host_of;
 pub use daemon::{

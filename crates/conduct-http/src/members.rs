@@ -7,11 +7,11 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::{Extension, Json};
 use conduct_api::{
-    Agent, AgentObserver, AgentResources, Cpus, Done, Member, MemberDetail, Members, RemovalQuery,
-    TextUid, UniqueAddress, Unreachable, Voters, paths, quoted,
+    Agent, AgentObserver, AgentResources, Cpus, Done, DrainQuery, Member, MemberDetail, Members,
+    RemovalQuery, TextUid, UniqueAddress, Unreachable, Voters, paths, quoted,
 };
 use conduct_model::{NodeKey, Resources};
-use conduct_node::{Command, Duty, EventKind, ForceMajority, MemberView, Status, View};
+use conduct_node::{Command, Duty, EventKind, ForceMajority, MemberView, Status, View, VolumeView};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -72,8 +72,10 @@ pub(crate) fn routes() -> Vec<Route> {
             Role::Admin,
             paths::DRAIN,
             drain,
-            "Moves the instances of a node to others and gives it no new ones.",
+            "Moves the instances of a node to others and gives it no new ones. Instances that can \
+             run nowhere else stay.",
         )
+        .query::<DrainQuery>()
         .json::<Done>()
         .error(404, "No such member"),
         Route::delete(
@@ -198,8 +200,8 @@ async fn operate(
     Form(form): Form<OperationForm>,
 ) -> Result<Json<Done>, ApiError> {
     match form.operation.as_str() {
-        "drain" => set_drain(&app, caller, &name, true).await,
-        "undrain" => set_drain(&app, caller, &name, false).await,
+        "drain" => drain(State(app), Extension(caller), Path(name), Query::default()).await,
+        "undrain" => undrain(State(app), Extension(caller), Path(name)).await,
         "down" => {
             find(&*app.view().await?, &name)?;
             Err(ApiError::conflict(
@@ -242,6 +244,14 @@ async fn remove(
             format!("{host} is not down: removing it ends its instances, and cannot be undone");
         return Err(ApiError::new(StatusCode::CONFLICT, "not-down", text));
     }
+    let is_there = |(_, it): &(_, &VolumeView)| it.present().is_some_and(|at| at.node == node);
+    if let Some((volume, _)) = view.volumes.iter().find(is_there).filter(|_| !query.force) {
+        let text = format!(
+            "{} has the volume {volume}: after its removal only snapshots have the data",
+            host_of(&view, node)
+        );
+        return Err(ApiError::new(StatusCode::CONFLICT, "has-volume", text));
+    }
     change(&app, caller, "remove node", &node.to_string(), Command::RemoveNode { node }).await
 }
 
@@ -249,8 +259,11 @@ async fn drain(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
+    Query(query): Query<DrainQuery>,
 ) -> Result<Json<Done>, ApiError> {
-    set_drain(&app, caller, &name, true).await
+    let node = find(&*app.view().await?, &name)?;
+    let command = Command::Drain { node, is_forced: query.force };
+    change(&app, caller, "drain", &node.to_string(), command).await
 }
 
 async fn undrain(
@@ -258,21 +271,8 @@ async fn undrain(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
-    set_drain(&app, caller, &name, false).await
-}
-
-async fn set_drain(
-    app: &App,
-    caller: Caller,
-    name: &str,
-    on: bool,
-) -> Result<Json<Done>, ApiError> {
-    let node = find(&*app.view().await?, name)?;
-    let (action, command) = match on {
-        true => ("drain", Command::Drain { node, is_forced: false }),
-        false => ("undrain", Command::Undrain { node }),
-    };
-    change(app, caller, action, &node.to_string(), command).await
+    let node = find(&*app.view().await?, &name)?;
+    change(&app, caller, "undrain", &node.to_string(), Command::Undrain { node }).await
 }
 
 async fn voters(State(app): State<App>) -> Result<Json<Voters>, ApiError> {
@@ -372,7 +372,7 @@ pub(crate) fn agent_changes() -> FindChanges {
 }
 
 /// Finds the member that a caller names: by `ip:port`, URI, ip, key or the beginning of the key.
-fn find(view: &View, name: &str) -> Result<NodeKey, ApiError> {
+pub(crate) fn find(view: &View, name: &str) -> Result<NodeKey, ApiError> {
     const KEY_CHARS_MIN: usize = 7;
     let wanted = UniqueAddress::authority(name);
     let prefix = wanted.to_ascii_lowercase();
@@ -439,7 +439,7 @@ fn is_core(member: &MemberView) -> bool {
     member.duty.is_none_or(Duty::is_core)
 }
 
-fn is_gone(member: &MemberView) -> bool {
+pub(crate) fn is_gone(member: &MemberView) -> bool {
     matches!(member.status, Status::Down | Status::Left)
 }
 

@@ -22,7 +22,7 @@ use crate::error::ApiError;
 use crate::route::Route;
 use crate::{
     audit, bundles, events, instances, logs, members, metrics, proxies, secrets, services, status,
-    tokens, uploads,
+    tokens, uploads, volumes,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,6 +57,7 @@ fn sections() -> Vec<Section> {
         section("Access", Port::Control, tokens::routes()),
         section("Audit log", Port::Control, audit::routes()),
         section("Secrets", Port::Control, secrets::routes()),
+        section("Volumes", Port::Control, volumes::routes()),
         section("Routes for proxies", Port::Control, proxies::routes()),
         section("Health", Port::Control, metrics::routes()),
         section("Other", Port::Control, others),

@@ -83,6 +83,19 @@ impl Output {
         })
     }
 
+    /// Asks for a line on the terminal. `None` without a terminal.
+    pub fn ask(&mut self, question: &str) -> Result<Option<String>, Failure> {
+        if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+            return Ok(None);
+        }
+        self.say(question);
+        let mut answer = String::new();
+        io::stdin().read_line(&mut answer).map_err(|error| {
+            Failure::new(Exit::Failed, format_args!("could not read from the terminal: {error}"))
+        })?;
+        Ok(Some(answer.trim().to_owned()))
+    }
+
     /// Shows one line at the bottom of a terminal, until something else is printed.
     pub fn status(&mut self, text: impl Display) {
         if self.quiet || !io::stderr().is_terminal() {

@@ -1,0 +1,79 @@
+//! Volumes, and the changes that operators request.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Volume {
+    /// `SYSTEM/NAME`
+    pub id: String,
+    /// `ready`, `full`, `creating`, `moving`, `restoring`, `node down`, `missing`, `not created` or
+    /// `removed`.
+    pub state: String,
+    /// The copy that instances use.
+    pub copy: Option<VolumeLocation>,
+    /// Missing if only the disk of its node limits it.
+    pub size_bytes: Option<u64>,
+    /// The copy that a node makes at this moment.
+    pub next_copy: Option<VolumeLocation>,
+    /// Instances are stopped until the next copy is ready.
+    pub is_switching: bool,
+    /// Why the last change had no effect.
+    pub failure: Option<String>,
+    /// The loaded bundles that mount it.
+    pub users: Vec<VolumeUser>,
+    /// Copies that no instance uses, such as the one that a restore has replaced.
+    pub other_copies: Vec<VolumeLocation>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct VolumeLocation {
+    /// Key of the node.
+    pub node: String,
+    /// IP address of the node.
+    pub host: String,
+    /// The name of the copy.
+    pub epoch: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct VolumeUser {
+    pub bundle_id: String,
+    pub name: String,
+    pub scale: u32,
+    /// Number of ready instances on the node of the volume.
+    pub ready: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct VolumeChange {
+    pub action: VolumeAction,
+    /// Address or key, for `create`, `move` and `restore`. By default the cluster chooses.
+    pub node: Option<String>,
+    /// For `create`, `move` and `restore`.
+    pub size_bytes: Option<u64>,
+    /// The id of the snapshot, for `restore`.
+    pub snapshot: Option<String>,
+    /// The epoch of another copy, for `restore` and `remove`.
+    pub copy: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum VolumeAction {
+    Create,
+    Move,
+    Restore,
+    Remove,
+    Cancel,
+}
+
+impl VolumeChange {
+    pub const fn new(action: VolumeAction) -> VolumeChange {
+        VolumeChange { action, node: None, size_bytes: None, snapshot: None, copy: None }
+    }
+}
