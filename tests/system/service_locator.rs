@@ -1,9 +1,13 @@
 //! The service locator.
 
 use std::collections::BTreeSet;
+use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
+use std::time::{Duration, Instant};
 
 use conduct_tests::http::{Events, Response, request};
-use conduct_tests::{Bundle, Cluster, eventually};
+use conduct_tests::tools::have;
+use conduct_tests::{Bundle, Cluster, TIMEOUT, eventually, holds, kill, run};
 
 #[test]
 fn all_nodes_redirect_to_a_service_while_it_is_ready() {
@@ -126,4 +130,49 @@ fn an_external_address_is_used_until_the_service_runs_in_the_cluster() {
         response.expect("a response").status
     };
     assert_eq!((called("cluster.example"), called("other.example")), (200, 421));
+}
+
+#[test]
+fn instances_of_a_dead_node_leave_dns_and_locator_and_stay_away_when_it_returns() {
+    if !have("dig", "bind9-dnsutils") {
+        return;
+    }
+    let mut cluster = Cluster::start(3);
+    let bundle = Bundle::answerer(cluster.folder(), "web", "1").with("max-per-node = 1");
+    let id = cluster.load(0, &bundle);
+    cluster.run(0, &id, 3);
+    let locator = cluster[0].locator();
+    let listed = || -> Vec<SocketAddr> {
+        let response = request(locator, "GET", "/service-hosts/web", &[], b"").unwrap();
+        serde_json::from_slice(&response.body).unwrap()
+    };
+    let wait_for = |count| {
+        eventually("DNS and the locator have the living instances", || {
+            let server = format!("@{}", locator.ip());
+            let dns = run(Command::new("dig").args(["+short", "-p9053", &server, "web.conduct"]));
+            holds(dns.ok().lines().count() == count && listed().len() == count, dns)
+        });
+    };
+    wait_for(3);
+    let processes = cluster[2].processes();
+    cluster[2].kill();
+    processes.into_iter().for_each(|pid| kill(pid, "KILL"));
+    wait_for(2);
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.start_node(2));
+        let began_at = Instant::now();
+        let addresses = loop {
+            let addresses = listed();
+            if addresses.len() == 3 {
+                break addresses;
+            }
+            assert!(began_at.elapsed() < TIMEOUT, "the instance is not replaced");
+            // Without a probe, the dead instance would be listed for some milliseconds only.
+            std::thread::sleep(Duration::from_millis(2));
+        };
+        for address in addresses {
+            assert!(TcpStream::connect(address).is_ok(), "{address} is listed, but dead");
+        }
+    });
 }

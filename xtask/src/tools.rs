@@ -24,7 +24,7 @@ const TOOLS: &[Tool] = &[
     Tool { program: "ip", package: "iproute2", serves: "networks that split" },
     Tool { program: "nft", package: "nftables", serves: "own networks of instances" },
     Tool { program: "pasta", package: "passt", serves: "own networks without root" },
-    Tool { program: "dig", package: "bind9-dnsutils", serves: "the guide to networking" },
+    Tool { program: "dig", package: "bind9-dnsutils", serves: "tests of DNS" },
     Tool { program: "prlimit", package: "util-linux", serves: "daemons that run out of files" },
     Tool {
         program: "dockerd",

@@ -292,7 +292,7 @@ struct Instance {
     host: ServiceHost,
     address: SocketAddr,
     is_here: bool,
-    /// The daemon of its node does not run, so nothing would report its end.
+    /// The daemon of its node does not run or has just started, so its end may not be reported.
     needs_probe: bool,
 }
 
@@ -314,10 +314,9 @@ impl Instances {
                         host: host_at(&endpoint.protocol, ip, port),
                         address: SocketAddr::new(ip, port),
                         needs_probe: endpoint.protocol != "udp"
-                            && view
-                                .members
-                                .get(&it.node)
-                                .is_some_and(|node| node.status == Status::Restarting),
+                            && view.members.get(&it.node).is_some_and(|node| {
+                                node.status == Status::Restarting || node.adopting
+                            }),
                         is_here: it.node == view.node,
                     })
                 });

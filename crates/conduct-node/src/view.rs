@@ -113,7 +113,7 @@ pub struct MemberView {
     pub free: Resources,
     /// It gets no new instances, and its own move to other nodes.
     pub draining: bool,
-    /// It has started, and waits for the answers of its shims.
+    /// It has started, and has not said yet which of its instances still run.
     pub adopting: bool,
     pub build: String,
 }
@@ -320,7 +320,9 @@ impl Node {
             // The record of this node itself may be from its last generation.
             adopting: match member.key == self.shared.me {
                 true => self.instances.is_adopting(),
-                false => offer.is_some_and(|offer| offer.adopting),
+                false => offer.is_some_and(|offer| {
+                    offer.adopting || offer.revision.generation < member.generation.number
+                }),
             },
             build: report.map(|report| report.build.clone()).unwrap_or_default(),
         }
