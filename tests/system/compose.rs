@@ -158,6 +158,9 @@ fn a_built_service_keeps_its_volume_through_updates_and_a_host_mount_needs_the_r
 
     conduct("apply").ok();
     assert_eq!(conduct("diff").ok(), "");
+    let top: Value = serde_json::from_str(conduct("top -o json").ok()).unwrap();
+    let usage = &top["instances"][0]["usage"];
+    assert!(usage["memoryBytes"].is_u64() && usage["memoryLimitBytes"].is_null(), "{top}");
     conduct("apply --env VERSION=bad").failed(1, "Rolled back");
     conduct("apply --env VERSION=2").ok();
     conduct("down").ok();

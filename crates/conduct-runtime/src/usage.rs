@@ -35,14 +35,17 @@ fn of_machine() -> Option<Usage> {
     let ticks = numbers(fs::read_to_string("/proc/stat").ok()?.lines().next()?);
     let [user, nice, system, _idle, _waiting, interrupts, soft_interrupts] =
         *ticks.first_chunk()?;
-    let memory = |key| field("/proc/meminfo", key).map(|kibibytes| kibibytes * 1024);
-    let total = memory("MemTotal:")?;
+    let total = machine_memory("MemTotal:")?;
     Some(Usage {
         cpu_ms: (user + nice + system + interrupts + soft_interrupts) * TICK_MILLIS,
-        memory_bytes: total.saturating_sub(memory("MemAvailable:")?),
+        memory_bytes: total.saturating_sub(machine_memory("MemAvailable:")?),
         memory_limit_bytes: Some(total),
         network_bytes: traffic(std::process::id()),
     })
+}
+
+fn machine_memory(key: &str) -> Option<u64> {
+    field("/proc/meminfo", key).map(|kibibytes| kibibytes * 1024)
 }
 
 /// `None` if the instance does not run, or if its processes belong to a Docker engine.
@@ -60,7 +63,10 @@ fn of_instance(folder: &RunFolder) -> Option<Usage> {
     Some(Usage {
         cpu_ms: groups().find_map(group_cpu_millis).unwrap_or_else(|| sum(process_cpu_millis)),
         memory_bytes: groups().find_map(group_memory).unwrap_or_else(|| sum(process_memory)),
-        memory_limit_bytes: spec.memory_limit_bytes,
+        // Services of Compose files have a limit that no machine reaches, unless they set one.
+        memory_limit_bytes: spec
+            .memory_limit_bytes
+            .filter(|limit| machine_memory("MemTotal:").is_none_or(|total| *limit <= total)),
         network_bytes: spec.network.as_ref().and_then(|_| traffic(shim)),
     })
 }
