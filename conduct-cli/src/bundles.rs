@@ -22,13 +22,16 @@ impl Session<'_> {
     /// The one bundle that is meant by an id, the beginning of one, a name, NAME:TAG, the beginning of
     /// a name, or the id of an instance.
     pub(crate) async fn bundle(&mut self, reference: &str) -> Result<Bundle, Error> {
-        let client = self.client()?;
-        let all = client.bundles().await?;
+        let all = self.client()?.bundles().await?;
+        self.one_of(&all, reference)
+    }
+
+    pub(crate) fn one_of(&self, all: &[Bundle], reference: &str) -> Result<Bundle, Error> {
         let named = |bundle: &Bundle| {
             let tag = bundle.tag().map(|tag| format!(" {tag}")).unwrap_or_default();
             plain(&format!("{}  {}{tag}", self.id(&bundle.bundle_id), bundle.name()))
         };
-        let found = find(&all, reference);
+        let found = find(all, reference);
         let reference = plain(reference);
         match found.as_slice() {
             [one] => Ok((*one).clone()),

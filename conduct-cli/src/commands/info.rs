@@ -13,18 +13,27 @@ use crate::{Exit, Table, binary_size, count, plain, times};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct info shop")]
 pub(crate) struct Args {
-    /// Bundle to show [default: all]
+    /// Bundle to show, or a system or Compose project to list [default: all]
     bundle: Option<String>,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let mut bundles = session.bundles().await?;
     if let Some(reference) = &args.bundle {
-        let bundle = session.bundle(reference).await?;
-        session.show(&details(session, &bundle), &document(&bundle))?;
-        super::acls::warn_of_ports(session, &bundle).await?;
-        return Ok(Exit::Done);
+        let is_member = |it: &Bundle| it.attributes.system == *reference;
+        // The name of several releases stays ambiguous, although it is usually that of their system.
+        let is_system =
+            bundles.iter().any(is_member) && bundles.iter().all(|it| it.name() != reference);
+        match session.one_of(&bundles, reference) {
+            Ok(bundle) => {
+                session.show(&details(session, &bundle), &document(&bundle))?;
+                super::acls::warn_of_ports(session, &bundle).await?;
+                return Ok(Exit::Done);
+            }
+            Err(_) if is_system => bundles.retain(is_member),
+            Err(error) => return Err(error),
+        }
     }
-    let bundles = session.bundles().await?;
     let text = if session.output.quiet {
         bundles.iter().map(|it| format!("{}\n", marked_id(session, it))).collect()
     } else {
@@ -64,12 +73,14 @@ pub(crate) fn list(session: &Session<'_>, bundles: &[Bundle]) -> String {
     for bundle in bundles {
         let scale = bundle.bundle_scale.as_ref().map_or(0, |it| it.scale) as usize;
         let (ready, all) = (bundle.started(), bundle.bundle_executions.len());
+        let completed = bundle.completed as usize;
         let state = match &bundle.error {
             Some(error) => split_error(error).0,
             None if bundle.bundle_installations.is_empty() => "loading",
-            None if ready < scale => "starting",
+            None if ready + completed < scale => "starting",
             None if all > scale => "stopping",
             None if scale == 0 => "stopped",
+            None if ready == 0 => "completed",
             None => "ready",
         };
         let id = session.id(&bundle.bundle_id);
