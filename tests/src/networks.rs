@@ -51,7 +51,7 @@ impl Outside {
     pub const OWN_IP: &str = "203.0.113.1";
 
     /// Moves this thread, and everything that it starts, to its own network and mounts. `None` without
-    /// root.
+    /// root. There all users may open `/dev/net/tun`, as on most machines.
     pub fn start() -> Option<Outside> {
         unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).ok()?;
         let program = Command::new("python3").args(["-c", PROGRAM]).spawn();
@@ -60,6 +60,10 @@ impl Outside {
         let (pid, own, other) = (outside.0.id(), Outside::OWN_IP, Outside::IP);
         let script = format!(
             "mount --make-rprivate /
+            if [ -c /dev/net/tun ]; then
+                mount -t tmpfs tun /dev/net
+                mknod -m 666 /dev/net/tun c 10 200
+            fi
             echo 0 > /proc/sys/net/ipv4/ip_forward
             ip link set lo up
             ip link add wire up type veth peer name wire netns {pid}

@@ -213,10 +213,9 @@ fn each_uplink_reaches_the_outside_but_not_the_node_and_leaves_nothing_after_a_k
     };
     let _conf = resolve_on_loopback();
     let _on_loopback = TcpListener::bind("127.0.0.1:7000").unwrap();
-    let users_have_tun =
-        fs::metadata("/dev/net/tun").is_ok_and(|it| it.permissions().mode() & 0o6 == 0o6);
+    let has_tun = fs::File::open("/dev/net/tun").is_ok();
     let uplinks = [(1, "veth", 0), (2, "pasta", 0), (3, "auto", 65_534)];
-    for (number, mode, user) in uplinks.into_iter().filter(|it| it.1 == "veth" || users_have_tun) {
+    for (number, mode, user) in uplinks.into_iter().filter(|it| it.1 == "veth" || has_tun) {
         eprintln!("{mode} as user {user}");
         let folder = tempfile::tempdir().unwrap();
         let place = folder.path();
