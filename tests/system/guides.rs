@@ -390,3 +390,17 @@ fn check_template(text: &str) {
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}\n{filled}");
 }
+
+#[test]
+fn the_guide_to_volumes_is_correct() {
+    if !have("curl", "curl") || !have("restic", "restic") {
+        return;
+    }
+    let cluster = Cluster::start(3);
+    let first = cluster[0].ip().to_string();
+    let prefix = first.strip_suffix('1').expect("the first address of a block").to_owned();
+    let variables = [("CONDUCTR_HOST", first)];
+    let addresses = Some(("127.0.10.", prefix));
+    let setting = Setting { variables: &variables, addresses, ..Setting::default() };
+    transcript::run_with(&guide("volumes.md"), &setting);
+}

@@ -46,3 +46,4 @@ mod sessions;
 mod speed;
 mod state_folder;
 mod uploads;
+mod volumes;

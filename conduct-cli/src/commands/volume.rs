@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use conduct_api::{Volume, VolumeAction, VolumeChange, VolumeLocation};
+use conduct_api::{NodeUsage, Volume, VolumeAction, VolumeChange, VolumeLocation};
 use conduct_model::{VolumeEpoch, VolumeId};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::info::labelled;
@@ -120,7 +120,8 @@ struct Remove {
 }
 
 fn size_bytes(text: &str) -> Result<u64, String> {
-    crate::bndl::size(text)?.as_bytes().map_err(|error| error.to_string())
+    let bytes = crate::bndl::size(text)?.as_bytes().map_err(|error| error.to_string())?;
+    Ok(VolumeChange::check_size(bytes)?)
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
@@ -181,24 +182,47 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 async fn list(session: &mut Session<'_>) -> Result<Exit, Error> {
     let client = session.client()?;
     let volumes = session.answer(client.volumes()).await?;
-    let mut table = Table::new(&["NAME", "NODE", ">SIZE", "STATE", "USED BY"]);
+    let usage = client.usage().await?;
+    let mut documents = Vec::new();
+    let mut table = Table::new(&["NAME", "NODE", ">USED", ">SIZE", "STATE", "USED BY"]);
     for volume in &volumes {
         let mut users: Vec<&str> = volume.users.iter().map(|it| it.name.as_str()).collect();
         users.sort_unstable();
         users.dedup();
         let host = volume.copy.as_ref().map_or("", |it| &it.host);
         let size = volume.size_bytes.map(binary_size).unwrap_or_default();
-        table.row([volume.id.as_str(), host, &size, &volume.state, &users.join(",")]);
+        let (used, document) = with_usage(volume, &usage);
+        documents.push(document);
+        table.row([
+            volume.id.as_str(),
+            host,
+            &used.unwrap_or_default(),
+            &size,
+            &volume.state,
+            &users.join(","),
+        ]);
     }
     let ids = || volumes.iter().map(|it| format!("{}\n", plain(&it.id))).collect();
     let text = if session.output.quiet { ids() } else { table.text() };
-    session.show(&text, &json!(volumes))?;
+    session.show(&text, &json!(documents))?;
     Ok(Exit::Done)
+}
+
+/// What a volume holds, if its node has measured that, and its document with that number.
+fn with_usage(volume: &Volume, nodes: &[NodeUsage]) -> (Option<String>, Value) {
+    let epoch = volume.copy.as_ref().map(|it| &it.epoch);
+    let mut all = nodes.iter().flat_map(|node| &node.volumes);
+    let used =
+        all.find(|it| it.volume == volume.id && Some(&it.epoch) == epoch).map(|it| it.used_bytes);
+    let mut document = json!(volume);
+    document["usedBytes"] = json!(used);
+    (used.map(binary_size), document)
 }
 
 async fn inspect(session: &mut Session<'_>, id: &VolumeId) -> Result<Exit, Error> {
     let client = session.client()?;
     let volume = session.answer(client.volume(&id.to_string())).await?;
+    let (used, document) = with_usage(&volume, &client.usage().await?);
     let copy = |it: &VolumeLocation| format!("{} on {}", it.epoch, it.host);
     let users = volume.users.iter().map(|it| {
         format!("{} {} ({} of {} ready)", it.name, session.id(&it.bundle_id), it.ready, it.scale)
@@ -207,13 +231,14 @@ async fn inspect(session: &mut Session<'_>, id: &VolumeId) -> Result<Exit, Error
         ("Volume", Some(volume.id.clone())),
         ("State", Some(volume.state.clone())),
         ("Copy", volume.copy.as_ref().map(copy)),
+        ("Used", used),
         ("Size", Some(volume.size_bytes.map_or_else(|| "no limit".to_owned(), binary_size))),
         ("Next copy", volume.next_copy.as_ref().map(copy)),
         ("Used by", Some(users.collect::<Vec<_>>().join(", "))),
         ("Other copies", Some(volume.other_copies.iter().map(copy).collect::<Vec<_>>().join(", "))),
         ("Last failure", volume.failure.clone()),
     ]);
-    session.show(&text, &json!(volume))?;
+    session.show(&text, &document)?;
     Ok(Exit::Done)
 }
 

@@ -51,7 +51,7 @@ pub(super) fn timed_out(left: usize) -> anyhow::Result<ExitCode> {
     writeln!(
         std::io::stderr(),
         "error: time is up with {} left\n  \
-         they stay until another node has room; see: conduct why BUNDLE",
+         they stay while no other node has room or their volumes are here; see: conduct why BUNDLE",
         instances(left)
     )?;
     Ok(ExitCode::from(EXIT_TIMED_OUT))

@@ -73,6 +73,13 @@ pub enum VolumeAction {
 }
 
 impl VolumeChange {
+    /// A file system needs 1 MiB for itself.
+    pub fn check_size(bytes: u64) -> Result<u64, &'static str> {
+        Some(bytes)
+            .filter(|it| *it >= 1 << 20)
+            .ok_or("a volume has at least 1 MiB: give a unit, such as 10GiB")
+    }
+
     pub const fn new(action: VolumeAction) -> VolumeChange {
         VolumeChange { action, node: None, size_bytes: None, snapshot: None, copy: None }
     }

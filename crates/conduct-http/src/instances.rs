@@ -18,6 +18,7 @@ use crate::app::{App, host_of, name_of};
 use crate::error::{ApiError, with_causes};
 use crate::events::{ask_nodes, reachable};
 use crate::route::Route;
+use crate::volumes::allowed_id;
 
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Of the description of a session in the audit log.
@@ -60,6 +61,7 @@ async fn usage(
         let answer = answers.iter().find(|(asked, _)| asked == node);
         let mut usage = answer.and_then(|(_, it)| it.as_ref().ok()).cloned().unwrap_or_default();
         usage.instances.retain(|it| visible.contains(&it.instance));
+        usage.volumes.retain(|it| allowed_id(&caller, &it.volume).is_ok());
         NodeUsage { host: host_of(&view, *node), ..usage }
     });
     Ok(Json(nodes.collect()))

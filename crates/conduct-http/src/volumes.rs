@@ -21,9 +21,6 @@ use crate::route::Route;
 /// Enough for the election of an owner, also after the last one has died.
 const DECISION_TIME_MAX: Duration = Duration::from_secs(8);
 
-/// A file system needs this much for itself.
-const SIZE_BYTES_MIN: u64 = 1 << 20;
-
 const SNAPSHOT_BYTES_MAX: usize = 100;
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -128,10 +125,8 @@ fn action(view: &View, change: &VolumeChange) -> Result<(&'static str, VolumeAct
     use api::VolumeAction as A;
     let node = change.node.as_deref().map(|name| find(view, name)).transpose()?;
     let copy = change.copy.as_deref().map(str::parse).transpose().map_err(ApiError::malformed)?;
-    let size_bytes = change.size_bytes;
-    if size_bytes.is_some_and(|it| it < SIZE_BYTES_MIN) {
-        return Err(ApiError::malformed("a volume has at least 1 MiB: give a unit, such as 10GiB"));
-    }
+    let size_bytes =
+        change.size_bytes.map(VolumeChange::check_size).transpose().map_err(ApiError::malformed)?;
     let is_id = |text: &&str| {
         (1..=SNAPSHOT_BYTES_MAX).contains(&text.len())
             && text.bytes().all(|it| it.is_ascii_hexdigit())

@@ -1,0 +1,72 @@
+//! Volumes on real daemons, beyond what their guide shows: lost nodes, refusals, and who may do what.
+
+use conduct_tests::{Bundle, Cluster, Ran, eventually, holds, run};
+use serde_json::Value;
+
+fn conduct(cluster: &Cluster, node: usize, line: &str) -> Ran {
+    run(&mut cluster[node].conduct(&line.split(' ').collect::<Vec<_>>()))
+}
+
+fn inspect(cluster: &Cluster, node: usize) -> Value {
+    let shown = conduct(cluster, node, "volume inspect db/data --output json");
+    serde_json::from_str(shown.ok()).expect("JSON")
+}
+
+#[test]
+fn an_instance_waits_for_its_node_and_never_starts_on_an_empty_folder() {
+    let mut cluster = Cluster::start(3);
+    let bundle = Bundle::ready(cluster.folder(), "db", "components.ready.volumes.data = /data");
+    let id = cluster.load(0, &bundle);
+    conduct(&cluster, 0, &format!("volume create db/data --node {}", cluster[2].ip())).ok();
+    conduct(&cluster, 0, "volume create db/data").failed(5, "it exists already");
+    conduct(&cluster, 0, "volume move db/dada").failed(3, "there is no volume db/dada");
+    conduct(&cluster, 0, "volume move db/data --to 10.9.9.9").failed(3, "no member");
+    conduct(&cluster, 0, "volume resize db/data 10").failed(2, "at least 1 MiB");
+    conduct(&cluster, 0, "volume resize db/data 500TiB").failed(1, "db/data is unchanged");
+    conduct(&cluster, 0, "volume remove db/data").failed(2, "--yes");
+    cluster.run(0, &id, 1);
+    run(&mut cluster[2].conductd(&["leave", "--yes"]))
+        .failed(78, "the volume db/data is on this node");
+
+    // The machine is shut down, and its volumes are lost meanwhile.
+    run(&mut cluster[2].conductd(&["drain", "--stop"])).ok();
+    assert_eq!(cluster[2].wait_exit(), 0);
+    let down = format!("the volume db/data is on {}, which is down", cluster[2].ip());
+    eventually("why, info and an event name the volume", || {
+        let [why, info] = ["why db", "info"].map(|line| conduct(&cluster, 0, line));
+        let events = conduct(&cluster, 0, "events db");
+        let texts = [why.stdout, info.stderr, events.stdout];
+        let helps =
+            |it: &String| it.contains(&down) && it.contains("conduct volume restore db/data");
+        holds(texts.iter().all(helps), &texts)
+    });
+    assert_eq!(inspect(&cluster, 0)["state"], "node down");
+    conduct(&cluster, 0, "volume move db/data").failed(5, "is down");
+    conduct(&cluster, 0, &format!("node remove {}", cluster[2].ip())).failed(5, "has the volume");
+    let (volumes, aside) = (cluster[2].folder().join("volumes"), cluster.folder().join("aside"));
+    std::fs::rename(&volumes, &aside).expect("the node has volumes");
+    cluster.start_node(2);
+    eventually("the volume is missing", || {
+        let why = conduct(&cluster, 0, "why db").stdout;
+        holds(why.contains("is missing on the disk"), &why)
+    });
+    assert_eq!(cluster[0].instances(&id), Ok(Vec::new()));
+
+    cluster[2].stop();
+    std::fs::rename(&aside, &volumes).expect("no other folder was made");
+    cluster.start_node(2);
+    cluster.wait_running(0, &id, 1);
+    assert_eq!(inspect(&cluster, 0)["copy"]["host"], cluster[2].ip().to_string());
+}
+
+#[test]
+fn a_drain_keeps_instances_that_no_other_node_can_take_unless_it_is_forced() {
+    let (cluster, id) = Cluster::running(2, 2);
+    let (host, before) = (cluster[1].ip(), cluster[0].instances(&id).expect("a list"));
+    let stayed = conduct(&cluster, 0, &format!("drain {host}"));
+    stayed.failed(4, "stays: no other node can take it");
+    stayed.failed(4, "max-per-node = 1");
+    assert_eq!(cluster[0].instances(&id).as_ref(), Ok(&before));
+    conduct(&cluster, 0, &format!("drain {host} --force")).ok();
+    assert_eq!(cluster[0].instances(&id).expect("a list").len(), 1);
+}
