@@ -163,9 +163,12 @@ fn a_built_service_keeps_its_volume_through_updates_and_a_host_mount_needs_the_r
     assert!(usage["memoryBytes"].is_u64() && usage["memoryLimitBytes"].is_null(), "{top}");
     conduct("apply --env VERSION=bad").failed(1, "Rolled back");
     conduct("apply --env VERSION=2").ok();
-    conduct("down").ok();
-    assert_ne!(conduct("apply --env VERSION=bad --wait-timeout 0").code, 0);
-    assert_eq!(cluster[0].bundles().unwrap().len(), 2, "the release that worked stays loaded");
+    let down = conduct("down");
+    assert!(
+        down.stderr.starts_with("app: removed\nvolume notes/folder.data: stays on"),
+        "{down:?}"
+    );
+    assert!(cluster[0].bundles().unwrap().is_empty());
     conduct("apply --env VERSION=3").ok();
     let app = instances(&cluster[0], "notes-app").remove(0);
     assert_eq!(
@@ -185,12 +188,17 @@ fn a_built_service_keeps_its_volume_through_updates_and_a_host_mount_needs_the_r
     write("data/stray", "");
     conduct("apply compose.yaml").failed(5, "would replace the volume folder.data");
 
-    write("other.yaml", "name: notes\nservices: {other: {build: app, scale: 0}}");
-    let pruned = conduct("apply --prune other.yaml");
-    assert!(pruned.stderr.contains("app: stopped, its data stays on"), "{pruned:?}");
-    assert_eq!(cluster[0].bundles().unwrap().len(), 2);
-    assert_eq!(conduct("diff --prune other.yaml").ok(), "");
-    conduct("down --all").ok();
+    let other = "name: notes
+services:
+  one: {build: {context: app, args: {VERSION: 4}}, volumes: ['old:/data'], stop_signal: KILL}
+  two: {build: {context: app, args: {VERSION: 4}}, volumes: ['old:/data'], stop_signal: KILL}
+volumes: {old: {external: true, name: '${OLD}'}}";
+    write("other.yaml", other);
+    conduct("apply --prune other.yaml --env OLD=typo").failed(3, "notes/typo does not exist");
+    let pruned = conduct("apply --prune other.yaml --env OLD=folder.data");
+    assert!(pruned.code == 0 && pruned.stderr.contains("app: removed"), "{pruned:?}");
+    let starts = format!("/proc/{}/root/data/starts", instances(&cluster[0], "notes-two")[0].pid);
+    assert_eq!(fs::read_to_string(starts).unwrap(), "1\n1\n2\n3\n4\n4\n");
 }
 
 /// Ends the daemon and all its instances at once.

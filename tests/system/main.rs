@@ -46,4 +46,5 @@ mod sessions;
 mod speed;
 mod state_folder;
 mod uploads;
+mod volume_copies;
 mod volumes;

@@ -14,6 +14,7 @@ struct Tool {
 const TOOLS: &[Tool] = &[
     Tool { program: "openssl", package: "openssl", serves: "the measure for hashing speed" },
     Tool { program: "busybox", package: "busybox-static", serves: "images made on the spot" },
+    Tool { program: "mkfs.ext4", package: "e2fsprogs", serves: "volumes with a size" },
     Tool { program: "runc", package: "runc", serves: "containers" },
     Tool { program: "tini-static", package: "tini", serves: "containers with init" },
     Tool {

@@ -63,7 +63,6 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             "scale": replicas,
             "ready": bundle.started(),
             "completed": bundle.completed,
-            "volumeNode": step.record.node,
             "addresses": addresses,
         }));
     }

@@ -25,4 +25,5 @@ pub(crate) use folder::read_text;
 pub(crate) use plan::{Action, Plan, PlanOptions};
 pub(crate) use project::{FileOptions, default_file, name_of_folder};
 pub(crate) use release::{export, in_stop_order, releases_of};
+pub(crate) use retry::retry;
 pub(crate) use rollout::Rollout;

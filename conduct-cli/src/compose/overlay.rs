@@ -140,7 +140,8 @@ fn set_image_defaults(
 
     // All services and replicas on a node would share the volumes of images, which have equal names.
     let mounts = entries(service.component.at("container.mounts")).map(|(target, _)| target);
-    let volumes = entries(service.component.get("volumes")).filter_map(|(_, it)| it.as_str().ok());
+    let volumes = entries(service.component.get("volumes"))
+        .filter_map(|(_, it)| it.get("path")?.as_str().ok());
     let targets: Vec<&str> = mounts.chain(volumes).collect();
     let is_read_only = service
         .component

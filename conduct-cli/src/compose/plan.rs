@@ -3,15 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::rc::Rc;
 
-use conduct_api::Agent;
 use conduct_bundle::archive::{CONF_NAME, FileContent, Mode, Packing, Stamp, Trailer};
 use conduct_hocon::Value;
-use conduct_model::{BundleId, Digest, Tag};
+use conduct_model::{BundleId, Tag};
 use serde::Serialize;
 
 use super::build::Builder;
@@ -22,7 +20,7 @@ use super::project::{FileOptions, Project};
 use super::release::{ANNOTATION, Record, Release, in_stop_order, releases};
 use super::retry::retry;
 use super::service::{FILES, Origin, Service};
-use super::yaml::{canonical, entries, items};
+use super::yaml::{canonical, entries};
 use crate::archive::Archive;
 use crate::bndl::ConfOptions;
 use crate::errors::Error;
@@ -123,10 +121,8 @@ impl<'p> Plan<'p> {
                     .into());
             }
         }
-        check_copies(&services, &releases)?;
+        check_volumes(&project.name, &services, session).await?;
         let secrets = changed_secrets(&project.name, &services, session).await?;
-        let agents = session.client()?.agents().await?;
-        let nodes = place_volumes(&project.name, &services, &releases, &agents, session.output)?;
 
         let mut fetched: Vec<(&Service, Program)> = Vec::new();
         let mut stages = Vec::new();
@@ -140,9 +136,8 @@ impl<'p> Plan<'p> {
                     Some((_, program)) => program.clone(),
                     None => fetch_program(&project.name, service, options, session).await?,
                 };
-                let node = service.volumes.first().and_then(|it| nodes.get(it)).copied();
                 let (record, configuration) =
-                    configure(&project.name, service, &program, node, session.output)?;
+                    configure(&project.name, service, &program, session.output)?;
                 let bundle = Rc::clone(&program.archive);
                 let id = BundleId {
                     bundle: bundle.file_name.digest,
@@ -157,8 +152,6 @@ impl<'p> Plan<'p> {
             stages.push(steps);
         }
         releases.retain(|it| !project.declared.contains(it.service()));
-        let plan = Plan { stages, secrets, pruned: Vec::new() };
-        releases.retain(|it| it.scale() > 0 || plan.node_known_only_to(it).is_none());
         if !options.prune {
             for name in releases.drain(..).map(|it| plain(it.service())).collect::<BTreeSet<_>>() {
                 session
@@ -166,13 +159,7 @@ impl<'p> Plan<'p> {
                     .warning(format_args!("{name} is no longer in the files; --prune removes it"));
             }
         }
-        Ok(Plan { pruned: in_stop_order(releases), ..plan })
-    }
-
-    /// The node of a volume that no service of the plan uses. Unloading the release would forget it.
-    pub(super) fn node_known_only_to(&self, release: &Release) -> Option<IpAddr> {
-        let is_used = |volume| self.steps().any(|it| it.record.volumes.contains(volume));
-        release.record.node.filter(|_| !release.record.volumes.iter().all(is_used))
+        Ok(Plan { stages, secrets, pruned: in_stop_order(releases) })
     }
 
     pub(crate) fn steps(&self) -> impl Iterator<Item = &Step<'p>> {
@@ -180,16 +167,64 @@ impl<'p> Plan<'p> {
     }
 }
 
-/// A stray file in `./data` must not take the volume away from a database.
-fn check_copies(services: &[&Service], releases: &[Release]) -> Result<(), Failure> {
-    for (volume, source) in services.iter().flat_map(|it| &it.copies) {
-        if releases.iter().any(|it| it.record.volumes.contains(volume)) {
+/// Refuses what would leave a service without its data, before any instance is stopped for it.
+async fn check_volumes(
+    project: &str,
+    services: &[&Service],
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    if services.iter().all(|it| it.volumes.is_empty() && it.copies.is_empty()) {
+        return Ok(());
+    }
+    let client = session.client()?;
+    let (volumes, agents) = (retry(|| client.volumes()).await?, retry(|| client.agents()).await?);
+    let find = |name: &str| {
+        let id = format!("{project}/{name}");
+        let location = volumes.iter().find(|it| it.id == id).and_then(|it| it.copy.as_ref());
+        (plain(&id), location)
+    };
+    // A stray file in `./data` must not take the volume away from a database.
+    for (name, source) in services.iter().flat_map(|it| &it.copies) {
+        if find(name).1.is_some() {
             let message = format!(
-                "{source} is no longer empty, so a copy of it would replace the volume {volume}"
+                "{source} is no longer empty, so a copy of it would replace the volume {name}"
             );
             return Err(Failure::new(Exit::Refused, plain(&message))
                 .hint("To keep the data, empty the folder or mount the volume by its name.")
-                .hint("To use the copy, add :ro or rename the folder."));
+                .hint("To use the copy, add :ro or rename the folder.")
+                .into());
+        }
+    }
+    for service in services {
+        let is_excluded = |host: &str| {
+            agents.iter().filter(|it| it.host() == host).any(|agent| {
+                let roles = agent.roles.iter().filter_map(|it| it.parse().ok()).collect();
+                let address = host.trim_matches(['[', ']']).parse().ok();
+                !service.constraints.iter().all(|it| it.allows(address, &roles))
+            })
+        };
+        for (name, volume) in &service.volumes {
+            let (exit, message, hint) = match find(name) {
+                (id, None) if volume.is_external => (
+                    Exit::NotFound,
+                    format!("the external volume {id} does not exist"),
+                    format!("Create it: {}", session.command(&format!("volume create {id}"))),
+                ),
+                (id, Some(at)) if is_excluded(&at.host) => (
+                    Exit::Refused,
+                    format!(
+                        "the volume {id} is on {}, which the constraints of {} exclude",
+                        plain(&at.host),
+                        service.name
+                    ),
+                    format!(
+                        "Move it first: {}",
+                        session.command(&format!("volume move {id} --to NODE"))
+                    ),
+                ),
+                _ => continue,
+            };
+            return Err(Failure::new(exit, message).hint(hint).into());
         }
     }
     Ok(())
@@ -226,67 +261,6 @@ async fn changed_secrets<'p>(
         }
     }
     Ok(changed)
-}
-
-/// The node of each volume. A volume is a folder of one node, and a service that moved would start with
-/// an empty one. So a volume stays where an earlier release had it, even while that node is down.
-fn place_volumes(
-    project: &str,
-    services: &[&Service],
-    releases: &[Release],
-    agents: &[Agent],
-    output: &mut Output,
-) -> Result<BTreeMap<String, IpAddr>, Failure> {
-    // Services that share a volume need all their volumes on the same node.
-    let mut groups: Vec<BTreeSet<String>> = Vec::new();
-    for service in services.iter().filter(|it| !it.volumes.is_empty()) {
-        let shared = groups.extract_if(.., |it| !it.is_disjoint(&service.volumes)).flatten();
-        let group = shared.chain(service.volumes.clone()).collect();
-        groups.push(group);
-    }
-    let mut nodes = BTreeMap::new();
-    for group in groups {
-        let names = Vec::from_iter(group.iter().map(String::as_str)).join(", ");
-        let users = services.iter().filter(|it| !it.volumes.is_disjoint(&group));
-        let allows = |agent: &Agent| {
-            let roles = agent.roles.iter().filter_map(|it| it.parse().ok()).collect();
-            users.clone().flat_map(|it| &it.constraints).all(|it| it.allows(address(agent), &roles))
-        };
-        let records =
-            releases.iter().map(|it| &it.record).filter(|it| !it.volumes.is_disjoint(&group));
-        let earlier: BTreeSet<IpAddr> = records.filter_map(|it| it.node).collect();
-        let is_excluded =
-            |node: &IpAddr| agents.iter().any(|it| address(it) == Some(*node) && !allows(it));
-        if earlier.len() > 1 || earlier.iter().any(is_excluded) {
-            let earlier = Vec::from_iter(earlier.iter().map(IpAddr::to_string)).join(" and ");
-            let message = format!(
-                "the data of {names} is on {earlier}, but the files now need it on another node"
-            );
-            return Err(Failure::new(Exit::Refused, message)
-                .hint("To start with an empty volume there, give the volume another name."));
-        }
-        // The same nodes give the same choice, so a project that was removed finds its data again.
-        let candidates =
-            agents.iter().filter(|it| !it.draining && !it.observed_by.is_empty() && allows(it));
-        let chosen = candidates
-            .filter_map(address)
-            .max_by_key(|it| Digest::of(format!("{project} {it}").as_bytes()));
-        let Some(node) = earlier.first().copied().or(chosen) else {
-            let message = format!("no node meets the constraints of all services that use {names}");
-            return Err(Failure::new(Exit::Refused, message)
-                .hint("See the addresses and roles of nodes: conduct agents"));
-        };
-        if earlier.is_empty() {
-            let users = Vec::from_iter(users.clone().map(|it| it.name.as_str())).join(", ");
-            output.note(format_args!("{users}: bound to {node}, which keeps the data of {names}"));
-        }
-        nodes.extend(group.iter().map(|volume| (volume.clone(), node)));
-    }
-    Ok(nodes)
-}
-
-fn address(agent: &Agent) -> Option<IpAddr> {
-    agent.host().trim_matches(['[', ']']).parse().ok()
 }
 
 /// The archive that a service runs.
@@ -332,7 +306,6 @@ fn configure(
     project: &str,
     service: &Service,
     program: &Program,
-    node: Option<IpAddr>,
     output: &mut Output,
 ) -> Result<(Record, Archive), Failure> {
     let failed = format!("could not pack the configuration of {}", service.name);
@@ -348,14 +321,7 @@ fn configure(
     {
         conf.set(&["tags"], Value::list([tag.into()]));
     }
-    if let Some(node) = node {
-        let others = items(conf.get("constraints").or(base.get("constraints"))).iter().cloned();
-        conf.set(
-            &["constraints"],
-            Value::list(others.chain([format!("address == {node}").into()])),
-        );
-    }
-    let record = record(service, node).or_fail(Exit::Failed, &failed)?;
+    let record = record(service).or_fail(Exit::Failed, &failed)?;
     conf.set(
         &["annotations", ANNOTATION],
         serde_json::to_string(&record).expect("a record is JSON"),
@@ -371,7 +337,7 @@ fn configure(
     Ok((record, Archive::of_configuration(&packing, &service.name, output)?))
 }
 
-fn record(service: &Service, node: Option<IpAddr>) -> anyhow::Result<Record> {
+fn record(service: &Service) -> anyhow::Result<Record> {
     let mut definition = service.definition.clone();
     for path in [&["scale"][..], &["profiles"], &["deploy", "replicas"]] {
         definition.remove(path);
@@ -394,8 +360,6 @@ fn record(service: &Service, node: Option<IpAddr>) -> anyhow::Result<Record> {
         definition: canonical(&definition).to_json(),
         declarations: canonical(&service.declarations).to_json(),
         files,
-        volumes: service.volumes.clone(),
-        node,
     })
 }
 

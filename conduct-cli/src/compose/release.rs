@@ -2,7 +2,6 @@
 //! Compose file that it was made from.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use conduct_api::Bundle;
 use serde::{Deserialize, Serialize};
@@ -25,9 +24,6 @@ pub(crate) struct Record {
     pub(super) declarations: Value,
     /// A digest of the mounted files, by the target of the mount.
     pub(super) files: BTreeMap<String, String>,
-    pub volumes: BTreeSet<String>,
-    /// The node that has the volumes.
-    pub node: Option<IpAddr>,
 }
 
 /// A loaded bundle that `conduct apply` has made for a service.
@@ -126,7 +122,6 @@ impl Record {
         let mut lines = Vec::new();
         compare("", &self.definition, &new.definition, &mut lines);
         compare("", &self.declarations, &new.declarations, &mut lines);
-        compare("node", &json!(self.node), &json!(new.node), &mut lines);
         for (target, digest) in &new.files {
             if self.files.get(target).is_some_and(|old| old != digest) {
                 lines.push(format!("content of {target}: changed"));
@@ -139,8 +134,8 @@ impl Record {
 fn compare(path: &str, old: &Value, new: &Value, lines: &mut Vec<String>) {
     /// Other keys, such as `environment` and `command`, often have passwords, and the output of `diff`
     /// ends up in the logs of build servers.
-    const SHOWN: [&str; 10] =
-        ["cpus", "deploy", "expose", "image", "mem_", "node", "ports", "restart", "stop_", "user"];
+    const SHOWN: [&str; 9] =
+        ["cpus", "deploy", "expose", "image", "mem_", "ports", "restart", "stop_", "user"];
     let keys: BTreeSet<&String> =
         [old, new].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys()).collect();
     for key in &keys {

@@ -10,7 +10,7 @@ const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Repeats a request while the node accepts none (503) or cannot confirm it (504). So the request must
 /// do no harm if it takes effect twice.
-pub(super) async fn retry<T, F>(request: impl Fn() -> F) -> Result<T, ClientError>
+pub(crate) async fn retry<T, F>(request: impl Fn() -> F) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {

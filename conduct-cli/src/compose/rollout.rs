@@ -68,14 +68,8 @@ impl Rollout {
         }
         // A renamed service must free its volumes and ports first.
         for release in &plan.pruned {
-            let name = plain(release.service());
-            if let Some(node) = plan.node_known_only_to(release) {
-                self.stop(release, 0, session).await?;
-                session.output.note(format_args!("{name}: stopped, its data stays on {node}"));
-            } else {
-                self.remove(release, session).await?;
-                session.output.note(format_args!("{name}: removed"));
-            }
+            self.remove(release, session).await?;
+            session.output.note(format_args!("{}: removed", plain(release.service())));
         }
         for stage in &plan.stages {
             let begin = Instant::now();
@@ -189,7 +183,7 @@ impl Rollout {
     }
 
     /// Stops all but `left` instances.
-    pub(crate) async fn stop(
+    async fn stop(
         self,
         release: &Release,
         left: u32,

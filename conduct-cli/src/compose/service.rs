@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use conduct_bundle::conf::VOLUME_KEYS;
 use conduct_hocon::{Kind, Value};
 use conduct_image::Platform;
 use conduct_model::{Constraint, SECRET_BYTES_MAX};
@@ -94,6 +95,14 @@ pub(super) struct Update {
     pub monitor: Duration,
 }
 
+pub(super) struct TrackedVolume {
+    /// It has to exist before `apply`.
+    pub is_external: bool,
+    /// Whether the files say that replicas may use it together.
+    allows_replicas: bool,
+    place: Value,
+}
+
 pub(crate) struct Service {
     pub name: String,
     pub replicas: u32,
@@ -112,8 +121,8 @@ pub(crate) struct Service {
     /// Its TCP ports, and for each the public ports that lead to it.
     pub(super) ports: BTreeMap<u16, BTreeSet<u16>>,
     pub(super) constraints: Vec<Constraint>,
-    /// The volumes whose data has to last.
-    pub(super) volumes: BTreeSet<String>,
+    /// The volumes that the cluster keeps track of.
+    pub(super) volumes: BTreeMap<String, TrackedVolume>,
     /// The sources of writable copies, by the volume that each would be if it were empty.
     pub(super) copies: BTreeMap<String, String>,
     /// External secrets have no value here.
@@ -157,7 +166,7 @@ impl Service {
             component: mapping(definition, []),
             ports: BTreeMap::new(),
             constraints: Vec::new(),
-            volumes: BTreeSet::new(),
+            volumes: BTreeMap::new(),
             copies: BTreeMap::new(),
             secrets: BTreeMap::new(),
             files: BTreeMap::new(),
@@ -174,6 +183,15 @@ impl Service {
             for value in if is_list { items(Some(value)) } else { std::slice::from_ref(value) } {
                 let result = service.read_key(key, value, document, reader);
                 reader.problems.keep(result);
+            }
+        }
+        for (name, volume) in &service.volumes {
+            if service.replicas > 1 && !volume.allows_replicas {
+                let message =
+                    format!("{} replicas would write to the volume {name}", service.replicas);
+                let help = "if the program allows that, add x-conduct: {shared: true} to the top-level \
+                            volume; for a folder on each node, add x-conduct: {per-node: true}";
+                reader.problems.add(*Mistake::at(&volume.place, message).help(help).0);
             }
         }
         Some(service)
@@ -401,11 +419,19 @@ impl Service {
         Ok(())
     }
 
-    fn mount_volume(&mut self, name: &str, target: &str, place: &Value) -> Parsed<()> {
+    /// `keys` are those of a volume in `bundle.conf`.
+    fn mount_volume(
+        &mut self,
+        name: &str,
+        target: &str,
+        mut keys: Value,
+        place: &Value,
+    ) -> Parsed<()> {
         if self.component.get("volumes").is_some_and(|it| it.get(name).is_some()) {
             return Err(unsupported(place, "mounting a volume twice in one service"));
         }
-        self.component.set(&["volumes", name], derived(place, target));
+        keys.set(&["path"], derived(place, target));
+        self.component.set(&["volumes", name], keys);
         Ok(())
     }
 
@@ -417,21 +443,17 @@ impl Service {
         let tmpfs = block(volume, "tmpfs", &["size"], &["mode"], reader);
         let target = required(volume, "target")?.as_str()?.trim_end_matches('/');
         let is_read_only = flag(volume, "read_only")? == Some(true);
+        let (mut keys, mut is_external) = (mapping(volume, []), false);
         let name = match (required(volume, "type")?.as_str()?, text(volume, "source")?) {
             ("tmpfs", _) => return self.mount_tmpfs(target, field(&tmpfs, "size"), volume),
             ("volume", None) => {
-                return self.mount_volume(&volume_name(&self.name, target), target, volume);
+                keys.set(&["per-node"], true);
+                return self.mount_volume(&volume_name(&self.name, target), target, keys, volume);
             }
             ("volume", Some(_)) => {
                 let (name, declared) = self.declaration("volumes", volume, document)?;
-                reader.problems.check_keys(declared, &["driver", "external", "name"], &["labels"]);
-                if let Some(driver) = text(declared, "driver")?.filter(|it| *it != "local") {
-                    return Err(unsupported(declared, &format!("the driver {driver}")));
-                }
-                if flag(declared, "external")? == Some(true) {
-                    return Err(unsupported(declared, "an external volume")
-                        .help("volumes belong to one project"));
-                }
+                keys.overlay(volume_keys(declared, reader)?);
+                is_external = flag(declared, "external")? == Some(true);
                 text(declared, "name")?.unwrap_or(name).to_owned()
             }
             ("bind", Some(source)) if source.ends_with("/docker.sock") => {
@@ -476,9 +498,16 @@ impl Service {
                 format!("the volume {name} is writable: volumes cannot be read-only here");
             reader.problems.warn(volume, message);
         }
-        self.mount_volume(&name, target, volume)?;
-        self.volumes.insert(name);
-        Ok(())
+        let shared = flag(&keys, "shared")?;
+        if flag(&keys, "per-node")? != Some(true) {
+            if shared.is_none() && count_users(&name, document, &reader.folder) > 1 {
+                keys.set(&["shared"], true);
+            }
+            let (allows_replicas, place) = (shared == Some(true), volume.clone());
+            self.volumes
+                .insert(name.clone(), TrackedVolume { is_external, allows_replicas, place });
+        }
+        self.mount_volume(&name, target, keys, volume)
     }
 
     fn read_secret(&mut self, usage: &Value, document: &Value, reader: &mut Reader) -> Parsed<()> {
@@ -728,6 +757,44 @@ fn volume_name(prefix: &str, path: &str) -> String {
 /// The volume that takes the place of an empty folder. `None` for a path of the node.
 fn folder_volume(source: &str, folder: &Folder) -> Option<String> {
     folder.relative(source).map(|path| volume_name("folder", path))
+}
+
+/// What a top-level volume says in terms of `bundle.conf`, whose reader checks `x-conduct`.
+fn volume_keys(declared: &Value, reader: &mut Reader) -> Parsed<Value> {
+    let supported = ["driver", "driver_opts", "external", "name", "x-conduct"];
+    reader.problems.check_keys(declared, &supported, &["labels"]);
+    if let Some(driver) = text(declared, "driver")?.filter(|it| *it != "local") {
+        return Err(unsupported(declared, &format!("the driver {driver}")));
+    }
+    let mut keys = mapping(declared, []);
+    if let Some(size) = field(&block(declared, "driver_opts", &["size"], &[], reader), "size") {
+        keys.set(&["size"], derived(size, bytes(size)?));
+    }
+    let known: Vec<&str> = VOLUME_KEYS.iter().copied().filter(|key| *key != "path").collect();
+    for (key, value) in entries(Some(&block(declared, "x-conduct", &known, &[], reader))) {
+        if known.contains(&key) {
+            keys.set(&[key], value.clone());
+        }
+    }
+    Ok(keys)
+}
+
+/// The number of services that mount a volume, in all profiles.
+fn count_users(volume: &str, document: &Value, folder: &Folder) -> usize {
+    let name = |mount: &Value| {
+        let source = text(mount, "source").ok()??;
+        match text(mount, "type").ok()?? {
+            "bind" => folder_volume(source, folder),
+            _ => {
+                let declared = document.get("volumes")?.get(source)?;
+                Some(text(declared, "name").ok()?.unwrap_or(source).to_owned())
+            }
+        }
+    };
+    let mounts_it = |service: &Value| {
+        items(service.get("volumes")).iter().filter_map(name).any(|it| it == volume)
+    };
+    entries(document.get("services")).filter(|(_, service)| mounts_it(service)).count()
 }
 
 /// Whether any service mounts the folder of this volume without `:ro`.

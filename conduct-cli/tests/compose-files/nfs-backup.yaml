@@ -5,6 +5,8 @@ services:
     volumes_from: [app] # error: volumes_from is not supported
 volumes:
   nas:
-    driver_opts: {type: nfs, device: ":/backup"} # error: driver_opts is not supported
-  old: # error: an external volume is not supported
+    driver_opts:
+      type: nfs # error: type is not supported
+      device: ":/backup" # error: device is not supported
+  old:
     external: true

@@ -309,6 +309,22 @@ mod tests {
     }
 
     #[test]
+    fn a_volume_counts_towards_its_own_size_or_else_towards_disk_space() {
+        let (own, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::write(data.path().join("file"), vec![1; 4 << 20]).unwrap();
+        let violation = |size_bytes| {
+            let (name, data) = ("data".parse().unwrap(), data.path().to_owned());
+            let volumes = vec![MeasuredVolume { name, data, size_bytes }];
+            DiskLimit { volumes, ..limit(own.path()) }.violation(&[]).unwrap()
+        };
+        assert!(violation(None).unwrap().contains("its disk-space is 3.0 MiB"));
+        assert_eq!(violation(Some(5 << 20)), None);
+        assert!(
+            violation(Some(2 << 20)).unwrap().contains("data holds 4.0 MiB, but its size is 2.0")
+        );
+    }
+
+    #[test]
     fn folders_too_deep_to_measure_are_a_violation_and_can_be_removed() {
         let folder = tempfile::tempdir().unwrap();
         let (top, next) = (folder.path().join("top"), folder.path().join("next"));
