@@ -1,6 +1,7 @@
 //! The programs that people type: `conduct` talks to a cluster, `bndl` and `shazar` make bundles.
 
 mod archive;
+mod backups;
 mod bundles;
 mod compose;
 mod errors;

@@ -1,11 +1,25 @@
 //! Times as people read them. What a server sent and is no time stays as it is.
 
+use conduct_model::Wall;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
 use crate::plain;
 
 const DAY_SECONDS: i64 = 86_400;
+
+/// A time that a person types: an age, a date, or a time as in RFC 3339.
+pub(crate) fn parse(text: &str) -> Result<conduct_api::Timestamp, &'static str> {
+    let now = jiff::Zoned::now();
+    let age = || Some(now.checked_sub(text.parse::<jiff::Span>().ok()?.abs()).ok()?.timestamp());
+    let local = || {
+        let time: jiff::civil::DateTime = text.parse().ok()?;
+        Some(time.to_zoned(now.time_zone().clone()).ok()?.timestamp())
+    };
+    let time = text.parse::<Timestamp>().ok().or_else(local).or_else(age);
+    let time = time.ok_or("use an age such as 30m, 12h or 7d, or a date such as 2030-01-07")?;
+    Ok(conduct_api::Timestamp(Wall::from_millis(time.as_millisecond().max(0).unsigned_abs())))
+}
 
 /// `Mon 2030-01-07T10:00:00+0100`, as ConductR's client writes it.
 pub(crate) fn full(text: &str, utc: bool) -> String {
@@ -80,5 +94,17 @@ mod tests {
     #[test]
     fn a_span_leaves_out_units_that_are_zero() {
         assert_eq!([180_664, 660, 0].map(span), ["2d, 2h, 11m, 4s", "11m", "0s"]);
+    }
+
+    #[test]
+    fn a_time_is_an_age_a_date_or_a_time() {
+        let millis = |text| parse(text).unwrap().0.as_millis();
+        let earlier = millis("2h");
+        assert_eq!((millis("30m") - earlier) / 60_000, 90);
+        assert_eq!(millis("2030-01-08") - millis("2030-01-07"), 86_400_000);
+        assert_eq!(millis("1970-01-01T01:00:01+01:00"), 1000);
+        for text in ["", "7", "yesterday", "99999999999999999d"] {
+            assert!(parse(text).is_err(), "{text}");
+        }
     }
 }

@@ -21,6 +21,9 @@ use crate::state_dir::{DiskError, StateDir, create_folder, free_bytes, open_file
 const UPLOAD: &str = "upload-";
 const FETCH: &str = "fetch-";
 
+/// Has archives for state snapshots. The node does not know them, but they can be read.
+pub(crate) const KEPT_FOLDER: &str = "kept-archives";
+
 const CHUNK_BYTES: usize = 256 * 1024;
 
 /// An archive is synced each time that so much of it has come, so that little is left for the end.
@@ -30,6 +33,7 @@ const SYNC_BYTES: u64 = 8 * 1024 * 1024;
 pub(crate) struct Archives {
     complete: PathBuf,
     incomplete: PathBuf,
+    kept: PathBuf,
     bytes_max: u64,
     uploads: AtomicU64,
     files: Arc<Files>,
@@ -49,6 +53,7 @@ impl Archives {
         let archives = Archives {
             complete: folder.path().join("archives"),
             incomplete: folder.path().join("incoming"),
+            kept: folder.path().join(KEPT_FOLDER),
             bytes_max,
             uploads: AtomicU64::new(0),
             files: Arc::default(),
@@ -93,7 +98,8 @@ impl Archives {
         digest: Digest,
         offset: u64,
     ) -> Result<Option<(File, u64)>, DiskError> {
-        let Some(path) = self.path(digest) else {
+        let kept = || Some(archive_path(&self.kept, digest)).filter(|path| path.is_file());
+        let Some(path) = self.path(digest).or_else(kept) else {
             return Ok(None);
         };
         let open = || {
@@ -185,16 +191,17 @@ impl Archives {
         }
         let aside = self.incomplete.join(format!("damaged-{digest}"));
         fs::rename(&path, &aside).map_err(DiskError::at("move away", &path))?;
+        remove(&archive_path(&self.kept, digest))?;
         sync_folder(&self.complete)?;
         Ok(Integrity::Damaged)
     }
 }
 
-fn archive_path(folder: &Path, digest: Digest) -> PathBuf {
+pub(crate) fn archive_path(folder: &Path, digest: Digest) -> PathBuf {
     folder.join(format!("{digest}.zip"))
 }
 
-fn list(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
+pub(crate) fn list(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
     let failed = DiskError::at("list", folder);
     let entries = fs::read_dir(folder).map_err(&failed)?;
     let path = |entry: io::Result<fs::DirEntry>| entry.map(|it| it.path()).map_err(&failed);
@@ -206,7 +213,7 @@ fn file_name(path: &Path) -> &str {
     name.unwrap_or_default()
 }
 
-fn remove(path: &Path) -> Result<(), DiskError> {
+pub(crate) fn remove(path: &Path) -> Result<(), DiskError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(DiskError::at("remove", path)(error))

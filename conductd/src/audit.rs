@@ -491,6 +491,18 @@ impl AuditLog for Audit {
         Box::pin(self.record(author, access))
     }
 
+    fn import(&self, entries: Vec<AuditEntry>) -> BoxFuture<'_, Result<(), ChangeError>> {
+        Box::pin(async move {
+            let import = async {
+                for end in self.on_disk(|files| files.import(entries)).await? {
+                    self.copy_to_quorum(end).await?;
+                }
+                anyhow::Ok(())
+            };
+            import.await.map_err(|error| ChangeError::NotRecorded(format!("{error:#}")))
+        })
+    }
+
     fn record_refusal(&self, author: Author, code: &'static str, reason: String) {
         let mut limit = lock(&self.0.refusals);
         if limit.recorded == 0 {

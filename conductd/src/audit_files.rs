@@ -187,8 +187,9 @@ fn parse_lines(mut before: Digest, bytes: &[u8]) -> impl Iterator<Item = Option<
 }
 
 fn clip(entry: &mut AuditEntry) {
-    let texts = [Some(&mut entry.request), entry.change.as_mut(), entry.reason.as_mut()];
-    for text in texts.into_iter().flatten() {
+    let AuditEntry { by, from, host, request, request_id, change, bundle_id, reason, .. } = entry;
+    let optional = [change, bundle_id, reason].into_iter().flatten();
+    for text in optional.chain([by, from, host, request, request_id]) {
         *text = text.replace(char::is_control, " ");
         if text.len() > TEXT_BYTES_MAX {
             text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
@@ -249,7 +250,27 @@ impl AuditFiles {
 
     /// Adds an entry of this node. It survives a power failure only after [`sync`](Self::sync).
     pub(crate) fn append(&self, kind: Kind, entry: AuditEntry) -> anyhow::Result<Position> {
-        let mut current = self.lock();
+        self.append_to(&mut self.lock(), kind, entry)
+    }
+
+    /// Adds entries of a backup, in files of their own. Returns the end of each file, which is synced.
+    pub(crate) fn import(&self, entries: Vec<AuditEntry>) -> anyhow::Result<Vec<Position>> {
+        let (mut current, mut ends) = (BTreeMap::new(), BTreeMap::new());
+        for entry in entries {
+            let kind = if entry.change.is_some() { Kind::Changes } else { Kind::Refusals };
+            let _writing = self.lock();
+            let position = self.append_to(&mut current, kind, entry)?;
+            ends.insert(position.file, position);
+        }
+        ends.into_values().map(|end| self.sync(end.file).map(|()| end)).collect()
+    }
+
+    fn append_to(
+        &self,
+        current: &mut BTreeMap<Kind, (FileName, u64)>,
+        kind: Kind,
+        entry: AuditEntry,
+    ) -> anyhow::Result<Position> {
         let at = entry.timestamp.0;
         let (file, start) = match current.get(&kind) {
             // Continuing a file that somebody has cut would contradict its copies.

@@ -17,7 +17,6 @@ use crate::audit::Audit;
 use crate::settings::Settings;
 use crate::state_dir::{DiskError, replace_file};
 
-const NAME: &str = "admin";
 /// Short, because scripts log in as soon as the node is ready.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -27,17 +26,21 @@ fn path(state_dir: &Path) -> PathBuf {
 }
 
 /// Makes the login of the first administrator. `authority` is the digest of the new cluster's.
-pub(crate) fn create(settings: &Settings, authority: Digest) -> Result<Login, DiskError> {
+pub(crate) fn create(
+    settings: &Settings,
+    name: &str,
+    authority: Digest,
+) -> Result<Login, DiskError> {
     let (token, known) =
-        new_token(NAME, AccessRole::Admin, Vec::new(), "conductd init", TOKEN_LIFE);
-    let text = serde_json::to_string(&known).expect("a token is JSON");
+        new_token(name, AccessRole::Admin, Vec::new(), "conductd init", TOKEN_LIFE);
+    let text = serde_json::to_string(&(name, known)).expect("a token is JSON");
     replace_file(&path(&settings.state_dir), &text)?;
     let authority = settings.control_tls.is_empty().then_some(authority);
     Ok(Login { token, host: Some(settings.control_address().to_string()), authority })
 }
 
-/// The first token, unless the cluster knows it already.
-fn read(path: &Path) -> anyhow::Result<Option<AccessToken>> {
+/// The name of the first token and the token, unless the cluster knows it already.
+fn read(path: &Path) -> anyhow::Result<Option<(String, AccessToken)>> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         text => Ok(Some(serde_json::from_str(&text?)?)),
@@ -48,16 +51,22 @@ fn read(path: &Path) -> anyhow::Result<Option<AccessToken>> {
 pub(crate) fn store(state_dir: &Path, node: &NodeHandle, audit: &Audit) -> anyhow::Result<()> {
     let path = path(state_dir);
     let token = read(&path).with_context(|| format!("could not read {}", path.display()))?;
-    if let Some(token) = token {
-        tokio::spawn(store_token(path, token, node.clone(), audit.clone()));
+    if let Some((name, token)) = token {
+        tokio::spawn(store_token(path, name, token, node.clone(), audit.clone()));
     }
     Ok(())
 }
 
-async fn store_token(path: PathBuf, token: AccessToken, node: NodeHandle, audit: Audit) {
+async fn store_token(
+    path: PathBuf,
+    name: String,
+    token: AccessToken,
+    node: NodeHandle,
+    audit: Audit,
+) {
     let id = random_id();
     loop {
-        match node.command(id, Command::set(NAME, &token)).await {
+        match node.command(id, Command::set(&name, &token)).await {
             Ok(Reply::Acknowledged { .. } | Reply::Done) => break,
             // The next start tries again.
             Err(_) => return,
@@ -69,7 +78,7 @@ async fn store_token(path: PathBuf, token: AccessToken, node: NodeHandle, audit:
     }
     // Recorded afterwards, so that the tries while the node starts leave no entries.
     let author = Author::local(geteuid().as_raw(), "conductd init", id);
-    let change = format!("create token {NAME} with the role {}", token.role);
+    let change = format!("create token {name} with the role {}", token.role);
     if let Err(error) = audit.record(author, change).await {
         tracing::error!(?error, "first token not recorded in the audit log");
     }

@@ -23,6 +23,7 @@ mod servers;
 mod service_addresses;
 mod settings;
 mod state_dir;
+mod state_snapshots;
 mod trace;
 mod transfers;
 

@@ -5,6 +5,7 @@
 //! | `keys/` | the node's key and certificate, and the authority's where this node has them | `identity` |
 //! | `records.redb` | the cluster's state as far as this node has it, and what the node has promised | `records` |
 //! | `archives/`, `incoming/` | archives by digest, and those that are not complete yet | `archives` |
+//! | `state-snapshots/`, `kept-archives/` | earlier desired states, and their archives | `state_snapshots` |
 //! | `runs/`, `volumes/`, `images/` | instances, their data, their unpacked images | `conduct-runtime` |
 //! | `ids/` | which system has which user ids, and so owns which files | `conduct-runtime` |
 //! | `tokens/`, `seeds` | join tokens, and the members that this node joined by | `joining` |

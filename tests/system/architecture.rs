@@ -22,7 +22,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("node", &["conduct-node"]),
-    ("shared by edges", &["conduct-listener", "conduct-image", "conduct-tls"]),
+    ("shared by edges", &["conduct-backup", "conduct-listener", "conduct-image", "conduct-tls"]),
     (
         "edges",
         &[

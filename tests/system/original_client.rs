@@ -219,4 +219,11 @@ fn it_restores_its_backups() {
     let restored = ask("restore all.zip");
     assert!(restored.ok().contains(&format!("Scaled {id} to : 1.")), "{restored:?}");
     cluster.wait_running(0, &id, 1);
+
+    // Our client restores them too.
+    let file = cluster.folder().join("for-us.zip").display().to_string();
+    ask(&format!("backup -o {file}")).ok();
+    ask("stop hello").ok();
+    ask("unload hello").ok();
+    assert!(run(&mut cluster[0].conduct(&["restore", &file])).ok().contains("1 instance ready"));
 }

@@ -1,7 +1,6 @@
 //! `conduct audit`
 
 use conduct_api::{AuditQuery, Timestamp};
-use conduct_model::Wall;
 use serde_json::json;
 
 use crate::errors::Error;
@@ -17,7 +16,7 @@ pub(crate) struct Args {
     #[command(subcommand)]
     action: Option<Action>,
     /// Only newer entries: an age such as 30m, 12h or 90d, a date, or a time as in RFC 3339
-    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_since)]
+    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = times::parse)]
     since: Timestamp,
     /// Only entries of the token with this name
     #[arg(long, value_name = "NAME")]
@@ -31,18 +30,6 @@ pub(crate) struct Args {
 enum Action {
     /// Check that nobody has altered the audit log of a node
     Verify,
-}
-
-fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
-    let now = jiff::Zoned::now();
-    let age = || Some(now.checked_sub(text.parse::<jiff::Span>().ok()?.abs()).ok()?.timestamp());
-    let local = || {
-        let time: jiff::civil::DateTime = text.parse().ok()?;
-        Some(time.to_zoned(now.time_zone().clone()).ok()?.timestamp())
-    };
-    let time = text.parse::<jiff::Timestamp>().ok().or_else(local).or_else(age);
-    let time = time.ok_or("use an age such as 30m, 12h or 7d, or a date such as 2030-01-07")?;
-    Ok(Timestamp(Wall::from_millis(time.as_millisecond().max(0).unsigned_abs())))
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
@@ -64,7 +51,14 @@ async fn list(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
         let time = times::clock(&entry.timestamp.to_string(), args.utc);
         let parts = [entry.change.unwrap_or(entry.request), entry.reason.unwrap_or_default()];
         let parts: Vec<String> = parts.into_iter().filter(|part| !part.is_empty()).collect();
-        table.row([&time, &entry.by, &entry.from, entry.result.as_str(), &parts.join(": ")]);
+        let mark = if entry.is_restored { " (from a backup)" } else { "" };
+        table.row([
+            &time,
+            &entry.by,
+            &entry.from,
+            entry.result.as_str(),
+            &(parts.join(": ") + mark),
+        ]);
     }
     if session.is_for_people() {
         session.output.print(&table.text())?;
@@ -95,21 +89,4 @@ async fn verify(session: &mut Session<'_>) -> Result<Exit, Error> {
     };
     session.show(&format!("The audit log on {host} is intact. {compared}.\n"), &json!(found))?;
     Ok(Exit::Done)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn since_is_an_age_a_date_or_a_time() {
-        let millis = |text| parse_since(text).unwrap().0.as_millis();
-        let earlier = millis("2h");
-        assert_eq!((millis("30m") - earlier) / 60_000, 90);
-        assert_eq!(millis("2030-01-08") - millis("2030-01-07"), 86_400_000);
-        assert_eq!(millis("1970-01-01T01:00:01+01:00"), 1000);
-        for text in ["", "7", "yesterday", "99999999999999999d"] {
-            assert!(parse_since(text).is_err(), "{text}");
-        }
-    }
 }

@@ -28,6 +28,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             Ok(bundle) => {
                 session.show(&details(session, &bundle), &document(&bundle))?;
                 super::acls::warn_of_ports(session, &bundle).await?;
+                super::cluster::warn_of_quarantine(session).await?;
                 return Ok(Exit::Done);
             }
             Err(_) if is_system => bundles.retain(is_member),
@@ -43,6 +44,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     for bundle in &bundles {
         super::acls::warn_of_ports(session, bundle).await?;
     }
+    super::cluster::warn_of_quarantine(session).await?;
     let failing: Vec<&Bundle> = bundles.iter().filter(|it| it.has_error).collect();
     for bundle in &failing {
         if let (problem, Some(help)) = split_error(bundle.error.as_deref().unwrap_or_default()) {

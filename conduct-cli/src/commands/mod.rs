@@ -5,6 +5,8 @@ mod acls;
 mod agents;
 mod apply;
 mod audit;
+mod backup;
+mod cluster;
 mod completions;
 mod context;
 mod cp;
@@ -27,6 +29,7 @@ mod members;
 mod node;
 mod port_forward;
 mod restart;
+mod restore;
 mod run;
 mod secret;
 mod service_names;
@@ -100,6 +103,9 @@ commands! {
     Drain => drain needs Admin,
     Undrain => undrain needs Admin,
     Node => node needs Admin,
+    Cluster => cluster needs Admin,
+    Backup => backup needs Admin,
+    Restore => restore needs Admin,
     ServiceNames => service_names needs View,
     Acls => acls needs View,
     Login => login,
@@ -152,7 +158,9 @@ fn role_for(command: &clap::Command) -> Option<AccessRole> {
 }
 
 pub fn main(output: &mut Output) -> Result<Exit, Failure> {
-    let cli = Cli::from_arg_matches(&command_line().get_matches());
+    let command = command_line();
+    let arguments = backup::rename_output_option(&command, std::env::args_os().collect());
+    let cli = Cli::from_arg_matches(&command.get_matches_from(arguments));
     let cli = cli.unwrap_or_else(|error| error.exit());
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

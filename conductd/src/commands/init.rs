@@ -1,7 +1,10 @@
+use std::fs::File;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use anyhow::Context as _;
+use conduct_backup::{Backup, BackupError, PASSPHRASE_VARIABLE, Passphrase};
 use conduct_net::Authority;
 
 use crate::first_login;
@@ -16,13 +19,22 @@ pub(crate) struct Args {
     /// Join the cluster of another state folder on this machine instead, without a token
     #[arg(long, value_name = "FOLDER")]
     authority: Option<PathBuf>,
+    /// Use the authority in this backup, so that the logins of the lost cluster work again after
+    /// `conduct restore`
+    #[arg(long, value_name = "FILE", conflicts_with = "authority")]
+    from_backup: Option<PathBuf>,
+    /// File with the passphrase of the backup [env: CONDUCT_BACKUP_PASSPHRASE has the passphrase itself]
+    #[arg(long, value_name = "FILE", requires = "from_backup")]
+    passphrase_file: Option<PathBuf>,
 }
 
 pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
     let settings = settings.read()?;
-    let authority = match &args.authority {
-        Some(state_dir) => Keys::of(state_dir).require_authority()?,
-        None => Authority::create()?,
+    let authority = match (&args.authority, &args.from_backup) {
+        (Some(state_dir), _) => Keys::of(state_dir).require_authority()?,
+        (_, Some(backup)) => read_authority(backup, args.passphrase_file.as_deref())
+            .with_context(|| format!("could not use the backup {}", backup.display()))?,
+        (None, None) => Authority::create()?,
     };
     let keys = Keys::of(&settings.state_dir);
     let is_new = args.authority.is_none();
@@ -41,7 +53,9 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
     writeln!(out, "cluster  {}", identity.cluster())?;
     writeln!(out, "keys in  {}", keys.folder().display())?;
     if is_new && !settings.is_anonymous {
-        let login = first_login::create(&settings, identity.cluster())?;
+        // A restore replaces no token, and the backup has an `admin` whose login should work again.
+        let name = if args.from_backup.is_some() { "restore" } else { "admin" };
+        let login = first_login::create(&settings, name, identity.cluster())?;
         writeln!(out, "login    {login}")?;
         writeln!(
             std::io::stderr(),
@@ -50,4 +64,26 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
         )?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn read_authority(path: &Path, passphrase_file: Option<&Path>) -> anyhow::Result<Authority> {
+    let backup = match Backup::open(File::open(path)?, || Passphrase::find(passphrase_file)) {
+        Err(error @ BackupError::NoPassphrase) => {
+            anyhow::bail!("{error}\n  add --passphrase-file FILE, or set {PASSPHRASE_VARIABLE}")
+        }
+        opened => opened?,
+    };
+    let saved = backup.secrets.and_then(|secrets| secrets.authority).context(
+        "it has no authority: it was made without a passphrase, or by a node without the authority\n  \
+         leave out --from-backup: conduct restore works all the same, but people need new logins",
+    )?;
+    for node in backup.state.removed_nodes {
+        writeln!(
+            std::io::stderr(),
+            "warning: this authority has signed the certificate of a removed node; keep the node \
+             out with: conduct node remove {}",
+            node.escape_debug()
+        )?;
+    }
+    Ok(Authority::from_pem(&saved.certificate_pem, &saved.key_pem)?)
 }

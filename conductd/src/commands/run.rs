@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
+use conduct_api::SavedAuthority;
 use conduct_http::{NodeHandle, Services};
 use conduct_net::{JoinHandler, Net};
 use conduct_node::{ArchiveEvent, Config};
@@ -32,6 +33,7 @@ use crate::service_addresses::ServiceAddresses;
 use crate::settings::SettingsArgs;
 use crate::settings::{LogFormat, Settings};
 use crate::state_dir::{Reserve, StateDir, mark_left, refuse_left};
+use crate::state_snapshots::StateSnapshots;
 use crate::trace::Trace;
 use crate::transfers::Transfers;
 use crate::{cuts, dns, first_login, process, runtime};
@@ -201,6 +203,10 @@ async fn run_node(
     let mut registry = Registry::default();
     let (server_identity, server) = ServerIdentity::new(&identity)?;
     let names = settings.certificate_names();
+    let saved_authority = authority.as_ref().map(|authority| SavedAuthority {
+        certificate_pem: authority.certificate_pem(),
+        key_pem: authority.key_pem(),
+    });
     let renewal = Renewal { keys, names, server, net: net.clone(), authority, views };
     tokio::spawn(renewal.run(identity, identity::end_gauge(&mut registry)));
 
@@ -249,10 +255,16 @@ async fn run_node(
     let uploads = Arc::new(transfers);
     let any_node =
         Arc::new(AnyNode { own, net: net.clone(), runtime: runtime.clone(), ingress_ip });
+    let state_snapshots = StateSnapshots::of(state_dir.path());
+    if settings.duty.is_core() {
+        tokio::spawn(state_snapshots.clone().run(handle.clone()));
+    }
     let services = Services {
         node: handle,
         audit: Arc::new(audit.clone()),
         secrets_key: secrets_key.map(|key| Arc::new(key) as _),
+        authority: saved_authority,
+        state_snapshots: Arc::new(state_snapshots),
         uploads: Arc::clone(&uploads) as _,
         archives: uploads,
         instances: Arc::clone(&any_node) as _,

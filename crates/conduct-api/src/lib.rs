@@ -6,6 +6,7 @@
 //! talks to nodes of several versions.
 
 mod audit;
+mod backups;
 mod bundles;
 mod instances;
 mod logs;
@@ -19,6 +20,10 @@ mod values;
 mod volumes;
 
 pub use audit::{AuditEntry, AuditQuery, AuditResult, AuditVerification, INCOMPLETE_HEADER};
+pub use backups::{
+    BackupRequest, BackupResponse, RestoreEffect, RestoreItem, RestoreRequest, SavedAuthority,
+    SavedBundle, SavedObject, SavedSecret, SavedSecrets, SavedState, StateSnapshot,
+};
 pub use bundles::{
     Accepted, Attributes, Bundle, BundleConfig, BundleEndpoint, Execution, ExecutionPorts,
     Installation, InstanceFailure, LoadQuery, Scale, ScaleQuery, Why, WhyNode,

@@ -15,6 +15,14 @@ pub const USAGE: &str = "/v2/usage";
 pub const AUDIT: &str = "/v2/audit";
 pub const AUDIT_VERIFICATION: &str = "/v2/audit/verification";
 
+pub const STATE: &str = "/v2/state";
+pub const STATE_SNAPSHOTS: &str = "/v2/state/snapshots";
+pub const STATE_SNAPSHOT: &str = "/v2/state/snapshots/{time}";
+pub const BACKUP: &str = "/v2/backup";
+pub const ARCHIVE: &str = "/v2/archives/{digest}";
+pub const RESTORE: &str = "/v2/restore";
+pub const RESTORE_AUDIT: &str = "/v2/restore/audit";
+
 pub const EVENTS: &str = "/v2/events";
 pub const EVENT_STREAM: &str = "/v2/events/stream";
 

@@ -15,7 +15,7 @@ use crate::streams::EventStream;
 type Answer<T> = Result<T, ClientError>;
 
 impl Client {
-    async fn call<T: DeserializeOwned>(
+    pub(crate) async fn call<T: DeserializeOwned>(
         &self,
         request: Request,
         expected: &'static str,

@@ -7,6 +7,7 @@
 pub mod registry;
 
 mod audit;
+mod backups;
 mod calls;
 mod client;
 mod contexts;
@@ -40,4 +41,4 @@ pub use shared_folder::{RunningSandbox, settings_folder};
 pub use streams::{EventStream, Watch};
 pub use target::{ApiVersion, Credentials, Scheme, Target, TargetError};
 pub use transfer::{ByteCounter, Part, Upload};
-pub use web::{download, public_url};
+pub use web::{download, public_url, upload};

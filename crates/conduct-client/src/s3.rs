@@ -1,4 +1,4 @@
-//! Downloads from Amazon S3 and compatible storage, with the settings of the AWS command line.
+//! Downloads from and uploads to Amazon S3 and compatible storage, with the settings of the AWS command line.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,6 +11,7 @@ use reqwest::{Method, Response, Url};
 use ring::hmac;
 use serde::Deserialize;
 
+use crate::client::Answer;
 use crate::error::ClientError;
 use crate::plugins;
 use crate::settings::{read_if_exists, variable};
@@ -83,31 +84,47 @@ impl S3Object {
 
     /// Fetches the object into a new file, anonymously if the user has no access key. Returns its size.
     pub async fn download(&self, path: &Path, counter: &ByteCounter) -> Result<u64, ClientError> {
+        save(self.send(None).await?, path, FILE_BYTES_MAX, counter, &mut |_| {}).await
+    }
+
+    /// Replaces the object with a file.
+    pub async fn upload(&self, path: &Path, counter: &ByteCounter) -> Result<(), ClientError> {
+        self.send(Some((path, counter))).await.map(drop)
+    }
+
+    /// Sends a `PUT` with the file, or else a `GET`.
+    async fn send(&self, file: Option<(&Path, &ByteCounter)>) -> Result<Answer, ClientError> {
         let (web, key) = (Web::default(), find_access_key().await?);
-        let mut response = self.get(&web, &self.region, key.as_ref()).await?;
+        let mut response = self.send_to(&web, &self.region, key.as_ref(), file).await?;
         let region = response.headers().get("x-amz-bucket-region").and_then(|it| it.to_str().ok());
         if let Some(region) = region.filter(|it| *it != self.region && is_name(it))
             && !region.contains('.')
             && !response.status().is_success()
         {
-            response = self.get(&web, region, key.as_ref()).await?;
+            response = self.send_to(&web, region, key.as_ref(), file).await?;
         }
-        save(successful(response).await?, path, FILE_BYTES_MAX, counter, &mut |_| {}).await
+        successful(response).await
     }
 
-    async fn get(
+    async fn send_to(
         &self,
         web: &Web,
         region: &str,
         key: Option<&AccessKey>,
+        file: Option<(&Path, &ByteCounter)>,
     ) -> Result<Response, ClientError> {
         let url = parse_url(&self.url_in(region))?;
+        let method = if file.is_some() { Method::PUT } else { Method::GET };
         let mut headers = BTreeMap::new();
         if let Some(key) = key {
-            sign(&url, &mut headers, key, region, Timestamp::now());
+            sign(&method, &url, &mut headers, key, region, Timestamp::now());
         }
-        let request = web.request(Method::GET, &url)?;
-        web.send(headers.into_iter().fold(request, |it, (name, text)| it.header(name, text))).await
+        let request = web.request(method, &url)?;
+        let request = headers.into_iter().fold(request, |it, (name, text)| it.header(name, text));
+        match file {
+            Some((path, counter)) => web.send_file(request, path, counter).await,
+            None => web.send(request).await,
+        }
     }
 }
 
@@ -116,24 +133,29 @@ fn is_name(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
 }
 
-/// Adds the headers of AWS Signature Version 4 for a GET request. A query must be in canonical form.
+/// Adds the headers of AWS Signature Version 4. A query must be in canonical form.
 fn sign(
+    method: &Method,
     url: &Url,
     headers: &mut BTreeMap<&'static str, String>,
     key: &AccessKey,
     region: &str,
     now: Timestamp,
 ) {
-    let (time, empty) = (now.strftime("%Y%m%dT%H%M%SZ").to_string(), Digest::of(b""));
+    let time = now.strftime("%Y%m%dT%H%M%SZ").to_string();
+    let body = match method.is_safe() {
+        true => Digest::of(b"").to_string(),
+        false => "UNSIGNED-PAYLOAD".to_owned(),
+    };
     let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
     headers.insert("host", format!("{}{port}", url.host_str().unwrap_or_default()));
-    headers.insert("x-amz-content-sha256", empty.to_string());
+    headers.insert("x-amz-content-sha256", body.clone());
     headers.insert("x-amz-date", time.clone());
     headers.extend(key.session_token.clone().map(|token| ("x-amz-security-token", token)));
     let names = headers.keys().copied().collect::<Vec<_>>().join(";");
     let lines: Vec<_> = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
     let (path, query) = (url.path(), url.query().unwrap_or_default());
-    let request = format!("GET\n{path}\n{query}\n{}\n{names}\n{empty}", lines.concat());
+    let request = format!("{method}\n{path}\n{query}\n{}\n{names}\n{body}", lines.concat());
     let scope = format!("{}/{region}/s3/aws4_request", now.strftime("%Y%m%d"));
     let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", Digest::of(request.as_bytes()));
     let secret = format!("AWS4{}", key.secret_access_key).into_bytes();
@@ -247,7 +269,7 @@ mod tests {
         ] {
             let url = parse_url(&format!("https://examplebucket.s3.amazonaws.com/{path}"));
             let mut headers = range.into_iter().map(|it| ("range", it.to_owned())).collect();
-            sign(&url.expect("a URL"), &mut headers, &key, "us-east-1", now);
+            sign(&Method::GET, &url.expect("a URL"), &mut headers, &key, "us-east-1", now);
             assert!(headers["authorization"].ends_with(signature), "{path}: {headers:?}");
         }
     }

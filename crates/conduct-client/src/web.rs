@@ -6,12 +6,14 @@
 use std::path::Path;
 use std::sync::OnceLock;
 
-use reqwest::header::{ACCEPT, LOCATION};
+use reqwest::header::{ACCEPT, CONTENT_LENGTH, LOCATION};
 use reqwest::{Method, Request, RequestBuilder, Response, Url, redirect};
 
 use crate::client::{Answer, Limits, http_builder};
 use crate::error::{Attempt, ClientError, no_answer_within, reason};
-use crate::transfer::{ByteCounter, FILE_ANSWER_MAX, FILE_BYTES_MAX, is_plain_loopback, save};
+use crate::transfer::{
+    ByteCounter, FILE_ANSWER_MAX, FILE_BYTES_MAX, file_body, is_plain_loopback, save,
+};
 
 const REDIRECTS_MAX: usize = 10;
 
@@ -42,6 +44,19 @@ impl Web {
 
     pub(crate) async fn send(&self, request: RequestBuilder) -> Result<Response, ClientError> {
         self.upload(request, &ByteCounter::default()).await
+    }
+
+    /// Sends a file as the body.
+    pub(crate) async fn send_file(
+        &self,
+        request: RequestBuilder,
+        path: &Path,
+        sent: &ByteCounter,
+    ) -> Result<Response, ClientError> {
+        let failed = |source| ClientError::File { path: path.to_owned(), action: "read", source };
+        let bytes = tokio::fs::metadata(path).await.map_err(failed)?.len();
+        let body = file_body(path, bytes, sent).await?;
+        self.upload(request.header(CONTENT_LENGTH, bytes).body(body), sent).await
     }
 
     /// Like [`Web::send`], but the time limit starts again whenever `sent` grows.
@@ -123,6 +138,14 @@ pub async fn download(url: &str, path: &Path, counter: &ByteCounter) -> Result<u
     let web = Web::default();
     let response = web.send(web.request(Method::GET, &parse_url(url)?)?).await?;
     save(successful(response).await?, path, FILE_BYTES_MAX, counter, &mut |_| {}).await
+}
+
+/// Sends a file to `url` with `PUT`.
+pub async fn upload(url: &str, path: &Path, counter: &ByteCounter) -> Result<(), ClientError> {
+    let web = Web::default();
+    let response =
+        web.send_file(web.request(Method::PUT, &parse_url(url)?)?, path, counter).await?;
+    successful(response).await.map(drop)
 }
 
 #[cfg(test)]

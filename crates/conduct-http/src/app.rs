@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use conduct_api::{Named, resolve};
+use conduct_api::{Named, SavedAuthority, resolve};
 use conduct_model::{BundleId, NodeKey, RequestId, Wall};
 use conduct_node::{BundleView, Command, Quarantined, Reply, View};
 use tokio::sync::Semaphore;
@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::access::Caller;
 use crate::daemon::{
     ArchiveSource, AuditLog, InstanceAccess, Journal, NodeHandle, SecretCipher, Settings, Signals,
-    UploadStore, random_id,
+    StateSnapshots, UploadStore, random_id,
 };
 use crate::error::ApiError;
 use crate::feed::Feed;
@@ -29,6 +29,8 @@ pub(crate) struct Shared {
     pub(crate) node: NodeHandle,
     pub(crate) audit: Arc<dyn AuditLog>,
     pub(crate) secrets_key: Option<Arc<dyn SecretCipher>>,
+    pub(crate) authority: Option<SavedAuthority>,
+    pub(crate) state_snapshots: Arc<dyn StateSnapshots>,
     pub(crate) uploads: Arc<dyn UploadStore>,
     pub(crate) archives: Arc<dyn ArchiveSource>,
     pub(crate) instances: Arc<dyn InstanceAccess>,

@@ -129,7 +129,7 @@ impl<'a> Owners<'a> {
     }
 }
 
-fn epoch(claim: Claim) -> Option<u64> {
+pub(crate) fn epoch(claim: Claim) -> Option<u64> {
     match claim {
         Claim::Pending => None,
         Claim::Granted { epoch } => Some(epoch),

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use conduct_api::{
-    AuditEntry, AuditQuery, AuditVerification, LogPage, LogRequest, NodeUsage, SessionRequest,
+    AuditEntry, AuditQuery, AuditVerification, LogPage, LogRequest, NodeUsage, SavedAuthority,
+    SavedState, SessionRequest, StateSnapshot, Timestamp,
 };
 use conduct_listener::proxy_protocol::Ends;
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, SecretId, Wall};
@@ -153,6 +154,9 @@ pub struct Services {
     pub audit: Arc<dyn AuditLog>,
     /// Only core nodes have it.
     pub secrets_key: Option<Arc<dyn SecretCipher>>,
+    /// For backups. Only some core nodes have it.
+    pub authority: Option<SavedAuthority>,
+    pub state_snapshots: Arc<dyn StateSnapshots>,
     pub uploads: Arc<dyn UploadStore>,
     pub archives: Arc<dyn ArchiveSource>,
     pub instances: Arc<dyn InstanceAccess>,
@@ -204,12 +208,15 @@ pub trait AuditLog: Send + Sync + 'static {
         command: Command,
     ) -> BoxFuture<'_, Result<Reply, ChangeError>>;
 
-    /// Records that a caller enters an instance. After an error, the caller must be refused.
+    /// Records that a caller enters an instance or makes a backup. After an error, the caller must be refused.
     fn record_access(
         &self,
         author: Author,
         access: String,
     ) -> BoxFuture<'_, Result<(), ChangeError>>;
+
+    /// Adds entries of a backup, oldest first.
+    fn import(&self, entries: Vec<AuditEntry>) -> BoxFuture<'_, Result<(), ChangeError>>;
 
     /// Never waits. Of many refusals with the same address and `code`, only the number is recorded.
     fn record_refusal(&self, author: Author, code: &'static str, reason: String);
@@ -242,6 +249,16 @@ pub trait SecretCipher: Send + Sync + 'static {
 
     /// `None` if the bytes were changed, or belong to another secret or cluster.
     fn decrypt(&self, id: &SecretId, encrypted: &[u8]) -> Option<Vec<u8>>;
+}
+
+/// Earlier desired states, on the disk of this node.
+pub trait StateSnapshots: Send + Sync + 'static {
+    fn take(&self, state: SavedState) -> BoxFuture<'_, Result<StateSnapshot, SourceError>>;
+
+    /// Oldest first.
+    fn list(&self) -> BoxFuture<'_, Result<Vec<StateSnapshot>, SourceError>>;
+
+    fn read(&self, time: Timestamp) -> BoxFuture<'_, Result<SavedState, SourceError>>;
 }
 
 /// Stores uploaded archives. Everything here may block.

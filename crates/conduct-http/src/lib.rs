@@ -7,6 +7,7 @@
 mod access;
 mod app;
 mod audit;
+mod backups;
 mod bundles;
 mod claims;
 mod daemon;
@@ -31,11 +32,12 @@ mod uploads;
 mod volumes;
 
 pub use app::host_of;
+pub use backups::saved_state;
 pub use daemon::{
     ArchiveSource, AuditEntries, AuditLog, Author, Authority, ChangeError, EventRequest,
     InstanceAccess, Journal, LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, ReadSeek,
-    SecretCipher, Services, SessionStream, Settings, Signals, SourceError, Upload, UploadError,
-    UploadStore, random_id,
+    SecretCipher, Services, SessionStream, Settings, Signals, SourceError, StateSnapshots, Upload,
+    UploadError, UploadStore, random_id,
 };
 pub use external::{ExternalAddress, ExternalError};
 pub use proxies::exposed_endpoints;

@@ -35,7 +35,9 @@ pub(crate) struct Route {
 }
 
 /// The names in paths, and what a client writes there.
-const PATH_PARAMETERS: [(&str, &str); 8] = [
+const PATH_PARAMETERS: &[(&str, &str)] = &[
+    ("{digest}", "SHA-256 of the archive"),
+    ("{time}", "When the state snapshot was taken"),
     ("{*secret}", "System and name of the secret, such as shop/db-password"),
     ("{bundle}", "Id, beginning of an id, name, or name:tag"),
     ("{member}", "Key or its beginning, address, or URI"),
@@ -247,7 +249,7 @@ impl Route {
 
 const BODY_BYTES_MAX: usize = 64 * 1024;
 /// A client that sends its body more slowly would hold the connection for ever.
-const BODY_TIME_MAX: Duration = Duration::from_secs(10);
+pub(crate) const BODY_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Reads the whole body before the handler runs.
 async fn read_body(request: Request, next: Next) -> Result<Response, ApiError> {

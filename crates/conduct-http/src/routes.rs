@@ -21,8 +21,8 @@ use crate::app::App;
 use crate::error::ApiError;
 use crate::route::Route;
 use crate::{
-    audit, bundles, events, instances, logs, members, metrics, proxies, secrets, services, status,
-    tokens, uploads, volumes,
+    audit, backups, bundles, events, instances, logs, members, metrics, proxies, secrets, services,
+    status, tokens, uploads, volumes,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -58,6 +58,7 @@ fn sections() -> Vec<Section> {
         section("Audit log", Port::Control, audit::routes()),
         section("Secrets", Port::Control, secrets::routes()),
         section("Volumes", Port::Control, volumes::routes()),
+        section("Backups", Port::Control, backups::routes()),
         section("Routes for proxies", Port::Control, proxies::routes()),
         section("Health", Port::Control, metrics::routes()),
         section("Other", Port::Control, others),

@@ -117,7 +117,7 @@ async fn compare(
     }
 }
 
-fn no_key() -> ApiError {
+pub(crate) fn no_key() -> ApiError {
     let text = "this node has no key for secrets: use a core node";
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no-key", text)
 }

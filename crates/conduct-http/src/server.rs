@@ -96,6 +96,8 @@ pub fn serve(
         node: node.clone(),
         audit: Arc::clone(&audit),
         secrets_key: services.secrets_key,
+        authority: services.authority,
+        state_snapshots: services.state_snapshots,
         uploads: services.uploads,
         archives: services.archives,
         instances: services.instances,

@@ -314,6 +314,17 @@ impl Objects {
         objects.filter_map(|(name, object)| Some((&**name, read_object(object)?)))
     }
 
+    /// Kind, name and encoded value of all objects, also of kinds that this version does not know.
+    pub fn encoded(&self) -> impl Iterator<Item = (&str, &str, &[u8])> {
+        self.0.iter().flat_map(|(kind, objects)| {
+            objects.iter().filter_map(|(name, it)| Some((&**kind, &**name, it.value.as_deref()?)))
+        })
+    }
+
+    pub fn decode<T: Object>(value: &[u8]) -> Option<T> {
+        codec::decode_record(value).ok()
+    }
+
     /// The nodes that were removed from the cluster.
     pub fn revoked_nodes(&self) -> BTreeSet<NodeKey> {
         self.iter::<Revocation>().filter_map(|(name, _)| name.parse().ok()).collect()
@@ -334,7 +345,7 @@ impl Objects {
 }
 
 fn read_object<T: Object>(object: &SetObject) -> Option<T> {
-    codec::decode_record(object.value.as_ref()?).ok()
+    Objects::decode(object.value.as_ref()?)
 }
 
 impl LoadedBundle {

@@ -1,0 +1,150 @@
+//! The desired state of a cluster, as backups and state snapshots keep it.
+
+use conduct_model::{BundleId, Digest};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::values::Timestamp;
+
+/// What operators have asked of a cluster, without anything that depends on its nodes.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct SavedState {
+    pub taken_at: Timestamp,
+    /// In the order in which they were loaded.
+    pub bundles: Vec<SavedBundle>,
+    /// Access tokens and everything else that operators set.
+    pub objects: Vec<SavedObject>,
+    /// The names of all secrets.
+    pub secrets: Vec<String>,
+    /// The names of all volumes, such as `shop/data`.
+    pub volumes: Vec<String>,
+    /// The keys of removed nodes. They are never restored.
+    pub removed_nodes: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SavedBundle {
+    /// With both digests in full.
+    #[schema(value_type = String)]
+    pub id: BundleId,
+    pub name: String,
+    /// Missing if the bundle was never run.
+    pub scale: Option<u32>,
+    #[schema(value_type = Option<String>)]
+    pub affinity: Option<BundleId>,
+    /// Of two bundles with the same service name, path or port, the one with the higher number has it.
+    pub claim: Option<u64>,
+    /// Its instances run only once.
+    #[serde(default)]
+    pub is_job: bool,
+    /// The names of the secrets that it needs.
+    #[serde(default)]
+    pub secrets: Vec<String>,
+    /// The names of the volumes that it mounts.
+    #[serde(default)]
+    pub volumes: Vec<String>,
+}
+
+impl SavedBundle {
+    pub fn archives(&self) -> impl Iterator<Item = Digest> + use<> {
+        std::iter::once(self.id.bundle).chain(self.id.configuration)
+    }
+}
+
+/// A replicated record that operators set.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct SavedObject {
+    pub kind: String,
+    pub name: String,
+    /// As nodes store it, in Base64.
+    pub value: String,
+}
+
+impl SavedObject {
+    pub const TOKEN_KIND: &str = "access-token";
+}
+
+/// What a backup has only with a passphrase.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct SavedSecrets {
+    pub secrets: Vec<SavedSecret>,
+    /// Missing if the node that made the backup does not have it.
+    pub authority: Option<SavedAuthority>,
+}
+
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SavedSecret {
+    pub name: String,
+    /// In Base64.
+    pub value: String,
+    pub changed_at: Timestamp,
+    pub changed_by: String,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SavedAuthority {
+    pub certificate_pem: String,
+    pub key_pem: String,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct BackupRequest {
+    /// Only this bundle and its secrets.
+    pub bundle: Option<String>,
+    /// 64 hex digits. With it the response has the secrets and the authority, encrypted with this key.
+    pub key: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct BackupResponse {
+    pub state: SavedState,
+    /// In Base64.
+    pub encrypted_secrets: Option<String>,
+    pub has_authority: bool,
+    /// False if the node could not read a quorum: it may lack the latest changes.
+    pub is_current: bool,
+}
+
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RestoreRequest {
+    pub item: RestoreItem,
+    /// Only find out the effect.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum RestoreItem {
+    Object(SavedObject),
+    Secret(SavedSecret),
+    /// The scale, the affinity and the claim of a bundle that is loaded.
+    Bundle(SavedBundle),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum RestoreEffect {
+    Add,
+    Replace,
+    /// The cluster has this value already, or the token has expired.
+    None,
+    /// The cluster has another token with this name, and keeps it.
+    Keep,
+}
+
+/// The desired state at an earlier time, on the disk of one node.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct StateSnapshot {
+    pub taken_at: Timestamp,
+    /// False if an operator or a restore asked for it.
+    pub is_hourly: bool,
+}

@@ -1,0 +1,246 @@
+//! A backup is a zip file with a digest trailer, as that of ConductR's client is.
+//!
+//! | entry | contents |
+//! |---|---|
+//! | `state.json` | the desired state; ConductR's backups lack it |
+//! | `NAME-DIGEST.zip` | the archive of a bundle or configuration |
+//! | `audit.jsonl` | the audit log |
+//! | `secrets` | secrets and the authority, as a node has encrypted them |
+//! | `bundles.json`, `members.json`, `agents.json` | what ran where |
+//!
+//! With a passphrase the whole zip file is encrypted, because configurations have passwords too. It is
+//! decrypted into a temporary file, in which the secrets are still encrypted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::path::PathBuf;
+
+use conduct_api::{AuditEntry, Bundle, SavedBundle, SavedSecrets, SavedState, Timestamp};
+use conduct_bundle::archive::{
+    Archive, ArchiveName, Entry, FileContent, Limits, Mode, Packing, Stamp, Trailer,
+};
+use conduct_model::{BundleId, Digest, Wall};
+use serde::de::DeserializeOwned;
+use sha2::{Digest as _, Sha256};
+
+use crate::encryption::{Key, Passphrase, Salt, new_salt, read_salt};
+use crate::error::BackupError;
+
+const ENCRYPTED: &[u8] = b"conduct-backup encrypted 1\n";
+const STATE: &str = "state.json";
+const BUNDLES: &str = "bundles.json";
+const AUDIT: &str = "audit.jsonl";
+const SECRETS: &str = "secrets";
+
+/// Of an entry that is read into memory.
+const DOCUMENT_BYTES_MAX: u64 = 64 << 20;
+const AUDIT_LINE_BYTES_MAX: u64 = 64 << 10;
+const TOTAL_BYTES_MAX: u64 = 1 << 40;
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// How one new backup is encrypted.
+pub struct Encryption {
+    salt: Salt,
+    pub key: Key,
+}
+
+impl Encryption {
+    pub fn new(passphrase: &Passphrase) -> Result<Encryption, BackupError> {
+        passphrase.check_length()?;
+        let salt = new_salt();
+        Ok(Encryption { salt, key: passphrase.key(&salt) })
+    }
+}
+
+/// Everything for a new backup.
+pub struct Contents {
+    pub state: SavedState,
+    /// From [`Key::encrypt_secrets`].
+    pub encrypted_secrets: Option<String>,
+    /// A file for each archive that the state names.
+    pub archives: BTreeMap<Digest, PathBuf>,
+    /// A file with one entry a line.
+    pub audit: Option<PathBuf>,
+    /// Further entries, with their names.
+    pub documents: Vec<(&'static str, String)>,
+}
+
+impl Contents {
+    /// `out` may be a pipe. Returns the size before the encryption.
+    pub fn write(
+        &self,
+        encryption: Option<&Encryption>,
+        out: &mut dyn Write,
+    ) -> Result<u64, BackupError> {
+        let stamp = Stamp::from_unix_secs((self.state.taken_at.0.as_millis() / 1000) as i64);
+        let mut packing = Packing::new("", stamp)?;
+        let state = serde_json::to_string_pretty(&self.state).expect("the state is JSON");
+        packing.bytes(STATE, Mode::FILE, state)?;
+        let secrets = self.encrypted_secrets.iter().map(|text| (SECRETS, text));
+        for (name, text) in self.documents.iter().map(|(name, it)| (*name, it)).chain(secrets) {
+            packing.bytes(name, Mode::FILE, text.as_str())?;
+        }
+        let mut files: Vec<_> = self.audit.iter().map(|path| (AUDIT.to_owned(), path)).collect();
+        for (digest, path) in &self.archives {
+            let user = self.state.bundles.iter().find(|it| it.archives().any(|it| it == *digest));
+            let name = ArchiveName::new(user.map_or("", |it| &it.name), *digest);
+            files.push((name.to_string(), path));
+        }
+        for (name, path) in files {
+            packing.file(&name, Mode::FILE, Box::new(FileContent(path.clone())))?;
+        }
+        let Some(Encryption { salt, key }) = encryption else {
+            return Ok(packing.write_to(out, Trailer::Append)?.bytes);
+        };
+        out.write_all(&[ENCRYPTED, salt].concat())?;
+        let mut encryptor = key.encrypt(out)?;
+        let written = packing.write_to(&mut encryptor, Trailer::Append)?;
+        encryptor.finish()?;
+        Ok(written.bytes)
+    }
+}
+
+/// A backup that is open for reading.
+pub struct Backup {
+    pub state: SavedState,
+    /// Only if it was made with a passphrase.
+    pub secrets: Option<SavedSecrets>,
+    zip: Archive<File>,
+}
+
+impl Backup {
+    /// `passphrase` is called only if the backup is encrypted.
+    pub fn open(
+        mut file: File,
+        passphrase: impl FnOnce() -> Result<Option<Passphrase>, BackupError>,
+    ) -> Result<Backup, BackupError> {
+        let mut start = Vec::new();
+        (&file).take(ENCRYPTED.len() as u64).read_to_end(&mut start)?;
+        let mut key = None;
+        if start == ENCRYPTED {
+            let passphrase = passphrase()?.ok_or(BackupError::NoPassphrase)?;
+            let mut decrypted = tempfile::tempfile()?;
+            key.insert(passphrase.key(&read_salt(&mut file)?))
+                .decrypt(&mut file, &mut decrypted)?;
+            file = decrypted;
+        } else if !start.starts_with(b"PK") {
+            return Err(BackupError::NoBackup);
+        } else if !file.metadata()?.is_file() {
+            // A zip file is read from its end.
+            let mut copy = tempfile::tempfile()?;
+            io::copy(&mut start.as_slice().chain(file), &mut copy)?;
+            file = copy;
+        }
+        let zip = Archive::open(file, Limits { total_bytes: TOTAL_BYTES_MAX, ..Limits::default() });
+        let zip = zip.map_err(|error| BackupError::Damaged(error.to_string()))?;
+        let state = match read_json(&zip, STATE)? {
+            Some(state) => state,
+            None => state_of_conductr(&zip)?,
+        };
+        let secrets = key
+            .zip(find(&zip, SECRETS))
+            .map(|(key, entry)| key.decrypt_secrets(&zip.read(entry, DOCUMENT_BYTES_MAX)?));
+        Ok(Backup { state, secrets: secrets.transpose()?, zip })
+    }
+
+    /// Reads all of the backup, and checks its digests. Returns the number of audit entries.
+    pub fn verify(&self) -> Result<usize, BackupError> {
+        if let Some(expected) = self.zip.trailer()
+            && self.zip.digest()? != expected
+        {
+            return Err(BackupError::Damaged("it does not have the digest at its end".to_owned()));
+        }
+        let archives = self.state.bundles.iter().flat_map(SavedBundle::archives);
+        for digest in archives.collect::<BTreeSet<_>>() {
+            self.copy_archive(digest, &mut io::sink())?;
+        }
+        self.audit()?.try_fold(0, |count, entry| entry.map(|_| count + 1))
+    }
+
+    /// Fails at the end if the bytes do not have the digest.
+    pub fn copy_archive(&self, digest: Digest, to: &mut impl Write) -> Result<(), BackupError> {
+        let damaged = |why| BackupError::Damaged(format!("the archive {} {why}", digest.short()));
+        let ending = format!("{digest}.zip");
+        let entry = self.zip.entries().iter().find(|it| it.path.as_str().ends_with(&ending));
+        let mut reader = self.zip.open_entry(entry.ok_or_else(|| damaged("is missing"))?)?;
+        let (mut chunk, mut hasher) = (vec![0; CHUNK_BYTES], Sha256::new());
+        loop {
+            let read = reader.read(&mut chunk)?;
+            if read == 0 {
+                break;
+            }
+            hasher.update(&chunk[..read]);
+            to.write_all(&chunk[..read])?;
+        }
+        match Digest::from_bytes(hasher.finalize().into()) == digest {
+            true => Ok(()),
+            false => Err(damaged("has another digest")),
+        }
+    }
+
+    /// The audit log, oldest first. Nothing else of the backup may be read meanwhile.
+    pub fn audit(
+        &self,
+    ) -> Result<impl Iterator<Item = Result<AuditEntry, BackupError>>, BackupError> {
+        let entry = find(&self.zip, AUDIT).map(|entry| self.zip.open_entry(entry));
+        let mut reader = entry.transpose()?.map(BufReader::new);
+        Ok(std::iter::from_fn(move || {
+            let mut line = Vec::new();
+            match reader.as_mut()?.take(AUDIT_LINE_BYTES_MAX).read_until(b'\n', &mut line) {
+                Ok(0) => None,
+                Ok(_) => Some(parse(AUDIT, &line)),
+                Err(error) => Some(Err(error.into())),
+            }
+        }))
+    }
+}
+
+fn find<'z>(zip: &'z Archive<File>, name: &str) -> Option<&'z Entry> {
+    zip.entries().iter().find(|entry| entry.path.name() == name)
+}
+
+fn parse<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, BackupError> {
+    serde_json::from_slice(bytes).map_err(|error| BackupError::Damaged(format!("{name}: {error}")))
+}
+
+fn read_json<T: DeserializeOwned>(
+    zip: &Archive<File>,
+    name: &str,
+) -> Result<Option<T>, BackupError> {
+    find(zip, name).map(|entry| parse(name, &zip.read(entry, DOCUMENT_BYTES_MAX)?)).transpose()
+}
+
+/// ConductR's client saves the list of bundles of the control API.
+fn state_of_conductr(zip: &Archive<File>) -> Result<SavedState, BackupError> {
+    let listed: Vec<Bundle> = read_json(zip, BUNDLES)?.ok_or(BackupError::NoBackup)?;
+    let id_of = |bundle: &Bundle| {
+        let configuration = bundle.configuration_digest.as_deref().map(str::parse);
+        Some(BundleId {
+            bundle: bundle.bundle_digest.parse().ok()?,
+            configuration: configuration.transpose().ok()?,
+        })
+    };
+    let saved = |bundle: &Bundle| {
+        let scale = bundle.bundle_scale.as_ref();
+        let affinity = scale.and_then(|it| it.affinity.as_ref());
+        Some(SavedBundle {
+            id: id_of(bundle)?,
+            name: bundle.name().to_owned(),
+            scale: scale.map(|it| it.scale),
+            affinity: listed.iter().find(|it| Some(&it.bundle_id) == affinity).and_then(id_of),
+            claim: None,
+            is_job: false,
+            secrets: Vec::new(),
+            volumes: Vec::new(),
+        })
+    };
+    let bundles = listed.iter().map(saved).collect::<Option<_>>();
+    let seconds = find(zip, BUNDLES).map_or(0, |entry| entry.stamp.unix_secs());
+    Ok(SavedState {
+        taken_at: Timestamp(Wall::from_millis(seconds.unsigned_abs() * 1000)),
+        bundles: bundles
+            .ok_or_else(|| BackupError::Damaged(format!("{BUNDLES} has a wrong digest")))?,
+        ..SavedState::default()
+    })
+}

@@ -1,0 +1,255 @@
+//! A backup brings a cluster back on other machines, and a state snapshot undoes a mistake.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, run};
+use serde_json::Value;
+
+const PASSPHRASE: (&str, &str) = ("CONDUCT_BACKUP_PASSPHRASE", "correct horse battery");
+const SECRET: &str = "planted-4f1c9e";
+
+fn conduct(node: &Node, line: &str) -> Ran {
+    run(&mut node.conduct(&line.split(' ').collect::<Vec<_>>()))
+}
+
+fn with_passphrase(node: &Node, line: &str) -> Ran {
+    run(node.conduct(&line.split(' ').collect::<Vec<_>>()).envs([PASSPHRASE]))
+}
+
+fn set_secret(node: &Node, name: &str, value: &str) {
+    let response = node.request("PUT", &format!("/v2/secrets/{name}"), &[], value.as_bytes());
+    assert_eq!(response.unwrap().status, 200);
+}
+
+fn has_secret(node: &Node, name: &str, value: &str) -> bool {
+    let response = node.request("POST", &format!("/v2/secrets/{name}"), &[], value.as_bytes());
+    response.unwrap().status == 200
+}
+
+/// Id, scale, affinity and claim of each bundle.
+fn bundles(node: &Node) -> BTreeMap<String, Value> {
+    let state = node.json("/v2/state").unwrap();
+    let all = state["bundles"].as_array().unwrap().iter();
+    all.map(|it| (it["name"].as_str().unwrap().to_owned(), it.clone())).collect()
+}
+
+fn token_names(node: &Node) -> Vec<String> {
+    conduct(node, "token list -o id").ok().lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn fifty_bundles_come_back_on_three_new_nodes_within_a_minute() {
+    let old = Cluster::start(1);
+    let node = &old[0];
+    set_secret(node, "app0/password", SECRET);
+    let mut first = String::new();
+    for number in 0..50 {
+        let more = match number {
+            0 => "secrets.password {}",
+            1 => {
+                "components.ready.endpoints.web { bind-protocol = http, bind-port = 0, service-name = a }"
+            }
+            _ => "",
+        };
+        let id = node.load(&Bundle::ready(old.folder(), &format!("app{number}"), more));
+        match number {
+            2 => _ = conduct(node, &format!("run {id} --affinity {first} --no-wait")).ok(),
+            _ => node.scale(&id, 1),
+        }
+        first = if number == 0 { id } else { first };
+    }
+    conduct(node, "token create anna --role deploy").ok();
+    let saved = bundles(node);
+    assert!(saved["app1"]["claim"].is_u64() && saved["app2"]["affinity"].is_string());
+    let file = old.folder().join("cluster.backup").display().to_string();
+    let made = with_passphrase(node, &format!("backup {file}"));
+    assert!(made.ok().contains("50 bundles, 1 token, 1 secret, the authority"), "{made:?}");
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    let bytes = fs::read(&file).unwrap();
+    for text in [SECRET, "PRIVATE KEY", "bundle.conf"] {
+        assert!(!bytes.windows(text.len()).any(|it| it == text.as_bytes()), "{text}");
+    }
+
+    let new = Cluster::start(3);
+    let file = new.folder().join("cluster.backup").display().to_string();
+    fs::write(&file, bytes).unwrap();
+    drop(old);
+    let (node, restore) = (&new[1], format!("restore {file}"));
+    conduct(node, &restore).failed(2, "is encrypted");
+    let plan = with_passphrase(node, &format!("{restore} --dry-run"));
+    assert_eq!(plan.ok().matches("load, 0 → 1 instances").count(), 50, "{plan:?}");
+    assert_eq!(node.bundles().unwrap(), [] as [String; 0]);
+
+    let begin = Instant::now();
+    let mut command = node.conduct(&["restore", &file]);
+    let mut interrupted = command.envs([PASSPHRASE]).stdout(Stdio::null()).spawn().unwrap();
+    eventually("the restore has begun", || node.bundles().and_then(|it| holds(it.len() > 2, it)));
+    interrupted.kill().unwrap();
+    interrupted.wait().unwrap();
+    let restored = with_passphrase(node, &restore);
+    let took = begin.elapsed();
+    assert!(restored.ok().contains("50 instances ready"), "{restored:?}");
+    println!("50 bundles were restored and ready after {took:?}");
+    assert!(took < Duration::from_secs(60) || !conduct_tests::runs_long_tests(), "{took:?}");
+
+    assert_eq!(bundles(&new[2]), saved);
+    assert!(has_secret(&new[2], "app0/password", SECRET));
+    assert_eq!(token_names(node), ["anna"]);
+    assert!(with_passphrase(&new[0], &restore).ok().contains("has this state already"));
+    let audit = conduct(&new[2], "audit");
+    let created: Vec<&str> = audit.ok().lines().filter(|it| it.contains("create token")).collect();
+    assert!(matches!(created[..], [line] if line.ends_with("(from a backup)")), "{created:?}");
+    assert!(audit.ok().contains("restore secret app0/password"), "{audit:?}");
+    conduct(&new[2], "audit verify").ok();
+}
+
+/// Keeps the body of each `PUT`, and answers each `GET` with it. Sends the head of each request.
+fn file_server() -> (String, std::sync::mpsc::Receiver<String>) {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let (heads, received) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let mut file = Vec::new();
+        for mut stream in listener.incoming().flatten() {
+            let mut reader = BufReader::new(&stream);
+            let lines = reader.by_ref().lines().map_while(Result::ok);
+            let head: Vec<String> = lines.take_while(|it| !it.is_empty()).collect();
+            let length = head.iter().find_map(|it| it.strip_prefix("content-length: "));
+            if let Some(length) = length {
+                file.resize(length.parse().unwrap(), 0);
+                reader.read_exact(&mut file).unwrap();
+            }
+            let body = if length.is_some() { &[][..] } else { &file };
+            let status = format!("HTTP/1.0 200 OK\r\ncontent-length: {}\r\n\r\n", body.len());
+            stream.write_all(&[status.as_bytes(), body].concat()).unwrap();
+            heads.send(head.join("\n")).unwrap();
+        }
+    });
+    (url, received)
+}
+
+#[test]
+fn a_backup_goes_through_pipes_and_urls_and_changes_a_used_cluster_only_on_request() {
+    let (old, new) = (Cluster::start(1), Cluster::start(1));
+    let (from, to) = (&old[0], &new[0]);
+    let app = Bundle::ready(old.folder(), "app", "");
+    conduct(from, &format!("load {} --env A=b", app.archive().display())).ok();
+    conduct(from, "run app").ok();
+    set_secret(from, "vault/key", SECRET);
+    from.scale(&from.load(&Bundle::ready(old.folder(), "vault", "secrets.key {}")), 1);
+    conduct(from, "token create anna --role admin").ok();
+    let own = conduct(to, "token create anna --role admin");
+
+    // Without a passphrase the secret is missing.
+    let mut backup = from.conduct(&["backup"]);
+    let mut backup = backup.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let cloned =
+        to.conduct(&["restore", "-"]).stdin(backup.stdout.take().unwrap()).output().unwrap();
+    let warning = String::from_utf8(backup.wait_with_output().unwrap().stderr).unwrap();
+    assert!(warning.contains("1 secret is not in the backup"), "{warning}");
+    let said = String::from_utf8(cloned.stderr).unwrap();
+    assert_eq!(cloned.status.code(), Some(4), "{said}");
+    assert!(said.contains("vault stays stopped: the secret vault/key is not set"), "{said}");
+    assert_eq!(bundles(to)["app"], bundles(from)["app"]);
+    let token = format!("Bearer {}", own.ok().split('@').next().unwrap());
+    let access = to.request("GET", "/v2/access", &[("Authorization", &token)], b"").unwrap();
+    assert_eq!(access.json()["name"], "anna", "the cluster keeps its own token");
+
+    let (url, heads) = file_server();
+    let s3 = |node: &Node, words: &[&str]| {
+        let keys = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "key"), PASSPHRASE];
+        let mut command = node.conduct(words);
+        command.env_remove("AWS_PROFILE").envs(keys).env("AWS_ENDPOINT_URL_S3", &url);
+        run(&mut command)
+    };
+    s3(from, &["backup", "vault", "-o", "s3://bucket/vault"]).ok();
+    let head = heads.recv().unwrap();
+    assert!(head.starts_with("PUT /bucket/vault ") && head.contains("Credential=id/"), "{head}");
+    s3(to, &["restore", "s3://bucket/vault"]).failed(5, "the cluster has 2 bundles already");
+    assert!(!has_secret(to, "vault/key", SECRET));
+    s3(to, &["restore", "s3://bucket/vault", "--merge"]).ok();
+    assert_eq!(bundles(to), bundles(from));
+
+    conduct(from, &format!("backup {url}/all.zip")).ok();
+    conduct(to, "stop app").ok();
+    conduct(to, &format!("restore {url}/all.zip")).failed(5, "nothing was changed");
+    conduct(to, &format!("restore {url}/all.zip --merge")).failed(2, "--yes");
+    conduct(to, &format!("restore {url}/all.zip --merge --yes")).ok();
+    assert_eq!(bundles(to), bundles(from));
+
+    let home = from.folder().join("home");
+    conduct(from, "backup -o plain.zip").ok();
+    with_passphrase(from, "backup locked.backup").ok();
+    assert!(conduct(from, "backup verify plain.zip").ok().contains("2 bundles, 1 token"));
+    let mut wrong = from.conduct(&["backup", "verify", "locked.backup"]);
+    run(wrong.env(PASSPHRASE.0, "another passphrase")).failed(1, "the passphrase is wrong");
+    for name in ["plain.zip", "locked.backup"] {
+        let mut bytes = fs::read(home.join(name)).unwrap();
+        let middle = bytes.len() / 2;
+        fs::write(home.join("cut"), &bytes[..middle]).unwrap();
+        bytes[middle] ^= 1;
+        fs::write(home.join("flipped"), bytes).unwrap();
+        for command in ["backup verify cut", "backup verify flipped", "restore flipped"] {
+            with_passphrase(from, command).failed(1, "damaged");
+        }
+    }
+    conduct(from, "backup nightly").failed(3, "If a file is meant, write ./nightly");
+    conduct(from, "backup missing/a.zip").failed(1, "could not write missing/a.zip");
+    assert!(conduct(from, "audit").ok().contains("back up the cluster with its secrets"));
+}
+
+#[test]
+fn an_undo_brings_back_unloaded_bundles_but_no_revoked_token_and_can_be_undone() {
+    let mut cluster = Cluster::with(1, &["conduct.archives.retain=1s"]);
+    let service =
+        "components.ready.endpoints.web { bind-protocol = http, bind-port = 0, service-name = a }";
+    let shop = Bundle::ready(cluster.folder(), "shop", service);
+    let id = cluster.load(0, &shop);
+    cluster.run(0, &id, 1);
+    set_secret(&cluster[0], "shop/password", "first");
+    conduct(&cluster[0], "token create anna --role admin").ok();
+    // The daemon checks once a minute, and after its start, whether a snapshot is due.
+    cluster[0].stop();
+    cluster.start_node(0);
+    let node = &cluster[0];
+    eventually("the hourly snapshot exists", || {
+        let all = node.json("/v2/state/snapshots")?;
+        holds(all[0]["isHourly"] == true, all)
+    });
+    let before = bundles(node);
+
+    set_secret(node, "shop/password", "second");
+    conduct(node, "token revoke anna").ok();
+    let other = Bundle::ready(cluster.folder(), "other", service);
+    conduct(node, &format!("load {} --take-over", other.archive().display())).ok();
+    for line in ["run other --take-over", "stop shop", "unload shop"] {
+        conduct(node, line).ok();
+    }
+    eventually("the archive is deleted", || {
+        let archives = fs::read_dir(node.folder().join("archives")).unwrap().count();
+        holds(archives == 1, archives)
+    });
+    let after = bundles(node);
+
+    conduct(node, "restore --undo 2h").failed(3, "no state snapshot that is so old");
+    let refused = conduct(node, "restore --undo 0s");
+    refused.failed(2, "--yes");
+    assert!(refused.stdout.contains("1 → 0 instances, unload"), "{refused:?}");
+    assert_eq!(bundles(node), after);
+    let undone = conduct(node, "restore --undo 0s --yes");
+    undone.ok();
+    assert_eq!(bundles(node), before);
+    cluster.wait_running(0, &id, 1);
+    assert!(has_secret(node, "shop/password", "first"));
+    assert_eq!(token_names(node), [] as [String; 0]);
+
+    let (_, back) = undone.stderr.split_once("present state: conduct ").unwrap();
+    conduct(node, &format!("{} --yes", back.lines().next().unwrap())).ok();
+    assert_eq!(bundles(node), after);
+    assert!(has_secret(node, "shop/password", "second"));
+}
