@@ -9,7 +9,7 @@ use conduct_api::{LogPage, LogRequest};
 use conduct_http::EventRequest;
 use conduct_model::NodeKey;
 use conduct_net::{IncomingStream, Net, RequestHandler};
-use conduct_node::Event;
+use conduct_node::{Event, View};
 use conduct_runtime::Runtime;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
@@ -27,6 +27,7 @@ pub(crate) type ReadEvents = Arc<dyn Fn(&EventRequest) -> Vec<Arc<Event>> + Send
 
 pub(crate) struct PeerHandler {
     pub(crate) audit: Audit,
+    pub(crate) views: watch::Receiver<Arc<View>>,
     /// Where the instances of this node have their logs.
     pub(crate) runs: PathBuf,
     /// Set when the instances are adopted.
@@ -50,6 +51,9 @@ impl RequestHandler for PeerHandler {
                     Some(runtime) => with_causes(read_own_usage(runtime.clone()).await),
                     None => Err("this node is starting".to_owned()),
                 }),
+                Ok(PeerRequest::Knowledge) => {
+                    json(&Ok(conduct_http::knowledge(&self.views.borrow(), self.signer.is_some())))
+                }
                 Ok(PeerRequest::Events(request)) => json(&self.events(&request)),
                 Ok(PeerRequest::HeldPorts(ports)) => {
                     json(&with_causes(own_held_ports(self.ingress_ip, ports).await))

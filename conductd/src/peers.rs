@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conduct_api::{LogPage, LogRequest, NodeUsage, SessionFrame, SessionRequest};
+use conduct_api::{Knowledge, LogPage, LogRequest, NodeUsage, SessionFrame, SessionRequest};
 use conduct_http::{EventRequest, InstanceAccess, Journal, SessionStream, SourceError};
 use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId};
 use conduct_net::{Net, NetError, PeerStream};
@@ -28,6 +28,7 @@ pub(crate) enum PeerRequest {
     StoreAudit(Chunk),
     ListAudit,
     Usage,
+    Knowledge,
     /// Say which of these ports of the ingress other programs hold.
     HeldPorts(Vec<u16>),
     ReadAudit {
@@ -143,6 +144,10 @@ impl Journal for AnyNode {
         request: EventRequest,
     ) -> BoxFuture<'_, Result<Vec<Arc<Event>>, SourceError>> {
         Box::pin(self.ask(node, PeerRequest::Events(request)))
+    }
+
+    fn knowledge(&self, node: NodeKey) -> BoxFuture<'_, Result<Knowledge, SourceError>> {
+        Box::pin(self.ask(node, PeerRequest::Knowledge))
     }
 
     fn held_ports(

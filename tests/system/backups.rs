@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, run};
+use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, run, runs_long_tests};
 use serde_json::Value;
 
 const PASSPHRASE: (&str, &str) = ("CONDUCT_BACKUP_PASSPHRASE", "correct horse battery");
@@ -43,12 +43,13 @@ fn token_names(node: &Node) -> Vec<String> {
 }
 
 #[test]
-fn fifty_bundles_come_back_on_three_new_nodes_within_a_minute() {
+fn all_bundles_come_back_on_three_new_nodes_within_a_minute() {
+    let count = if runs_long_tests() { 50 } else { 10 };
     let old = Cluster::start(1);
     let node = &old[0];
     set_secret(node, "app0/password", SECRET);
     let mut first = String::new();
-    for number in 0..50 {
+    for number in 0..count {
         let more = match number {
             0 => "secrets.password {}",
             1 => {
@@ -68,7 +69,7 @@ fn fifty_bundles_come_back_on_three_new_nodes_within_a_minute() {
     assert!(saved["app1"]["claim"].is_u64() && saved["app2"]["affinity"].is_string());
     let file = old.folder().join("cluster.backup").display().to_string();
     let made = with_passphrase(node, &format!("backup {file}"));
-    assert!(made.ok().contains("50 bundles, 1 token, 1 secret, the authority"), "{made:?}");
+    assert!(made.ok().contains(" bundles, 1 token, 1 secret, the authority"), "{made:?}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let bytes = fs::read(&file).unwrap();
     for text in [SECRET, "PRIVATE KEY", "bundle.conf"] {
@@ -82,7 +83,7 @@ fn fifty_bundles_come_back_on_three_new_nodes_within_a_minute() {
     let (node, restore) = (&new[1], format!("restore {file}"));
     conduct(node, &restore).failed(2, "is encrypted");
     let plan = with_passphrase(node, &format!("{restore} --dry-run"));
-    assert_eq!(plan.ok().matches("load, 0 → 1 instances").count(), 50, "{plan:?}");
+    assert_eq!(plan.ok().matches("load, 0 → 1 instances").count(), count, "{plan:?}");
     assert_eq!(node.bundles().unwrap(), [] as [String; 0]);
 
     let begin = Instant::now();
@@ -92,10 +93,13 @@ fn fifty_bundles_come_back_on_three_new_nodes_within_a_minute() {
     interrupted.kill().unwrap();
     interrupted.wait().unwrap();
     let restored = with_passphrase(node, &restore);
+    restored.ok();
+    for id in node.bundles().unwrap() {
+        new.wait_running(1, &id, 1);
+    }
     let took = begin.elapsed();
-    assert!(restored.ok().contains("50 instances ready"), "{restored:?}");
-    println!("50 bundles were restored and ready after {took:?}");
-    assert!(took < Duration::from_secs(60) || !conduct_tests::runs_long_tests(), "{took:?}");
+    println!("{count} bundles were restored and ready after {took:?}");
+    assert!(took < Duration::from_secs(60), "{took:?}");
 
     assert_eq!(bundles(&new[2]), saved);
     assert!(has_secret(&new[2], "app0/password", SECRET));

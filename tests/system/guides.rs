@@ -198,7 +198,7 @@ fn serve_file(file: Vec<u8>) -> std::net::SocketAddr {
 
 /// Stops the daemons that the guide has started, also after a failure.
 const END_DAEMONS: &str = r#"
-for node in first second; do
+for node in first second third new; do
     pid=$(cat $node/lock) && grep -q conductd /proc/$pid/cmdline && kill $pid
 done 2> /dev/null
 "#;
@@ -211,6 +211,11 @@ fn the_guide_to_operations_is_correct() {
 #[test]
 fn the_guide_to_security_is_correct() {
     with_own_daemons("security.md");
+}
+
+#[test]
+fn the_guide_to_disasters_is_correct() {
+    with_own_daemons("disaster.md");
 }
 
 /// Runs a guide that starts its own daemons.

@@ -39,6 +39,7 @@ mod networks;
 mod node_failures;
 mod node_keys;
 mod original_client;
+mod recovery;
 mod registry;
 mod samples;
 mod secrets;

@@ -183,6 +183,7 @@ async fn run_node(
         archives: Arc::new(transfers.clone()),
         join_handler,
         request_handler: Arc::new(PeerHandler {
+            views: views.clone(),
             audit: audit.clone(),
             runs,
             runtime: Arc::clone(&open_runtime),

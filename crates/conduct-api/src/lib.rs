@@ -12,6 +12,7 @@ mod instances;
 mod logs;
 mod members;
 pub mod paths;
+mod recovery;
 mod resolve;
 mod routing;
 mod sse;
@@ -40,6 +41,7 @@ pub use members::{
     Agent, AgentObserver, AgentResources, Done, DrainQuery, Member, MemberDetail, Members,
     RemovalQuery, TextUid, UniqueAddress, Unreachable, Voters,
 };
+pub use recovery::{Knowledge, LateChange, Survey, SurveyedNode};
 pub use resolve::{Named, Unresolved, resolve};
 pub use routing::{
     Acl, AclError, ExposedEndpoint, HttpAcl, HttpRequest, PortAcl, Routes, ServerAddress,

@@ -29,6 +29,9 @@ pub const EVENT_STREAM: &str = "/v2/events/stream";
 pub const MEMBERS: &str = "/v2/members";
 pub const DRAIN: &str = "/v2/members/{member}/drain";
 pub const REVOCATION: &str = "/v2/members/{member}/revocation";
+pub const VOTERS: &str = "/v2/voters";
+pub const SURVEY: &str = "/v2/recovery/survey";
+pub const LATE_CHANGES: &str = "/v2/recovery/late-changes";
 pub const AGENTS: &str = "/v2/agents";
 
 pub const ROUTES: &str = "/v2/routes";

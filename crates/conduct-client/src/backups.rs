@@ -1,10 +1,10 @@
-//! The calls for backups, restores and state snapshots.
+//! The calls for backups, restores, state snapshots and recovery.
 
 use std::path::Path;
 
 use conduct_api::{
-    AuditEntry, BackupRequest, BackupResponse, RestoreEffect, RestoreItem, RestoreRequest,
-    SavedState, StateSnapshot, Timestamp, paths,
+    AuditEntry, BackupRequest, BackupResponse, Done, LateChange, RestoreEffect, RestoreItem,
+    RestoreRequest, SavedState, StateSnapshot, Survey, Timestamp, Voters, paths,
 };
 use conduct_model::Digest;
 use reqwest::Method;
@@ -63,5 +63,19 @@ impl Client {
     pub async fn state_snapshot(&self, time: Timestamp) -> Answer<SavedState> {
         let path = self.path(paths::STATE_SNAPSHOT, &time.to_string())?;
         self.call(Request::get(path), "a state snapshot").await
+    }
+
+    pub async fn survey(&self) -> Answer<Survey> {
+        let answer = self.send_within(&Request::get(paths::SURVEY), self.limits.change).await?;
+        answer.json("a survey of the nodes").await
+    }
+
+    /// `voters` has the epoch that the node knows, and the survivors.
+    pub async fn force_voters(&self, voters: &Voters) -> Answer<Done> {
+        self.call(Request::new(Method::PUT, paths::VOTERS).json(voters), "an acceptance").await
+    }
+
+    pub async fn late_changes(&self) -> Answer<Vec<LateChange>> {
+        self.call(Request::get(paths::LATE_CHANGES), "a list of changes").await
     }
 }

@@ -15,9 +15,10 @@ use conduct_api::{
     paths, quoted,
 };
 use conduct_backup::Key;
-use conduct_model::{BundleId, Digest, Restart, SECRET_BYTES_MAX, SecretId};
+use conduct_model::{BundleId, Digest, Restart, SECRET_BYTES_MAX, SecretId, VolumeId, VolumeUse};
 use conduct_node::{
-    AccessToken, BundleView, Claim, Command, Duty, Object, Objects, Reply, Secret, Status, View,
+    AccessToken, BundleView, Claim, Command, Descriptor, Duty, Object, Objects, Secret, Status,
+    View,
 };
 use serde::de::DeserializeOwned;
 use tokio_util::io::ReaderStream;
@@ -31,7 +32,8 @@ use crate::secrets::{check_secrets_are_set, no_key};
 use crate::{bundles, claims};
 
 /// Objects of these kinds are about the nodes of one cluster, or ask for something to be done once.
-const UNSAVED_KINDS: [&str; 3] = ["drain", "revocation", "volume-request"];
+const UNSAVED_KINDS: &[&str] =
+    &["drain", "revocation", "recovery", "late-changes", "volume-request"];
 
 const BODY_BYTES_MAX: usize = 1 << 20;
 const PIECE_BYTES: usize = 128 << 10;
@@ -112,12 +114,13 @@ pub fn saved_state(view: &View) -> SavedState {
         name: name.to_owned(),
         value: BASE64_STANDARD.encode(value),
     });
+    let volumes = view.volumes.iter().filter(|(_, volume)| volume.present().is_some());
     SavedState {
         taken_at: Timestamp(now()),
         bundles: bundles.into_iter().map(|(id, it)| saved_bundle(view, *id, it)).collect(),
         objects: objects.collect(),
         secrets: view.objects.iter::<Secret>().map(|(name, _)| name.to_owned()).collect(),
-        volumes: Vec::new(),
+        volumes: volumes.map(|(id, _)| id.to_string()).collect(),
         removed_nodes: view.objects.revoked_nodes().iter().map(ToString::to_string).collect(),
     }
 }
@@ -137,8 +140,14 @@ fn saved_bundle(view: &View, id: BundleId, bundle: &BundleView) -> SavedBundle {
         claim: view.objects.get(&id.to_string()).and_then(claims::epoch),
         is_job: descriptor.is_some_and(|it| it.restart == Restart::Never),
         secrets: descriptor.iter().flat_map(|it| &it.secrets).map(|it| it.id.to_string()).collect(),
-        volumes: Vec::new(),
+        volumes: descriptor.into_iter().flat_map(volumes).collect(),
     }
+}
+
+fn volumes(bundle: &Descriptor) -> impl Iterator<Item = String> {
+    let system = &bundle.system.name;
+    let id = |it: &VolumeUse| VolumeId { system: system.clone(), name: it.name.clone() };
+    bundle.volumes.iter().map(move |it| id(it).to_string())
 }
 
 fn without_secrets(mut state: SavedState) -> SavedState {
@@ -146,15 +155,8 @@ fn without_secrets(mut state: SavedState) -> SavedState {
     state
 }
 
-async fn read_quorum(app: &App) -> Result<Reply, ApiError> {
-    Ok(app.node.command(random_id(), Command::ReadQuorum).await?)
-}
-
-async fn state(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<Json<SavedState>, ApiError> {
-    app.outcome(caller.request, read_quorum(&app).await?)?;
+async fn state(State(app): State<App>) -> Result<Json<SavedState>, ApiError> {
+    app.send(Command::ReadQuorum).await?;
     Ok(Json(without_secrets(saved_state(&*app.view().await?))))
 }
 
@@ -163,7 +165,7 @@ async fn backup(
     Extension(caller): Extension<Caller>,
     Json(request): Json<BackupRequest>,
 ) -> Result<Json<BackupResponse>, ApiError> {
-    let is_current = read_quorum(&app).await? == Reply::Done;
+    let is_current = app.send(Command::ReadQuorum).await.is_ok();
     let view = app.view().await?;
     let mut state = without_secrets(saved_state(&view));
     let mut subject = "the cluster".to_owned();
@@ -401,7 +403,7 @@ async fn take_snapshot(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<StateSnapshot>, ApiError> {
-    app.outcome(caller.request, read_quorum(&app).await?)?;
+    app.send(Command::ReadQuorum).await?;
     app.audit.record_access(caller.author, "take a state snapshot".to_owned()).await?;
     let taken = app.state_snapshots.take(saved_state(&*app.view().await?)).await;
     taken.map(Json).map_err(|error| snapshot_error(&error))

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use conduct_api::{
-    AuditEntry, AuditQuery, AuditVerification, LogPage, LogRequest, NodeUsage, SavedAuthority,
-    SavedState, SessionRequest, StateSnapshot, Timestamp,
+    AuditEntry, AuditQuery, AuditVerification, Knowledge, LogPage, LogRequest, NodeUsage,
+    SavedAuthority, SavedState, SessionRequest, StateSnapshot, Timestamp,
 };
 use conduct_listener::proxy_protocol::Ends;
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, SecretId, Wall};
@@ -358,6 +358,9 @@ pub trait Journal: Send + Sync + 'static {
         node: NodeKey,
         request: EventRequest,
     ) -> BoxFuture<'_, Result<Vec<Arc<Event>>, SourceError>>;
+
+    /// What another node knows of the cluster.
+    fn knowledge(&self, node: NodeKey) -> BoxFuture<'_, Result<Knowledge, SourceError>>;
 
     /// Which of these ports the ingress of `node` cannot open, each with the program that holds it.
     fn held_ports(

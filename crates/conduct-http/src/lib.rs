@@ -21,6 +21,7 @@ mod members;
 mod metrics;
 mod multipart;
 mod proxies;
+mod recovery;
 mod route;
 mod routes;
 mod secrets;
@@ -41,6 +42,7 @@ pub use daemon::{
 };
 pub use external::{ExternalAddress, ExternalError};
 pub use proxies::exposed_endpoints;
+pub use recovery::knowledge;
 pub use server::{AdminSocket, Listeners, Server, serve};
 pub use services::{Locator, service_endpoints};
 pub use tokens::{TOKEN_LIFE, new_token};

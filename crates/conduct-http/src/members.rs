@@ -97,11 +97,11 @@ pub(crate) fn routes() -> Vec<Route> {
         .json::<Done>()
         .error(404, "No such member")
         .error(409, "The node is not down, answers this request, or is needed for a quorum"),
-        Route::get(Role::View, "/v2/voters", voters, "Lists the nodes that count for a quorum.")
+        Route::get(Role::View, paths::VOTERS, voters, "Lists the nodes that count for a quorum.")
             .json::<Voters>(),
         Route::put(
             Role::Admin,
-            "/v2/voters",
+            paths::VOTERS,
             force_majority,
             "Declares that all voters that are not listed are lost for good, when no quorum can \
              ever come back. The epoch must be the one that `GET` returns.",

@@ -21,8 +21,8 @@ use crate::app::App;
 use crate::error::ApiError;
 use crate::route::Route;
 use crate::{
-    audit, backups, bundles, events, instances, logs, members, metrics, proxies, secrets, services,
-    status, tokens, uploads, volumes,
+    audit, backups, bundles, events, instances, logs, members, metrics, proxies, recovery, secrets,
+    services, status, tokens, uploads, volumes,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,6 +59,7 @@ fn sections() -> Vec<Section> {
         section("Secrets", Port::Control, secrets::routes()),
         section("Volumes", Port::Control, volumes::routes()),
         section("Backups", Port::Control, backups::routes()),
+        section("Recovery", Port::Control, recovery::routes()),
         section("Routes for proxies", Port::Control, proxies::routes()),
         section("Health", Port::Control, metrics::routes()),
         section("Other", Port::Control, others),

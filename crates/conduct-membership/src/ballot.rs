@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 use conduct_model::{NodeKey, Span, Time, Voters};
 
 use crate::members::Member;
-use crate::membership::{DiskRecord, Effect, Membership, Then};
+use crate::membership::{DiskRecord, Effect, Membership, QuarantineReason, Then};
 use crate::messages::{Body, Delivery, State};
 use crate::voters::{
     Accepted, Acceptor, BALLOT_ROUND_MAX, Ballot, BallotMessage, BallotStep, Ballots, KnownVoters,
-    Proposal, VOTERS_MAX, is_likely_epoch, is_next,
+    Proposal, VOTERS_MAX, is_forced_between, is_likely_epoch, is_next,
 };
 
 /// At most this many responses to proposers wait for the disk. A proposer without a response asks
@@ -57,6 +57,9 @@ impl Membership {
             return;
         }
         if voters.current.epoch > epoch {
+            if is_forced_between(epoch, voters.current.epoch) {
+                self.step_down();
+            }
             return self.adopt_voters(voters);
         }
         let is_committed = voters.previous.is_none() && voters.current == known.current;
@@ -64,6 +67,30 @@ impl Membership {
             self.voters.commit();
             self.handle_committed_voters();
         }
+    }
+
+    /// An operator has given up the voters that this node knows. Their quorum counts no longer, nor does
+    /// what they decided about members: they may have declared the survivors down.
+    fn step_down(&mut self) {
+        self.effects.push(Effect::VotersForced { before: self.voters.epoch(), is_own: false });
+        self.quarantine(QuarantineReason::ContactLost);
+        self.quorum.contact = None;
+        self.quorum.declared_down_by.clear();
+        self.forget_failures();
+    }
+
+    /// Nodes on two sides of a recovery exchange nothing but the forced voters, whatever they think of
+    /// each other. Returns whether the sender is on the other side.
+    pub(crate) fn bridge_recovery(&mut self, from: NodeKey, epoch: u64) -> bool {
+        let own = self.voters.epoch();
+        if is_forced_between(epoch, own) {
+            self.send_voters(from);
+        } else if is_forced_between(own, epoch) && is_likely_epoch(epoch, own) {
+            self.send(from, Delivery::Stream, Body::VotersRequest);
+        } else {
+            return false;
+        }
+        true
     }
 
     pub(crate) fn adopt_voters(&mut self, voters: KnownVoters) {

@@ -404,6 +404,19 @@ impl Membership {
             .filter(|(key, _)| self.members.get(key).is_some_and(|member| member.state.is_final()))
     }
 
+    /// Members that are missing or down become members of which nothing is known, as after a start.
+    pub(crate) fn forget_failures(&mut self) {
+        let failed =
+            self.members.iter().filter(|it| !it.state.is_present() && it.state != State::Left);
+        for key in failed.map(|member| member.key).collect::<Vec<_>>() {
+            self.members.change(&key, |it| (it.state, it.incarnation) = (State::Remembered, 0));
+            self.failures.remove(&key);
+            self.note_presence(key, State::Remembered);
+            self.write_member(&key);
+            self.report_status(&key);
+        }
+    }
+
     pub(crate) fn forget_old_members(&mut self) {
         let (now, timing) = (self.now, self.timing);
         let old = self.final_members().find(|(_, since)| now.since(*since) >= timing.forget_after);

@@ -19,7 +19,7 @@ use crate::messages::{
     MemberRecord, Refusal, State, tag,
 };
 use crate::peers::Topic;
-use crate::voters::{KnownVoters, VOTERS_MAX};
+use crate::voters::{FORCED_EPOCHS, KnownVoters, VOTERS_MAX};
 
 /// At most this many known members are asked for admission at once.
 const ASKED_AT_ONCE: usize = 4;
@@ -31,9 +31,6 @@ const SLOWDOWN: u32 = 3;
 /// If an earlier generation at another address is alive for this long, another node has this key.
 const LINGERS_MAX: Span = Span::secs(10);
 const SEEDS_MAX: usize = 64;
-/// Forced voters are at least this many epochs ahead, so that no ballot under way reaches their
-/// epoch.
-const FORCED_EPOCHS: u64 = 1_000;
 /// A datagram must have room for at least one whole record.
 const UPDATE_BYTES_MIN: usize = 256;
 
@@ -483,6 +480,7 @@ impl Membership {
         let jump = FORCED_EPOCHS + self.random.next() % FORCED_EPOCHS;
         let epoch = self.voters.epoch() + jump;
         self.notice(Notice::VotersForced { epoch });
+        self.effects.push(Effect::VotersForced { before: self.voters.epoch(), is_own: true });
         self.adopt_voters(KnownVoters {
             cluster: self.voters.known().cluster,
             current: Voters { epoch, keys },

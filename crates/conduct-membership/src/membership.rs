@@ -125,6 +125,12 @@ pub enum Effect {
     /// rises.
     QuorumContact(Time),
     VotersChanged(Voters),
+    /// An operator has forced voters after the epoch `before`, on this node or on another. They come
+    /// with the next [`Effect::VotersChanged`].
+    VotersForced {
+        before: u64,
+        is_own: bool,
+    },
     /// This node runs under this generation from now on. The generation is on disk.
     GenerationBegan(Generation),
     /// No node admits this one, and none will: the daemon should end.

@@ -205,6 +205,9 @@ impl Membership {
             return;
         }
         let Message { header, body } = message;
+        if !matches!(body, Body::Voters(_)) && self.bridge_recovery(from, header.epoch) {
+            return;
+        }
         // The sender of these messages need not be a member.
         let body = match body {
             Body::Hello { cluster, record, wants_members } => {

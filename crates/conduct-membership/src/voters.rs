@@ -15,6 +15,9 @@ pub(crate) const VOTERS_MAX: usize = 9;
 pub(crate) const EPOCH_MAX: u64 = 1 << 48;
 /// No member misses more changes of the voters than this.
 pub(crate) const EPOCH_JUMP_MAX: u64 = 1 << 20;
+/// Forced voters are at least this many epochs ahead, so that the lost voters do not reach their epoch
+/// with ballots of their own.
+pub(crate) const FORCED_EPOCHS: u64 = 2_000;
 pub(crate) const BALLOT_ROUND_MAX: u32 = 1 << 30;
 
 /// The latest voters that a node knows, as it writes them to disk and sends them to others.
@@ -113,6 +116,12 @@ pub(crate) fn is_next(voters: &Voters, next: &Voters) -> bool {
 /// Whether a member can be at this epoch while this node is at `own`.
 pub(crate) fn is_likely_epoch(epoch: u64, own: u64) -> bool {
     epoch <= EPOCH_MAX && (own == 0 || epoch.saturating_sub(own) <= EPOCH_JUMP_MAX)
+}
+
+/// Whether an operator has forced voters between two epochs. A node that has only missed very many
+/// ballots is treated in the same way, which does no harm.
+pub(crate) fn is_forced_between(earlier: u64, later: u64) -> bool {
+    earlier > 0 && later.saturating_sub(earlier) >= FORCED_EPOCHS / 2
 }
 
 impl KnownVoters {

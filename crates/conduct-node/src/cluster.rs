@@ -23,7 +23,7 @@ use conduct_scheduler::{
     Assignment, ComponentKind, InstanceState, Offer, ReportedInstance, Requirements, Volume,
     VolumeRequest, VolumeRequests,
 };
-use conduct_state::{OfBundle, OfNode, Record, RecordKey, Unreadable, codec};
+use conduct_state::{OfBundle, OfNode, Record, RecordKey, Unreadable, WriteId, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -279,6 +279,55 @@ pub(crate) struct Revocation {}
 
 impl Object for Revocation {
     const KIND: &'static str = "revocation";
+}
+
+/// The latest time that an operator forced new voters.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Recovery {
+    pub at: Wall,
+    pub voters_epoch: u64,
+    /// Owners of systems have higher epochs than this from now on.
+    pub epoch_floor: u64,
+    /// The latest write of each writer that the survivors had.
+    pub known: Vec<WriteId>,
+}
+
+impl Recovery {
+    pub const NAME: &str = "latest";
+}
+
+impl Object for Recovery {
+    const KIND: &'static str = "recovery";
+}
+
+/// The changes that a node had and the survivors of a recovery did not.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LateChanges {
+    pub node: NodeKey,
+    pub recovered_at: Wall,
+    /// Oldest first.
+    pub changes: Vec<LateChange>,
+    pub may_lack_older: bool,
+}
+
+impl Object for LateChanges {
+    const KIND: &'static str = "late-changes";
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LateChange {
+    pub at: Wall,
+    pub what: String,
+    pub outcome: LateOutcome,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum LateOutcome {
+    Merged,
+    /// A later change of the same thing counts.
+    Overridden,
+    /// The node was away for so long that it had to drop its records.
+    Dropped,
 }
 
 /// The record of an object.

@@ -554,6 +554,10 @@ impl Requests {
         }
     }
 
+    pub(crate) fn records(&self) -> impl Iterator<Item = &RequestRecord> {
+        self.requests.values().map(|it| &it.record)
+    }
+
     /// The request that led to a write.
     pub(crate) fn of_write(&self, write: WriteId) -> Option<RequestId> {
         let mut requests = self.requests.iter();

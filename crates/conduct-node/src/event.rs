@@ -94,6 +94,8 @@ pub enum EventKind {
     PoisonSkipped { fingerprint: u64 },
     Paused { span: Span },
     MajorityForced { epoch: u64 },
+    // This node had changes that the survivors of a recovery did not have.
+    LateChanges { count: u32 },
     SlowNetwork,
     NotAdmitted { key: NodeKey, why: String },
     PeerDistrusted { peer: NodeKey },
@@ -191,6 +193,7 @@ impl EventKind {
             K::PoisonSkipped { .. } => "poisonSkipped",
             K::Paused { .. } => "paused",
             K::MajorityForced { .. } => "majorityForced",
+            K::LateChanges { .. } => "lateChanges",
             K::SlowNetwork => "slowNetwork",
             K::NotAdmitted { .. } => "notAdmitted",
             K::PeerDistrusted { .. } => "peerDistrusted",
@@ -291,6 +294,10 @@ impl EventKind {
             K::MajorityForced { epoch } => {
                 format!("an operator declared the voters of epoch {epoch}")
             }
+            K::LateChanges { count } => format!(
+                "came back with changes that the recovered cluster did not have ({count}); see: \
+                 conduct cluster late-changes"
+            ),
             K::SlowNetwork => "acks come late: the network needs the WAN profile".to_owned(),
             K::NotAdmitted { key, why } => format!("{} was not let in: {why}", name(*key)),
             K::PeerDistrusted { peer } => {

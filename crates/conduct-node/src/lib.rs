@@ -26,6 +26,7 @@ mod node;
 mod persistence;
 mod quorum_reads;
 mod records;
+mod recovery;
 pub mod runtime;
 mod shared;
 mod sync;
@@ -33,7 +34,8 @@ mod view;
 mod watch;
 
 pub use cluster::{
-    AccessToken, Claim, Descriptor, Duty, Endpoint, Object, Objects, OnQuarantine, Secret,
+    AccessToken, Claim, Descriptor, Duty, Endpoint, LateChange, LateChanges, LateOutcome, Object,
+    Objects, OnQuarantine, Recovery, Secret,
 };
 pub use conduct_membership::Status;
 pub use conduct_scheduler::{

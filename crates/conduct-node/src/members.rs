@@ -76,6 +76,7 @@ impl Node {
             MembershipEffect::Released => self.released(),
             MembershipEffect::QuorumContact(stamp) => self.instances.renew_leases(shared, stamp),
             MembershipEffect::VotersChanged(voters) => self.voters_changed(voters),
+            MembershipEffect::VotersForced { before, is_own } => self.voters_forced(before, is_own),
             MembershipEffect::GenerationBegan(generation) => self.begin_generation(generation),
             MembershipEffect::Refused(refusal) => self.end(End::Refused(refusal.to_string())),
             MembershipEffect::Left => match &mut self.departure {
@@ -191,6 +192,7 @@ impl Node {
         self.was_released = true;
         self.shared.publish(EventKind::Released);
         self.sync.returned(self.shared.now.time);
+        self.continue_recovery();
         self.update_scheduler_participation();
         self.instances.set_closed(Closed::Quarantined, false);
         self.instances.handle_delayed_events(&mut self.shared, &mut self.archives);

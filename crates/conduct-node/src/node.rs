@@ -17,6 +17,7 @@
 //! | another node asks this voter to confirm a write | `records.rs`: `handle_confirm_request` |
 //! | a voter confirms a write of this node | `confirmations.rs`: `handle_answer` |
 //! | another node compares its records with ours | `sync.rs`: `handle_compare` |
+//! | an operator has forced voters | `recovery.rs`: `voters_forced` |
 //! | a write is on disk | here: `perform_after_write` |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +41,9 @@ use crate::driver::{
 use crate::event::{EventKind, QuarantineReason};
 use crate::local_instances::LocalInstances;
 use crate::messages::Message;
-use crate::persistence::{AfterWrite, CrashGuard, Entries, Fingerprint, Restored, SettledMember};
+use crate::persistence::{
+    AfterWrite, CrashGuard, Entries, Fingerprint, PendingRecovery, Restored, SettledMember,
+};
 use crate::quorum_reads::QuorumReads;
 use crate::shared::{Random, Shared, Work, is_there, mix};
 use crate::sync::Sync;
@@ -68,6 +71,7 @@ pub struct Node {
     pub(crate) confirmations: Confirmations,
     pub(crate) reads: QuorumReads,
     pub(crate) requests: Requests,
+    pub(crate) pending_recovery: Option<PendingRecovery>,
     pub(crate) quarantine: Option<QuarantineReason>,
     /// Since the daemon started.
     pub(crate) has_generation: bool,
@@ -171,6 +175,7 @@ impl Node {
             confirmations: Confirmations::default(),
             reads: QuorumReads::default(),
             requests: Requests::restore(entries.requests),
+            pending_recovery: entries.recovery,
             quarantine: None,
             has_generation: false,
             was_released: false,
@@ -297,6 +302,7 @@ impl Node {
         if self.sync.tick(&mut self.shared) {
             self.remove_records_of_revoked_nodes();
             self.forget_old_writers();
+            self.continue_recovery();
         }
         if self.confirmations.due() <= self.shared.now.time {
             self.confirmations.advance_all(&mut self.shared, &self.archives);
@@ -412,6 +418,7 @@ impl Node {
         self.renew_writer_if_needed();
         self.follow_own_drain();
         self.update_scheduler_assignments();
+        self.update_scheduler_epoch_floor();
         let voters = self.shared.membership.voters().clone();
         if voters.epoch > 0 {
             self.shared.step_scheduler(SchedulerInput::Voters(voters));

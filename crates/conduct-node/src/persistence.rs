@@ -263,6 +263,7 @@ pub(crate) enum Entry<'a> {
     /// See [`StoredPromises::forgotten`].
     ForgottenPromises,
     Request(RequestId),
+    Recovery,
 }
 
 const RECORD: u8 = b's';
@@ -272,6 +273,7 @@ const OBEYED: u8 = b'f';
 const PROMISE: u8 = b'p';
 const FORGOTTEN_PROMISES: u8 = b'o';
 const REQUEST: u8 = b'q';
+const RECOVERY: u8 = b'r';
 
 /// The format of the values of all entries except records.
 const DISK_FORMAT: u8 = 1;
@@ -284,6 +286,7 @@ impl Entry<'_> {
             Entry::Instance(instance) => (INSTANCE, instance.as_u128().to_be_bytes().to_vec()),
             Entry::Obeyed(system) => (OBEYED, codec::encode(system)),
             Entry::Promise(system) => (PROMISE, codec::encode(system)),
+            Entry::Recovery => (RECOVERY, Vec::new()),
             Entry::ForgottenPromises => (FORGOTTEN_PROMISES, Vec::new()),
             Entry::Request(request) => (REQUEST, request.as_u128().to_be_bytes().to_vec()),
         };
@@ -330,6 +333,22 @@ pub(crate) struct RequestRecord {
     /// How many disks had it when it was acknowledged. Without this, a request that is repeated
     /// after a restart could replace a later one.
     pub(crate) acknowledged: Option<u32>,
+}
+
+/// What this node still has to write because voters were forced.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum PendingRecovery {
+    /// It forced them itself.
+    Forced,
+    /// It learned of them when it knew the voters of the epoch `before`, and these changes.
+    Learned { before: u64, changes: Vec<KnownChange> },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct KnownChange {
+    pub(crate) write: WriteId,
+    pub(crate) at: Wall,
+    pub(crate) what: String,
 }
 
 /// The content of the disk, from earlier runs of the daemon.
@@ -393,6 +412,7 @@ pub(crate) struct Entries {
     pub(crate) obeyed: Vec<(SystemName, Version)>,
     pub(crate) promises: StoredPromises,
     pub(crate) requests: Vec<(RequestId, RequestRecord)>,
+    pub(crate) recovery: Option<PendingRecovery>,
     /// How many entries this version cannot read.
     pub(crate) unknown: u32,
 }
@@ -429,6 +449,7 @@ impl Entries {
                 let system = codec::decode(name).ok()?;
                 self.promises.promises.push((system, from_disk(&value)?));
             }
+            RECOVERY => self.recovery = Some(from_disk(&value)?),
             FORGOTTEN_PROMISES => self.promises.forgotten = from_disk(&value)?,
             REQUEST => {
                 let id = RequestId::from_u128(u128::from_be_bytes(name.try_into().ok()?));

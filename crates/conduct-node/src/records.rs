@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 
 use crate::cluster::{
     ArchivePage, Change, Claim, DesiredScale, Drain, InstancePage, ListedInstance, LoadedBundle,
-    NodeReport, Object, PAGES, Revocation, SCALE_MAX, Secret, digests, scale_key,
+    NodeReport, Object, PAGES, Recovery, Revocation, SCALE_MAX, Secret, digests, scale_key,
 };
 use crate::confirmations::Purpose;
 use crate::event::EventKind;
@@ -336,6 +336,9 @@ impl Node {
                     let requests = requests.unwrap_or_default();
                     self.shared.step_scheduler(SchedulerInput::VolumeRequests { system, requests });
                 }
+            }
+            Change::Object { kind, .. } if *kind == *Recovery::KIND => {
+                self.update_scheduler_epoch_floor();
             }
             Change::Object { kind, .. } if *kind == *Claim::KIND => self.watch.claims_changed(),
             Change::Object { kind, name, was_set: false } if *kind == *Revocation::KIND => {

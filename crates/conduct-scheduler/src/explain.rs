@@ -203,7 +203,7 @@ impl VolumeWait {
                 format!("is missing on the disk of {}. Restore it: {restore}", name(*node))
             }
             VolumeProblem::NotRestored => format!(
-                "could not be restored. Try again: {restore}. Or begin without data: conduct volume \
+                "is not restored yet. Restore it: {restore}. Or begin without data: conduct volume \
                  create {volume}"
             ),
             VolumeProblem::UnknownCopy(copy) => format!(

@@ -202,6 +202,8 @@ struct Shared {
     last_messages: BTreeMap<NodeKey, Time>,
     due: BTreeSet<(Time, SystemName)>,
     forgotten: u64,
+    /// Owners have higher epochs than this.
+    floor: u64,
     effects: Vec<ElectionEffect>,
     outboxes: BTreeMap<NodeKey, Outbox>,
     promises: Vec<(SystemName, Option<Promise>)>,
@@ -293,6 +295,7 @@ impl Elections {
             last_messages: BTreeMap::new(),
             due: BTreeSet::new(),
             forgotten: stored.forgotten,
+            floor: 0,
             effects: Vec::new(),
             outboxes: BTreeMap::new(),
             promises: Vec::new(),
@@ -320,6 +323,19 @@ impl Elections {
 
     pub(crate) fn highest_epoch(&self, system: &SystemName) -> Option<Epoch> {
         self.systems.get(system).and_then(Election::highest)
+    }
+
+    pub(crate) fn highest_number(&self) -> u64 {
+        let highest = self.systems.values().filter_map(Election::highest).map(|it| it.number);
+        highest.fold(self.shared.forgotten.max(self.shared.floor), u64::max)
+    }
+
+    /// Owners below the floor claim their systems again.
+    pub(crate) fn set_floor(&mut self, now: Time, floor: u64) -> Vec<ElectionEffect> {
+        self.shared.now = now;
+        self.shared.floor = self.shared.floor.max(floor.min(Epoch::NUMBER_MAX / 2));
+        self.evaluate_all();
+        self.finish()
     }
 
     pub(crate) fn owner(&self, system: &SystemName) -> Option<NodeKey> {
@@ -812,6 +828,9 @@ impl Election {
             || !shared.voters.contains(&shared.me)
             || self.barred
             || !self.wanted;
+        if matches!(self.role, Role::Owner(own) if own.number <= shared.floor && !is_useless) {
+            self.lose(shared);
+        }
         match &self.role {
             Role::Owner(_) if is_useless => {
                 let system = self.system.clone();
@@ -902,6 +921,7 @@ impl Election {
     fn claim(&mut self, shared: &mut Shared) {
         let forgotten = Epoch { number: shared.forgotten, owner: shared.me };
         let known = self.highest().max(self.last_claimed).unwrap_or(forgotten);
+        let known = known.max(Epoch { number: shared.floor, owner: shared.me });
         let epoch = Epoch::after(Some(known), shared.me);
         (self.retry_at, self.releasing, self.was_replaced) = (None, None, false);
         self.last_claimed = Some(epoch);

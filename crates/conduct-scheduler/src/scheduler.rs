@@ -51,6 +51,8 @@ pub enum SchedulerInput {
     Assignment { system: SystemName, assignment: Option<Arc<Assignment>> },
     /// This node cannot read a record of the system, and leaves it to others.
     Barred { system: SystemName, barred: bool },
+    /// After a recovery: owners need an epoch above this number, which the lost voters do not reach.
+    EpochFloor(u64),
     Message {
         /// Who wrote it; proven by the transport. This node itself reports its instances here, too.
         from: NodeKey,
@@ -160,6 +162,11 @@ impl Scheduler {
         self.elections.highest_epoch(system)
     }
 
+    /// Of all systems, also forgotten ones.
+    pub fn highest_epoch_number(&self) -> u64 {
+        self.elections.highest_number()
+    }
+
     /// Who owns a system, as far as this node knows.
     pub fn owner(&self, system: &SystemName) -> Option<NodeKey> {
         self.elections.owner(system)
@@ -218,6 +225,7 @@ impl Scheduler {
             SchedulerInput::Assignment { system, assignment } => {
                 return self.handle_assignment(&system, assignment);
             }
+            SchedulerInput::EpochFloor(floor) => self.elections.set_floor(now, floor),
             SchedulerInput::Barred { system, barred } => {
                 match barred {
                     true => self.barred.insert(system.clone()),

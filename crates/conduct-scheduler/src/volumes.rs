@@ -59,6 +59,8 @@ pub enum VolumeAction {
     Remove,
     /// Ends the operation that is under way.
     Cancel,
+    /// The volume has data in another cluster, so it must not be created empty unless an operator asks.
+    AwaitRestore,
 }
 
 /// The latest request for each volume of a system.
@@ -184,6 +186,9 @@ impl VolumeStep<'_> {
                 self.volume(name).awaits_restore = volume.present.is_none();
                 let kind = OperationKind::Restore { snapshot };
                 self.begin_beside(&kind, name, node, size_bytes.or(volume.size_bytes))?;
+            }
+            (VolumeAction::AwaitRestore, _) => {
+                self.volume(name).awaits_restore = volume.present.is_none();
             }
             (VolumeAction::Move { node, size_bytes }, _) => {
                 self.begin_move(name, node, size_bytes)?;

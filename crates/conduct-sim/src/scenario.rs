@@ -39,6 +39,7 @@ pub struct Setup {
     seed: u64,
     nodes: usize,
     changes: Vec<fn(usize, &mut Config)>,
+    only_rules: Option<&'static [&'static str]>,
 }
 
 /// A cluster for a scenario. All rules are checked all the time. The first violation ends the
@@ -65,6 +66,13 @@ impl Setup {
         self
     }
 
+    /// Checks only the rules with these names, for scenarios in which an operator gives up the others.
+    #[must_use]
+    pub fn only_rules(mut self, names: &'static [&'static str]) -> Setup {
+        self.only_rules = Some(names);
+        self
+    }
+
     /// Starts all nodes, and waits until they are one cluster.
     pub fn start(self) -> Sim {
         let mut sim = self.stopped();
@@ -76,7 +84,12 @@ impl Setup {
 
     /// Machines whose daemons were not started.
     pub fn stopped(self) -> Sim {
-        let mut world = World::new(self.seed, self.nodes, checkers::all());
+        let mut rules = checkers::all();
+        if let Some(names) = self.only_rules {
+            rules.retain(|rule| names.contains(&rule.name));
+            assert_eq!(rules.len(), names.len(), "a rule has another name");
+        }
+        let mut world = World::new(self.seed, self.nodes, rules);
         world.recording = Recording::Everything;
         for (node, machine) in world.machines.iter_mut().enumerate() {
             self.changes.iter().for_each(|change| change(node, &mut machine.config));
@@ -88,7 +101,7 @@ impl Setup {
 impl Sim {
     /// Three nodes by default.
     pub fn with_seed(seed: u64) -> Setup {
-        Setup { seed, nodes: 3, changes: Vec::new() }
+        Setup { seed, nodes: 3, changes: Vec::new(), only_rules: None }
     }
 
     /// The scenario continues when a rule is broken.

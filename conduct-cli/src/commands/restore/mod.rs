@@ -4,6 +4,7 @@
 mod plan;
 
 use std::collections::BTreeSet;
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use conduct_api::{
@@ -89,7 +90,6 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             (Mode::Restore, Some(backup), state)
         }
     };
-    let begin = Instant::now();
     let present = client.state().await?;
     let steps = plan(&present, &wanted, mode);
     let has_tokens = mode == Mode::Restore && !args.without_tokens;
@@ -114,17 +114,16 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     if args.dry_run {
         return Ok(Exit::Done);
     }
-    if changes_something && !args.yes {
-        confirm(overwrites || mode == Mode::Undo, session)?;
+    // Without a terminal, a restore that only adds needs no confirmation: `backup | restore -` clones.
+    let has_terminal = io::stdin().is_terminal() && io::stderr().is_terminal();
+    if changes_something && (has_terminal || overwrites || mode == Mode::Undo) {
+        session.confirm(args.yes, "The cluster changes as listed above.")?;
     }
-    let mut began_at = begin;
-    if changes_something {
-        began_at = Instant::now();
-        if overwrites || !present.bundles.is_empty() || mode == Mode::Undo {
-            let before = client.take_state_snapshot().await?.taken_at;
-            let undo = session.command(&format!("restore --undo {before}"));
-            session.hint(format_args!("To go back to the present state: {undo}"));
-        }
+    let begin = Instant::now();
+    if changes_something && (overwrites || !present.bundles.is_empty() || mode == Mode::Undo) {
+        let before = client.take_state_snapshot().await?.taken_at;
+        let undo = session.command(&format!("restore --undo {before}"));
+        session.hint(format_args!("To go back to the present state: {undo}"));
     }
 
     let mut problems = Problems::default();
@@ -150,7 +149,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     if changes_something && session.is_for_people() && !session.output.quiet {
         let state = if args.wait.no_wait { "requested" } else { "ready" };
         let instances = started.iter().map(|it| it.scale.unwrap_or(0) as usize).sum();
-        let (took, instances) = (began_at.elapsed(), count(instances, "instance", "instances"));
+        let (took, instances) = (begin.elapsed(), count(instances, "instance", "instances"));
         session.output.print(&format!("Restored in {}: {instances} {state}.\n", seconds(took)))?;
     }
     Ok(Exit::Done)
@@ -276,19 +275,6 @@ fn describe(step: &Step, session: &Session<'_>) -> String {
     ];
     let text = parts.into_iter().flatten().collect::<Vec<_>>().join(", ");
     if text.is_empty() { "stay stopped".to_owned() } else { text }
-}
-
-/// Without a terminal, a restore that only adds needs no confirmation: `backup | restore -` clones.
-fn confirm(is_needed: bool, session: &mut Session<'_>) -> Result<(), Failure> {
-    match session.output.ask("Make these changes? [y/N] ")? {
-        Some(answer) if ["y", "yes"].contains(&answer.to_lowercase().as_str()) => Ok(()),
-        Some(_) => Err(Failure::new(Exit::Failed, "nothing was changed")),
-        None if is_needed => {
-            Err(Failure::new(Exit::Usage, "nothing was changed without a confirmation")
-                .hint("To make these changes, add --yes."))
-        }
-        None => Ok(()),
-    }
 }
 
 /// The refusal of one bundle does not stop the others. Returns whether the request worked.

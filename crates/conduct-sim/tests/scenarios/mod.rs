@@ -9,4 +9,5 @@ mod membership;
 mod packets;
 mod partitions;
 mod pauses;
+mod recovery;
 mod volumes;
