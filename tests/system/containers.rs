@@ -234,6 +234,7 @@ components {
     file-system-type = docker
     start-command = []
     endpoints.web { bind-protocol = http, bind-port = 80, service-name = paged }
+    volumes.data { path = /data, size = 8 MiB, owner = 7, mode = 0700 }
   }
   web-status {
     description = "Checks the page"
@@ -276,8 +277,8 @@ fn a_docker_component_is_built_survives_its_daemon_and_leaves_no_container() {
     cluster.run(0, &id, 1);
     let containers = engine.containers();
     assert_eq!(containers.len(), 1, "{containers:?}");
-    let show = "/bin/busybox cat $CONDUCT_SECRETS/key; echo , $BUNDLE_NAME";
-    eventually("the container has its secret and variables", || {
+    let show = ": > $CONDUCT_VOLUME_DATA/file && /bin/busybox cat $CONDUCT_SECRETS/key; echo , $BUNDLE_NAME";
+    eventually("the container has its volume, secret and variables", || {
         let shown =
             engine.run(&["exec", "-u", "7", &containers[0], "/bin/busybox", "sh", "-c", show]);
         holds(shown.stdout == "for docker, paged\n", &shown)

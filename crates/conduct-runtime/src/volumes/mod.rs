@@ -289,7 +289,15 @@ impl Volumes {
                 false => Err(io::Error::other("it receives too many volumes at once")),
             };
             wire.cancel = CancellationToken::new();
-            let why = |error| Message::Failed(format!("the target node failed: {error}"));
+            let why = |error: &io::Error| {
+                Message::Failed(match error.kind() {
+                    io::ErrorKind::StorageFull => {
+                        "the files do not fit into the new size, or onto the disk of the target"
+                            .to_owned()
+                    }
+                    _ => format!("the target node failed: {error}"),
+                })
+            };
             let answered = wire.send_now(&received.as_ref().map_or_else(why, |()| Message::Done));
             received.and(answered)
         });

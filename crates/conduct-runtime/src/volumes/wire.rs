@@ -135,7 +135,10 @@ impl Wire {
             )),
             Some(Ok(Err(error))) => Err(io::Error::new(
                 ErrorKind::ConnectionAborted,
-                format!("the connection to the other node broke: {error}"),
+                match error.kind() {
+                    ErrorKind::UnexpectedEof => "the other node closed the connection".to_owned(),
+                    _ => format!("the connection to the other node broke: {error}"),
+                },
             )),
             Some(Ok(Ok(value))) => Ok(value),
         }

@@ -122,7 +122,7 @@ async fn a_volume_with_a_size_is_full_for_its_program_only_and_is_mounted_again_
     host.wait(|event| (*event == full(true)).then_some(())).await;
     assert!(host.runtime.usage().unwrap().volumes[0].used_bytes > 20 << 20);
     let why = why(host.order_volume(send(&copy, Some(8 << 20), false)).await);
-    assert!(why.contains("No space left"), "{why}");
+    assert!(why.starts_with("the files do not fit into the new size"), "{why}");
     host.run(host.bundle("rm /var/lib/shop/big", DATA)).await;
     host.wait(|event| (*event == full(false)).then_some(())).await;
 
