@@ -227,6 +227,7 @@ nr-of-cpus = 0.1
 memory = 64 MiB
 disk-space = 10 MiB
 secrets.key {}
+stop-grace = 2 s
 roles = [web]
 components {
   web {

@@ -6,14 +6,19 @@ use std::path::PathBuf;
 use std::pin::Pin;
 
 use conduct_model::{BundleId, BundleName, Descriptor, Digest, NodeKey, VolumeCopy};
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::cgroup::Limits;
 use crate::network::NetworkMode;
 use crate::secrets::SecretValue;
-use crate::volumes::VolumeStream;
 
 /// Work that the daemon does for the runtime. The error is a reason for people.
 pub type Hook<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
+
+/// A byte stream to the store of volumes of another node.
+pub trait VolumeStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> VolumeStream for T {}
 
 pub struct RuntimeConfig {
     /// The daemon's state folder, which instances do not see.

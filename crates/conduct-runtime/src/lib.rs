@@ -38,7 +38,9 @@ mod usage;
 mod volumes;
 
 pub use cleanup::stop_all;
-pub use config::{Hook, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig, Service};
+pub use config::{
+    Hook, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig, Service, VolumeStream,
+};
 pub use container::{ComponentSupport, detect_component_support};
 pub use error::RuntimeError;
 pub use isolation::test_isolation;
@@ -50,4 +52,4 @@ pub use network::{
 pub use processes::{connection_owner, other_listener};
 pub use runtime::{Runtime, run_helper};
 pub use secrets::SecretValue;
-pub use volumes::{HeldCopy, VolumeStream, Volumes, test_volume_sizes, unmount_volumes};
+pub use volumes::{HeldCopy, Volumes, test_volume_sizes, unmount_volumes};

@@ -24,9 +24,8 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use attach::{Attached, VolumeLock, attach};
 pub(crate) use folder::CopyLock;
 pub use folder::{test_volume_sizes, unmount_volumes};
-pub use wire::VolumeStream;
 
-use crate::config::RuntimeConfig;
+use crate::config::{RuntimeConfig, VolumeStream};
 use crate::disk::{map_owners, tree_bytes};
 use crate::error::RuntimeError;
 use crate::ids::OwnerMap;

@@ -13,10 +13,12 @@ use std::time::{Duration, Instant};
 
 use conduct_model::VolumeCopy;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufStream};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufStream};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+
+use crate::config::VolumeStream;
 
 /// A side that is silent for so long has failed.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -27,11 +29,6 @@ const BUSY_TIME_MAX: Duration = Duration::from_secs(3600);
 /// The longest message lists a folder.
 pub(super) const MESSAGE_BYTES_MAX: usize = 256 << 20;
 const BUFFER_BYTES: usize = 64 << 10;
-
-/// A byte stream to the store of volumes of another node.
-pub trait VolumeStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> VolumeStream for T {}
 
 /// Tells the state that one pass has left on the target from every other state.
 pub(super) type PassId = u128;
