@@ -216,6 +216,7 @@ impl Reconciler {
         self.now = now;
         self.follow_instances(cluster);
         self.change_volumes(cluster, &[]);
+        self.retry_on_repaired_volumes(cluster);
         self.retry_crash_loop(cluster);
         self.adjust_scale(cluster);
         self.restart_outdated(cluster);
@@ -263,16 +264,23 @@ impl Reconciler {
 
     /// Somebody set the scale again: failures are forgiven, and completed instances run again.
     fn begin_anew(&mut self, bundle: BundleId, request: u64) {
+        let assigned = self.change_bundle(bundle);
+        assigned.slots.retain(|_, slot| slot.content != Content::Completed);
+        assigned.request = request;
+        self.forgive_failures(bundle);
+    }
+
+    /// Missing instances start at once, and the next failure counts as the first.
+    fn forgive_failures(&mut self, bundle: BundleId) {
         self.crash_loops.end(bundle);
         let assigned = self.change_bundle(bundle);
         let was_crash_loop = assigned.is_crash_loop();
-        assigned.slots.retain(|_, slot| slot.content != Content::Completed);
         for slot in assigned.slots.values_mut() {
             slot.quick_ends = 0;
         }
         *assigned = BundleAssignment {
             slots: take(&mut assigned.slots),
-            request,
+            request: assigned.request,
             missing: assigned.missing,
             restarts: assigned.restarts,
             ..BundleAssignment::default()
@@ -720,6 +728,21 @@ impl Reconciler {
         if let Some(bundle) = self.crash_loops.retry(self.now, &looping) {
             self.replan = true;
             self.publish_about_bundle(bundle, Decision::Retried);
+        }
+    }
+
+    /// A database that failed on a full or damaged volume must not stay down for minutes after an
+    /// operator has made room or restored a snapshot.
+    fn retry_on_repaired_volumes(&mut self, cluster: &ClusterView) {
+        for name in self.volumes.find_repaired(cluster, &self.assignment) {
+            let failing = self.assignment.bundles.iter().filter(|(bundle, it)| {
+                let desired = self.desired.get(bundle);
+                desired.is_some_and(|it| it.requirements.volume(&name).is_some())
+                    && (it.failed_starts > 0 || it.slots.values().any(|slot| slot.quick_ends > 0))
+            });
+            for bundle in failing.map(|(bundle, _)| *bundle).collect::<Vec<_>>() {
+                self.forgive_failures(bundle);
+            }
         }
     }
 

@@ -90,6 +90,8 @@ pub(crate) struct VolumeOwner {
     random: u64,
     /// Sizes to which this owner has tried to grow volumes.
     tried_sizes: BTreeSet<(VolumeName, u64)>,
+    /// The present copy of each volume when it was last reported, and whether it was full.
+    observed: BTreeMap<VolumeName, (Location, bool)>,
     /// The orders that were sent last, and when.
     sent: Option<(Vec<(NodeKey, VolumeOrder)>, Time)>,
 }
@@ -503,7 +505,30 @@ impl VolumeOwner {
     /// No other owner may have the same `seed`.
     pub(crate) fn new(system: SystemName, seed: u64) -> VolumeOwner {
         let (requests, tried_sizes) = (VolumeRequests::new(), BTreeSet::new());
-        VolumeOwner { system, requests, random: seed, tried_sizes, sent: None }
+        let observed = BTreeMap::new();
+        VolumeOwner { system, requests, random: seed, tried_sizes, observed, sent: None }
+    }
+
+    /// The volumes that have got room or another copy since the last call.
+    pub(crate) fn find_repaired(
+        &mut self,
+        cluster: &ClusterView,
+        assignment: &Assignment,
+    ) -> Vec<VolumeName> {
+        self.observed.retain(|name, _| assignment.volumes.contains_key(name));
+        let mut repaired = Vec::new();
+        for (name, volume) in &assignment.volumes {
+            if let Some(copy) = volume.present
+                && let Some(&CopyState::Complete { is_full }) =
+                    cluster.copy(copy, &self.system, name)
+                && let Some((before, was_full)) =
+                    self.observed.insert(name.clone(), (copy, is_full))
+                && (copy != before || was_full && !is_full)
+            {
+                repaired.push(name.clone());
+            }
+        }
+        repaired
     }
 
     fn draw(&mut self) -> u64 {

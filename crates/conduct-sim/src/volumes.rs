@@ -142,6 +142,13 @@ impl World {
         self.input_in(node, millis(1), Input::Runtime(RuntimeEvent::Volume(event)));
     }
 
+    /// The store of a machine finds that its volumes are full, or have room again.
+    pub fn set_volumes_full(&mut self, node: usize, is_full: bool) {
+        for copy in self.machines[node].volumes.folders.keys().cloned().collect::<Vec<_>>() {
+            self.report_volume(node, VolumeEvent::Full { copy, is_full });
+        }
+    }
+
     /// A daemon starts: its store drops what the last one has begun.
     pub(crate) fn open_volumes(&mut self, node: usize) {
         let store = &mut self.machines[node].volumes;

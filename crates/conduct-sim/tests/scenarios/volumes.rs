@@ -1,6 +1,7 @@
 //! Instances follow their volumes, and volumes survive what happens to nodes.
 
 use conduct_model::{BundleId, VolumeId};
+use conduct_node::runtime::ExitStatus;
 use conduct_node::{Command, Refusal, Reply, VolumeAction, VolumeFailure, VolumeView};
 use conduct_sim::{Request, Sim, bundle, millis, secs};
 
@@ -190,4 +191,23 @@ fn a_drained_node_keeps_and_restarts_an_instance_with_a_volume_and_does_not_leav
     sim.command(0, Command::Drain { node, is_forced: true });
     sim.run(secs(10));
     assert_eq!(sim.running_of(db).count(), 0);
+}
+
+#[test]
+fn a_crash_loop_is_tried_again_at_once_when_its_volume_has_room_or_is_restored() {
+    let mut sim = Sim::with_seed(5).start();
+    let exits = conduct_sim::Start::Exits(millis(10)..millis(20), ExitStatus::Code(1));
+    let db = sim.load(bundle("db").volume("data").program(|it| it.start = exits));
+    let starts_after_a_while = |sim: &mut Sim| {
+        sim.run(secs(10));
+        sim.starts(db).len()
+    };
+    assert_eq!(starts_after_a_while(&mut sim), 3);
+    let home = sim.starts(db)[0];
+    sim.set_volumes_full(home, true);
+    assert_eq!(starts_after_a_while(&mut sim), 3);
+    sim.set_volumes_full(home, false);
+    assert_eq!(starts_after_a_while(&mut sim), 6);
+    ask(&mut sim, home, restore());
+    assert_eq!(starts_after_a_while(&mut sim), 9);
 }
