@@ -6,6 +6,7 @@
 //! * [`http`] sends requests byte by byte, also invalid ones
 //! * [`images`] builds images of real software, and starts registries
 //! * [`Load`] keeps sending requests while a test changes the cluster
+//! * [`databases`] keeps writing to PostgreSQL and Redis, and notices lost writes and second writers
 //! * [`strace`] delays or fails system calls of a daemon
 //! * [`figures`] measures speed and costs of daemons
 //! * [`tools`] finds programs of the system that a test needs
@@ -14,6 +15,7 @@
 mod addresses;
 pub mod bundle;
 mod cluster;
+pub mod databases;
 pub mod figures;
 pub mod http;
 pub mod images;

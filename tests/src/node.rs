@@ -217,6 +217,17 @@ impl Node {
         }
     }
 
+    /// Kills the daemon, the shims and the instances.
+    pub fn kill_all(&mut self) {
+        self.kill();
+        // A killed shim or instance can still start a process.
+        eventually("all processes of the node have ended", || {
+            let left = self.processes();
+            left.iter().for_each(|pid| kill(*pid, "KILL"));
+            holds(left.is_empty(), left)
+        });
+    }
+
     /// Sends the daemon a signal, such as `TERM` or `STOP`.
     pub fn signal(&self, name: &str) {
         kill(self.pid(), name);
@@ -484,7 +495,7 @@ impl Drop for Node {
 
 /// Unmounts the file systems of volumes, which outlive their daemon.
 pub fn unmount_below(folder: &Path) {
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    let mounts = fs::read_to_string("/proc/thread-self/mounts").unwrap_or_default();
     let paths = mounts.lines().filter_map(|line| line.split(' ').nth(1).map(Path::new));
     for path in paths.filter(|path| path.starts_with(folder)) {
         // Fails only if the daemon has unmounted it meanwhile.

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Cluster, Instance, Node, Ran, eventually, holds, http, images, kill, root, run, variable_of,
+    Cluster, Instance, Node, Ran, eventually, holds, http, images, root, run, variable_of,
 };
 use serde_json::Value;
 
@@ -201,13 +201,6 @@ volumes: {old: {external: true, name: '${OLD}'}}";
     assert_eq!(fs::read_to_string(starts).unwrap(), "1\n1\n2\n3\n4\n4\n");
 }
 
-/// Ends the daemon and all its instances at once.
-fn cut_power(node: &mut Node) {
-    let processes = node.processes();
-    node.kill();
-    processes.into_iter().for_each(|pid| kill(pid, "KILL"));
-}
-
 /// Returns the id of a confirmed order.
 fn order(shop: SocketAddr) -> u64 {
     eventually("the shop confirms an order", || {
@@ -267,7 +260,7 @@ fn the_example_application_loses_no_confirmed_order_when_nodes_die() {
     std::thread::scope(|scope| {
         let customer = scope.spawn(|| Vec::from_iter((0..10).map(|_| order(shop))));
         confirmed.extend((0..3).map(|_| order(shop)));
-        cut_power(&mut cluster[victim]);
+        cluster[victim].kill_all();
         confirmed.extend(customer.join().unwrap());
     });
     confirmed.push(order(shop));
@@ -276,7 +269,7 @@ fn the_example_application_loses_no_confirmed_order_when_nodes_die() {
     cluster.start_node(victim);
     cluster.settle();
     confirmed.push(order(shop));
-    cut_power(&mut cluster[database]);
+    cluster[database].kill_all();
     cluster.start_node(database);
     confirmed.push(order(shop));
     all_are_shipped(&confirmed);

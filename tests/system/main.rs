@@ -24,6 +24,7 @@ mod connection_limits;
 mod containers;
 mod crash_points;
 mod daemon_restarts;
+mod databases;
 mod disk_failures;
 mod event_streams;
 mod guides;

@@ -18,7 +18,7 @@ usage:
   cargo verify [LAYER…]     check everything, or only the layers named (cargo verify -- --list)
   cargo verify --quick      format, lints, unit tests and 50 simulated clusters: a few minutes
   cargo sim [-- ARGS…]      run the simulator (cargo sim -- --help)
-  cargo soak [MINUTES]      simulate new seeds for some minutes (default 60)
+  cargo soak [MINUTES]      simulate new seeds for some minutes (default 60), then test real databases
   cargo bundles [--release] build the demo application and pack its bundles
   cargo figures [-- NAME…]  measure real daemons and print the results with their targets
   cargo demo [-- --stop]    start a sandbox with the demo application, or stop it";

@@ -12,13 +12,17 @@ pub(crate) fn sim(words: &[String]) -> Result<(), String> {
     if outcome.ok { Ok(()) } else { Err("the simulation failed".to_owned()) }
 }
 
-/// Simulates new seeds for some minutes.
+/// Simulates new seeds for some minutes. Then real databases get each fault 20 times.
 pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     let minutes = match words.first() {
         None => SOAK_MINUTES,
         Some(word) => word.parse().map_err(|_| format!("{word:?} is not a number of minutes"))?,
     };
-    sim(&["--soak".to_owned(), minutes.to_string()])
+    sim(&["--soak".to_owned(), minutes.to_string()])?;
+    let mut tests = cargo(&["test", "--workspace", "--test", "system", "databases::"]);
+    // They mostly wait for leases.
+    tests.args(["--", "--show-output", "--test-threads", "4"]).env("CONDUCT_LONG_TESTS", "1");
+    if shown(tests)?.ok { Ok(()) } else { Err("the tests of databases failed".to_owned()) }
 }
 
 pub(crate) fn simulator(words: &[&str]) -> Result<Outcome, String> {
