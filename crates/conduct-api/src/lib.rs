@@ -15,6 +15,7 @@ pub mod paths;
 mod recovery;
 mod resolve;
 mod routing;
+mod snapshots;
 mod sse;
 mod tokens;
 mod values;
@@ -46,6 +47,10 @@ pub use resolve::{Named, Unresolved, resolve};
 pub use routing::{
     Acl, AclError, ExposedEndpoint, HttpAcl, HttpRequest, PortAcl, Routes, ServerAddress,
     ServiceHost,
+};
+pub use snapshots::{
+    Snapshot, SnapshotDestination, SnapshotEvent, SnapshotList, SnapshotNotFound, SnapshotPassword,
+    SnapshotProgress, SnapshotQuery, SnapshotReason, SnapshotReport,
 };
 pub use sse::{Frame, FrameReader};
 pub use tokens::{Access, Login, LoginError, NewToken, SecretInfo, Token, TokenRequest};

@@ -38,6 +38,10 @@ pub const ROUTES: &str = "/v2/routes";
 pub const ROUTE_CHANGES: &str = "/v2/routes/events";
 pub const PROXY: &str = "/v2/proxies/{proxy}";
 
+pub const SNAPSHOTS: &str = "/v2/snapshots/{*volume}";
+pub const SNAPSHOT_DESTINATION: &str = "/v2/snapshot-destination";
+pub const SNAPSHOT_PASSWORD: &str = "/v2/snapshot-password";
+
 pub const TOKENS: &str = "/v2/tokens";
 pub const TOKEN: &str = "/v2/tokens/{token}";
 /// What the caller may do.

@@ -39,22 +39,6 @@ impl AuditStream {
     }
 
     pub async fn next(&mut self) -> Result<Option<AuditEntry>, ClientError> {
-        let (url, limits) = (self.answer.url.clone(), self.answer.limits);
-        let line = loop {
-            if let Some(at) = self.unread.iter().position(|byte| *byte == b'\n') {
-                break self.unread.split_to(at + 1);
-            }
-            if self.unread.len() as u64 > limits.answer_bytes {
-                return Err(ClientError::TooLarge { url, bytes_max: limits.answer_bytes });
-            }
-            match self.answer.piece(SEARCH_TIME_MAX).await? {
-                Some(piece) => self.unread.extend_from_slice(&piece),
-                None if self.unread.is_empty() => return Ok(None),
-                None => break self.unread.split(),
-            }
-        };
-        let expected = "an entry of the audit log";
-        let entry = serde_json::from_slice(&line);
-        entry.map(Some).map_err(|source| ClientError::Malformed { url, expected, source })
+        self.answer.next_line(&mut self.unread, SEARCH_TIME_MAX, "an entry of the audit log").await
     }
 }

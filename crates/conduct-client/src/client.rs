@@ -348,6 +348,31 @@ impl Answer {
         Err(ClientError::Broken { url: self.url.clone(), reason })
     }
 
+    /// Reads the next line of the body as JSON. `unread` keeps what has arrived behind it.
+    pub(crate) async fn next_line<T: DeserializeOwned>(
+        &mut self,
+        unread: &mut BytesMut,
+        time_max: Duration,
+        expected: &'static str,
+    ) -> Result<Option<T>, ClientError> {
+        let (url, bytes_max) = (self.url.clone(), self.limits.answer_bytes);
+        let line = loop {
+            if let Some(at) = unread.iter().position(|byte| *byte == b'\n') {
+                break unread.split_to(at + 1);
+            }
+            if unread.len() as u64 > bytes_max {
+                return Err(ClientError::TooLarge { url, bytes_max });
+            }
+            match self.piece(time_max).await? {
+                Some(piece) => unread.extend_from_slice(&piece),
+                None if unread.is_empty() => return Ok(None),
+                None => break unread.split(),
+            }
+        };
+        let parsed = serde_json::from_slice(&line);
+        parsed.map(Some).map_err(|source| ClientError::Malformed { url, expected, source })
+    }
+
     /// Reads the body as JSON. `expected` names what it should be.
     pub(crate) async fn json<T: DeserializeOwned>(
         self,

@@ -20,6 +20,7 @@ mod s3;
 mod session;
 mod settings;
 mod shared_folder;
+mod snapshots;
 mod streams;
 mod target;
 mod transfer;

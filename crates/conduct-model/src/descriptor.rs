@@ -15,7 +15,8 @@ use crate::names::{
     ServiceName, Tag, VolumeName, text_type,
 };
 use crate::{
-    Constraint, Resources, Roles, SecretUse, Span, System, Volume, VolumeAccess, VolumeUse,
+    Constraint, Resources, Roles, SecretUse, SnapshotPolicy, Span, System, Volume, VolumeAccess,
+    VolumeUse,
 };
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -98,6 +99,17 @@ impl Descriptor {
     /// The volumes of all components, each once. The path is that of any of its components.
     pub fn volumes(&self) -> BTreeMap<&VolumeName, &Volume> {
         self.components.values().flat_map(|component| &component.volumes).collect()
+    }
+
+    /// Each with the first component that declares it.
+    pub fn snapshot_policies(&self) -> BTreeMap<VolumeName, SnapshotPolicy> {
+        let policies = self.components.iter().rev().flat_map(|(component, declared)| {
+            declared.volumes.iter().filter_map(move |(name, volume)| {
+                let component = Some(component.to_string());
+                Some((name.clone(), SnapshotPolicy { component, ..volume.snapshots.clone()? }))
+            })
+        });
+        policies.collect()
     }
 
     /// The volumes that the cluster keeps track of.

@@ -12,6 +12,7 @@ mod ids;
 mod names;
 mod resources;
 mod secrets;
+mod snapshots;
 mod time;
 mod trace;
 mod volumes;
@@ -41,6 +42,7 @@ pub use names::{
 };
 pub use resources::{Constraint, ConstraintError, Resources, Roles};
 pub use secrets::{SECRET_BYTES_MAX, SecretId, SecretIdError, SecretUse};
+pub use snapshots::SnapshotPolicy;
 pub use time::{Now, Span, Time, Wall};
 pub use trace::{Answer, Happening, TraceLine};
 pub use volumes::{

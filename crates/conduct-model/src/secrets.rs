@@ -38,6 +38,30 @@ pub enum SecretIdError {
     Name(#[from] WordError),
 }
 
+/// The system of the secrets that the cluster keeps for itself.
+const CLUSTER_SYSTEM: &str = "_cluster";
+
+impl SecretId {
+    /// Has the password of all repositories of snapshots.
+    pub fn snapshot_password() -> SecretId {
+        SecretId::of_cluster("snapshot-password")
+    }
+
+    /// Has the JSON of the place where snapshots are kept, with its keys.
+    pub fn snapshot_destination() -> SecretId {
+        SecretId::of_cluster("snapshot-destination")
+    }
+
+    fn of_cluster(name: &str) -> SecretId {
+        format!("{CLUSTER_SYSTEM}/{name}").parse().expect("both names are valid")
+    }
+
+    /// No bundle gets such a secret, and the routes for secrets do not know it.
+    pub fn is_of_cluster(&self) -> bool {
+        self.system.as_str() == CLUSTER_SYSTEM
+    }
+}
+
 impl FromStr for SecretId {
     type Err = SecretIdError;
 

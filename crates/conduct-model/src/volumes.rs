@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::names::{MountPoint, SystemName, VolumeName, WordError};
+use crate::snapshots::SnapshotPolicy;
 
 /// `shop/data`. All versions of the system share the volume.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -40,6 +41,7 @@ pub struct Volume {
     pub owner: Option<(u32, u32)>,
     pub mode: Option<u32>,
     pub access: VolumeAccess,
+    pub snapshots: Option<SnapshotPolicy>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -285,7 +285,7 @@ impl InstanceTask {
             Ok(FromShim::Health(health)) => {
                 self.report(RuntimeEvent::Health { instance, health }).await;
             }
-            Ok(FromShim::Status { .. }) | Err(_) => {}
+            Ok(FromShim::Status { .. } | FromShim::Paused) | Err(_) => {}
         }
     }
 

@@ -284,6 +284,21 @@ fn mount_volume(folder: &Path, path: &Path) -> io::Result<()> {
     Ok(mount(Some(folder), target.as_str(), NONE, MsFlags::MS_BIND, NONE)?)
 }
 
+/// Leaves this process a root file system with only these paths of the node, without `/proc` and
+/// devices. The process must have one thread.
+pub(crate) fn confine(paths: &[(PathBuf, Access)]) -> io::Result<()> {
+    let paths = resolve(paths)?;
+    if !geteuid().is_root() {
+        enter_user_namespace()?;
+    }
+    step("create a mount namespace", unshare(CloneFlags::CLONE_NEWNS))?;
+    step("create a root file system", enter_empty_root())?;
+    paths.iter().try_for_each(|path| bind(&on_node(&path.real), path.name, path.access))?;
+    step("hide the node's files", umount2(NODE_ROOT, MntFlags::MNT_DETACH))?;
+    fs::remove_dir(NODE_ROOT)?;
+    restrict(Path::new("/"), Access::Read, 0)
+}
+
 fn enter_empty_root() -> io::Result<()> {
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
     // Any folder will do: it is uncovered again when this mount becomes the root.

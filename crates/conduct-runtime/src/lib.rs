@@ -26,6 +26,7 @@ mod isolation;
 mod launch;
 mod logs;
 mod network;
+mod pause;
 mod processes;
 mod protocol;
 mod runtime;
@@ -34,6 +35,7 @@ mod secrets;
 mod session;
 mod shim;
 pub mod socket;
+mod tool;
 mod usage;
 mod volumes;
 
@@ -49,7 +51,9 @@ pub use network::{
     DOMAIN, Destination, NetworkMode, NetworkSupport, ServiceCall, ServiceListener, ServiceRequest,
     Uplink, detect_network_support,
 };
+pub use pause::Pause;
 pub use processes::{connection_owner, other_listener};
 pub use runtime::{Runtime, run_helper};
 pub use secrets::SecretValue;
+pub use tool::Tool;
 pub use volumes::{HeldCopy, Volumes, test_volume_sizes, unmount_volumes};

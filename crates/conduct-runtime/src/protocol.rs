@@ -126,6 +126,8 @@ pub(crate) enum ToShim {
     OutOfDisk(String),
     /// The file of a secret has changed.
     Reload(ReloadSignal),
+    /// Stop all processes for at most this many milliseconds, or until a connection closes.
+    Pause(u64),
 }
 
 /// Messages to the daemon.
@@ -142,6 +144,8 @@ pub(crate) enum FromShim {
     /// The instance is ready without a start signal.
     Started,
     Health(Health),
+    /// All processes stand still.
+    Paused,
 }
 
 /// Result of the start, the only line on the shim's standard output.

@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use conduct_api::{NodeUsage, SessionAction, SessionRequest};
 use conduct_model::InstanceId;
@@ -27,9 +28,11 @@ use crate::instance::{Command, InstanceTask, Shared, State, adopt_instances};
 use crate::isolation::test_isolation_main;
 use crate::launch::PortPool;
 use crate::network::{self, Origin, relay_main};
+use crate::pause::Pause;
 use crate::secrets::SecretValue;
 use crate::session;
 use crate::shim::shim_main;
+use crate::tool::tool_main;
 use crate::usage::read_usage;
 use crate::volumes::Volumes;
 
@@ -167,6 +170,15 @@ impl Runtime {
         read_usage(self.runs(), self.shared.volumes.usage())
     }
 
+    /// Stops the processes of an instance, at most for `limit`. `None` if it has none.
+    pub async fn pause(
+        &self,
+        instance: InstanceId,
+        limit: Duration,
+    ) -> std::io::Result<Option<Pause>> {
+        Pause::begin(&RunFolder::for_instance(self.runs(), instance), limit).await
+    }
+
     /// Folder that holds the run folders of all instances.
     pub fn runs(&self) -> &Path {
         &self.shared.config.runs
@@ -199,7 +211,7 @@ impl Runtime {
 
 /// Runs a helper process of an instance if `args` ask for one: `check …` by the program's name,
 /// `shim FOLDER`, `relay FOLDER`, `container FOLDER COMPONENT`, `docker FOLDER COMPONENT`, `probe`,
-/// `enter FOLDER`, `copy` or `test-isolation`. `args` include the program's name.
+/// `enter FOLDER`, `copy`, `tool ARGUMENT…` or `test-isolation`. `args` include the program's name.
 pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let (name, args) = args.split_first()?;
     if Path::new(name).file_name().is_some_and(|name| name == "check") {
@@ -214,6 +226,7 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         ("docker", [folder, name]) => Some(docker_main(folder.into(), name.to_str()?)),
         ("enter", [folder]) => Some(enter_main(folder.into())),
         ("copy", []) => Some(copy_main()),
+        ("tool", args) => Some(tool_main(args)),
         ("probe", []) => Some(probe_main()),
         ("test-isolation", []) => Some(test_isolation_main()),
         _ => None,

@@ -274,7 +274,7 @@ fn literal(value: &Value) -> Result<String, Refusal> {
     Ok(text.to_owned())
 }
 
-fn literals(value: &Value) -> Result<Vec<String>, Refusal> {
+pub(crate) fn literals(value: &Value) -> Result<Vec<String>, Refusal> {
     value.as_list().map_err(refusal)?.into_iter().map(literal).collect()
 }
 

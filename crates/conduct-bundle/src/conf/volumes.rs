@@ -5,14 +5,18 @@ use std::path::Path;
 
 use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{
-    Component, ComponentName, Container, FileSystemType, MountPoint, Volume, VolumeAccess,
-    VolumeName,
+    Component, ComponentName, Container, FileSystemType, MountPoint, SnapshotPolicy, Span, Volume,
+    VolumeAccess, VolumeName,
 };
 
-use crate::conf::container::{flag, map};
-use crate::conf::values::{Fields, Reader, Refusal, bytes, refusal, text};
+use crate::conf::container::{flag, literals, map};
+use crate::conf::values::{Fields, Reader, Refusal, bytes, count, duration, refusal, text};
 
-pub const VOLUME_KEYS: &[&str] = &["mode", "owner", "path", "per-node", "shared", "size"];
+pub const VOLUME_KEYS: &[&str] =
+    &["mode", "owner", "path", "per-node", "shared", "size", "snapshots"];
+
+const SNAPSHOT_KEYS: &[&str] =
+    &["after", "before", "every", "keep", "keep-for", "pause", "timeout"];
 
 /// The names of the volumes that an image declares begin so.
 pub const IMAGE_VOLUME_PREFIX: &str = "volume-";
@@ -105,6 +109,40 @@ fn volume(reader: &mut Reader<'_>, value: &Value, kind: Option<FileSystemType>) 
         owner: reader.optional(fields, "owner", owner),
         mode: reader.optional(fields, "mode", mode),
         access,
+        snapshots: fields.object.get("snapshots").and_then(|it| snapshots(reader, it, access)),
+    })
+}
+
+fn snapshots(
+    reader: &mut Reader<'_>,
+    value: &Value,
+    access: VolumeAccess,
+) -> Option<SnapshotPolicy> {
+    const SECOND: Span = Span::secs(1);
+    const DAY: Span = Span::secs(86_400);
+    const KEEP_MAX: u32 = 10_000;
+    if access == VolumeAccess::PerNode {
+        reader.error(value.span(), "a per-node volume has no snapshots");
+    }
+    let fields = reader.fields("snapshots", value, SNAPSHOT_KEYS)?;
+    let mut span = |key, most| reader.optional(fields, key, |it| duration(SECOND, most, it));
+    let (every, keep_for) = (span("every", DAY.times(366)), span("keep-for", DAY.times(36_600)));
+    let (timeout, default) = (span("timeout", DAY), SnapshotPolicy::default());
+    // With only an age, the age alone decides.
+    let keep_default = keep_for.map_or(default.keep, |_| std::num::NonZeroU32::MIN);
+    let pause = reader.optional(fields, "pause", |value| match value.as_bool() {
+        Ok(is_on) => Ok(default.pause.filter(|_| is_on)),
+        Err(_) => duration(SECOND, Span::secs(600), value).map(Some),
+    });
+    Some(SnapshotPolicy {
+        every,
+        keep: reader.optional(fields, "keep", |it| count(KEEP_MAX, it)).unwrap_or(keep_default),
+        keep_for: keep_for.unwrap_or(default.keep_for),
+        before: reader.optional(fields, "before", literals).unwrap_or_default(),
+        after: reader.optional(fields, "after", literals).unwrap_or_default(),
+        component: None,
+        timeout: timeout.unwrap_or(default.timeout),
+        pause: pause.unwrap_or(default.pause),
     })
 }
 

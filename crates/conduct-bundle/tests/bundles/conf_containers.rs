@@ -154,3 +154,19 @@ fn components_may_differ_only_in_the_path_of_a_volume() {
     assert_eq!(with("{ shared = true }"), "");
     assert!(with("= /data").contains("declare the volume data differently"));
 }
+
+#[test]
+fn snapshots_keep_24_unless_a_count_or_an_age_is_given() {
+    let policy = |keys: &str| {
+        let volume = format!("volumes.data {{ path = /data, snapshots {{ {keys} }} }}");
+        let policy = reading(&volume, None).descriptor?.snapshot_policies().remove("data")?;
+        let seconds = |span: Span| span.as_millis() / 1000;
+        Some((policy.keep.get(), seconds(policy.keep_for), policy.pause.map(seconds)))
+    };
+    assert_eq!(policy("every = 1h"), Some((24, 0, Some(30))));
+    assert_eq!(policy("keep-for = 1h, pause = off"), Some((1, 3600, None)));
+    assert_eq!(policy("keep = 3, keep-for = 1m, pause = 5s"), Some((3, 60, Some(5))));
+    for wrong in ["keep = 0", "every = 5", "pause = 1h", "before = true"] {
+        assert_eq!(policy(wrong), None, "{wrong}");
+    }
+}

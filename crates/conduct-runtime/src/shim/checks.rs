@@ -22,6 +22,8 @@ struct Prober {
     /// When it got its settings, or its reason was last logged. `None` while it waits.
     since: Option<u64>,
     report: Option<Report>,
+    /// The try that is under way was paused with the instance, so it may have run out of time.
+    is_excused: bool,
 }
 
 pub(super) struct Checks(Vec<Prober>);
@@ -41,6 +43,7 @@ impl Checks {
                     connection: Some(Connection { stream, received: Vec::new() }),
                     since: None,
                     report: None,
+                    is_excused: false,
                 });
             }
         }
@@ -79,6 +82,10 @@ impl Checks {
         starts.filter(|it| it.connection.is_some()).for_each(|prober| prober.log(output));
     }
 
+    pub(super) fn excuse_next_failure(&mut self) {
+        self.0.iter_mut().for_each(|prober| prober.is_excused = true);
+    }
+
     pub(super) fn end(&mut self) {
         self.0.iter_mut().for_each(|prober| prober.connection = None);
     }
@@ -92,6 +99,9 @@ impl Prober {
         let mut reports = Vec::new();
         let is_open = (self.since.is_some() || connection.send(&self.probing))
             && connection.receive(&mut reports);
+        if !reports.is_empty() && std::mem::take(&mut self.is_excused) {
+            reports.retain(|report| *report == Report::Passed);
+        }
         let since = *self.since.get_or_insert(now);
         let is_start = self.probing.kind == CheckKind::Start;
         let is_done = is_start && reports.last() == Some(&Report::Passed);

@@ -1,6 +1,7 @@
 //! [`Shim`], the supervisor process of one instance. It must outlive the daemon, so it has one
 //! thread, no async runtime, and needs only its run folder.
 
+use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::PermissionsExt;
@@ -26,6 +27,8 @@ use crate::folder::{RunFolder, read_json, write_json};
 use crate::health::CheckKind;
 use crate::isolation::Isolation;
 use crate::network::OwnNetwork;
+use crate::pause::Paused;
+use crate::processes::supervised;
 use crate::protocol::{ExitRecord, FromShim, LINE_BYTES_MAX, ShimSpec, ShimStart, ToShim};
 use crate::secrets::remove_secrets;
 use crate::socket;
@@ -92,6 +95,7 @@ struct Shim {
     signals: SignalFd,
     lease: Option<Lease>,
     stopping: Option<Stopping>,
+    paused: Option<Paused>,
     grace_millis: u64,
     started: bool,
     /// Whether the result of the start was reported.
@@ -152,6 +156,7 @@ impl Shim {
             signals,
             lease: spec.lease_millis.map(Lease::from),
             stopping: None,
+            paused: None,
             grace_millis: spec.grace_millis,
             started: false,
             start_is_reported: false,
@@ -174,9 +179,14 @@ impl Shim {
             self.reap(now);
             // Also report a start whose components have ended already.
             self.report_ready();
-            for message in self.daemons.receive() {
+            let (messages, has_closed) = self.daemons.receive();
+            if has_closed {
+                self.paused = None;
+            }
+            for message in messages {
                 self.handle(message, now);
             }
+            self.continue_pause(now);
             self.check_health(now);
             // A new daemon must see the effect of messages that an earlier one sent.
             let status = self.status();
@@ -226,6 +236,9 @@ impl Shim {
         }
         if let Some(lease) = self.lease.as_ref().filter(|_| !self.by_lease) {
             due = due.min(lease.due());
+        }
+        if let Some(paused) = &self.paused {
+            due = due.min(paused.due(boot_millis()));
         }
         if let Some(stopping) = self.stopping {
             due = due.min(match stopping.stage {
@@ -277,7 +290,7 @@ impl Shim {
             }
             ToShim::Started => self.started = true,
             // An instance that is ending anyway keeps its grace period and its reason.
-            ToShim::OutOfDisk(_) if self.stopping.is_some() => {}
+            ToShim::OutOfDisk(_) | ToShim::Pause(_) if self.stopping.is_some() => {}
             ToShim::OutOfDisk(why) => {
                 self.output.log(&why);
                 self.is_out_of_disk = true;
@@ -288,11 +301,30 @@ impl Shim {
                 ReloadSignal::Usr1 => Signal::SIGUSR1,
                 ReloadSignal::Usr2 => Signal::SIGUSR2,
             }),
+            ToShim::Pause(millis) => {
+                self.checks.excuse_next_failure();
+                self.paused = Some(Paused::new(now, millis));
+            }
         }
+    }
+
+    fn continue_pause(&mut self, now: u64) {
+        let Some(mut paused) = self.paused.take().filter(|it| now < it.until) else {
+            return;
+        };
+        if !paused.is_complete {
+            let all = || self.groups.pids().into_iter().chain(supervised(&self.folder));
+            paused.advance(|| self.without_helpers(all()), now);
+            if paused.is_complete {
+                self.daemons.send(&FromShim::Paused);
+            }
+        }
+        self.paused = Some(paused);
     }
 
     /// The stop signal now, SIGKILL after `grace` milliseconds. Another call can only shorten this.
     fn stop(&mut self, grace: u64, now: u64) {
+        self.paused = None;
         let kill_at = now.saturating_add(grace);
         match &mut self.stopping {
             Some(stopping) => stopping.kill_at = stopping.kill_at.min(kill_at),
@@ -388,15 +420,17 @@ impl Shim {
     }
 
     /// All processes of the instance: those in its groups, and adopted ones.
-    fn remaining(&self) -> Vec<u32> {
-        let mut remaining = self.groups.pids();
-        remaining.extend(crate::processes::children(std::process::id()));
+    fn remaining(&self) -> BTreeSet<u32> {
+        let adopted = crate::processes::children(std::process::id());
+        self.without_helpers(self.groups.pids().into_iter().chain(adopted))
+    }
+
+    /// Leaves out the processes that hold the isolation and the network.
+    fn without_helpers(&self, pids: impl Iterator<Item = u32>) -> BTreeSet<u32> {
         let init = self.isolation.as_ref().map(Isolation::init_pid);
-        remaining.retain(|pid| Some(*pid) != init);
-        remaining.retain(|pid| self.network.iter().flat_map(OwnNetwork::pids).all(|it| it != *pid));
-        remaining.sort_unstable();
-        remaining.dedup();
-        remaining
+        let helpers: Vec<u32> =
+            self.network.iter().flat_map(OwnNetwork::pids).chain(init).collect();
+        pids.filter(|pid| !helpers.contains(pid)).collect()
     }
 
     /// Writes the exit record, where the daemon finds it now or later.
@@ -539,10 +573,11 @@ impl DaemonConnections {
         std::iter::once(self.listener.as_fd()).chain(connections)
     }
 
-    pub(super) fn receive(&mut self) -> Vec<ToShim> {
-        let mut messages = Vec::new();
+    /// Also returns whether a connection has closed.
+    pub(super) fn receive(&mut self) -> (Vec<ToShim>, bool) {
+        let (mut messages, before) = (Vec::new(), self.connections.len());
         self.connections.retain_mut(|connection| connection.receive(&mut messages));
-        messages
+        (messages, self.connections.len() < before)
     }
 
     /// Accepts new connections, and sends `status` as the first message. Returns whether there was one.

@@ -13,6 +13,7 @@ mod isolation;
 mod limits;
 mod many;
 mod output;
+mod pauses;
 mod starting;
 mod stopping;
 mod tools;
