@@ -14,6 +14,7 @@ mod containers;
 mod core;
 mod ingress;
 mod networks;
+mod snapshots;
 mod wrk;
 
 /// The core of clients and instances, if the measured process has its own core.
@@ -46,6 +47,7 @@ const FIGURES: &[Figure] = &[
     Figure { name: "adopt", measure: adopt },
     Figure { name: "archives", measure: archives },
     Figure { name: "bundle", measure: bundles::large_bundle },
+    Figure { name: "snapshot", measure: snapshots::second_snapshot },
     Figure { name: "place", measure: core::place_instances },
     Figure { name: "state", measure: core::exchange_state },
 ];

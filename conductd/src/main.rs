@@ -22,6 +22,7 @@ mod secrets_key;
 mod servers;
 mod service_addresses;
 mod settings;
+mod snapshots;
 mod state_dir;
 mod state_snapshots;
 mod trace;

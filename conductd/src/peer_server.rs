@@ -20,6 +20,7 @@ use crate::identity::Signer;
 use crate::peers::{PeerRequest, StreamRequest, own_held_ports, read_own_logs, read_own_usage};
 use crate::secrets::Decrypter;
 use crate::service_addresses::ServiceAddresses;
+use crate::snapshots::Snapshots;
 use crate::transfers::Transfers;
 
 /// Reads the latest events of this node.
@@ -40,6 +41,8 @@ pub(crate) struct PeerHandler {
     /// Only on core nodes.
     pub(crate) decrypter: Option<Decrypter>,
     pub(crate) transfers: Transfers,
+    /// Set with the runtime.
+    pub(crate) snapshots: Arc<OnceLock<Arc<Snapshots>>>,
 }
 
 impl RequestHandler for PeerHandler {
@@ -75,6 +78,14 @@ impl RequestHandler for PeerHandler {
                     Some(decrypter) => decrypter.decrypt_for(from, &id, version),
                     None => Err("the node has no key for secrets".to_owned()),
                 }),
+                Ok(PeerRequest::SnapshotCredentials { will_write }) => {
+                    json(&match self.snapshots.get() {
+                        Some(snapshots) => {
+                            with_causes(snapshots.credentials_for(from, will_write).await)
+                        }
+                        None => Err("this node is starting".to_owned()),
+                    })
+                }
                 Ok(PeerRequest::TakeArchive { digest }) => {
                     self.transfers.accept_offer(digest, from);
                     json(&Ok(()))
@@ -112,6 +123,7 @@ impl PeerHandler {
 pub(crate) struct StreamHandler {
     pub(crate) addresses: Arc<ServiceAddresses>,
     pub(crate) runtime: Runtime,
+    pub(crate) snapshots: Arc<Snapshots>,
 }
 
 impl StreamHandler {
@@ -136,6 +148,12 @@ impl StreamHandler {
             StreamRequest::Volume => {
                 self.runtime.volumes().receive(Box::new(stream)).await;
                 Ok(())
+            }
+            StreamRequest::Snapshot { volume, reason } => {
+                self.snapshots.serve_request(volume, reason, stream).await
+            }
+            StreamRequest::Replica { volume, request } => {
+                Ok(self.snapshots.serve_replica(&volume, request, stream).await?)
             }
             StreamRequest::Service { caller, destination, target } => {
                 self.addresses.serve_peer(from, caller, &destination, target, stream).await

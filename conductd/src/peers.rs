@@ -5,9 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conduct_api::{Knowledge, LogPage, LogRequest, NodeUsage, SessionFrame, SessionRequest};
+use conduct_api::{
+    Knowledge, LogPage, LogRequest, NodeUsage, SessionFrame, SessionRequest, SnapshotReason,
+};
 use conduct_http::{EventRequest, InstanceAccess, Journal, SessionStream, SourceError};
-use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId};
+use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId};
 use conduct_net::{Net, NetError, PeerStream};
 use conduct_node::Event;
 use conduct_runtime::{Destination, Runtime, other_listener, read_logs};
@@ -17,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use crate::audit_files::{Chunk, FileName};
+use crate::snapshots::ReplicaRequest;
 
 /// Each is answered with the JSON of a `Result<_, String>`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -46,6 +49,10 @@ pub(crate) enum PeerRequest {
         id: SecretId,
         version: RequestId,
     },
+    /// Give an agent with a volume the password and the destination of snapshots.
+    SnapshotCredentials {
+        will_write: bool,
+    },
     /// Fetch an archive that is arriving at the sender.
     TakeArchive {
         digest: Digest,
@@ -60,6 +67,10 @@ pub(crate) enum StreamRequest {
     Service { caller: InstanceId, destination: Destination, target: InstanceId },
     /// Exchange the frames of a session with an instance of the receiver.
     Session(SessionRequest),
+    /// Take a snapshot of a volume of the receiver, and report its progress.
+    Snapshot { volume: VolumeId, reason: SnapshotReason },
+    /// Read or change the snapshots that the receiver keeps.
+    Replica { volume: VolumeId, request: ReplicaRequest },
     /// Copy a volume of the sender to the receiver.
     Volume,
 }

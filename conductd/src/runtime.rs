@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::{Arc, OnceLock};
 use std::thread::available_parallelism;
 
 use anyhow::Context;
@@ -19,6 +20,7 @@ use conduct_runtime::{
 use crate::peers::{StreamRequest, open_stream};
 use crate::secrets::Secrets;
 use crate::settings::{Capacity, IsolationMode, Settings};
+use crate::snapshots::Snapshots;
 use crate::state_dir::free_bytes;
 use crate::transfers::Transfers;
 
@@ -27,6 +29,7 @@ pub(crate) fn config(
     transfers: Transfers,
     secrets: Secrets,
     (node, net): (NodeKey, Net),
+    snapshots: Arc<OnceLock<Arc<Snapshots>>>,
 ) -> anyhow::Result<RuntimeConfig> {
     let service = |port| Service { ip: settings.local_ip(), port };
     let folder = |name| settings.state_dir.join(name);
@@ -53,8 +56,12 @@ pub(crate) fn config(
         name: format!("{}-{}", settings.ip, settings.cluster_port),
         node,
         volumes: folder("volumes"),
-        restore_snapshot: Box::new(|_, snapshot, _| {
-            Box::pin(async move { Err(format!("this node does not know the snapshot {snapshot}")) })
+        restore_snapshot: Box::new(move |copy, snapshot, folder| {
+            let snapshots = Arc::clone(snapshots.get().expect("orders come after the start"));
+            Box::pin(async move {
+                let restored = snapshots.restore(&copy.volume, &snapshot, &folder).await;
+                restored.map_err(|error| format!("{error:#}"))
+            })
         }),
         open_volume_stream: Box::new(move |peer| {
             let net = net.clone();

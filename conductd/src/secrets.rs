@@ -52,6 +52,9 @@ impl Decrypter {
 
     fn decrypt(&self, id: &SecretId, version: RequestId) -> Result<Vec<u8>, String> {
         let view = self.views.borrow().clone();
+        if id.is_of_cluster() {
+            return Err("it belongs to the cluster".to_owned());
+        }
         let secret = view.objects.get::<Secret>(&id.to_string());
         let secret = secret.filter(|_| version_of(&view, id) == Some(version));
         let secret = secret.ok_or("its value is changing")?;

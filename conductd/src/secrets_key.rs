@@ -23,6 +23,11 @@ impl SecretsKey {
         SecretsKey(*Digest::of(input.as_bytes()).as_bytes())
     }
 
+    /// It cannot be guessed, and does not give away the key.
+    pub(crate) fn first_snapshot_password(&self) -> String {
+        Digest::of(&[b"conduct snapshots 1\n", &self.0[..]].concat()).to_string()
+    }
+
     fn cipher(&self) -> XChaCha20Poly1305 {
         XChaCha20Poly1305::new(&self.0.into())
     }

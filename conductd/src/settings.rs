@@ -65,6 +65,8 @@ pub(crate) struct Settings {
     pub(crate) certificate_life: Span,
     pub(crate) start_timeout: Span,
     pub(crate) stop_grace: Span,
+    pub(crate) restic: PathBuf,
+    pub(crate) volume_undo_span: Span,
     pub(crate) runc: PathBuf,
     pub(crate) docker: PathBuf,
     pub(crate) limits: LimitPolicy,
@@ -386,6 +388,8 @@ impl Effective {
             certificate_life: self.span("conduct.certificates.life")?,
             start_timeout: self.span("conduct.start-timeout")?,
             stop_grace: self.span("conduct.stop-grace")?,
+            restic: PathBuf::from(self.text("conduct.restic")?),
+            volume_undo_span: self.span("conduct.snapshots.keep-for-undo")?,
             runc: PathBuf::from(self.text("conduct.runc")?),
             docker: PathBuf::from(self.text("conduct.docker")?),
             limits: LimitPolicy {

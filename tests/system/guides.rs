@@ -60,6 +60,16 @@ fn the_guide_to_debugging_is_correct() {
     transcript::run(&guide("debugging.md"), &[], &variables);
 }
 
+#[test]
+fn the_guide_to_snapshots_is_correct() {
+    if !images::available() || !have("runc", "runc") || !have("restic", "restic") {
+        return;
+    }
+    let (registry, cluster) = (images::registry(), Cluster::start(3));
+    let variables = [("CONDUCTR_HOST", cluster[0].ip().to_string()), registry.variable()];
+    transcript::run(&guide("snapshots.md"), &[], &variables);
+}
+
 /// Packs the bundles of Chirper from the programs under test.
 fn chirper(folder: &Path) {
     let xtask = program("xtask");

@@ -46,6 +46,7 @@ mod samples;
 mod secrets;
 mod service_locator;
 mod sessions;
+mod snapshots;
 mod speed;
 mod state_folder;
 mod uploads;

@@ -33,6 +33,7 @@ mod restore;
 mod run;
 mod secret;
 mod service_names;
+mod snapshots;
 mod stop;
 mod token;
 mod top;

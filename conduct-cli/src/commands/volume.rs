@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use conduct_api::{NodeUsage, Volume, VolumeAction, VolumeChange, VolumeLocation};
+use conduct_api::{NodeUsage, SnapshotReason, Volume, VolumeAction, VolumeChange, VolumeLocation};
 use conduct_model::{VolumeEpoch, VolumeId};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::info::labelled;
+use super::snapshots;
 use crate::errors::Error;
 use crate::session::Session;
-use crate::{Exit, Failure, Table, binary_size, plain, seconds};
+use crate::{Exit, Failure, Table, binary_size, plain, seconds, times};
 
 /// Short, because the pause of a move is measured with it.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -78,8 +79,12 @@ enum Action {
     /// Cancel a move or a restore. The volume stays as it was
     Cancel(Named),
     /// Delete a volume that no running bundle uses
+    ///
+    /// A last snapshot is taken. All snapshots of the volume are deleted after 7 days.
     #[command(visible_alias = "rm")]
     Remove(Remove),
+    #[command(flatten)]
+    Snapshots(snapshots::Action),
 }
 
 #[derive(Debug, clap::Args)]
@@ -93,7 +98,7 @@ struct Named {
 struct Restore {
     #[command(flatten)]
     named: Named,
-    /// Id of the snapshot
+    /// Id of the snapshot, or its beginning
     #[arg(long, value_name = "ID", default_value = "latest")]
     snapshot: String,
     /// Use another copy that `conduct volume inspect` lists, instead of a snapshot
@@ -102,6 +107,9 @@ struct Restore {
     /// Address or key of the node [default: the present one, if it answers]
     #[arg(long)]
     node: Option<String>,
+    /// Take no snapshot of the data that is replaced
+    #[arg(long)]
+    no_snapshot: bool,
     /// Do not ask
     #[arg(long, short)]
     yes: bool,
@@ -114,6 +122,9 @@ struct Remove {
     /// Delete only this other copy, which `conduct volume inspect` lists
     #[arg(long, value_name = "EPOCH")]
     copy: Option<VolumeEpoch>,
+    /// Take no last snapshot
+    #[arg(long)]
+    no_snapshot: bool,
     /// Do not ask
     #[arg(long, short)]
     yes: bool,
@@ -129,6 +140,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let change = VolumeChange::new;
     let done = match &args.action {
         Action::List => return list(session).await,
+        Action::Snapshots(action) => return snapshots::run(action, session).await,
         Action::Inspect(named) => return inspect(session, &named.volume).await,
         Action::Create { named, node, size } => {
             let create = VolumeChange {
@@ -248,10 +260,29 @@ async fn restore(session: &mut Session<'_>, args: &Restore) -> Result<Done, Erro
         VolumeChange { node: args.node.clone(), ..VolumeChange::new(VolumeAction::Restore) };
     let source = match args.copy {
         Some(epoch) => format!("the copy {}", change.copy.insert(epoch.to_string())),
-        None => format!("the snapshot {}", change.snapshot.insert(args.snapshot.clone())),
+        None => {
+            let snapshot = snapshots::find(session, &args.named.volume, &args.snapshot).await?;
+            change.snapshot = Some(snapshot.id.clone());
+            let age = times::age(&snapshot.taken_at.to_string());
+            format!(
+                "the snapshot {}, taken {age} ago. What was written since is lost",
+                snapshot.short_id()
+            )
+        }
     };
-    session
-        .confirm(args.yes, &format!("The instances of {id} restart with the data of {source}."))?;
+    let loss = plain(&format!("The instances of {id} restart with the data of {source}."));
+    session.confirm(args.yes, &loss)?;
+    if args.yes {
+        session.output.note(&loss);
+    }
+    let volumes = session.client()?.volumes().await?;
+    if !args.no_snapshot && volumes.iter().any(|it| it.id == id && is_readable(it)) {
+        // A broken database is a reason to restore, and its data stays on its node anyway.
+        match snapshots::take(session, &args.named.volume, SnapshotReason::BeforeRestore).await {
+            Ok((_, text)) => session.output.note(text),
+            Err(error) => session.output.warning(error.into_failure().message),
+        }
+    }
     Ok(carry_out(session, &id, &change).await?.said("Restored", "on"))
 }
 
@@ -268,10 +299,30 @@ async fn remove(session: &mut Session<'_>, args: &Remove) -> Result<Done, Error>
     }
     let what =
         copy.as_ref().map_or_else(|| id.clone(), |epoch| format!("the copy {epoch} of {id}"));
-    session.confirm(args.yes, &format!("All files of {what} are deleted."))?;
+    let takes_snapshot = copy.is_none() && !args.no_snapshot && is_readable(&volume);
+    let last = if takes_snapshot { "after a last snapshot" } else { "without a last snapshot" };
+    session.confirm(args.yes, &format!("All files of {what} are deleted, {last}."))?;
+    let mut text = format!("Removed {what}.");
+    if takes_snapshot {
+        let taken =
+            snapshots::take(session, &args.named.volume, SnapshotReason::BeforeRemove).await;
+        let (snapshot, told) = taken.map_err(|error| {
+            error
+                .into_failure()
+                .hint("Nothing was removed. To remove it anyway, add --no-snapshot.")
+        })?;
+        session.output.note(told);
+        let end = times::date(snapshot["expiresAt"].as_str().unwrap_or_default());
+        let restore = session.command(&format!("volume restore {id}"));
+        text += &format!(" Until {end} you can get it back: {restore}");
+    }
     let change = VolumeChange { copy, ..VolumeChange::new(VolumeAction::Remove) };
     let volume = session.answer(client.change_volume(&id, &change)).await?;
-    Ok(Done::at_once(volume).with_text(format!("Removed {what}.")))
+    Ok(Done::at_once(volume).with_text(text))
+}
+
+fn is_readable(volume: &Volume) -> bool {
+    ["ready", "full", "moving"].contains(&volume.state.as_str())
 }
 
 /// A change that has ended.

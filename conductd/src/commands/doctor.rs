@@ -25,6 +25,7 @@ use crate::process::stdout;
 use crate::runtime::isolation_gap;
 use crate::settings::Settings;
 use crate::settings::SettingsArgs;
+use crate::snapshots::find_restic;
 use crate::state_dir::{daemon_pid, free_bytes};
 
 const GIB: u64 = 1 << 30;
@@ -129,6 +130,10 @@ fn check(settings: &Settings) -> Vec<Finding> {
         check_isolation(settings),
         check_network(settings),
         check_volumes(),
+        match find_restic(&settings.restic) {
+            Ok(program) => ok("snapshots", format!("are taken by {}", program.display())),
+            Err(why) => warning("snapshots", why.to_string()),
+        },
     ]);
     if !is_running {
         findings.extend(check_ports(settings));

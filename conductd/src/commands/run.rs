@@ -32,6 +32,7 @@ use crate::servers::{SOCKETS_VARIABLE, Servers, Sockets};
 use crate::service_addresses::ServiceAddresses;
 use crate::settings::SettingsArgs;
 use crate::settings::{LogFormat, Settings};
+use crate::snapshots::{AnySnapshots, Restic, SnapshotSettings, Snapshots};
 use crate::state_dir::{Reserve, StateDir, mark_left, refuse_left};
 use crate::state_snapshots::StateSnapshots;
 use crate::trace::Trace;
@@ -163,6 +164,7 @@ async fn run_node(
     let (events, read_events) = watch::channel(None);
     let (net_events, net_inputs) = mpsc::channel(NET_EVENTS_MAX);
     let (runs, open_runtime) = (state_dir.path().join("runs"), Arc::new(OnceLock::new()));
+    let started_snapshots = Arc::new(OnceLock::new());
     let ingress_ip = settings.ingress.as_ref().map(|ingress| ingress.ip);
     let join_handler = authority.clone().map(|authority| {
         Arc::new(TokenHandler {
@@ -192,6 +194,7 @@ async fn run_node(
             signer,
             decrypter: decrypter.clone(),
             transfers: transfers.clone(),
+            snapshots: Arc::clone(&started_snapshots),
         }),
         packet_runtime: loop_runtime.clone(),
     };
@@ -214,10 +217,31 @@ async fn run_node(
     // Instances.
     let (runtime_events, runtime_inputs) = mpsc::channel(EVENTS_MAX);
     let secrets = Secrets { decrypter, views: handle.views(), net: net.clone() };
-    let runtime =
-        runtime::config(settings, transfers.clone(), secrets.clone(), (own, net.clone()))?;
+    let runtime = runtime::config(
+        settings,
+        transfers.clone(),
+        secrets.clone(),
+        (own, net.clone()),
+        Arc::clone(&started_snapshots),
+    )?;
+    let restic = Restic {
+        program: settings.restic.clone(),
+        daemon: program.to_owned(),
+        can_confine: !runtime.isolation.is_off,
+    };
     let runtime = Runtime::open(runtime, runtime_events).await?;
     open_runtime.get_or_init(|| runtime.clone());
+    let snapshots = Snapshots::start(
+        SnapshotSettings {
+            restic,
+            state_dir: settings.state_dir.clone(),
+            undo_span: settings.volume_undo_span,
+        },
+        (handle.clone(), net.clone(), runtime.clone()),
+        secrets_key.clone(),
+        &mut registry,
+    );
+    started_snapshots.get_or_init(|| Arc::clone(&snapshots));
     tokio::spawn(secrets.keep_current(runtime.clone()));
     tokio::spawn(transfers.clone().verify_regularly());
 
@@ -225,7 +249,9 @@ async fn run_node(
     let relays = ServiceListener::open(state_dir.path())
         .context("could not open the socket for service addresses")?;
     let addresses = ServiceAddresses::start(relays, handle.clone(), net.clone(), runtime.clone())?;
-    tokio::spawn(StreamHandler { addresses, runtime: runtime.clone() }.run(net.clone()));
+    let streams =
+        StreamHandler { addresses, runtime: runtime.clone(), snapshots: Arc::clone(&snapshots) };
+    tokio::spawn(streams.run(net.clone()));
     // The cluster does not need this server, so a port in use must not fail an upgrade.
     if let Err(error) = dns::start(settings.dns_address(), handle.clone()).await {
         tracing::error!(address = %settings.dns_address(), %error, "could not start the DNS server; change conduct.dns.port");
@@ -269,6 +295,7 @@ async fn run_node(
         uploads: Arc::clone(&uploads) as _,
         archives: uploads,
         instances: Arc::clone(&any_node) as _,
+        snapshots: Arc::new(AnySnapshots(snapshots)),
         journal: any_node,
         signals: Arc::new(InstanceSignals(runtime)),
         registry,

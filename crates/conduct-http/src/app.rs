@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::access::Caller;
 use crate::daemon::{
     ArchiveSource, AuditLog, InstanceAccess, Journal, NodeHandle, SecretCipher, Settings, Signals,
-    StateSnapshots, UploadStore, random_id,
+    SnapshotStore, StateSnapshots, UploadStore, random_id,
 };
 use crate::error::ApiError;
 use crate::feed::Feed;
@@ -34,6 +34,7 @@ pub(crate) struct Shared {
     pub(crate) uploads: Arc<dyn UploadStore>,
     pub(crate) archives: Arc<dyn ArchiveSource>,
     pub(crate) instances: Arc<dyn InstanceAccess>,
+    pub(crate) snapshots: Arc<dyn SnapshotStore>,
     pub(crate) journal: Arc<dyn Journal>,
     pub(crate) signals: Arc<dyn Signals>,
     /// Cancelled once the node has [settled](NodeHandle::settled).

@@ -12,10 +12,11 @@ use std::time::{Duration, SystemTime};
 
 use conduct_api::{
     AuditEntry, AuditQuery, AuditVerification, Knowledge, LogPage, LogRequest, NodeUsage,
-    SavedAuthority, SavedState, SessionRequest, StateSnapshot, Timestamp,
+    SavedAuthority, SavedState, SessionRequest, SnapshotList, SnapshotReason, StateSnapshot,
+    Timestamp,
 };
 use conduct_listener::proxy_protocol::Ends;
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, SecretId, Wall};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId, Wall};
 use conduct_node::{Command, Event, Reply, View, Why};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
@@ -160,6 +161,7 @@ pub struct Services {
     pub uploads: Arc<dyn UploadStore>,
     pub archives: Arc<dyn ArchiveSource>,
     pub instances: Arc<dyn InstanceAccess>,
+    pub snapshots: Arc<dyn SnapshotStore>,
     pub journal: Arc<dyn Journal>,
     pub signals: Arc<dyn Signals>,
     /// Metrics of the rest of the daemon. `/metrics` reports them with those of HTTP.
@@ -341,6 +343,23 @@ pub trait InstanceAccess: Send + Sync + 'static {
 pub trait SessionStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> SessionStream for T {}
+
+/// The snapshots of volumes. Errors are reasons for people.
+pub trait SnapshotStore: Send + Sync + 'static {
+    /// Lets the node of a volume take a snapshot. The stream has a line for each
+    /// [`SnapshotEvent`](conduct_api::SnapshotEvent).
+    fn take(
+        &self,
+        node: NodeKey,
+        volume: VolumeId,
+        reason: SnapshotReason,
+    ) -> BoxFuture<'_, Result<Box<dyn SessionStream>, String>>;
+
+    fn list(&self, volume: VolumeId) -> BoxFuture<'_, Result<SnapshotList, String>>;
+
+    /// A cluster without a password gets one.
+    fn password(&self) -> BoxFuture<'_, Result<String, String>>;
+}
 
 /// Logs and events of each node.
 pub trait Journal: Send + Sync + 'static {

@@ -236,6 +236,7 @@ fn component(kind: &EventKind) -> &'static str {
         | K::Stopping { .. }
         | K::Exited { .. }
         | K::ChildOutOfMemory => "executor",
+        K::SnapshotTaken { .. } | K::SnapshotFailed { .. } => "snapshots",
         _ => "node",
     }
 }

@@ -27,6 +27,7 @@ mod routes;
 mod secrets;
 mod server;
 mod services;
+mod snapshots;
 mod status;
 mod tokens;
 mod uploads;
@@ -37,8 +38,8 @@ pub use backups::saved_state;
 pub use daemon::{
     ArchiveSource, AuditEntries, AuditLog, Author, Authority, ChangeError, EventRequest,
     InstanceAccess, Journal, LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, ReadSeek,
-    SecretCipher, Services, SessionStream, Settings, Signals, SourceError, StateSnapshots, Upload,
-    UploadError, UploadStore, random_id,
+    SecretCipher, Services, SessionStream, Settings, Signals, SnapshotStore, SourceError,
+    StateSnapshots, Upload, UploadError, UploadStore, random_id,
 };
 pub use external::{ExternalAddress, ExternalError};
 pub use proxies::exposed_endpoints;

@@ -22,7 +22,7 @@ use crate::error::ApiError;
 use crate::route::Route;
 use crate::{
     audit, backups, bundles, events, instances, logs, members, metrics, proxies, recovery, secrets,
-    services, status, tokens, uploads, volumes,
+    services, snapshots, status, tokens, uploads, volumes,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -58,6 +58,7 @@ fn sections() -> Vec<Section> {
         section("Audit log", Port::Control, audit::routes()),
         section("Secrets", Port::Control, secrets::routes()),
         section("Volumes", Port::Control, volumes::routes()),
+        section("Snapshots", Port::Control, snapshots::routes()),
         section("Backups", Port::Control, backups::routes()),
         section("Recovery", Port::Control, recovery::routes()),
         section("Routes for proxies", Port::Control, proxies::routes()),

@@ -167,12 +167,18 @@ fn allowed_id(caller: &Caller, name: &str) -> Result<SecretId, ApiError> {
     let wrong =
         |why| ApiError::malformed(format!("{} is no name for a secret: {why}", quoted(name)));
     let id: SecretId = name.parse().map_err(wrong)?;
+    if id.is_of_cluster() {
+        return Err(ApiError::malformed(format!(
+            "the secrets of {} belong to the cluster",
+            id.system
+        )));
+    }
     caller.check_system(id.system.as_str())?;
     Ok(id)
 }
 
 fn exists(view: &View, id: &SecretId) -> bool {
-    view.objects.version::<Secret>(&id.to_string()).is_some()
+    !id.is_of_cluster() && view.objects.version::<Secret>(&id.to_string()).is_some()
 }
 
 /// The names of the bundles that should run and use a secret.

@@ -101,6 +101,7 @@ pub fn serve(
         uploads: services.uploads,
         archives: services.archives,
         instances: services.instances,
+        snapshots: services.snapshots,
         journal: services.journal,
         signals: services.signals,
         settled: CancellationToken::new(),

@@ -375,6 +375,7 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         restart: conf.restart,
         constraints: conf.constraints.clone(),
         volumes: conf.volume_uses(),
+        snapshots: conf.snapshot_policies(),
         hostnames: conf.hostnames.iter().map(ToString::to_string).collect(),
     }
 }

@@ -9,11 +9,12 @@ use axum::{Extension, Json};
 use conduct_api::{self as api, VolumeChange, VolumeLocation, VolumeUser, paths, quoted};
 use conduct_model::VolumeId;
 use conduct_node::{
-    Command, Location, OperationKind, View, VolumeAction, VolumeRequest, VolumeView,
+    Command, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeRequest, VolumeView,
 };
 
 use crate::access::{Caller, Role};
 use crate::app::{App, host_of};
+use crate::daemon::now;
 use crate::error::ApiError;
 use crate::members::{find, is_gone};
 use crate::route::Route;
@@ -114,7 +115,12 @@ async fn change(
             let volume = describe(&view, &id);
             match volume.failure.as_ref().filter(|_| change.action != api::VolumeAction::Cancel) {
                 Some(why) => Err(ApiError::new(StatusCode::CONFLICT, "volume-unchanged", why)),
-                None => Ok(Json(volume)),
+                None => {
+                    if change.action == api::VolumeAction::Remove && change.copy.is_none() {
+                        app.send(Command::set(&name, &RemovedVolume { at: now() })).await?;
+                    }
+                    Ok(Json(volume))
+                }
             }
         }
     }
@@ -161,7 +167,7 @@ pub(crate) fn allowed_id(caller: &Caller, name: &str) -> Result<VolumeId, ApiErr
     Ok(id)
 }
 
-fn unknown(id: &VolumeId) -> ApiError {
+pub(crate) fn unknown(id: &VolumeId) -> ApiError {
     let text = format!("there is no volume {id}\nsee all: conduct volume list");
     ApiError::new(StatusCode::NOT_FOUND, "unknown-volume", text)
 }

@@ -17,7 +17,8 @@ use std::sync::Arc;
 
 use conduct_model::{
     AccessRole, BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart,
-    Roles, SecretUse, Span, System, SystemName, VolumeId, VolumeUse, Wall,
+    Roles, SecretUse, SnapshotPolicy, Span, System, SystemName, VolumeId, VolumeName, VolumeUse,
+    Wall,
 };
 use conduct_scheduler::{
     Assignment, ComponentKind, InstanceState, Offer, ReportedInstance, Requirements, Volume,
@@ -93,6 +94,7 @@ pub struct Descriptor {
     pub hostnames: Vec<String>,
     /// Without those that each node has for itself.
     pub volumes: Vec<VolumeUse>,
+    pub snapshots: BTreeMap<VolumeName, SnapshotPolicy>,
 }
 
 /// What happens to instances on a node without a quorum.
@@ -253,6 +255,16 @@ pub struct Secret {
 
 impl Object for Secret {
     const KIND: &'static str = "secret";
+}
+
+/// A volume whose snapshots are deleted after a while. Its name is `SYSTEM/NAME`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RemovedVolume {
+    pub at: Wall,
+}
+
+impl Object for RemovedVolume {
+    const KIND: &'static str = "removed-volume";
 }
 
 /// A node whose instances move to other nodes, and that gets no new ones. Its name is the node's
@@ -574,6 +586,7 @@ impl Descriptor {
             restart: Restart::default(),
             constraints: Vec::new(),
             hostnames: Vec::new(),
+            snapshots: BTreeMap::new(),
             volumes: Vec::new(),
         }
     }

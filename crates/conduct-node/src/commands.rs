@@ -123,6 +123,14 @@ impl Node {
                 shared.publish_about(bundle, EventKind::Noted { what });
                 Some(Reply::Done)
             }
+            Command::ReportSnapshot { volume, bundle, outcome } => {
+                let kind = match outcome {
+                    Ok(what) => EventKind::SnapshotTaken { volume, what },
+                    Err(why) => EventKind::SnapshotFailed { volume, why },
+                };
+                shared.publish_about(About { bundle, ..About::default() }, kind);
+                Some(Reply::Done)
+            }
             Command::Join { seeds } => {
                 shared.step_membership(MembershipInput::Join(seeds));
                 Some(Reply::Done)

@@ -381,6 +381,8 @@ pub enum Command {
     RoutingApplied { version: u64 },
     /// A proxy on this node reports a problem of a bundle.
     Note { bundle: BundleId, what: String },
+    /// This node has taken a snapshot, or failed to. Both texts are for people.
+    ReportSnapshot { volume: VolumeId, bundle: Option<BundleId>, outcome: Result<String, String> },
 }
 
 impl Command {

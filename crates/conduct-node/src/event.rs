@@ -78,6 +78,8 @@ pub enum EventKind {
     VolumeFull { volume: VolumeId, is_full: bool },
     // A proxy on this node reports something about a bundle.
     Noted { what: String },
+    SnapshotTaken { volume: VolumeId, what: String },
+    SnapshotFailed { volume: VolumeId, why: String },
 
     // Problems.
     //
@@ -185,6 +187,8 @@ impl EventKind {
             K::VolumeFull { is_full: true, .. } => "volumeFull",
             K::VolumeFull { .. } => "volumeHasRoom",
             K::Noted { .. } => "noted",
+            K::SnapshotTaken { .. } => "snapshotTaken",
+            K::SnapshotFailed { .. } => "snapshotFailed",
             K::Unreadable { .. } => "unreadable",
             K::Diverged { .. } => "diverged",
             K::StateBegunAnew => "stateBegunAnew",
@@ -275,6 +279,10 @@ impl EventKind {
             }
             K::VolumeFull { volume, .. } => format!("the volume {volume} has room again"),
             K::Noted { what } => what.clone(),
+            K::SnapshotTaken { volume, what } => format!("took a snapshot of {volume}: {what}"),
+            K::SnapshotFailed { volume, why } => {
+                format!("could not take a snapshot of {volume}: {why}")
+            }
             K::Unreadable { record, why } => {
                 format!("cannot read {record} ({why}); it is passed on and left to others")
             }

@@ -35,7 +35,7 @@ mod watch;
 
 pub use cluster::{
     AccessToken, Claim, Descriptor, Duty, Endpoint, LateChange, LateChanges, LateOutcome, Object,
-    Objects, OnQuarantine, Recovery, Secret,
+    Objects, OnQuarantine, Recovery, RemovedVolume, Secret,
 };
 pub use conduct_membership::Status;
 pub use conduct_scheduler::{

@@ -347,7 +347,7 @@ impl Volume {
     const BYTES_MAX: usize = 850;
 
     /// Where the volume is once its operation has finished.
-    pub(crate) fn future(&self) -> Option<Location> {
+    pub fn future(&self) -> Option<Location> {
         self.operation.as_ref().map(|it| it.target).or(self.present)
     }
 

@@ -10,7 +10,7 @@ use crate::tools::eventually;
 const FOR_EVER: Duration = Duration::from_secs(3600);
 
 fn is_stopped(pid: u32) -> bool {
-    std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap().contains("State:\tT")
+    std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs").contains("State:\tT")
 }
 
 #[tokio::test]

@@ -1,0 +1,515 @@
+//! Snapshots of volumes, in the format of restic. [`Snapshots`] lists and restores them, and follows
+//! their schedules; `take.rs` has the steps of one snapshot.
+//!
+//! The node of a volume takes its snapshots. The repositories are the only record of them: a volume has
+//! one below the cluster's destination, or one of which other nodes keep replicas.
+
+mod changes;
+mod credentials;
+mod gateway;
+mod replicas;
+mod restic;
+mod rules;
+mod take;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use conduct_api::{
+    Snapshot, SnapshotDestination, SnapshotEvent, SnapshotList, SnapshotProgress, SnapshotReason,
+    Timestamp,
+};
+use conduct_http::{NodeHandle, SessionStream, SnapshotStore, random_id};
+use conduct_model::{BundleId, NodeKey, SnapshotPolicy, Span, VolumeCopy, VolumeId, Wall};
+use conduct_net::Net;
+use conduct_node::{
+    BundleView, Command, Duty, InstanceState, RemovedVolume, Status, View, VolumeView,
+};
+use conduct_runtime::Runtime;
+use futures_util::future::{BoxFuture, try_join_all};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::{Registry, Unit};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::clock;
+use crate::peers::{StreamRequest, open_stream};
+use crate::secrets_key::SecretsKey;
+pub(crate) use credentials::Credentials;
+pub(crate) use replicas::ReplicaRequest;
+use replicas::{Nodes, Replicas};
+use restic::{Contents, Location, Repository};
+pub(crate) use restic::{Restic, find_restic};
+
+const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// After a failure to delete the snapshots of a removed volume.
+const EXPIRY_RETRY_PAUSE: Duration = Duration::from_secs(60);
+/// By then all nodes know of a removal, and all clocks have passed its time.
+const REMOVAL_SPREAD_SPAN: Span = Span::secs(60);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// At a time on one node. Each takes a processor and up to 100 MiB.
+const SCHEDULED_MAX: usize = 2;
+const LISTINGS_MAX: usize = 2;
+
+pub(crate) struct SnapshotSettings {
+    pub(crate) restic: Restic,
+    pub(crate) state_dir: PathBuf,
+    /// How long the snapshots of a removed volume stay, and those that were taken before a restore.
+    pub(crate) undo_span: Span,
+}
+
+pub(crate) struct Snapshots {
+    settings: SnapshotSettings,
+    node: NodeHandle,
+    net: Net,
+    runtime: Runtime,
+    /// `None` on an agent.
+    key: Option<SecretsKey>,
+    volumes: Mutex<BTreeMap<VolumeId, VolumeState>>,
+    /// Instances are paused for one snapshot at a time, because an instance can have several volumes.
+    pausing: tokio::sync::Mutex<()>,
+    scheduled: Semaphore,
+    listings: Semaphore,
+    failures: Family<Labels, Counter>,
+    ages: Family<Labels, Gauge>,
+}
+
+type Labels = [(&'static str, String); 1];
+
+/// What this node remembers of a volume that it has.
+#[derive(Clone, Default)]
+struct VolumeState {
+    /// Held while the repositories are changed.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// The time of the newest good snapshot.
+    newest: Option<Wall>,
+    last_try: Option<Wall>,
+    /// A pause that was too short is not repeated before the next interval: it stops the service.
+    vain_pause: Option<Wall>,
+}
+
+impl Snapshots {
+    pub(crate) fn start(
+        settings: SnapshotSettings,
+        (node, net, runtime): (NodeHandle, Net, Runtime),
+        key: Option<SecretsKey>,
+        registry: &mut Registry,
+    ) -> Arc<Snapshots> {
+        let snapshots = Arc::new(Snapshots {
+            settings,
+            node,
+            net,
+            runtime,
+            key,
+            volumes: Mutex::default(),
+            pausing: tokio::sync::Mutex::default(),
+            scheduled: Semaphore::new(SCHEDULED_MAX),
+            listings: Semaphore::new(LISTINGS_MAX),
+            failures: Family::default(),
+            ages: Family::default(),
+        });
+        let registry = registry.sub_registry_with_prefix("conduct_snapshot");
+        let help = "Snapshots of this node's volumes that failed";
+        registry.register("failures", help, snapshots.failures.clone());
+        let help = "Age of the newest good snapshot of each volume on this node";
+        registry.register_with_unit("age", help, Unit::Seconds, snapshots.ages.clone());
+        tokio::spawn(Arc::clone(&snapshots).follow_volumes());
+        tokio::spawn(Arc::clone(&snapshots).expire_removed());
+        snapshots
+    }
+
+    pub(crate) async fn serve_replica(
+        &self,
+        volume: &VolumeId,
+        request: ReplicaRequest,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+    ) -> std::io::Result<()> {
+        replicas::serve(&self.replica_folder(), volume, request, stream).await
+    }
+
+    /// Takes a snapshot of a volume of this node, and writes each [`SnapshotEvent`] as a line. The
+    /// snapshot goes on if the caller hangs up.
+    pub(crate) async fn serve_request(
+        self: Arc<Self>,
+        volume: VolumeId,
+        reason: SnapshotReason,
+        mut caller: impl AsyncWrite + Unpin,
+    ) -> anyhow::Result<()> {
+        let (progress, latest) = watch::channel(SnapshotProgress::default());
+        let mut taking = tokio::spawn(async move { self.take(&volume, reason, &progress).await });
+        loop {
+            let event = match timeout(PROGRESS_INTERVAL, &mut taking).await {
+                Ok(ended) => ended?.map_or_else(SnapshotEvent::Failed, SnapshotEvent::Done),
+                Err(_) => SnapshotEvent::Progress(latest.borrow().clone()),
+            };
+            caller.write_all((serde_json::to_string(&event)? + "\n").as_bytes()).await?;
+            caller.flush().await?;
+            if !matches!(event, SnapshotEvent::Progress(_)) {
+                return Ok(caller.shutdown().await?);
+            }
+        }
+    }
+
+    /// Fills the empty folder of a new copy. `wanted` is `latest` or the beginning of an id.
+    pub(crate) async fn restore(
+        &self,
+        volume: &VolumeId,
+        wanted: &str,
+        folder: &Path,
+    ) -> anyhow::Result<()> {
+        let (found, unreachable) = self.read_all(volume, &self.credentials(false).await?).await?;
+        let list = SnapshotList { snapshots: self.merge(volume, &found), unreachable };
+        let snapshot = list.find(wanted)?;
+        let mut repositories =
+            found.iter().filter(|(_, it)| it.complete.iter().any(|it| it.id == snapshot.id));
+        let (repository, _) = repositories.next().expect("the list was made of them");
+        repository.restore(&snapshot.id, folder).await
+    }
+
+    /// The repositories of a volume with their snapshots, and the nodes that did not answer. Nodes are
+    /// asked with any destination, because they may have snapshots from before it was set.
+    async fn read_all(
+        &self,
+        volume: &VolumeId,
+        credentials: &Credentials,
+    ) -> anyhow::Result<(Vec<(Repository, Contents)>, Vec<String>)> {
+        let nodes = self.nodes(volume).await?;
+        let found = nodes.find().await;
+        let on_nodes = found.repositories.into_iter();
+        let on_nodes =
+            on_nodes.map(|(id, on)| Location::Nodes(Replicas { nodes: nodes.clone(), id, on }));
+        let read = async |location| {
+            let repository = self.repository(volume, location, credentials);
+            anyhow::Ok(repository.contents().await?.map(|contents| (repository, contents)))
+        };
+        let all =
+            try_join_all(on_nodes.chain(external(volume, &credentials.destination)).map(read))
+                .await?;
+        Ok((all.into_iter().flatten().collect(), found.unreachable))
+    }
+
+    /// The good snapshots of all repositories, oldest first.
+    fn merge(&self, volume: &VolumeId, found: &[(Repository, Contents)]) -> Vec<Snapshot> {
+        let view = self.view();
+        let removed = view
+            .objects
+            .get::<RemovedVolume>(&volume.to_string())
+            .filter(|_| !exists(&view, volume));
+        let removal_ends = removed.map(|it| rules::later(it.at, self.settings.undo_span));
+        let snapshots =
+            found.iter().flat_map(|(_, contents)| &contents.complete).map(|it| Snapshot {
+                expires_at: rules::expiry(it, self.settings.undo_span, removal_ends).map(Timestamp),
+                ..it.clone()
+            });
+        let mut snapshots: Vec<Snapshot> = snapshots.collect();
+        snapshots.sort_by_key(|it| it.taken_at);
+        snapshots
+    }
+
+    async fn list_snapshots(&self, volume: &VolumeId) -> anyhow::Result<SnapshotList> {
+        let _permit = self.listings.acquire().await?;
+        let (found, unreachable) = self.read_all(volume, &self.credentials(false).await?).await?;
+        Ok(SnapshotList { snapshots: self.merge(volume, &found), unreachable })
+    }
+
+    /// Deletes these snapshots and all incomplete ones. Only while this node has the volume's turn.
+    async fn forget(&self, found: &[(Repository, Contents)], ids: &[&str]) -> anyhow::Result<()> {
+        for (repository, contents) in found {
+            let complete = contents.complete.iter().map(|it| it.id.as_str());
+            let (mut unneeded, kept): (Vec<&str>, Vec<&str>) =
+                complete.partition(|id| ids.contains(id));
+            unneeded.extend(contents.incomplete.iter().map(String::as_str));
+            match &repository.location {
+                _ if unneeded.is_empty() => {}
+                Location::Nodes(replicas) if kept.is_empty() => replicas.delete_all().await?,
+                _ => repository.forget(&unneeded).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a task for each volume of this node.
+    async fn follow_volumes(self: Arc<Self>) {
+        let mut tasks: BTreeMap<VolumeCopy, JoinHandle<()>> = BTreeMap::new();
+        loop {
+            sleep(SCHEDULE_CHECK_INTERVAL).await;
+            let view = self.view();
+            tasks.retain(|_, task| !task.is_finished());
+            for copy in view.volumes.keys().filter_map(|volume| own_copy(&view, volume)) {
+                if view.quarantine.is_none() && tasks.keys().all(|it| it.volume != copy.volume) {
+                    tasks.insert(
+                        copy.clone(),
+                        tokio::spawn(Arc::clone(&self).follow_schedule(copy)),
+                    );
+                }
+            }
+            for (volume, state) in self.volumes().iter() {
+                if let Some(newest) = state.newest {
+                    let seconds =
+                        clock::wall().as_millis().saturating_sub(newest.as_millis()) / 1000;
+                    self.ages.get_or_create(&labels(volume)).set(seconds as i64);
+                }
+            }
+        }
+    }
+
+    /// Takes the snapshots that are due, until the copy is not the present one any more.
+    async fn follow_schedule(self: Arc<Self>, copy: VolumeCopy) {
+        let volume = &copy.volume;
+        // The counter must exist before its first failure, or an alert on its increase misses that.
+        drop(self.failures.get_or_create(&labels(volume)));
+        match self
+            .list_snapshots(volume)
+            .await
+            .map(|it| it.snapshots.last().map(|it| it.taken_at.0))
+        {
+            Ok(Some(newest)) => self.update(volume, |it| it.newest = it.newest.max(Some(newest))),
+            Ok(None) => self.update(volume, |it| it.last_try = Some(clock::wall())),
+            // The schedule takes a snapshot at once, which reports the problem if it lasts.
+            Err(error) => {
+                tracing::warn!(%volume, error = format!("{error:#}"), "could not list snapshots");
+            }
+        }
+        while own_copy(&self.view(), volume).as_ref() == Some(&copy) {
+            if self.is_due(volume) {
+                let _permit = self.scheduled.acquire().await;
+                let progress = watch::Sender::default();
+                // It has reported its outcome.
+                let _ = self.take(volume, SnapshotReason::Scheduled, &progress).await;
+            }
+            sleep(SCHEDULE_CHECK_INTERVAL).await;
+        }
+        let _turn = self.update(volume, |it| Arc::clone(&it.turn)).lock_owned().await;
+        self.update(volume, |it| (it.newest, it.last_try) = (None, None));
+        self.ages.remove(&labels(volume));
+        self.remove_work_folder(volume).await;
+    }
+
+    /// The schedule waits while instances start or fail: `before` could not run, and snapshots of a
+    /// broken database would push out the good ones.
+    fn is_due(&self, volume: &VolumeId) -> bool {
+        let (view, state) = (self.view(), self.update(volume, |it| it.clone()));
+        let Some((_, bundle, SnapshotPolicy { every: Some(every), .. })) = policy(&view, volume)
+        else {
+            return false;
+        };
+        let wants_instances = bundle.desired.is_some_and(|it| it.scale > bundle.completed);
+        view.quarantine.is_none()
+            && (is_ready(bundle) || !wants_instances)
+            && state.turn.try_lock().is_ok()
+            && rules::is_due(
+                every,
+                state.newest.max(state.vain_pause),
+                state.last_try,
+                clock::wall(),
+            )
+    }
+
+    /// On the first core node that is alive: deletes the snapshots of removed volumes at their time.
+    async fn expire_removed(self: Arc<Self>) {
+        loop {
+            sleep(SCHEDULE_CHECK_INTERVAL).await;
+            let view = self.view();
+            let mut members = view.members.iter();
+            let first = members
+                .find(|(_, it)| it.status == Status::Alive && it.duty.is_some_and(Duty::is_core));
+            if view.quarantine.is_some() || first.is_none_or(|(node, _)| *node != view.node) {
+                continue;
+            }
+            let mut has_failed = false;
+            for (name, removed) in view.objects.iter::<RemovedVolume>() {
+                if let Ok(volume) = name.parse()
+                    && let Err(error) = self.expire(&volume, removed).await
+                {
+                    let error = format!("{error:#}");
+                    tracing::warn!(%volume, error, "could not delete the snapshots of a removed volume");
+                    has_failed = true;
+                }
+            }
+            if has_failed {
+                sleep(EXPIRY_RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    /// A volume that exists again keeps its snapshots, under the usual rules.
+    async fn expire(&self, volume: &VolumeId, removed: RemovedVolume) -> anyhow::Result<()> {
+        let (name, is_back) = (volume.to_string(), exists(&self.view(), volume));
+        let span = if is_back { REMOVAL_SPREAD_SPAN } else { self.settings.undo_span };
+        if clock::wall() < rules::later(removed.at, span) {
+            return Ok(());
+        }
+        if !is_back {
+            let (found, unreachable) =
+                self.read_all(volume, &self.credentials(false).await?).await?;
+            let view = self.node.view().await?;
+            if exists(&view, volume) || view.objects.get::<RemovedVolume>(&name) != Some(removed) {
+                return Ok(());
+            }
+            let all = self.merge(volume, &found);
+            // After the restore of a cluster, a later snapshot can be the only sign that the volume is back.
+            if all.iter().all(|it| it.taken_at.0 <= rules::later(removed.at, REMOVAL_SPREAD_SPAN)) {
+                self.forget(&found, &all.iter().map(|it| it.id.as_str()).collect::<Vec<_>>())
+                    .await?;
+                self.remove_work_folder(volume).await;
+                anyhow::ensure!(unreachable.is_empty(), "{} not reachable", unreachable.join(", "));
+                tracing::info!(%volume, count = all.len(), "snapshots of a removed volume deleted");
+            }
+        }
+        self.node.command(random_id(), Command::delete::<RemovedVolume>(&name)).await?;
+        Ok(())
+    }
+
+    fn view(&self) -> Arc<View> {
+        self.node.views().borrow().clone()
+    }
+
+    fn volumes(&self) -> MutexGuard<'_, BTreeMap<VolumeId, VolumeState>> {
+        self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn update<T>(&self, volume: &VolumeId, change: impl FnOnce(&mut VolumeState) -> T) -> T {
+        change(self.volumes().entry(volume.clone()).or_default())
+    }
+
+    async fn nodes(&self, volume: &VolumeId) -> anyhow::Result<Nodes> {
+        let (view, net) = (self.node.view().await?, self.net.clone());
+        Ok(Nodes { volume: volume.clone(), view, net, folder: self.replica_folder() })
+    }
+
+    fn repository(
+        &self,
+        volume: &VolumeId,
+        location: Location,
+        credentials: &Credentials,
+    ) -> Repository {
+        Repository {
+            restic: self.settings.restic.clone(),
+            location,
+            password: credentials.password.clone(),
+            work_folder: self.work_folder(volume),
+        }
+    }
+
+    fn replica_folder(&self) -> PathBuf {
+        self.settings.state_dir.join("snapshots")
+    }
+
+    fn work_folder(&self, volume: &VolumeId) -> PathBuf {
+        self.settings.state_dir.join("snapshot-cache").join(volume_path(volume))
+    }
+
+    async fn remove_work_folder(&self, volume: &VolumeId) {
+        if let Err(error) = tokio::fs::remove_dir_all(self.work_folder(volume)).await
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!(%volume, %error, "could not remove the cache of snapshots");
+        }
+    }
+}
+
+/// The snapshots of all nodes, for the control API.
+pub(crate) struct AnySnapshots(pub(crate) Arc<Snapshots>);
+
+impl SnapshotStore for AnySnapshots {
+    fn take(
+        &self,
+        node: NodeKey,
+        volume: VolumeId,
+        reason: SnapshotReason,
+    ) -> BoxFuture<'_, Result<Box<dyn SessionStream>, String>> {
+        Box::pin(async move {
+            if node != self.0.view().node {
+                let stream =
+                    open_stream(&self.0.net, node, &StreamRequest::Snapshot { volume, reason })
+                        .await;
+                return Ok(
+                    Box::new(stream.context("it does not answer").map_err(with_causes)?) as _
+                );
+            }
+            let (near, far) = tokio::io::duplex(4096);
+            tokio::spawn(Arc::clone(&self.0).serve_request(volume, reason, far));
+            Ok(Box::new(near) as _)
+        })
+    }
+
+    fn list(&self, volume: VolumeId) -> BoxFuture<'_, Result<SnapshotList, String>> {
+        Box::pin(async move { self.0.list_snapshots(&volume).await.map_err(with_causes) })
+    }
+
+    fn password(&self) -> BoxFuture<'_, Result<String, String>> {
+        Box::pin(async { Ok(self.0.credentials(true).await.map_err(with_causes)?.password) })
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it is an argument of map_err")]
+fn with_causes(error: anyhow::Error) -> String {
+    format!("{error:#}")
+}
+
+/// Where the repository of a volume is below a destination. A system may be called `..`.
+fn volume_path(volume: &VolumeId) -> String {
+    let path = volume.to_string();
+    path.strip_prefix('.').map_or_else(|| path.clone(), |rest| format!("={rest}"))
+}
+
+fn external(volume: &VolumeId, destination: &SnapshotDestination) -> Option<Location> {
+    let location = format!("{}/{}", destination.location()?, volume_path(volume));
+    Some(Location::External(location, destination.clone()))
+}
+
+fn labels(volume: &VolumeId) -> Labels {
+    [("volume", volume.to_string())]
+}
+
+/// Whether a node has a copy of the volume, or is to make one.
+fn is_on(volume: &VolumeView, node: NodeKey) -> bool {
+    let future = volume.decided.as_ref().and_then(conduct_node::Volume::future);
+    volume.copies.keys().chain(&future).any(|it| it.node == node)
+}
+
+/// Also while it is being restored.
+fn exists(view: &View, volume: &VolumeId) -> bool {
+    view.volumes.get(volume).and_then(|it| it.decided.as_ref()?.future()).is_some()
+}
+
+fn own_copy(view: &View, volume: &VolumeId) -> Option<VolumeCopy> {
+    let present = view.volumes.get(volume)?.present().filter(|it| it.node == view.node)?;
+    Some(VolumeCopy { volume: volume.clone(), epoch: present.epoch })
+}
+
+fn users<'a>(
+    view: &'a View,
+    volume: &VolumeId,
+) -> impl Iterator<Item = (&'a BundleId, &'a BundleView)> {
+    view.bundles.iter().filter(|(_, bundle)| {
+        let of_system = bundle.descriptor.as_ref().filter(|it| it.system.name == volume.system);
+        of_system.is_some_and(|it| it.volumes.iter().any(|used| used.name == volume.name))
+    })
+}
+
+fn is_ready(bundle: &BundleView) -> bool {
+    bundle.instances.values().any(|it| it.state == InstanceState::Ready)
+}
+
+/// Of the bundles with a policy for the volume, the one that runs decides, or else the one loaded last.
+fn policy<'a>(
+    view: &'a View,
+    volume: &VolumeId,
+) -> Option<(BundleId, &'a BundleView, SnapshotPolicy)> {
+    let declared =
+        |bundle: &BundleView| bundle.descriptor.as_ref()?.snapshots.get(&volume.name).cloned();
+    let loaded_at = |bundle: &BundleView| bundle.loads.iter().map(|(_, at)| *at).max();
+    let users = users(view, volume).map(|(id, bundle)| (*id, bundle, declared(bundle)));
+    let (id, bundle, declared) = users.max_by_key(|(_, bundle, declared)| {
+        (declared.is_some(), is_ready(bundle), loaded_at(bundle))
+    })?;
+    Some((id, bundle, declared.unwrap_or_default()))
+}

@@ -1,0 +1,358 @@
+//! Snapshots of volumes, with the real restic.
+
+use std::fs;
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+
+use conduct_tests::tools::have;
+use conduct_tests::{
+    Addresses, Bundle, Cluster, Node, Ran, eventually, holds, images, kill, root, run,
+};
+use serde_json::Value;
+
+use crate::access::create_token;
+
+/// Counts in three files: at any moment `first` ≥ `mapped` ≥ `last` ≥ `first` - 1. The writes to `mapped`
+/// do not change its times.
+const COUNTER: &str = r#"
+import mmap, os, time, urllib.request
+
+os.chdir(os.environ["CONDUCT_VOLUME_DATA"])
+first, mapped, last = (os.open(it, os.O_RDWR | os.O_CREAT) for it in ["first", "mapped", "last"])
+count = int(os.read(last, 8) or 0)
+print("begins at", count, flush=True)
+os.ftruncate(mapped, 8)
+memory = mmap.mmap(mapped, 8)
+status = "%s/bundles/%s?isStarted=true" % (os.environ["CONDUCTR_STATUS"], os.environ["BUNDLE_ID"])
+urllib.request.urlopen(urllib.request.Request(status, method="PUT")).read()
+while True:
+    count += 1
+    os.pwrite(first, b"%8d" % count, 0)
+    memory[:] = b"%8d" % count
+    os.pwrite(last, b"%8d" % count, 0)
+    time.sleep(0.002)
+"#;
+
+/// `before` fails while the volume has a file `broken`.
+fn counter(cluster: &Cluster, more: &str) -> Bundle {
+    let volume = format!(
+        r#"components.web.volumes.data.snapshots {{
+          before = [sh, "-c", "cd $CONDUCT_VOLUME_DATA; ! cat broken >&2 && touch before"]
+          after = [sh, "-c", "echo >> $CONDUCT_VOLUME_DATA/after"]
+          {more}
+        }}"#
+    );
+    Bundle::python(cluster.folder(), "shop", COUNTER, &volume)
+}
+
+fn volume(node: &Node, words: &[&str]) -> Ran {
+    run(node.conduct(&["volume"]).args(words))
+}
+
+#[track_caller]
+fn json(node: &Node, words: &[&str]) -> Value {
+    serde_json::from_str(volume(node, &[words, &["--output", "json"]].concat()).ok()).unwrap()
+}
+
+#[track_caller]
+fn listed(node: &Node, name: &str, field: &str) -> Vec<String> {
+    let list = json(node, &["snapshots", name]);
+    list.as_array().unwrap().iter().map(|it| it[field].as_str().unwrap().to_owned()).collect()
+}
+
+fn only_entry(folder: &Path) -> PathBuf {
+    let entries: Vec<_> = fs::read_dir(folder).unwrap().map(|it| it.unwrap().path()).collect();
+    assert_eq!(entries.len(), 1, "{entries:?}");
+    entries[0].clone()
+}
+
+fn metric(node: &Node, name: &str) -> Result<u64, String> {
+    let text = node.get("/metrics")?.text();
+    let start = format!("{name}{{volume=\"shop/data\"}} ");
+    text.lines().find_map(|it| it.strip_prefix(&start)?.parse().ok()).ok_or(format!("no {name}"))
+}
+
+/// The root folder and the variables of a `restic backup` of this node.
+fn running_backup(node: &Node) -> Result<(Vec<String>, String), String> {
+    let backup = node.processes().into_iter().find_map(|pid| {
+        let words = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+        words.contains("restic\0backup\0").then_some(())?;
+        let paths = ["/etc/passwd".as_ref(), "/proc".as_ref(), &*node.folder().join("keys")];
+        let paths = paths.map(|path: &Path| format!("/proc/{pid}/root{}", path.display()));
+        let visible = paths.into_iter().filter(|path| Path::new(path).exists()).collect();
+        let variables = fs::read_to_string(format!("/proc/{pid}/environ")).ok()?;
+        let url = variables.split('\0').find_map(|it| it.strip_prefix("RESTIC_REPOSITORY="))?;
+        let address = url.split_once('@')?.1.trim_end_matches('/').parse().ok()?;
+        Some((
+            visible,
+            conduct_tests::http::request(address, "GET", "/config", &[], b"")
+                .ok()?
+                .status
+                .to_string(),
+        ))
+    });
+    backup.ok_or_else(|| "restic does not run".to_owned())
+}
+
+#[test]
+fn a_snapshot_is_consistent_readable_by_restic_and_outlives_the_node_of_its_volume() {
+    if !have("restic", "restic") {
+        return;
+    }
+    let mut cluster = Cluster::start(3);
+    let id = cluster.load(0, &counter(&cluster, ""));
+    cluster.run(0, &id, 1);
+    let instance = cluster[0].instances(&id).unwrap().remove(0);
+    let home = cluster.number_of(&instance);
+    let others: Vec<usize> = (0..3).filter(|it| *it != home).collect();
+    let node = &cluster[others[0]];
+
+    let taken = std::thread::scope(|scope| {
+        let taking = scope.spawn(|| json(node, &["snapshot", "shop/data"]));
+        let (visible, status) =
+            eventually("restic reads the volume", || running_backup(&cluster[home]));
+        assert_eq!((visible, status.as_str()), (Vec::new(), "401"));
+        taking.join().unwrap()
+    });
+    let hosts: Vec<String> = others.iter().map(|it| cluster[*it].ip().to_string()).collect();
+    assert_eq!(taken["keptOn"], serde_json::json!(hosts));
+    assert!(taken["pausedMs"].is_u64(), "{taken}");
+    assert_eq!(node.instances(&id).unwrap(), [instance]);
+
+    let password = volume(node, &["password"]).ok().trim().to_owned();
+    let restic = |node: usize, words: &[&str]| {
+        let repository = only_entry(&cluster[node].folder().join("snapshots/shop/data"));
+        let mut restic = Command::new("restic");
+        restic.env("RESTIC_PASSWORD", &password).env("RESTIC_REPOSITORY", repository);
+        run(restic.args(["--no-cache", "--no-lock"]).args(words).current_dir(cluster.folder()));
+        let read = |name| fs::read_to_string(cluster.folder().join("out/data").join(name));
+        assert!(read("before").is_ok() && read("after").is_err());
+        ["first", "mapped", "last"].map(|it| read(it).unwrap().trim().parse::<u64>().unwrap())
+    };
+    let [first, mapped, last] = restic(others[0], &["restore", "latest", "--target", "out"]);
+    assert!(first >= mapped && mapped >= last && last + 1 >= first, "{first} {mapped} {last}");
+
+    let blog = create_token(node, "blog", "admin", r#", "scopes": ["blog"]"#);
+    let shop = create_token(node, "shop", "deploy", r#", "scopes": ["shop"]"#);
+    for (token, method, path) in [
+        (&blog, "GET", "/v2/snapshots/shop/data"),
+        (&blog, "POST", "/v2/snapshots/shop/data"),
+        (&blog, "GET", "/v2/snapshot-password"),
+        (&shop, "GET", "/v2/snapshot-password"),
+        (&shop, "GET", "/v2/snapshot-destination"),
+    ] {
+        let headers = [("Authorization", token.as_str())];
+        let response = conduct_tests::http::request(node.control(), method, path, &headers, b"");
+        assert_eq!(response.unwrap().status, 403, "{method} {path}");
+    }
+    assert_eq!(node.json("/v2/secrets").unwrap(), serde_json::json!([]));
+    let thief =
+        Bundle::ready(cluster.folder(), "_cluster", "secrets.snapshot-password.env = STOLEN");
+    run(&mut node.conduct(&["run", &node.load(&thief)])).failed(5, "_cluster/snapshot-password");
+    let audit = run(&mut node.conduct(&["audit"])).ok().to_owned();
+    assert!(
+        audit.contains("snapshot volume shop/data") && audit.contains("read snapshot password")
+    );
+    assert!(cluster.nodes().iter().all(|it| !it.log().contains(&password)));
+
+    // The first replica was read above. Now only the second is left.
+    fs::remove_dir_all(node.folder().join("snapshots")).unwrap();
+    cluster[home].kill();
+    cluster[home].processes().into_iter().for_each(|pid| kill(pid, "KILL"));
+    let node = &cluster[others[0]];
+    eventually("the node is down", || {
+        let volume = node.json("/v2/volumes/shop/data")?;
+        holds(volume["state"] == "node down", volume)
+    });
+    volume(node, &["restore", "shop/data", "--snapshot", "ff00ff00"]).failed(3, "no snapshot");
+    volume(node, &["restore", "shop/data", "--yes"]).ok();
+    let begins = format!("begins at {last}");
+    eventually("it goes on", || node.output(&id).and_then(|it| holds(it.contains(&begins), it)));
+}
+
+/// Serves the bucket `bucket` to the access key `key`.
+struct S3Server(Child, String, #[expect(dead_code, reason = "it keeps the address")] Addresses);
+
+impl S3Server {
+    const SECRET: &str = "the-secret-of-the-bucket";
+
+    fn start(folder: &Path) -> S3Server {
+        let addresses = Addresses::reserve();
+        let address = format!("{}:9900", addresses.ip(1));
+        fs::create_dir_all(folder.join("bucket")).unwrap();
+        let mut server = Command::new("python3");
+        server.arg(root().join("tests/system/s3_server.py")).arg(&address).arg(folder);
+        let server = S3Server(server.arg(S3Server::SECRET).spawn().unwrap(), address, addresses);
+        eventually("S3 listens", || TcpStream::connect(&server.1).map_err(|it| it.to_string()));
+        server
+    }
+
+    fn set_as_destination(&self, node: &Node) {
+        let mut set =
+            node.conduct(&["volume", "destination", "s3://bucket/backups", "--output", "json"]);
+        set.env("AWS_ENDPOINT_URL", format!("http://{}", self.1)).env("AWS_ACCESS_KEY_ID", "key");
+        assert!(
+            !run(set.env("AWS_SECRET_ACCESS_KEY", S3Server::SECRET))
+                .ok()
+                .contains(S3Server::SECRET)
+        );
+    }
+}
+
+impl Drop for S3Server {
+    fn drop(&mut self) {
+        // Errors mean that it has ended already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn an_agent_follows_a_schedule_into_s3_reports_failures_and_a_new_cluster_finds_the_snapshots() {
+    if !have("restic", "restic") {
+        return;
+    }
+    let mut cluster = Cluster::start(1);
+    let server = S3Server::start(&cluster.folder().join("s3"));
+    server.set_as_destination(&cluster[0]);
+    let agent = cluster.add_agent();
+    cluster.start_node(agent);
+    let host = cluster[agent].ip().to_string();
+    eventually("the agent has a volume", || {
+        let created = volume(&cluster[0], &["create", "shop/data", "--node", &host]);
+        holds(created.code == 0, created)
+    });
+    let id = cluster.load(0, &counter(&cluster, "every = 1s, keep = 1, pause = off"));
+    cluster.run(0, &id, 1);
+    let events = |cluster: &Cluster, text: &str| {
+        let events =
+            cluster[0].json(&format!("/v2/bundles/{id}/events?count=100")).unwrap_or_default();
+        events.to_string().matches(text).count()
+    };
+    eventually("two snapshots were taken", || holds(events(&cluster, "took a snapshot") >= 2, ()));
+
+    let data = only_entry(&cluster[agent].folder().join("volumes/shop/data")).join("data");
+    fs::write(data.join("broken"), "the dump is too large").unwrap();
+    let reason = "the command before (sh) failed: exited with status 1: the dump is too large";
+    eventually("an event says why", || holds(events(&cluster, reason) > 0, ()));
+    assert!(metric(&cluster[agent], "conduct_snapshot_failures_total").unwrap() > 0);
+    let runs_of_after = fs::read(data.join("after")).unwrap().len();
+    assert!(runs_of_after > events(&cluster, "took a snapshot"));
+    let kept = listed(&cluster[0], "shop/data", "id");
+    assert_eq!(kept.len(), 1);
+
+    cluster[agent].kill();
+    cluster.start_node(agent);
+    eventually("the age is known again", || {
+        metric(&cluster[agent], "conduct_snapshot_age_seconds")
+    });
+    eventually("the schedule goes on", || {
+        holds(metric(&cluster[agent], "conduct_snapshot_failures_total")? > 0, ())
+    });
+    let password = volume(&cluster[0], &["password"]).ok().to_owned();
+    let mut grep = Command::new("grep");
+    grep.args(["-rlF", "-D", "skip", "-e", password.trim(), "-e", S3Server::SECRET])
+        .arg(cluster.folder());
+    assert_eq!(run(&mut grep).stdout, "");
+    cluster[agent].kill();
+
+    let new = Cluster::start(1);
+    server.set_as_destination(&new[0]);
+    volume(&new[0], &["snapshots", "shop/data"]).failed(1, "conduct volume password --set");
+    let set_password = |password: &str| {
+        fs::write(new.folder().join("password"), password).unwrap();
+        let mut set = new[0].conduct(&["volume", "password", "--set"]);
+        set.stdin(fs::File::open(new.folder().join("password")).unwrap())
+            .output()
+            .unwrap()
+            .status
+            .code()
+    };
+    assert_eq!((set_password(&password), set_password("other")), (Some(0), Some(5)));
+    assert_eq!(listed(&new[0], "shop/data", "id"), kept);
+    volume(&new[0], &["restore", "shop/data", "--yes"]).ok();
+    assert!(only_entry(&new[0].folder().join("volumes/shop/data")).join("data/before").exists());
+}
+
+/// Each transaction moves money between two of many accounts, so their sum stays 0.
+const TRANSFERS: &str = "DO $$ BEGIN LOOP
+    UPDATE accounts SET money = money + 1 WHERE id = (SELECT 1 + (random() * 19999)::int);
+    UPDATE accounts SET money = money - 1 WHERE id = (SELECT 1 + (random() * 19999)::int);
+    COMMIT; PERFORM pg_sleep(0.005);
+END LOOP; END $$";
+
+#[test]
+fn postgresql_starts_from_a_snapshot_taken_under_writes_and_a_removed_volume_expires() {
+    if !images::available() || !have("runc", "runc") || !have("restic", "restic") {
+        return;
+    }
+    let mut cluster = Cluster::with(1, &["conduct.start-timeout=300s"]);
+    let (node, folder) = (&cluster[0], cluster.folder().join("destination"));
+    let mut load =
+        node.conduct(&["load", "-q", "--name", "db", "--env", "POSTGRES_PASSWORD=secret"]);
+    load.args(["--volume", "data=/var/lib/postgresql/data"]).arg(images::layout("postgres"));
+    let id = run(&mut load).ok().trim().to_owned();
+    cluster.run(0, &id, 1);
+    let psql = |sql: &str| {
+        node.conduct(&[
+            "exec",
+            "db",
+            "--",
+            "psql",
+            "-U",
+            "postgres",
+            "-h",
+            "127.0.0.1",
+            "-Atc",
+            sql,
+        ])
+    };
+    let ask = |sql: &str| {
+        eventually("PostgreSQL answers", || {
+            let ran = run(&mut psql(sql));
+            holds(ran.code == 0, &ran).map(|()| ran.stdout.trim().to_owned())
+        })
+    };
+    ask(
+        "CREATE TABLE accounts AS SELECT generate_series(1, 20000) id, 0 money; CREATE INDEX ON accounts (id)",
+    );
+    let mut writer = psql(TRANSFERS)
+        .stdin(std::process::Stdio::null())
+        .stderr(std::process::Stdio::null())
+        .spawn()
+        .unwrap();
+    let changed = || ask("SELECT count(*) FROM accounts WHERE money != 0").parse::<u32>().unwrap();
+    let before =
+        eventually("transfers run", || Some(changed()).filter(|it| *it > 10).ok_or(String::new()));
+
+    volume(node, &["destination", folder.to_str().unwrap()]).ok();
+    volume(node, &["snapshot", "db/data"]).failed(1, "could not open the destination");
+    fs::create_dir(&folder).unwrap();
+    std::thread::scope(|scope| {
+        let taking = scope.spawn(|| volume(node, &["snapshot", "db/data"]));
+        // Checkpoints change the tables, and make the older log unnecessary.
+        while !taking.is_finished() {
+            ask("CHECKPOINT; SELECT pg_sleep(0.3)");
+        }
+        assert!(taking.join().unwrap().ok().contains("Instances were paused for"));
+    });
+    ask("DELETE FROM accounts WHERE id % 2 = 0");
+    volume(node, &["restore", "db/data"]).failed(2, "is lost");
+    volume(node, &["restore", "db/data", "--yes"]).ok();
+    writer.wait().unwrap();
+    assert_eq!(ask("SELECT count(*), sum(money) FROM accounts"), "20000|0");
+    assert!(changed() >= before);
+
+    cluster.run(0, &id, 0);
+    volume(node, &["remove", "db/data", "--yes"]).ok();
+    assert_eq!(listed(node, "db/data", "reason"), ["manual", "before-restore", "before-remove"]);
+    cluster[0].kill();
+    cluster.start_node_with(0, &["conduct.snapshots.keep-for-undo=1s"]);
+    eventually("the snapshots are gone", || {
+        let mut find = Command::new("find");
+        find.args(["snapshots", "data", "-type", "f"]).current_dir(folder.join("db/data"));
+        let files = run(&mut find).stdout;
+        holds(files.is_empty(), files)
+    });
+}
