@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use conduct_tests::tools::have;
 use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, run, runs_long_tests};
 use serde_json::Value;
 
@@ -256,4 +257,54 @@ fn an_undo_brings_back_unloaded_bundles_but_no_revoked_token_and_can_be_undone()
     conduct(node, &format!("{} --yes", back.lines().next().unwrap())).ok();
     assert_eq!(bundles(node), after);
     assert!(has_secret(node, "shop/password", "second"));
+}
+
+/// Says what its volume had at its start, and leaves a mark there.
+const MARKER: &str = r#"
+import os, time, urllib.request
+
+os.chdir(os.environ["CONDUCT_VOLUME_DATA"])
+print("marked" if os.path.exists("mark") else "empty", flush=True)
+open("mark", "w").close()
+status = "%s/bundles/%s?isStarted=true" % (os.environ["CONDUCTR_STATUS"], os.environ["BUNDLE_ID"])
+urllib.request.urlopen(urllib.request.Request(status, method="PUT")).read()
+time.sleep(1000)
+"#;
+
+#[test]
+fn a_restored_bundle_starts_on_the_latest_snapshot_and_never_on_an_empty_volume() {
+    if !have("restic", "restic") {
+        return;
+    }
+    let (old, new) = (Cluster::start(1), Cluster::start(1));
+    let (from, to) = (&old[0], &new[0]);
+    let [saved, unsaved] = ["saved", "unsaved"].map(|name| {
+        let more = format!("system = {name}\ncomponents.web.volumes.data {{}}");
+        let id = from.load(&Bundle::python(old.folder(), name, MARKER, &more));
+        old.run(0, &id, 1);
+        id
+    });
+    let folder = tempfile::tempdir().unwrap();
+    let (snapshots, file) = (folder.path().join("snapshots"), folder.path().join("all.backup"));
+    fs::create_dir(&snapshots).unwrap();
+    conduct(from, &format!("volume destination {}", snapshots.display())).ok();
+    conduct(from, "volume snapshot saved/data").ok();
+    with_passphrase(from, &format!("backup {}", file.display())).ok();
+    drop(old);
+
+    let restore = format!("restore {}", file.display());
+    let restored = with_passphrase(to, &restore);
+    restored.failed(4, "unsaved stays stopped: the volume unsaved/data has no data");
+    restored.failed(4, "conduct volume create unsaved/data");
+    eventually("it has its data", || to.output(&saved).and_then(|it| holds(it == ["marked"], it)));
+    with_passphrase(to, &restore).failed(4, "no snapshot of it was found");
+
+    to.scale(&unsaved, 1);
+    eventually("it waits for its volume", || {
+        let error = to.bundle(&unsaved)?["error"].to_string();
+        holds(error.contains("is not restored yet"), error)
+    });
+    assert_eq!(to.instances(&unsaved).unwrap(), []);
+    conduct(to, "volume create unsaved/data").ok();
+    new.wait_running(0, &unsaved, 1);
 }

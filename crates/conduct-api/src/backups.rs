@@ -17,10 +17,24 @@ pub struct SavedState {
     pub objects: Vec<SavedObject>,
     /// The names of all secrets.
     pub secrets: Vec<String>,
-    /// The names of all volumes, such as `shop/data`.
-    pub volumes: Vec<String>,
+    /// Without their data.
+    pub volumes: Vec<SavedVolume>,
     /// The keys of removed nodes. They are never restored.
     pub removed_nodes: Vec<String>,
+}
+
+impl SavedState {
+    pub fn has_volume(&self, name: &str) -> bool {
+        self.volumes.iter().any(|volume| volume.name == name)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SavedVolume {
+    /// Such as `shop/data`.
+    pub name: String,
+    pub size_bytes: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
@@ -136,7 +150,7 @@ pub enum RestoreEffect {
     Replace,
     /// The cluster has this value already, or the token has expired.
     None,
-    /// The cluster has another token with this name, and keeps it.
+    /// The cluster keeps its own token with this name, or its own setting for snapshots.
     Keep,
 }
 

@@ -24,7 +24,7 @@ mod volumes;
 pub use audit::{AuditEntry, AuditQuery, AuditResult, AuditVerification, INCOMPLETE_HEADER};
 pub use backups::{
     BackupRequest, BackupResponse, RestoreEffect, RestoreItem, RestoreRequest, SavedAuthority,
-    SavedBundle, SavedObject, SavedSecret, SavedSecrets, SavedState, StateSnapshot,
+    SavedBundle, SavedObject, SavedSecret, SavedSecrets, SavedState, SavedVolume, StateSnapshot,
 };
 pub use bundles::{
     Accepted, Attributes, Bundle, BundleConfig, BundleEndpoint, Execution, ExecutionPorts,

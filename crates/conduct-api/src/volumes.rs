@@ -70,6 +70,8 @@ pub enum VolumeAction {
     Restore,
     Remove,
     Cancel,
+    /// Keeps bundles from creating the volume empty, until it is restored or created.
+    AwaitRestore,
 }
 
 impl VolumeChange {

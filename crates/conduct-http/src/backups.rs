@@ -11,8 +11,8 @@ use axum::{Extension, Json};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{
     AuditEntry, BackupRequest, BackupResponse, Done, RestoreEffect, RestoreItem, RestoreRequest,
-    SavedBundle, SavedObject, SavedSecret, SavedSecrets, SavedState, StateSnapshot, Timestamp,
-    paths, quoted,
+    SavedBundle, SavedObject, SavedSecret, SavedSecrets, SavedState, SavedVolume, StateSnapshot,
+    Timestamp, paths, quoted,
 };
 use conduct_backup::Key;
 use conduct_model::{BundleId, Digest, Restart, SECRET_BYTES_MAX, SecretId, VolumeId, VolumeUse};
@@ -31,9 +31,10 @@ use crate::route::{BODY_TIME_MAX, Route};
 use crate::secrets::{check_secrets_are_set, no_key};
 use crate::{bundles, claims};
 
-/// Objects of these kinds are about the nodes of one cluster, or ask for something to be done once.
+/// Objects of these kinds are about the nodes of one cluster, or ask for something to be done once,
+/// such as the deletion of snapshots.
 const UNSAVED_KINDS: &[&str] =
-    &["drain", "revocation", "recovery", "late-changes", "volume-request"];
+    &["drain", "revocation", "recovery", "late-changes", "volume-request", "removed-volume"];
 
 const BODY_BYTES_MAX: usize = 1 << 20;
 const PIECE_BYTES: usize = 128 << 10;
@@ -114,13 +115,16 @@ pub fn saved_state(view: &View) -> SavedState {
         name: name.to_owned(),
         value: BASE64_STANDARD.encode(value),
     });
-    let volumes = view.volumes.iter().filter(|(_, volume)| volume.present().is_some());
+    let volumes = view.volumes.iter().filter_map(|(id, volume)| {
+        let decided = volume.decided.as_ref().filter(|it| it.present.is_some())?;
+        Some(SavedVolume { name: id.to_string(), size_bytes: decided.size_bytes })
+    });
     SavedState {
         taken_at: Timestamp(now()),
         bundles: bundles.into_iter().map(|(id, it)| saved_bundle(view, *id, it)).collect(),
         objects: objects.collect(),
         secrets: view.objects.iter::<Secret>().map(|(name, _)| name.to_owned()).collect(),
-        volumes: volumes.map(|(id, _)| id.to_string()).collect(),
+        volumes: volumes.collect(),
         removed_nodes: view.objects.revoked_nodes().iter().map(ToString::to_string).collect(),
     }
 }
@@ -175,7 +179,7 @@ async fn backup(
         let bundle = bundle.ok_or_else(|| ApiError::conflict("the bundle is being loaded"))?;
         subject = format!("{} {}", bundle.name, id.short());
         state.secrets.retain(|name| bundle.secrets.contains(name));
-        state.volumes.retain(|name| bundle.volumes.contains(name));
+        state.volumes.retain(|volume| bundle.volumes.contains(&volume.name));
         state.bundles = vec![bundle];
         state.objects.clear();
     }
@@ -325,6 +329,8 @@ fn plan_secret(
         None => RestoreEffect::Add,
         // With digests, the time does not tell how many bytes of a guess are right.
         Some(Some(present)) if Digest::of(&present) == Digest::of(&value) => RestoreEffect::None,
+        // Another password or destination would hide the snapshots that the cluster has.
+        Some(_) if id.is_of_cluster() => RestoreEffect::Keep,
         Some(_) => RestoreEffect::Replace,
     };
     let secret =

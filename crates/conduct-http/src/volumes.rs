@@ -75,7 +75,10 @@ async fn change(
     app.send(Command::ReadQuorum).await?;
     let view = app.view().await?;
     let (verb, action) = action(&view, &change)?;
-    let may_be_new = matches!(action, VolumeAction::Create { .. } | VolumeAction::Restore { .. });
+    let may_be_new = matches!(
+        action,
+        VolumeAction::Create { .. } | VolumeAction::Restore { .. } | VolumeAction::AwaitRestore
+    );
     if !may_be_new && !view.volumes.contains_key(&id) {
         return Err(unknown(&id));
     }
@@ -153,6 +156,9 @@ fn action(view: &View, change: &VolumeChange) -> Result<(&'static str, VolumeAct
         (A::Remove, None, None) => ("remove volume", VolumeAction::Remove),
         (A::Remove, None, Some(copy)) => {
             ("remove a copy of volume", VolumeAction::DeleteCopy(copy))
+        }
+        (A::AwaitRestore, None, None) => {
+            ("await the restore of volume", VolumeAction::AwaitRestore)
         }
         (A::Cancel, None, None) => ("cancel the change of volume", VolumeAction::Cancel),
         _ => return Err(ApiError::malformed("this action takes no snapshot and no copy")),

@@ -2,17 +2,19 @@
 //! removes it. Each step can be repeated, so an interrupted restore is simply run again.
 
 mod plan;
+mod volumes;
 
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use conduct_api::{
-    AuditQuery, RestoreEffect, RestoreItem, SavedBundle, SavedObject, SavedState, Timestamp,
+    AuditQuery, RestoreEffect, RestoreItem, SavedBundle, SavedObject, SavedState, SavedVolume,
+    Timestamp,
 };
 use conduct_backup::Backup;
 use conduct_client::{ApiVersion, ByteCounter, Client, Upload};
-use conduct_model::Digest;
+use conduct_model::{Digest, SecretId};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -74,7 +76,7 @@ struct Item {
 struct Problems {
     /// The cluster refused a bundle.
     failed: Vec<String>,
-    /// A bundle is restored, and not running.
+    /// Bundles that do not run, and volumes without data.
     waiting: Vec<String>,
     hints: Vec<String>,
 }
@@ -94,11 +96,13 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let steps = plan(&present, &wanted, mode);
     let has_tokens = mode == Mode::Restore && !args.without_tokens;
     let mut items = plan_items(&client, &wanted, backup.as_ref(), has_tokens).await?;
-    show_plan(&steps, &items, &wanted, mode, session)?;
+    let volumes =
+        if mode == Mode::Restore { volumes::missing(&present, &wanted) } else { Vec::new() };
+    show_plan(&steps, &items, &volumes, &wanted, mode, session)?;
     items.retain(|it| it.effect != RestoreEffect::Keep);
 
     let is_other = |it: &&SavedBundle| wanted.bundles.iter().all(|saved| saved.id != it.id);
-    let changes_something = !steps.is_empty() || !items.is_empty();
+    let changes_something = !steps.is_empty() || !items.is_empty() || !volumes.is_empty();
     let overwrites = steps.iter().any(Step::overwrites)
         || items.iter().any(|it| it.effect == RestoreEffect::Replace);
     let is_in_use = overwrites || present.bundles.iter().any(|it| is_other(&it));
@@ -127,9 +131,23 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
 
     let mut problems = Problems::default();
+    volumes::reserve(&volumes, &client).await?;
     let steps = load_all(steps, backup.as_ref(), &mut problems, session).await?;
     for Item { item, .. } in &items {
         client.restore(item, false).await?;
+    }
+    for (volume, why) in volumes::restore(&volumes, session).await? {
+        problems.waiting.push(format!("the volume {} is not restored: {why}", plain(&volume)));
+        problems.hint(volume_hint(&volume, session));
+    }
+    let destination = SecretId::snapshot_destination().to_string();
+    if items.iter().any(|it| matches!(&it.item, RestoreItem::Secret(it) if it.name == destination))
+    {
+        session.output.note(format!(
+            "This cluster now uses the saved destination for snapshots. If the saved cluster still \
+             runs, choose another one: {}",
+            session.command("volume destination")
+        ));
     }
     let started = scale_all(&steps, &mut problems, session).await?;
     for step in steps.iter().filter(|step| step.unloads) {
@@ -159,10 +177,7 @@ impl Problems {
     fn into_failure(self) -> Option<Failure> {
         let failure = match (self.failed.len(), self.waiting.len()) {
             (0, 0) => return None,
-            (0, waiting) => Failure::unfinished(format_args!(
-                "Restored, but {} not ready:",
-                count(waiting, "bundle is", "bundles are")
-            )),
+            (0, _) => Failure::unfinished("Restored, but not everything is ready:"),
             (failed, _) => Failure::new(
                 Exit::Failed,
                 format_args!("could not restore {}:", count(failed, "bundle", "bundles")),
@@ -218,6 +233,7 @@ async fn plan_items(
 fn show_plan(
     steps: &[Step],
     items: &[Item],
+    volumes: &[&SavedVolume],
     wanted: &SavedState,
     mode: Mode,
     session: &mut Session<'_>,
@@ -239,6 +255,9 @@ fn show_plan(
             RestoreEffect::Keep | RestoreEffect::None => "none: the cluster keeps its own",
         };
         rows.push([kind, name, change].map(str::to_owned));
+    }
+    for volume in volumes {
+        rows.push(["volume", &volume.name, "restore from its latest snapshot"].map(str::to_owned));
     }
     let source = if mode == Mode::Undo { "state snapshot" } else { "backup" };
     let age = times::age(&wanted.taken_at.to_string());
@@ -406,12 +425,9 @@ fn has_what_it_needs(
         let set = session.command(&format!("secret set {}", plain(secret)));
         problems.hint(format!("Set the secret: {set}"));
     }
-    for volume in bundle.volumes.iter().filter(|it| !present.volumes.contains(it)) {
-        let volume = plain(volume);
-        missing.push(format!("the cluster has no volume {volume}"));
-        let restore = session.command(&format!("volume restore {volume}"));
-        let create = session.command(&format!("volume create {volume}"));
-        problems.hint(format!("Restore the data: {restore}    Or begin without it: {create}"));
+    for volume in bundle.volumes.iter().filter(|it| !present.has_volume(it)) {
+        missing.push(format!("the volume {} has no data", plain(volume)));
+        problems.hint(volume_hint(volume, session));
     }
     if !missing.is_empty() {
         problems.waiting.push(format!("{name} stays stopped: {}", missing.join(", ")));
@@ -419,6 +435,15 @@ fn has_what_it_needs(
         problems.hint(format!("Then start {name}: {}", session.command(&run)));
     }
     missing.is_empty()
+}
+
+fn volume_hint(volume: &str, session: &Session<'_>) -> String {
+    let command = |action| session.command(&format!("volume {action} {}", plain(volume)));
+    format!(
+        "Restore the data: {}    Or begin without it: {}",
+        command("restore"),
+        command("create")
+    )
 }
 
 /// Adds the entries that the cluster does not have. Both logs are in the order of time.

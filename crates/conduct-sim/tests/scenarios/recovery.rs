@@ -162,7 +162,8 @@ fn lost_voters_that_return_together_and_reach_a_survivor_start_no_second_instanc
 
 #[test]
 fn a_recovery_survives_a_restart_and_a_node_that_returns_late_lists_what_it_had() {
-    let mut sim = start(5, 3);
+    // No event says that a member is forgotten.
+    let mut sim = Sim::with_seed(5).only_rules(&RULES[1..]).start();
     let web = sim.load(bundle("web").per_node(4));
     sim.run(secs(5));
     sim.cut(&[2], &[0, 1]);
