@@ -1,6 +1,8 @@
 //! Archives on their way: from clients, from and to peers. And whether they are still intact.
 //!
 //! A client's upload is offered to a second node while it arrives, so both have it at the same time.
+//!
+//! Volumes are copied elsewhere: `conduct-runtime`, `volumes/transfer.rs`.
 
 use std::collections::BTreeMap;
 use std::fs::File;

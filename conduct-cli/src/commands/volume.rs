@@ -138,6 +138,7 @@ fn size_bytes(text: &str) -> Result<u64, String> {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let client = session.client()?;
     let change = VolumeChange::new;
+    let mut replaced = None;
     let done = match &args.action {
         Action::List => return list(session).await,
         Action::Snapshots(action) => return snapshots::run(action, session).await,
@@ -167,7 +168,12 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             let verb = format!("Gave {} to", binary_size(*size));
             carry_out(session, &id, &resize).await?.said(&verb, "on")
         }
-        Action::Restore(args) => restore(session, args).await?,
+        Action::Restore(args) => {
+            let id = args.named.volume.to_string();
+            replaced =
+                client.volumes().await?.into_iter().find(|it| it.id == id).and_then(|it| it.copy);
+            restore(session, args).await?
+        }
         Action::Cancel(Named { volume }) => {
             let id = volume.to_string();
             let volume =
@@ -180,7 +186,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     document["pauseMs"] = json!(done.pause.map(|it| it.as_millis() as u64));
     let text = if session.output.quiet { String::new() } else { format!("{}\n", done.text) };
     session.show(&text, &document)?;
-    if let (Action::Restore(_), [.., copy]) = (&args.action, done.volume.other_copies.as_slice()) {
+    if let Some(copy) = replaced.filter(|it| done.volume.other_copies.contains(it)) {
         let remove =
             session.command(&format!("volume remove {} --copy {}", done.volume.id, copy.epoch));
         session.hint(format_args!(

@@ -499,7 +499,8 @@ fn is_ready(bundle: &BundleView) -> bool {
     bundle.instances.values().any(|it| it.state == InstanceState::Ready)
 }
 
-/// Of the bundles with a policy for the volume, the one that runs decides, or else the one loaded last.
+/// Of the bundles that use the volume, one that runs or should run decides, or else the one loaded last.
+/// Among equals, one with a policy goes first.
 fn policy<'a>(
     view: &'a View,
     volume: &VolumeId,
@@ -509,7 +510,12 @@ fn policy<'a>(
     let loaded_at = |bundle: &BundleView| bundle.loads.iter().map(|(_, at)| *at).max();
     let users = users(view, volume).map(|(id, bundle)| (*id, bundle, declared(bundle)));
     let (id, bundle, declared) = users.max_by_key(|(_, bundle, declared)| {
-        (declared.is_some(), is_ready(bundle), loaded_at(bundle))
+        (
+            is_ready(bundle) || bundle.scale() > 0,
+            declared.is_some(),
+            is_ready(bundle),
+            loaded_at(bundle),
+        )
     })?;
     Some((id, bundle, declared.unwrap_or_default()))
 }
