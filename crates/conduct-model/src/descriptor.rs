@@ -9,7 +9,7 @@ use std::str::FromStr;
 use crate::acl::Acl;
 use crate::check::{Check, Liveness};
 use crate::choices::{BindProtocol, FileSystemType, Network, OnQuarantine, Restart, StopSignal};
-use crate::container::{Container, HealthChecks};
+use crate::container::{Container, HealthChecks, Mount};
 use crate::names::{
     BundleName, CompatibilityVersion, ComponentName, EndpointName, FormatVersion, Hostname,
     ServiceName, Tag, VolumeName, text_type,
@@ -89,6 +89,20 @@ pub struct Endpoint {
 }
 
 impl Descriptor {
+    /// Whether a new instance may start while the one that it replaces still runs. It may not if the
+    /// two would share files or ports.
+    pub fn can_overlap(&self) -> bool {
+        let has_ports = |it: &Component| it.endpoints.values().any(|it| it.bind_port != 0);
+        let conflicts = |it: &Component| {
+            let is_process = it.file_system_type == FileSystemType::Universal;
+            let mut mounts = it.container.mounts.values();
+            !it.volumes.is_empty()
+                || mounts.any(|it| matches!(it, Mount::Host { read_only: false, .. }))
+                || self.network.map_or(is_process && has_ports(it), |it| it == Network::Host)
+        };
+        !self.exclusive && !self.components.values().any(conflicts)
+    }
+
     pub const MAX_PER_NODE_DEFAULT: NonZeroU32 = NonZeroU32::MIN;
 
     /// The endpoints of all components. No two have the same name.

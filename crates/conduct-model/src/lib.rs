@@ -11,6 +11,7 @@ mod descriptor;
 mod ids;
 mod names;
 mod resources;
+mod rollouts;
 mod secrets;
 mod snapshots;
 mod time;
@@ -41,6 +42,7 @@ pub use names::{
     VolumeName, WordError,
 };
 pub use resources::{Constraint, ConstraintError, Resources, Roles};
+pub use rollouts::{RolloutPlan, Strategy, Traffic};
 pub use secrets::{SECRET_BYTES_MAX, SecretId, SecretIdError, SecretUse};
 pub use snapshots::SnapshotPolicy;
 pub use time::{Now, Span, Time, Wall};

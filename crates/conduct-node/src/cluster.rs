@@ -21,8 +21,8 @@ use conduct_model::{
     Wall,
 };
 use conduct_scheduler::{
-    Assignment, ComponentKind, InstanceState, Offer, ReportedInstance, Requirements, Volume,
-    VolumeRequest, VolumeRequests,
+    Assignment, ComponentKind, InstanceState, Offer, ReportedInstance, Requests, Requirements,
+    Rollout, RolloutCommand, RolloutRequest, RolloutResult, Volume, VolumeRequest,
 };
 use conduct_state::{OfBundle, OfNode, Record, RecordKey, Unreadable, WriteId, codec};
 use serde::de::DeserializeOwned;
@@ -95,6 +95,8 @@ pub struct Descriptor {
     /// Without those that each node has for itself.
     pub volumes: Vec<VolumeUse>,
     pub snapshots: BTreeMap<VolumeName, SnapshotPolicy>,
+    /// Whether a new instance may start while the one that it replaces still runs.
+    pub can_overlap: bool,
 }
 
 /// What happens to instances on a node without a quorum.
@@ -284,6 +286,58 @@ impl Object for VolumeRequest {
     const KIND: &'static str = "volume-request";
 }
 
+/// The three objects of a rollout have the same name: [`rollout_name`].
+impl Object for RolloutRequest {
+    const KIND: &'static str = "rollout";
+}
+
+impl Object for RolloutCommand {
+    const KIND: &'static str = "rollout-command";
+}
+
+/// How a rollout has ended. The owner of its system writes it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EndedRollout {
+    pub result: RolloutResult,
+    pub at: Wall,
+    /// In a queue, the two releases can differ from those of the request.
+    pub old: Option<BundleId>,
+    pub new: BundleId,
+}
+
+impl Object for EndedRollout {
+    const KIND: &'static str = "rollout-result";
+}
+
+/// A request for a rollout, with its result.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct KeptRollout {
+    pub system: SystemName,
+    pub id: RequestId,
+    pub request: RolloutRequest,
+    pub ended: Option<EndedRollout>,
+}
+
+impl KeptRollout {
+    /// The new release.
+    pub fn release(&self) -> BundleId {
+        self.ended.as_ref().map_or(self.request.new, |it| it.new)
+    }
+
+    /// The old release.
+    pub fn replaced(&self) -> Option<BundleId> {
+        self.ended.as_ref().map_or(self.request.old, |it| it.old)
+    }
+
+    pub fn has_succeeded(&self) -> bool {
+        self.ended.as_ref().is_some_and(|it| it.result == RolloutResult::Succeeded)
+    }
+}
+
+pub fn rollout_name(system: &SystemName, id: RequestId) -> String {
+    format!("{system}/{id}")
+}
+
 /// A node that was removed from the cluster: no member talks to it again. Its name is the node's
 /// key. It is never deleted, because a node with the authority renews its own certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -384,6 +438,18 @@ impl Objects {
 
     pub fn decode<T: Object>(value: &[u8]) -> Option<T> {
         codec::decode_record(value).ok()
+    }
+
+    /// Oldest first.
+    pub fn rollouts(&self) -> Vec<KeptRollout> {
+        let kept = self.iter::<RolloutRequest>().filter_map(|(name, request)| {
+            let (system, id) = name.split_once('/')?;
+            let (system, id, ended) = (system.parse().ok()?, id.parse().ok()?, self.get(name));
+            Some(KeptRollout { system, id, request, ended })
+        });
+        let mut kept: Vec<_> = kept.collect();
+        kept.sort_by_key(|it| (it.request.number, it.id));
+        kept
     }
 
     /// The nodes that were removed from the cluster.
@@ -588,6 +654,7 @@ impl Descriptor {
             hostnames: Vec::new(),
             snapshots: BTreeMap::new(),
             volumes: Vec::new(),
+            can_overlap: true,
         }
     }
 
@@ -757,13 +824,27 @@ impl Cluster {
         self.assignments.get(&id.system)?.volumes.get(&id.name)
     }
 
-    pub(crate) fn volume_requests(&self) -> BTreeMap<SystemName, VolumeRequests> {
-        let mut systems: BTreeMap<SystemName, VolumeRequests> = BTreeMap::new();
+    /// The rollout that involves a bundle, also if it has ended.
+    pub(crate) fn rollout_of(&self, bundle: &BundleId) -> Option<&Rollout> {
+        let assignment = self.assignments.get(&self.descriptor(bundle)?.system.name)?;
+        assignment.rollout.as_ref().filter(|it| it.new == *bundle || it.old == Some(*bundle))
+    }
+
+    /// The open requests of operators, by system.
+    pub(crate) fn requests(&self) -> BTreeMap<SystemName, Requests> {
+        let mut systems: BTreeMap<SystemName, Requests> = BTreeMap::new();
         for (text, request) in self.objects.iter::<VolumeRequest>() {
             if let Ok(VolumeId { system, name }) = text.parse()
                 && let Some(id) = self.objects.version::<VolumeRequest>(text)
             {
-                systems.entry(system).or_default().insert(name, (id, request));
+                systems.entry(system).or_default().volumes.insert(name, (id, request));
+            }
+        }
+        for KeptRollout { system, id, request, .. } in self.objects.rollouts() {
+            let name = rollout_name(&system, id);
+            if self.objects.version::<EndedRollout>(&name).is_none() {
+                let command = self.objects.get(&name);
+                systems.entry(system).or_default().rollouts.insert(id, (request, command));
             }
         }
         systems

@@ -3,21 +3,22 @@
 
 use std::sync::Arc;
 
-use conduct_membership::Input as MembershipInput;
-use conduct_model::{BundleId, Digest, NodeKey, RequestId, Wall};
-use conduct_scheduler::InstanceState;
+use conduct_membership::{Delivery, Input as MembershipInput};
+use conduct_model::{BundleId, Digest, NodeKey, RequestId, SystemName, Wall};
+use conduct_scheduler::{InstanceState, RolloutEnd, RolloutRequest, SchedulerMessage};
 use conduct_state::{
     Lost, LostTo, OfBundle, OfNode, Reading, Record, RecordKey, StateError, WriteId, Written, codec,
 };
 
 use crate::cluster::{
-    Claim, DesiredScale, Drain, LoadedBundle, NodeState, Object, OnQuarantine, REPLACED_MAX,
-    Revocation, SCALE_MAX, SetObject, UNLOADS_MAX, Unloaded, Unloads, digests, scale_key,
+    Claim, DesiredScale, Drain, EndedRollout, LoadedBundle, NodeState, Object, OnQuarantine,
+    REPLACED_MAX, Revocation, SCALE_MAX, SetObject, UNLOADS_MAX, Unloaded, Unloads, digests,
+    rollout_name, scale_key,
 };
 use crate::confirmations::{Objection, Purpose, Stage};
 use crate::driver::{ClientHandle, Command, Load, Refusal, Reply, Request};
 use crate::event::EventKind;
-use crate::messages::ConfirmationId;
+use crate::messages::{ConfirmationId, Message};
 use crate::node::{Node, ReportIs};
 use crate::persistence::{Entry, RequestRecord};
 use crate::shared::About;
@@ -129,6 +130,20 @@ impl Node {
                     Err(why) => EventKind::SnapshotFailed { volume, why },
                 };
                 shared.publish_about(About { bundle, ..About::default() }, kind);
+                Some(Reply::Done)
+            }
+            Command::Traffic { bundle, traffic } => {
+                let system = shared.cluster.descriptor(&bundle).map(|it| &it.system.name);
+                let message = SchedulerMessage::Traffic(bundle, traffic);
+                match system.and_then(|it| shared.scheduler.owner(it)) {
+                    Some(owner) if owner == shared.me => {
+                        shared.deliver_to_scheduler(owner, message);
+                    }
+                    Some(owner) => {
+                        shared.send(owner, Delivery::Stream, &Message::Scheduling(message));
+                    }
+                    None => {}
+                }
                 Some(Reply::Done)
             }
             Command::Join { seeds } => {
@@ -419,7 +434,8 @@ impl Node {
                 && self.shared.counts(node)
         });
         let scale = self.shared.state.scale(bundle);
-        let is_desired = scale.is_some_and(|scale| scale.desired > 0);
+        let is_rolling = cluster.rollout_of(&bundle).is_some_and(|it| !it.has_ended());
+        let is_desired = is_rolling || scale.is_some_and(|scale| scale.desired > 0);
         let descriptor = cluster.descriptor(&bundle).filter(|_| is_desired);
         let assignment = descriptor.and_then(|it| cluster.assignments.get(&it.system.name));
         let assigned = assignment.map_or(0, |assignment| {
@@ -530,6 +546,39 @@ impl Node {
         }
         let clock = Reading::Own(self.shared.now.wall);
         Ok(self.shared.state.set(clock, key, SetObject { request, value })?.into())
+    }
+
+    /// Writes the scales and the result of a rollout, as the owner of its system. No client waits: if
+    /// these writes are lost, the next owner makes them again.
+    pub(crate) fn end_rollout(&mut self, system: &SystemName, end: RolloutEnd) {
+        let name = rollout_name(system, end.id);
+        let cluster = &self.shared.cluster;
+        if self.refuses_changes().is_some()
+            || cluster.objects.version::<EndedRollout>(&name).is_some()
+        {
+            return;
+        }
+        let rollout = cluster.assignments.get(system).and_then(|it| it.rollout.as_ref());
+        let Some(request) = cluster.objects.get::<RolloutRequest>(&name) else { return };
+        let rollout = rollout.filter(|it| it.id == end.id);
+        let (old, new) = rollout.map_or((request.old, request.new), |it| (it.old, it.new));
+        let ended = EndedRollout { result: end.result, at: self.shared.now.wall, old, new };
+        let write = |node: &mut Node| {
+            for (bundle, scale, affinity) in end.scales {
+                let affinity = affinity.filter(|it| node.shared.cluster.bundles.contains_key(it));
+                let change = node.set_scale(end.id, bundle, scale, affinity)?;
+                change.written.into_iter().for_each(|written| node.apply_written(written));
+            }
+            node.set_object(end.id, EndedRollout::KIND, &name, Some(codec::encode(&ended)))
+        };
+        match write(self) {
+            Ok(change) => {
+                change.written.into_iter().for_each(|written| self.apply_written(written));
+            }
+            Err(refusal) => {
+                self.shared.publish(EventKind::WriteRefused { why: refusal.to_string() });
+            }
+        }
     }
 
     // Concurrent requests.

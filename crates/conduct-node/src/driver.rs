@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use conduct_model::{
     Answer, BundleId, Digest, InstanceId, NodeKey, RequestId, Resources, Roles, Span, Time,
-    VolumeId,
+    Traffic, VolumeId,
 };
 use conduct_scheduler::{ComponentKind, RoleMatching};
 use conduct_state::codec;
@@ -379,6 +379,8 @@ pub enum Command {
     SignalStarted { instance: InstanceId },
     /// The proxy on this node has applied the view of this `routing_version`.
     RoutingApplied { version: u64 },
+    /// A proxy on this node reports the requests to a bundle of a rollout since its last report.
+    Traffic { bundle: BundleId, traffic: Traffic },
     /// A proxy on this node reports a problem of a bundle.
     Note { bundle: BundleId, what: String },
     /// This node has taken a snapshot, or failed to. Both texts are for people.

@@ -34,13 +34,15 @@ mod view;
 mod watch;
 
 pub use cluster::{
-    AccessToken, Claim, Descriptor, Duty, Endpoint, LateChange, LateChanges, LateOutcome, Object,
-    Objects, OnQuarantine, Recovery, RemovedVolume, Secret,
+    AccessToken, Claim, Descriptor, Duty, EndedRollout, Endpoint, KeptRollout, LateChange,
+    LateChanges, LateOutcome, Object, Objects, OnQuarantine, Recovery, RemovedVolume, Secret,
+    rollout_name,
 };
 pub use conduct_membership::Status;
 pub use conduct_scheduler::{
     Cause, ComponentKind, CopyState, Decision, InstanceState, Location, Operation, OperationKind,
-    RoleMatching, Volume, VolumeAction, VolumeFailure, VolumeRequest,
+    RoleMatching, Rollout, RolloutAction, RolloutCommand, RolloutFailure, RolloutRequest,
+    RolloutResult, Stage, StopReason, Volume, VolumeAction, VolumeFailure, VolumeRequest,
 };
 pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};

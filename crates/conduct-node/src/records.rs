@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_membership::{Delivery, Input as MembershipInput, Status};
-use conduct_model::{BundleId, NodeKey, SecretId, SystemName, VolumeId, Wall};
+use conduct_model::{BundleId, NodeKey, SecretId, SystemName, Wall};
 use conduct_scheduler::{
-    Assignment, Desired, DesiredState, NodeStatus, Participation, PromiseWrites, SchedulerEffect,
-    SchedulerInput, VolumeRequest,
+    Assignment, Desired, DesiredState, NodeStatus, Participation, PromiseWrites, RolloutCommand,
+    RolloutRequest, SchedulerEffect, SchedulerInput, VolumeRequest,
 };
 use conduct_state::{
     Applied, Change as Changed, Delta, Digest, Draft, OfBundle, OfNode, Rank, Record, RecordKey,
@@ -20,8 +20,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::{
-    ArchivePage, Change, Claim, DesiredScale, Drain, InstancePage, ListedInstance, LoadedBundle,
-    NodeReport, Object, PAGES, Recovery, Revocation, SCALE_MAX, Secret, digests, scale_key,
+    ArchivePage, Change, Claim, DesiredScale, Drain, EndedRollout, InstancePage, ListedInstance,
+    LoadedBundle, NodeReport, Object, PAGES, Recovery, Revocation, SCALE_MAX, Secret, digests,
+    scale_key,
 };
 use crate::confirmations::Purpose;
 use crate::event::EventKind;
@@ -30,6 +31,10 @@ use crate::node::{Node, OwnRecords, ReportIs};
 use crate::persistence::{AfterWrite, Entry};
 use crate::shared::mix;
 use crate::sync::PART_BYTES;
+
+/// Objects that owners act on. Their names begin with the system.
+const REQUEST_KINDS: [&str; 4] =
+    [VolumeRequest::KIND, RolloutRequest::KIND, RolloutCommand::KIND, EndedRollout::KIND];
 
 impl Node {
     // Own writes, and writes of other nodes.
@@ -330,11 +335,11 @@ impl Node {
                     self.shared.publish(EventKind::Draining { node, on });
                 }
             }
-            Change::Object { kind, name, .. } if *kind == *VolumeRequest::KIND => {
-                if let Ok(VolumeId { system, .. }) = name.parse() {
-                    let requests = self.shared.cluster.volume_requests().remove(&system);
-                    let requests = requests.unwrap_or_default();
-                    self.shared.step_scheduler(SchedulerInput::VolumeRequests { system, requests });
+            Change::Object { kind, name, .. } if REQUEST_KINDS.contains(&&*kind) => {
+                if let Some(Ok(system)) = name.split('/').next().map(str::parse) {
+                    let requests =
+                        self.shared.cluster.requests().remove(&system).unwrap_or_default();
+                    self.shared.step_scheduler(SchedulerInput::Requests { system, requests });
                 }
             }
             Change::Object { kind, .. } if *kind == *Recovery::KIND => {
@@ -492,6 +497,7 @@ impl Node {
             }
             SchedulerEffect::Propose { system, assignment } => self.propose(&system, &assignment),
             SchedulerEffect::Event(event) => shared.publish_decision(*event),
+            SchedulerEffect::EndRollout { system, end } => self.end_rollout(&system, *end),
             SchedulerEffect::Refill => self.refill_scheduler(),
         }
     }
@@ -515,8 +521,8 @@ impl Node {
         for system in systems {
             self.update_scheduler_desired_state(&system);
         }
-        for (system, requests) in self.shared.cluster.volume_requests() {
-            self.shared.step_scheduler(SchedulerInput::VolumeRequests { system, requests });
+        for (system, requests) in self.shared.cluster.requests() {
+            self.shared.step_scheduler(SchedulerInput::Requests { system, requests });
         }
     }
 
@@ -623,6 +629,8 @@ impl Node {
     /// assignments, and ends nothing.
     pub(crate) fn apply_assignment(&mut self, system: &SystemName) {
         let cluster = &self.shared.cluster;
+        let rollout = cluster.assignments.get(system).and_then(|it| it.rollout.as_ref());
+        self.watch.set_rollout(system, rollout);
         let is_decided = cluster.assignments.contains_key(system);
         let is_sure = is_decided || !cluster.systems.contains_key(system);
         if is_sure && !self.shared.is_quarantined() {

@@ -1,16 +1,16 @@
 //! The view of a node: everything that it knows, for clients.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use conduct_membership::{Member, Status};
 use conduct_model::{
-    BundleId, Generation, InstanceId, NodeKey, Now, Resources, Restart, Roles, Time, Uid, VolumeId,
-    Wall,
+    BundleId, Generation, InstanceId, NodeKey, Now, Resources, Restart, Roles, SystemName, Time,
+    Uid, VolumeId, Wall,
 };
 use conduct_scheduler::{
-    Assignment, Closed, ClusterView, Content, CopyState, Epoch, InstanceState, Location,
+    Assignment, Closed, ClusterView, Content, CopyState, Epoch, InstanceState, Location, Rollout,
     Termination, Version, Volume, Wait, why,
 };
 
@@ -35,6 +35,8 @@ pub struct View {
     pub voters_epoch: u64,
     pub bundles: BTreeMap<BundleId, BundleView>,
     pub volumes: BTreeMap<VolumeId, VolumeView>,
+    /// The present or last rollout of each system. Requests and results are objects.
+    pub rollouts: BTreeMap<SystemName, Rollout>,
     /// The objects that operators set.
     pub objects: Objects,
     /// Rises whenever active instances or endpoints change. A proxy that has applied this view
@@ -45,6 +47,57 @@ pub struct View {
 impl View {
     pub fn member_or_removed(&self, node: NodeKey) -> Option<&MemberView> {
         self.members.get(&node).or_else(|| self.removed.get(&node))
+    }
+
+    /// The rollout that involves a bundle, unless it has ended.
+    pub fn rollout_of(&self, bundle: BundleId) -> Option<&Rollout> {
+        let system = &self.bundles.get(&bundle)?.descriptor.as_ref()?.system.name;
+        let rollout = self.rollouts.get(system).filter(|it| !it.has_ended())?;
+        (rollout.new == bundle || rollout.old == Some(bundle)).then_some(rollout)
+    }
+
+    /// The share of its service's requests that a bundle gets during a rollout. `None`: each ready
+    /// instance gets an equal share. That is also so while only one of the two releases is ready.
+    pub fn traffic_percent(&self, bundle: BundleId) -> Option<u8> {
+        let rollout = self.rollout_of(bundle)?;
+        let serves =
+            |id| self.bundles.get(&id).is_some_and(|it| it.instances.values().any(|it| it.active));
+        let percent = rollout
+            .new_percent()
+            .filter(|_| serves(rollout.new) && rollout.old.is_some_and(serves))?;
+        Some(if bundle == rollout.new { percent } else { 100_u8.saturating_sub(percent) })
+    }
+
+    /// The stopped releases that a rollout has replaced, or has not succeeded with. The name of a service
+    /// does not mean them.
+    pub fn spare_releases(&self) -> BTreeSet<BundleId> {
+        let mut spare = BTreeSet::new();
+        for rollout in
+            self.objects.rollouts().iter().filter(|it| it.replaced() != Some(it.release()))
+        {
+            if rollout.has_succeeded() {
+                spare.extend(rollout.replaced());
+                spare.remove(&rollout.release());
+            } else {
+                spare.insert(rollout.release());
+            }
+        }
+        spare.retain(|it| self.bundles.get(it).is_some_and(|it| it.scale() == 0));
+        spare
+    }
+
+    /// All bundles except those that a rollout keeps requests away from.
+    pub fn serving_bundles(&self) -> impl Iterator<Item = &BundleView> {
+        self.bundles
+            .iter()
+            .filter(|(id, _)| self.traffic_percent(**id) != Some(0))
+            .map(|(_, it)| it)
+    }
+
+    /// The instances of a bundle that get requests.
+    pub fn serving(&self, bundle: BundleId) -> impl Iterator<Item = (&InstanceId, &InstanceView)> {
+        let bundle = self.bundles.get(&bundle).filter(|_| self.traffic_percent(bundle) != Some(0));
+        bundle.into_iter().flat_map(|it| &it.instances).filter(|(_, it)| it.active)
     }
 
     /// Whether the view contains reports since the start of the daemon, and not only the records on
@@ -139,6 +192,13 @@ pub struct BundleView {
     pub completed: u32,
     /// The latest failure since the scale was last set.
     pub last_failure: Option<Termination>,
+}
+
+impl BundleView {
+    /// The desired number of instances, which a rollout changes only at its end.
+    pub fn scale(&self) -> u32 {
+        self.desired.map_or(0, |it| it.scale)
+    }
 }
 
 /// A volume that the cluster knows, or of which a node has a copy.
@@ -248,6 +308,11 @@ impl Node {
             voters_epoch: voters.epoch,
             bundles,
             volumes,
+            rollouts: cluster
+                .assignments
+                .iter()
+                .filter_map(|(system, it)| Some((system.clone(), it.rollout.clone()?)))
+                .collect(),
             objects: cluster.objects.clone(),
             routing_version: self.watch.routing_version(),
         }
@@ -403,7 +468,15 @@ impl Node {
         });
         let assignment = self.shared.cluster.assignments.get(&descriptor.system.name);
         let assignment = assignment.map_or(&nothing, |assignment| &**assignment);
-        why(nodes, &self.desired_state(&descriptor.system.name), assignment, bundle)
+        let mut desired = self.desired_state(&descriptor.system.name);
+        // The new release of a rollout has no scale of its own yet.
+        let rollout = assignment.rollout.as_ref().filter(|it| it.new == bundle && !it.has_ended());
+        if let (Some(_), Some(new), Some(assigned)) =
+            (rollout, desired.get_mut(&bundle), assignment.bundles.get(&bundle))
+        {
+            new.scale = new.scale.max(assigned.slots.len() as u32 + assigned.missing);
+        }
+        why(nodes, &desired, assignment, bundle)
     }
 
     /// Why there are fewer instances of a bundle than desired, or why they stay on a drained node.

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use conduct_membership::ShortKey;
-use conduct_model::{BundleId, InstanceId, NodeKey};
-use conduct_scheduler::InstanceState;
+use conduct_model::{BundleId, InstanceId, NodeKey, RequestId, SystemName};
+use conduct_scheduler::{InstanceState, Rollout};
 
 use crate::cluster::{ListedInstance, Routing};
 use crate::event::EventKind;
@@ -51,6 +51,8 @@ pub(crate) struct Watch {
     stopping: BTreeMap<InstanceId, (NodeKey, u64)>,
     /// Those of this node that [`Watch::take_withdrawn`] returned.
     withdrawn: BTreeSet<InstanceId>,
+    /// The rollouts that have not ended, with the shares of their new releases.
+    shares: BTreeMap<SystemName, (RequestId, Option<u8>)>,
 }
 
 impl Watch {
@@ -61,6 +63,15 @@ impl Watch {
     /// Routes may belong to other systems now.
     pub(crate) fn claims_changed(&mut self) {
         self.routing_version += 1;
+    }
+
+    pub(crate) fn set_rollout(&mut self, system: &SystemName, rollout: Option<&Rollout>) {
+        let now = rollout.filter(|it| !it.has_ended()).map(|it| (it.id, it.new_percent()));
+        let before = match now {
+            Some(share) => self.shares.insert(system.clone(), share),
+            None => self.shares.remove(system),
+        };
+        self.routing_version += u64::from(before != now);
     }
 
     pub(crate) fn applied(&self) -> Option<&Routing> {

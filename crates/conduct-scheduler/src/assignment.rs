@@ -8,8 +8,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart, Roles, Span,
-    System, VolumeEpoch, VolumeName, VolumeUse,
+    BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart, Roles,
+    RolloutPlan, Span, Strategy, System, VolumeEpoch, VolumeName, VolumeUse,
 };
 use serde::{Deserialize, Serialize};
 
@@ -106,6 +106,89 @@ pub struct Assignment {
     pub version: Version,
     pub bundles: BTreeMap<BundleId, BundleAssignment>,
     pub volumes: BTreeMap<VolumeName, Volume>,
+    /// The present rollout, or the last one.
+    pub rollout: Option<Rollout>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Rollout {
+    /// Of its request.
+    pub id: RequestId,
+    pub service: String,
+    /// `None` if no release ran. Equal to `new` for a restart.
+    pub old: Option<BundleId>,
+    pub new: BundleId,
+    /// Of the new release at the end.
+    pub scale: u32,
+    /// How many instances were ready at the beginning, at most `scale`.
+    pub capacity: u32,
+    /// How many new instances must become ready: `scale`, less those that the old release lacked too.
+    pub goal: u32,
+    pub plan: RolloutPlan,
+    pub stage: Stage,
+    /// The most new instances that were ready together in the stage `Rolling`.
+    pub replaced: u32,
+    pub is_paused: bool,
+    /// The highest [`Assigned::since`] at the beginning.
+    pub since: u64,
+    /// The number of the last command that it has obeyed.
+    pub commands: u32,
+    /// As in [`Desired::request`], of the old and of the new release at the beginning.
+    pub requests: [u64; 2],
+    /// The rollouts before it. A new owner may not know their results yet.
+    pub earlier: Vec<RequestId>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Stage {
+    /// Steps count from 0.
+    Canary {
+        step: u8,
+    },
+    /// The new instances start, and get no requests.
+    Standby,
+    Rolling,
+    /// All new instances are ready, and the old release can still take over at once.
+    Monitoring,
+    RollingBack(RolloutFailure),
+    Ended(RolloutResult),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum RolloutResult {
+    Succeeded,
+    RolledBack(RolloutFailure),
+    /// It never began.
+    Refused {
+        running: RequestId,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum RolloutFailure {
+    Ended {
+        instance: InstanceId,
+        node: NodeKey,
+        termination: Termination,
+    },
+    Unhealthy {
+        instance: InstanceId,
+        node: NodeKey,
+    },
+    /// Rates are in hundredths of a percent.
+    Errors {
+        requests: u64,
+        success: u32,
+        old_success: Option<u32>,
+    },
+    Slow {
+        p99: Span,
+        old_p99: Option<Span>,
+    },
+    Deadline,
+    Aborted,
+    ScaleChanged,
+    Unloaded,
 }
 
 /// What is decided for one volume.
@@ -169,6 +252,8 @@ pub enum VolumeFailure {
     /// The node could not do its part, for this reason.
     Node(NodeKey, Arc<str>),
     Cancelled,
+    /// This volume has a copy that may be newer than the present one.
+    UnknownCopy(VolumeName),
 }
 
 /// What is decided for one bundle, and what went wrong with it lately.
@@ -187,6 +272,8 @@ pub struct BundleAssignment {
     pub missing: u32,
     /// How many instances were started in place of one that failed.
     pub restarts: u64,
+    /// Whether any instance has become ready.
+    pub is_established: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -258,6 +345,10 @@ pub enum StopReason {
     Outdated,
     /// One of its volumes is moved or restored; another takes its place afterwards.
     VolumeChanges,
+    /// A rollout restarts its bundle.
+    Restarted,
+    /// It was slow to start, and an instance of a working release needs the start gate.
+    Preempted,
 }
 
 /// How an instance ended.
@@ -337,6 +428,48 @@ impl Requirements {
         };
         let found = self.volumes.iter().find(conflicts);
         found.filter(|_| self.system.name == other.system.name).map(|it| &it.name)
+    }
+}
+
+impl Rollout {
+    pub(crate) const EARLIER_MAX: usize = 8;
+
+    /// Plans have at most so many steps.
+    pub const STEPS_MAX: usize = 20;
+
+    const BYTES_MAX: usize = 1_000;
+
+    pub const fn has_ended(&self) -> bool {
+        matches!(self.stage, Stage::Ended(_))
+    }
+
+    pub fn is_restart(&self) -> bool {
+        self.old == Some(self.new)
+    }
+
+    /// The share of the requests that the new release gets. `None`: all instances get equal shares.
+    pub fn new_percent(&self) -> Option<u8> {
+        match (&self.stage, &self.plan.strategy) {
+            (Stage::Canary { step }, Strategy::Canary { steps, .. }) => {
+                steps.get(usize::from(*step)).copied()
+            }
+            (Stage::Monitoring, Strategy::BlueGreen) => Some(100),
+            (
+                Stage::Standby
+                | Stage::RollingBack(RolloutFailure::Errors { .. } | RolloutFailure::Slow { .. }),
+                _,
+            ) => Some(0),
+            // Until the rolling update, the old release has all its instances.
+            (Stage::RollingBack(_), _) if self.replaced == 0 && !self.is_restart() => Some(0),
+            _ => None,
+        }
+    }
+
+    /// Goes back, unless it does so already or has ended.
+    pub(crate) fn fail(&mut self, failure: RolloutFailure) {
+        if !matches!(self.stage, Stage::RollingBack(_) | Stage::Ended(_)) {
+            (self.stage, self.is_paused) = (Stage::RollingBack(failure), false);
+        }
     }
 }
 
@@ -553,12 +686,15 @@ impl Assignment {
     const SLOT_BYTES_MAX: usize = 200;
 
     pub const fn empty(version: Version) -> Assignment {
-        Assignment { version, bundles: BTreeMap::new(), volumes: BTreeMap::new() }
+        Assignment { version, bundles: BTreeMap::new(), volumes: BTreeMap::new(), rollout: None }
     }
 
-    /// Whether it has slots or volumes. Then it needs an owner, and must not be removed.
+    /// Whether it has slots, volumes, or a rollout that has not ended. Then it needs an owner, and
+    /// must not be removed.
     pub fn is_in_use(&self) -> bool {
-        !self.volumes.is_empty() || self.bundles.values().any(|bundle| !bundle.slots.is_empty())
+        self.rollout.as_ref().is_some_and(|it| !it.has_ended())
+            || !self.volumes.is_empty()
+            || self.bundles.values().any(|bundle| !bundle.slots.is_empty())
     }
 
     /// How many of [`Assignment::SLOTS_MAX`] are taken.
@@ -589,7 +725,9 @@ impl Assignment {
 
     /// An upper bound of its bytes in a message.
     pub(crate) fn size_hint(&self) -> usize {
-        self.slots_taken() * Assignment::SLOT_BYTES_MAX + self.volumes.len() * Volume::BYTES_MAX
+        self.slots_taken() * Assignment::SLOT_BYTES_MAX
+            + self.volumes.len() * Volume::BYTES_MAX
+            + Rollout::BYTES_MAX
     }
 }
 

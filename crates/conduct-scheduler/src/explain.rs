@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Cause, Content, Desired, DesiredState, OperationKind,
-    Phase, SlotId, StopReason, Termination, VolumeFailure,
+    Phase, Rollout, RolloutFailure, RolloutResult, SlotId, Stage, StopReason, Termination,
+    VolumeFailure,
 };
 use crate::cluster_view::{
     Closed, ClusterView, InstanceState, Rejection, Resource, RoleMatching, VolumeProblem,
@@ -66,6 +67,8 @@ pub enum Decision {
     Surplus,
     Volume(VolumeId, VolumeDecision),
     WaitsForVolume(VolumeWait),
+    // It began, or is in another stage now.
+    Rollout(Box<Rollout>),
 }
 
 impl Decision {
@@ -88,6 +91,12 @@ impl Decision {
             Decision::Volume(_, VolumeDecision::Failed(_)) => "volumeFailed",
             Decision::Volume(..) => "volumeChanged",
             Decision::WaitsForVolume(_) => "waitsForVolume",
+            Decision::Rollout(rollout) => match &rollout.stage {
+                Stage::RollingBack(_) => "rolloutFailed",
+                Stage::Ended(RolloutResult::Succeeded) => "rolloutSucceeded",
+                Stage::Ended(_) => "rolloutRolledBack",
+                _ => "rolloutProgressed",
+            },
             _ => "noted",
         }
     }
@@ -133,6 +142,84 @@ impl Decision {
             Decision::Surplus => "is not assigned to this node and stops".to_owned(),
             Decision::Volume(volume, decision) => decision.sentence(volume, name),
             Decision::WaitsForVolume(wait) => wait.sentence(name),
+            Decision::Rollout(it) => format!("rollout of {}: {}", it.service, it.sentence(name)),
+        }
+    }
+}
+
+impl Rollout {
+    /// What it does at this moment. `name` is how nodes are called.
+    pub fn sentence(&self, name: &dyn Fn(NodeKey) -> String) -> String {
+        let stage = match &self.stage {
+            Stage::Canary { .. } => {
+                format!(
+                    "the new release gets {} % of the requests",
+                    self.new_percent().unwrap_or(0)
+                )
+            }
+            Stage::Standby => "the new release starts without requests".to_owned(),
+            Stage::Rolling => format!("{} of {} new instances ready", self.replaced, self.goal),
+            Stage::Monitoring if self.new_percent().is_some() => {
+                "the new release gets all requests".to_owned()
+            }
+            Stage::Monitoring => "watching the new instances".to_owned(),
+            Stage::RollingBack(failure) => format!("going back: {}", failure.sentence(name)),
+            Stage::Ended(result) => result.sentence(name),
+        };
+        if self.is_paused { format!("paused, {stage}") } else { stage }
+    }
+}
+
+impl RolloutResult {
+    pub fn sentence(&self, name: &dyn Fn(NodeKey) -> String) -> String {
+        match self {
+            RolloutResult::Succeeded => "succeeded".to_owned(),
+            RolloutResult::RolledBack(failure) => {
+                format!("rolled back: {}", failure.sentence(name))
+            }
+            RolloutResult::Refused { .. } => {
+                "refused: another rollout of its system was running".to_owned()
+            }
+        }
+    }
+}
+
+impl RolloutFailure {
+    pub fn sentence(&self, name: &dyn Fn(NodeKey) -> String) -> String {
+        let percent = |rate: u32| format!("{} %", f64::from(rate / 10) / 10.0);
+        let old = |value: Option<String>| {
+            value.map(|it| format!(" (old release: {it})")).unwrap_or_default()
+        };
+        match self {
+            RolloutFailure::Ended { instance, node, termination } => {
+                format!("instance {} on {} {termination}", instance.short(), name(*node))
+            }
+            RolloutFailure::Unhealthy { instance, node } => {
+                format!(
+                    "instance {} on {} failed its liveness check",
+                    instance.short(),
+                    name(*node)
+                )
+            }
+            RolloutFailure::Errors { requests, success, old_success } => {
+                format!(
+                    "only {} of {requests} requests succeeded{}",
+                    percent(*success),
+                    old(old_success.map(percent))
+                )
+            }
+            RolloutFailure::Slow { p99, old_p99 } => {
+                format!(
+                    "the slowest 1 % of the requests took {p99} or more{}",
+                    old(old_p99.map(|it| it.to_string()))
+                )
+            }
+            RolloutFailure::Deadline => {
+                "no new instance became ready within the deadline".to_owned()
+            }
+            RolloutFailure::Aborted => "an operator aborted it".to_owned(),
+            RolloutFailure::ScaleChanged => "another command changed the scale".to_owned(),
+            RolloutFailure::Unloaded => "the new release is not loaded".to_owned(),
         }
     }
 }
@@ -168,6 +255,9 @@ impl VolumeFailure {
             VolumeFailure::Exists => "it exists already".to_owned(),
             VolumeFailure::NotCreated => "it has no data yet".to_owned(),
             VolumeFailure::InUse(bundle) => format!("{bundle} uses it"),
+            VolumeFailure::UnknownCopy(other) => format!(
+                "{other} has a copy that the cluster does not know; use or delete that first"
+            ),
             VolumeFailure::NoSuchCopy(epoch) => format!("no node has another copy {epoch}"),
             VolumeFailure::NoNode(rejections) => {
                 let each = rejections.iter().map(|(node, why)| format!("; {} {why}", name(*node)));
@@ -230,6 +320,10 @@ impl fmt::Display for StopReason {
             StopReason::Moved => "its node is drained",
             StopReason::Outdated => "one of its secrets has changed",
             StopReason::VolumeChanges => "its volume is moved or restored",
+            StopReason::Restarted => "a rollout restarts it",
+            StopReason::Preempted => {
+                "it is not ready yet, and a working release needs the start gate"
+            }
             StopReason::Unhealthy => "its health check failed too often",
             StopReason::CrashLoop => "its bundle is in a crash loop",
             StopReason::Overdue => "it did not become ready in time",

@@ -6,7 +6,8 @@
 //! For each system one voter is the *owner*: a quorum of voters promised it so (`ownership`). The
 //! owner compares what users want with what it decided before and what nodes report, and changes the
 //! *assignment* of the system (`reconcile`): which instances are missing or too many and which nodes
-//! get them (`placement`), where volumes are (`volumes`), and one start at a time. Every change is on the disks of a quorum before a
+//! get them (`placement`), where volumes are (`volumes`), which release runs (`rollouts`), and
+//! one start at a time. Every change is on the disks of a quorum before a
 //! node is ordered anything. The node has the last word: it takes no instance for which it has no
 //! room, and obeys no owner that was replaced (`conduct-node`, `local_instances`).
 //!
@@ -24,14 +25,15 @@ mod explain;
 mod ownership;
 mod placement;
 mod reconcile;
+mod rollouts;
 mod scheduler;
 mod volume_access;
 mod volumes;
 
 pub use assignment::{
     Assigned, Assignment, Cause, ComponentKind, ComponentKinds, Content, Desired, DesiredState,
-    Epoch, Location, Operation, OperationKind, Phase, Requirements, Slot, SlotId, StopReason,
-    Termination, Version, Volume, VolumeFailure,
+    Epoch, Location, Operation, OperationKind, Phase, Requirements, Rollout, RolloutFailure,
+    RolloutResult, Slot, SlotId, Stage, StopReason, Termination, Version, Volume, VolumeFailure,
 };
 pub use cluster_view::{
     Action, Closed, ClusterView, Copies, CopyState, InstanceReport, InstanceState, NodeStatus,
@@ -43,7 +45,8 @@ pub use ownership::{
     Participation, Promise, PromiseWrites, PromisesStored, SchedulerMessage, StoredPromises,
 };
 pub use placement::{NewInstance, place, shortage};
-pub use scheduler::{Scheduler, SchedulerEffect, SchedulerInput};
+pub use rollouts::{RolloutAction, RolloutCommand, RolloutEnd, RolloutRequest, RolloutRequests};
+pub use scheduler::{Requests, Scheduler, SchedulerEffect, SchedulerInput};
 pub use volume_access::epochs;
 pub use volumes::{VolumeAction, VolumeDecision, VolumeRequest, VolumeRequests};
 

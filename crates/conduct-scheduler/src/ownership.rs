@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-use conduct_model::{NodeKey, Span, SystemName, Time, Voters};
+use conduct_model::{BundleId, NodeKey, Span, SystemName, Time, Traffic, Voters};
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{Assignment, Epoch, Version, hash_of_node, mix};
@@ -65,6 +65,8 @@ pub enum SchedulerMessage {
     Updates(Updates),
     /// From an owner to a node that has or gets a volume. The node answers with its report.
     VolumeOrder(Version, VolumeOrder),
+    /// From a node with a proxy to the owner of a rollout: the requests since its last message.
+    Traffic(BundleId, Traffic),
 }
 
 /// A claim to own a system.
@@ -510,7 +512,8 @@ impl Elections {
             }
             SchedulerMessage::Orders(_)
             | SchedulerMessage::Updates(_)
-            | SchedulerMessage::VolumeOrder(..) => {}
+            | SchedulerMessage::VolumeOrder(..)
+            | SchedulerMessage::Traffic(..) => {}
         }
         self.finish()
     }

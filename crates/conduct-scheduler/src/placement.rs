@@ -17,6 +17,7 @@ use crate::cluster_view::{
     Closed, ClusterView, InstanceState, LOAD_MAX, Node, NodeStatus, Rejection, ReportedInstance,
     Resource, RoleMatching, VolumeProblem, VolumeWait,
 };
+use crate::rollouts::restart_node;
 use crate::volume_access::{self, users};
 
 /// An instance that needs a node.
@@ -405,7 +406,9 @@ fn new_instance<'a>(situation: &Situation<'a>, slot: SlotId) -> NewInstance<'a> 
         requirements: &desired.requirements,
         affinity: desired.affinity,
         volume_node: volume_access::node_of(situation.assignment, &desired.requirements),
-        prefer: prefer.filter(|node| !avoid.contains(node)),
+        prefer: restart_node(situation.assignment, slot.bundle)
+            .or(prefer)
+            .filter(|node| !avoid.contains(node)),
         avoid,
         rejected_by: rejected_by.map_or(&[], Vec::as_slice),
     }

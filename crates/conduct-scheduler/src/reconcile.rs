@@ -9,11 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{discriminant, take};
 use std::sync::Arc;
 
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Restart, Span, SystemName, Time};
+use conduct_model::{
+    BundleId, Digest, InstanceId, NodeKey, Restart, Span, SystemName, Time, Traffic,
+};
 
 use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Cause, Content, DesiredState, Epoch, Outcome, Phase,
-    Slot, SlotId, StopReason, Termination, Version, hash_of_node, mix,
+    Rollout, RolloutFailure, Slot, SlotId, StopReason, Termination, Version, hash_of_node, mix,
 };
 use crate::cluster_view::{
     Action, ClusterView, InstanceReport, InstanceState, NodeStatus, Order, Rejection, Seed, Update,
@@ -21,6 +23,7 @@ use crate::cluster_view::{
 };
 use crate::explain::{Decision, DecisionEvent};
 use crate::placement::{Holds, Plan, Shortage, Situation, plan};
+use crate::rollouts::{RolloutEnd, RolloutOwner, RolloutRequests, restart_stops};
 use crate::volume_access::epochs;
 use crate::volumes::{VolumeChanges, VolumeOwner, VolumeRequests, VolumeStep};
 
@@ -64,6 +67,9 @@ const PLAN_SPAN: Span = Span::secs(1);
 /// The time to start where the bundle is not loaded any more.
 const START_TIMEOUT: Span = Span::secs(60);
 
+/// A release that has never been ready keeps the start gate for this long while others wait.
+const PREEMPTION_SPAN: Span = Span::secs(5);
+
 /// For clocks that drift and daemons that are slow to report.
 const SLACK: Span = Span::secs(1);
 
@@ -79,6 +85,9 @@ pub(crate) struct Reconciler {
     salt: u64,
     began: Time,
     now: Time,
+    /// What users have asked for.
+    requested: DesiredState,
+    /// The same with the scales that a rollout sets.
     desired: DesiredState,
     /// As decided; confirmed up to `confirmed`.
     assignment: Assignment,
@@ -100,6 +109,11 @@ pub(crate) struct Reconciler {
     volumes: VolumeOwner,
     /// The number of the decision that last changed a volume: orders wait until that is confirmed.
     last_volume_decision: u64,
+    rollouts: RolloutOwner,
+    /// The same for the records that end a rollout.
+    last_rollout_decision: u64,
+    /// When such records were last asked for.
+    ends_asked_at: Option<Time>,
     /// As they were published.
     volume_waits: BTreeMap<BundleId, VolumeWait>,
     /// Whether another plan could differ from the last one.
@@ -120,6 +134,7 @@ pub(crate) struct Decisions {
     pub(crate) proposal: Option<Arc<Assignment>>,
     pub(crate) orders: BTreeMap<NodeKey, Vec<Order>>,
     pub(crate) volume_orders: Vec<(NodeKey, Version, VolumeOrder)>,
+    pub(crate) rollout_ends: Vec<RolloutEnd>,
     /// A node obeys an owner of this later epoch.
     pub(crate) later_epoch: Option<Epoch>,
     /// A node obeyed this epoch before this owner had it: it was forgotten and used again.
@@ -180,6 +195,10 @@ impl Reconciler {
         let mut reconciler = Reconciler {
             volumes: VolumeOwner::new(system.clone(), seed),
             last_volume_decision: 0,
+            rollouts: RolloutOwner::default(),
+            last_rollout_decision: 0,
+            ends_asked_at: None,
+            requested: DesiredState::new(),
             volume_waits: BTreeMap::new(),
             system,
             salt,
@@ -215,6 +234,7 @@ impl Reconciler {
     pub(crate) fn reconcile(&mut self, now: Time, cluster: &mut ClusterView) -> Decisions {
         self.now = now;
         self.follow_instances(cluster);
+        self.advance_rollout(cluster);
         self.change_volumes(cluster, &[]);
         self.retry_on_repaired_volumes(cluster);
         self.retry_crash_loop(cluster);
@@ -233,7 +253,8 @@ impl Reconciler {
 
     pub(crate) fn set_desired(&mut self, now: Time, desired: DesiredState) {
         self.now = now;
-        let before = std::mem::replace(&mut self.desired, desired);
+        let before = std::mem::replace(&mut self.requested, desired.clone());
+        self.desired = desired;
         self.replan = true;
         for (bundle, desired) in self.desired.clone() {
             if before.get(&bundle) != Some(&desired) {
@@ -258,8 +279,15 @@ impl Reconciler {
         }
     }
 
-    pub(crate) fn set_volume_requests(&mut self, requests: VolumeRequests) {
-        self.volumes.requests = requests;
+    pub(crate) fn set_requests(&mut self, volumes: VolumeRequests, rollouts: RolloutRequests) {
+        (self.volumes.requests, self.rollouts.requests, self.ends_asked_at) =
+            (volumes, rollouts, None);
+    }
+
+    pub(crate) fn add_traffic(&mut self, bundle: BundleId, traffic: &Traffic) {
+        if let Some(rollout) = &self.assignment.rollout {
+            self.rollouts.add_traffic(rollout, bundle, traffic);
+        }
     }
 
     /// Somebody set the scale again: failures are forgiven, and completed instances run again.
@@ -283,6 +311,7 @@ impl Reconciler {
             request: assigned.request,
             missing: assigned.missing,
             restarts: assigned.restarts,
+            is_established: assigned.is_established,
             ..BundleAssignment::default()
         };
         let all = |id: &SlotId| id.bundle == bundle;
@@ -487,6 +516,8 @@ impl Reconciler {
             (Phase::Running, InstanceState::Unhealthy)
                 if !assigned.moving && self.may_stop_unhealthy(id.bundle) =>
             {
+                let (instance, node) = (assigned.instance, assigned.node);
+                self.fail_rollout((id, &assigned), RolloutFailure::Unhealthy { instance, node });
                 self.stop(id, StopReason::Unhealthy);
             }
             _ => {}
@@ -536,10 +567,21 @@ impl Reconciler {
     // How instances end, and when the next one starts.
 
     fn handle_end(&mut self, (id, assigned): (SlotId, Assigned), termination: Termination) {
+        let outcome = termination.outcome(self.restart_policy(id.bundle));
+        let is_to_blame =
+            outcome != Outcome::Interrupted && termination.cause != Cause::ArchiveDamaged;
+        let (instance, node) = (assigned.instance, assigned.node);
+        if is_to_blame && !assigned.is_stopping() {
+            let termination = termination.clone().shortened();
+            self.fail_rollout(
+                (id, &assigned),
+                RolloutFailure::Ended { instance, node, termination },
+            );
+        }
         if self.is_started_job(id, &assigned) && termination.cause != Cause::ArchiveDamaged {
             return self.end_job((id, assigned), termination);
         }
-        match (assigned.phase, termination.outcome(self.restart_policy(id.bundle))) {
+        match (assigned.phase, outcome) {
             (Phase::Stopping(StopReason::Overdue), _) => {
                 self.remove_slot(id);
                 let cause = Cause::StartTimedOut;
@@ -682,6 +724,7 @@ impl Reconciler {
 
     /// An instance became ready: earlier failures are forgiven, and others may want to try again.
     fn handle_successful_start(&mut self, bundle: BundleId) {
+        self.change_bundle(bundle).is_established = true;
         if self.assignment.bundles.get(&bundle).is_some_and(|it| it.failed_starts > 0) {
             let failures = self.change_bundle(bundle);
             let was_crash_loop = failures.is_crash_loop();
@@ -728,6 +771,56 @@ impl Reconciler {
         if let Some(bundle) = self.crash_loops.retry(self.now, &looping) {
             self.replan = true;
             self.publish_about_bundle(bundle, Decision::Retried);
+        }
+    }
+
+    /// Takes a step of [`crate::rollouts`], and does what follows for instances.
+    fn advance_rollout(&mut self, cluster: &ClusterView) {
+        if self.assignment.rollout.is_none() && self.rollouts.requests.is_empty() {
+            return;
+        }
+        let time = (self.now, self.highest_since);
+        if let Some(rollout) =
+            self.rollouts.advance(time, cluster, &self.requested, &self.assignment)
+        {
+            self.set_rollout(rollout);
+        }
+        for id in restart_stops(cluster, &self.assignment) {
+            self.stop(id, StopReason::Restarted);
+        }
+        let desired = self.rollouts.desired(cluster, &self.requested, &self.assignment);
+        self.replan |= desired != self.desired;
+        self.desired = desired;
+    }
+
+    fn set_rollout(&mut self, rollout: Rollout) {
+        let before = self.assignment.rollout.replace(rollout.clone());
+        if before.as_ref() == Some(&rollout) {
+            return;
+        }
+        self.has_changed = true;
+        self.last_rollout_decision = self.next_version.sequence;
+        let before = before.filter(|it| it.id == rollout.id);
+        // A release that failed earlier gets a new chance.
+        if let Some(new) = self.requested.get(&rollout.new).filter(|_| before.is_none()) {
+            self.begin_anew(rollout.new, new.request);
+        }
+        let progress = |it: &Rollout| (it.stage.clone(), it.replaced, it.is_paused);
+        if before.as_ref().map(progress) != Some(progress(&rollout)) {
+            self.publish_about_bundle(rollout.new, Decision::Rollout(Box::new(rollout)));
+        }
+    }
+
+    /// An instance failed. A rollout that has started it goes back.
+    fn fail_rollout(&mut self, (id, assigned): (SlotId, &Assigned), failure: RolloutFailure) {
+        if let Some(mut rollout) =
+            self.assignment.rollout.clone().filter(|it| it.is_new(id, assigned))
+        {
+            rollout.fail(failure);
+            if self.assignment.rollout.as_ref() != Some(&rollout) {
+                self.rollouts.restart_waits();
+            }
+            self.set_rollout(rollout);
         }
     }
 
@@ -955,6 +1048,11 @@ impl Reconciler {
     /// quorum that confirms where it runs also confirms that it may start.
     fn give_start_gate(&mut self, cluster: &ClusterView) {
         self.take_gate_from_overdue(cluster);
+        for (id, at) in self.preemptions(cluster) {
+            if at <= self.now {
+                self.stop(id, StopReason::Preempted);
+            }
+        }
         let bundles = self.assignment.bundles.keys();
         let gates: BTreeSet<&SystemName> = bundles.filter_map(|it| self.gate_of(*it)).collect();
         let free = gates.into_iter().filter(|gate| !self.is_anything_starting(cluster, gate));
@@ -966,6 +1064,43 @@ impl Reconciler {
             holder.inspect(|id| self.set_phase(*id, Phase::Pending));
             next.inspect(|id| self.set_phase(*id, Phase::HoldsGate));
         }
+    }
+
+    /// Instances that have to give up the start gate, and when. Their release has never been ready, and
+    /// an instance waits that is more likely to start. A start with volumes, or of a job, is never
+    /// interrupted, because it may change data.
+    fn preemptions(&self, cluster: &ClusterView) -> Vec<(SlotId, Time)> {
+        let preempted = self.gate_holders().filter_map(|id| {
+            let own = &self.assignment.bundles[&id.bundle];
+            if own.is_established
+                || self.has_volumes(id.bundle)
+                || self.restart_policy(id.bundle) == Restart::Never
+            {
+                return None;
+            }
+            let (ordered, gate) = (self.memory.get(&id)?.start_ordered?, self.gate_of(id.bundle)?);
+            let goes_first = |(other, assigned): (SlotId, &Assigned)| {
+                let bundle = &self.assignment.bundles[&other.bundle];
+                let reported = cluster.instance(&assigned.node, assigned.instance);
+                assigned.phase == Phase::Pending
+                    && self.uses_gate(other, gate)
+                    && self.may_start(cluster, other, assigned)
+                    && reported.is_some_and(|it| it.state == InstanceState::Prepared)
+                    && bundle.failed_starts == 0
+                    && bundle.slots[&other.number].quick_ends <= 1
+                    && (bundle.is_established
+                        || self.has_volumes(other.bundle)
+                        || own.failed_starts > 0)
+            };
+            self.assignment.instances().any(goes_first).then_some((id, ordered + PREEMPTION_SPAN))
+        });
+        preempted.collect()
+    }
+
+    fn may_start(&self, cluster: &ClusterView, id: SlotId, assigned: &Assigned) -> bool {
+        cluster.is_reachable(&assigned.node)
+            && (!cluster.is_drained(&assigned.node) || self.has_volumes(id.bundle))
+            && !self.may_not_start(id.bundle)
     }
 
     fn has_volumes(&self, bundle: BundleId) -> bool {
@@ -1042,14 +1177,13 @@ impl Reconciler {
     }
 
     /// Prepared instances come first. Of those bundles that start well come before those that fail,
-    /// the first instance of each bundle before any second, and then the one that waits longest.
+    /// releases that have been ready before new ones, the first instance of each bundle before any
+    /// second, and then the one that waits longest.
     fn next_to_start(&self, cluster: &ClusterView, gate: &SystemName) -> Option<SlotId> {
         let instances = self.assignment.instances().filter(|(id, assigned)| {
             matches!(assigned.phase, Phase::Pending | Phase::HoldsGate)
                 && self.uses_gate(*id, gate)
-                && cluster.is_reachable(&assigned.node)
-                && (!cluster.is_drained(&assigned.node) || self.has_volumes(id.bundle))
-                && !self.may_not_start(id.bundle)
+                && self.may_start(cluster, *id, assigned)
         });
         let next = instances.min_by_key(|(id, assigned)| {
             let reported = cluster.instance(&assigned.node, assigned.instance);
@@ -1057,7 +1191,8 @@ impl Reconciler {
             let has_gate = assigned.phase == Phase::HoldsGate;
             let bundle = self.assignment.bundles.get(&id.bundle);
             let failed_starts = bundle.map_or(0, |bundle| bundle.failed_starts);
-            (!is_prepared, !has_gate, failed_starts, id.number, assigned.since, id.bundle)
+            let is_new = !bundle.is_some_and(|bundle| bundle.is_established);
+            (!is_prepared, !has_gate, failed_starts, is_new, id.number, assigned.since, id.bundle)
         });
         next.map(|(id, _)| id)
     }
@@ -1114,6 +1249,12 @@ impl Reconciler {
             let orders = self.volumes.orders(self.now, cluster, (&self.desired, &self.assignment));
             let orders = orders.into_iter().map(|(node, order)| (node, confirmed, order));
             self.decisions.volume_orders.extend(orders);
+        }
+        if self.last_rollout_decision <= confirmed.sequence
+            && self.ends_asked_at.is_none_or(|at| self.now.since(at) >= REPEAT_SPAN)
+        {
+            self.decisions.rollout_ends = self.rollouts.ends(&self.desired, &self.assignment);
+            self.ends_asked_at = (!self.decisions.rollout_ends.is_empty()).then_some(self.now);
         }
         for (node, instance) in take(&mut self.surplus) {
             self.order(confirmed, node, instance, Action::Stop);
@@ -1213,6 +1354,9 @@ impl Reconciler {
         let mut due: Vec<Time> = proposed.into_iter().chain(retry).collect();
         due.extend(shortage.map(|(at, _)| at + PLAN_SPAN));
         let later = |at: &Time| *at > self.now;
+        due.extend(self.rollouts.due(&self.assignment).filter(later));
+        due.extend(self.ends_asked_at.map(|at| at + REPEAT_SPAN).filter(later));
+        due.extend(self.preemptions(cluster).into_iter().map(|(_, at)| at).filter(later));
         due.extend(self.volumes.next_due().filter(later));
         due.extend(self.rejections.values().flatten().map(|(.., until)| *until).filter(later));
         // From then on instances start although the address of a running one is not known.

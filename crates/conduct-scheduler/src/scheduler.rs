@@ -18,6 +18,7 @@ use crate::ownership::{
     StoredPromises,
 };
 use crate::reconcile::{Decisions, Reconciler};
+use crate::rollouts::{RolloutEnd, RolloutRequests};
 use crate::volumes::{VolumeRequests, reservation};
 
 /// At most this many owners with unplaced instances look for room per millisecond. With thousands of
@@ -45,7 +46,7 @@ pub enum SchedulerInput {
     /// Empty when nothing of the system is loaded. As for `Node`.
     Desired { system: SystemName, desired: DesiredState },
     /// What operators have asked for. As for `Node`.
-    VolumeRequests { system: SystemName, requests: VolumeRequests },
+    Requests { system: SystemName, requests: Requests },
     /// As another node wrote it, merged and not yet on the disk of this one; `None` when nothing of
     /// the system is loaded any more.
     Assignment { system: SystemName, assignment: Option<Arc<Assignment>> },
@@ -66,6 +67,13 @@ pub enum SchedulerInput {
     Refused { system: SystemName, epoch: Epoch },
 }
 
+/// The open requests of operators for one system.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Requests {
+    pub volumes: VolumeRequests,
+    pub rollouts: RolloutRequests,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SchedulerEffect {
     /// Send on a stream. Orders may be for this node itself.
@@ -82,6 +90,11 @@ pub enum SchedulerEffect {
         assignment: Arc<Assignment>,
     },
     Event(Box<DecisionEvent>),
+    /// Write these records. May come again until the request has a result.
+    EndRollout {
+        system: SystemName,
+        end: Box<RolloutEnd>,
+    },
     /// This node votes now: hand over status and report of every node, and the desired state of
     /// every system.
     Refill,
@@ -97,7 +110,7 @@ pub struct Scheduler {
     elections: Elections,
     cluster: ClusterView,
     desired: BTreeMap<SystemName, DesiredState>,
-    volume_requests: BTreeMap<SystemName, VolumeRequests>,
+    requests: BTreeMap<SystemName, Requests>,
     /// Systems whose assignment still names something.
     assigned: BTreeSet<SystemName>,
     barred: BTreeSet<SystemName>,
@@ -131,7 +144,7 @@ impl Scheduler {
             elections: Elections::new(now, me, stored),
             cluster: ClusterView::new(role_rule),
             desired: BTreeMap::new(),
-            volume_requests: BTreeMap::new(),
+            requests: BTreeMap::new(),
             assigned: BTreeSet::new(),
             barred: BTreeSet::new(),
             owned: BTreeMap::new(),
@@ -216,8 +229,8 @@ impl Scheduler {
                 self.cluster.forget(&node);
                 return self.look_at_users_of(&node);
             }
-            SchedulerInput::VolumeRequests { system, requests } => {
-                return self.handle_volume_requests(&system, requests);
+            SchedulerInput::Requests { system, requests } => {
+                return self.handle_requests(&system, requests);
             }
             SchedulerInput::Desired { system, desired } => {
                 return self.handle_desired_state(&system, desired);
@@ -235,6 +248,12 @@ impl Scheduler {
             }
             SchedulerInput::Message { from, message: SchedulerMessage::Updates(updates) } => {
                 return self.handle_updates(from, updates);
+            }
+            SchedulerInput::Message {
+                message: SchedulerMessage::Traffic(bundle, traffic), ..
+            } => {
+                let Some(system) = self.systems.get(&bundle).cloned() else { return };
+                return self.reconcile(&system, |owner, _| owner.add_traffic(bundle, &traffic));
             }
             SchedulerInput::Message { from, message } => self.elections.receive(now, from, message),
             SchedulerInput::Stored(stored) => self.elections.stored(now, stored),
@@ -264,7 +283,7 @@ impl Scheduler {
                 // What it knows of the others is of no use to it any more.
                 self.cluster = ClusterView::new(self.role_rule);
                 self.systems.clear();
-                let requested = std::mem::take(&mut self.volume_requests).into_keys();
+                let requested = std::mem::take(&mut self.requests).into_keys();
                 for system in std::mem::take(&mut self.desired).into_keys().chain(requested) {
                     self.update_election(&system);
                 }
@@ -337,14 +356,16 @@ impl Scheduler {
         self.update_election(system);
     }
 
-    fn handle_volume_requests(&mut self, system: &SystemName, requests: VolumeRequests) {
+    fn handle_requests(&mut self, system: &SystemName, requests: Requests) {
         if !self.is_voter() {
             return;
         }
-        self.reconcile(system, |owner, _| owner.set_volume_requests(requests.clone()));
-        match requests.is_empty() {
-            true => self.volume_requests.remove(system),
-            false => self.volume_requests.insert(system.clone(), requests),
+        self.reconcile(system, |owner, _| {
+            owner.set_requests(requests.volumes.clone(), requests.rollouts.clone());
+        });
+        match requests == Requests::default() {
+            true => self.requests.remove(system),
+            false => self.requests.insert(system.clone(), requests),
         };
         self.update_election(system);
     }
@@ -385,9 +406,11 @@ impl Scheduler {
     fn update_election(&mut self, system: &SystemName) {
         let mut desired = self.desired.get(system).into_iter().flat_map(DesiredState::values);
         let owned = self.owned.get(system).map(Reconciler::assignment);
-        let mut requests = self.volume_requests.get(system).into_iter().flat_map(BTreeMap::values);
+        let requests = self.requests.get(system);
         let is_wanted = desired.any(|desired| desired.scale > 0)
-            || requests.any(|(_, request)| request.based_on.is_none())
+            || requests.is_some_and(|it| {
+                !it.rollouts.is_empty() || it.volumes.values().any(|(_, it)| it.based_on.is_none())
+            })
             || owned.is_some_and(Assignment::is_in_use)
             || self.assigned.contains(system);
         let barred = self.barred.contains(system);
@@ -419,7 +442,8 @@ impl Scheduler {
         let desired = self.desired.get(system).cloned().unwrap_or_default();
         let subject = (system.clone(), epoch);
         let mut owner = Reconciler::new(self.now, self.generation, subject, known, desired);
-        owner.set_volume_requests(self.volume_requests.get(system).cloned().unwrap_or_default());
+        let Requests { volumes, rollouts } = self.requests.get(system).cloned().unwrap_or_default();
+        owner.set_requests(volumes, rollouts);
         self.owned.insert(system.clone(), owner);
         self.reconcile(system, |_, _| ());
     }
@@ -467,8 +491,15 @@ impl Scheduler {
     }
 
     fn carry_out(&mut self, system: &SystemName, decisions: Decisions) {
-        let Decisions { events, proposal, orders, volume_orders, later_epoch, epoch_reused } =
-            decisions;
+        let Decisions {
+            events,
+            proposal,
+            orders,
+            volume_orders,
+            rollout_ends,
+            later_epoch,
+            epoch_reused,
+        } = decisions;
         self.effects
             .extend(events.into_iter().map(|event| SchedulerEffect::Event(Box::new(event))));
         if let Some(assignment) = proposal {
@@ -477,6 +508,10 @@ impl Scheduler {
                 assignment: Arc::clone(&assignment),
             });
             self.handle_assignment(system, Some(assignment));
+        }
+        for end in rollout_ends {
+            self.effects
+                .push(SchedulerEffect::EndRollout { system: system.clone(), end: Box::new(end) });
         }
         for (to, version, order) in volume_orders {
             let message = SchedulerMessage::VolumeOrder(version, order);

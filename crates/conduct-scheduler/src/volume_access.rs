@@ -49,15 +49,24 @@ pub(crate) fn check(
     waits.min_by_key(|wait| !wait.problem.lasts())
 }
 
+/// A copy that may be newer than the present one. The voters have lost the decision that made it, or it is
+/// from an earlier cluster.
+pub(crate) fn unknown_copy(
+    cluster: &ClusterView,
+    (system, name): (&SystemName, &VolumeName),
+    volume: Option<&Volume>,
+) -> Option<Location> {
+    let last_number = volume.map_or(0, |it| it.last_number);
+    let complete = cluster.copies(system, name).filter(|(_, state)| state.is_complete());
+    complete.map(|(copy, _)| copy).find(|copy| copy.epoch.number > last_number)
+}
+
 fn problem(
     cluster: &ClusterView,
     (system, name): (&SystemName, &VolumeName),
     volume: Option<&Volume>,
 ) -> Option<VolumeProblem> {
-    let last_number = volume.map_or(0, |it| it.last_number);
-    let mut complete = cluster.copies(system, name).filter(|(_, state)| state.is_complete());
-    // The voters have lost the decision that made it, or it is from an earlier cluster.
-    if let Some((copy, _)) = complete.find(|(copy, _)| copy.epoch.number > last_number) {
+    if let Some(copy) = unknown_copy(cluster, (system, name), volume) {
         return Some(VolumeProblem::UnknownCopy(copy));
     }
     let Some(volume) = volume else {

@@ -23,7 +23,7 @@ use crate::assignment::{
 };
 use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeOrder};
 use crate::placement::place_volumes;
-use crate::volume_access::{declared_size, uncreated, users};
+use crate::volume_access::{declared_size, uncreated, unknown_copy, users};
 
 /// What an operator asks for. The owner handles each request at most once.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -259,6 +259,10 @@ impl VolumeStep<'_> {
             if volume.operation.is_some() {
                 return Err(VolumeFailure::Busy(member));
             }
+            // The new copy would get a higher number, and hide the other one.
+            if unknown_copy(self.cluster, (&self.owner.system, &member), Some(volume)).is_some() {
+                return Err(VolumeFailure::UnknownCopy(member));
+            }
             let size = size_bytes.filter(|_| member == *name).or(volume.size_bytes);
             if volume.present.is_some_and(|it| Some(it.node) != node || size != volume.size_bytes) {
                 sizes.insert(member, size);
@@ -286,6 +290,7 @@ impl VolumeStep<'_> {
                 && volume.operation.is_none()
                 && volume.size_bytes < Some(size)
                 && self.cluster.has_complete(present, &self.owner.system, name)
+                && unknown_copy(self.cluster, (&self.owner.system, name), Some(volume)).is_none()
                 && self.owner.tried_sizes.insert((name.clone(), size))
             {
                 self.begin(&OperationKind::Move, present.node, [(name.clone(), Some(size))].into());

@@ -146,7 +146,7 @@ impl World {
                 }
             },
             Some((_, ClientKind::Driver)) => self.clients.keep_reply(client, reply.clone()),
-            Some((_, ClientKind::Proxy)) | None => {}
+            Some((_, ClientKind::Proxy | ClientKind::Changer)) | None => {}
         }
     }
 
@@ -220,7 +220,7 @@ impl World {
                     self.try_another(id, node);
                 }
                 ClientKind::Instance(instance, tries) => self.call_again(node, instance, tries),
-                ClientKind::Proxy | ClientKind::Driver => {}
+                ClientKind::Proxy | ClientKind::Changer | ClientKind::Driver => {}
             }
         }
     }
@@ -246,6 +246,13 @@ impl World {
         let request = conduct_node::Request { client, id, command };
         self.input_in(node, delay, Input::Request(request));
         client
+    }
+
+    /// An operator changes a volume or a rollout.
+    pub(crate) fn send_change(&mut self, node: usize, command: Command) {
+        self.disturb(node);
+        self.compare_clocks();
+        self.send_command(node, Moment::ZERO, ClientKind::Changer, command);
     }
 
     /// Clients that follow the events of a node get one.

@@ -28,7 +28,7 @@ macro_rules! kinds {
 
 pub const KINDS: &[FaultKind] = kinds![
     cut, flap, weather, clog, kill, power, pause, clock, disk, rot, replace, instance, attack,
-    drain, join, poison, secret, volume
+    drain, join, poison, secret, volume, rollout
 ];
 
 /// The choices for a fault.
@@ -254,6 +254,10 @@ fn volume(_: &mut Target<'_>) -> Fault {
     Fault::new("an operator moves or restores a volume").begin(World::operate_volumes)
 }
 
+fn rollout(_: &mut Target<'_>) -> Fault {
+    Fault::new("an operator deploys, or changes a rollout").begin(World::operate_rollouts)
+}
+
 fn attack(_: &mut Target<'_>) -> Fault {
     Fault::new("an attacker sends recorded packets again")
         .begin(|world| world.attack(true))
@@ -388,12 +392,11 @@ impl FaultKind {
         fault
     }
 
-    /// An operator who changes volumes from the beginning to the end, so that other faults meet that.
-    pub(crate) fn draw_lasting_operator(dice: &mut Dice, lasts: Moment) -> Fault {
+    /// An operator who acts from the beginning to the end, so that other faults meet that.
+    pub(crate) fn draw_lasting_operator(self, dice: &mut Dice, lasts: Moment) -> Fault {
         let every = secs(dice.within(3..12));
-        let fault = Fault::new(format!("an operator moves or restores a volume every {every} s"));
-        Fault { kind: "volume", at: secs(4), lasts, every: Some(every), ..fault }
-            .begin(World::operate_volumes)
+        let fault = self.draw(dice, 2, secs(4), lasts);
+        Fault { lasts, every: Some(every), ..fault }
     }
 
     /// A bad network from the beginning to the end.

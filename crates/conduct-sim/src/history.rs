@@ -1,6 +1,6 @@
 //! The requests of clients, their outcomes, and the possible scales of a bundle.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -102,10 +102,21 @@ pub struct Bundle {
     pub program: Program,
 }
 
+/// The service that an operator deploys again and again.
+#[derive(Clone, Debug, Default)]
+pub struct Releases {
+    pub all: Vec<BundleId>,
+    /// It becomes ready, and fails every second request.
+    pub(crate) failing: Option<BundleId>,
+    pub scale: u32,
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct History {
     pub operations: Vec<Operation>,
     pub bundles: BTreeMap<BundleId, Bundle>,
+    /// The names of the bundles that rollouts were requested for.
+    pub(crate) deployed: BTreeSet<String>,
 }
 
 impl History {
@@ -139,6 +150,11 @@ impl History {
             retries: 0,
         });
         id
+    }
+
+    /// The bundles whose scales follow from the requests here. Rollouts set those of the others.
+    pub fn scaled(&self) -> impl Iterator<Item = (&BundleId, &Bundle)> {
+        self.bundles.iter().filter(|(_, it)| !self.deployed.contains(&it.descriptor.name))
     }
 
     pub fn about(&self, bundle: BundleId) -> impl Iterator<Item = &Operation> {
@@ -259,6 +275,8 @@ pub(crate) enum ClientKind {
     /// An instance that reports that it is ready, and how often it tried before.
     Instance(InstanceId, u8),
     Proxy,
+    /// An operator who changes a volume or a rollout, and does not try again.
+    Changer,
     /// A scenario.
     Driver,
 }
@@ -302,6 +320,10 @@ impl Clients {
     pub(crate) fn take_all_at(&mut self, node: usize) -> Vec<ClientKind> {
         let lost = self.waiting.extract_if(.., |_, (at, _)| *at == node);
         lost.map(|(_, (_, kind))| kind).collect()
+    }
+
+    pub(crate) fn is_any(&self, kind: ClientKind) -> bool {
+        self.waiting.values().any(|(_, it)| *it == kind)
     }
 
     pub(crate) fn is_any_at(&self, node: usize) -> bool {

@@ -8,9 +8,9 @@ use conduct_node::{Config, Crash, Node, Restored, Settled};
 use conduct_state::Summary;
 
 use crate::disk::{Disk, Records};
+use crate::folders::VolumeStore;
 use crate::instance::{Instance, Phase};
 use crate::time::{Dice, Moment, micros};
-use crate::volumes::VolumeStore;
 
 pub struct Machine {
     /// The settings of every daemon that starts on this machine.

@@ -163,9 +163,9 @@ fn draw_faults(seed: u64, kinds: &[FaultKind], nodes: usize, lasts: Moment) -> V
     if has_weather && dice.hits(PerMillion::percent(30)) {
         faults.insert(0, FaultKind::draw_lasting_weather(&mut dice, lasts));
     }
-    if has_volumes(kinds) {
-        faults
-            .insert(0, FaultKind::draw_lasting_operator(&mut Dice::of(seed, "operator", 0), lasts));
+    for kind in kinds.iter().filter(|kind| ["volume", "rollout"].contains(&kind.name)) {
+        let mut dice = Dice::of(seed, "operator", u64::from(kind.name == "rollout"));
+        faults.insert(0, kind.draw_lasting_operator(&mut dice, lasts));
     }
     faults
 }

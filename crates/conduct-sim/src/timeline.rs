@@ -5,7 +5,7 @@ use conduct_model::{BundleId, Happening, TraceLine};
 use conduct_node::{self as node, Event, EventKind, Reply};
 
 use crate::fact::{Decision, Fact, Line, Recording};
-use crate::history::{OperationId, Request};
+use crate::history::{ClientKind, OperationId, Request};
 use crate::world::World;
 
 /// Wall clocks without a fault differ by less than this.
@@ -21,7 +21,11 @@ impl World {
                 what: event.kind.name(),
             }),
             Fact::Requested(_) => self.compare_clocks(),
-            Fact::WallClockSet(_) if self.is_any_request_pending() => self.compare_clocks(),
+            Fact::WallClockSet(_)
+                if self.is_any_request_pending() || self.clients.is_any(ClientKind::Changer) =>
+            {
+                self.compare_clocks();
+            }
             _ => {}
         }
         if self.recording == Recording::Nothing {
@@ -40,7 +44,7 @@ impl World {
     }
 
     /// A request is under way: checks whether a voter may refuse its stamp.
-    fn compare_clocks(&mut self) {
+    pub(crate) fn compare_clocks(&mut self) {
         let skews = || self.machines.iter().map(|machine| machine.clock.wall_skew_millis);
         let apart = skews().max().unwrap_or_default() - skews().min().unwrap_or_default();
         if apart > CLOCKS_APART_MILLIS {

@@ -4,50 +4,16 @@
 //! An instance writes once when it starts and once when it ends. A folder remembers the last write
 //! that it contains, so a checker sees every write that a move has missed.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use conduct_model::{InstanceId, VolumeCopy, VolumeId};
 use conduct_node::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
 use conduct_node::{Command, Input, VolumeAction, VolumeRequest};
 
 use crate::bugs::Bug;
 use crate::disk::DiskFault;
-use crate::history::ClientKind;
+use crate::folders::{Data, Folder};
 use crate::machine::index_of;
-use crate::time::{Moment, millis};
+use crate::time::millis;
 use crate::world::{Needs, World};
-
-/// The volumes on one machine.
-#[derive(Clone, Debug, Default)]
-pub struct VolumeStore {
-    pub folders: BTreeMap<VolumeCopy, Folder>,
-    /// The latest order for each copy that is not answered yet, by a number.
-    jobs: BTreeMap<VolumeCopy, u64>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Folder {
-    pub is_complete: bool,
-    pub data: Data,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Data {
-    Empty,
-    /// From a snapshot that an operator has asked for, and not used yet.
-    Restored,
-    /// Up to the write with this number.
-    Written(u64),
-}
-
-/// What all machines together should have.
-#[derive(Clone, Debug, Default)]
-pub struct VolumeHistory {
-    pub latest: BTreeMap<VolumeId, Data>,
-    /// Volumes that had a folder on a disk that was replaced.
-    pub lost: BTreeSet<VolumeId>,
-    count: u64,
-}
 
 impl World {
     pub(crate) fn volume_order(&mut self, node: usize, order: VolumeOrder) {
@@ -206,8 +172,7 @@ impl World {
         };
         if self.machines[node].daemon.is_some() {
             let command = self.volume_command(node, volume, action);
-            self.disturb(node);
-            self.send_command(node, Moment::ZERO, ClientKind::Proxy, command);
+            self.send_change(node, command);
         }
     }
 }

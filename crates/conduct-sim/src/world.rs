@@ -12,13 +12,13 @@ use conduct_node::{Effect, Node, Pool, View};
 use crate::bugs::{Bug, Bugs};
 use crate::disk::DiskFault;
 use crate::fact::{Coverage, Decision, Fact, Fingerprint, Line, Recording, Violation};
-use crate::history::{Clients, History, Outcome};
+use crate::folders::VolumeHistory;
+use crate::history::{Clients, History, Outcome, Releases};
 use crate::instance::{Instance, Phase};
 use crate::machine::Machine;
 use crate::network::{Conditions, LinkSet, Network};
 use crate::time::{Moment, Schedule, millis, secs};
 use crate::views::Views;
-use crate::volumes::VolumeHistory;
 
 pub struct World {
     pub seed: u64,
@@ -31,6 +31,7 @@ pub struct World {
     pub network: Network,
     pub history: History,
     pub volumes: VolumeHistory,
+    pub releases: Releases,
     pub(crate) clients: Clients,
     /// Counts the transfers of archives.
     pub(crate) transfers: u64,
@@ -148,6 +149,7 @@ impl World {
             network: Network::new(seed, nodes),
             history: History::default(),
             volumes: VolumeHistory::default(),
+            releases: Releases::default(),
             clients: Clients::new(seed),
             transfers: 0,
             disturbed: Moment::ZERO,

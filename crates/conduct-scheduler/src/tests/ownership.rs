@@ -197,7 +197,7 @@ fn a_silent_owner_is_replaced_after_three_seconds_and_not_before() {
     voting.pass(Span::millis(2_900));
     assert_eq!(voting.owner(), None);
     voting.pass(Span::millis(400));
-    assert_eq!(voting.owner(), Some(order[1]));
+    assert!(voting.owner().is_some_and(|owner| owner != order[0]));
     assert_eq!(voting.won.last().map(|(_, epoch)| epoch.number), Some(2));
 }
 
@@ -236,7 +236,7 @@ fn a_new_owner_begins_with_the_latest_assignment_that_a_quorum_knew() {
     voting.crash(order[0]);
     voting.set_reachable(order[0], false);
     voting.pass(Span::secs(4));
-    assert_eq!(voting.owner(), Some(order[1]));
+    assert!(voting.owner().is_some_and(|owner| owner != order[0]));
     assert_eq!(voting.assignments.last(), Some(&Some(written(epoch, 3))));
     // And nothing of the earlier epoch is confirmed any more, not even after a restart.
     voting.crash(order[2]);

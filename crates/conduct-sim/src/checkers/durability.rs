@@ -210,7 +210,7 @@ impl Checker for HistoryIsKept {
         let core = &world.recovery.as_ref()?.core;
         core.iter().find_map(|node| {
             let view = world.view(*node)?;
-            world.history.bundles.keys().find_map(|bundle| {
+            world.history.scaled().find_map(|(bundle, _)| {
                 let known = view.bundles.get(bundle);
                 let scale = known.and_then(|known| known.desired).map(|desired| desired.scale);
                 let wrong = contradicts(world, *bundle, known.is_some(), scale)?;

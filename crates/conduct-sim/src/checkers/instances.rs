@@ -59,12 +59,13 @@ impl Checker for NotTooMany {
         if !world.looks.is_multiple_of(10) {
             return None;
         }
-        world.history.bundles.keys().find_map(|bundle| self.check(world, *bundle))
+        world.history.scaled().find_map(|(bundle, _)| self.check(world, *bundle))
     }
 }
 
 impl NotTooMany {
     fn check(&self, world: &World, bundle: BundleId) -> Option<String> {
+        world.history.scaled().find(|(id, _)| **id == bundle)?;
         let instances = world.running_of(bundle).map(|(_, instance)| instance);
         let running: Vec<&Instance> = instances.filter(|i| i.stopping.is_none()).collect();
         let is_exclusive = running.first()?.descriptor.is_exclusive();
@@ -114,7 +115,7 @@ pub(super) fn is_just_awake(world: &World, node: usize) -> bool {
 /// From the end of an instance until its replacement is ready.
 const REPLACED_WITHIN: Moment = secs(7);
 /// An instance that was killed from outside is started again after this at the latest.
-const BACK_OFF_MAX: Moment = secs(72);
+pub(super) const BACK_OFF_MAX: Moment = secs(72);
 /// A daemon has this long to restart while its machine answers.
 const RESTART_TIMEOUT: Moment = secs(15 + 4);
 /// The same, and until the leases there have expired.
@@ -129,7 +130,7 @@ fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
     let others = joined.filter(|node| !core.contains(node)).count() as u32;
     let is_open = |node: &&usize| !world.history.may_be_drained(**node, world.now, Moment::ZERO);
     let open = core.iter().filter(is_open).count() as u32;
-    world.history.bundles.iter().find_map(|(id, bundle)| {
+    world.history.scaled().find_map(|(id, bundle)| {
         if !bundle.descriptor.volumes.is_empty() || may_wait(world, *id, bundle) {
             return None;
         }
@@ -201,7 +202,7 @@ fn endless_stop(world: &World, recovery: &Recovery) -> Option<String> {
             && world.views.of(node).quarantined
             && recovery.core.iter().any(|core| sides.are_joined(node, *core))
     };
-    world.history.bundles.iter().find_map(|(id, bundle)| {
+    world.history.scaled().find_map(|(id, bundle)| {
         let running = world.running_of(*id).filter(|(_, instance)| {
             let node = instance.node;
             let can_stop = !world.machines[node].is_suspended() && !is_relayed(node);

@@ -11,6 +11,7 @@ mod instances;
 mod membership;
 mod quorum;
 mod restarts;
+mod rollouts;
 mod runs;
 mod start_gate;
 mod state;
@@ -30,6 +31,7 @@ const PROMISES: &[fn(&mut Rules)] = &[
     membership::rules,
     quorum::rules,
     restarts::rules,
+    rollouts::rules,
     start_gate::rules,
     state::rules,
     traffic::rules,

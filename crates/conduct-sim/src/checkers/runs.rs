@@ -65,6 +65,8 @@ const REQUIRED: &[(&str, u64)] = &[
     ("volumeChanged", 100),
     ("volumeFailed", 10),
     ("waitsForVolume", 10),
+    ("rolloutSucceeded", 100),
+    ("rolloutRolledBack", 100),
 ];
 
 /// States that were reached less often than required.

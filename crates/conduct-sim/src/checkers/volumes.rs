@@ -6,9 +6,9 @@ use conduct_model::{VolumeCopy, VolumeId};
 use super::Rules;
 use super::instances::{is_just_awake, may_wait};
 use crate::fact::Fact;
+use crate::folders::Data;
 use crate::instance::Instance;
 use crate::time::{Moment, secs};
-use crate::volumes::Data;
 use crate::world::{Checker, Recovery, World};
 
 pub(super) fn rules(rules: &mut Rules) {

@@ -10,4 +10,5 @@ mod packets;
 mod partitions;
 mod pauses;
 mod recovery;
+mod rollouts;
 mod volumes;

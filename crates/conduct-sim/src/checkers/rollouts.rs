@@ -1,0 +1,141 @@
+//! A rollout keeps the capacity of its service, never runs beside another one of its system, and ends
+//! with one release.
+
+use std::collections::BTreeMap;
+
+use conduct_model::{BundleId, InstanceId};
+use conduct_node::{Decision, EventKind, Rollout, RolloutResult, Stage, StopReason, View};
+
+use super::Rules;
+use super::instances::BACK_OFF_MAX;
+use crate::fact::Fact;
+use crate::instance::Instance;
+use crate::time::{Moment, secs};
+use crate::world::{Checker, Recovery, World};
+
+pub(super) fn rules(rules: &mut Rules) {
+    rules.always("a rollout keeps the minimum of ready instances", KeepsCapacity::default());
+    rules.always("each rollout replaces the release of the one before", OneAtATime);
+    rules.after_faults("every rollout ends with one release", |_| secs(70), unfinished);
+}
+
+/// Faults take instances too. An owner may not know that for so long.
+const UNNOTICED: Moment = secs(40);
+
+#[derive(Default)]
+struct KeepsCapacity {
+    /// Of the rollout that each node has last decided about as an owner.
+    minimums: BTreeMap<usize, u32>,
+    /// The instances that rollouts stop, with the minimum at that decision.
+    stopped: BTreeMap<InstanceId, u32>,
+}
+
+impl Checker for KeepsCapacity {
+    fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
+        match fact {
+            Fact::Published(event) => match &event.kind {
+                EventKind::Scheduling(Decision::Rollout(rollout)) => {
+                    // It also ends if the old release cannot come back.
+                    let is_over =
+                        matches!(rollout.stage, Stage::Ended(RolloutResult::RolledBack(_)));
+                    let minimum = if is_over { 0 } else { rollout.minimum() };
+                    self.minimums.insert(node, minimum);
+                    // The stops of this rollout may overtake those of the one before.
+                    self.stopped.values_mut().for_each(|it| *it = minimum.min(*it));
+                }
+                EventKind::Scheduling(Decision::Stopping(
+                    StopReason::ScaledDown | StopReason::Restarted,
+                )) => {
+                    let bundle = event.bundle.filter(|it| world.releases.all.contains(it))?;
+                    let system = &world.history.bundles[&bundle].descriptor.system.name;
+                    // Another owner may have begun the rollout.
+                    let known = world.view(node)?.rollouts.get(system).map(Rollout::minimum);
+                    let minimum = self.minimums.get(&node).copied().min(known)?;
+                    self.stopped.insert(event.instance?, minimum);
+                }
+                _ => {}
+            },
+            Fact::Stopping(id) => {
+                let minimum = *self.stopped.get(id)?;
+                world.instance(node, *id)?.ready?;
+                let counts = |(other, it): &(&InstanceId, &Instance)| {
+                    let is_stopped =
+                        *other == id || it.stopping.is_some() && self.stopped.contains_key(other);
+                    let gone = it.stopping.or(it.ended);
+                    world.releases.all.contains(&it.bundle)
+                        && it.ready.is_some()
+                        && !is_stopped
+                        && gone.is_none_or(|at| world.now.since(at) < UNNOTICED)
+                };
+                let ready =
+                    world.machines.iter().flat_map(|it| &it.instances).filter(counts).count();
+                // A node that was away stops its instance long after the decision.
+                let is_late = world.now.since(world.machines[node].disturbed) < UNNOTICED
+                    && world.views.of(node).quarantined;
+                return (ready < minimum as usize && !is_late).then(|| {
+                    format!("{ready} of {minimum} are ready after the stop of {}", id.short())
+                });
+            }
+            _ => {}
+        }
+        None
+    }
+}
+
+fn scale_of(view: &View, release: BundleId) -> u32 {
+    view.bundles.get(&release).and_then(|it| it.desired).map_or(0, |it| it.scale)
+}
+
+/// Two rollouts at once would both replace the same release. So each release was replaced as often as
+/// it was deployed, except for the one that has a scale.
+struct OneAtATime;
+
+impl Checker for OneAtATime {
+    fn finish(&mut self, world: &World) -> Option<String> {
+        let view = world.view(*world.recovery.as_ref()?.core.first()?)?;
+        let mut balances: BTreeMap<BundleId, i32> =
+            world.releases.all.iter().map(|it| (*it, 0)).collect();
+        for rollout in view.objects.rollouts().iter().filter(|it| it.has_succeeded()) {
+            *balances.get_mut(&rollout.release())? += 1;
+            rollout.replaced().into_iter().for_each(|old| *balances.entry(old).or_default() -= 1);
+        }
+        let running = balances.keys().filter(|it| scale_of(&view, **it) > 0).count();
+        let is_wrong = |(release, balance): (&BundleId, &i32)| {
+            *balance != i32::from(scale_of(&view, *release) > 0)
+        };
+        (running > 1 || balances.iter().any(is_wrong)).then(|| {
+            format!("{running} releases have a scale; deployed minus replaced: {balances:?}")
+        })
+    }
+}
+
+/// Every request has a result, unless an operator has paused the rollout. Then exactly the instances of
+/// the release with a scale run.
+fn unfinished(world: &World, recovery: &Recovery) -> Option<String> {
+    world.releases.all.first()?;
+    let view = world.view(*recovery.core.first()?)?;
+    let is_whole = recovery.core.len() == world.machines.len();
+    if view.rollouts.values().any(|it| it.is_paused)
+        || world.releases.all.iter().any(|it| world.is_lost(*it))
+    {
+        return None;
+    }
+    if let Some(open) = view.objects.rollouts().iter().find(|it| it.ended.is_none()) {
+        return Some(format!("{} has no result: {:?}", open.id, view.rollouts.get(&open.system)));
+    }
+    let is_drained = |node| world.history.may_be_drained(node, world.now, Moment::ZERO);
+    world
+        .releases
+        .all
+        .iter()
+        .filter(|_| is_whole && !world.everyone().into_iter().any(is_drained))
+        .find_map(|release| {
+            let (running, scale) =
+                (world.running_of(*release).count(), scale_of(&view, *release) as usize);
+            let is_backing_off =
+                world.failed_at(*release).is_some_and(|at| world.now.since(at) < BACK_OFF_MAX);
+            let is_excused = running < scale && is_backing_off;
+            (running != scale && !is_excused)
+                .then(|| format!("{running} of {} run, not {scale}", release.short()))
+        })
+}
