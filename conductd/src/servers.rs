@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use conduct_http::{AdminSocket, NodeHandle, Services, exposed_endpoints, random_id};
-use conduct_ingress::{Ingress, PortSockets, Routing};
+use conduct_ingress::{Ingress, PortSockets, Routing, TrafficCounter};
 use conduct_model::BundleId;
 use conduct_node::{Command, View};
 use conduct_routing::{Clash, RoutingTable};
@@ -94,9 +94,12 @@ impl Servers {
             status: async_listener(&sockets.status)?,
             locator: async_listener(&sockets.locator)?,
         };
+        let node = services.node.clone();
         let http = Arc::new(conduct_http::serve(services, http, listeners, &stop));
         if let Some(ingress) = &ingress {
             let report = report_applied(ingress.applied(), Arc::clone(&http));
+            tokio::spawn(stop.clone().run_until_cancelled_owned(report));
+            let report = report_traffic(ingress.traffic(), node);
             tokio::spawn(stop.clone().run_until_cancelled_owned(report));
         }
         Ok(Servers { http, ingress, admin, control_socket, stop })
@@ -200,6 +203,23 @@ async fn report_applied(mut applied: watch::Receiver<u64>, http: Arc<conduct_htt
         if applied.changed().await.is_err() {
             return;
         }
+    }
+}
+
+/// Tells the owners of rollouts how their releases answer.
+async fn report_traffic(counter: Arc<TrafficCounter>, node: NodeHandle) {
+    const INTERVAL: Duration = Duration::from_millis(200);
+    loop {
+        for (id, traffic) in counter.take().await {
+            let view = Arc::clone(&node.views().borrow());
+            let Some(bundle) = view.bundles.keys().copied().find(|it| it.to_string() == id) else {
+                continue;
+            };
+            if node.command(random_id(), Command::Traffic { bundle, traffic }).await.is_err() {
+                return;
+            }
+        }
+        tokio::time::sleep(INTERVAL).await;
     }
 }
 

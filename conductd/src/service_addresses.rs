@@ -50,7 +50,7 @@ fn hosts<'v>(view: &'v View, caller: &Descriptor, name: &str) -> Vec<&'v BundleV
         it.system.name == caller.system.name
             && it.hostnames.iter().any(|own| own.eq_ignore_ascii_case(name))
     };
-    view.bundles.values().filter(|it| it.descriptor.as_deref().is_some_and(is_meant)).collect()
+    view.serving_bundles().filter(|it| it.descriptor.as_deref().is_some_and(is_meant)).collect()
 }
 
 /// The endpoints that a caller means by a service name.

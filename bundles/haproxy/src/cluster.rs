@@ -1,20 +1,26 @@
 //! Follows the routes of the cluster, and reports to the node which of them HAProxy has applied.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use conduct_api::Routes;
+use conduct_api::{Routes, TrafficReport};
 use conduct_client::{Client, ClientError};
+use conduct_haproxy::changes::ServerName;
+use conduct_haproxy::config::server_name;
 use conduct_model::{Acl, System};
-use conduct_routing::{EndpointId, ExposedEndpoint};
+use conduct_routing::{EndpointId, ExposedEndpoint, Share};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+
+use crate::process::AdminSocket;
 
 /// Pause before the node is asked again after a failure. It doubles each time.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The node forgets a proxy that is silent for twice as long.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const TRAFFIC_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What bundles expose.
 #[derive(Clone, PartialEq, Debug)]
@@ -76,6 +82,52 @@ pub(crate) async fn report_applied(
     }
 }
 
+/// Reports how the releases of rollouts answer, from the statistics of HAProxy.
+pub(crate) async fn report_traffic(
+    client: Client,
+    socket: AdminSocket,
+    exposed: watch::Receiver<Option<Exposed>>,
+) {
+    let mut before: Option<BTreeMap<ServerName, TrafficReport>> = None;
+    loop {
+        sleep(TRAFFIC_INTERVAL).await;
+        let mut bundles = BTreeMap::new();
+        for endpoint in
+            exposed.borrow().iter().flat_map(|it| &it.endpoints).filter(|it| it.share.is_some())
+        {
+            bundles.extend(
+                endpoint.instances.iter().map(|it| (server_name(*it), endpoint.bundle_id.clone())),
+            );
+        }
+        let totals = match bundles.is_empty() {
+            true => None,
+            // The applier reports a process that does not answer.
+            false => socket.traffic().await.ok(),
+        };
+        let mut reports: BTreeMap<&String, TrafficReport> = BTreeMap::new();
+        for (server, total) in totals.iter().flatten() {
+            let Some((bundle, before)) = bundles.get(&server.name).zip(before.as_ref()) else {
+                continue;
+            };
+            // A reload sets all counters to 0.
+            let known = before
+                .get(server)
+                .filter(|it| it.requests <= total.requests)
+                .copied()
+                .unwrap_or_default();
+            let report = reports.entry(bundle).or_default();
+            report.requests += total.requests - known.requests;
+            report.errors += total.errors.saturating_sub(known.errors);
+        }
+        before = totals;
+        for (bundle, report) in reports.iter().filter(|(_, it)| it.requests > 0) {
+            if let Err(error) = client.report_traffic(bundle, report).await {
+                tracing::warn!(bundle, "could not report the requests to a release: {error}");
+            }
+        }
+    }
+}
+
 impl From<Routes> for Exposed {
     /// Leaves out endpoints that only a newer version understands.
     fn from(routes: Routes) -> Exposed {
@@ -107,5 +159,9 @@ fn exposed_endpoint(endpoint: &conduct_api::ExposedEndpoint) -> anyhow::Result<E
         loaded_at: endpoint.loaded_at.0,
         acls: endpoint.acls.iter().map(Acl::try_from).collect::<Result<_, _>>()?,
         instances: instances.map(|server| SocketAddr::new(server.host, server.port)).collect(),
+        share: endpoint.share.map(|it| Share {
+            numbers: it.numbers.map(|[start, end]| start..end),
+            is_sticky: it.is_sticky,
+        }),
     })
 }

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
+use std::ops::Range;
 use std::str::FromStr;
 
 use conduct_model::{HttpRule, PathMatch, RewritePart};
-use conduct_routing::{EndpointId, HttpRoute, RequestPattern, RoutingTable};
+use conduct_routing::{EndpointId, HttpRoute, RequestPattern, RoutingTable, Share};
 
 /// Requests that an instance gets at a time. More wait in HAProxy.
 const INSTANCE_REQUESTS_MAX: u32 = 1024;
@@ -219,7 +220,10 @@ fn write_routes(text: &mut String, table: &RoutingTable, settings: &Settings) ->
         backends += "    retry-on conn-failure empty-response\n";
         backends += "    http-request disable-l7-retry unless { method GET HEAD OPTIONS TRACE PUT DELETE }\n";
         write_rewrite(&mut backends, &route.rule)?;
-        write_instances(&mut backends, &route.instances, "")?;
+        if table.is_sticky(&route.instances) {
+            write_stickiness(&mut backends, &table.split(&route.instances))?;
+        }
+        write_instances(&mut backends, table, &route.instances, "")?;
     }
     *text += "    default_backend no-route\n\nbackend no-route\n    http-request return status 404 \
               content-type text/plain string 'no bundle answers this request'\n\n";
@@ -246,7 +250,7 @@ backend {backend}
     timeout server 1h
 "
         )?;
-        write_instances(text, &route.instances, send)?;
+        write_instances(text, table, &route.instances, send)?;
     }
     Ok(())
 }
@@ -344,16 +348,48 @@ fn write_rewrite(text: &mut String, rule: &HttpRule) -> fmt::Result {
     Ok(())
 }
 
+/// Gives each caller a number in a cookie, and each instance a part of the numbers of its release.
+fn write_stickiness(text: &mut String, releases: &[(Range<u8>, Vec<SocketAddr>)]) -> fmt::Result {
+    let (cookie, attributes) = (Share::COOKIE, Share::COOKIE_ATTRIBUTES);
+    write!(
+        text,
+        "    http-request set-var(txn.kept) req.cook_val({cookie}) if {{ req.cook({cookie}) -m reg '^[0-9]{{1,2}}$' }}
+    http-request set-var(txn.number) rand(100)
+    http-request set-var(txn.number) var(txn.kept) if {{ var(txn.kept) -m found }}
+    http-response add-header Set-Cookie '{cookie}=%[var(txn.number)]; {attributes}' unless {{ var(txn.kept) -m found }}
+"
+    )?;
+    for (numbers, instances) in releases {
+        let numbers: Vec<u8> = numbers.clone().collect();
+        for (part, instance) in
+            numbers.chunks(numbers.len().div_ceil(instances.len()).max(1)).zip(instances)
+        {
+            let (name, first, last) = (server_name(*instance), part[0], part[part.len() - 1]);
+            writeln!(text, "    use-server {name} if {{ var(txn.number) -m int {first}:{last} }}")?;
+        }
+    }
+    Ok(())
+}
+
 fn write_instances(
     text: &mut String,
+    table: &RoutingTable,
     instances: &BTreeSet<SocketAddr>,
     options: &str,
 ) -> fmt::Result {
+    const WEIGHT_MAX: f64 = 256.0;
+    let releases = table.split(instances);
+    let share =
+        |(numbers, part): &(Range<u8>, Vec<SocketAddr>)| numbers.len() as f64 / part.len() as f64;
+    let largest = releases.iter().map(share).fold(1.0, f64::max);
     for instance in instances {
+        let release = releases.iter().find(|(_, part)| part.contains(instance));
+        let weight = release.map(|it| (share(it) / largest * WEIGHT_MAX).round().max(1.0));
+        let weight = weight.map(|it| format!(" weight {it}")).unwrap_or_default();
         let name = server_name(*instance);
         let address = SocketAddr::new(instance.ip().to_canonical(), instance.port());
         let limit = INSTANCE_REQUESTS_MAX;
-        writeln!(text, "    server {name} {address} maxconn {limit}{options}")?;
+        writeln!(text, "    server {name} {address} maxconn {limit}{weight}{options}")?;
     }
     writeln!(text)
 }
@@ -374,7 +410,7 @@ fn section_name(endpoint: &EndpointId) -> String {
 
 /// An instance has the same name in every configuration, so that it can be added to a running process
 /// and removed from it.
-pub(crate) fn server_name(instance: SocketAddr) -> String {
+pub fn server_name(instance: SocketAddr) -> String {
     let ip = match instance.ip().to_canonical() {
         IpAddr::V4(ip) => ip.to_string().replace('.', "-"),
         IpAddr::V6(ip) => ip.to_string().replace(':', "_"),

@@ -67,5 +67,7 @@ async fn run() -> anyhow::Result<()> {
     // Isolated instances can have the same process id, but not the same port.
     let name = format!("haproxy-{}", address.port());
     tokio::spawn(cluster::report_applied(settings.client(), name, applied));
+    let socket = process::AdminSocket(settings.admin_socket());
+    tokio::spawn(cluster::report_traffic(settings.client(), socket, exposed.clone()));
     Applier::new(settings, exposed, status_in, applied_in)?.run(shutdown).await
 }

@@ -1,10 +1,12 @@
 //! HAProxy itself: checks and loads its configuration, and takes commands while it runs.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use conduct_api::TrafficReport;
 use conduct_haproxy::changes::{ServerCommand, ServerName};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -186,6 +188,28 @@ impl AdminSocket {
 
     pub(crate) async fn servers_with_requests(&self) -> Result<Vec<ServerName>, ProcessError> {
         Ok(parse_servers_with_requests(&self.ask("show servers conn").await?))
+    }
+
+    /// The requests to each server since the file was loaded.
+    pub(crate) async fn traffic(
+        &self,
+    ) -> Result<BTreeMap<ServerName, TrafficReport>, ProcessError> {
+        // 4 selects servers.
+        let answer = self.ask("show stat -1 4 -1").await?;
+        let mut rows = answer.lines().map(|line| line.split(',').collect::<Vec<_>>());
+        let columns = rows.next().unwrap_or_default();
+        let server = |row: Vec<&str>| {
+            let sum = |names: &[&str]| -> u64 {
+                let cells = columns.iter().zip(&row).filter(|(name, _)| names.contains(name));
+                cells.filter_map(|(_, cell)| cell.parse::<u64>().ok()).sum()
+            };
+            let errors = sum(&["hrsp_5xx", "eresp"]);
+            let requests = errors + sum(&["hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx"]);
+            let name =
+                ServerName { backend: (*row.first()?).to_owned(), name: (*row.get(1)?).to_owned() };
+            Some((name, TrafficReport { requests, errors }))
+        };
+        Ok(rows.filter_map(server).collect())
     }
 
     async fn ask(&self, command: &str) -> Result<String, ProcessError> {

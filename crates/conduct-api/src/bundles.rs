@@ -42,6 +42,9 @@ pub struct Bundle {
     /// The latest failure since the scale was last set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<InstanceFailure>,
+    /// A rollout has replaced this release, or has not succeeded with it. Its name means another one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_spare: bool,
 }
 
 /// How an instance failed.
@@ -158,6 +161,10 @@ pub struct Installation {
 }
 
 impl Bundle {
+    pub fn scale(&self) -> u32 {
+        self.bundle_scale.as_ref().map_or(0, |it| it.scale)
+    }
+
     pub fn name(&self) -> &str {
         &self.attributes.bundle_name
     }

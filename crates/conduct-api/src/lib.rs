@@ -14,6 +14,7 @@ mod members;
 pub mod paths;
 mod recovery;
 mod resolve;
+mod rollouts;
 mod routing;
 mod snapshots;
 mod sse;
@@ -44,9 +45,13 @@ pub use members::{
 };
 pub use recovery::{Knowledge, LateChange, Survey, SurveyedNode};
 pub use resolve::{Named, Unresolved, resolve};
+pub use rollouts::{
+    Rollout, RolloutAction, RolloutChange, RolloutStart, RolloutState, RolloutStrategy,
+    TrafficReport,
+};
 pub use routing::{
     Acl, AclError, ExposedEndpoint, HttpAcl, HttpRequest, PortAcl, Routes, ServerAddress,
-    ServiceHost,
+    ServiceHost, Share,
 };
 pub use snapshots::{
     Snapshot, SnapshotDestination, SnapshotEvent, SnapshotList, SnapshotNotFound, SnapshotPassword,

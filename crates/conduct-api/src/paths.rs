@@ -9,6 +9,9 @@ pub const BUNDLE: &str = "/v2/bundles/{bundle}";
 pub const BUNDLE_WHY: &str = "/v2/bundles/{bundle}/why";
 pub const BUNDLE_LOGS: &str = "/v2/bundles/{bundle}/logs";
 pub const BUNDLE_EVENTS: &str = "/v2/bundles/{bundle}/events";
+pub const BUNDLE_ARCHIVE: &str = "/v2/bundles/{bundle}/archive";
+pub const BUNDLE_CONFIGURATION: &str = "/v2/bundles/{bundle}/configuration";
+pub const BUNDLE_TRAFFIC: &str = "/v2/bundles/{bundle}/traffic";
 pub const SESSION: &str = "/v2/bundles/{bundle}/session";
 pub const USAGE: &str = "/v2/usage";
 
@@ -52,3 +55,6 @@ pub const SECRET: &str = "/v2/secrets/{*secret}";
 
 pub const VOLUMES: &str = "/v2/volumes";
 pub const VOLUME: &str = "/v2/volumes/{*volume}";
+
+pub const ROLLOUTS: &str = "/v2/rollouts";
+pub const ROLLOUT: &str = "/v2/rollouts/{rollout}";

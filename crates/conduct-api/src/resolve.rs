@@ -9,6 +9,8 @@ pub struct Named<'a> {
     pub id: BundleId,
     pub name: &'a str,
     pub tags: &'a [String],
+    /// As [`Bundle::is_spare`](crate::Bundle::is_spare).
+    pub is_spare: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +40,9 @@ pub fn resolve<'a>(
     let ways: [fn(&Named<'_>, &str) -> bool; 4] =
         [has_id, has_name, has_id_prefix, has_name_prefix];
     for is_named in ways {
-        let named = bundles.iter().filter(|it| is_named(it, reference));
+        let named = || bundles.iter().filter(|it| is_named(it, reference));
+        let has_other = named().any(|it| !it.is_spare);
+        let named = named().filter(|it| !(it.is_spare && has_other));
         let mut found: Vec<BundleId> = named.map(|it| it.id).collect();
         found.sort_unstable();
         match found.as_slice() {
@@ -102,7 +106,7 @@ mod tests {
 
     fn find(reference: &str) -> Result<BundleId, Unresolved> {
         let (first, second) = (["1.0".to_owned()], ["2.0".to_owned()]);
-        let bundle = |id, name, tags| Named { id, name, tags };
+        let bundle = |id, name, tags| Named { id, name, tags, is_spare: false };
         let bundles = [
             bundle(id("shop"), "shop", &first[..]),
             bundle(configured(), "shop", &second),

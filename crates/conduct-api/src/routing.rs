@@ -163,6 +163,21 @@ pub struct ExposedEndpoint {
     pub acls: Vec<Acl>,
     /// Ready instances.
     pub servers: Vec<ServerAddress>,
+    /// During a rollout of the bundle. The proxy should report its requests then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share: Option<Share>,
+}
+
+/// Which requests a release gets during a rollout.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Share {
+    /// Each request has a number from 0 to 99. The release gets those from the first up to the second,
+    /// without the second. Missing if all instances get equal shares.
+    #[schema(value_type = Option<Vec<u8>>)]
+    pub numbers: Option<[u8; 2]>,
+    /// A caller keeps its number in the cookie `conduct-canary`.
+    pub is_sticky: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, ToSchema)]

@@ -2,8 +2,9 @@
 
 use conduct_api::{
     Accepted, Access, Agent, Bundle, Done, DrainQuery, EventLine, EventQuery, LogLine, LogQuery,
-    Members, NewToken, NodeUsage, RemovalQuery, Routes, ScaleQuery, SecretInfo, Token,
-    TokenRequest, Volume, VolumeChange, Why, paths,
+    Members, NewToken, NodeUsage, RemovalQuery, Rollout, RolloutAction, RolloutChange,
+    RolloutStart, Routes, ScaleQuery, SecretInfo, Token, TokenRequest, TrafficReport, Volume,
+    VolumeChange, Why, paths,
 };
 use reqwest::Method;
 use serde::de::DeserializeOwned;
@@ -163,6 +164,30 @@ impl Client {
     pub async fn change_volume(&self, id: &str, change: &VolumeChange) -> Answer<Volume> {
         let request = Request::new(Method::POST, self.path(paths::VOLUME, id)?).json(change);
         self.call(request, "a description of a volume").await
+    }
+
+    /// The rollouts that are kept, oldest first.
+    pub async fn rollouts(&self) -> Answer<Vec<Rollout>> {
+        self.call(Request::get(paths::ROLLOUTS), "a list of rollouts").await
+    }
+
+    pub async fn rollout(&self, id: &str) -> Answer<Rollout> {
+        self.call(Request::get(self.path(paths::ROLLOUT, id)?), "a description of a rollout").await
+    }
+
+    pub async fn start_rollout(&self, start: &RolloutStart) -> Answer<Rollout> {
+        let request = Request::new(Method::POST, paths::ROLLOUTS).json(start);
+        self.call(request, "a description of a rollout").await
+    }
+
+    pub async fn change_rollout(&self, id: &str, action: RolloutAction) -> Answer<Rollout> {
+        let request = Request::new(Method::POST, self.path(paths::ROLLOUT, id)?);
+        self.call(request.json(&RolloutChange { action }), "a description of a rollout").await
+    }
+
+    pub async fn report_traffic(&self, bundle: &str, report: &TrafficReport) -> Answer<()> {
+        let request = Request::new(Method::POST, self.path(paths::BUNDLE_TRAFFIC, bundle)?);
+        self.send(&request.json(report)).await.map(drop)
     }
 
     /// Revokes the key of a node. Only with `force` if the node is not down.

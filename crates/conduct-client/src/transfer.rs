@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 use tokio_util::io::ReaderStream;
 
-use crate::client::{Answer, Client, Failed};
+use crate::client::{Answer, Client, Failed, Request};
 use crate::error::{ClientError, no_answer_within, reason};
 use crate::target::Target;
 
@@ -122,6 +122,20 @@ pub(crate) async fn file_body(
 }
 
 impl Client {
+    /// Saves an archive of a bundle. `which` is [`paths::BUNDLE_ARCHIVE`] or
+    /// [`paths::BUNDLE_CONFIGURATION`].
+    pub async fn save_archive(
+        &self,
+        bundle: &str,
+        which: &str,
+        to: &Path,
+    ) -> Result<(), ClientError> {
+        // The node may have to fetch the archive first.
+        let answer =
+            self.send_within(&Request::get(self.path(which, bundle)?), self.limits.upload).await?;
+        save(answer, to, FILE_BYTES_MAX, &ByteCounter::default(), &mut |_| ()).await.map(drop)
+    }
+
     /// Loads a bundle.
     pub async fn load(
         &self,

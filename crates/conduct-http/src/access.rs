@@ -506,6 +506,7 @@ mod tests {
         let node = conduct_model::NodeKey::from_digest(Digest::of(b"node"));
         let view = View {
             volumes: BTreeMap::new(),
+            rollouts: BTreeMap::new(),
             node,
             uid: node.uid(conduct_model::Generation::default()),
             quarantine: None,

@@ -157,9 +157,10 @@ pub(crate) fn name_of(bundle: &BundleView) -> &str {
 
 /// All bundles with their names, to find the one that a caller means.
 fn named(view: &View) -> impl Iterator<Item = Named<'_>> {
-    view.bundles.iter().map(|(id, bundle)| {
+    let spare = view.spare_releases();
+    view.bundles.iter().map(move |(id, bundle)| {
         let tags = bundle.descriptor.as_deref().map_or(&[][..], |it| &it.tags);
-        Named { id: *id, name: name_of(bundle), tags }
+        Named { id: *id, name: name_of(bundle), tags, is_spare: spare.contains(id) }
     })
 }
 

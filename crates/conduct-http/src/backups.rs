@@ -33,8 +33,17 @@ use crate::{bundles, claims};
 
 /// Objects of these kinds are about the nodes of one cluster, or ask for something to be done once,
 /// such as the deletion of snapshots.
-const UNSAVED_KINDS: &[&str] =
-    &["drain", "revocation", "recovery", "late-changes", "volume-request", "removed-volume"];
+const UNSAVED_KINDS: &[&str] = &[
+    "drain",
+    "revocation",
+    "recovery",
+    "late-changes",
+    "volume-request",
+    "removed-volume",
+    "rollout",
+    "rollout-command",
+    "rollout-result",
+];
 
 const BODY_BYTES_MAX: usize = 1 << 20;
 const PIECE_BYTES: usize = 128 << 10;

@@ -33,6 +33,9 @@ use crate::proxies::{clashes_of, held_ports_of};
 use crate::route::Route;
 use crate::secrets::check_secrets_are_set;
 
+/// Of an archive in a response.
+const PIECE_BYTES: usize = 128 * 1024;
+
 pub(crate) fn routes() -> Vec<Route> {
     vec![
         Route::get(
@@ -53,6 +56,20 @@ pub(crate) fn routes() -> Vec<Route> {
         .text("application/hocon")
         .text("multipart/form-data")
         .error(406, "The client accepts neither of the two"),
+        Route::get(
+            Role::Deploy,
+            paths::BUNDLE_ARCHIVE,
+            get_archive,
+            "Returns the archive of a bundle.",
+        )
+        .text("application/zip"),
+        Route::get(
+            Role::Deploy,
+            paths::BUNDLE_CONFIGURATION,
+            get_configuration,
+            "Returns the archive of a bundle's configuration.",
+        )
+        .text("application/zip"),
         Route::put(
             Role::Deploy,
             paths::BUNDLE,
@@ -92,7 +109,12 @@ async fn list(
     let render = |view: &View| {
         let bundles = view.bundles.iter().filter(|(_, it)| caller.sees(name_of(it)));
         let folder = &app.settings.archive_folder;
-        let bundles: Vec<Bundle> = bundles.map(|(id, it)| bundle(view, *id, it, folder)).collect();
+        let spare = view.spare_releases();
+        let bundles = bundles.map(|(id, it)| Bundle {
+            is_spare: spare.contains(id),
+            ..bundle(view, *id, it, folder)
+        });
+        let bundles: Vec<Bundle> = bundles.collect();
         Bytes::from(serde_json::to_vec(&bundles).expect("texts and numbers are JSON"))
     };
     let list = match caller.sees_all() {
@@ -126,6 +148,36 @@ async fn get(
     let text = "send Accept: application/hocon for the bundle.conf, or Accept: \
                 multipart/form-data for the archives";
     Err(ApiError::new(StatusCode::NOT_ACCEPTABLE, "not-acceptable", text))
+}
+
+async fn get_archive(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Response, ApiError> {
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    Ok(zip(open(&app, &view, bundle, bundle.bundle).await?))
+}
+
+async fn get_configuration(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Response, ApiError> {
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    let digest = bundle
+        .configuration
+        .ok_or_else(|| ApiError::not_found("the bundle has no configuration"))?;
+    Ok(zip(open(&app, &view, bundle, digest).await?))
+}
+
+fn zip(archive: OpenArchive) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, "application/zip".to_owned()),
+        (header::CONTENT_LENGTH, archive.bytes.to_string()),
+    ];
+    let file = tokio::fs::File::from_std(archive.file).take(archive.bytes);
+    (headers, Body::from_stream(ReaderStream::with_capacity(file, PIECE_BYTES))).into_response()
 }
 
 async fn scale(
@@ -255,7 +307,7 @@ async fn conf(app: &App, view: &View, bundle: BundleId) -> Result<String, ApiErr
 }
 
 /// Opens one of the archives of a bundle.
-async fn open(
+pub(crate) async fn open(
     app: &App,
     view: &View,
     bundle: BundleId,
@@ -268,7 +320,6 @@ async fn open(
 
 /// A multipart response with the archives of a bundle.
 async fn archives(app: &App, view: &View, bundle: BundleId) -> Result<Response, ApiError> {
-    const PIECE_BYTES: usize = 128 * 1024;
     let descriptor = view.bundles.get(&bundle).and_then(|it| it.descriptor.as_ref());
     let label = descriptor.map_or("bundle", |it| &it.name);
     let boundary = random_id().to_string();
@@ -338,6 +389,7 @@ fn bundle(view: &View, id: BundleId, bundle: &BundleView, folder: &FilePath) -> 
         preparing: executions.iter().filter(|(_, it)| is_preparing(it)).count() as u32,
         loaded_at: loaded_at(bundle).map(Timestamp),
         completed: bundle.completed,
+        is_spare: false,
         last_failure: bundle.last_failure.as_ref().map(|end| InstanceFailure {
             reason: end.to_string(),
             exit_status: match end.cause {

@@ -14,9 +14,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::{Extension, Json};
 use conduct_api::{Acl, Frame, Routes, ServerAddress, Timestamp, paths};
-use conduct_model::BundleId;
-use conduct_node::{BundleView, Command, Descriptor, Endpoint, View};
-use conduct_routing::{EndpointId, ExposedEndpoint, RoutingTable};
+use conduct_model::{BundleId, Strategy};
+use conduct_node::{Command, Descriptor, Endpoint, View};
+use conduct_routing::{EndpointId, ExposedEndpoint, RoutingTable, Share};
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -103,6 +103,10 @@ fn render(exposed: &ExposedEndpoint) -> conduct_api::ExposedEndpoint {
         endpoint: exposed.id.endpoint.to_string(),
         acls: exposed.acls.iter().map(Acl::from).collect(),
         servers: servers.collect(),
+        share: exposed.share.as_ref().map(|it| conduct_api::Share {
+            numbers: it.numbers.as_ref().map(|it| [it.start, it.end]),
+            is_sticky: it.is_sticky,
+        }),
     }
 }
 
@@ -149,7 +153,7 @@ pub fn exposed_endpoints(view: &View) -> Vec<ExposedEndpoint> {
         };
         let endpoints = descriptor.endpoints.iter();
         for (name, endpoint) in endpoints.filter(|(_, it)| !it.acls.is_empty()) {
-            match exposed_endpoint(*id, bundle, descriptor, name, endpoint) {
+            match exposed_endpoint((view, *id), descriptor, name, endpoint) {
                 Ok(mut endpoint) => {
                     for acl in &mut endpoint.acls {
                         acl.http.retain(|rule| owners.allow(&Name::of_rule(rule), descriptor));
@@ -170,14 +174,12 @@ pub fn exposed_endpoints(view: &View) -> Vec<ExposedEndpoint> {
 }
 
 fn exposed_endpoint(
-    id: BundleId,
-    bundle: &BundleView,
+    (view, id): (&View, BundleId),
     descriptor: &Descriptor,
     name: &str,
     endpoint: &Endpoint,
 ) -> Result<ExposedEndpoint, Box<dyn std::error::Error>> {
-    let ready = bundle.instances.values().filter(|it| it.active);
-    let instances = ready.filter_map(|it| {
+    let instances = view.serving(id).filter_map(|(_, it)| {
         let port = it.endpoints.get(name)?.host;
         let ip = it.host?.to_canonical();
         (port > 0).then_some(SocketAddr::new(ip, port))
@@ -186,10 +188,23 @@ fn exposed_endpoint(
         id: EndpointId { bundle: descriptor.name.parse()?, endpoint: name.parse()? },
         bundle_id: id.to_string(),
         system: descriptor.system.clone(),
-        loaded_at: loaded_at(bundle).unwrap_or_default(),
+        loaded_at: loaded_at(&view.bundles[&id]).unwrap_or_default(),
         acls: read_acls(endpoint)?,
         instances: instances.collect(),
+        share: share(view, id),
     })
+}
+
+/// The new release gets the low numbers. So a caller that keeps its number changes the release once.
+fn share(view: &View, bundle: BundleId) -> Option<Share> {
+    let rollout = view.rollout_of(bundle)?;
+    let numbers = view.traffic_percent(bundle).map(|percent| match bundle == rollout.new {
+        true => 0..percent,
+        false => 100_u8.saturating_sub(percent)..100,
+    });
+    let is_sticky = numbers.is_some()
+        && matches!(rollout.plan.strategy, Strategy::Canary { is_sticky: true, .. });
+    Some(Share { numbers, is_sticky })
 }
 
 /// What a bundle claims and other bundles have, in sentences.

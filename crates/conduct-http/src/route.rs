@@ -38,6 +38,7 @@ pub(crate) struct Route {
 const PATH_PARAMETERS: &[(&str, &str)] = &[
     ("{digest}", "SHA-256 of the archive"),
     ("{time}", "When the state snapshot was taken"),
+    ("{rollout}", "Id of the rollout"),
     ("{*secret}", "System and name of the secret, such as shop/db-password"),
     ("{bundle}", "Id, beginning of an id, name, or name:tag"),
     ("{member}", "Key or its beginning, address, or URI"),

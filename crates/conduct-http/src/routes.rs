@@ -21,8 +21,8 @@ use crate::app::App;
 use crate::error::ApiError;
 use crate::route::Route;
 use crate::{
-    audit, backups, bundles, events, instances, logs, members, metrics, proxies, recovery, secrets,
-    services, snapshots, status, tokens, uploads, volumes,
+    audit, backups, bundles, deployments, events, instances, logs, members, metrics, proxies,
+    recovery, rollouts, secrets, services, snapshots, status, tokens, uploads, volumes,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,6 +51,7 @@ fn sections() -> Vec<Section> {
     others.push(description.text("application/json"));
     vec![
         section("Bundles", Port::Control, bundles),
+        section("Rollouts", Port::Control, [rollouts::routes(), deployments::routes()].concat()),
         section("Instances", Port::Control, instances::routes()),
         section("Members and agents", Port::Control, members::routes()),
         section("Events", Port::Control, events::routes()),

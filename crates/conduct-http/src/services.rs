@@ -225,17 +225,10 @@ fn redirect(host: &ServiceHost, rest: &str, uri: &Uri, max_age: Duration) -> Res
     (headers, plain(StatusCode::TEMPORARY_REDIRECT, text)).into_response()
 }
 
-/// Paths of the control API that belong to services, and one that old clients ask for.
+/// A path of the control API that belongs to a service, and one that old clients ask for.
 pub(crate) fn forwarded_routes() -> Vec<Route> {
-    const DEPLOYMENTS: &str = "Redirects to the service `deployments`.";
     vec![
         Route::get(Role::View, "/", visualizer, "Redirects to the service `visualizer`.")
-            .error(307, "`Location` is the service")
-            .error(404, "The service does not run"),
-        Route::any(Role::View, "/v2/deployments", deployments, DEPLOYMENTS)
-            .error(307, "`Location` is the service")
-            .error(404, "The service does not run"),
-        Route::any(Role::View, "/v2/deployments/{*rest}", deployments, DEPLOYMENTS)
             .error(307, "`Location` is the service")
             .error(404, "The service does not run"),
         Route::any(
@@ -254,14 +247,6 @@ async fn visualizer(
     uri: OriginalUri,
 ) -> Result<Response, ApiError> {
     forward(&app, &locator, "visualizer", &uri)
-}
-
-async fn deployments(
-    app: State<App>,
-    locator: Extension<Arc<Locator>>,
-    uri: OriginalUri,
-) -> Result<Response, ApiError> {
-    forward(&app, &locator, "deployments", &uri)
 }
 
 async fn license() -> ApiError {
@@ -300,14 +285,13 @@ impl Instances {
     fn of(view: &View) -> Instances {
         let mut services: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
         let owners = Owners::of_services(view);
-        for bundle in view.bundles.values() {
+        for (id, bundle) in &view.bundles {
             let Some(descriptor) = bundle.descriptor.as_deref() else {
                 continue;
             };
             for (name, endpoint) in &descriptor.endpoints {
                 let service = endpoint.service_name.as_deref().unwrap_or_default();
-                let ready = bundle.instances.values().filter(|it| it.active);
-                let instances = ready.filter_map(|it| {
+                let instances = view.serving(*id).filter_map(|(_, it)| {
                     let ip = it.host?.to_canonical();
                     let port = it.endpoints.get(name)?.host;
                     Some(Instance {
@@ -355,7 +339,7 @@ pub fn service_endpoints<'v>(
 ) -> Vec<(&'v BundleView, &'v str, &'v Endpoint)> {
     let owners = std::cell::LazyCell::new(|| Owners::of_services(view));
     let mut found = Vec::new();
-    for bundle in view.bundles.values() {
+    for bundle in view.serving_bundles() {
         let Some(descriptor) = bundle.descriptor.as_deref() else { continue };
         for (name, endpoint) in &descriptor.endpoints {
             if endpoint.service_name.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(service))

@@ -17,7 +17,7 @@ use conduct_model::{
 };
 use conduct_node::{Command, ComponentKind, Descriptor, Endpoint, Load, OnQuarantine, View};
 use serde_json::{Map, Number, Value};
-use tokio::sync::mpsc;
+use tokio::sync::{SemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
 use utoipa::ToSchema;
 
@@ -96,10 +96,7 @@ async fn receive(
     query: LoadQuery,
     form: &mut Form,
 ) -> Result<Json<Accepted>, ApiError> {
-    let _slot = app.upload_slots.try_acquire().map_err(|_| {
-        let text = format!("{UPLOADS_MAX} uploads are in progress, which is the most");
-        ApiError::too_many("uploads-busy", text)
-    })?;
+    let _slot = reserve(app)?;
     let view = app.view().await?;
     app.check_quorum(&view)?;
     form.check_length()?;
@@ -109,6 +106,35 @@ async fn receive(
         check_rights(&view, &caller, conf, query)?;
         check_room(&view, conf)?;
     }
+    let archives = receive_archives(app, form).await?;
+    let (accepted, _) = store(app, caller, query, archives, described).await?;
+    if (accepted.durability as usize) < view.members.len() {
+        tokio::time::sleep(SPREAD_TIME).await;
+    }
+    Ok(accepted)
+}
+
+pub(crate) fn reserve(app: &App) -> Result<SemaphorePermit<'_>, ApiError> {
+    app.upload_slots.try_acquire().map_err(|_| {
+        let text = format!("{UPLOADS_MAX} uploads are in progress, which is the most");
+        ApiError::too_many("uploads-busy", text)
+    })
+}
+
+/// Archives with the right digests, which no bundle uses yet.
+pub(crate) struct Archives {
+    pub(crate) bundle: Box<dyn Upload>,
+    pub(crate) configuration: Option<Box<dyn Upload>>,
+}
+
+impl Archives {
+    pub(crate) fn descriptor(&self) -> Result<Descriptor, ApiError> {
+        Ok(descriptor(&read_archives(&*self.bundle, self.configuration.as_deref())?, &[]))
+    }
+}
+
+/// Reads the last parts of a form: `bundle`, and perhaps `configuration`.
+pub(crate) async fn receive_archives(app: &App, form: &mut Form) -> Result<Archives, ApiError> {
     let bundle = receive_archive(app, form, "bundle").await?;
     let configuration = match form.next_name().await? {
         None => None,
@@ -117,15 +143,27 @@ async fn receive(
     if let Some(name) = form.next_name().await? {
         return Err(misplaced("the end", Some(name)));
     }
+    let complete = move || {
+        let bundle = bundle.complete()?;
+        Ok(Archives { bundle, configuration: configuration.map(Arrived::complete).transpose()? })
+    };
+    spawn_blocking(complete).await.map_err(ApiError::internal)?
+}
 
+/// Loads archives as a bundle. `described` is what the client has said about them.
+pub(crate) async fn store(
+    app: &App,
+    caller: Caller,
+    query: LoadQuery,
+    Archives { bundle, configuration }: Archives,
+    described: Option<Conf>,
+) -> Result<(Json<Accepted>, BundleId), ApiError> {
     let id = BundleId {
-        bundle: bundle.digest,
-        configuration: configuration.as_ref().map(|it| it.digest),
+        bundle: bundle.digest(),
+        configuration: configuration.as_ref().map(|it| it.digest()),
     };
     let (owner, latest) = (caller.clone(), app.view().await?);
     let finish = move || {
-        let bundle = bundle.complete()?;
-        let configuration = configuration.map(Arrived::complete).transpose()?;
         let conf = read_archives(&*bundle, configuration.as_deref())?;
         if described.is_some_and(|described| described != conf) {
             let text = "bundleConf and bundleConfOverlay differ from those in the archives";
@@ -146,11 +184,7 @@ async fn receive(
         configuration_bytes,
     };
     let command = Command::Load(Box::new(load));
-    let accepted = bundles::change(app, caller, "load", id, command).await?;
-    if (accepted.durability as usize) < view.members.len() {
-        tokio::time::sleep(SPREAD_TIME).await;
-    }
-    Ok(accepted)
+    Ok((bundles::change(app, caller, "load", id, command).await?, id))
 }
 
 fn check_rights(
@@ -376,6 +410,7 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         constraints: conf.constraints.clone(),
         volumes: conf.volume_uses(),
         snapshots: conf.snapshot_policies(),
+        can_overlap: conf.can_overlap(),
         hostnames: conf.hostnames.iter().map(ToString::to_string).collect(),
     }
 }

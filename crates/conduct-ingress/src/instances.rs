@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -28,16 +29,37 @@ pub(crate) struct Instances {
     pub(crate) endpoint: EndpointId,
     instances: Vec<Arc<Instance>>,
     next: AtomicUsize,
+    /// During a canary: the instances of each release, and the numbers of its requests.
+    pub(crate) releases: Vec<(Range<u8>, Instances)>,
+    pub(crate) is_sticky: bool,
+    requests: AtomicUsize,
 }
 
 impl Instances {
     pub(crate) fn new(endpoint: EndpointId, instances: Vec<Arc<Instance>>) -> Instances {
-        Instances { endpoint, instances, next: AtomicUsize::new(0) }
+        let (next, requests) = Default::default();
+        Instances { endpoint, instances, next, releases: Vec::new(), is_sticky: false, requests }
+    }
+
+    /// A number from 0 to 99. Any hundred calls in a row return each once, in a mixed order.
+    pub(crate) fn next_number(&self) -> u8 {
+        (self.requests.fetch_add(1, Ordering::Relaxed) % 100 * 61 % 100) as u8
+    }
+
+    /// As [`Instances::choose`]. The first try goes to the release of the request with this number.
+    pub(crate) fn choose_for(
+        &self,
+        number: u8,
+        failed: Option<&Arc<Instance>>,
+    ) -> Option<Arc<Instance>> {
+        let release = self.releases.iter().find(|(numbers, _)| numbers.contains(&number));
+        let chosen = release.filter(|_| failed.is_none()).and_then(|(_, it)| it.choose(None));
+        chosen.filter(|it| !it.is_avoided()).or_else(|| self.choose(failed))
     }
 
     /// The next instance in turn. As long as there are others, not the one that has just `failed`,
     /// and none that refused a connection a moment ago.
-    pub(crate) fn choose(&self, failed: Option<&Arc<Instance>>) -> Option<Arc<Instance>> {
+    fn choose(&self, failed: Option<&Arc<Instance>>) -> Option<Arc<Instance>> {
         let next = self.next.fetch_add(1, Ordering::Relaxed);
         let count = self.instances.len();
         let in_turn = || (0..count).map(|step| &self.instances[next.wrapping_add(step) % count]);

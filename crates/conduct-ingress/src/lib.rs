@@ -16,6 +16,7 @@ mod response;
 mod routes;
 mod settings;
 mod tcp;
+mod traffic;
 
 use std::sync::Arc;
 
@@ -30,6 +31,7 @@ use tokio_util::task::TaskTracker;
 pub use routes::Routing;
 pub use settings::{Limits, Settings};
 pub use tcp::PortSockets;
+pub use traffic::TrafficCounter;
 
 use proxy::Proxy;
 use routes::Routes;
@@ -50,6 +52,7 @@ pub struct Sockets {
 #[derive(Debug)]
 pub struct Ingress {
     applied: watch::Receiver<u64>,
+    traffic: Arc<TrafficCounter>,
     tasks: TaskTracker,
 }
 
@@ -57,6 +60,10 @@ impl Ingress {
     /// The version of the routing that is applied.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.clone()
+    }
+
+    pub fn traffic(&self) -> Arc<TrafficCounter> {
+        Arc::clone(&self.traffic)
     }
 
     /// Waits until all connections have ended, some seconds after the shutdown began.
@@ -103,7 +110,9 @@ pub fn serve(
     };
     tasks.spawn(ports.follow_routes(open_ports_in));
 
+    let traffic = Arc::new(TrafficCounter::default());
     let proxy = Arc::new(Proxy {
+        traffic: Arc::clone(&traffic),
         routes: routes.clone(),
         settings,
         tasks: tasks.clone(),
@@ -128,7 +137,7 @@ pub fn serve(
             }
         });
     }
-    Ok(Ingress { applied, tasks })
+    Ok(Ingress { applied, traffic, tasks })
 }
 
 /// The status page: whether there is a routing yet, and what of it could not be done.

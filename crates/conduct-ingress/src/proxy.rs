@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conduct_listener::{ConnectionError, HttpSettings, serve_http};
+use conduct_routing::Share;
 use conduct_tls::Tls;
 use http_body_util::{Either, Empty, Full};
 use hyper::body::{Body, Incoming};
 use hyper::header::{
-    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, HeaderValue, UPGRADE, X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, COOKIE, HOST, HeaderMap, HeaderValue, SET_COOKIE,
+    UPGRADE, X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::http::uri::PathAndQuery;
 use hyper::upgrade::OnUpgrade;
@@ -30,6 +32,7 @@ use crate::instances::{Instances, ReservedConnection};
 use crate::response::{LogEntry, ResponseBody, ResponseContent};
 use crate::routes::Routes;
 use crate::settings::Settings;
+use crate::traffic::TrafficCounter;
 
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 const REQUEST_HEADERS_MAX: usize = 128;
@@ -51,6 +54,7 @@ const NO_ANSWER: Refusal = (StatusCode::GATEWAY_TIMEOUT, "the instance did not a
 pub(crate) struct Proxy {
     pub(crate) routes: watch::Receiver<Arc<Routes>>,
     pub(crate) settings: Arc<Settings>,
+    pub(crate) traffic: Arc<TrafficCounter>,
     pub(crate) tasks: TaskTracker,
     pub(crate) shutdown: CancellationToken,
 }
@@ -168,7 +172,15 @@ impl Proxy {
         };
 
         let request = Request::from_parts(parts, body);
-        let (response, connection) = self.send(instances, request, sent).await?;
+        let kept = instances.is_sticky.then(|| number_in_cookie(request.headers())).flatten();
+        let number = kept.unwrap_or_else(|| instances.next_number());
+        let (mut response, connection) =
+            self.send((&routes, instances, number), request, sent).await?;
+        if instances.is_sticky && kept.is_none() {
+            let cookie = format!("{}={number}; {}", Share::COOKIE, Share::COOKIE_ATTRIBUTES);
+            let cookie = HeaderValue::try_from(cookie).expect("it has only visible characters");
+            response.headers_mut().append(SET_COOKIE, cookie);
+        }
         if let Some(log) = log {
             log.instance = Some(connection.address());
             log.status = response.status().as_u16();
@@ -190,7 +202,7 @@ impl Proxy {
     /// of the request was sent.
     async fn send(
         &self,
-        instances: &Instances,
+        (routes, instances, number): (&Routes, &Instances, u8),
         mut request: Request<RequestBody>,
         sent: Option<oneshot::Receiver<()>>,
     ) -> Result<(Response<Incoming>, ReservedConnection), Refusal> {
@@ -206,7 +218,13 @@ impl Proxy {
         let mut failed = None;
         let (mut instances_tried, mut closed_connections) = (0, 0);
         while instances_tried < INSTANCES_MAX && closed_connections < CLOSED_CONNECTIONS_MAX {
-            let instance = instances.choose(failed.as_ref()).ok_or(NO_INSTANCE)?;
+            let instance = instances.choose_for(number, failed.as_ref()).ok_or(NO_INSTANCE)?;
+            let release = routes.release_at(instance.address).map(|it| (it, Instant::now()));
+            let count = |is_error| {
+                if let Some((bundle, begun)) = release {
+                    self.traffic.count(bundle, is_error, begun.elapsed());
+                }
+            };
             let mut connection = match instance.reserve(limits).await {
                 Ok(connection) => connection,
                 Err(error) => {
@@ -218,10 +236,16 @@ impl Proxy {
             };
             let response = tokio::select! {
                 response = connection.sender.try_send_request(request) => response,
-                () = &mut answer_time => return Err(NO_ANSWER),
+                () = &mut answer_time => {
+                    count(true);
+                    return Err(NO_ANSWER);
+                }
             };
             let mut error = match response {
-                Ok(response) => return Ok((response, connection)),
+                Ok(response) => {
+                    count(response.status().is_server_error());
+                    return Ok((response, connection));
+                }
                 Err(error) => error,
             };
             if let Some(unsent) = error.take_message() {
@@ -232,6 +256,7 @@ impl Proxy {
             if let Some(refusal) = fault_of_caller(error.error()) {
                 return Err(refusal);
             }
+            count(true);
             request = copy.take().ok_or(INSTANCE_GONE)?;
             failed = Some(instance);
             instances_tried += 1;
@@ -287,6 +312,14 @@ fn repeatable_copy(request: &Request<RequestBody>) -> Option<Request<RequestBody
         *copy.headers_mut() = request.headers().clone();
         copy
     })
+}
+
+fn number_in_cookie(headers: &HeaderMap) -> Option<u8> {
+    let lines = headers.get_all(COOKIE).iter().filter_map(|it| it.to_str().ok());
+    let mut cookies =
+        lines.flat_map(|line| line.split(';')).filter_map(|it| it.trim().split_once('='));
+    let (_, number) = cookies.find(|(name, _)| *name == Share::COOKIE)?;
+    number.parse().ok().filter(|it| *it < 100)
 }
 
 fn requested_host(request: &Request<Incoming>) -> Option<HeaderValue> {

@@ -93,10 +93,22 @@ pub(crate) async fn follow(
 }
 
 impl Routes {
+    /// The id of an instance's bundle, if that takes part in a rollout.
+    pub(crate) fn release_at(&self, instance: SocketAddr) -> Option<&str> {
+        Some(&self.routing.as_ref()?.table.releases.get(&instance)?.0)
+    }
+
     fn new(routing: &Arc<Routing>, instances: &BTreeMap<SocketAddr, Arc<Instance>>) -> Routes {
         let behind = |endpoint: &EndpointId, addresses: &BTreeSet<SocketAddr>| {
-            let addresses = addresses.iter().filter_map(|address| instances.get(address));
-            Instances::new(endpoint.clone(), addresses.cloned().collect())
+            let of = |addresses: Vec<SocketAddr>| {
+                let known = addresses.iter().filter_map(|address| instances.get(address));
+                Instances::new(endpoint.clone(), known.cloned().collect())
+            };
+            let mut all = of(addresses.iter().copied().collect());
+            let releases = routing.table.split(addresses).into_iter();
+            all.releases = releases.map(|(numbers, part)| (numbers, of(part))).collect();
+            all.is_sticky = routing.table.is_sticky(addresses);
+            all
         };
         let RoutingTable { http, tcp, .. } = &routing.table;
         let http = http.iter().map(|route| behind(&route.endpoint, &route.instances));

@@ -165,7 +165,9 @@ impl TcpPorts {
         let mut last_error = io::Error::from(io::ErrorKind::NotConnected);
         for _ in 0..INSTANCES_MAX {
             let instances = routes.tcp.get(&port);
-            let Some(instance) = instances.and_then(|all| all.choose(refused.as_ref())) else {
+            let Some(instance) =
+                instances.and_then(|all| all.choose_for(all.next_number(), refused.as_ref()))
+            else {
                 break;
             };
             match instance.connect(self.settings.limits.connect_time_max).await {

@@ -12,5 +12,6 @@ mod table;
 pub use balance::{Candidate, balance};
 pub use router::{RouteMatch, Router};
 pub use table::{
-    Clash, EndpointId, ExposedEndpoint, HttpRoute, RequestPattern, RoutingTable, TcpRoute, shadows,
+    Clash, EndpointId, ExposedEndpoint, HttpRoute, RequestPattern, RoutingTable, Share, TcpRoute,
+    shadows,
 };

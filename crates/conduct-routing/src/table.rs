@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
+use std::ops::Range;
 
 use conduct_model::{
     Acl, BundleName, EndpointName, HostPattern, HttpRule, Method, PathMatch, System, Wall,
@@ -21,6 +22,23 @@ pub struct ExposedEndpoint {
     pub acls: Vec<Acl>,
     /// Where its ready instances listen.
     pub instances: Vec<SocketAddr>,
+    /// During a rollout of its bundle.
+    pub share: Option<Share>,
+}
+
+/// Which requests a release gets during a rollout.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Share {
+    /// Each request has a number from 0 to 99, and the release gets those with these numbers. `None`:
+    /// all instances get equal shares.
+    pub numbers: Option<Range<u8>>,
+    /// A caller keeps its number in a cookie, and so stays with one release.
+    pub is_sticky: bool,
+}
+
+impl Share {
+    pub const COOKIE: &str = "conduct-canary";
+    pub const COOKIE_ATTRIBUTES: &str = "Path=/; HttpOnly; SameSite=Lax";
 }
 
 /// Names an endpoint of a bundle in all its releases.
@@ -36,6 +54,9 @@ pub struct RoutingTable {
     pub http: Vec<HttpRoute>,
     pub tcp: BTreeMap<NonZeroU16, TcpRoute>,
     pub clashes: Vec<Clash>,
+    /// The instances that take part in rollouts, with the ids of their bundles. Proxies count their
+    /// requests.
+    pub releases: BTreeMap<SocketAddr, (String, Share)>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -90,6 +111,10 @@ impl RoutingTable {
         let mut table = RoutingTable::default();
         let mut http: BTreeMap<Precedence, HttpRoute> = BTreeMap::new();
         for exposed in table.by_seniority(endpoints) {
+            if let Some(share) = &exposed.share {
+                let release = |at: &SocketAddr| (*at, (exposed.bundle_id.clone(), share.clone()));
+                table.releases.extend(exposed.instances.iter().map(release));
+            }
             for rule in exposed.acls.iter().flat_map(|acl| &acl.http) {
                 table.add_rule(&mut http, exposed, rule);
             }
@@ -106,6 +131,31 @@ impl RoutingTable {
         let http = self.http.iter().flat_map(|route| &route.instances);
         let tcp = self.tcp.values().flat_map(|route| &route.instances);
         http.chain(tcp).copied().collect()
+    }
+
+    /// Splits the instances of a route by the numbers of their requests. Empty if all get equal shares,
+    /// such as for a route that only one release of a canary has.
+    pub fn split(&self, instances: &BTreeSet<SocketAddr>) -> Vec<(Range<u8>, Vec<SocketAddr>)> {
+        let mut parts: BTreeMap<(u8, u8), Vec<SocketAddr>> = BTreeMap::new();
+        for address in instances {
+            match self.releases.get(address).and_then(|(_, share)| share.numbers.clone()) {
+                Some(numbers) => {
+                    parts.entry((numbers.start, numbers.end)).or_default().push(*address);
+                }
+                None => return Vec::new(),
+            }
+        }
+        let is_split = parts.len() > 1;
+        parts
+            .into_iter()
+            .filter(|_| is_split)
+            .map(|((start, end), part)| (start..end, part))
+            .collect()
+    }
+
+    /// Whether callers of a route stay with one release.
+    pub fn is_sticky(&self, instances: &BTreeSet<SocketAddr>) -> bool {
+        instances.iter().filter_map(|it| self.releases.get(it)).any(|(_, share)| share.is_sticky)
     }
 
     /// The endpoints that can have routes, those of the bundle that was loaded first at the front.

@@ -11,6 +11,7 @@ pub(crate) fn endpoint(bundle: &str, rules: &[&str], instances: &[SocketAddr]) -
     let tcp = rules.iter().filter_map(|rule| rule.strip_prefix("tcp="));
     let http = rules.iter().filter(|rule| !rule.starts_with("tcp="));
     ExposedEndpoint {
+        share: None,
         id: EndpointId { bundle: bundle.parse().unwrap(), endpoint: "web".parse().unwrap() },
         bundle_id: String::new(),
         system: System { name: bundle.parse().unwrap(), version: "1".parse().unwrap() },
