@@ -56,8 +56,8 @@ impl Session<'_> {
 }
 
 /// The first way to name a bundle that anything answers to decides, as on nodes: so a whole name is
-/// never ambiguous with a longer one.
-fn find<'b>(all: &'b [Bundle], reference: &str) -> Vec<&'b Bundle> {
+/// never ambiguous with a longer one. Spare releases count only if nothing else does.
+pub(crate) fn find<'b>(all: &'b [Bundle], reference: &str) -> Vec<&'b Bundle> {
     let ways: [fn(&Bundle, &str) -> bool; 5] = [
         |bundle, reference| bundle.bundle_id == reference,
         |bundle, reference| {
@@ -80,7 +80,8 @@ fn find<'b>(all: &'b [Bundle], reference: &str) -> Vec<&'b Bundle> {
     ];
     let found = ways.iter().map(|answers| {
         let found = all.iter().filter(|bundle| !reference.is_empty() && answers(bundle, reference));
-        found.collect::<Vec<_>>()
+        let has_other = found.clone().any(|it| !it.is_spare);
+        found.filter(|it| !(it.is_spare && has_other)).collect::<Vec<_>>()
     });
     found.into_iter().find(|found| !found.is_empty()).unwrap_or_default()
 }

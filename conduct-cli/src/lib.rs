@@ -7,9 +7,11 @@ mod compose;
 mod errors;
 mod instance;
 mod job;
+mod rollouts;
 mod session;
 mod sources;
 mod times;
+mod upload;
 mod wait;
 
 pub mod bndl;

@@ -189,6 +189,27 @@ impl<'o> Session<'o> {
         Ok(self.cluster.clone().expect("it was found above"))
     }
 
+    /// From now on talks to the cluster of a login, whatever options and variables say.
+    pub(crate) fn switch_to(&mut self, name: &str) -> Result<(), Failure> {
+        let contexts = self.contexts()?;
+        let context = contexts.get(name).ok_or_else(|| unknown_context(name))?;
+        let nodes =
+            context.hosts.iter().map(|it| context.target(it)).collect::<Result<Vec<_>, _>>();
+        let client = Arc::new(Client::new(
+            nodes.map_err(|error| Failure::new(Exit::Usage, error))?,
+            Limits::default(),
+        ));
+        self.cluster = Some(Cluster {
+            client,
+            api: ApiVersion::Two,
+            chosen_by: ChosenBy::Context,
+            ingress: None,
+        });
+        self.options.cluster =
+            ClusterOptions { context: Some(name.to_owned()), ..ClusterOptions::default() };
+        Ok(())
+    }
+
     pub(crate) fn client(&mut self) -> Result<Arc<Client>, Failure> {
         Ok(self.cluster()?.client)
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use conduct_api::{Bundle, Execution, Why};
+use conduct_api::{Bundle, Execution, LogQuery, Why};
 use tokio::time::Instant;
 
 use crate::errors::Error;
@@ -21,6 +21,9 @@ const NO_ROOM_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Nodes learn of a request at different times. Another scale that stays longer is a later request.
 const OTHER_SCALE_PATIENCE: Duration = Duration::from_secs(3);
+
+/// Of the output of an instance that failed.
+const SHOWN_LINES: u32 = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Goal {
@@ -118,6 +121,23 @@ pub(crate) async fn wait(
         session.output.status(format_args!("{} ({left} s left)", goal.status(bundle.as_ref())));
     };
     Ok(Outcome { end, bundle, took: begin.elapsed() })
+}
+
+/// A failure with the last lines that the bundle wrote.
+pub(crate) async fn with_output(
+    message: &str,
+    id: &str,
+    session: &mut Session<'_>,
+) -> Result<Failure, Error> {
+    let query = LogQuery { count: Some(SHOWN_LINES), previous: true, ..LogQuery::default() };
+    let mut lines: Vec<String> = match session.client()?.logs(id, &query).await {
+        Ok(lines) => lines.iter().map(|it| plain(&it.message)).collect(),
+        Err(error) => vec![plain(&format!("could not read its output: {error}"))],
+    };
+    lines.dedup();
+    let logs = session.command(&format!("logs {} --previous", session.id(id)));
+    let failure = lines.iter().fold(Failure::new(Exit::Failed, plain(message)), Failure::detail);
+    Ok(failure.hint(format_args!("All output: {logs}")))
 }
 
 impl Goal {

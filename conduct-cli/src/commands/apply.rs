@@ -3,7 +3,7 @@
 use conduct_api::Bundle;
 use serde_json::json;
 
-use crate::compose::{Plan, PlanOptions, Rollout};
+use crate::compose::{Applier, Plan, PlanOptions};
 use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, Table, plain};
@@ -22,7 +22,7 @@ pub(crate) struct Args {
     #[arg(long)]
     check: bool,
     #[command(flatten)]
-    rollout: Rollout,
+    applier: Applier,
     #[command(flatten)]
     plan: PlanOptions,
 }
@@ -36,7 +36,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         return Ok(Exit::Done);
     }
     let plan = Plan::new(&project, &args.plan, session).await?;
-    args.rollout.apply(&plan, session).await?;
+    args.applier.apply(&plan, session).await?;
 
     let (client, bundles) = (session.client()?, session.bundles().await?);
     let ingress = ingress(session).await?;

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::compose::{FileOptions, Rollout, in_stop_order, releases_of, retry};
+use crate::compose::{Applier, FileOptions, in_stop_order, releases_of, retry};
 use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, plain};
@@ -14,7 +14,7 @@ use crate::{Exit, plain};
 #[command(after_help = "Example: conduct down --project shop")]
 pub(crate) struct Args {
     #[command(flatten)]
-    rollout: Rollout,
+    applier: Applier,
     #[command(flatten)]
     files: FileOptions,
 }
@@ -23,8 +23,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let project = args.files.project_name(session).await?;
     let mut documents = Vec::new();
     for release in in_stop_order(releases_of(&project, session).await?) {
-        args.rollout.remove(&release, session).await?;
-        session.output.note(format_args!("{}: removed", plain(release.service())));
+        args.applier.remove(&release, session).await?;
+        if !release.bundle.is_spare {
+            session.output.note(format_args!("{}: removed", plain(release.service())));
+        }
         documents.push(json!({"id": release.bundle.bundle_id, "service": release.service()}));
     }
     let (client, prefix) = (session.client()?, format!("{project}/"));

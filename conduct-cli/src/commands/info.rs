@@ -80,6 +80,7 @@ pub(crate) fn list(session: &Session<'_>, bundles: &[Bundle]) -> String {
             Some(error) => split_error(error).0,
             None if bundle.bundle_installations.is_empty() => "loading",
             None if ready + completed < scale => "starting",
+            None if all > scale && bundle.is_spare && ready > 0 => "in a rollout",
             None if all > scale => "stopping",
             None if scale == 0 => "stopped",
             None if ready == 0 => "completed",

@@ -10,12 +10,14 @@ mod cluster;
 mod completions;
 mod context;
 mod cp;
+mod deploy;
 mod diff;
 mod down;
 mod drain;
 mod events;
 mod exec;
 mod export;
+mod history;
 mod info;
 mod init;
 mod load;
@@ -28,8 +30,11 @@ mod logs;
 mod members;
 mod node;
 mod port_forward;
+mod promote;
 mod restart;
 mod restore;
+mod rollback;
+mod rollout;
 mod run;
 mod secret;
 mod service_names;
@@ -81,6 +86,11 @@ commands! {
     Diff => diff needs Deploy,
     Export => export needs Deploy,
     Down => down needs Deploy,
+    Deploy => deploy needs Deploy,
+    Rollout => rollout needs Deploy,
+    Rollback => rollback needs Deploy,
+    History => history needs View,
+    Promote => promote needs Deploy,
     Load => load needs Deploy,
     #[command(visible_alias = "start")]
     Run => run needs Deploy,

@@ -1,51 +1,29 @@
 //! `conduct restart`
 
-use conduct_api::Bundle;
-
-use super::run::scale;
+use crate::Exit;
 use crate::errors::Error;
-use crate::session::{Session, WaitOptions};
-use crate::wait::{End, Goal, wait};
-use crate::{Exit, Failure, count, plain};
+use crate::rollouts::RolloutOptions;
+use crate::session::Session;
 
-/// Stop all instances of a bundle, then start as many again
+/// Replace all instances of a bundle by new ones, one at a time
 ///
-/// Nothing runs in between. To replace a bundle without a gap, run the new one beside the old one, then
-/// stop the old one.
+/// A new instance is ready before an old one stops, unless the two would share volumes or ports.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct restart shop")]
+#[command(
+    after_help = "Example: conduct restart shop",
+    mut_args = |it| {
+        let is_hidden = ["strategy", "scale", "steps", "interval", "sticky"].contains(&it.get_id().as_str());
+        if is_hidden { it.hide(true) } else { it }
+    }
+)]
 pub(crate) struct Args {
     /// Bundle to restart
     bundle: String,
     #[command(flatten)]
-    wait: WaitOptions,
+    rollout: RolloutOptions,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let bundle = session.bundle(&args.bundle).await?;
-    let (name, id) = (plain(bundle.name()), bundle.bundle_id.as_str());
-    let wanted = bundle.bundle_scale.clone().unwrap_or_default();
-    if wanted.scale == 0 {
-        let failure = Failure::new(Exit::Failed, format_args!("{name} does not run"));
-        return Err(failure
-            .hint(format_args!("Start it: {}", session.command(&format!("run {name}"))))
-            .into());
-    }
-    let start = session.command(&format!("run {} --scale {}", session.id(id), wanted.scale));
-    let start = format!("Start it again: {start}");
-    session.client()?.scale(id, 0, None, false).await?;
-    // The old instances have to end first, also with --no-wait.
-    let stopped = wait(session, id, Some(&bundle), Goal::Ready(0), args.wait.limit()).await;
-    let stopped = stopped.map_err(|error| session.explain(error).hint(&start))?;
-    if !matches!(stopped.end, End::Reached) {
-        let left = stopped.bundle.map_or(0, |it| it.bundle_executions.len());
-        let left = count(left, "instance", "instances");
-        let failure =
-            Failure::new(Exit::Timeout, format_args!("{left} of {name} did not stop in time"));
-        return Err(failure.hint(start).into());
-    }
-    let before = stopped.bundle.unwrap_or_else(|| Bundle { bundle_scale: None, ..bundle.clone() });
-    let started =
-        scale(session, &before, wanted.scale, wanted.affinity.as_deref(), false, &args.wait).await;
-    started.map_err(|error| session.explain(error).hint(start).into())
+    let id = session.bundle(&args.bundle).await?.bundle_id;
+    args.rollout.carry_out(Some(&id), &id, session).await
 }

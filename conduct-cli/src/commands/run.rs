@@ -229,7 +229,7 @@ fn missing_variable(message: &str) -> Option<&str> {
     words.find(is_variable).filter(|_| is_complaint.iter().any(|it| message.contains(it)))
 }
 
-/// The result for programs, of `stop` and `restart` as well.
+/// The result for programs, of `stop` as well.
 fn document(
     accepted: &Accepted,
     name: &str,

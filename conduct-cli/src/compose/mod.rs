@@ -6,8 +6,9 @@
 //! | from texts to one document | `yaml`, `syntax`, `folder`, `document` |
 //! | from the document to `bundle.conf` | `project`, `service`, `overlay` |
 //! | archives, compared with the cluster | `build`, `release`, `plan` |
-//! | changing the cluster | `rollout`, `retry` |
+//! | changing the cluster | `apply`, `retry` |
 
+mod apply;
 mod build;
 mod document;
 mod folder;
@@ -16,14 +17,13 @@ mod plan;
 mod project;
 mod release;
 mod retry;
-mod rollout;
 mod service;
 mod syntax;
 mod yaml;
 
+pub(crate) use apply::Applier;
 pub(crate) use folder::read_text;
 pub(crate) use plan::{Action, Plan, PlanOptions};
 pub(crate) use project::{FileOptions, default_file, name_of_folder};
 pub(crate) use release::{export, in_stop_order, releases_of};
 pub(crate) use retry::retry;
-pub(crate) use rollout::Rollout;

@@ -1,4 +1,4 @@
-//! Lets a rollout outlast a short quarantine of the node that it talks to.
+//! Lets a command outlast a short quarantine of the node that it talks to.
 
 use std::time::Duration;
 

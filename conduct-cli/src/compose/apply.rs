@@ -3,19 +3,20 @@
 
 use std::time::Duration;
 
-use conduct_api::{Bundle, LogQuery};
+use conduct_api::{Bundle, RolloutStart, RolloutState};
 use conduct_client::{ByteCounter, Upload};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::plan::{Action, Plan, Step};
 use super::release::Release;
 use super::retry::retry;
-use super::yaml::entries;
 use crate::archive::parts;
 use crate::errors::Error;
+use crate::rollouts;
 use crate::session::Session;
 use crate::sources::with_progress;
-use crate::{Exit, Failure, count, plain, seconds};
+use crate::wait::with_output;
+use crate::{Failure, count, plain, seconds};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A node may have room in a moment, because an instance on it is ending.
@@ -24,11 +25,9 @@ const NO_ROOM_TIME_MAX: Duration = Duration::from_secs(15);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The cluster restarts such a program for ever. After so many restarts, waiting for it ends.
 const RESTARTS_MAX: u64 = 5;
-/// Of the output of an instance that failed.
-const SHOWN_LINES: u32 = 10;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct Rollout {
+pub(crate) struct Applier {
     /// Seconds to wait for each service
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     wait_timeout: u32,
@@ -38,14 +37,11 @@ pub(crate) struct Rollout {
 enum Goal {
     /// So many instances are ready or have done their work. Failed ones may be replaced meanwhile.
     Ready(u32),
-    /// So many instances are ready for some time, and none fails or ends.
-    Stable(u32, Duration),
     Completed(u32),
-    /// No more than so many instances are left.
-    Stopped(u32),
+    Stopped,
 }
 
-impl Rollout {
+impl Applier {
     pub(crate) async fn apply(
         self,
         plan: &Plan<'_>,
@@ -69,7 +65,9 @@ impl Rollout {
         // A renamed service must free its volumes and ports first.
         for release in &plan.pruned {
             self.remove(release, session).await?;
-            session.output.note(format_args!("{}: removed", plain(release.service())));
+            if !release.bundle.is_spare {
+                session.output.note(format_args!("{}: removed", plain(release.service())));
+            }
         }
         for stage in &plan.stages {
             let begin = Instant::now();
@@ -78,7 +76,7 @@ impl Rollout {
                 stage.iter().filter(|it| !matches!(it.action(), Action::Keep | Action::Replace))
             {
                 for release in &step.outdated {
-                    self.stop(release, 0, session).await?;
+                    self.stop(release, session).await?;
                 }
                 let instances = count(step.service.replicas as usize, "instance", "instances");
                 session.output.note(format_args!("{}: requested {instances}", step.service.name));
@@ -97,8 +95,14 @@ impl Rollout {
             self.wait(&step.service.name, &step.id, Goal::Ready(step.service.replicas), session)
                 .await?;
         }
-        // Until here, an old release may be the only one that works.
-        for release in plan.steps().flat_map(|it| &it.outdated) {
+        // Until here, an old release may be the only one that works. The cluster removes those of rollouts
+        // when they leave the history.
+        let history = retry(|| cluster.client.rollouts()).await?;
+        let is_kept =
+            |id: &String| history.iter().any(|it| it.new == *id || it.old.as_ref() == Some(id));
+        for release in
+            plan.steps().flat_map(|it| &it.outdated).filter(|it| !is_kept(&it.bundle.bundle_id))
+        {
             self.unload(release, session).await?;
         }
         Ok(())
@@ -116,7 +120,7 @@ impl Rollout {
             self.replace(step, session).await?;
         }
         let (goal, state) = match step.service.is_job {
-            _ if replicas == 0 => (Goal::Stopped(0), "stopped"),
+            _ if replicas == 0 => (Goal::Stopped, "stopped"),
             true => (Goal::Completed(replicas), "completed"),
             false => (Goal::Ready(replicas), "ready"),
         };
@@ -128,72 +132,50 @@ impl Rollout {
         Ok(())
     }
 
-    /// Moves a service from its old release to the new one, and back if a new instance fails.
+    /// Moves a service from its old release to the new one by a rollout.
     async fn replace(self, step: &Step<'_>, session: &mut Session<'_>) -> Result<(), Error> {
         let (service, update) = (step.service, &step.service.update);
-        let (name, replicas) = (&service.name, service.replicas);
+        let replicas = service.replicas;
         // Going back would run an old job again, and helps nobody if no old instance works.
         let old = step.outdated.first().filter(|it| !service.is_job && it.bundle.started() > 0);
         for release in step.outdated.iter().skip(usize::from(old.is_some())) {
-            self.stop(release, 0, session).await?;
+            self.stop(release, session).await?;
         }
         let Some(old) = old else {
             return scale(&step.id, replicas, session).await;
         };
-        let overlaps = can_overlap(step);
-        let batch = if overlaps && update.parallelism > 0 { update.parallelism } else { replicas };
-        let first = step.loaded.as_ref().map_or(0, Release::scale);
-        let forward = async {
-            let mut new = first;
-            loop {
-                new = (new + batch).min(replicas);
-                let left = old.scale().min(replicas - new);
-                let stops_first = update.stops_first || !overlaps;
-                if stops_first {
-                    self.stop(old, left, session).await?;
-                }
-                scale(&step.id, new, session).await?;
-                self.wait(name, &step.id, Goal::Stable(new, update.monitor), session).await?;
-                if !stops_first {
-                    self.stop(old, left, session).await?;
-                }
-                if new == replicas {
-                    return Ok::<(), Error>(());
-                }
-                session.output.note(format_args!("{name}: {new} of {replicas} replaced"));
-                sleep(update.delay).await;
-            }
+        if replicas == 0 {
+            return self.stop(old, session).await;
+        }
+        let batch = Some(if update.parallelism > 0 { update.parallelism } else { replicas });
+        let overlaps = !update.stops_first && can_overlap(step);
+        let min_ready = update.monitor.max(update.delay);
+        let start = RolloutStart {
+            bundle: step.id.clone(),
+            replace: Some(old.bundle.bundle_id.clone()),
+            scale: Some(replicas),
+            max_surge: if overlaps { batch } else { Some(0) },
+            max_unavailable: batch.filter(|_| !overlaps),
+            min_ready_ms: Some(min_ready.as_millis() as u64),
+            deadline_ms: Some((self.limit() + min_ready).as_millis() as u64),
+            ..RolloutStart::default()
         };
-        let Err(error) = forward.await else {
-            return Ok(());
-        };
-        let (old_id, before) =
-            (&old.bundle.bundle_id, old.scale().max((old.scale() + first).min(replicas)));
-        let back = async {
-            scale(&step.id, 0, session).await?;
-            self.wait(name, &step.id, Goal::Stopped(0), session).await?;
-            scale(old_id, before, session).await?;
-            self.wait(name, old_id, Goal::Ready(before), session).await
-        };
-        let outcome = match back.await {
-            Ok(()) => format!("Rolled back: the previous version of {name} runs."),
-            Err(error) => format!("The rollback failed too: {}", session.explain(error).message),
-        };
-        Err(session.explain(error).hint(outcome).into())
+        let client = session.client()?;
+        let rollout = session.answer(retry(|| client.start_rollout(&start))).await?;
+        // The deadline ends it.
+        let rollout = rollouts::follow(rollout, true, Duration::MAX, session).await?;
+        match rollout.state {
+            RolloutState::Succeeded => Ok(()),
+            _ => Err(rollouts::failure(&rollout, session).await?.into()),
+        }
     }
 
-    /// Stops all but `left` instances.
-    async fn stop(
-        self,
-        release: &Release,
-        left: u32,
-        session: &mut Session<'_>,
-    ) -> Result<(), Error> {
+    async fn stop(self, release: &Release, session: &mut Session<'_>) -> Result<(), Error> {
         let id = &release.bundle.bundle_id;
-        if release.scale() > left {
-            scale(id, left, session).await?;
+        if release.scale() > 0 {
+            scale(id, 0, session).await?;
         }
-        self.wait(&plain(release.service()), id, Goal::Stopped(left), session).await
+        self.wait(&plain(release.service()), id, Goal::Stopped, session).await
     }
 
     pub(crate) async fn remove(
@@ -201,7 +183,7 @@ impl Rollout {
         release: &Release,
         session: &mut Session<'_>,
     ) -> Result<(), Error> {
-        self.stop(release, 0, session).await?;
+        self.stop(release, session).await?;
         self.unload(release, session).await
     }
 
@@ -247,29 +229,23 @@ impl Rollout {
                 let keeps_failing =
                     restarts >= *first_restarts.get_or_insert(restarts) + RESTARTS_MAX;
                 let failure = bundle.last_failure.as_ref().filter(|_| match goal {
-                    Goal::Stable(..) => true,
                     Goal::Ready(_) | Goal::Completed(_) => bundle.has_error || keeps_failing,
-                    Goal::Stopped(_) => false,
+                    Goal::Stopped => false,
                 });
                 if let Some(failure) = failure {
                     return Err(with_output(&format!("{name} {}", failure.reason), id, session)
                         .await?
                         .into());
                 }
-                if matches!(goal, Goal::Stable(..)) && bundle.completed > 0 {
-                    let message = format!("{name} exited with 0, but has to keep running");
-                    return Err(with_output(&message, id, session).await?.into());
-                }
                 let is_reached;
                 (is_reached, state) = goal.check(bundle);
                 reached_at = is_reached.then(|| reached_at.unwrap_or_else(Instant::now));
-                if !bundle.has_error || matches!(goal, Goal::Stopped(_)) {
+                if !bundle.has_error || matches!(goal, Goal::Stopped) {
                     sound_at = Instant::now();
                 }
             }
             let has_failed = latest.as_ref().is_some_and(|it| it.last_failure.is_some());
             match (reached_at, goal) {
-                (Some(at), Goal::Stable(_, time)) if at.elapsed() < time => {}
                 (Some(at), Goal::Ready(_)) if has_failed && at.elapsed() < SETTLE_TIME => {}
                 (Some(_), _) => return Ok(()),
                 _ if begin.elapsed() >= self.limit() || sound_at.elapsed() >= NO_ROOM_TIME_MAX => {
@@ -305,35 +281,21 @@ impl Goal {
         let (completed, ready) = (bundle.completed, bundle.started() as u32 + bundle.completed);
         let all = bundle.bundle_executions.len() as u32 + bundle.preparing;
         match self {
-            Goal::Ready(wanted) | Goal::Stable(wanted, _) => {
-                (ready == wanted, format!("{ready} of {wanted} ready"))
-            }
+            Goal::Ready(wanted) => (ready == wanted, format!("{ready} of {wanted} ready")),
             Goal::Completed(wanted) => {
                 (completed >= wanted, format!("{completed} of {wanted} completed"))
             }
-            Goal::Stopped(left) => {
-                (all <= left, format!("{} still stopping", all.saturating_sub(left)))
-            }
+            Goal::Stopped => (all == 0, format!("{all} still stopping")),
         }
     }
 }
 
-/// Whether an old and a new instance may run at once. They would share volumes, and with the network of
-/// the node also ports.
 fn can_overlap(step: &Step<'_>) -> bool {
-    let mut conf = conduct_hocon::Value::object();
-    step.bundle.conf.iter().chain(&step.configuration.conf).for_each(|it| conf.overlay(it.clone()));
-    let is_on = |value: Option<&conduct_hocon::Value>| {
-        value.is_some_and(|it| it.as_bool().is_ok_and(|it| it))
-    };
-    let has_data = entries(conf.get("components")).any(|(_, component)| {
-        let mut mounts = entries(component.at("container.mounts"));
-        entries(component.get("volumes")).any(|(_, it)| !it.is_null())
-            || mounts.any(|(_, it)| {
-                it.get("type") == Some(&"host".into()) && !is_on(it.get("read-only"))
-            })
-    });
-    !has_data && !is_on(conf.get("exclusive")) && conf.get("network") != Some(&"host".into())
+    let conf = conduct_bundle::conf::read(
+        step.bundle.text.as_deref().unwrap_or_default(),
+        step.configuration.text.as_deref(),
+    );
+    conf.descriptor.is_some_and(|it| it.can_overlap())
 }
 
 async fn scale(id: &str, instances: u32, session: &mut Session<'_>) -> Result<(), Error> {
@@ -346,17 +308,4 @@ async fn scale(id: &str, instances: u32, session: &mut Session<'_>) -> Result<()
         }
     };
     session.answer(retry(request)).await.map(drop)
-}
-
-/// A failure with the last lines that the bundle wrote.
-async fn with_output(message: &str, id: &str, session: &mut Session<'_>) -> Result<Failure, Error> {
-    let query = LogQuery { count: Some(SHOWN_LINES), previous: true, ..LogQuery::default() };
-    let mut lines: Vec<String> = match session.client()?.logs(id, &query).await {
-        Ok(lines) => lines.iter().map(|it| plain(&it.message)).collect(),
-        Err(error) => vec![plain(&format!("could not read its output: {error}"))],
-    };
-    lines.dedup();
-    let logs = session.command(&format!("logs {} --previous", session.id(id)));
-    let failure = lines.iter().fold(Failure::new(Exit::Failed, plain(message)), Failure::detail);
-    Ok(failure.hint(format_args!("All output: {logs}")))
 }

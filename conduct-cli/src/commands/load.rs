@@ -1,21 +1,16 @@
-//! `conduct load`: [`Sources`] finds the file that an argument names, [`archive`] makes an archive of it,
-//! and this file sends it to the cluster.
-
-mod archive;
+//! `conduct load`
 
 use std::time::Instant;
 
 use conduct_api::Bundle;
-use conduct_client::{ByteCounter, Upload};
 use serde_json::json;
 
-use crate::archive::parts;
 use crate::bndl::ConfOptions;
 use crate::errors::Error;
 use crate::session::{Session, WaitOptions};
-use crate::sources::{SourceOptions, Sources, with_progress};
+use crate::sources::{SourceOptions, Sources};
 use crate::wait::{End, Goal, wait};
-use crate::{Exit, Failure, count, decimal_size, plain, seconds};
+use crate::{Exit, Failure, count, decimal_size, plain, seconds, upload};
 
 /// Load a bundle into the cluster, and wait until a node has checked it
 ///
@@ -42,27 +37,21 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let begin = Instant::now();
-    let cluster = session.cluster()?;
+    session.cluster()?;
     let sources = Sources::new(&args.sources, session)?;
-    let bundle = archive::bundle(args, &sources, session).await?;
-    let configuration = archive::configuration(args, &bundle, &sources, session).await?;
-    let parts = parts(&bundle, configuration.as_ref(), cluster.api);
-    let upload = Upload { parts, take_over: args.take_over };
-    let sent = {
-        let counter = ByteCounter::default();
-        let sending = cluster.client.load(&upload, &counter);
-        let progress = session.output.progress("uploading", Some(upload.bytes()));
-        with_progress(sending, &counter, progress).await
-    };
-    let accepted = session.answer(std::future::ready(sent)).await.map_err(|error| {
-        let has_no_room = matches!(&error, Error::Client(error) if error.status() == Some(403)
-            && !matches!(error.code(), Some("role" | "scope")));
-        let failure = session.explain(error);
-        match has_no_room {
-            true => failure.hint(format_args!("Free disk space: {}", session.command("agents"))),
-            false => failure,
-        }
-    })?;
+    let bundle =
+        upload::bundle(args.bundle.as_deref().unwrap_or("-"), &args.conf, &sources, session)
+            .await?;
+    let configuration = upload::configuration(
+        args.configuration.as_deref(),
+        &args.conf,
+        &bundle,
+        &sources,
+        session,
+    )
+    .await?;
+    let (accepted, bytes) =
+        upload::send(&bundle, configuration.as_ref(), args.take_over, session).await?;
     sources.remove_old(&bundle.file_name);
     let id = session.id(&accepted.bundle_id);
     let loaded: Option<Bundle> = match args.wait.no_wait {
@@ -93,7 +82,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             }
             None => "accepted".to_owned(),
         };
-        format!("{name}{tag}  {id}  {}  {state}  {}", decimal_size(upload.bytes()), seconds(took))
+        format!("{name}{tag}  {id}  {}  {state}  {}", decimal_size(bytes), seconds(took))
     };
     let document = json!({
         "id": accepted.bundle_id,
@@ -102,12 +91,26 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "durability": accepted.durability,
         "isReached": loaded.as_ref().map(|_| true),
         "copies": loaded.as_ref().map(|it| it.bundle_installations.len()),
-        "uploadedBytes": upload.bytes(),
+        "uploadedBytes": bytes,
         "tookMs": took.as_millis() as u64,
     });
     session.show(&(text + "\n"), &document)?;
     let option = if args.take_over { " --take-over" } else { "" };
     let run = session.command(&format!("run {id}{option}"));
     session.hint(format_args!("Run it with: {run}"));
+    if let Some(loaded) =
+        loaded.filter(|it| it.scale() == 0 && session.is_for_people() && !session.output.quiet)
+        && session
+            .client()?
+            .bundles()
+            .await?
+            .iter()
+            .any(|it| it.name() == loaded.name() && it.scale() > 0)
+    {
+        session.hint(format_args!(
+            "Or replace the running release: {}",
+            session.command(&format!("deploy {id}"))
+        ));
+    }
     Ok(Exit::Done)
 }

@@ -1,0 +1,100 @@
+//! From the arguments and options of `conduct load` and `conduct deploy` to a loaded bundle.
+
+use conduct_api::Accepted;
+use conduct_client::{ByteCounter, Upload};
+
+use crate::archive::{Archive, is_zip, open, pack, pack_source, parts};
+use crate::bndl::{self, ConfOptions, Format, Source};
+use crate::errors::Error;
+use crate::session::Session;
+use crate::sources::{Fetched, Kind, Sources, with_progress};
+use crate::{Failure, Output};
+
+pub(crate) async fn bundle(
+    named: &str,
+    conf: &ConfOptions,
+    sources: &Sources,
+    session: &mut Session<'_>,
+) -> Result<Archive, Error> {
+    let fetched = sources.fetch(named, Kind::Bundle, conf.image.platform.as_ref(), session).await?;
+    // The other options make a configuration.
+    let mut options = ConfOptions {
+        image: conf.image.clone(),
+        with_defaults: conf.with_defaults,
+        validation_exclude: conf.validation_exclude.clone(),
+        ..ConfOptions::default()
+    };
+    options.keys.name = fetched.image.as_ref().map(|image| image.short().to_owned());
+    Ok(Archive::of_bundle(fetched, options, session.output)?)
+}
+
+/// The configuration that an argument names, what options say, or both.
+pub(crate) async fn configuration(
+    named: Option<&str>,
+    conf: &ConfOptions,
+    bundle: &Archive,
+    sources: &Sources,
+    session: &mut Session<'_>,
+) -> Result<Option<Archive>, Error> {
+    let base = match named {
+        Some(named) => Some(sources.fetch(named, Kind::Configuration, None, session).await?),
+        None => None,
+    };
+    Ok(configure(base, conf, bundle, session.output)?)
+}
+
+/// A configuration, changed by options.
+pub(crate) fn configure(
+    base: Option<Fetched>,
+    conf: &ConfOptions,
+    bundle: &Archive,
+    output: &mut Output,
+) -> Result<Option<Archive>, Failure> {
+    let mut options = conf.clone();
+    options.with_defaults = None;
+    // Volumes belong to the system. Two databases of one image must not share their files.
+    if options.keys.system.is_none()
+        && bundle.conf.as_ref().is_some_and(bndl::is_image_with_own_system)
+    {
+        options.keys.system = options.keys.name.clone();
+    }
+    // Options without a component are for the first one of the bundle.
+    let component = bundle.conf.as_ref().and_then(|conf| bndl::component_names(conf).next());
+    for edit in &mut options.components.edits {
+        edit.component = edit.component.take().or(component.map(str::to_owned));
+    }
+    let (has_options, format) = (conf.make_a_configuration(), Some(Format::Configuration));
+    match base {
+        None => has_options.then(|| pack_source(&Source::nothing(), format, &options, output)),
+        Some(base) if is_zip(&base)? && !has_options => Some(open(base, Some("config"))),
+        Some(base) => Some(pack(base, format, &options, output)),
+    }
+    .transpose()
+}
+
+/// Returns the number of bytes too.
+pub(crate) async fn send(
+    bundle: &Archive,
+    configuration: Option<&Archive>,
+    take_over: bool,
+    session: &mut Session<'_>,
+) -> Result<(Accepted, u64), Error> {
+    let cluster = session.cluster()?;
+    let upload = Upload { parts: parts(bundle, configuration, cluster.api), take_over };
+    let sent = {
+        let counter = ByteCounter::default();
+        let sending = cluster.client.load(&upload, &counter);
+        let progress = session.output.progress("uploading", Some(upload.bytes()));
+        with_progress(sending, &counter, progress).await
+    };
+    let accepted = session.answer(std::future::ready(sent)).await.map_err(|error| {
+        let has_no_room = matches!(&error, Error::Client(error) if error.status() == Some(403)
+            && !matches!(error.code(), Some("role" | "scope")));
+        let failure = session.explain(error);
+        match has_no_room {
+            true => failure.hint(format_args!("Free disk space: {}", session.command("agents"))),
+            false => failure,
+        }
+    })?;
+    Ok((accepted, upload.bytes()))
+}
