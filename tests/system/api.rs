@@ -50,7 +50,7 @@ fn every_error_has_a_status_a_code_and_a_message() {
         ("GET", "/v2/bundles/hello/nothing", 404, "not-found", "nothing at this path"),
         ("GET", "/v2/license", 404, "not-found", "no licences"),
         ("GET", "/", 404, "not-found", "'visualizer'"),
-        ("GET", "/v2/deployments/batches/1", 404, "not-found", "'deployments'"),
+        ("GET", "/v2/deployments/batches/1", 404, "unknown-rollout", "there is no rollout"),
         ("PUT", "/v2/bundles/hello", 400, "malformed", "either scale or scaleOffset"),
         ("PUT", "/v2/bundles/hello?scale=1&scaleOffset=1", 400, "malformed", "either"),
         ("PUT", "/v2/bundles/hello?scale=-1", 400, "malformed", "'-1'"),
@@ -179,18 +179,15 @@ fn a_wrong_report_of_a_proxy_is_refused_with_the_reason() {
 }
 
 #[test]
-fn paths_of_the_services_visualizer_and_deployments_are_redirected_to_them() {
+fn the_root_is_redirected_to_the_service_visualizer() {
     let cluster = Cluster::start(1);
-    for (service, path) in [("visualizer", "/"), ("deployments", "/v2/deployments/batches/1?tag=a")]
-    {
-        let id = cluster.load(0, &Bundle::answerer(cluster.folder(), service, "1.0.0"));
-        let bundle = cluster.run(0, &id, 1);
-        let port = &bundle["bundleExecutions"][0]["endpoints"]["web"]["hostPort"];
-        let redirect = eventually("requests are redirected", || {
-            let response = cluster[0].get(path)?;
-            if response.status == 307 { Ok(response) } else { Err(response.text()) }
-        });
-        let location = format!("http://{}:{port}{path}", cluster[0].ip());
-        assert_eq!(redirect.header("location"), Some(location.as_str()));
-    }
+    let id = cluster.load(0, &Bundle::answerer(cluster.folder(), "visualizer", "1.0.0"));
+    let bundle = cluster.run(0, &id, 1);
+    let port = &bundle["bundleExecutions"][0]["endpoints"]["web"]["hostPort"];
+    let redirect = eventually("requests are redirected", || {
+        let response = cluster[0].get("/?tag=a")?;
+        if response.status == 307 { Ok(response) } else { Err(response.text()) }
+    });
+    let location = format!("http://{}:{port}/?tag=a", cluster[0].ip());
+    assert_eq!(redirect.header("location"), Some(location.as_str()));
 }

@@ -50,9 +50,7 @@ fn a_bundle_is_loaded_run_restarted_stopped_and_unloaded() {
     assert_eq!((&json["ready"], &json["scale"]), (&2.into(), &2.into()));
 
     let again = conduct(0, &["restart", "hello"]);
-    assert_eq!(again.ok(), "2 of 2 ready\n");
-    assert!(again.stderr.contains(&format!("hello {short}  0 → 2 instances\n")), "{again:?}");
-    assert!(!again.stderr.contains("before it was ready"), "{again:?}");
+    assert!(again.ok().starts_with(&format!("hello {short} runs with 2 instances")), "{again:?}");
     conduct(0, &["unload", "hello"]).failed(5, &format!("Stop it first: conduct stop {short}"));
     shows_it_running(1);
     let stopped = conduct(1, &["stop", "hello"]);
@@ -78,7 +76,7 @@ fn errors_have_an_exit_code_and_a_hint() {
     conduct(&["info", "nothing"]).failed(3, "no bundle matches nothing");
     conduct(&["runn", "hello"]).failed(2, "'run'");
     conduct(&["load", "missing.zip"]).failed(3, "missing.zip");
-    conduct(&["deploy", "hello"]).failed(2, "deploy");
+    conduct(&["deploy", "hello", "--steps", "5"]).failed(2, "need the strategy canary");
     let nobody = conduct(&["info", "--host", "127.0.0.1", "--port", "1"]);
     nobody.failed(6, "127.0.0.1");
     let ip = cluster[0].ip().to_string();

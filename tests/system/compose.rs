@@ -94,13 +94,13 @@ fn a_project_changes_only_where_its_files_change_and_a_failed_update_is_rolled_b
     write(".env", "COLOUR=blue");
     conduct("apply --prune").ok();
     eventually("all are replaced", || holds(colours() == ["blue"; 2], colours()));
-    assert_eq!(node.bundles().unwrap().len(), 2);
+    assert_eq!(node.bundles().unwrap().len(), 3, "the previous release of web stays loaded");
 
     let before = web();
     conduct("apply --env WEB_EXIT=7").failed(1, "Rolled back");
     let keys = "restart: 'no', healthcheck: !reset null, deploy: {update_config: {monitor: 1m}}";
     write("ends.yaml", &format!("services: {{web: {{{keys}}}}}"));
-    conduct("apply compose.yaml -f ends.yaml --env WEB_EXIT=0").failed(1, "has to keep running");
+    conduct("apply compose.yaml -f ends.yaml --env WEB_EXIT=0").failed(1, "exited with 0");
     assert_eq!(web(), before);
 
     write("key.txt", "second-secret");

@@ -10,6 +10,7 @@ use conduct_haproxy::config::Settings;
 use conduct_haproxy::template::{Context, Template};
 use conduct_model::Wall;
 use conduct_routing::{EndpointId, ExposedEndpoint, Router, RoutingTable};
+use conduct_tests::networks::Outside;
 use conduct_tests::tools::{have, without};
 use conduct_tests::transcript::Setting;
 use conduct_tests::{Addresses, Cluster, images, program, root, run, transcript};
@@ -37,6 +38,22 @@ fn on_a_cluster(name: &str, nodes: u8, tools: &[&str]) {
 #[test]
 fn the_guide_to_the_command_line_is_correct() {
     on_a_cluster("cli.md", 3, &[]);
+}
+
+#[test]
+fn the_guide_to_deploying_is_correct() {
+    if !have("curl", "curl") {
+        return;
+    }
+    let (staging, production) =
+        (Cluster::start(1), Cluster::with(1, &["conduct.control.anonymous=off"]));
+    let login = production[0].login().expect("it is the first administrator's");
+    let variables =
+        [("CONDUCTR_HOST", staging[0].ip().to_string()), ("PRODUCTION", login.to_owned())];
+    transcript::run(&guide("deploy.md"), &[], &variables);
+    // The recipes for build servers have the command that has just run.
+    let text = read("docs/guide/deploy.md");
+    assert_eq!(text.matches("conduct deploy shop-1.1.zip --queue").count(), 4);
 }
 
 #[test]
@@ -112,6 +129,28 @@ fn in_a_sandbox(name: &str, folder: &Path, missing: &[&str]) {
             folder: Some(folder),
         },
     );
+}
+
+#[test]
+fn the_guide_to_databases_is_correct() {
+    if !images::available() || !have("runc", "runc") || !have("restic", "restic") {
+        return;
+    }
+    // Builds and the reservation of addresses need the network of the machine.
+    let _ = (images::layout("redis"), program("sandbox"));
+    let addresses = Addresses::reserve();
+    // A sandbox that connects its containers to the outside may change the firewall.
+    let Some(_outside) = Outside::start() else { return };
+    let (registry, first) = (images::registry(), addresses.ip(1).to_string());
+    let prefix = first.strip_suffix('1').expect("the first address of a block");
+    let range = ("CONDUCTR_SANDBOX_ADDR_RANGE", format!("{prefix}0/24"));
+    let setting = Setting {
+        variables: &[range, registry.variable()],
+        addresses: Some(("127.0.10.", prefix.to_owned())),
+        finally: Some("sandbox stop --all --purge"),
+        ..Setting::default()
+    };
+    transcript::run_with(&guide("databases.md"), &setting);
 }
 
 #[test]
@@ -287,6 +326,7 @@ fn bundle(name: &str, acls: &str) -> ExposedEndpoint {
         loaded_at: Wall::default(),
         acls: described.acls.clone(),
         instances: vec![([127, 0, 0, 1], 10_001).into()],
+        share: None,
     }
 }
 

@@ -87,6 +87,15 @@ fn haproxy_loses_no_request_while_instances_releases_and_daemons_change() {
 }
 
 #[test]
+fn haproxy_gives_a_canary_its_share_and_reports_its_errors() {
+    let Some(cluster) = start(1) else { return };
+    run_haproxy(&cluster);
+    let web = cluster.load(0, &Bundle::answerer(cluster.folder(), "web", "1"));
+    cluster.run(0, &web, 3);
+    crate::rollouts::check_canaries(&cluster, &cluster[0]);
+}
+
+#[test]
 fn an_instance_ends_only_after_its_requests_through_haproxy() {
     let Some(cluster) = start(1) else { return };
     run_haproxy(&cluster);

@@ -53,7 +53,7 @@ fn start(instances: usize) -> (Cluster, String) {
 }
 
 /// A TCP port of the service, beside its HTTP path.
-const TCP_PORT: u16 = 7077;
+pub(crate) const TCP_PORT: u16 = 7077;
 
 #[track_caller]
 fn wait_route(node: &Node) {
@@ -64,7 +64,7 @@ fn wait_route(node: &Node) {
 }
 
 /// Starts to send requests when the ingress has a route.
-fn start_load(node: &Node) -> Load {
+pub(crate) fn start_load(node: &Node) -> Load {
     wait_route(node);
     Load::start(node.ingress(), "/web", rate())
 }

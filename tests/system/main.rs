@@ -42,6 +42,7 @@ mod node_keys;
 mod original_client;
 mod recovery;
 mod registry;
+mod rollouts;
 mod samples;
 mod secrets;
 mod service_locator;

@@ -195,9 +195,46 @@ fn it_understands_errors() {
     let ambiguous = ask("run hello");
     ambiguous.failed(1, "Error: 300 Multiple Choices");
     ambiguous.failed(1, &format!("{plain},{configured}"));
-    ask("deploy -y hello.zip").failed(1, "Error: 404 Not Found");
     let license = ask("load-license --offline");
     assert!(license.ok().contains("only supported by ConductR 2.1+"));
+}
+
+#[test]
+fn it_deploys_and_each_release_keeps_its_configuration() {
+    if client().is_none() {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let ask = |words: &str| original(&cluster, 0, &words.split(' ').collect::<Vec<_>>());
+    let own = |words: &str| {
+        run(cluster[0].conduct(&words.split(' ').collect::<Vec<_>>()).current_dir(cluster.folder()))
+    };
+    // The client takes the name of the bundle from that of the file.
+    let [one, two] = ["1", "2"].map(|tag| {
+        let bundle = Bundle::answerer(cluster.folder(), "web", tag);
+        fs::copy(bundle.archive(), cluster.folder().join(bundle.file_name())).expect("a file");
+        bundle.file_name()
+    });
+    assert!(ask(&format!("deploy -y {one}")).ok().contains("Deployment batch id"));
+    let blue = own(&format!("load -q {one} --env COLOUR=blue"));
+    cluster.run(0, blue.ok().trim(), 2);
+    ask(&format!("deploy -y {two} --env COLOUR=red")).failed(1, "ambiguous");
+    ask(&format!("deploy -y {two} --target-tag 9")).failed(1, "404");
+    ask(&format!("deploy -y {two} --target-tag 1")).ok();
+    let bundles = cluster[0].json("/v2/bundles").expect("a list");
+    let running =
+        bundles.as_array().into_iter().flatten().filter(|it| it["bundleScale"]["scale"] != 0);
+    let mut running: Vec<_> = running
+        .map(|it| {
+            (
+                it["attributes"]["tags"][0].as_str(),
+                it["bundleScale"]["scale"].as_u64(),
+                it["configurationDigest"].is_string(),
+            )
+        })
+        .collect();
+    running.sort_unstable();
+    assert_eq!(running, [(Some("2"), Some(1), false), (Some("2"), Some(2), true)]);
 }
 
 #[test]

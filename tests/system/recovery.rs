@@ -21,7 +21,11 @@ fn the_last_node_recovers_the_cluster_and_lists_what_the_lost_nodes_bring_back()
     for node in 0..2 {
         cluster[node].kill();
     }
-    cluster.nodes().iter().flat_map(|it| it.processes()).for_each(|pid| kill(pid, "KILL"));
+    cluster
+        .nodes()
+        .iter()
+        .flat_map(conduct_tests::Node::processes)
+        .for_each(|pid| kill(pid, "KILL"));
     cluster.start_node(2);
     let lost = format!("{}, {}", cluster[0].ip(), cluster[1].ip());
     eventually("conduct info says what helps", || {

@@ -133,7 +133,7 @@ fn a_snapshot_is_consistent_readable_by_restic_and_outlives_the_node_of_its_volu
     let [first, mapped, last] = restic(others[0], &["restore", "latest", "--target", "out"]);
     assert!(first >= mapped && mapped >= last && last + 1 >= first, "{first} {mapped} {last}");
 
-    let blog = create_token(node, "blog", "admin", r#", "scopes": ["blog"]"#);
+    let blog = create_token(node, "blog", "deploy", r#", "scopes": ["blog"]"#);
     let shop = create_token(node, "shop", "deploy", r#", "scopes": ["shop"]"#);
     for (token, method, path) in [
         (&blog, "GET", "/v2/snapshots/shop/data"),

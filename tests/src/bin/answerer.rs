@@ -1,7 +1,8 @@
 //! A fast web server for tests. It responds with its release and instance, and keeps connections
 //! open.
 //!
-//! `GET /…/slow` takes a second.
+//! `GET /…/slow` takes a second. The variable `FAULT` makes it `crash`, `hang` before its start signal,
+//! or answer with `errors`.
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Write};
@@ -18,12 +19,18 @@ fn main() -> Result<(), Box<dyn Error>> {
     let port = std::env::var("WEB_BIND_PORT")?;
     let release = std::env::args().nth(1).unwrap_or_default();
     let listener = TcpListener::bind(format!("{ip}:{port}"))?;
-    signal_start()?;
+    let fault = std::env::var("FAULT").unwrap_or_default();
+    match fault.as_str() {
+        "crash" => return Err("the database refuses".into()),
+        "hang" => {}
+        _ => signal_start()?,
+    }
+    let status = if fault == "errors" { "500 Internal Server Error" } else { "200 OK" };
     let text = format!("{release} {}\n", std::env::var("CONDUCT_INSTANCE")?);
     for stream in listener.incoming() {
         let (stream, text) = (stream?, text.clone());
         // Errors mean that the client has closed the connection.
-        thread::spawn(move || serve(stream, &text));
+        thread::spawn(move || serve(stream, status, &text));
     }
     Ok(())
 }
@@ -44,7 +51,7 @@ fn signal_start() -> Result<(), Box<dyn Error>> {
     }
 }
 
-fn serve(stream: TcpStream, text: &str) -> std::io::Result<()> {
+fn serve(stream: TcpStream, status: &str, text: &str) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let mut reader = BufReader::new(stream);
     loop {
@@ -60,7 +67,7 @@ fn serve(stream: TcpStream, text: &str) -> std::io::Result<()> {
             thread::sleep(SLOW);
         }
         let length = text.len();
-        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{text}");
+        let response = format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n{text}");
         reader.get_mut().write_all(response.as_bytes())?;
     }
 }
