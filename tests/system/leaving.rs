@@ -11,7 +11,7 @@ fn check_order_of_move(cluster: &Cluster, id: &str) {
         // Only the node that has decided about the move has all of these events.
         let is_moved = events.iter().any(|events| {
             let (drained, stopped) =
-                (last(events, "is drained"), last(events, "stopping: its node"));
+                (last(events, "gets a successor"), last(events, "stopping: it moves"));
             let ready = last(events, "ready after");
             drained.is_some() && ready.is_some() && ready < stopped
         });

@@ -10,6 +10,7 @@ mod container;
 mod descriptor;
 mod ids;
 mod names;
+mod rates;
 mod resources;
 mod rollouts;
 mod secrets;
@@ -41,6 +42,7 @@ pub use names::{
     Hostname, MountPoint, MountPointError, Role, SecretName, ServiceName, SystemName, Tag,
     VolumeName, WordError,
 };
+pub use rates::{Rate, RateError, RateLimit};
 pub use resources::{Constraint, ConstraintError, Resources, Roles};
 pub use rollouts::{RolloutPlan, Strategy, Traffic};
 pub use secrets::{SECRET_BYTES_MAX, SecretId, SecretIdError, SecretUse};

@@ -52,7 +52,8 @@ impl SecretId {
         SecretId::of_cluster("snapshot-destination")
     }
 
-    fn of_cluster(name: &str) -> SecretId {
+    /// `name` must be valid.
+    pub fn of_cluster(name: &str) -> SecretId {
         format!("{CLUSTER_SYSTEM}/{name}").parse().expect("both names are valid")
     }
 

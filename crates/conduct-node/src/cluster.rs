@@ -16,13 +16,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use conduct_model::{
-    AccessRole, BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart,
-    Roles, SecretUse, SnapshotPolicy, Span, System, SystemName, VolumeId, VolumeName, VolumeUse,
-    Wall,
+    AccessRole, BundleId, Constraint, Digest, InstanceId, NodeKey, RateLimit, RequestId, Resources,
+    Restart, Roles, SecretUse, SnapshotPolicy, Span, System, SystemName, VolumeId, VolumeName,
+    VolumeUse, Wall,
 };
 use conduct_scheduler::{
-    Assignment, ComponentKind, InstanceState, Offer, ReportedInstance, Requests, Requirements,
-    Rollout, RolloutCommand, RolloutRequest, RolloutResult, Volume, VolumeRequest,
+    Assignment, Autoscaling, ComponentKind, InstanceState, Moves, Offer, ReportedInstance,
+    Requests, Requirements, Rollout, RolloutCommand, RolloutRequest, RolloutResult, Schedule,
+    Volume, VolumeRequest,
 };
 use conduct_state::{OfBundle, OfNode, Record, RecordKey, Unreadable, WriteId, codec};
 use serde::de::DeserializeOwned;
@@ -295,6 +296,31 @@ impl Object for RolloutCommand {
     const KIND: &'static str = "rollout-command";
 }
 
+/// Its name is `SYSTEM/SERVICE`.
+impl Object for Autoscaling {
+    const KIND: &'static str = "autoscaling";
+}
+
+/// Its name is `SYSTEM/NAME`.
+impl Object for Schedule {
+    const KIND: &'static str = "schedule";
+}
+
+/// Its name is that of the service.
+impl Object for RateLimit {
+    const KIND: &'static str = "rate-limit";
+}
+
+/// The instances of a system that an operator moves. Its name is that of the system.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Rebalancing {
+    pub moves: Moves,
+}
+
+impl Object for Rebalancing {
+    const KIND: &'static str = "rebalancing";
+}
+
 /// How a rollout has ended. The owner of its system writes it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EndedRollout {
@@ -429,11 +455,23 @@ impl Objects {
         objects.filter_map(|(name, object)| Some((&**name, read_object(object)?)))
     }
 
+    /// The objects whose names are `SYSTEM/NAME`.
+    pub fn by_system<T: Object>(&self) -> impl Iterator<Item = (SystemName, &str, T)> {
+        self.iter().filter_map(|(name, object)| {
+            let (system, name) = name.split_once('/')?;
+            Some((system.parse().ok()?, name, object))
+        })
+    }
+
     /// Kind, name and encoded value of all objects, also of kinds that this version does not know.
     pub fn encoded(&self) -> impl Iterator<Item = (&str, &str, &[u8])> {
         self.0.iter().flat_map(|(kind, objects)| {
             objects.iter().filter_map(|(name, it)| Some((&**kind, &**name, it.value.as_deref()?)))
         })
+    }
+
+    pub fn encode<T: Object>(object: &T) -> Vec<u8> {
+        codec::encode(object)
     }
 
     pub fn decode<T: Object>(value: &[u8]) -> Option<T> {
@@ -442,9 +480,9 @@ impl Objects {
 
     /// Oldest first.
     pub fn rollouts(&self) -> Vec<KeptRollout> {
-        let kept = self.iter::<RolloutRequest>().filter_map(|(name, request)| {
-            let (system, id) = name.split_once('/')?;
-            let (system, id, ended) = (system.parse().ok()?, id.parse().ok()?, self.get(name));
+        let kept = self.by_system().filter_map(|(system, id, request)| {
+            let id = id.parse().ok()?;
+            let ended = self.get(&rollout_name(&system, id));
             Some(KeptRollout { system, id, request, ended })
         });
         let mut kept: Vec<_> = kept.collect();
@@ -845,6 +883,17 @@ impl Cluster {
             if self.objects.version::<EndedRollout>(&name).is_none() {
                 let command = self.objects.get(&name);
                 systems.entry(system).or_default().rollouts.insert(id, (request, command));
+            }
+        }
+        for (system, service, policy) in self.objects.by_system() {
+            systems.entry(system).or_default().autoscaling.insert(service.to_owned(), policy);
+        }
+        for (system, name, schedule) in self.objects.by_system() {
+            systems.entry(system).or_default().schedules.insert(name.to_owned(), schedule);
+        }
+        for (system, Rebalancing { moves }) in self.objects.iter() {
+            if let Ok(system) = system.parse() {
+                systems.entry(system).or_default().moves = moves;
             }
         }
         systems

@@ -1,11 +1,14 @@
 //! The commands of clients. Loading, scaling, draining and setting objects write a record, which a
 //! quorum of the voters confirms before the client gets its answer.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use conduct_membership::{Delivery, Input as MembershipInput};
+use conduct_membership::Input as MembershipInput;
 use conduct_model::{BundleId, Digest, NodeKey, RequestId, SystemName, Wall};
-use conduct_scheduler::{InstanceState, RolloutEnd, RolloutRequest, SchedulerMessage};
+use conduct_scheduler::{
+    InstanceState, RolloutEnd, RolloutRequest, Schedule, SchedulerInput, SchedulerMessage,
+};
 use conduct_state::{
     Lost, LostTo, OfBundle, OfNode, Reading, Record, RecordKey, StateError, WriteId, Written, codec,
 };
@@ -18,7 +21,7 @@ use crate::cluster::{
 use crate::confirmations::{Objection, Purpose, Stage};
 use crate::driver::{ClientHandle, Command, Load, Refusal, Reply, Request};
 use crate::event::EventKind;
-use crate::messages::{ConfirmationId, Message};
+use crate::messages::ConfirmationId;
 use crate::node::{Node, ReportIs};
 use crate::persistence::{Entry, RequestRecord};
 use crate::shared::About;
@@ -132,18 +135,34 @@ impl Node {
                 shared.publish_about(About { bundle, ..About::default() }, kind);
                 Some(Reply::Done)
             }
-            Command::Traffic { bundle, traffic } => {
-                let system = shared.cluster.descriptor(&bundle).map(|it| &it.system.name);
-                let message = SchedulerMessage::Traffic(bundle, traffic);
-                match system.and_then(|it| shared.scheduler.owner(it)) {
-                    Some(owner) if owner == shared.me => {
-                        shared.deliver_to_scheduler(owner, message);
+            Command::Traffic(counts) => {
+                let mut systems: BTreeMap<SystemName, Vec<_>> = BTreeMap::new();
+                for (bundle, traffic) in counts {
+                    if let Some(descriptor) = shared.cluster.descriptor(&bundle) {
+                        systems
+                            .entry(descriptor.system.name.clone())
+                            .or_default()
+                            .push((bundle, traffic));
                     }
-                    Some(owner) => {
-                        shared.send(owner, Delivery::Stream, &Message::Scheduling(message));
-                    }
-                    None => {}
                 }
+                for (system, counts) in systems {
+                    shared.send_to_owner(&system, SchedulerMessage::Traffic(counts));
+                }
+                Some(Reply::Done)
+            }
+            Command::ReportLoad { bundle, sample } => {
+                if let Some(descriptor) = shared.cluster.descriptor(&bundle).cloned() {
+                    shared.send_to_owner(
+                        &descriptor.system.name,
+                        SchedulerMessage::Load(bundle, sample),
+                    );
+                }
+                Some(Reply::Done)
+            }
+            Command::ReportDue { system, name, at } => {
+                let delay = shared.now.wall.as_millis().saturating_sub(at.as_millis());
+                let is_late = delay > Schedule::LATE_SPAN.as_millis();
+                shared.step_scheduler(SchedulerInput::Due { system, name, at, is_late });
                 Some(Reply::Done)
             }
             Command::Join { seeds } => {

@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_model::{
-    Answer, BundleId, Digest, InstanceId, NodeKey, RequestId, Resources, Roles, Span, Time,
-    Traffic, VolumeId,
+    Answer, BundleId, Digest, InstanceId, NodeKey, RequestId, Resources, Roles, Span, SystemName,
+    Time, Traffic, VolumeId, Wall,
 };
-use conduct_scheduler::{ComponentKind, RoleMatching};
+use conduct_scheduler::{ComponentKind, LoadSample, RoleMatching};
 use conduct_state::codec;
 use serde::{Deserialize, Serialize};
 
@@ -379,8 +379,13 @@ pub enum Command {
     SignalStarted { instance: InstanceId },
     /// The proxy on this node has applied the view of this `routing_version`.
     RoutingApplied { version: u64 },
-    /// A proxy on this node reports the requests to a bundle of a rollout since its last report.
-    Traffic { bundle: BundleId, traffic: Traffic },
+    /// A proxy on this node reports the requests since its last report, for rollouts and autoscaling.
+    Traffic(Vec<(BundleId, Traffic)>),
+    /// This node has measured the load of an autoscaled bundle.
+    ReportLoad { bundle: BundleId, sample: LoadSample },
+    /// The latest time of a schedule that has come. Each core node repeats it until its view shows
+    /// that the owner has handled it.
+    ReportDue { system: SystemName, name: String, at: Wall },
     /// A proxy on this node reports a problem of a bundle.
     Note { bundle: BundleId, what: String },
     /// This node has taken a snapshot, or failed to. Both texts are for people.

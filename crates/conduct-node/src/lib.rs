@@ -35,14 +35,15 @@ mod watch;
 
 pub use cluster::{
     AccessToken, Claim, Descriptor, Duty, EndedRollout, Endpoint, KeptRollout, LateChange,
-    LateChanges, LateOutcome, Object, Objects, OnQuarantine, Recovery, RemovedVolume, Secret,
-    rollout_name,
+    LateChanges, LateOutcome, Object, Objects, OnQuarantine, Rebalancing, Recovery, RemovedVolume,
+    Secret, rollout_name,
 };
 pub use conduct_membership::Status;
 pub use conduct_scheduler::{
-    Cause, ComponentKind, CopyState, Decision, InstanceState, Location, Operation, OperationKind,
-    RoleMatching, Rollout, RolloutAction, RolloutCommand, RolloutFailure, RolloutRequest,
-    RolloutResult, Stage, StopReason, Volume, VolumeAction, VolumeFailure, VolumeRequest,
+    Autoscaled, Autoscaling, Cause, ComponentKind, CopyState, Decision, InstanceState, LoadQuery,
+    LoadSample, Location, Move, Operation, OperationKind, RoleMatching, Rollout, RolloutAction,
+    RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, Schedule,
+    Stage, StopReason, Volume, VolumeAction, VolumeFailure, VolumeRequest,
 };
 pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};

@@ -15,9 +15,9 @@ use conduct_model::{
 };
 use conduct_scheduler::{
     Action, Assignment, Cause, Closed, ComponentKinds, Copies, Decision, DecisionEvent, Epoch,
-    InstanceReport, InstanceState, Offer, Order, Phase, Rejection, ReportedInstance, Requirements,
-    Revision, SchedulerMessage, Seed, SeedEndpoint, Termination, Update, Updates, Version,
-    VolumeOrder, epochs, shortage,
+    InstanceReport, InstanceState, LEASE_SPAN_MAX, Offer, Order, Phase, Rejection,
+    ReportedInstance, Requirements, Revision, SchedulerMessage, Seed, SeedEndpoint, Termination,
+    Update, Updates, Version, VolumeOrder, epochs, shortage,
 };
 
 use crate::archives::Archives;
@@ -62,6 +62,8 @@ pub(crate) struct LocalInstances {
     volumes: LocalVolumes,
     /// Instances that the runtime found without a record, until they have ended.
     strays: BTreeSet<InstanceId>,
+    /// The daemon has started on an empty disk. Until then, instances that it cannot find may still run.
+    orphans_until: Time,
     /// Counts the changes of this node's offer and instances.
     revision: Revision,
     /// The resources for all instances together, used or not.
@@ -130,12 +132,13 @@ struct LocalInstance {
 
 impl LocalInstances {
     /// With the records on disk. The node takes no instances until the runtime has reported its own
-    /// and the quarantine is over.
+    /// and the quarantine is over. `blank_since` is the time of a start on an empty disk.
     pub(crate) fn new(
         config: &Config,
         generation: u64,
         (records, unreadable): (Vec<InstanceRecord>, BTreeSet<InstanceId>),
         obeyed: Vec<(SystemName, Version)>,
+        blank_since: Option<Time>,
     ) -> LocalInstances {
         let mut closed = BTreeSet::from([Closed::Quarantined]);
         if !config.duty.runs_instances() {
@@ -156,6 +159,7 @@ impl LocalInstances {
             systems,
             volumes: LocalVolumes::default(),
             strays: BTreeSet::new(),
+            orphans_until: blank_since.map_or(Time::ZERO, |at| at + LEASE_SPAN_MAX),
             revision: Revision { generation, change: 0 },
             capacity: config.capacity,
             closed,
@@ -237,6 +241,8 @@ impl LocalInstances {
             let revision = &mut local.record.instance.revision;
             if revision.generation == before {
                 revision.generation = generation;
+                // If the record of the generation was lost, this change is from an earlier daemon.
+                self.revision.change = self.revision.change.max(revision.change);
             }
         }
     }
@@ -441,7 +447,10 @@ impl LocalInstances {
             true => InstanceReport::Adopting,
             false => {
                 shared.persistence.write(Entry::Obeyed(&system), Some(&version));
-                InstanceReport::Unknown
+                match self.strays.contains(&id) || shared.now.time < self.orphans_until {
+                    true => InstanceReport::Orphaned,
+                    false => InstanceReport::Unknown,
+                }
             }
         };
         self.answer(version.epoch.owner, Update { system, instance: id, report });
@@ -1099,7 +1108,7 @@ impl LocalInstances {
             // elsewhere.
             let has_to_wait = updates.iter().any(|update| match update.report {
                 InstanceReport::Rejected(_) => false,
-                InstanceReport::Unknown => true,
+                InstanceReport::Unknown | InstanceReport::Orphaned => true,
                 _ => to != shared.me,
             });
             let (revision, free) = (self.revision, self.free());

@@ -153,6 +153,7 @@ impl Node {
             generation,
             (entries.instances, entries.unreadable_instances),
             entries.obeyed,
+            is_first.then_some(now.time),
         );
         let crashes = CrashGuard::new(&restored.crashes);
         let membership = (membership, effects);

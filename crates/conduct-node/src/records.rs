@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_membership::{Delivery, Input as MembershipInput, Status};
-use conduct_model::{BundleId, NodeKey, SecretId, SystemName, Wall};
+use conduct_model::{BundleId, NodeKey, RateLimit, SecretId, SystemName, Wall};
 use conduct_scheduler::{
-    Assignment, Desired, DesiredState, NodeStatus, Participation, PromiseWrites, RolloutCommand,
-    RolloutRequest, SchedulerEffect, SchedulerInput, VolumeRequest,
+    Assignment, Autoscaling, Desired, DesiredState, NodeStatus, Participation, PromiseWrites,
+    RolloutCommand, RolloutRequest, Schedule, SchedulerEffect, SchedulerInput, VolumeRequest,
 };
 use conduct_state::{
     Applied, Change as Changed, Delta, Digest, Draft, OfBundle, OfNode, Rank, Record, RecordKey,
@@ -21,8 +21,8 @@ use serde::de::DeserializeOwned;
 
 use crate::cluster::{
     ArchivePage, Change, Claim, DesiredScale, Drain, EndedRollout, InstancePage, ListedInstance,
-    LoadedBundle, NodeReport, Object, PAGES, Recovery, Revocation, SCALE_MAX, Secret, digests,
-    scale_key,
+    LoadedBundle, NodeReport, Object, PAGES, Rebalancing, Recovery, Revocation, SCALE_MAX, Secret,
+    digests, scale_key,
 };
 use crate::confirmations::Purpose;
 use crate::event::EventKind;
@@ -33,8 +33,15 @@ use crate::shared::mix;
 use crate::sync::PART_BYTES;
 
 /// Objects that owners act on. Their names begin with the system.
-const REQUEST_KINDS: [&str; 4] =
-    [VolumeRequest::KIND, RolloutRequest::KIND, RolloutCommand::KIND, EndedRollout::KIND];
+const REQUEST_KINDS: [&str; 7] = [
+    VolumeRequest::KIND,
+    RolloutRequest::KIND,
+    RolloutCommand::KIND,
+    EndedRollout::KIND,
+    Autoscaling::KIND,
+    Schedule::KIND,
+    Rebalancing::KIND,
+];
 
 impl Node {
     // Own writes, and writes of other nodes.
@@ -336,6 +343,10 @@ impl Node {
                 }
             }
             Change::Object { kind, name, .. } if REQUEST_KINDS.contains(&&*kind) => {
+                // Proxies count the requests to autoscaled services.
+                if *kind == *Autoscaling::KIND {
+                    self.watch.routes_changed();
+                }
                 if let Some(Ok(system)) = name.split('/').next().map(str::parse) {
                     let requests =
                         self.shared.cluster.requests().remove(&system).unwrap_or_default();
@@ -345,7 +356,9 @@ impl Node {
             Change::Object { kind, .. } if *kind == *Recovery::KIND => {
                 self.update_scheduler_epoch_floor();
             }
-            Change::Object { kind, .. } if *kind == *Claim::KIND => self.watch.claims_changed(),
+            Change::Object { kind, .. } if [Claim::KIND, RateLimit::KIND].contains(&&*kind) => {
+                self.watch.routes_changed();
+            }
             Change::Object { kind, name, was_set: false } if *kind == *Revocation::KIND => {
                 if let Ok(member) = name.parse::<NodeKey>()
                     && self.shared.is_removed(&member)
@@ -381,7 +394,7 @@ impl Node {
         }
         // A claim counts only with its bundle, and the two records arrive in any order.
         if self.shared.cluster.objects.get::<Claim>(&bundle.to_string()).is_some() {
-            self.watch.claims_changed();
+            self.watch.routes_changed();
         }
         let systems = [
             before.map(|before| before.descriptor.system.name.clone()),

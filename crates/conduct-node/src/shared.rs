@@ -7,7 +7,7 @@ use std::sync::Arc;
 use conduct_membership::{
     Delivery, Effect as MembershipEffect, Input as MembershipInput, Member, Membership, Status,
 };
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Now, RequestId};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Now, RequestId, SystemName};
 use conduct_scheduler::{Decision, Scheduler, SchedulerEffect, SchedulerInput, SchedulerMessage};
 use conduct_state::{OfNode, Record, RecordKey, State, WriteId};
 use serde::de::DeserializeOwned;
@@ -182,6 +182,15 @@ impl Shared {
     /// To the scheduler of this node, from that of any node.
     pub(crate) fn deliver_to_scheduler(&mut self, from: NodeKey, message: SchedulerMessage) {
         self.step_scheduler(SchedulerInput::Message { from, message });
+    }
+
+    /// The message is lost while the system has no owner.
+    pub(crate) fn send_to_owner(&mut self, system: &SystemName, message: SchedulerMessage) {
+        match self.scheduler.owner(system) {
+            Some(owner) if owner == self.me => self.deliver_to_scheduler(owner, message),
+            Some(owner) => self.send(owner, Delivery::Stream, &Message::Scheduling(message)),
+            None => {}
+        }
     }
 
     // The status of other nodes.

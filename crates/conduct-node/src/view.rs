@@ -10,8 +10,9 @@ use conduct_model::{
     Uid, VolumeId, Wall,
 };
 use conduct_scheduler::{
-    Assignment, Closed, ClusterView, Content, CopyState, Epoch, InstanceState, Location, Rollout,
-    Termination, Version, Volume, Wait, why,
+    Assignment, Autoscaled, Autoscaling, Closed, ClusterView, Content, CopyState, Epoch,
+    InstanceState, Location, Move, Rollout, Runs, Termination, Version, Volume, Wait, rebalance,
+    why,
 };
 
 use crate::cluster::{Descriptor, Duty, ListedInstance, LoadedBundle, Objects, SCALE_MAX};
@@ -37,6 +38,8 @@ pub struct View {
     pub volumes: BTreeMap<VolumeId, VolumeView>,
     /// The present or last rollout of each system. Requests and results are objects.
     pub rollouts: BTreeMap<SystemName, Rollout>,
+    /// The history of each schedule, by `SYSTEM/NAME`.
+    pub schedules: BTreeMap<String, Runs>,
     /// The objects that operators set.
     pub objects: Objects,
     /// Rises whenever active instances or endpoints change. A proxy that has applied this view
@@ -47,6 +50,19 @@ pub struct View {
 impl View {
     pub fn member_or_removed(&self, node: NodeKey) -> Option<&MemberView> {
         self.members.get(&node).or_else(|| self.removed.get(&node))
+    }
+
+    /// Whether this node does the tasks that one node does for all. During a change of membership, two
+    /// nodes or none may think so for a moment.
+    pub fn is_first_voter(&self) -> bool {
+        let answers = |key: &&NodeKey| {
+            **key == self.node || self.members.get(key).is_some_and(|it| it.status == Status::Alive)
+        };
+        self.quarantine.is_none() && self.voters.iter().find(answers) == Some(&self.node)
+    }
+
+    pub fn autoscaling(&self, service: &Descriptor) -> Option<Autoscaling> {
+        self.objects.get(&format!("{}/{}", service.system.name, service.name))
     }
 
     /// The rollout that involves a bundle, unless it has ended.
@@ -185,6 +201,8 @@ pub struct BundleView {
     pub instances: BTreeMap<InstanceId, InstanceView>,
     /// `None` until a client sets it.
     pub desired: Option<DesiredView>,
+    /// The last decision of the autoscaler since a client has set the scale.
+    pub autoscaled: Option<Autoscaled>,
     /// How often an instance replaced one that failed.
     pub restarts: u64,
     pub error: Option<String>,
@@ -224,7 +242,8 @@ impl VolumeView {
 /// The desired state of a bundle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DesiredView {
-    /// The desired number of instances, with all offsets.
+    /// The desired number of instances: with all offsets, after autoscaling, and with the active
+    /// runs of schedules.
     pub scale: u32,
     /// Only on nodes where this bundle runs.
     pub affinity: Option<BundleId>,
@@ -313,6 +332,15 @@ impl Node {
                 .iter()
                 .filter_map(|(system, it)| Some((system.clone(), it.rollout.clone()?)))
                 .collect(),
+            schedules: cluster
+                .assignments
+                .iter()
+                .flat_map(|(system, it)| {
+                    it.schedules
+                        .iter()
+                        .map(move |(name, runs)| (format!("{system}/{name}"), runs.clone()))
+                })
+                .collect(),
             objects: cluster.objects.clone(),
             routing_version: self.watch.routing_version(),
         }
@@ -399,8 +427,11 @@ impl Node {
         let assignment = descriptor.and_then(|it| cluster.assignments.get(&it.system.name));
         let assigned = assignment.and_then(|it| it.bundles.get(&bundle));
         // Until the owner has seen a new request, the assignment has the results of the one before.
-        let current = assigned
-            .filter(|it| it.request == request_number(self.shared.state.scale(bundle).as_ref()));
+        let recorded = self.shared.state.scale(bundle);
+        let request = request_number(recorded.as_ref());
+        let current = assigned.filter(|it| it.request == request);
+        let scale = recorded.as_ref().map_or(0, |it| it.desired.min(SCALE_MAX));
+        let scale = assignment.map_or(scale, |it| it.scale(bundle, scale, request));
         let last_failure = current.and_then(|it| it.last_failure.clone());
         let results = current.into_iter().flat_map(|it| it.slots.values());
         let completed = results.filter(|slot| slot.content == Content::Completed).count() as u32;
@@ -425,10 +456,9 @@ impl Node {
             installations: replicas.filter(|node| self.shared.counts(node)).collect(),
             assigned: slots.filter_map(|slot| Some(slot.assigned()?.node)).collect(),
             instances: BTreeMap::new(),
-            desired: self.shared.state.scale(bundle).map(|scale| DesiredView {
-                scale: scale.desired.min(SCALE_MAX),
-                affinity: self.affinity(&bundle),
-            }),
+            desired: (recorded.is_some() || scale > 0)
+                .then(|| DesiredView { scale, affinity: self.affinity(&bundle) }),
+            autoscaled: current.and_then(|it| it.autoscaled),
             restarts: assigned.map_or(0, |it| it.restarts),
             error,
             completed,
@@ -469,6 +499,9 @@ impl Node {
         let assignment = self.shared.cluster.assignments.get(&descriptor.system.name);
         let assignment = assignment.map_or(&nothing, |assignment| &**assignment);
         let mut desired = self.desired_state(&descriptor.system.name);
+        for (id, it) in &mut desired {
+            it.scale = assignment.scale(*id, it.scale, it.request);
+        }
         // The new release of a rollout has no scale of its own yet.
         let rollout = assignment.rollout.as_ref().filter(|it| it.new == bundle && !it.has_ended());
         if let (Some(_), Some(new), Some(assigned)) =
@@ -505,6 +538,14 @@ impl Node {
             }),
             nodes: why.nodes.into_iter().map(|(node, why)| (node, why.to_string())).collect(),
         })
+    }
+
+    /// The moves that would even out the load of the nodes.
+    pub fn rebalance(&self, now: Now) -> Vec<Move> {
+        let assignments = self.shared.cluster.assignments.iter();
+        let systems: Vec<_> =
+            assignments.map(|(system, it)| (self.desired_state(system), &**it)).collect();
+        rebalance(self.nodes_for_owners(now.time), &systems)
     }
 
     /// The nodes as owners see them. A node that is no voter computes that on request.

@@ -60,8 +60,8 @@ impl Watch {
         self.routing_version
     }
 
-    /// Routes may belong to other systems now.
-    pub(crate) fn claims_changed(&mut self) {
+    /// Routes may belong to other systems now, or have other settings.
+    pub(crate) fn routes_changed(&mut self) {
         self.routing_version += 1;
     }
 

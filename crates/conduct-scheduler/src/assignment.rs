@@ -9,9 +9,11 @@ use std::sync::Arc;
 
 use conduct_model::{
     BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart, Roles,
-    RolloutPlan, Span, Strategy, System, VolumeEpoch, VolumeName, VolumeUse,
+    RolloutPlan, Span, Strategy, System, VolumeEpoch, VolumeName, VolumeUse, Wall,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::autoscaling::Autoscaled;
 
 /// What one instance of a bundle needs and how it is treated. Fixed with the bundle.
 ///
@@ -108,6 +110,8 @@ pub struct Assignment {
     pub volumes: BTreeMap<VolumeName, Volume>,
     /// The present rollout, or the last one.
     pub rollout: Option<Rollout>,
+    /// By the name of the schedule.
+    pub schedules: BTreeMap<String, Runs>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -274,6 +278,8 @@ pub struct BundleAssignment {
     pub restarts: u64,
     /// Whether any instance has become ready.
     pub is_established: bool,
+    /// It counts until somebody sets the scale.
+    pub autoscaled: Option<Autoscaled>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -309,8 +315,8 @@ pub struct Assigned {
     /// Rises with the decisions that place an instance or let it start: the newest instance is
     /// stopped first.
     pub since: u64,
-    /// Its node is drained and another instance takes its place: it no longer counts, and ends
-    /// when enough others are ready.
+    /// An instance on another node takes its place: it no longer counts, and ends when enough others
+    /// are ready.
     pub moving: bool,
 }
 
@@ -333,7 +339,7 @@ pub enum Phase {
 pub enum StopReason {
     ScaledDown,
     Unloaded,
-    /// Its node is drained.
+    /// Its node is drained, or the cluster is rebalanced.
     Moved,
     /// Its health check failed too often; another takes its place.
     Unhealthy,
@@ -349,6 +355,51 @@ pub enum StopReason {
     Restarted,
     /// It was slow to start, and an instance of a working release needs the start gate.
     Preempted,
+    /// It is a scheduled job that has run for too long.
+    TimeLimit,
+    /// It is a scheduled job that an operator stops.
+    Cancelled,
+}
+
+/// What is decided for one schedule.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Runs {
+    /// The latest time of the cron expression that was handled.
+    pub last_due: Wall,
+    /// The same for [`Schedule::triggered_at`].
+    pub last_trigger: Wall,
+    /// Oldest first.
+    pub runs: Vec<Run>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Run {
+    /// Counts from 1.
+    pub number: u32,
+    pub due: Wall,
+    pub job: BundleId,
+    pub failed_attempts: u32,
+    /// Of the present or last attempt.
+    pub instance: Option<InstanceId>,
+    pub state: RunState,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum RunState {
+    Active,
+    Succeeded {
+        lasted: Span,
+    },
+    Failed {
+        cause: Cause,
+        lasted: Span,
+    },
+    TimedOut,
+    Cancelled,
+    /// An earlier run had not ended.
+    Skipped,
+    /// The cluster could not start it in time.
+    Missed,
 }
 
 /// How an instance ended.
@@ -670,7 +721,10 @@ impl BundleAssignment {
 
     /// Whether nothing would be lost without it.
     pub(crate) fn is_void(&self) -> bool {
-        self.slots.is_empty() && self.missing == 0 && self.restarts == 0
+        self.slots.is_empty()
+            && self.missing == 0
+            && self.restarts == 0
+            && self.autoscaled.is_none()
     }
 }
 
@@ -686,21 +740,49 @@ impl Assignment {
     const SLOT_BYTES_MAX: usize = 200;
 
     pub const fn empty(version: Version) -> Assignment {
-        Assignment { version, bundles: BTreeMap::new(), volumes: BTreeMap::new(), rollout: None }
+        Assignment {
+            version,
+            bundles: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            rollout: None,
+            schedules: BTreeMap::new(),
+        }
     }
 
-    /// Whether it has slots, volumes, or a rollout that has not ended. Then it needs an owner, and
+    /// The scale of a bundle after autoscaling, with the active runs of schedules. The arguments are
+    /// those of [`Desired`].
+    pub fn scale(&self, bundle: BundleId, scale: u32, request: u64) -> u32 {
+        let runs = self.active_runs().filter(|it| it.job == bundle).count() as u32;
+        let autoscaled = self.autoscaled(bundle, request).filter(|_| scale > 0);
+        autoscaled.map_or(scale, |it| it.scale).saturating_add(runs)
+    }
+
+    /// The last decision of the autoscaler since this request for a scale.
+    pub fn autoscaled(&self, bundle: BundleId, request: u64) -> Option<Autoscaled> {
+        self.bundles.get(&bundle).filter(|it| it.request == request)?.autoscaled
+    }
+
+    pub(crate) fn active_runs(&self) -> impl Iterator<Item = &Run> {
+        self.schedules.values().flat_map(Runs::active)
+    }
+
+    /// Whether it has slots, volumes, or a rollout or run that has not ended. Then it needs an owner, and
     /// must not be removed.
     pub fn is_in_use(&self) -> bool {
         self.rollout.as_ref().is_some_and(|it| !it.has_ended())
             || !self.volumes.is_empty()
+            || self.active_runs().next().is_some()
             || self.bundles.values().any(|bundle| !bundle.slots.is_empty())
     }
 
-    /// How many of [`Assignment::SLOTS_MAX`] are taken.
+    /// How many of [`Assignment::SLOTS_MAX`] are taken. The run of a job takes as many bytes as two slots.
     pub(crate) fn slots_taken(&self) -> usize {
         let bundles = self.bundles.values();
-        bundles.map(|bundle| BundleAssignment::OVERHEAD_SLOTS + bundle.slots.len()).sum()
+        let runs = self.schedules.values().map(|it| 2 * it.runs.len());
+        bundles
+            .map(|bundle| BundleAssignment::OVERHEAD_SLOTS + bundle.slots.len())
+            .chain(runs)
+            .sum()
     }
 
     pub(crate) fn slot(&self, id: SlotId) -> Option<&Slot> {

@@ -327,6 +327,8 @@ pub enum InstanceReport {
     Rejected(Rejection),
     /// The node does not have it, and obeys no earlier order for it.
     Unknown,
+    /// As `Unknown`, but the node has lost records: a process may run on until its lease ends.
+    Orphaned,
     /// The node is still asking for its instances.
     Adopting,
     /// The order was of an earlier decision than this one.
@@ -338,6 +340,9 @@ impl Action {
     /// process may begin to start.
     pub const PREPARED_SPAN_MAX: Span = Span::secs(1);
 }
+
+/// After this time the last lease of a daemon that is gone has surely ended its instances.
+pub const LEASE_SPAN_MAX: Span = Span::secs(16);
 
 impl VolumeOrder {
     pub const fn copy(&self) -> &VolumeCopy {
@@ -670,7 +675,7 @@ impl ClusterView {
                         self.put(key, instance);
                     }
                 }
-                InstanceReport::Unknown => {
+                InstanceReport::Unknown | InstanceReport::Orphaned => {
                     self.remove(key, update.instance);
                 }
                 InstanceReport::Rejected(_)
@@ -700,6 +705,17 @@ impl ClusterView {
             node.reserved.entry(instance).or_insert((bundle, resources));
             node.refresh();
         }
+    }
+
+    /// Assumes that an instance has ended, to plan with its room.
+    pub(crate) fn assume_ended(
+        &mut self,
+        key: NodeKey,
+        instance: InstanceId,
+        resources: &Resources,
+    ) {
+        self.remove(key, instance);
+        self.update(key, |node| node.offer.free = node.offer.free.plus(resources));
     }
 
     /// Gives room back that was reserved, if it still is.
@@ -804,13 +820,18 @@ impl Node {
         let reserved = self.reserved.values().map(|(_, resources)| resources);
         let reserved = reserved.fold(Resources::default(), |sum, one| sum.plus(one));
         self.free = self.offer.free.minus(&reserved);
+        self.load = self.load_with(&Resources::default());
+    }
+
+    /// The load that it would have with one more instance.
+    pub(crate) fn load_with(&self, more: &Resources) -> u32 {
         let taken = |capacity: u64, free: u64| {
             let unit = (capacity / u64::from(LOAD_MAX)).max(1);
             (capacity.saturating_sub(free) / unit).min(u64::from(LOAD_MAX)) as u32
         };
-        let (capacity, free) = (&self.offer.capacity, &self.free);
-        self.load = taken(capacity.cpu_millis, free.cpu_millis)
+        let (capacity, free) = (&self.offer.capacity, self.free.minus(more));
+        taken(capacity.cpu_millis, free.cpu_millis)
             .max(taken(capacity.memory_bytes, free.memory_bytes))
-            .max(taken(capacity.disk_bytes, free.disk_bytes));
+            .max(taken(capacity.disk_bytes, free.disk_bytes))
     }
 }

@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Cause, Content, Desired, DesiredState, OperationKind,
-    Phase, Rollout, RolloutFailure, RolloutResult, SlotId, Stage, StopReason, Termination,
-    VolumeFailure,
+    Phase, Rollout, RolloutFailure, RolloutResult, Run, RunState, SlotId, Stage, StopReason,
+    Termination, VolumeFailure,
 };
+use crate::autoscaling::{Autoscaled, Load, Metric};
 use crate::cluster_view::{
     Closed, ClusterView, InstanceState, Rejection, Resource, RoleMatching, VolumeProblem,
     VolumeWait,
@@ -61,7 +62,7 @@ pub enum Decision {
     Overdue,
     Stopping(StopReason),
     Stopped,
-    // Its node is drained: another instance takes its place, then it ends.
+    // Another instance takes its place, then it ends.
     Moving,
     // The assignment does not name it, so its node ends it.
     Surplus,
@@ -69,6 +70,9 @@ pub enum Decision {
     WaitsForVolume(VolumeWait),
     // It began, or is in another stage now.
     Rollout(Box<Rollout>),
+    Autoscaled(Autoscaled),
+    // A run of the schedule with this name began, or an attempt has ended.
+    Run(String, Box<Run>),
 }
 
 impl Decision {
@@ -96,6 +100,13 @@ impl Decision {
                 Stage::Ended(RolloutResult::Succeeded) => "rolloutSucceeded",
                 Stage::Ended(_) => "rolloutRolledBack",
                 _ => "rolloutProgressed",
+            },
+            Decision::Autoscaled(_) => "autoscaled",
+            Decision::Run(_, run) => match run.state {
+                RunState::Active => "jobDue",
+                RunState::Succeeded { .. } => "jobSucceeded",
+                RunState::Failed { .. } | RunState::TimedOut => "jobFailed",
+                RunState::Cancelled | RunState::Skipped | RunState::Missed => "jobSkipped",
             },
             _ => "noted",
         }
@@ -138,11 +149,57 @@ impl Decision {
             }
             Decision::Stopping(reason) => format!("stopping: {reason}"),
             Decision::Stopped => "stopped".to_owned(),
-            Decision::Moving => "moves to another node, because its node is drained".to_owned(),
+            Decision::Moving => "gets a successor on another node".to_owned(),
             Decision::Surplus => "is not assigned to this node and stops".to_owned(),
             Decision::Volume(volume, decision) => decision.sentence(volume, name),
             Decision::WaitsForVolume(wait) => wait.sentence(name),
             Decision::Rollout(it) => format!("rollout of {}: {}", it.service, it.sentence(name)),
+            Decision::Autoscaled(it) => it.to_string(),
+            Decision::Run(schedule, run) => format!("run {} of {schedule} {run}", run.number),
+        }
+    }
+}
+
+impl fmt::Display for Autoscaled {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "scaled from {} to {}: ", self.from, self.scale)?;
+        let Some(Load { metric, total, target }) = self.load else {
+            let limit = if self.scale > self.from { "minimum" } else { "maximum" };
+            return write!(f, "that is the {limit}");
+        };
+        let most = if self.scale < self.from { "at most " } else { "" };
+        match metric {
+            Metric::Cpu => write!(f, "the instances used {most}{}", Cpus(total)),
+            Metric::Requests => {
+                write!(f, "the service got {most}{} requests a second", total.div_ceil(1_000))
+            }
+            Metric::Query => write!(f, "the query returned {most}{}", total as f64 / 1e3),
+        }?;
+        write!(f, ", and the target is {} for each instance", target as f64 / 1e3)
+    }
+}
+
+impl fmt::Display for Run {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.state {
+            RunState::Active if self.failed_attempts > 0 => {
+                write!(f, "is in attempt {}", self.failed_attempts.saturating_add(1))
+            }
+            RunState::Active => f.write_str("has begun"),
+            RunState::Succeeded { lasted } => write!(f, "succeeded after {lasted}"),
+            RunState::Failed { cause, lasted } => {
+                let end = Termination {
+                    cause: cause.clone(),
+                    was_ready: true,
+                    daemon_away: false,
+                    lasted: *lasted,
+                };
+                write!(f, "failed: {end}")
+            }
+            RunState::TimedOut => f.write_str("failed: its time limit was over"),
+            RunState::Cancelled => f.write_str("was stopped"),
+            RunState::Skipped => f.write_str("was skipped: an earlier run had not ended"),
+            RunState::Missed => f.write_str("was missed: the cluster could not start it in time"),
         }
     }
 }
@@ -317,7 +374,9 @@ impl fmt::Display for StopReason {
         f.write_str(match self {
             StopReason::ScaledDown => "fewer instances are desired",
             StopReason::Unloaded => "its bundle was unloaded",
-            StopReason::Moved => "its node is drained",
+            StopReason::Moved => "it moves to another node",
+            StopReason::TimeLimit => "its time limit is over",
+            StopReason::Cancelled => "an operator has stopped the run",
             StopReason::Outdated => "one of its secrets has changed",
             StopReason::VolumeChanges => "its volume is moved or restored",
             StopReason::Restarted => "a rollout restarts it",

@@ -6,10 +6,11 @@
 //! For each system one voter is the *owner*: a quorum of voters promised it so (`ownership`). The
 //! owner compares what users want with what it decided before and what nodes report, and changes the
 //! *assignment* of the system (`reconcile`): which instances are missing or too many and which nodes
-//! get them (`placement`), where volumes are (`volumes`), which release runs (`rollouts`), and
-//! one start at a time. Every change is on the disks of a quorum before a
-//! node is ordered anything. The node has the last word: it takes no instance for which it has no
-//! room, and obeys no owner that was replaced (`conduct-node`, `local_instances`).
+//! get them (`placement`), where volumes are (`volumes`), which release runs (`rollouts`), which scale
+//! the load needs (`autoscaling`), which jobs are due (`schedules`), and one start at a time. Every
+//! change is on the disks of a quorum before a node is ordered anything. The node has the last word: it
+//! takes no instance for which it has no room, and obeys no owner that was replaced (`conduct-node`,
+//! `local_instances`).
 //!
 //! [`Scheduler`] is what a node drives. It is a state machine: inputs and time go in, effects come out.
 //!
@@ -20,6 +21,7 @@
 //! bundle can be exclusive and keep running.
 
 mod assignment;
+mod autoscaling;
 mod cluster_view;
 mod explain;
 mod ownership;
@@ -27,26 +29,31 @@ mod placement;
 mod reconcile;
 mod rollouts;
 mod scheduler;
+mod schedules;
 mod volume_access;
 mod volumes;
 
 pub use assignment::{
     Assigned, Assignment, Cause, ComponentKind, ComponentKinds, Content, Desired, DesiredState,
     Epoch, Location, Operation, OperationKind, Phase, Requirements, Rollout, RolloutFailure,
-    RolloutResult, Slot, SlotId, Stage, StopReason, Termination, Version, Volume, VolumeFailure,
+    RolloutResult, Run, RunState, Runs, Slot, SlotId, Stage, StopReason, Termination, Version,
+    Volume, VolumeFailure,
 };
+pub use autoscaling::{Autoscaled, Autoscaling, LoadQuery, LoadSample};
 pub use cluster_view::{
-    Action, Closed, ClusterView, Copies, CopyState, InstanceReport, InstanceState, NodeStatus,
-    Offer, Order, Rejection, ReportedInstance, Resource, Revision, RoleMatching, Seed,
+    Action, Closed, ClusterView, Copies, CopyState, InstanceReport, InstanceState, LEASE_SPAN_MAX,
+    NodeStatus, Offer, Order, Rejection, ReportedInstance, Resource, Revision, RoleMatching, Seed,
     SeedEndpoint, Update, Updates, VolumeOrder, VolumeProblem, VolumeWait,
 };
 pub use explain::{Decision, DecisionEvent, Wait, Why, why};
 pub use ownership::{
     Participation, Promise, PromiseWrites, PromisesStored, SchedulerMessage, StoredPromises,
 };
-pub use placement::{NewInstance, place, shortage};
+pub use placement::{Move, Moves, NewInstance, place, rebalance, shortage};
+pub use reconcile::Requests;
 pub use rollouts::{RolloutAction, RolloutCommand, RolloutEnd, RolloutRequest, RolloutRequests};
-pub use scheduler::{Requests, Scheduler, SchedulerEffect, SchedulerInput};
+pub use scheduler::{Scheduler, SchedulerEffect, SchedulerInput};
+pub use schedules::Schedule;
 pub use volume_access::epochs;
 pub use volumes::{VolumeAction, VolumeDecision, VolumeRequest, VolumeRequests};
 

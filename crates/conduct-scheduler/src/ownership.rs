@@ -14,6 +14,7 @@ use conduct_model::{BundleId, NodeKey, Span, SystemName, Time, Traffic, Voters};
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{Assignment, Epoch, Version, hash_of_node, mix};
+use crate::autoscaling::LoadSample;
 use crate::cluster_view::{InstanceReport, Order, Updates, VolumeOrder};
 
 /// A voter that received a message from an owner within this time refuses others.
@@ -65,8 +66,11 @@ pub enum SchedulerMessage {
     Updates(Updates),
     /// From an owner to a node that has or gets a volume. The node answers with its report.
     VolumeOrder(Version, VolumeOrder),
-    /// From a node with a proxy to the owner of a rollout: the requests since its last message.
-    Traffic(BundleId, Traffic),
+    /// From a node with a proxy to an owner: the requests to bundles of one system since its last
+    /// message. They come together, so that two releases are compared over the same time.
+    Traffic(Vec<(BundleId, Traffic)>),
+    /// From any node to the owner of an autoscaled bundle.
+    Load(BundleId, LoadSample),
 }
 
 /// A claim to own a system.
@@ -513,7 +517,8 @@ impl Elections {
             SchedulerMessage::Orders(_)
             | SchedulerMessage::Updates(_)
             | SchedulerMessage::VolumeOrder(..)
-            | SchedulerMessage::Traffic(..) => {}
+            | SchedulerMessage::Traffic(_)
+            | SchedulerMessage::Load(..) => {}
         }
         self.finish()
     }

@@ -1,5 +1,5 @@
 //! Which node gets the next instance ([`place`]), and how many instances of a system are missing or
-//! too many ([`plan`]).
+//! too many ([`plan`]), and which moves would spread the load evenly ([`rebalance`]).
 //!
 //! Pure: whoever decides from the same arguments comes to the same result. Nothing here waits or
 //! remembers.
@@ -11,7 +11,7 @@ use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Resources, Restart, V
 
 use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Content, Desired, DesiredState, Phase, Requirements,
-    SlotId, StopReason, first_bytes, mix,
+    Rollout, SlotId, StopReason, first_bytes, mix,
 };
 use crate::cluster_view::{
     Closed, ClusterView, InstanceState, LOAD_MAX, Node, NodeStatus, Rejection, ReportedInstance,
@@ -76,6 +76,68 @@ pub fn place(cluster: &ClusterView, new: &NewInstance<'_>) -> Option<NodeKey> {
     let slot = hash_of_slot(&new.slot);
     let equal = candidates.iter().filter(|node| node.load <= lowest + EQUAL_LOAD);
     equal.map(|node| (mix(slot ^ node.hash), node.key)).max().map(|(_, key)| key)
+}
+
+/// The nodes that an operator wants instances to move to.
+pub type Moves = BTreeMap<InstanceId, NodeKey>;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Move {
+    pub bundle: BundleId,
+    pub instance: InstanceId,
+    pub from: NodeKey,
+    pub to: NodeKey,
+}
+
+/// One plan has at most so many moves.
+const MOVES_MAX: usize = 100;
+
+/// The moves that even out the load of the nodes, beginning with the busiest node. Each leaves its
+/// target less loaded than its source was, and does not gather the instances of a bundle.
+pub fn rebalance(mut cluster: ClusterView, systems: &[(DesiredState, &Assignment)]) -> Vec<Move> {
+    let all = systems.iter().flat_map(|(desired, _)| desired.values());
+    let followed: BTreeSet<BundleId> = all.filter_map(|it| it.affinity).collect();
+    let mut movable = Vec::new();
+    for (desired, assignment) in systems {
+        for (id, assigned) in
+            assignment.instances().filter(|(id, _)| !followed.contains(&id.bundle))
+        {
+            let desired = desired.get(&id.bundle).filter(|it| can_move(assignment, assigned, it));
+            movable.extend(desired.map(|desired| (id.bundle, assigned, desired)));
+        }
+    }
+    let mut moves = Vec::new();
+    while moves.len() < MOVES_MAX {
+        movable.sort_by_key(|(_, it, _)| Reverse(cluster.node(&it.node).map(|it| it.load)));
+        let next = movable.iter().enumerate().find_map(|(place, (bundle, assigned, desired))| {
+            let from =
+                cluster.node(&assigned.node).filter(|it| it.status == NodeStatus::Reachable)?;
+            let (new, resources) =
+                (NewInstance::first(*bundle, desired), &desired.requirements.resources);
+            let better = cluster.nodes().filter(|to| {
+                to.load_with(resources) < from.load
+                    && count_on(to, *bundle) < count_on(from, *bundle)
+                    && rejection(&cluster, to, &new).is_none()
+            });
+            Some((place, better.min_by_key(|it| it.load)?.key))
+        });
+        let Some((place, to)) = next else { break };
+        let (bundle, &Assigned { instance, node: from, .. }, desired) = movable.remove(place);
+        cluster.assume_ended(from, instance, &desired.requirements.resources);
+        cluster.reserve(to, (instance, bundle), desired.requirements.resources);
+        moves.push(Move { bundle, instance, from, to });
+    }
+    moves
+}
+
+/// Whether an instance can get a successor on any other node while it still runs.
+fn can_move(assignment: &Assignment, assigned: &Assigned, desired: &Desired) -> bool {
+    assigned.phase == Phase::Running
+        && !assigned.moving
+        && !desired.requirements.exclusive
+        && desired.requirements.restart != Restart::Never
+        && desired.affinity.is_none()
+        && assignment.rollout.as_ref().is_none_or(Rollout::has_ended)
 }
 
 /// Chooses a node that has room for new copies and can run all their users. `excluded` has further
@@ -202,11 +264,14 @@ fn constraints(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Re
 
 fn max_per_node(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
     let Requirements { name, max_per_node, .. } = new.requirements;
-    let bundle = new.slot.bundle;
+    (count_on(node, new.slot.bundle) >= *max_per_node as usize)
+        .then(|| Rejection::MaxPerNode { name: name.clone(), max_per_node: *max_per_node })
+}
+
+fn count_on(node: &Node, bundle: BundleId) -> usize {
     let known = node.instances.values().filter(|it| it.bundle == bundle && it.state.takes_room());
     let reserved = node.reserved.values().filter(|(of, _)| *of == bundle);
-    (known.count() + reserved.count() >= *max_per_node as usize)
-        .then(|| Rejection::MaxPerNode { name: name.clone(), max_per_node: *max_per_node })
+    known.count() + reserved.count()
 }
 
 fn affinity(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
@@ -236,6 +301,7 @@ pub(crate) struct Situation<'a> {
     pub(crate) desired: &'a DesiredState,
     pub(crate) assignment: &'a Assignment,
     pub(crate) holds: &'a Holds,
+    pub(crate) moves: &'a Moves,
     /// Names the instance that this decision puts into a slot.
     pub(crate) name: &'a dyn Fn(SlotId) -> InstanceId,
 }
@@ -401,6 +467,9 @@ fn new_instance<'a>(situation: &Situation<'a>, slot: SlotId) -> NewInstance<'a> 
         _ => (None, failed_on),
     };
     let rejected_by = situation.holds.rejections.get(&slot.bundle);
+    let moving = assigned.into_iter().flat_map(BundleAssignment::instances);
+    let mut moving = moving.filter(|it| it.moving && !it.is_stopping());
+    let target = moving.find_map(|it| situation.moves.get(&it.instance).copied());
     NewInstance {
         slot,
         requirements: &desired.requirements,
@@ -408,6 +477,7 @@ fn new_instance<'a>(situation: &Situation<'a>, slot: SlotId) -> NewInstance<'a> 
         volume_node: volume_access::node_of(situation.assignment, &desired.requirements),
         prefer: restart_node(situation.assignment, slot.bundle)
             .or(prefer)
+            .or(target)
             .filter(|node| !avoid.contains(node)),
         avoid,
         rejected_by: rejected_by.map_or(&[], Vec::as_slice),
@@ -464,7 +534,8 @@ impl Tally {
     ) -> Tally {
         let mut tally = Tally::count(situation.assignment, bundle, desired);
         tally.leave_drained_nodes(cluster, desired, plan);
-        tally.stay_on_open_nodes(cluster, plan);
+        tally.stay_on_open_nodes(cluster, situation, plan);
+        tally.begin_requested_move(cluster, situation, desired, plan);
         tally.stop_newest(plan);
         tally.missing = tally.wanted.saturating_sub(tally.counted.len() + tally.stopping);
         let kept = tally.missing.min(tally.empty.len());
@@ -525,12 +596,41 @@ impl Tally {
         }
     }
 
-    /// An instance whose node is drained no more stays, unless its successor has begun to start.
-    fn stay_on_open_nodes(&mut self, cluster: &ClusterView, plan: &mut Plan) {
+    /// Moves one instance at a time, while nothing else happens to the bundle. Its successor is placed
+    /// by the next plan, which knows the target.
+    fn begin_requested_move(
+        &self,
+        cluster: &ClusterView,
+        situation: &Situation<'_>,
+        desired: &Desired,
+        plan: &mut Plan,
+    ) {
+        if !self.moving.is_empty() || self.unstarted() > 0 || self.counted.len() != self.wanted {
+            return;
+        }
+        let next = self.counted.iter().find(|(id, assigned)| {
+            let target = situation.moves.get(&assigned.instance).and_then(|it| cluster.node(it));
+            let fits =
+                |node| rejection(cluster, node, &NewInstance::first(id.bundle, desired)).is_none();
+            target.is_some_and(fits) && can_move(situation.assignment, assigned, desired)
+        });
+        plan.moves.extend(next.map(|(id, _)| (*id, true)));
+    }
+
+    /// An instance that has no reason to move any more stays, unless its successor has begun to start.
+    fn stay_on_open_nodes(
+        &mut self,
+        cluster: &ClusterView,
+        situation: &Situation<'_>,
+        plan: &mut Plan,
+    ) {
         for (id, assigned) in std::mem::take(&mut self.moving) {
             let begun = self.counted.iter().filter(|(_, other)| other.phase != Phase::Pending);
             let fits = begun.count() + self.stopping < self.wanted;
-            if fits && !cluster.is_drained(&assigned.node) {
+            if fits
+                && !cluster.is_drained(&assigned.node)
+                && !situation.moves.contains_key(&assigned.instance)
+            {
                 plan.moves.push((id, false));
                 self.counted.push((id, assigned));
             } else {

@@ -10,20 +10,23 @@ use std::mem::{discriminant, take};
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, Digest, InstanceId, NodeKey, Restart, Span, SystemName, Time, Traffic,
+    BundleId, Digest, InstanceId, NodeKey, Restart, Span, SystemName, Time, Traffic, Wall,
 };
 
 use crate::assignment::{
-    Assigned, Assignment, BundleAssignment, Cause, Content, DesiredState, Epoch, Outcome, Phase,
-    Rollout, RolloutFailure, Slot, SlotId, StopReason, Termination, Version, hash_of_node, mix,
+    Assigned, Assignment, BundleAssignment, Cause, Content, Desired, DesiredState, Epoch, Outcome,
+    Phase, Requirements, Rollout, RolloutFailure, Run, RunState, Slot, SlotId, StopReason,
+    Termination, Version, hash_of_node, mix,
 };
+use crate::autoscaling::{Autoscaler, Autoscaling, LoadSample, Service};
 use crate::cluster_view::{
-    Action, ClusterView, InstanceReport, InstanceState, NodeStatus, Order, Rejection, Seed, Update,
-    VolumeOrder, VolumeWait,
+    Action, ClusterView, InstanceReport, InstanceState, LEASE_SPAN_MAX, NodeStatus, Order,
+    Rejection, Seed, Update, VolumeOrder, VolumeWait,
 };
 use crate::explain::{Decision, DecisionEvent};
-use crate::placement::{Holds, Plan, Shortage, Situation, plan};
-use crate::rollouts::{RolloutEnd, RolloutOwner, RolloutRequests, restart_stops};
+use crate::placement::{Holds, Moves, Plan, Shortage, Situation, plan};
+use crate::rollouts::{RolloutEnd, RolloutOwner, RolloutRequests, is_ready, restart_stops};
+use crate::schedules::Schedules;
 use crate::volume_access::epochs;
 use crate::volumes::{VolumeChanges, VolumeOwner, VolumeRequests, VolumeStep};
 
@@ -55,9 +58,6 @@ const REJECTION_SPAN: Span = Span::secs(2);
 /// How long a node that could not create a volume is not asked again.
 const VOLUME_FAILURE_SPAN: Span = Span::secs(20);
 
-/// After this time the last lease of a node that is down has surely ended its instances.
-const LEASE_SPAN_MAX: Span = Span::secs(16);
-
 /// How long a new owner waits to hear of a node that the assignment names and that is no member.
 const UNKNOWN_NODE_SPAN: Span = Span::secs(30);
 
@@ -76,6 +76,17 @@ const SLACK: Span = Span::secs(1);
 /// How long a new owner waits to hear where the running instances are that others are to join.
 const SEEDS_SPAN_MAX: Span = Span::secs(5);
 
+/// The open requests of operators for one system.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Requests {
+    pub volumes: VolumeRequests,
+    pub rollouts: RolloutRequests,
+    /// By the name of the service.
+    pub autoscaling: BTreeMap<String, Autoscaling>,
+    pub schedules: Schedules,
+    pub moves: Moves,
+}
+
 /// The owner's side of one system.
 #[derive(Clone, Debug)]
 pub(crate) struct Reconciler {
@@ -87,7 +98,7 @@ pub(crate) struct Reconciler {
     now: Time,
     /// What users have asked for.
     requested: DesiredState,
-    /// The same with the scales that a rollout sets.
+    /// The same with the scales that autoscaling, schedules and a rollout set.
     desired: DesiredState,
     /// As decided; confirmed up to `confirmed`.
     assignment: Assignment,
@@ -114,6 +125,10 @@ pub(crate) struct Reconciler {
     last_rollout_decision: u64,
     /// When such records were last asked for.
     ends_asked_at: Option<Time>,
+    autoscaling: BTreeMap<String, Autoscaling>,
+    autoscalers: BTreeMap<BundleId, Autoscaler>,
+    schedules: Schedules,
+    moves: Moves,
     /// As they were published.
     volume_waits: BTreeMap<BundleId, VolumeWait>,
     /// Whether another plan could differ from the last one.
@@ -153,6 +168,8 @@ struct SlotMemory {
     last_order: Option<(OrderKind, Time)>,
     /// When it was first ordered to start.
     start_ordered: Option<Time>,
+    /// When the time limit of its job is over.
+    time_limit: Option<Time>,
     /// Until then it may be starting, whatever its node says. `None` if no owner ordered it to start.
     starting_until: Option<Time>,
 }
@@ -198,6 +215,10 @@ impl Reconciler {
             rollouts: RolloutOwner::default(),
             last_rollout_decision: 0,
             ends_asked_at: None,
+            autoscaling: BTreeMap::new(),
+            autoscalers: BTreeMap::new(),
+            schedules: Schedules::new(),
+            moves: Moves::new(),
             requested: DesiredState::new(),
             volume_waits: BTreeMap::new(),
             system,
@@ -234,11 +255,14 @@ impl Reconciler {
     pub(crate) fn reconcile(&mut self, now: Time, cluster: &mut ClusterView) -> Decisions {
         self.now = now;
         self.follow_instances(cluster);
-        self.advance_rollout(cluster);
+        self.autoscale(cluster);
+        self.advance_runs();
+        self.derive_scales(cluster);
         self.change_volumes(cluster, &[]);
         self.retry_on_repaired_volumes(cluster);
         self.retry_crash_loop(cluster);
         self.adjust_scale(cluster);
+        self.give_instances_to_runs();
         self.restart_outdated(cluster);
         self.give_start_gate(cluster);
         self.propose();
@@ -262,6 +286,9 @@ impl Reconciler {
             }
             let has_new_secret =
                 before.get(&bundle).is_some_and(|it| it.secrets != desired.secrets);
+            if let Some(it) = self.assignment.bundles.get_mut(&bundle) {
+                it.autoscaled.take_if(|_| it.request != desired.request);
+            }
             if self.assignment.bundles.get(&bundle).is_some_and(|it| {
                 it.request != desired.request || has_new_secret && it.failed_starts > 0
             }) {
@@ -279,14 +306,28 @@ impl Reconciler {
         }
     }
 
-    pub(crate) fn set_requests(&mut self, volumes: VolumeRequests, rollouts: RolloutRequests) {
-        (self.volumes.requests, self.rollouts.requests, self.ends_asked_at) =
-            (volumes, rollouts, None);
+    pub(crate) fn set_requests(&mut self, requests: Requests) {
+        let Requests { volumes, rollouts, autoscaling, schedules, moves } = requests;
+        (self.volumes.requests, self.rollouts.requests) = (volumes, rollouts);
+        self.replan |= self.moves != moves;
+        (self.autoscaling, self.schedules, self.moves) = (autoscaling, schedules, moves);
+        self.ends_asked_at = None;
     }
 
-    pub(crate) fn add_traffic(&mut self, bundle: BundleId, traffic: &Traffic) {
-        if let Some(rollout) = &self.assignment.rollout {
-            self.rollouts.add_traffic(rollout, bundle, traffic);
+    pub(crate) fn add_traffic(&mut self, counts: &[(BundleId, Traffic)]) {
+        for (bundle, traffic) in counts {
+            if let Some(rollout) = &self.assignment.rollout {
+                self.rollouts.add_traffic(rollout, *bundle, traffic);
+            }
+            if let Some(autoscaler) = self.autoscalers.get_mut(bundle) {
+                autoscaler.add_requests(traffic.requests);
+            }
+        }
+    }
+
+    pub(crate) fn add_sample(&mut self, from: NodeKey, bundle: BundleId, sample: LoadSample) {
+        if let Some(autoscaler) = self.autoscalers.get_mut(&bundle) {
+            autoscaler.add_sample(from, sample);
         }
     }
 
@@ -312,6 +353,7 @@ impl Reconciler {
             missing: assigned.missing,
             restarts: assigned.restarts,
             is_established: assigned.is_established,
+            autoscaled: assigned.autoscaled,
             ..BundleAssignment::default()
         };
         let all = |id: &SlotId| id.bundle == bundle;
@@ -377,7 +419,9 @@ impl Reconciler {
                 let obeys = epoch == self.next_version.epoch.number;
                 let memory = self.memory_mut(id);
                 memory.prepared_at = prepared_at.or(memory.prepared_at);
-                if memory.starting_until.is_some() && !instance.state.has_process() {
+                let is_unstarted =
+                    matches!(instance.state, InstanceState::Preparing | InstanceState::Prepared);
+                if memory.starting_until.is_some() && is_unstarted {
                     match memory.start_ordered {
                         Some(_) => memory.starting_until = Some(until),
                         // Orders of the last owner are refused there from now on.
@@ -389,7 +433,9 @@ impl Reconciler {
             (Some((id, assigned)), InstanceReport::Rejected(rejection)) => {
                 self.place_elsewhere(cluster, (id, assigned), rejection);
             }
-            (Some((id, assigned)), InstanceReport::Unknown) => {
+            // The order is repeated until the node is sure.
+            (Some((id, _)), InstanceReport::Orphaned) if self.is_exclusive(id.bundle) => {}
+            (Some((id, assigned)), InstanceReport::Unknown | InstanceReport::Orphaned) => {
                 self.handle_unknown_instance(cluster, (id, assigned));
             }
             // An order that came late brought an instance that no decision names.
@@ -476,10 +522,12 @@ impl Reconciler {
             Some(_) => return None,
             None => self.began + UNKNOWN_NODE_SPAN,
         };
-        // Of a bundle that is not loaded any more nobody knows whether it is exclusive.
-        let desired = self.desired.get(&id.bundle);
-        let exclusive = desired.is_none_or(|desired| desired.requirements.exclusive);
-        Some(if exclusive { since + LEASE_SPAN_MAX } else { since })
+        Some(if self.is_exclusive(id.bundle) { since + LEASE_SPAN_MAX } else { since })
+    }
+
+    /// Of a bundle that is not loaded any more nobody knows whether it is exclusive.
+    fn is_exclusive(&self, bundle: BundleId) -> bool {
+        self.desired.get(&bundle).is_none_or(|it| it.requirements.exclusive)
     }
 
     /// A node reports an instance that has not ended.
@@ -626,7 +674,13 @@ impl Reconciler {
     fn is_started_job(&self, id: SlotId, assigned: &Assigned) -> bool {
         self.restart_policy(id.bundle) == Restart::Never
             && match assigned.phase {
-                Phase::Stopping(why) => matches!(why, StopReason::Unhealthy | StopReason::Overdue),
+                Phase::Stopping(why) => matches!(
+                    why,
+                    StopReason::Unhealthy
+                        | StopReason::Overdue
+                        | StopReason::TimeLimit
+                        | StopReason::Cancelled
+                ),
                 _ => self.may_have_started(id, assigned),
             }
     }
@@ -639,8 +693,15 @@ impl Reconciler {
         if termination.cause != Cause::Exited(0) {
             failures.last_failure = Some(termination.clone().shortened());
         }
-        self.publish(id, &assigned, Decision::Completed(termination));
-        self.complete(id, &assigned);
+        self.publish(id, &assigned, Decision::Completed(termination.clone()));
+        match self.end_attempt(&assigned, termination) {
+            None => self.complete(id, &assigned),
+            Some(run) if run.is_active() => {
+                let delay = restart_delay(run.failed_attempts.saturating_add(1), assigned.instance);
+                self.empty_slot(id, assigned.node, delay);
+            }
+            Some(_) => self.remove_slot(id),
+        }
     }
 
     fn complete(&mut self, id: SlotId, assigned: &Assigned) {
@@ -774,21 +835,163 @@ impl Reconciler {
         }
     }
 
-    /// Takes a step of [`crate::rollouts`], and does what follows for instances.
-    fn advance_rollout(&mut self, cluster: &ClusterView) {
-        if self.assignment.rollout.is_none() && self.rollouts.requests.is_empty() {
+    // Scales that the owner chooses.
+
+    /// Takes a step of [`crate::autoscaling`] for each running service that asks for it. Rollouts decide
+    /// the scales of their services alone.
+    fn autoscale(&mut self, cluster: &ClusterView) {
+        if self.autoscaling.is_empty() && self.autoscalers.is_empty() {
             return;
         }
-        let time = (self.now, self.highest_since);
-        if let Some(rollout) =
-            self.rollouts.advance(time, cluster, &self.requested, &self.assignment)
+        let (mut before, mut decisions) = (take(&mut self.autoscalers), Vec::new());
+        for (&bundle, desired) in self.requested.iter().filter(|(_, it)| it.scale > 0) {
+            let Requirements { name, resources, .. } = &*desired.requirements;
+            let policy = self.autoscaling.get(&**name);
+            let Some(policy) = policy.filter(|_| !self.rollouts.replaces(&self.assignment, name))
+            else {
+                continue;
+            };
+            let ready = self
+                .assignment
+                .instances()
+                .filter(|(id, it)| id.bundle == bundle && is_ready(cluster, it));
+            let service = Service {
+                scale: self.assignment.scale(bundle, desired.scale, desired.request),
+                ready: ready.count() as u32,
+                cpu_millis: resources.cpu_millis,
+            };
+            let mut autoscaler = before.remove(&bundle).unwrap_or(Autoscaler::new(self.now));
+            decisions.extend(autoscaler.decide(self.now, policy, service).map(|it| (bundle, it)));
+            self.autoscalers.insert(bundle, autoscaler);
+        }
+        for (bundle, autoscaled) in decisions {
+            self.change_bundle(bundle).autoscaled = Some(autoscaled);
+            self.publish_about_bundle(bundle, Decision::Autoscaled(autoscaled));
+        }
+    }
+
+    /// A time of a schedule has come.
+    pub(crate) fn handle_due(&mut self, name: &str, due: Wall, is_late: bool) {
+        let schedule = self.schedules.get(name).filter(|it| self.requested.contains_key(&it.job));
+        let Some(schedule) = schedule else { return };
+        let runs = self.assignment.schedules.entry(name.to_owned()).or_default();
+        if let Some(run) = runs.handle_due(schedule, due, is_late) {
+            self.publish_run(name.to_owned(), run);
+        }
+    }
+
+    /// Begins the runs that operators ask for, and stops those that are cancelled or take too long.
+    fn advance_runs(&mut self) {
+        let (mut changed, mut stops) = (Vec::new(), Vec::new());
+        for (name, schedule) in
+            self.schedules.iter().filter(|(_, it)| self.requested.contains_key(&it.job))
         {
+            let runs = self.assignment.schedules.entry(name.clone()).or_default();
+            changed.extend(runs.handle_trigger(schedule).map(|run| (name.clone(), run)));
+        }
+        let mut all = take(&mut self.assignment.schedules);
+        // The history of a removed schedule stays as long as its jobs are loaded.
+        all.retain(|name, it| {
+            self.schedules.contains_key(name)
+                || it.runs.iter().any(|run| self.requested.contains_key(&run.job))
+        });
+        for (name, runs) in &mut all {
+            let schedule = self.schedules.get(name);
+            for run in runs.runs.iter_mut().filter(|it| it.is_active()) {
+                let is_cancelled = schedule.is_some_and(|it| run.due <= it.cancelled_at)
+                    || !self.requested.contains_key(&run.job);
+                match run.instance.and_then(|it| self.assignment.find(it)) {
+                    None if is_cancelled => {
+                        run.state = RunState::Cancelled;
+                        changed.push((name.clone(), run.clone()));
+                    }
+                    Some((_, assigned)) if assigned.is_stopping() => {}
+                    Some((id, _)) if is_cancelled => stops.push((id, StopReason::Cancelled)),
+                    Some((id, Assigned { phase: Phase::Running, .. })) => {
+                        let limit = schedule.and_then(|it| it.time_limit);
+                        let ends = &mut self.memory.entry(id).or_default().time_limit;
+                        *ends = limit.map(|limit| ends.unwrap_or(self.now + limit));
+                        stops.extend(
+                            ends.filter(|at| *at <= self.now).map(|_| (id, StopReason::TimeLimit)),
+                        );
+                    }
+                    None | Some(_) => {}
+                }
+            }
+        }
+        self.assignment.schedules = all;
+        changed.into_iter().for_each(|(name, run)| self.publish_run(name, run));
+        stops.into_iter().for_each(|(id, reason)| self.stop(id, reason));
+    }
+
+    /// Each active run without an instance gets a new instance of its job.
+    fn give_instances_to_runs(&mut self) {
+        if self.assignment.active_runs().next().is_none() {
+            return;
+        }
+        let taken: BTreeSet<_> =
+            self.assignment.active_runs().filter_map(|it| it.instance).collect();
+        let instances = self.assignment.instances().map(|(id, it)| (id.bundle, *it));
+        let (taken, mut free): (Vec<_>, Vec<_>) =
+            instances.partition(|(_, it)| taken.contains(&it.instance));
+        for run in self.assignment.schedules.values_mut().flat_map(|it| &mut it.runs) {
+            if run.is_active()
+                && !taken.iter().any(|(_, it)| Some(it.instance) == run.instance)
+                && let Some(place) =
+                    free.iter().position(|(job, it)| *job == run.job && it.counts())
+            {
+                run.instance = Some(free.remove(place).1.instance);
+                self.has_changed = true;
+            }
+        }
+    }
+
+    /// Returns the run that the instance belonged to, if a schedule has started it.
+    fn end_attempt(&mut self, assigned: &Assigned, termination: Termination) -> Option<Run> {
+        let (name, run) = self.assignment.schedules.iter_mut().find_map(|(name, it)| {
+            let mut runs = it.runs.iter_mut();
+            Some((
+                name.clone(),
+                runs.find(|it| it.is_active() && it.instance == Some(assigned.instance))?,
+            ))
+        })?;
+        let Termination { cause, lasted, .. } = termination.shortened();
+        let state = match assigned.phase {
+            _ if cause == Cause::Exited(0) => RunState::Succeeded { lasted },
+            Phase::Stopping(StopReason::Cancelled) => RunState::Cancelled,
+            Phase::Stopping(StopReason::TimeLimit) => RunState::TimedOut,
+            _ => RunState::Failed { cause, lasted },
+        };
+        run.end_attempt(state, self.schedules.get(&name).map_or(0, |it| it.retries));
+        let run = run.clone();
+        self.publish_run(name, run.clone());
+        Some(run)
+    }
+
+    fn publish_run(&mut self, name: String, run: Run) {
+        self.has_changed = true;
+        self.publish_about_bundle(run.job, Decision::Run(name, Box::new(run)));
+    }
+
+    /// Computes the scales to act on, with a step of [`crate::rollouts`].
+    fn derive_scales(&mut self, cluster: &ClusterView) {
+        let scale =
+            |bundle: &BundleId, it: &Desired| self.assignment.scale(*bundle, it.scale, it.request);
+        let has_rollout = self.assignment.rollout.is_some() || !self.rollouts.requests.is_empty();
+        let mut pairs = self.requested.iter().zip(self.desired.values());
+        if !has_rollout && pairs.all(|((bundle, it), desired)| scale(bundle, it) == desired.scale) {
+            return;
+        }
+        let mut requested = self.requested.clone();
+        requested.iter_mut().for_each(|(bundle, it)| it.scale = scale(bundle, it));
+        let time = (self.now, self.highest_since);
+        if let Some(rollout) = self.rollouts.advance(time, cluster, &requested, &self.assignment) {
             self.set_rollout(rollout);
         }
         for id in restart_stops(cluster, &self.assignment) {
             self.stop(id, StopReason::Restarted);
         }
-        let desired = self.rollouts.desired(cluster, &self.requested, &self.assignment);
+        let desired = self.rollouts.desired(cluster, &requested, &self.assignment);
         self.replan |= desired != self.desired;
         self.desired = desired;
     }
@@ -897,6 +1100,7 @@ impl Reconciler {
                 desired: &self.desired,
                 assignment: &self.assignment,
                 holds: &self.holds(),
+                moves: &self.moves,
                 name: &|slot| self.name_instance(slot),
             },
         );
@@ -1358,6 +1562,7 @@ impl Reconciler {
         due.extend(self.ends_asked_at.map(|at| at + REPEAT_SPAN).filter(later));
         due.extend(self.preemptions(cluster).into_iter().map(|(_, at)| at).filter(later));
         due.extend(self.volumes.next_due().filter(later));
+        due.extend(self.autoscalers.values().map(Autoscaler::due));
         due.extend(self.rejections.values().flatten().map(|(.., until)| *until).filter(later));
         // From then on instances start although the address of a running one is not known.
         due.extend(Some(self.began + SEEDS_SPAN_MAX).filter(later));
@@ -1366,6 +1571,7 @@ impl Reconciler {
             due.extend(self.lost_at(cluster, id, assigned).filter(later));
             if let Some(memory) = self.memory.get(&id) {
                 due.extend(memory.starting_until.filter(later));
+                due.extend(memory.time_limit.filter(later));
                 let unobeyed = memory
                     .last_order
                     .filter(|(kind, _)| self.next_order(cluster, id, assigned) == Some(*kind));

@@ -167,7 +167,7 @@ impl Rollout {
     }
 }
 
-fn is_ready(cluster: &ClusterView, assigned: &Assigned) -> bool {
+pub(crate) fn is_ready(cluster: &ClusterView, assigned: &Assigned) -> bool {
     let reported = cluster.instance(&assigned.node, assigned.instance);
     assigned.phase == Phase::Running
         && cluster.is_reachable(&assigned.node)
@@ -230,6 +230,12 @@ impl RolloutOwner {
     /// Whether it decides the scales: it has not ended, or the records do not show its end yet.
     fn is_open(&self, rollout: &Rollout) -> bool {
         !rollout.has_ended() || self.requests.contains_key(&rollout.id)
+    }
+
+    /// Whether a rollout of a service runs or waits.
+    pub(crate) fn replaces(&self, assignment: &Assignment, service: &str) -> bool {
+        assignment.rollout.as_ref().is_some_and(|it| it.service == service && !it.has_ended())
+            || self.requests.values().any(|(it, _)| it.service == service)
     }
 
     fn begin(

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use conduct_model::{BundleId, NodeKey, Span, SystemName, Time, Voters};
+use conduct_model::{BundleId, NodeKey, Span, SystemName, Time, Voters, Wall};
 
 use crate::assignment::{Assignment, DesiredState, Epoch, Version};
 use crate::cluster_view::{
@@ -17,9 +17,9 @@ use crate::ownership::{
     ElectionEffect, Elections, Participation, PromiseWrites, PromisesStored, SchedulerMessage,
     StoredPromises,
 };
-use crate::reconcile::{Decisions, Reconciler};
-use crate::rollouts::{RolloutEnd, RolloutRequests};
-use crate::volumes::{VolumeRequests, reservation};
+use crate::reconcile::{Decisions, Reconciler, Requests};
+use crate::rollouts::RolloutEnd;
+use crate::volumes::reservation;
 
 /// At most this many owners with unplaced instances look for room per millisecond. With thousands of
 /// them, each change of the cluster would otherwise keep this node busy until after the next.
@@ -47,6 +47,8 @@ pub enum SchedulerInput {
     Desired { system: SystemName, desired: DesiredState },
     /// What operators have asked for. As for `Node`.
     Requests { system: SystemName, requests: Requests },
+    /// The latest time of a schedule that has come. Only the owner of the system acts on it.
+    Due { system: SystemName, name: String, at: Wall, is_late: bool },
     /// As another node wrote it, merged and not yet on the disk of this one; `None` when nothing of
     /// the system is loaded any more.
     Assignment { system: SystemName, assignment: Option<Arc<Assignment>> },
@@ -65,13 +67,6 @@ pub enum SchedulerInput {
     Confirmed { system: SystemName, version: Version },
     /// A voter would not confirm a proposal: it promised this epoch.
     Refused { system: SystemName, epoch: Epoch },
-}
-
-/// The open requests of operators for one system.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Requests {
-    pub volumes: VolumeRequests,
-    pub rollouts: RolloutRequests,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -249,11 +244,17 @@ impl Scheduler {
             SchedulerInput::Message { from, message: SchedulerMessage::Updates(updates) } => {
                 return self.handle_updates(from, updates);
             }
-            SchedulerInput::Message {
-                message: SchedulerMessage::Traffic(bundle, traffic), ..
-            } => {
-                let Some(system) = self.systems.get(&bundle).cloned() else { return };
-                return self.reconcile(&system, |owner, _| owner.add_traffic(bundle, &traffic));
+            SchedulerInput::Message { message: SchedulerMessage::Traffic(counts), .. } => {
+                let system = counts.iter().find_map(|(bundle, _)| self.systems.get(bundle));
+                let Some(system) = system.cloned() else { return };
+                return self.reconcile(&system, |owner, _| owner.add_traffic(&counts));
+            }
+            SchedulerInput::Message { from, message: SchedulerMessage::Load(bundle, sample) } => {
+                let owner = self.systems.get(&bundle).and_then(|it| self.owned.get_mut(it));
+                return owner.map_or((), |it| it.add_sample(from, bundle, sample));
+            }
+            SchedulerInput::Due { system, name, at, is_late } => {
+                return self.reconcile(&system, |owner, _| owner.handle_due(&name, at, is_late));
             }
             SchedulerInput::Message { from, message } => self.elections.receive(now, from, message),
             SchedulerInput::Stored(stored) => self.elections.stored(now, stored),
@@ -360,9 +361,7 @@ impl Scheduler {
         if !self.is_voter() {
             return;
         }
-        self.reconcile(system, |owner, _| {
-            owner.set_requests(requests.volumes.clone(), requests.rollouts.clone());
-        });
+        self.reconcile(system, |owner, _| owner.set_requests(requests.clone()));
         match requests == Requests::default() {
             true => self.requests.remove(system),
             false => self.requests.insert(system.clone(), requests),
@@ -409,7 +408,9 @@ impl Scheduler {
         let requests = self.requests.get(system);
         let is_wanted = desired.any(|desired| desired.scale > 0)
             || requests.is_some_and(|it| {
-                !it.rollouts.is_empty() || it.volumes.values().any(|(_, it)| it.based_on.is_none())
+                !it.rollouts.is_empty()
+                    || !it.schedules.is_empty()
+                    || it.volumes.values().any(|(_, it)| it.based_on.is_none())
             })
             || owned.is_some_and(Assignment::is_in_use)
             || self.assigned.contains(system);
@@ -442,8 +443,7 @@ impl Scheduler {
         let desired = self.desired.get(system).cloned().unwrap_or_default();
         let subject = (system.clone(), epoch);
         let mut owner = Reconciler::new(self.now, self.generation, subject, known, desired);
-        let Requests { volumes, rollouts } = self.requests.get(system).cloned().unwrap_or_default();
-        owner.set_requests(volumes, rollouts);
+        owner.set_requests(self.requests.get(system).cloned().unwrap_or_default());
         self.owned.insert(system.clone(), owner);
         self.reconcile(system, |_, _| ());
     }

@@ -248,7 +248,14 @@ impl World {
         client
     }
 
-    /// An operator changes a volume or a rollout.
+    /// A daemon tells its node what it has measured.
+    pub(crate) fn send_report(&mut self, node: usize, command: Command) {
+        if self.machines[node].daemon.is_some() {
+            self.send_command(node, Moment::ZERO, ClientKind::Proxy, command);
+        }
+    }
+
+    /// An operator changes a volume, a rollout or a policy.
     pub(crate) fn send_change(&mut self, node: usize, command: Command) {
         self.disturb(node);
         self.compare_clocks();

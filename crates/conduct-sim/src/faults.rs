@@ -28,7 +28,7 @@ macro_rules! kinds {
 
 pub const KINDS: &[FaultKind] = kinds![
     cut, flap, weather, clog, kill, power, pause, clock, disk, rot, replace, instance, attack,
-    drain, join, poison, secret, volume, rollout
+    drain, join, poison, secret, volume, rollout, policy
 ];
 
 /// The choices for a fault.
@@ -256,6 +256,11 @@ fn volume(_: &mut Target<'_>) -> Fault {
 
 fn rollout(_: &mut Target<'_>) -> Fault {
     Fault::new("an operator deploys, or changes a rollout").begin(World::operate_rollouts)
+}
+
+fn policy(_: &mut Target<'_>) -> Fault {
+    Fault::new("a service gets requests and is moved, and a job is due")
+        .begin(World::operate_policies)
 }
 
 fn attack(_: &mut Target<'_>) -> Fault {

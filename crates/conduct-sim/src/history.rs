@@ -115,8 +115,8 @@ pub struct Releases {
 pub struct History {
     pub operations: Vec<Operation>,
     pub bundles: BTreeMap<BundleId, Bundle>,
-    /// The names of the bundles that rollouts were requested for.
-    pub(crate) deployed: BTreeSet<String>,
+    /// The names of the bundles whose scales rollouts, autoscaling or schedules set.
+    pub deployed: BTreeSet<String>,
 }
 
 impl History {
@@ -152,7 +152,7 @@ impl History {
         id
     }
 
-    /// The bundles whose scales follow from the requests here. Rollouts set those of the others.
+    /// The bundles whose scales follow from the requests here.
     pub fn scaled(&self) -> impl Iterator<Item = (&BundleId, &Bundle)> {
         self.bundles.iter().filter(|(_, it)| !self.deployed.contains(&it.descriptor.name))
     }

@@ -21,6 +21,7 @@ mod instance;
 mod machine;
 mod network;
 mod plan;
+mod policies;
 mod rollouts;
 pub mod run;
 mod runtime;

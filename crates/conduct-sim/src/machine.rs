@@ -198,7 +198,7 @@ pub struct Clock {
 }
 
 /// 2026-01-01, when every simulation begins.
-const EPOCH_MILLIS: i64 = 1_767_225_600_000;
+pub(crate) const EPOCH_MILLIS: i64 = 1_767_225_600_000;
 
 const MILLION: u64 = 1_000_000;
 

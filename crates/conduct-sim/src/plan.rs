@@ -163,9 +163,12 @@ fn draw_faults(seed: u64, kinds: &[FaultKind], nodes: usize, lasts: Moment) -> V
     if has_weather && dice.hits(PerMillion::percent(30)) {
         faults.insert(0, FaultKind::draw_lasting_weather(&mut dice, lasts));
     }
-    for kind in kinds.iter().filter(|kind| ["volume", "rollout"].contains(&kind.name)) {
-        let mut dice = Dice::of(seed, "operator", u64::from(kind.name == "rollout"));
-        faults.insert(0, kind.draw_lasting_operator(&mut dice, lasts));
+    for kind in kinds {
+        if let Some(number) = ["volume", "rollout", "policy"].iter().position(|it| *it == kind.name)
+        {
+            let mut dice = Dice::of(seed, "operator", number as u64);
+            faults.insert(0, kind.draw_lasting_operator(&mut dice, lasts));
+        }
     }
     faults
 }

@@ -79,11 +79,11 @@ impl World {
         let running = view.rollouts.get(&system).filter(|it| !it.has_ended());
         let (scale, mut commands) = (self.releases.scale, Vec::new());
         if let Some(rollout) = running {
-            for bundle in rollout.old.into_iter().chain([rollout.new]) {
+            let counts = rollout.old.into_iter().chain([rollout.new]).map(|bundle| {
                 let errors = if Some(bundle) == self.releases.failing { 20 } else { 0 };
-                let traffic = Traffic { requests: 40, errors, ..Traffic::default() };
-                commands.push(Command::Traffic { bundle, traffic });
-            }
+                (bundle, Traffic { requests: 40, errors, ..Traffic::default() })
+            });
+            commands.push(Command::Traffic(counts.collect()));
         }
         match running.filter(|_| dice.below(4) > 0) {
             Some(rollout) => {

@@ -1,10 +1,11 @@
 //! Each checker must notice the planted bugs that break its rule.
 
-use conduct_model::BundleId;
+use conduct_model::{BundleId, Span};
 use conduct_sim::checkers::compare_decisions;
 use conduct_sim::run::{Patience, run};
 use conduct_sim::{Bug, Moment, Pause, Recording, Request, Sim, bundle, secs};
 
+use crate::scenarios::policies::{become_due, schedule_job};
 use crate::seeds::jumping_clocks;
 
 fn assert_caught(bug: Bug, by: &[&str], story: impl Fn(&mut Sim)) {
@@ -221,4 +222,14 @@ fn a_move_that_misses_the_last_writes_is_noticed() {
 #[test]
 fn a_second_writer_is_noticed() {
     assert_caught(Bug::EarlyEnd, &["a volume has one writer"], move_a_volume);
+}
+
+#[test]
+fn runs_of_a_job_that_overlap_are_noticed() {
+    let rules = ["a scheduled job runs once at a time, and once for each time"];
+    assert_caught(Bug::EarlyEnd, &rules, |sim| {
+        schedule_job(sim, secs(60), 0, |it| it.time_limit = Some(Span::secs(2)));
+        become_due(sim, 0, 5);
+        become_due(sim, 0, 5);
+    });
 }

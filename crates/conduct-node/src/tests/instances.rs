@@ -313,7 +313,8 @@ fn an_owner_that_was_replaced_is_not_obeyed_even_after_a_restart() {
     let mut host = Host::new();
     let later = Version { epoch: Epoch { number: 2, owner: key(8) }, sequence: 1 };
     host.order(later, id(9), Action::Report);
-    assert_eq!(host.last_report(), Some(&InstanceReport::Unknown));
+    // It has just started on an empty disk.
+    assert_eq!(host.last_report(), Some(&InstanceReport::Orphaned));
     for restarts in [false, true] {
         if restarts {
             host.restart();

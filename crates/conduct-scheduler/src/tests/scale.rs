@@ -28,6 +28,7 @@ impl Case {
 
     fn plan(&self, cluster: &mut ClusterView) -> Plan {
         let situation = Situation {
+            moves: &BTreeMap::new(),
             desired: &self.desired,
             assignment: &self.assignment,
             holds: &self.holds,

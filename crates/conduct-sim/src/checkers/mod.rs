@@ -9,6 +9,7 @@ mod durability;
 mod events;
 mod instances;
 mod membership;
+mod policies;
 mod quorum;
 mod restarts;
 mod rollouts;
@@ -29,6 +30,7 @@ const PROMISES: &[fn(&mut Rules)] = &[
     events::rules,
     instances::rules,
     membership::rules,
+    policies::rules,
     quorum::rules,
     restarts::rules,
     rollouts::rules,

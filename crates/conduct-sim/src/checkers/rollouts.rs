@@ -51,7 +51,16 @@ impl Checker for KeepsCapacity {
                     // Another owner may have begun the rollout.
                     let known = world.view(node)?.rollouts.get(system).map(Rollout::minimum);
                     let minimum = self.minimums.get(&node).copied().min(known)?;
-                    self.stopped.insert(event.instance?, minimum);
+                    // A node that has lost its records ends its instances by itself.
+                    let id = event.instance?;
+                    if !world
+                        .machines
+                        .iter()
+                        .filter_map(|it| it.instances.get(&id))
+                        .any(|it| it.stopping.is_some())
+                    {
+                        self.stopped.insert(id, minimum);
+                    }
                 }
                 _ => {}
             },

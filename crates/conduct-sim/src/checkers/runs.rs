@@ -67,6 +67,8 @@ const REQUIRED: &[(&str, u64)] = &[
     ("waitsForVolume", 10),
     ("rolloutSucceeded", 100),
     ("rolloutRolledBack", 100),
+    ("autoscaled", 100),
+    ("jobSucceeded", 100),
 ];
 
 /// States that were reached less often than required.

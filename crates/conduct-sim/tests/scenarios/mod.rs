@@ -9,6 +9,7 @@ mod membership;
 mod packets;
 mod partitions;
 mod pauses;
+pub(crate) mod policies;
 mod recovery;
 mod rollouts;
 mod volumes;

@@ -109,7 +109,7 @@ fn a_canary_that_answers_with_errors_loses_its_requests_at_once() {
     let view = sim.view(1).expect("the node runs");
     assert_eq!([old, new].map(|it| view.traffic_percent(it)), [Some(95), Some(5)]);
     let traffic = Traffic { requests: 20, errors: 20, ..Traffic::default() };
-    sim.command(2, Command::Traffic { bundle: new, traffic });
+    sim.command(2, Command::Traffic(vec![(new, traffic)]));
     let result = finish(&mut sim, id, &[old], 3, secs(5));
     assert!(
         matches!(result, RolloutResult::RolledBack(RolloutFailure::Errors { .. })),
@@ -169,4 +169,15 @@ fn a_first_release_has_succeeded_only_when_all_its_instances_are_ready() {
     let id = deploy(&mut sim, new, |it| it.scale = Some(3));
     assert_eq!(finish(&mut sim, id, &[], 0, secs(15)), RolloutResult::Succeeded);
     assert_eq!(sim.ready(new), 3);
+}
+
+#[test]
+fn a_canary_survives_errors_that_the_old_release_has_too() {
+    let (mut sim, old, new) = releases(3, ready_after(200));
+    let canary = Strategy::Canary { steps: vec![50], interval: Span::secs(10), is_sticky: false };
+    let id = deploy(&mut sim, new, |it| it.plan.strategy = canary);
+    sim.run(secs(5));
+    let traffic = Traffic { requests: 40, errors: 20, ..Traffic::default() };
+    sim.command(2, Command::Traffic(vec![(new, traffic.clone()), (old, traffic)]));
+    assert_eq!(finish(&mut sim, id, &[old, new], 3, secs(20)), RolloutResult::Succeeded);
 }

@@ -1,0 +1,249 @@
+//! How the owner of a system adapts the scale of a service to its load.
+//!
+//! The result is in the assignment ([`Autoscaled`]), and counts in place of the scale that a user has
+//! set, until a user sets one again. So the autoscaler never overwrites a command: `conduct stop` wins,
+//! also against an owner that is cut off.
+
+use std::collections::BTreeMap;
+
+use conduct_model::{NodeKey, Span, Time};
+use serde::{Deserialize, Serialize};
+
+/// The load is judged so often.
+const INTERVAL: Span = Span::secs(15);
+
+/// No instance is added while the load is at most so many percent above the target.
+const TOLERANCE_PERCENT: u128 = 10;
+
+/// One step doubles the scale at most, or adds so many instances.
+const SMALL_STEP: u32 = 4;
+
+/// What an operator asks for a service. Of several targets, the one that needs the most instances counts.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Autoscaling {
+    pub min: u32,
+    pub max: u32,
+    /// Of the CPUs that an instance reserves.
+    pub cpu_percent: Option<u32>,
+    /// Thousandths of requests a second, for each instance.
+    pub request_millis: Option<u64>,
+    pub query: Option<LoadQuery>,
+    /// The scale falls after the load has been lower for so long.
+    pub calm: Span,
+}
+
+/// A query to Prometheus whose result is the load of the whole service.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LoadQuery {
+    pub url: String,
+    pub text: String,
+    /// Thousandths, for each instance.
+    pub target_millis: u64,
+}
+
+/// What a node has measured of a bundle. Requests are counted as for rollouts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum LoadSample {
+    /// Thousandths of CPUs that the ready instances on this node use together.
+    Cpu { millis: u64, instances: u32 },
+    /// In thousandths.
+    Query(u64),
+}
+
+/// The last decision of the autoscaler.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Autoscaled {
+    pub from: u32,
+    pub scale: u32,
+    /// `None` if the scale was outside of the limits.
+    pub load: Option<Load>,
+}
+
+/// Both numbers are thousandths.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Load {
+    pub metric: Metric,
+    pub total: u64,
+    /// For each instance.
+    pub target: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Metric {
+    Cpu,
+    Requests,
+    Query,
+}
+
+impl Load {
+    fn needed(&self) -> u32 {
+        u32::try_from(self.total.div_ceil(self.target.max(1))).unwrap_or(u32::MAX)
+    }
+
+    fn exceeds(&self, scale: u32) -> bool {
+        let capacity = u128::from(self.target) * u128::from(scale);
+        u128::from(self.total) * 100 > capacity * (100 + TOLERANCE_PERCENT)
+    }
+}
+
+/// The state of a service at one moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Service {
+    pub(crate) scale: u32,
+    pub(crate) ready: u32,
+    /// What one instance reserves.
+    pub(crate) cpu_millis: u64,
+}
+
+/// What an owner has measured of one bundle. A new owner begins again, so it lowers no scale before
+/// it has seen a whole calm period itself.
+#[derive(Clone, Debug)]
+pub(crate) struct Autoscaler {
+    interval_began: Time,
+    requests: u64,
+    /// The last sample of each node in this interval.
+    cpu: BTreeMap<NodeKey, (u64, u32)>,
+    query: Option<u64>,
+    /// Since when fewer instances would do, and the highest load since then.
+    calm: Option<(Time, Load)>,
+}
+
+impl Autoscaler {
+    pub(crate) const fn new(now: Time) -> Autoscaler {
+        Autoscaler {
+            interval_began: now,
+            requests: 0,
+            cpu: BTreeMap::new(),
+            query: None,
+            calm: None,
+        }
+    }
+
+    pub(crate) const fn add_requests(&mut self, requests: u64) {
+        self.requests = self.requests.saturating_add(requests);
+    }
+
+    pub(crate) fn add_sample(&mut self, from: NodeKey, sample: LoadSample) {
+        match sample {
+            LoadSample::Cpu { millis, instances } => _ = self.cpu.insert(from, (millis, instances)),
+            LoadSample::Query(value) => self.query = Some(value),
+        }
+    }
+
+    pub(crate) fn due(&self) -> Time {
+        self.interval_began + INTERVAL
+    }
+
+    /// Another scale, if it is time for one.
+    pub(crate) fn decide(
+        &mut self,
+        now: Time,
+        policy: &Autoscaling,
+        service: Service,
+    ) -> Option<Autoscaled> {
+        let from = service.scale;
+        let limited = |scale: u32| scale.min(policy.max).max(policy.min).max(1);
+        if limited(from) != from {
+            *self = Autoscaler::new(now);
+            return Some(Autoscaled { from, scale: limited(from), load: None });
+        }
+        if now < self.due() {
+            return None;
+        }
+        let before = std::mem::replace(self, Autoscaler::new(now));
+        let (loads, is_complete) = before.loads(now, policy, service);
+        let load = loads.into_iter().max_by_key(|it| (it.needed(), it.exceeds(from)))?;
+        let (scale, load) = if load.exceeds(from) {
+            (load.needed().min(from.saturating_add(from.max(SMALL_STEP))), load)
+        } else if is_complete && limited(load.needed()) < from {
+            let (since, peak) = before.calm.unwrap_or((before.interval_began, load));
+            let peak = if load.needed() >= peak.needed() { load } else { peak };
+            if now.since(since) < policy.calm {
+                self.calm = Some((since, peak));
+                return None;
+            }
+            (peak.needed(), peak)
+        } else {
+            return None;
+        };
+        Some(Autoscaled { from, scale: limited(scale), load: Some(load) })
+            .filter(|it| it.scale != from)
+    }
+
+    /// The loads of the interval, and whether no measurement is missing. A part of the load can
+    /// justify more instances, but never fewer.
+    fn loads(&self, now: Time, policy: &Autoscaling, service: Service) -> (Vec<Load>, bool) {
+        let (mut loads, mut is_complete) = (Vec::new(), service.ready > 0);
+        if let Some(percent) = policy.cpu_percent {
+            let samples = || self.cpu.values();
+            let total = samples().fold(0, |sum: u64, (millis, _)| sum.saturating_add(*millis));
+            let measured: u64 = samples().map(|(_, instances)| u64::from(*instances)).sum();
+            let reserved = Some(service.cpu_millis).filter(|it| *it > 0).unwrap_or(1_000);
+            let target = (reserved.saturating_mul(percent.into()) / 100).max(1);
+            loads.push(Load { metric: Metric::Cpu, total, target });
+            is_complete &= measured >= service.ready.into();
+        }
+        if let Some(target) = policy.request_millis {
+            let millis = now.since(self.interval_began).as_millis().max(1);
+            let total = self.requests.saturating_mul(1_000_000) / millis;
+            loads.push(Load { metric: Metric::Requests, total, target });
+        }
+        if let Some(query) = &policy.query {
+            let target = query.target_millis;
+            loads.extend(self.query.map(|total| Load { metric: Metric::Query, total, target }));
+            is_complete &= self.query.is_some();
+        }
+        (loads, is_complete)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conduct_model::Digest;
+
+    use super::*;
+
+    /// The scale after each interval, for these uses of CPUs. `None` is a missing sample.
+    fn scales(first: u32, uses: &[Option<u64>]) -> Vec<u32> {
+        let policy = Autoscaling {
+            min: 2,
+            max: 20,
+            cpu_percent: Some(50),
+            request_millis: None,
+            query: None,
+            calm: Span::secs(45),
+        };
+        let (mut now, mut scale) = (Time::ZERO, first);
+        let mut autoscaler = Autoscaler::new(now);
+        let step = |used: &Option<u64>| {
+            if let Some(millis) = *used {
+                autoscaler.add_sample(
+                    NodeKey::from_digest(Digest::of(b"node")),
+                    LoadSample::Cpu { millis, instances: scale },
+                );
+            }
+            now += INTERVAL;
+            let service = Service { scale, ready: scale, cpu_millis: 200 };
+            scale = autoscaler.decide(now, &policy, service).map_or(scale, |it| it.scale);
+            scale
+        };
+        uses.iter().map(step).collect()
+    }
+
+    #[test]
+    fn the_scale_rises_in_limited_steps_and_ignores_a_small_excess() {
+        assert_eq!(scales(2, &[Some(220), Some(221)]), [2, 3]);
+        assert_eq!(scales(2, &[Some(9_000); 4]), [6, 12, 20, 20]);
+        assert_eq!(scales(1, &[None]), [2]);
+    }
+
+    #[test]
+    fn the_scale_falls_to_the_peak_of_a_calm_period_without_gaps() {
+        assert_eq!(scales(9, &[Some(100), Some(450), Some(100)]), [9, 9, 5]);
+        assert_eq!(
+            scales(9, &[Some(0), Some(0), None, Some(0), Some(0), Some(0)]),
+            [9, 9, 9, 9, 9, 2]
+        );
+        assert_eq!(scales(9, &[Some(0), Some(0), Some(900), Some(0)]), [9; 4]);
+    }
+}
