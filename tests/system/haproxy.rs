@@ -87,12 +87,13 @@ fn haproxy_loses_no_request_while_instances_releases_and_daemons_change() {
 }
 
 #[test]
-fn haproxy_gives_a_canary_its_share_and_reports_its_errors() {
+fn haproxy_gives_a_canary_its_share_reports_its_errors_and_limits_requests() {
     let Some(cluster) = start(1) else { return };
     run_haproxy(&cluster);
     let web = cluster.load(0, &Bundle::answerer(cluster.folder(), "web", "1"));
     cluster.run(0, &web, 3);
     crate::rollouts::check_canaries(&cluster, &cluster[0]);
+    crate::automation::check_rate_limits(&cluster[0]);
 }
 
 #[test]

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use conduct_api::{Routes, TrafficReport};
+use conduct_api::{RequestCount, Routes, TrafficReport};
 use conduct_client::{Client, ClientError};
 use conduct_haproxy::changes::ServerName;
 use conduct_haproxy::config::server_name;
-use conduct_model::{Acl, System};
+use conduct_model::{Acl, RateLimit, System};
 use conduct_routing::{EndpointId, ExposedEndpoint, Share};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -88,7 +88,7 @@ pub(crate) async fn report_traffic(
     socket: AdminSocket,
     exposed: watch::Receiver<Option<Exposed>>,
 ) {
-    let mut before: Option<BTreeMap<ServerName, TrafficReport>> = None;
+    let mut before: Option<BTreeMap<ServerName, RequestCount>> = None;
     loop {
         sleep(TRAFFIC_INTERVAL).await;
         let mut bundles = BTreeMap::new();
@@ -104,7 +104,7 @@ pub(crate) async fn report_traffic(
             // The applier reports a process that does not answer.
             false => socket.traffic().await.ok(),
         };
-        let mut reports: BTreeMap<&String, TrafficReport> = BTreeMap::new();
+        let mut reports: BTreeMap<String, RequestCount> = BTreeMap::new();
         for (server, total) in totals.iter().flatten() {
             let Some((bundle, before)) = bundles.get(&server.name).zip(before.as_ref()) else {
                 continue;
@@ -115,15 +115,16 @@ pub(crate) async fn report_traffic(
                 .filter(|it| it.requests <= total.requests)
                 .copied()
                 .unwrap_or_default();
-            let report = reports.entry(bundle).or_default();
+            let report = reports.entry(bundle.clone()).or_default();
             report.requests += total.requests - known.requests;
             report.errors += total.errors.saturating_sub(known.errors);
         }
         before = totals;
-        for (bundle, report) in reports.iter().filter(|(_, it)| it.requests > 0) {
-            if let Err(error) = client.report_traffic(bundle, report).await {
-                tracing::warn!(bundle, "could not report the requests to a release: {error}");
-            }
+        reports.retain(|_, it| it.requests > 0);
+        if !reports.is_empty()
+            && let Err(error) = client.report_traffic(&TrafficReport(reports)).await
+        {
+            tracing::warn!("could not report the requests to releases: {error}");
         }
     }
 }
@@ -159,6 +160,10 @@ fn exposed_endpoint(endpoint: &conduct_api::ExposedEndpoint) -> anyhow::Result<E
         loaded_at: endpoint.loaded_at.0,
         acls: endpoint.acls.iter().map(Acl::try_from).collect::<Result<_, _>>()?,
         instances: instances.map(|server| SocketAddr::new(server.host, server.port)).collect(),
+        rate_limit: endpoint
+            .rate_limit
+            .as_ref()
+            .map(|it| RateLimit { per_client: it.per_client, per_service: it.per_service }),
         share: endpoint.share.map(|it| Share {
             numbers: it.numbers.map(|[start, end]| start..end),
             is_sticky: it.is_sticky,

@@ -11,7 +11,7 @@ use std::num::NonZeroU16;
 use std::ops::Range;
 use std::str::FromStr;
 
-use conduct_model::{HttpRule, PathMatch, RewritePart};
+use conduct_model::{BundleName, Digest, HttpRule, PathMatch, Rate, RateLimit, RewritePart};
 use conduct_routing::{EndpointId, HttpRoute, RequestPattern, RoutingTable, Share};
 
 /// Requests that an instance gets at a time. More wait in HAProxy.
@@ -216,6 +216,9 @@ fn write_routes(text: &mut String, table: &RoutingTable, settings: &Settings) ->
                 "    http-request auth realm {users} unless {{ http_auth({users}) }}"
             )?;
         }
+        if let Some(limit) = table.rate_limits.get(&route.endpoint.bundle) {
+            write_rate_limit(&mut backends, &route.endpoint.bundle, limit, settings)?;
+        }
         // A request that may be repeated goes to another instance if the first goes away.
         backends += "    retry-on conn-failure empty-response\n";
         backends += "    http-request disable-l7-retry unless { method GET HEAD OPTIONS TRACE PUT DELETE }\n";
@@ -228,6 +231,16 @@ fn write_routes(text: &mut String, table: &RoutingTable, settings: &Settings) ->
     *text += "    default_backend no-route\n\nbackend no-route\n    http-request return status 404 \
               content-type text/plain string 'no bundle answers this request'\n\n";
     *text += &backends;
+    for (bundle, limit) in &table.rate_limits {
+        for (_, name, rate) in counters(bundle, limit) {
+            let period = rate.period().as_millis();
+            writeln!(
+                text,
+                "backend {name}\n    stick-table type ipv6 size 50k expire {}ms store gpc0_rate({period}ms)\n",
+                2 * period
+            )?;
+        }
+    }
 
     let accept = if settings.accept_proxy { " accept-proxy" } else { "" };
     for (port, route) in &table.tcp {
@@ -253,6 +266,42 @@ backend {backend}
         write_instances(text, table, &route.instances, send)?;
     }
     Ok(())
+}
+
+/// The number of the sticky counter, the name of its table, and its limit.
+fn counters(bundle: &BundleName, limit: &RateLimit) -> impl Iterator<Item = (usize, String, Rate)> {
+    let name = &Digest::of(bundle.as_str().as_bytes()).to_string()[..12];
+    let rates =
+        [("client", limit.per_client), ("service", limit.per_service)].into_iter().enumerate();
+    let counters = rates
+        .filter_map(|(number, (kind, rate))| Some((number, format!("limit-{name}-{kind}"), rate?)));
+    counters.collect::<Vec<_>>().into_iter()
+}
+
+/// Refused requests do not count, as in the embedded ingress.
+fn write_rate_limit(
+    text: &mut String,
+    bundle: &BundleName,
+    limit: &RateLimit,
+    settings: &Settings,
+) -> fmt::Result {
+    if settings.trust_forwarded {
+        *text += "    http-request set-var(txn.client) req.hdr_ip(X-Forwarded-For,-1)\n";
+    }
+    *text += "    http-request set-var(txn.client) src unless { var(txn.client) -m found }\n";
+    for (number, table, rate) in counters(bundle, limit) {
+        let key = ["var(txn.client),ipmask(32,64)", "ipv6(::)"][number];
+        let wait = rate.period().as_millis().div_ceil(u64::from(rate.requests.get()) * 1_000);
+        writeln!(text, "    http-request track-sc{number} {key} table {table}")?;
+        writeln!(
+            text,
+            "    http-request return status 429 content-type text/plain string 'too many requests; try again later' \
+             hdr Retry-After {wait} if {{ sc_gpc0_rate({number}) ge {} }}",
+            rate.requests
+        )?;
+    }
+    counters(bundle, limit)
+        .try_for_each(|(number, ..)| writeln!(text, "    http-request sc-inc-gpc0({number})"))
 }
 
 fn write_http_frontend(text: &mut String, settings: &Settings) -> fmt::Result {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use conduct_api::TrafficReport;
+use conduct_api::RequestCount;
 use conduct_haproxy::changes::{ServerCommand, ServerName};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -191,9 +191,7 @@ impl AdminSocket {
     }
 
     /// The requests to each server since the file was loaded.
-    pub(crate) async fn traffic(
-        &self,
-    ) -> Result<BTreeMap<ServerName, TrafficReport>, ProcessError> {
+    pub(crate) async fn traffic(&self) -> Result<BTreeMap<ServerName, RequestCount>, ProcessError> {
         // 4 selects servers.
         let answer = self.ask("show stat -1 4 -1").await?;
         let mut rows = answer.lines().map(|line| line.split(',').collect::<Vec<_>>());
@@ -207,7 +205,7 @@ impl AdminSocket {
             let requests = errors + sum(&["hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx"]);
             let name =
                 ServerName { backend: (*row.first()?).to_owned(), name: (*row.get(1)?).to_owned() };
-            Some((name, TrafficReport { requests, errors }))
+            Some((name, RequestCount { requests, errors }))
         };
         Ok(rows.filter_map(server).collect())
     }

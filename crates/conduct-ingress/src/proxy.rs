@@ -1,6 +1,6 @@
 //! The way of an HTTP request: its route, an instance, and a second try where that is safe.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use conduct_tls::Tls;
 use http_body_util::{Either, Empty, Full};
 use hyper::body::{Body, Incoming};
 use hyper::header::{
-    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, COOKIE, HOST, HeaderMap, HeaderValue, SET_COOKIE,
-    UPGRADE, X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, COOKIE, HOST, HeaderMap, HeaderValue, RETRY_AFTER,
+    SET_COOKIE, UPGRADE, X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::http::uri::PathAndQuery;
 use hyper::upgrade::OnUpgrade;
@@ -47,6 +47,7 @@ const MALFORMED: Refusal = (StatusCode::BAD_REQUEST, "the request is malformed\n
 const CONNECT_REFUSED: Refusal = (StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not supported\n");
 const NO_ROUTE: Refusal = (StatusCode::NOT_FOUND, "no bundle answers this request\n");
 const CALLER_IDLE: Refusal = (StatusCode::REQUEST_TIMEOUT, "the request did not arrive in time\n");
+const TOO_MANY: Refusal = (StatusCode::TOO_MANY_REQUESTS, "too many requests; try again later\n");
 const INSTANCE_GONE: Refusal = (StatusCode::BAD_GATEWAY, "the instance closed the connection\n");
 const NO_INSTANCE: Refusal = (StatusCode::SERVICE_UNAVAILABLE, "no instance can be reached\n");
 const NO_ANSWER: Refusal = (StatusCode::GATEWAY_TIMEOUT, "the instance did not answer in time\n");
@@ -112,20 +113,19 @@ impl Proxy {
             })
         });
         let forwarded = self.forward(caller, host, request, &mut log).await;
-        forwarded.unwrap_or_else(|(status, text)| {
-            if let Some(log) = &mut log {
-                log.status = status.as_u16();
-                log.bytes = text.len() as u64;
-            }
-            let mut response = Response::new(Either::Left(Full::from(text)));
-            *response.status_mut() = status;
-            let headers = response.headers_mut();
-            let plain = HeaderValue::from_static("text/plain; charset=utf-8");
-            headers.insert(CONTENT_TYPE, plain);
-            headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-            headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-            response
-        })
+        forwarded.unwrap_or_else(|refusal| refuse(refusal, &mut log))
+    }
+
+    /// Behind a trusted proxy, the last address in `X-Forwarded-For` is the one that it has seen itself.
+    fn client(&self, caller: Caller, headers: &HeaderMap) -> IpAddr {
+        let line = headers
+            .get_all("x-forwarded-for")
+            .iter()
+            .next_back()
+            .filter(|_| self.settings.trust_forwarded);
+        let forwarded =
+            line.and_then(|it| it.to_str().ok()?.rsplit(',').next()?.trim().parse().ok());
+        forwarded.unwrap_or(caller.ends.source.ip())
     }
 
     async fn forward(
@@ -149,6 +149,13 @@ impl Proxy {
         let instances = &routes.http[found.route];
         if let Some(log) = log {
             log.endpoint = Some(instances.endpoint.clone());
+        }
+        if let Some(limit) = routes.limits.get(&instances.endpoint.bundle)
+            && let Err(wait) = limit.admit(self.client(caller, request.headers()))
+        {
+            let mut response = refuse(TOO_MANY, log);
+            response.headers_mut().insert(RETRY_AFTER, (wait.as_secs_f64().ceil() as u64).into());
+            return Ok(response);
         }
 
         let protocol = requested_protocol(&request);
@@ -299,6 +306,21 @@ impl Proxy {
         }
         switched
     }
+}
+
+fn refuse((status, text): Refusal, log: &mut Option<Box<LogEntry>>) -> Response<ResponseBody> {
+    if let Some(log) = log {
+        log.status = status.as_u16();
+        log.bytes = text.len() as u64;
+    }
+    let mut response = Response::new(Either::Left(Full::from(text)));
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    let plain = HeaderValue::from_static("text/plain; charset=utf-8");
+    headers.insert(CONTENT_TYPE, plain);
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
 }
 
 /// A copy for a second try, if the method may be repeated and there is no content, which is gone once

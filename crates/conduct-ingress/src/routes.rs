@@ -1,12 +1,13 @@
 //! The routing that is applied, and the report that it is.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use conduct_routing::{EndpointId, Router, RoutingTable};
+use conduct_model::{BundleName, RateLimit};
+use conduct_routing::{EndpointId, Limiter, Router, RoutingTable};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -35,6 +36,23 @@ pub(crate) struct Routes {
     /// In the order of [`RoutingTable::http`].
     pub(crate) http: Vec<Instances>,
     pub(crate) tcp: BTreeMap<NonZeroU16, Instances>,
+    pub(crate) limits: BTreeMap<BundleName, Arc<ServiceLimit>>,
+}
+
+/// It keeps its counts while routes change, as long as the limit is the same.
+#[derive(Debug)]
+pub(crate) struct ServiceLimit {
+    limit: RateLimit,
+    since: Instant,
+    limiter: Mutex<Limiter>,
+}
+
+impl ServiceLimit {
+    /// Counts a request, or says how long the client has to wait.
+    pub(crate) fn admit(&self, client: IpAddr) -> Result<(), Duration> {
+        let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        limiter.admit(self.since.elapsed(), &self.limit, client)
+    }
 }
 
 /// Applies each new routing until the shutdown begins.
@@ -66,7 +84,8 @@ pub(crate) async fn follow(
                     let new = || Arc::new(Instance::new(*address));
                     instances.entry(*address).or_insert_with(new);
                 }
-                routes.send_replace(Arc::new(Routes::new(&new, &instances)));
+                let next = Routes::new(&new, &instances, &routes.borrow());
+                routes.send_replace(Arc::new(next));
                 let until = Instant::now() + limits.drain_time_max;
                 instances.retain(|address, instance| {
                     let stays = wanted.contains(address);
@@ -93,12 +112,16 @@ pub(crate) async fn follow(
 }
 
 impl Routes {
-    /// The id of an instance's bundle, if that takes part in a rollout.
+    /// The id of an instance's bundle, if its requests are counted.
     pub(crate) fn release_at(&self, instance: SocketAddr) -> Option<&str> {
         Some(&self.routing.as_ref()?.table.releases.get(&instance)?.0)
     }
 
-    fn new(routing: &Arc<Routing>, instances: &BTreeMap<SocketAddr, Arc<Instance>>) -> Routes {
+    fn new(
+        routing: &Arc<Routing>,
+        instances: &BTreeMap<SocketAddr, Arc<Instance>>,
+        before: &Routes,
+    ) -> Routes {
         let behind = |endpoint: &EndpointId, addresses: &BTreeSet<SocketAddr>| {
             let of = |addresses: Vec<SocketAddr>| {
                 let known = addresses.iter().filter_map(|address| instances.get(address));
@@ -114,7 +137,21 @@ impl Routes {
         let http = http.iter().map(|route| behind(&route.endpoint, &route.instances));
         let tcp =
             tcp.iter().map(|(port, route)| (*port, behind(&route.endpoint, &route.instances)));
+        let limits = routing.table.rate_limits.iter().map(|(service, &limit)| {
+            let new = || {
+                Arc::new(ServiceLimit { limit, since: Instant::now(), limiter: Mutex::default() })
+            };
+            (
+                service.clone(),
+                before
+                    .limits
+                    .get(service)
+                    .filter(|it| it.limit == limit)
+                    .map_or_else(new, Arc::clone),
+            )
+        });
         Routes {
+            limits: limits.collect(),
             router: Router::new(&routing.table),
             http: http.collect(),
             tcp: tcp.collect(),

@@ -1,4 +1,5 @@
-//! Counts the requests to the releases of rollouts, which go back if the new release answers badly.
+//! Counts the requests to autoscaled services, and to the releases of rollouts, which go back if the
+//! new release answers badly.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

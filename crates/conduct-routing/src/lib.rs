@@ -6,10 +6,12 @@
 //! configuration that is generated from it.
 
 mod balance;
+mod limits;
 mod router;
 mod table;
 
 pub use balance::{Candidate, balance};
+pub use limits::Limiter;
 pub use router::{RouteMatch, Router};
 pub use table::{
     Clash, EndpointId, ExposedEndpoint, HttpRoute, RequestPattern, RoutingTable, Share, TcpRoute,

@@ -8,7 +8,8 @@ use std::num::NonZeroU16;
 use std::ops::Range;
 
 use conduct_model::{
-    Acl, BundleName, EndpointName, HostPattern, HttpRule, Method, PathMatch, System, Wall,
+    Acl, BundleName, EndpointName, HostPattern, HttpRule, Method, PathMatch, RateLimit, System,
+    Wall,
 };
 
 /// An endpoint of a loaded bundle that callers outside of the cluster can reach.
@@ -22,8 +23,9 @@ pub struct ExposedEndpoint {
     pub acls: Vec<Acl>,
     /// Where its ready instances listen.
     pub instances: Vec<SocketAddr>,
-    /// During a rollout of its bundle.
+    /// While its requests are counted, for a rollout or for autoscaling.
     pub share: Option<Share>,
+    pub rate_limit: Option<RateLimit>,
 }
 
 /// Which requests a release gets during a rollout.
@@ -54,9 +56,10 @@ pub struct RoutingTable {
     pub http: Vec<HttpRoute>,
     pub tcp: BTreeMap<NonZeroU16, TcpRoute>,
     pub clashes: Vec<Clash>,
-    /// The instances that take part in rollouts, with the ids of their bundles. Proxies count their
-    /// requests.
+    /// The instances whose requests proxies count, with the ids of their bundles.
     pub releases: BTreeMap<SocketAddr, (String, Share)>,
+    /// Each is for all HTTP routes of a bundle together.
+    pub rate_limits: BTreeMap<BundleName, RateLimit>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -111,6 +114,7 @@ impl RoutingTable {
         let mut table = RoutingTable::default();
         let mut http: BTreeMap<Precedence, HttpRoute> = BTreeMap::new();
         for exposed in table.by_seniority(endpoints) {
+            table.rate_limits.extend(exposed.rate_limit.map(|it| (exposed.id.bundle.clone(), it)));
             if let Some(share) = &exposed.share {
                 let release = |at: &SocketAddr| (*at, (exposed.bundle_id.clone(), share.clone()));
                 table.releases.extend(exposed.instances.iter().map(release));

@@ -12,6 +12,7 @@ pub(crate) fn endpoint(bundle: &str, rules: &[&str], instances: &[SocketAddr]) -
     let http = rules.iter().filter(|rule| !rule.starts_with("tcp="));
     ExposedEndpoint {
         share: None,
+        rate_limit: None,
         id: EndpointId { bundle: bundle.parse().unwrap(), endpoint: "web".parse().unwrap() },
         bundle_id: String::new(),
         system: System { name: bundle.parse().unwrap(), version: "1".parse().unwrap() },
