@@ -5,13 +5,16 @@ mod admin;
 mod archives;
 mod audit;
 mod audit_files;
+mod autoscaling;
 mod clock;
 mod cuts;
 mod dns;
 mod first_login;
+mod first_voter;
 mod identity;
 mod joining;
 mod node_loop;
+mod notifiers;
 mod peer_server;
 mod peers;
 mod process;
@@ -27,6 +30,7 @@ mod state_dir;
 mod state_snapshots;
 mod trace;
 mod transfers;
+mod triggers;
 
 mod commands {
     pub(crate) mod config;

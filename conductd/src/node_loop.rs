@@ -292,6 +292,10 @@ impl NodeLoop {
                 let _ = reply.send(self.node.why(clock::now(), bundle));
                 None
             }
+            LoopRequest::Rebalance(reply) => {
+                let _ = reply.send(self.node.rebalance(clock::now()));
+                None
+            }
             LoopRequest::Command { id, command, reply } => {
                 self.last_client += 1;
                 let client = ClientHandle(self.last_client);

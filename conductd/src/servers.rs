@@ -206,18 +206,16 @@ async fn report_applied(mut applied: watch::Receiver<u64>, http: Arc<conduct_htt
     }
 }
 
-/// Tells the owners of rollouts how their releases answer.
+/// Tells the owners of systems how many requests their releases get, and how they answer.
 async fn report_traffic(counter: Arc<TrafficCounter>, node: NodeHandle) {
     const INTERVAL: Duration = Duration::from_millis(200);
     loop {
-        for (id, traffic) in counter.take().await {
-            let view = Arc::clone(&node.views().borrow());
-            let Some(bundle) = view.bundles.keys().copied().find(|it| it.to_string() == id) else {
-                continue;
-            };
-            if node.command(random_id(), Command::Traffic { bundle, traffic }).await.is_err() {
-                return;
-            }
+        let mut counted = counter.take().await;
+        let view = Arc::clone(&node.views().borrow());
+        let counts =
+            view.bundles.keys().filter_map(|id| Some((*id, counted.remove(&id.to_string())?)));
+        if node.command(random_id(), Command::Traffic(counts.collect())).await.is_err() {
+            return;
         }
         tokio::time::sleep(INTERVAL).await;
     }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
-use conduct_api::SavedAuthority;
+use conduct_api::{Login, SavedAuthority};
 use conduct_http::{NodeHandle, Services};
 use conduct_net::{JoinHandler, Net};
 use conduct_node::{ArchiveEvent, Config};
@@ -37,7 +37,7 @@ use crate::state_dir::{Reserve, StateDir, mark_left, refuse_left};
 use crate::state_snapshots::StateSnapshots;
 use crate::trace::Trace;
 use crate::transfers::Transfers;
-use crate::{cuts, dns, first_login, process, runtime};
+use crate::{autoscaling, cuts, dns, first_login, notifiers, process, runtime, triggers};
 
 /// Service managers start the daemon again.
 const EXIT_PANICKED: u8 = 70;
@@ -285,6 +285,21 @@ async fn run_node(
     let state_snapshots = StateSnapshots::of(state_dir.path());
     if settings.duty.is_core() {
         tokio::spawn(state_snapshots.clone().run(handle.clone()));
+    }
+    tokio::spawn(autoscaling::report_load(handle.clone(), runtime.clone()));
+    if let Some(key) = &secrets_key {
+        // A certificate from files is for a name, and of an authority that the machine trusts.
+        let name = settings.control_names.first().filter(|_| !settings.control_tls.is_empty());
+        let login = Login {
+            token: String::new(),
+            host: Some(name.map_or_else(
+                || settings.control_address().to_string(),
+                |it| format!("{it}:{}", settings.control_port),
+            )),
+            authority: settings.control_tls.is_empty().then_some(server_identity.authority.digest),
+        };
+        tokio::spawn(triggers::run(handle.clone(), key.clone(), program.to_owned(), login));
+        tokio::spawn(notifiers::run(handle.clone(), key.clone()));
     }
     let services = Services {
         node: handle,

@@ -12,6 +12,7 @@ mod instances;
 mod logs;
 mod members;
 pub mod paths;
+mod policies;
 mod recovery;
 mod resolve;
 mod rollouts;
@@ -21,6 +22,7 @@ mod sse;
 mod tokens;
 mod values;
 mod volumes;
+mod webhooks;
 
 pub use audit::{AuditEntry, AuditQuery, AuditResult, AuditVerification, INCOMPLETE_HEADER};
 pub use backups::{
@@ -43,11 +45,15 @@ pub use members::{
     Agent, AgentObserver, AgentResources, Done, DrainQuery, Member, MemberDetail, Members,
     RemovalQuery, TextUid, UniqueAddress, Unreachable, Voters,
 };
+pub use policies::{
+    Autoscaling, AutoscalingPolicy, AutoscalingQuery, JobRun, JobRunState, Move, RateLimit,
+    Schedule, ScheduleAction, ScheduleChange, SchedulePolicy,
+};
 pub use recovery::{Knowledge, LateChange, Survey, SurveyedNode};
 pub use resolve::{Named, Unresolved, resolve};
 pub use rollouts::{
-    Rollout, RolloutAction, RolloutChange, RolloutStart, RolloutState, RolloutStrategy,
-    TrafficReport,
+    RequestCount, Rollout, RolloutAction, RolloutChange, RolloutStart, RolloutState,
+    RolloutStrategy, TrafficReport,
 };
 pub use routing::{
     Acl, AclError, ExposedEndpoint, HttpAcl, HttpRequest, PortAcl, Routes, ServerAddress,
@@ -61,6 +67,10 @@ pub use sse::{Frame, FrameReader};
 pub use tokens::{Access, Login, LoginError, NewToken, SecretInfo, Token, TokenRequest};
 pub use values::{Cpus, Timestamp, TimestampError, quoted};
 pub use volumes::{Volume, VolumeAction, VolumeChange, VolumeLocation, VolumeUser};
+pub use webhooks::{
+    DELIVERY_HEADER, Notification, Notifier, NotifierRequest, RegistryLogin, SIGNATURE_HEADER,
+    TIMESTAMP_HEADER, Trigger, TriggerRequest, Webhook,
+};
 
 /// The header of an error response that holds its code, for programs. The body is for people.
 pub const ERROR_CODE_HEADER: &str = "conduct-error";

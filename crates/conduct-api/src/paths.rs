@@ -11,7 +11,6 @@ pub const BUNDLE_LOGS: &str = "/v2/bundles/{bundle}/logs";
 pub const BUNDLE_EVENTS: &str = "/v2/bundles/{bundle}/events";
 pub const BUNDLE_ARCHIVE: &str = "/v2/bundles/{bundle}/archive";
 pub const BUNDLE_CONFIGURATION: &str = "/v2/bundles/{bundle}/configuration";
-pub const BUNDLE_TRAFFIC: &str = "/v2/bundles/{bundle}/traffic";
 pub const SESSION: &str = "/v2/bundles/{bundle}/session";
 pub const USAGE: &str = "/v2/usage";
 
@@ -58,3 +57,18 @@ pub const VOLUME: &str = "/v2/volumes/{*volume}";
 
 pub const ROLLOUTS: &str = "/v2/rollouts";
 pub const ROLLOUT: &str = "/v2/rollouts/{rollout}";
+pub const TRAFFIC: &str = "/v2/traffic";
+
+pub const AUTOSCALINGS: &str = "/v2/autoscaling";
+pub const AUTOSCALING: &str = "/v2/autoscaling/{service}";
+pub const RATE_LIMITS: &str = "/v2/rate-limits";
+pub const RATE_LIMIT: &str = "/v2/rate-limits/{service}";
+pub const REBALANCING: &str = "/v2/rebalancing";
+pub const SCHEDULES: &str = "/v2/schedules";
+pub const SCHEDULE: &str = "/v2/schedules/{name}";
+
+pub const TRIGGERS: &str = "/v2/triggers";
+pub const TRIGGER: &str = "/v2/triggers/{service}";
+pub const HOOK: &str = "/v2/hooks/{service}";
+pub const NOTIFIERS: &str = "/v2/notifiers";
+pub const NOTIFIER: &str = "/v2/notifiers/{name}";

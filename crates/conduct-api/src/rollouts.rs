@@ -1,5 +1,7 @@
 //! Rollouts: how one is asked for, and how far it is.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -108,10 +110,13 @@ pub enum RolloutAction {
     Promote,
 }
 
-/// Requests to one release since the last report of a proxy.
+/// The requests since the last report of a proxy, by the id of the bundle.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct TrafficReport(pub BTreeMap<String, RequestCount>);
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct TrafficReport {
+pub struct RequestCount {
     pub requests: u64,
     /// Answered with a status from 500 on, or not at all.
     pub errors: u64,

@@ -163,9 +163,12 @@ pub struct ExposedEndpoint {
     pub acls: Vec<Acl>,
     /// Ready instances.
     pub servers: Vec<ServerAddress>,
-    /// During a rollout of the bundle. The proxy should report its requests then.
+    /// During a rollout of the bundle, and while it is autoscaled by requests. The proxy should report
+    /// its requests then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<Share>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate_limit: Option<crate::RateLimit>,
 }
 
 /// Which requests a release gets during a rollout.

@@ -2,11 +2,12 @@
 
 use conduct_api::{
     Accepted, Access, Agent, Bundle, Done, DrainQuery, EventLine, EventQuery, LogLine, LogQuery,
-    Members, NewToken, NodeUsage, RemovalQuery, Rollout, RolloutAction, RolloutChange,
+    Members, Move, NewToken, NodeUsage, RemovalQuery, Rollout, RolloutAction, RolloutChange,
     RolloutStart, Routes, ScaleQuery, SecretInfo, Token, TokenRequest, TrafficReport, Volume,
     VolumeChange, Why, paths,
 };
 use reqwest::Method;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::client::{Client, Request, encode};
@@ -185,9 +186,46 @@ impl Client {
         self.call(request.json(&RolloutChange { action }), "a description of a rollout").await
     }
 
-    pub async fn report_traffic(&self, bundle: &str, report: &TrafficReport) -> Answer<()> {
-        let request = Request::new(Method::POST, self.path(paths::BUNDLE_TRAFFIC, bundle)?);
-        self.send(&request.json(report)).await.map(drop)
+    pub async fn report_traffic(&self, report: &TrafficReport) -> Answer<()> {
+        self.send(&Request::new(Method::POST, paths::TRAFFIC).json(report)).await.map(drop)
+    }
+
+    /// Lists things that have names, such as schedules. The next three calls change one of them.
+    pub async fn list<T: DeserializeOwned>(&self, path: &'static str) -> Answer<Vec<T>> {
+        self.call(Request::get(path), "a list").await
+    }
+
+    pub async fn put<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        name: &str,
+        body: &impl Serialize,
+    ) -> Answer<T> {
+        self.call(Request::new(Method::PUT, self.path(path, name)?).json(body), "an acceptance")
+            .await
+    }
+
+    pub async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        name: &str,
+        body: &impl Serialize,
+    ) -> Answer<T> {
+        self.call(Request::new(Method::POST, self.path(path, name)?).json(body), "an acceptance")
+            .await
+    }
+
+    pub async fn delete(&self, path: &str, name: &str) -> Answer<Done> {
+        self.call(Request::new(Method::DELETE, self.path(path, name)?), "an acceptance").await
+    }
+
+    pub async fn rebalance(&self, is_dry_run: bool) -> Answer<Vec<Move>> {
+        let method = if is_dry_run { Method::GET } else { Method::POST };
+        self.call(Request::new(method, paths::REBALANCING), "a list of moves").await
+    }
+
+    pub async fn cancel_rebalancing(&self) -> Answer<Done> {
+        self.call(Request::new(Method::DELETE, paths::REBALANCING), "an acceptance").await
     }
 
     /// Revokes the key of a node. Only with `force` if the node is not down.

@@ -42,4 +42,4 @@ pub use shared_folder::{RunningSandbox, settings_folder};
 pub use streams::{EventStream, Watch};
 pub use target::{ApiVersion, Credentials, Scheme, Target, TargetError};
 pub use transfer::{ByteCounter, Part, Upload};
-pub use web::{download, public_url, upload};
+pub use web::{PostError, Web, download, public_url, upload};

@@ -589,6 +589,49 @@ impl Push<'_> {
     }
 }
 
+/// All tags of the repository of an image.
+pub async fn tags(
+    image: &ImageName,
+    credentials: Option<Credentials>,
+) -> Result<Vec<String>, ClientError> {
+    const PAGES_MAX: usize = 100;
+    #[derive(Deserialize)]
+    struct Page {
+        tags: Option<Vec<String>>,
+    }
+    let (registry, mut tags) = (Registry::for_image(image, credentials)?, Vec::new());
+    let mut query = "n=1000".to_owned();
+    for _ in 0..PAGES_MAX {
+        let answer = registry.get(&format!("tags/list?{query}"), "application/json").await?;
+        // Only the query of the link is used, so that the login goes to no other place.
+        let link = answer.response.headers().get("link").and_then(|it| it.to_str().ok());
+        let next = link.and_then(|it| Some(it.split_once('?')?.1.split_once('>')?.0.to_owned()));
+        tags.extend(answer.json::<Page>("a list of tags").await?.tags.unwrap_or_default());
+        match next {
+            Some(next) => query = next,
+            None => return Ok(tags),
+        }
+    }
+    Err(registry.error("the registry has too many tags to list"))
+}
+
+/// What the tag of an image means now. Registries do not count this as a pull.
+pub async fn digest(
+    image: &ImageName,
+    credentials: Option<Credentials>,
+) -> Result<Digest, ClientError> {
+    let registry = Registry::for_image(image, credentials)?;
+    let (path, accept) =
+        (format!("manifests/{}", image.tag), [LISTS, MANIFESTS].concat().join(", "));
+    let request = registry.request(Method::HEAD, &path)?.header(ACCEPT, &accept);
+    let answer = registry.answer(registry.send(request).await?).await?;
+    let named = answer.response.headers().get("docker-content-digest");
+    match named.and_then(|it| it.to_str().ok()?.strip_prefix("sha256:")?.parse().ok()) {
+        Some(digest) => Ok(digest),
+        None => Ok(Digest::of(&registry.get(&path, &accept).await?.bytes().await?)),
+    }
+}
+
 /// Fails with [`ClientError::ImageHidden`] if the registry refuses the login.
 pub async fn check_login(registry: &str, credentials: Credentials) -> Result<(), ClientError> {
     let (subject, url) = (registry.to_owned(), api_url(registry));

@@ -5,7 +5,9 @@
 
 use std::path::Path;
 use std::sync::OnceLock;
+use std::time::Duration;
 
+use bytes::Bytes;
 use reqwest::header::{ACCEPT, CONTENT_LENGTH, LOCATION};
 use reqwest::{Method, Request, RequestBuilder, Response, Url, redirect};
 
@@ -17,11 +19,20 @@ use crate::transfer::{
 
 const REDIRECTS_MAX: usize = 10;
 
+/// Keeps its connections open.
 #[derive(Debug, Default)]
-pub(crate) struct Web {
+pub struct Web {
     /// Without proxy and certificate authorities. Reading those takes longer than a whole request.
     loopback: OnceLock<reqwest::Client>,
     remote: OnceLock<reqwest::Client>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum PostError {
+    #[error("{origin}: {reason}")]
+    Failed { origin: String, reason: String },
+    #[error("{origin} answered {status}")]
+    Status { origin: String, status: reqwest::StatusCode },
 }
 
 impl Web {
@@ -44,6 +55,44 @@ impl Web {
 
     pub(crate) async fn send(&self, request: RequestBuilder) -> Result<Response, ClientError> {
         self.upload(request, &ByteCounter::default()).await
+    }
+
+    /// Returns the body of a successful response. Errors name only the host, because the path of a
+    /// webhook is a password.
+    pub async fn post(
+        &self,
+        url: &str,
+        headers: &[(&str, &str)],
+        body: impl Into<Bytes>,
+        time_max: Duration,
+    ) -> Result<Bytes, PostError> {
+        let url = Url::parse(url).map_err(|error| PostError::Failed {
+            origin: "the URL".to_owned(),
+            reason: error.to_string(),
+        })?;
+        let origin = url.origin().ascii_serialization();
+        let failed = |reason| PostError::Failed { origin: origin.clone(), reason };
+        let request = self.request(Method::POST, &url).map_err(|it| failed(it.to_string()))?;
+        let request =
+            headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let response = request.body(body.into()).timeout(time_max).send().await;
+        let response = response.map_err(|it| failed(reason(&it.without_url())))?;
+        if !response.status().is_success() {
+            return Err(PostError::Status { origin, status: response.status() });
+        }
+        let answer = Answer { url: origin.clone(), response, limits: Limits::default() };
+        answer.bytes().await.map_err(|it| failed(it.to_string()))
+    }
+
+    pub async fn post_form(
+        &self,
+        url: &str,
+        fields: &[(&str, &str)],
+        time_max: Duration,
+    ) -> Result<Bytes, PostError> {
+        let form = serde_urlencoded::to_string(fields).expect("pairs of texts");
+        self.post(url, &[("content-type", "application/x-www-form-urlencoded")], form, time_max)
+            .await
     }
 
     /// Sends a file as the body.

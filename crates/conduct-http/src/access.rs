@@ -170,7 +170,7 @@ fn invalid_token() -> ApiError {
 
 /// `*` stands for any characters. The first place of a part between two stars is as good as any later
 /// one, so the name is read only once.
-fn matches(pattern: &str, name: &str) -> bool {
+pub(crate) fn matches(pattern: &str, name: &str) -> bool {
     let Some((begin, rest)) = pattern.split_once('*') else {
         return pattern == name;
     };
@@ -251,7 +251,7 @@ fn request_id(headers: &HeaderMap) -> RequestId {
 }
 
 /// The id for a name that is no UUID.
-fn hashed(name: &str) -> RequestId {
+pub(crate) fn hashed(name: &str) -> RequestId {
     let digest = Digest::of(name.as_bytes());
     let half = digest.as_bytes().first_chunk().expect("it has 32 bytes");
     RequestId::from_u128(u128::from_be_bytes(*half))
@@ -507,6 +507,7 @@ mod tests {
         let view = View {
             volumes: BTreeMap::new(),
             rollouts: BTreeMap::new(),
+            schedules: BTreeMap::new(),
             node,
             uid: node.uid(conduct_model::Generation::default()),
             quarantine: None,

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use conduct_api::{Named, SavedAuthority, resolve};
 use conduct_model::{BundleId, NodeKey, RequestId, Wall};
-use conduct_node::{BundleView, Command, Quarantined, Reply, View};
+use conduct_node::{BundleView, Command, Quarantined, Reply, Schedule, View};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -162,6 +162,11 @@ fn named(view: &View) -> impl Iterator<Item = Named<'_>> {
         let tags = bundle.descriptor.as_deref().map_or(&[][..], |it| &it.tags);
         Named { id: *id, name: name_of(bundle), tags, is_spare: spare.contains(id) }
     })
+}
+
+/// The name of the schedule that runs a bundle.
+pub(crate) fn schedule_of(view: &View, job: BundleId) -> Option<&str> {
+    view.objects.by_system::<Schedule>().find(|(.., it)| it.job == job).map(|(_, name, _)| name)
 }
 
 /// When the bundle was loaded first.

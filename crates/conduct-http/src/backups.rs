@@ -17,8 +17,8 @@ use conduct_api::{
 use conduct_backup::Key;
 use conduct_model::{BundleId, Digest, Restart, SECRET_BYTES_MAX, SecretId, VolumeId, VolumeUse};
 use conduct_node::{
-    AccessToken, BundleView, Claim, Command, Descriptor, Duty, Object, Objects, Secret, Status,
-    View,
+    AccessToken, BundleView, Claim, Command, Descriptor, Duty, Object, Objects, Schedule, Secret,
+    Status, View,
 };
 use serde::de::DeserializeOwned;
 use tokio_util::io::ReaderStream;
@@ -43,6 +43,9 @@ const UNSAVED_KINDS: &[&str] = &[
     "rollout",
     "rollout-command",
     "rollout-result",
+    "rebalancing",
+    "trigger-call",
+    "notifier-status",
 ];
 
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -122,7 +125,7 @@ pub fn saved_state(view: &View) -> SavedState {
     let objects = objects.map(|(kind, name, value)| SavedObject {
         kind: kind.to_owned(),
         name: name.to_owned(),
-        value: BASE64_STANDARD.encode(value),
+        value: BASE64_STANDARD.encode(saved_value(kind, value)),
     });
     let volumes = view.volumes.iter().filter_map(|(id, volume)| {
         let decided = volume.decided.as_ref().filter(|it| it.present.is_some())?;
@@ -136,6 +139,16 @@ pub fn saved_state(view: &View) -> SavedState {
         volumes: volumes.collect(),
         removed_nodes: view.objects.revoked_nodes().iter().map(ToString::to_string).collect(),
     }
+}
+
+/// A restore must not repeat the last request for a run of a schedule.
+fn saved_value(kind: &str, value: &[u8]) -> Vec<u8> {
+    let schedule = Some(value).filter(|_| kind == Schedule::KIND).and_then(Objects::decode);
+    let (triggered_at, cancelled_at) = Default::default();
+    schedule.map_or_else(
+        || value.to_vec(),
+        |it| Objects::encode(&Schedule { triggered_at, cancelled_at, ..it }),
+    )
 }
 
 /// A claim is saved with its bundle.
@@ -308,7 +321,7 @@ fn plan_object(
     }
     let mut effect = match view.objects.encoded().find(|it| (it.0, it.1) == (&kind, &name)) {
         None => RestoreEffect::Add,
-        Some((.., present)) if present == value => RestoreEffect::None,
+        Some((.., present)) if saved_value(&kind, present) == value => RestoreEffect::None,
         Some(_) => RestoreEffect::Replace,
     };
     if kind == AccessToken::KIND {

@@ -24,7 +24,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio_util::io::ReaderStream;
 
 use crate::access::{Caller, Role};
-use crate::app::{App, UNREADABLE, host_of, loaded_at, name_of};
+use crate::app::{App, UNREADABLE, host_of, loaded_at, name_of, schedule_of};
 use crate::claims;
 use crate::daemon::{OpenArchive, random_id};
 use crate::error::{ApiError, with_causes};
@@ -191,10 +191,11 @@ async fn scale(
         Some(other) => Some(app.bundle(&caller, other).await?.1),
         None => None,
     };
+    let is_autoscaled = view.bundles.get(&bundle).is_some_and(|it| it.autoscaled.is_some());
     let command = match (query.scale, query.scale_offset) {
         (Some(scale), None) => Command::Scale { bundle, scale, affinity },
-        (None, Some(by)) if affinity.is_none() => Command::Offset { bundle, by },
-        // A command for an offset cannot change the affinity.
+        (None, Some(by)) if affinity.is_none() && !is_autoscaled => Command::Offset { bundle, by },
+        // A command for an offset cannot change the affinity, and does not know of autoscaling.
         (None, Some(by)) => {
             let desired = view.bundles.get(&bundle).and_then(|it| it.desired);
             let scale = desired.map_or(0, |desired| desired.scale).saturating_add_signed(by);
@@ -214,7 +215,12 @@ async fn unload(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> Result<Json<Accepted>, ApiError> {
-    let (_, bundle) = app.bundle(&caller, &name).await?;
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    if let Some(name) = schedule_of(&view, bundle) {
+        return Err(ApiError::conflict(format_args!(
+            "a schedule runs this job\nremove both: conduct schedule remove {name}"
+        )));
+    }
     change(&app, caller, "unload", bundle, Command::Unload { bundle }).await
 }
 

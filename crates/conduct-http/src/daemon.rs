@@ -17,7 +17,7 @@ use conduct_api::{
 };
 use conduct_listener::proxy_protocol::Ends;
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId, Wall};
-use conduct_node::{Command, Event, Reply, View, Why};
+use conduct_node::{Command, Event, Move, Reply, View, Why};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use prometheus_client::registry::Registry;
@@ -51,6 +51,7 @@ pub enum LoopRequest {
         bundle: BundleId,
         reply: oneshot::Sender<Option<Why>>,
     },
+    Rebalance(oneshot::Sender<Vec<Move>>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -94,6 +95,11 @@ impl NodeHandle {
     /// Why a bundle has fewer instances than requested; nothing when it has them.
     pub async fn why(&self, bundle: BundleId) -> Result<Option<Why>, NodeGone> {
         self.request(|reply| LoopRequest::Why { bundle, reply }).await
+    }
+
+    /// The moves that would even out the load of the nodes.
+    pub async fn rebalance(&self) -> Result<Vec<Move>, NodeGone> {
+        self.request(LoopRequest::Rebalance).await
     }
 
     async fn request<T>(

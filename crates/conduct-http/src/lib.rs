@@ -21,11 +21,13 @@ mod logs;
 mod members;
 mod metrics;
 mod multipart;
+mod policies;
 mod proxies;
 mod recovery;
 mod rollouts;
 mod route;
 mod routes;
+mod schedules;
 mod secrets;
 mod server;
 mod services;
@@ -34,6 +36,7 @@ mod status;
 mod tokens;
 mod uploads;
 mod volumes;
+mod webhooks;
 
 pub use app::host_of;
 pub use backups::saved_state;
@@ -49,3 +52,7 @@ pub use recovery::knowledge;
 pub use server::{AdminSocket, Listeners, Server, serve};
 pub use services::{Locator, service_endpoints};
 pub use tokens::{TOKEN_LIFE, new_token};
+pub use webhooks::{
+    Notifier, NotifierSecret, NotifierStatus, TagPattern, Trigger, TriggerCall, TriggerSecret,
+    TriggerStatus, WithSecret, signature,
+};

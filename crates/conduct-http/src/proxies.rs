@@ -103,6 +103,11 @@ fn render(exposed: &ExposedEndpoint) -> conduct_api::ExposedEndpoint {
         endpoint: exposed.id.endpoint.to_string(),
         acls: exposed.acls.iter().map(Acl::from).collect(),
         servers: servers.collect(),
+        rate_limit: exposed.rate_limit.map(|it| conduct_api::RateLimit {
+            id: String::new(),
+            per_client: it.per_client,
+            per_service: it.per_service,
+        }),
         share: exposed.share.as_ref().map(|it| conduct_api::Share {
             numbers: it.numbers.as_ref().map(|it| [it.start, it.end]),
             is_sticky: it.is_sticky,
@@ -191,7 +196,9 @@ fn exposed_endpoint(
         loaded_at: loaded_at(&view.bundles[&id]).unwrap_or_default(),
         acls: read_acls(endpoint)?,
         instances: instances.collect(),
-        share: share(view, id),
+        share: share(view, id)
+            .or_else(|| view.autoscaling(descriptor)?.request_millis.map(|_| Share::default())),
+        rate_limit: view.objects.get(&descriptor.name),
     })
 }
 

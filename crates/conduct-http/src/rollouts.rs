@@ -8,8 +8,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use conduct_api::{
-    self as api, RolloutChange, RolloutStart, RolloutState, RolloutStrategy, Timestamp,
-    TrafficReport, Unresolved, paths, quoted,
+    self as api, RequestCount, RolloutChange, RolloutStart, RolloutState, RolloutStrategy,
+    Timestamp, TrafficReport, Unresolved, paths, quoted,
 };
 use conduct_model::{BundleId, RequestId, RolloutPlan, Span, Strategy, Traffic};
 use conduct_node::{
@@ -18,7 +18,7 @@ use conduct_node::{
 };
 
 use crate::access::{Caller, Role};
-use crate::app::{App, host_of};
+use crate::app::{App, host_of, name_of};
 use crate::claims;
 use crate::daemon::now;
 use crate::error::ApiError;
@@ -59,9 +59,9 @@ pub(crate) fn routes() -> Vec<Route> {
             .error(409, "The rollout has ended"),
         Route::post(
             Role::Deploy,
-            paths::BUNDLE_TRAFFIC,
+            paths::TRAFFIC,
             report,
-            "A proxy reports the requests to a release that has a `share` in the routes.",
+            "A proxy reports the requests to the releases that have a `share` in the routes.",
         )
         .body::<TrafficReport>("application/json")
         .error(204, "Accepted"),
@@ -370,12 +370,15 @@ async fn change(
 async fn report(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-    Path(name): Path<String>,
-    Json(TrafficReport { requests, errors }): Json<TrafficReport>,
+    Json(TrafficReport(counts)): Json<TrafficReport>,
 ) -> Result<StatusCode, ApiError> {
-    let (_, bundle) = app.bundle(&caller, &name).await?;
-    let traffic = Traffic { requests, errors, ..Traffic::default() };
-    app.send(Command::Traffic { bundle, traffic }).await?;
+    let view = app.view().await?;
+    let seen = view.bundles.iter().filter(|(_, it)| caller.sees(name_of(it)));
+    let counts = seen.filter_map(|(id, _)| {
+        let RequestCount { requests, errors } = *counts.get(&id.to_string())?;
+        Some((*id, Traffic { requests, errors, ..Traffic::default() }))
+    });
+    app.send(Command::Traffic(counts.collect())).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

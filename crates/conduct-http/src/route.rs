@@ -45,6 +45,7 @@ const PATH_PARAMETERS: &[(&str, &str)] = &[
     ("{token}", "Name of the access token"),
     ("{proxy}", "Name that the proxy gives itself"),
     ("{service}", "Name of the service"),
+    ("{name}", "Its name"),
     ("{host}", "IP address"),
     ("{*rest}", "Rest of the path, for the service"),
 ];

@@ -21,8 +21,9 @@ use crate::app::App;
 use crate::error::ApiError;
 use crate::route::Route;
 use crate::{
-    audit, backups, bundles, deployments, events, instances, logs, members, metrics, proxies,
-    recovery, rollouts, secrets, services, snapshots, status, tokens, uploads, volumes,
+    audit, backups, bundles, deployments, events, instances, logs, members, metrics, policies,
+    proxies, recovery, rollouts, schedules, secrets, services, snapshots, status, tokens, uploads,
+    volumes, webhooks,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,6 +53,9 @@ fn sections() -> Vec<Section> {
     vec![
         section("Bundles", Port::Control, bundles),
         section("Rollouts", Port::Control, [rollouts::routes(), deployments::routes()].concat()),
+        section("Triggers and notifiers", Port::Control, webhooks::routes()),
+        section("Autoscaling, rate limits and rebalancing", Port::Control, policies::routes()),
+        section("Schedules", Port::Control, schedules::routes()),
         section("Instances", Port::Control, instances::routes()),
         section("Members and agents", Port::Control, members::routes()),
         section("Events", Port::Control, events::routes()),

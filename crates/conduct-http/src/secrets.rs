@@ -11,7 +11,7 @@ use conduct_model::{BundleId, Digest, SecretId};
 use conduct_node::{Command, Secret, View};
 
 use crate::access::{Caller, Role};
-use crate::app::App;
+use crate::app::{App, schedule_of};
 use crate::daemon::now;
 use crate::error::ApiError;
 use crate::members::change;
@@ -183,8 +183,9 @@ fn exists(view: &View, id: &SecretId) -> bool {
 
 /// The names of the bundles that should run and use a secret.
 fn users(view: &View, id: &SecretId) -> BTreeSet<String> {
-    let running = view.bundles.values().filter(|it| it.desired.is_some_and(|it| it.scale > 0));
-    let descriptors = running.filter_map(|bundle| bundle.descriptor.as_ref());
+    let running =
+        view.bundles.iter().filter(|(id, it)| it.scale() > 0 || schedule_of(view, **id).is_some());
+    let descriptors = running.filter_map(|(_, bundle)| bundle.descriptor.as_ref());
     let users = descriptors.filter(|it| it.secrets.iter().any(|secret| secret.id == *id));
     users.map(|descriptor| descriptor.name.clone()).collect()
 }

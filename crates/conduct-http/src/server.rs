@@ -33,6 +33,7 @@ use crate::members::agent_changes;
 use crate::metrics::{Metrics, count_events, measure};
 use crate::proxies::Proxies;
 use crate::routes::{Port, router};
+use crate::schedules::report_due_times;
 use crate::services::{Locator, host_changes};
 
 /// Sockets that already listen.
@@ -118,6 +119,7 @@ pub fn serve(
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(count));
     let report = Arc::clone(&proxies).report_to(node.clone());
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(report));
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(report_due_times(node.clone())));
     let settled = app.settled.clone();
     tasks.spawn(async move {
         node.settled().await;
