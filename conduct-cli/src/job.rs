@@ -1,4 +1,5 @@
-//! `conduct run --once`: loads an image as a job, shows its output, and removes it again.
+//! `conduct run --once`: loads an image as a job, shows its output, and removes it again. Schedules
+//! load their jobs in the same way.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
@@ -24,28 +25,33 @@ const QUIET: Duration = Duration::from_secs(2);
 const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Jobs")]
+#[command(next_help_heading = "Jobs", mut_group("JobSettings", |it| it.requires("once")))]
 pub(crate) struct JobOptions {
     /// Run an image or a bundle file once, show its output, and exit with its status
     #[arg(long, conflicts_with_all = ["scale", "affinity", "take_over", "no_wait"])]
     pub once: bool,
+    #[command(flatten)]
+    settings: JobSettings,
+    #[command(flatten)]
+    sources: SourceOptions,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct JobSettings {
     /// Command of the job; write -- before it if it has options [default: that of the image]
-    #[arg(requires = "once")]
     command: Vec<String>,
     /// Variable for the job
-    #[arg(long, value_name = "NAME=VALUE", value_parser = bndl::variable, requires = "once")]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = bndl::variable)]
     env: Vec<(String, String)>,
     /// System or Compose project whose host names and secrets the job can use
-    #[arg(long, value_name = "NAME", requires = "once")]
+    #[arg(long, value_name = "NAME")]
     system: Option<String>,
     /// Secret of that system, as for conduct load
     #[arg(long, value_name = "NAME[,KEY=VALUE…]", value_parser = bndl::secret, requires = "system")]
     secret: Vec<(SecretName, Value)>,
     /// Memory for the job, such as 2GiB
-    #[arg(long, value_name = "SIZE", value_parser = bndl::size, requires = "once")]
+    #[arg(long, value_name = "SIZE", value_parser = bndl::size)]
     memory: Option<Value>,
-    #[command(flatten)]
-    sources: SourceOptions,
 }
 
 pub(crate) async fn run(
@@ -54,7 +60,7 @@ pub(crate) async fn run(
     wait: &WaitOptions,
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
-    let id = load(source, options, session).await?;
+    let id = load(source, None, &options.settings, &options.sources, session).await?;
     let client = session.client()?;
     let listen = |kind| signal(kind).or_fail(Exit::Failed, "could not listen for signals");
     let (mut interrupt, mut terminate) =
@@ -75,19 +81,22 @@ pub(crate) async fn run(
     ended
 }
 
-async fn load(
+/// Returns the id of the job.
+pub(crate) async fn load(
     source: &str,
-    options: &JobOptions,
+    schedule: Option<&str>,
+    options: &JobSettings,
+    sources: &SourceOptions,
     session: &mut Session<'_>,
 ) -> Result<String, Error> {
     let cluster = session.cluster()?;
-    let sources = Sources::new(&options.sources, session)?;
+    let sources = Sources::new(sources, session)?;
     let fetched = sources.fetch(source, Kind::Bundle, None, session).await?;
     let mut conf = ConfOptions::default();
     conf.keys.name = fetched.image.as_ref().map(|image| image.short().to_owned());
     let bundle = Archive::of_bundle(fetched, conf, session.output)?;
 
-    let overlay = overlay(&bundle, options).to_hocon();
+    let overlay = overlay(&bundle, schedule, options).to_hocon();
     let folder = tempfile::tempdir()
         .and_then(|it| std::fs::write(it.path().join("bundle.conf"), overlay).map(|()| it));
     let folder = folder.or_fail(Exit::Failed, "could not write the settings of the job")?;
@@ -104,12 +113,26 @@ async fn load(
 
 /// Makes a job of a bundle. It gets a name and a start gate of its own, no callers and no volumes, so
 /// that it cannot disturb a running instance of the same image.
-fn overlay(bundle: &Archive, options: &JobOptions) -> Value {
-    let own_system = format!("{}-job", bundle.file_name.label);
+fn overlay(bundle: &Archive, schedule: Option<&str>, options: &JobSettings) -> Value {
+    let own_system =
+        schedule.map_or_else(|| format!("{}-job", bundle.file_name.label), str::to_owned);
     let system = options.system.as_deref().unwrap_or(&own_system);
-    let job = format!("{:08x}", RandomState::new().hash_one(()) as u32);
-    let name = format!("{}-job-{job}", options.system.as_ref().unwrap_or(&bundle.file_name.label));
+    let job = schedule.map_or_else(
+        || format!("{:08x}", RandomState::new().hash_one(()) as u32),
+        |it| format!("job-{it}"),
+    );
+    let name = schedule.map_or_else(
+        || format!("{}-job-{job}", options.system.as_ref().unwrap_or(&bundle.file_name.label)),
+        str::to_owned,
+    );
     let mut conf = Value::object();
+    if schedule.is_some() {
+        // The next run waits until one on a lost node has surely ended. Runs that overlap may share a node.
+        for (key, text) in [("exclusive", "true"), ("on-quarantine", "stop"), ("max-per-node", "4")]
+        {
+            conf.set(&[key], text);
+        }
+    }
     for (key, text) in
         [("name", &*name), ("system", system), ("system-version", &job), ("restart", "never")]
     {

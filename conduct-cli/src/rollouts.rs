@@ -92,7 +92,7 @@ fn strategy(text: &str) -> Result<RolloutStrategy, &'static str> {
         .map_err(|_| "the strategies are rolling, blue-green and canary")
 }
 
-fn millis(text: &str) -> Result<u64, &'static str> {
+pub(crate) fn millis(text: &str) -> Result<u64, &'static str> {
     let has_unit = text.ends_with(char::is_alphabetic) || text == "0";
     let millis = conduct_hocon::Value::string(text).as_duration_ms().ok();
     millis.filter(|_| has_unit).ok_or("give a time with its unit, such as 500ms, 30s or 10m")
@@ -125,15 +125,7 @@ impl RolloutOptions {
             sticky: self.sticky,
         };
         let client = session.client()?;
-        let rollout =
-            session.answer(client.start_rollout(&start)).await.map_err(|error| match error {
-                Error::Client(error) if error.status() == Some(400) => {
-                    let mut failure = session.explain(*error);
-                    failure.exit = Exit::Usage;
-                    failure.into()
-                }
-                error => error,
-            })?;
+        let rollout = session.checked(client.start_rollout(&start)).await?;
         if session.is_for_people() {
             let headline = headline(&rollout, session);
             session.output.note(headline);

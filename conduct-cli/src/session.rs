@@ -227,6 +227,32 @@ impl<'o> Session<'o> {
         Ok(answer)
     }
 
+    /// Waits for an answer to options that the cluster checks: a refusal of them is a wrong usage.
+    /// `--verbose` does not print it, because it may contain a secret.
+    pub(crate) async fn checked<T>(
+        &self,
+        call: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, Error> {
+        call.await.map_err(|error| match error.status() {
+            Some(400) => {
+                let mut failure = self.explain(error);
+                failure.exit = Exit::Usage;
+                failure.into()
+            }
+            _ => error.into(),
+        })
+    }
+
+    /// Prints one sentence about a change of the thing with this id.
+    pub(crate) fn done(
+        &mut self,
+        id: &str,
+        sentence: impl std::fmt::Display,
+    ) -> Result<(), Failure> {
+        let text = format!("{}\n", plain(&sentence.to_string()));
+        self.show(if self.output.quiet { "" } else { &text }, &serde_json::json!({"id": id}))
+    }
+
     /// A message for a person. When no node answers, it also says how to get one.
     pub(crate) fn explain(&self, error: impl Into<Error>) -> Failure {
         let error = error.into();

@@ -10,11 +10,11 @@ const DAY_SECONDS: i64 = 86_400;
 
 /// A time that a person types: an age, a date, or a time as in RFC 3339.
 pub(crate) fn parse(text: &str) -> Result<conduct_api::Timestamp, &'static str> {
-    let now = jiff::Zoned::now();
+    let now = jiff::ZonedDateTime::now();
     let age = || Some(now.checked_sub(text.parse::<jiff::Span>().ok()?.abs()).ok()?.timestamp());
     let local = || {
         let time: jiff::civil::DateTime = text.parse().ok()?;
-        Some(time.to_zoned(now.time_zone().clone()).ok()?.timestamp())
+        Some(time.to_zoned_datetime(now.time_zone().clone()).ok()?.timestamp())
     };
     let time = text.parse::<Timestamp>().ok().or_else(local).or_else(age);
     let time = time.ok_or("use an age such as 30m, 12h or 7d, or a date such as 2030-01-07")?;
@@ -28,7 +28,7 @@ pub(crate) fn full(text: &str, utc: bool) -> String {
         false => (TimeZone::system(), "%a %Y-%m-%dT%H:%M:%S%z"),
     };
     match text.parse::<Timestamp>() {
-        Ok(time) => time.to_zoned(zone).strftime(format).to_string(),
+        Ok(time) => time.to_zoned_datetime(zone).strftime(format).to_string(),
         Err(_) => plain(text),
     }
 }
@@ -41,13 +41,13 @@ pub(crate) fn clock(text: &str, utc: bool) -> String {
     let is_recent = age_seconds(time) < DAY_SECONDS;
     let zone = if utc { TimeZone::UTC } else { TimeZone::system() };
     let format = if is_recent { "%H:%M:%S" } else { "%Y-%m-%d %H:%M:%S" };
-    time.to_zoned(zone).strftime(format).to_string()
+    time.to_zoned_datetime(zone).strftime(format).to_string()
 }
 
 /// `2030-01-07`
 pub(crate) fn date(text: &str) -> String {
     match text.parse::<Timestamp>() {
-        Ok(time) => time.to_zoned(TimeZone::system()).strftime("%Y-%m-%d").to_string(),
+        Ok(time) => time.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%d").to_string(),
         Err(_) => plain(text),
     }
 }

@@ -19,6 +19,9 @@ const OLD_ERROR: Duration = Duration::from_secs(10);
 /// A node may say in a moment that it has room: an instance on it is ending, or it has just joined.
 const NO_ROOM_PATIENCE: Duration = Duration::from_secs(2);
 
+/// After this time one failed start is reported, if no instance is ready.
+const CRASH_PATIENCE: Duration = Duration::from_secs(2);
+
 /// Nodes learn of a request at different times. Another scale that stays longer is a later request.
 const OTHER_SCALE_PATIENCE: Duration = Duration::from_secs(3);
 
@@ -49,7 +52,7 @@ pub(crate) enum End {
     Timeout,
     /// Instances are missing that no node can take, and no others are on their way.
     NoRoom(Why),
-    /// Its starts failed, and the cluster waits before it tries again.
+    /// Its starts failed. The cluster tries again.
     Failed,
 }
 
@@ -98,7 +101,12 @@ pub(crate) async fn wait(
         }
         let has_error = bundle.as_ref().is_some_and(|it| it.has_error);
         has_old_error &= has_error && begin.elapsed() < OLD_ERROR;
+        let has_crashed =
+            bundle.as_ref().is_some_and(|it| it.last_failure.is_some() && it.started() == 0);
         match goal {
+            Goal::Ready(1..) if has_crashed && begin.elapsed() >= CRASH_PATIENCE => {
+                break End::Failed;
+            }
             Goal::Ready(scale) if scale > 0 && has_error && !has_old_error => {
                 let since = *error_since.get_or_insert_with(Instant::now);
                 let ready = bundle.as_ref().map_or(0, Bundle::started) as u32;

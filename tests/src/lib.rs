@@ -7,6 +7,7 @@
 //! * [`images`] builds images of real software, and starts registries
 //! * [`Load`] keeps sending requests while a test changes the cluster
 //! * [`databases`] keeps writing to PostgreSQL and Redis, and notices lost writes and second writers
+//! * [`receiver`] and [`prometheus`] are systems outside of the cluster
 //! * [`strace`] delays or fails system calls of a daemon
 //! * [`figures`] measures speed and costs of daemons
 //! * [`tools`] finds programs of the system that a test needs
@@ -23,6 +24,8 @@ pub mod load;
 pub mod networks;
 mod node;
 mod programs;
+pub mod prometheus;
+pub mod receiver;
 mod shapes;
 pub mod strace;
 pub mod tools;
@@ -46,10 +49,12 @@ pub fn runs_long_tests() -> bool {
     std::env::var_os("CONDUCT_LONG_TESTS").is_some()
 }
 
-/// Repeats `check` until it succeeds. After [`TIMEOUT`], panics with its last error.
+/// Repeats `check` until it succeeds. After [`TIMEOUT`], or the seconds in `CONDUCT_TEST_TIMEOUT`,
+/// panics with its last error.
 #[track_caller]
 pub fn eventually<T>(condition: &str, check: impl FnMut() -> Result<T, String>) -> T {
-    within(TIMEOUT, condition, check)
+    let seconds = std::env::var("CONDUCT_TEST_TIMEOUT").ok().and_then(|it| it.parse().ok());
+    within(seconds.map_or(TIMEOUT, Duration::from_secs), condition, check)
 }
 
 /// Like [`eventually`], with another time limit.

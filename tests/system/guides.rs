@@ -11,6 +11,7 @@ use conduct_haproxy::template::{Context, Template};
 use conduct_model::Wall;
 use conduct_routing::{EndpointId, ExposedEndpoint, Router, RoutingTable};
 use conduct_tests::networks::Outside;
+use conduct_tests::receiver::Receiver;
 use conduct_tests::tools::{have, without};
 use conduct_tests::transcript::Setting;
 use conduct_tests::{Addresses, Cluster, images, program, root, run, transcript};
@@ -54,6 +55,24 @@ fn the_guide_to_deploying_is_correct() {
     // The recipes for build servers have the command that has just run.
     let text = read("docs/guide/deploy.md");
     assert_eq!(text.matches("conduct deploy shop-1.1.zip --queue").count(), 4);
+}
+
+#[test]
+fn the_guide_to_automation_is_correct() {
+    if !have("curl", "curl")
+        || !have("openssl", "openssl")
+        || !have("docker-registry", "docker-registry")
+    {
+        return;
+    }
+    let (cluster, registry, receiver) =
+        (Cluster::start(1), images::Registry::open(), Receiver::start());
+    let variables = [
+        ("CONDUCTR_HOST", cluster[0].ip().to_string()),
+        ("REGISTRY", registry.address().to_string()),
+        ("WEBHOOK", receiver.url("/")),
+    ];
+    transcript::run(&guide("automation.md"), &[], &variables);
 }
 
 #[test]
@@ -327,6 +346,7 @@ fn bundle(name: &str, acls: &str) -> ExposedEndpoint {
         acls: described.acls.clone(),
         instances: vec![([127, 0, 0, 1], 10_001).into()],
         share: None,
+        rate_limit: None,
     }
 }
 

@@ -14,6 +14,7 @@ mod api;
 mod architecture;
 mod archive_copies;
 mod audit;
+mod automation;
 mod backups;
 mod chirper;
 mod claims;

@@ -12,11 +12,11 @@ use serde_json::Value;
 
 use crate::ingress::{TCP_PORT, check_no_failures, rate, start_load};
 
-fn conduct(node: &Node, line: &str) -> Ran {
+pub(crate) fn conduct(node: &Node, line: &str) -> Ran {
     run(&mut node.conduct(&line.split(' ').collect::<Vec<_>>()))
 }
 
-fn json(node: &Node, line: &str) -> Value {
+pub(crate) fn json(node: &Node, line: &str) -> Value {
     serde_json::from_str(conduct(node, &format!("{line} --output json")).ok()).expect("JSON")
 }
 
@@ -133,6 +133,20 @@ fn no_request_fails_in_any_kind_of_rollout_and_bad_releases_go_back() {
     conduct(node, "deploy web --env FAULT=hang --deadline 2s").failed(1, "within the deadline");
     assert_eq!(running(node), before);
     loads.into_iter().for_each(|load| drop(check_no_failures(load)));
+
+    let slow = Bundle::python(
+        cluster.folder(),
+        "slow",
+        "import time; time.sleep(1.5); exit('no licence')",
+        "",
+    );
+    let begin = Instant::now();
+    conduct(node, &format!("run {}", cluster.load(1, &slow))).failed(1, "no licence");
+    println!("a slow crash is reported after {:?}", begin.elapsed());
+    assert!(
+        json(node, "info slow")["restarts"].as_u64() < Some(3),
+        "it has waited for the crash loop"
+    );
 
     let history = json(node, "history web");
     assert_eq!(history.as_array().map(Vec::len), Some(10), "{history}");

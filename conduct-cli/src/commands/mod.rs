@@ -5,6 +5,7 @@ mod acls;
 mod agents;
 mod apply;
 mod audit;
+mod autoscale;
 mod backup;
 mod cluster;
 mod completions;
@@ -29,19 +30,24 @@ mod logout_registry;
 mod logs;
 mod members;
 mod node;
+mod notify;
 mod port_forward;
 mod promote;
+mod rate_limit;
+mod rebalance;
 mod restart;
 mod restore;
 mod rollback;
 mod rollout;
 mod run;
+mod schedule;
 mod secret;
 mod service_names;
 mod snapshots;
 mod stop;
 mod token;
 mod top;
+mod trigger;
 mod undrain;
 mod unload;
 mod version;
@@ -91,12 +97,17 @@ commands! {
     Rollback => rollback needs Deploy,
     History => history needs View,
     Promote => promote needs Deploy,
+    Trigger => trigger needs Admin,
+    Notify => notify needs Admin,
     Load => load needs Deploy,
     #[command(visible_alias = "start")]
     Run => run needs Deploy,
     Stop => stop needs Deploy,
     Restart => restart needs Deploy,
     Unload => unload needs Deploy,
+    Autoscale => autoscale needs Deploy,
+    RateLimit => rate_limit needs Deploy,
+    Schedule => schedule needs Deploy,
     Secret => secret needs Deploy,
     Volume => volume needs Deploy,
     Info => info needs View,
@@ -113,6 +124,7 @@ commands! {
     Agents => agents needs View,
     Drain => drain needs Admin,
     Undrain => undrain needs Admin,
+    Rebalance => rebalance needs Admin,
     Node => node needs Admin,
     Cluster => cluster needs Admin,
     Backup => backup needs Admin,

@@ -1,7 +1,7 @@
 //! From an argument to a file on this machine: files, stdin, downloads, registries, and the cache.
 //!
-//! Only the command line fetches. Nodes get archives from it and from each other, so a cluster needs
-//! no registry and no password for one.
+//! Only the command line fetches. Nodes get archives from it and from each other, so a cluster without
+//! triggers needs no registry and no password for one.
 
 pub(crate) mod registries;
 

@@ -110,7 +110,7 @@ pub(crate) fn no_bundle_registry(name: &str) -> Failure {
         .hint("Write REGISTRY/NAME:TAG, or set CONDUCT_BUNDLE_REGISTRY=HOST[/ORGANIZATION].")
 }
 
-pub(super) fn pull_failure(image: &ImageName, error: ClientError) -> Failure {
+pub(crate) fn pull_failure(image: &ImageName, error: ClientError) -> Failure {
     let ClientError::ImageHidden { user, .. } = &error else {
         return crate::errors::transfer_failure(format_args!("pull {image}"), error);
     };
