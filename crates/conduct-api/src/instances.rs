@@ -16,6 +16,8 @@ pub struct NodeUsage {
     /// Of the whole machine. Missing if the node does not answer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<Usage>,
+    /// Free space on the disk of the state folder.
+    pub disk_free_bytes: u64,
     pub instances: Vec<InstanceUsage>,
     pub volumes: Vec<VolumeUsage>,
 }

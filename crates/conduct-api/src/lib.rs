@@ -11,6 +11,7 @@ mod bundles;
 mod instances;
 mod logs;
 mod members;
+mod monitoring;
 pub mod paths;
 mod policies;
 mod recovery;
@@ -38,12 +39,16 @@ pub use instances::{
     SessionQuery, SessionRequest, TerminalSize, Usage, VolumeUsage,
 };
 pub use logs::{
-    EventLine, EventQuery, LogLine, LogPage, LogPart, LogPosition, LogPositions, LogQuery,
-    LogRequest, LogStream,
+    EventLine, EventQuery, LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPosition,
+    LogPositions, LogQuery, LogRequest, LogStream, SILENT_HEADER,
 };
 pub use members::{
     Agent, AgentObserver, AgentResources, Done, DrainQuery, Member, MemberDetail, Members,
     RemovalQuery, TextUid, UniqueAddress, Unreachable, Voters,
+};
+pub use monitoring::{
+    Alert, Forwarding, LogContent, LogProtocol, LogTarget, LogTargetAccess, LogTargetRequest,
+    LogTargetSettings, ScrapeQuery, ScrapeTarget, SupportFile,
 };
 pub use policies::{
     Autoscaling, AutoscalingPolicy, AutoscalingQuery, JobRun, JobRunState, Move, RateLimit,

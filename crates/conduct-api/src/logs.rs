@@ -7,7 +7,7 @@ use conduct_model::{BundleId, InstanceId};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::values::{Timestamp, from_text};
+use crate::values::{Timestamp, from_text, quoted};
 
 /// A line that an instance wrote.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -20,6 +20,90 @@ pub struct LogLine {
     pub stream: LogStream,
     /// Id of the instance.
     pub instance: String,
+    /// Counts the lines of the instance from 1. A missing number is a line that was dropped.
+    pub sequence: u64,
+}
+
+/// How severe a log line is.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogLevel {
+    Debug,
+    Info,
+    Warn,
+    Error,
+}
+
+impl LogLevel {
+    /// The level that a line names: in a field `level` or `severity`, or as a word in capitals near its
+    /// beginning. Without one, standard output is `Info` and standard error is `Error`.
+    pub fn of(line: &str, stream: LogStream) -> LogLevel {
+        const HEAD_BYTES: usize = 80;
+        let is_separator = |c: char| !c.is_ascii_alphabetic();
+        let in_field = ["\"level\":", "\"severity\":", "level="].iter().find_map(|name| {
+            line.split_once(name)?.1.split(is_separator).find(|it| !it.is_empty())?.parse().ok()
+        });
+        let in_head = || {
+            let words = line[..line.floor_char_boundary(HEAD_BYTES)].split(is_separator);
+            words
+                .filter(|it| it.bytes().all(|it| it.is_ascii_uppercase()))
+                .find_map(|it| it.parse().ok())
+        };
+        in_field.or_else(in_head).unwrap_or(match stream {
+            LogStream::Stdout => LogLevel::Info,
+            LogStream::Stderr => LogLevel::Error,
+        })
+    }
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            LogLevel::Debug => "DEBUG",
+            LogLevel::Info => "INFO",
+            LogLevel::Warn => "WARN",
+            LogLevel::Error => "ERROR",
+        }
+    }
+}
+
+impl FromStr for LogLevel {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<LogLevel, &'static str> {
+        let is = |words: &[&str]| words.iter().any(|it| it.eq_ignore_ascii_case(text));
+        match () {
+            () if is(&["debug", "trace"]) => Ok(LogLevel::Debug),
+            () if is(&["info", "notice", "log"]) => Ok(LogLevel::Info),
+            () if is(&["warn", "warning"]) => Ok(LogLevel::Warn),
+            () if is(&["error", "severe", "critical", "fatal", "panic"]) => Ok(LogLevel::Error),
+            () => Err("use debug, info, warn or error"),
+        }
+    }
+}
+
+/// A regular expression that selects log lines. Its time is linear in the length of a line.
+#[derive(Debug)]
+pub struct LogPattern(regex::bytes::Regex);
+
+impl LogPattern {
+    pub fn matches(&self, line: &[u8]) -> bool {
+        self.0.is_match(line)
+    }
+}
+
+impl FromStr for LogPattern {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<LogPattern, String> {
+        const COMPILED_BYTES_MAX: usize = 256 * 1024;
+        let mut builder = regex::bytes::RegexBuilder::new(text);
+        builder.unicode(false).size_limit(COMPILED_BYTES_MAX).build().map(LogPattern).map_err(
+            |error| {
+                let error = error.to_string();
+                let reason = error.rsplit("error: ").next().unwrap_or_default();
+                format!("{} is no regular expression: {reason}", quoted(text))
+            },
+        )
+    }
 }
 
 #[derive(
@@ -48,6 +132,8 @@ impl FromStr for LogStream {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct EventLine {
+    /// The same on all nodes that have the event.
+    pub id: String,
     pub timestamp: Timestamp,
     /// `conductr.<component>.<event>`
     pub event: String,
@@ -82,6 +168,12 @@ pub struct LogQuery {
     #[serde(deserialize_with = "from_text")]
     #[param(value_type = Option<String>)]
     pub stream: Option<LogStream>,
+    /// Only lines that match this regular expression
+    pub grep: Option<String>,
+    /// Only lines with at least this level: `debug`, `info`, `warn` or `error`
+    #[serde(deserialize_with = "from_text")]
+    #[param(value_type = Option<String>)]
+    pub level: Option<LogLevel>,
     /// Only lines of this instance
     #[serde(deserialize_with = "from_text")]
     #[param(value_type = Option<String>)]
@@ -121,6 +213,9 @@ pub struct LogRequest {
     pub except: Vec<InstanceId>,
     pub since: Option<Timestamp>,
     pub stream: Option<LogStream>,
+    /// A [`LogPattern`].
+    pub grep: Option<String>,
+    pub level: Option<LogLevel>,
     pub part: LogPart,
 }
 
@@ -137,7 +232,7 @@ pub type LogPositions = BTreeMap<InstanceId, LogPosition>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogPosition {
-    /// Inode of the log file, which stays the same when the file is renamed.
+    /// The number of the first line of the log file, which stays the same when the file is renamed.
     pub file: u64,
     /// Bytes of the file that were read.
     pub offset: u64,
@@ -153,4 +248,26 @@ pub struct LogPage {
     pub has_more: bool,
     /// Lines before these were skipped: the reader is too slow, or the files are gone.
     pub has_gap: bool,
+}
+
+/// The header of a response that lists the hosts whose logs or events are missing in it.
+pub const SILENT_HEADER: &str = "conduct-silent";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_level_of_a_line_is_found_in_common_formats() {
+        for (line, level) in [
+            ("2030-01-07 10:00:00 [main] WARN  shop.Cart - empty", LogLevel::Warn),
+            (r#"{"time":1,"message":"no ERROR","level":"debug"}"#, LogLevel::Debug),
+            ("ts=1 level=info msg=ready", LogLevel::Info),
+            ("2030-01-07 10:00:00.000 UTC [1] LOG:  checkpoint", LogLevel::Info),
+            ("no warning and no INFORMATION", LogLevel::Error),
+        ] {
+            assert_eq!(LogLevel::of(line, LogStream::Stderr), level, "{line}");
+        }
+        assert_eq!(LogLevel::of("an error", LogStream::Stdout), LogLevel::Info);
+    }
 }

@@ -63,7 +63,12 @@ pub struct Webhook {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NotifierRequest {
+    /// Of a webhook, or `smtp://` or `smtps://` with user, password and host of a mail server.
     pub url: String,
+    /// For mail.
+    pub from: Option<String>,
+    /// For mail.
+    pub to: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

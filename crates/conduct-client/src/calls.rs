@@ -70,8 +70,31 @@ impl Client {
 
     /// Log lines of a bundle, oldest first.
     pub async fn logs(&self, bundle: &str, query: &LogQuery) -> Answer<Vec<LogLine>> {
+        Ok(self.logs_and_silent_nodes(bundle, query).await?.0)
+    }
+
+    /// Also returns the hosts whose lines are missing, separated by commas.
+    pub async fn logs_and_silent_nodes(
+        &self,
+        bundle: &str,
+        query: &LogQuery,
+    ) -> Answer<(Vec<LogLine>, Option<String>)> {
         let request = Request::get(self.path(paths::BUNDLE_LOGS, bundle)?).query(query);
-        self.call(request, "a list of log lines").await
+        let answer = self.send(&request).await?;
+        let silent = answer.response.headers().get(conduct_api::SILENT_HEADER);
+        let silent = silent.and_then(|it| Some(it.to_str().ok()?.to_owned()));
+        Ok((answer.json("a list of log lines").await?, silent))
+    }
+
+    /// The certificate of the cluster's authority, as PEM.
+    pub async fn authority(&self) -> Answer<String> {
+        let bytes = self.send(&Request::get(paths::AUTHORITY)).await?.bytes().await?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    pub async fn support_bundle(&self) -> Answer<Vec<conduct_api::SupportFile>> {
+        let request = Request::get(paths::SUPPORT_BUNDLE);
+        self.send_within(&request, self.limits.upload).await?.json("a list of files").await
     }
 
     /// Log lines of a bundle, and then new ones as they are written.

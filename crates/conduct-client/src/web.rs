@@ -36,6 +36,15 @@ pub enum PostError {
 }
 
 impl Web {
+    /// A client that trusts only the authorities in this PEM text.
+    pub fn trusting(pem: &str) -> Result<Web, ClientError> {
+        let failed = |error| ClientError::Setup(reason(&error));
+        let authorities = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).map_err(failed)?;
+        let builder = http_builder(false, Limits::default().connect).tls_certs_only(authorities);
+        let remote = builder.redirect(redirect::Policy::none()).build().map_err(failed)?;
+        Ok(Web { loopback: OnceLock::new(), remote: remote.into() })
+    }
+
     fn http(&self, url: &Url) -> Result<&reqwest::Client, ClientError> {
         let is_loopback = is_plain_loopback(&url.origin().ascii_serialization());
         let known = if is_loopback { &self.loopback } else { &self.remote };

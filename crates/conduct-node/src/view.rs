@@ -206,6 +206,8 @@ pub struct BundleView {
     /// How often an instance replaced one that failed.
     pub restarts: u64,
     pub error: Option<String>,
+    /// Its starts fail again and again.
+    pub is_crash_loop: bool,
     /// Instances that have ended since the scale was last set, and are not replaced.
     pub completed: u32,
     /// The latest failure since the scale was last set.
@@ -436,8 +438,9 @@ impl Node {
         let results = current.into_iter().flat_map(|it| it.slots.values());
         let completed = results.filter(|slot| slot.content == Content::Completed).count() as u32;
         let is_job = descriptor.is_some_and(|it| it.restart == Restart::Never);
+        let is_crash_loop = matches!(assigned, Some(it) if it.is_crash_loop());
         let error = assigned.and_then(|it| match it {
-            _ if it.is_crash_loop() => Some(format!("{} starts failed", it.failed_starts)),
+            _ if is_crash_loop => Some(format!("{} starts failed", it.failed_starts)),
             _ if it.missing > 0 => Some(format!("no node can take {} more", it.missing)),
             _ if is_job && completed > 0 => {
                 last_failure.as_ref().map(|end| format!("the job {end}"))
@@ -461,6 +464,7 @@ impl Node {
             autoscaled: current.and_then(|it| it.autoscaled),
             restarts: assigned.map_or(0, |it| it.restarts),
             error,
+            is_crash_loop,
             completed,
             last_failure,
         }

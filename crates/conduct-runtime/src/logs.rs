@@ -1,7 +1,8 @@
 //! The log files of instances.
 //!
-//! Each instance has `output.log` and a few older files. A line is `1700000000123 o text`:
-//! milliseconds since 1970, `o` for standard output or `e` for standard error, and the text.
+//! Each instance has `output.log` and a few older files. A line is `1700000000123 o17 text`:
+//! milliseconds since 1970, `o` for standard output or `e` for standard error, the number of the line,
+//! and the text. Lines that were dropped have numbers too, so a reader can count them.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -9,7 +10,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use conduct_api::{
-    LogLine, LogPage, LogPart, LogPosition, LogPositions, LogRequest, LogStream, Timestamp,
+    LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPosition, LogPositions, LogRequest,
+    LogStream, Timestamp,
 };
 use conduct_model::{BundleId, InstanceId, Wall};
 
@@ -37,15 +39,18 @@ pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeEr
     };
     let mut page = LogPage::default();
     let mut budget = PAGE_BYTES_MAX;
+    let pattern = request.grep.as_deref().map(str::parse).transpose();
+    let pattern =
+        pattern.map_err(|why: String| RuntimeError::file("search", runs)(io::Error::other(why)))?;
     for (instance, folder) in RunFolder::all(runs)? {
         let is_selected = request.instance.is_none_or(|selected| selected == instance)
-            && (known.contains_key(&instance) || belongs_to(&folder, request.bundle)?);
+            && (known.contains_key(&instance) || bundle_of(&folder)? == Some(request.bundle));
         if !is_selected || request.except.contains(&instance) {
             continue;
         }
         let path = folder.logs();
         let mut read = || {
-            let log = Log::open(&path, instance, request)?;
+            let log = Log::open(&path, instance, request, pattern.as_ref())?;
             let end = match request.part {
                 LogPart::Newest(count) => log.newest(count, &mut page)?,
                 LogPart::After(_) => log.after(known.get(&instance), &mut budget, &mut page)?,
@@ -62,12 +67,12 @@ pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeEr
     Ok(page)
 }
 
-fn belongs_to(folder: &RunFolder, bundle: BundleId) -> Result<bool, RuntimeError> {
+pub(crate) fn bundle_of(folder: &RunFolder) -> Result<Option<BundleId>, RuntimeError> {
     let record = match Record::read(folder)? {
         None => read_json(&folder.path().join("done.json"))?,
         record => record,
     };
-    Ok(record.is_some_and(|record| record.bundle == bundle))
+    Ok(record.map(|record| record.bundle))
 }
 
 /// The log of an instance: its files, read as if they were one.
@@ -77,11 +82,12 @@ struct Log<'a> {
     bytes: u64,
     instance: InstanceId,
     request: &'a LogRequest,
+    pattern: Option<&'a LogPattern>,
 }
 
 struct LogFile {
     file: File,
-    /// When the first line was written. Unlike the name of the file, this does not change.
+    /// The number of the first line. Unlike the name of the file, this does not change.
     first: u64,
     /// Where the file begins in the log.
     start: u64,
@@ -93,6 +99,7 @@ impl Log<'_> {
         folder: &Path,
         instance: InstanceId,
         request: &'a LogRequest,
+        pattern: Option<&'a LogPattern>,
     ) -> io::Result<Log<'a>> {
         let mut files: Vec<LogFile> = Vec::new();
         for number in 0..FILES_MAX {
@@ -100,11 +107,9 @@ impl Log<'_> {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 opened => opened?,
             };
-            let mut line = [0; 20];
-            let read = file.read_at(&mut line, 0)?;
-            let first = parse_line(&line[..read]).map_or(0, |(at, ..)| at.as_millis());
+            let Some(first) = first_number(&file)? else { continue };
             // A file that is renamed meanwhile is found twice.
-            if read > 0 && files.iter().all(|other| other.first != first) {
+            if files.iter().all(|other| other.first != first) {
                 files.push(LogFile { first, start: 0, bytes: file.metadata()?.len(), file });
             }
         }
@@ -114,7 +119,7 @@ impl Log<'_> {
             file.start = bytes;
             bytes += file.bytes;
         }
-        Ok(Log { files, bytes, instance, request })
+        Ok(Log { files, bytes, instance, request, pattern })
     }
 
     fn position(&self, at: u64) -> Option<LogPosition> {
@@ -134,7 +139,7 @@ impl Log<'_> {
             lines.append(&mut newest);
             newest = lines;
             let first = block.text.split(|byte| *byte == b'\n').find_map(parse_line);
-            if first.is_some_and(|(at, ..)| self.is_too_old(at)) {
+            if first.is_some_and(|it| self.is_too_old(it.at)) {
                 break;
             }
             end = block.start;
@@ -205,17 +210,23 @@ impl Log<'_> {
 
     fn selected(&self, text: &[u8]) -> Vec<LogLine> {
         let lines = text.split(|byte| *byte == b'\n').filter_map(parse_line);
-        let lines = lines.filter(|(at, stream, _)| {
-            !self.is_too_old(*at) && self.request.stream.is_none_or(|it| it == *stream)
+        let lines = lines.filter(|line| {
+            !self.is_too_old(line.at)
+                && self.request.stream.is_none_or(|it| it == line.stream)
+                && self.pattern.is_none_or(|it| it.matches(line.text))
         });
-        let line = |(at, stream, message)| LogLine {
-            timestamp: Timestamp(at),
+        let lines = lines.map(|line| LogLine {
+            timestamp: Timestamp(line.at),
             host: String::new(),
-            message,
-            stream,
+            message: String::from_utf8_lossy(line.text).into_owned(),
+            stream: line.stream,
             instance: self.instance.to_string(),
-        };
-        lines.map(line).collect()
+            sequence: line.number,
+        });
+        let level = self.request.level;
+        lines
+            .filter(|line| level.is_none_or(|it| LogLevel::of(&line.message, line.stream) >= it))
+            .collect()
     }
 
     fn is_too_old(&self, at: Wall) -> bool {
@@ -237,44 +248,69 @@ pub(crate) fn file_name(number: u32) -> String {
     }
 }
 
-pub(crate) fn format_line(at_millis: u64, stream: LogStream, text: &[u8]) -> Vec<u8> {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Line<'a> {
+    pub(crate) at: Wall,
+    pub(crate) stream: LogStream,
+    pub(crate) number: u64,
+    pub(crate) text: &'a [u8],
+}
+
+pub(crate) fn format_line(at_millis: u64, stream: LogStream, number: u64, text: &[u8]) -> Vec<u8> {
     let mark = match stream {
         LogStream::Stdout => 'o',
         LogStream::Stderr => 'e',
     };
-    let mut line = format!("{at_millis} {mark} ").into_bytes();
+    let mut line = format!("{at_millis} {mark}{number} ").into_bytes();
     line.extend_from_slice(text.strip_suffix(b"\r").unwrap_or(text));
     line.push(b'\n');
     line
 }
 
 /// Returns `None` for a line that was cut off by a full disk.
-fn parse_line(line: &[u8]) -> Option<(Wall, LogStream, String)> {
-    let text = String::from_utf8_lossy(line);
-    let mut parts = text.splitn(3, ' ');
-    let at = Wall::from_millis(parts.next()?.parse().ok()?);
-    let stream = match parts.next()? {
-        "o" => LogStream::Stdout,
-        "e" => LogStream::Stderr,
+pub(crate) fn parse_line(line: &[u8]) -> Option<Line<'_>> {
+    let read = |digits| str::from_utf8(digits).ok()?.parse().ok();
+    let mut parts = line.splitn(3, |byte| *byte == b' ');
+    let at = Wall::from_millis(read(parts.next()?)?);
+    let (stream, number) = match parts.next()? {
+        [b'o', digits @ ..] => (LogStream::Stdout, read(digits)?),
+        [b'e', digits @ ..] => (LogStream::Stderr, read(digits)?),
         _ => return None,
     };
-    Some((at, stream, parts.next()?.to_owned()))
+    Some(Line { at, stream, number, text: parts.next()? })
+}
+
+/// The number of the first line of a file.
+pub(crate) fn first_number(file: &File) -> io::Result<Option<u64>> {
+    let mut head = [0; 48];
+    let read = file.read_at(&mut head, 0)?;
+    Ok(parse_line(&head[..read]).map(|it| it.number))
+}
+
+/// The number of the last complete line of a file, and where that line ends.
+pub(crate) fn last_number(file: &File) -> io::Result<Option<(u64, u64)>> {
+    let start = file.metadata()?.len().saturating_sub(BLOCK_BYTES);
+    let mut tail = vec![0; BLOCK_BYTES as usize];
+    let read = file.read_at(&mut tail, start)?;
+    let Some(end) = tail[..read].iter().rposition(|byte| *byte == b'\n') else { return Ok(None) };
+    let last = tail[..end].rsplit(|byte| *byte == b'\n').find_map(parse_line);
+    Ok(last.map(|it| (it.number, start + end as u64 + 1)))
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// An instance that has written lines, each with its number as time and text.
-    struct Writer {
-        runs: tempfile::TempDir,
+    pub(crate) struct Writer {
+        pub(crate) runs: tempfile::TempDir,
         bundle: BundleId,
     }
 
     const INSTANCE: InstanceId = InstanceId::from_u128(5);
 
     impl Writer {
-        fn new() -> Writer {
+        pub(crate) fn new() -> Writer {
             let runs = tempfile::tempdir().unwrap();
             let bundle =
                 BundleId { bundle: conduct_model::Digest::of(b"bundle"), configuration: None };
@@ -294,14 +330,19 @@ mod tests {
             RunFolder::for_instance(self.runs.path(), INSTANCE).logs().join(file_name(number))
         }
 
-        fn write(&self, lines: std::ops::Range<u64>) {
-            let line = |at: u64| format_line(at, LogStream::Stdout, at.to_string().as_bytes());
+        pub(crate) fn write(&self, lines: std::ops::Range<u64>) {
+            self.write_texts(lines.map(|at| (at, at.to_string())));
+        }
+
+        pub(crate) fn write_texts(&self, lines: impl Iterator<Item = (u64, String)>) {
+            let line =
+                |(at, text): (u64, String)| format_line(at, LogStream::Stdout, at, text.as_bytes());
             let text: Vec<u8> = lines.flat_map(line).collect();
             let mut file = File::options().create(true).append(true).open(self.path(0)).unwrap();
             io::Write::write_all(&mut file, &text).unwrap();
         }
 
-        fn rotate(&self) {
+        pub(crate) fn rotate(&self) {
             for number in (0..FILES_MAX - 1).rev() {
                 let _ = std::fs::rename(self.path(number), self.path(number + 1));
             }
@@ -314,6 +355,8 @@ mod tests {
                 except: Vec::new(),
                 since: since.map(|since| Timestamp(Wall::from_millis(since))),
                 stream: None,
+                grep: None,
+                level: None,
                 part,
             };
             let page = read_logs(self.runs.path(), &request).unwrap();
@@ -335,6 +378,8 @@ mod tests {
                 except: Vec::new(),
                 since: None,
                 stream: None,
+                grep: None,
+                level: None,
                 part: LogPart::Newest(9),
             };
             assert_eq!(read_logs(writer.runs.path(), &request).unwrap().lines.len(), lines);
@@ -344,12 +389,17 @@ mod tests {
     #[test]
     fn lines_are_read_as_they_were_written() {
         for text in ["", "plain", "1 o 2 e", "  spaces  "] {
-            let line = format_line(17, LogStream::Stderr, text.as_bytes());
+            let line = format_line(17, LogStream::Stderr, 4, text.as_bytes());
             let read = parse_line(line.strip_suffix(b"\n").unwrap());
-            let expected = (Wall::from_millis(17), LogStream::Stderr, text.to_owned());
+            let expected = Line {
+                at: Wall::from_millis(17),
+                stream: LogStream::Stderr,
+                number: 4,
+                text: text.as_bytes(),
+            };
             assert_eq!(read, Some(expected));
         }
-        assert_eq!(parse_line(b"17 x text"), None);
+        assert_eq!(parse_line(b"17 x4 text"), None);
         assert_eq!(parse_line(b"half a li"), None);
     }
 
@@ -401,7 +451,7 @@ mod tests {
             let mut file = File::options().append(true).open(writer.path(0)).unwrap();
             io::Write::write_all(&mut file, text).unwrap();
         };
-        append(b"3 o ");
+        append(b"3 o3 ");
         let (lines, page) = writer.read(LogPart::Newest(10), None);
         assert_eq!(lines, [1, 2]);
         let (lines, page) = writer.read(LogPart::After(page.positions), None);

@@ -33,7 +33,7 @@ use crate::secrets::SecretValue;
 use crate::session;
 use crate::shim::shim_main;
 use crate::tool::tool_main;
-use crate::usage::read_usage;
+use crate::usage::{read_disk_use, read_usage};
 use crate::volumes::Volumes;
 
 /// Maximum number of waiting commands per instance. An instance gets only a handful in all.
@@ -168,6 +168,11 @@ impl Runtime {
     /// What the machine, its instances and its volumes use. Blocks while it reads files of the kernel.
     pub fn usage(&self) -> Result<NodeUsage, RuntimeError> {
         read_usage(self.runs(), self.shared.volumes.usage())
+    }
+
+    /// The disk space of each running instance. Blocks while it visits all their files.
+    pub fn disk_use(&self) -> Result<BTreeMap<InstanceId, u64>, RuntimeError> {
+        read_disk_use(self.runs())
     }
 
     /// Stops the processes of an instance, at most for `limit`. `None` if it has none.

@@ -1,10 +1,14 @@
 //! Reads what the machine and its instances use, from control groups and `/proc`.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use conduct_api::{InstanceUsage, NodeUsage, Usage, VolumeUsage};
+use conduct_model::InstanceId;
+use nix::sys::statvfs::statvfs;
 
+use crate::disk::{DiskLimit, tree_bytes};
 use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json};
 use crate::processes::supervised;
@@ -21,7 +25,9 @@ pub(crate) fn read_usage(
     let instances = RunFolder::all(runs)?.into_iter().filter_map(|(instance, folder)| {
         Some(InstanceUsage { instance: instance.to_string(), usage: of_instance(&folder)? })
     });
+    let disk = statvfs(runs).map_err(|it| RuntimeError::file("measure", runs)(it.into()))?;
     Ok(NodeUsage {
+        disk_free_bytes: disk.blocks_available().saturating_mul(disk.fragment_size()),
         host: String::new(),
         instances: instances.collect(),
         volumes,
@@ -29,6 +35,17 @@ pub(crate) fn read_usage(
         cpus: std::thread::available_parallelism().map_or(1, std::num::NonZero::get) as u32,
         uptime_ms: boot_millis(),
     })
+}
+
+/// What counts towards the `disk-space` of each running instance, without its volumes.
+pub(crate) fn read_disk_use(runs: &Path) -> Result<BTreeMap<InstanceId, u64>, RuntimeError> {
+    let running = RunFolder::all(runs)?.into_iter().filter(|(_, it)| it.record().exists());
+    let measure = |(instance, folder): (InstanceId, RunFolder)| {
+        let limit: DiskLimit = read_json(&folder.disk_limit()).ok()??;
+        let written: Option<u64> = limit.folders.iter().map(|it| tree_bytes(it).ok()).sum();
+        Some((instance, limit.image_bytes + written?))
+    };
+    Ok(running.filter_map(measure).collect())
 }
 
 fn of_machine() -> Option<Usage> {

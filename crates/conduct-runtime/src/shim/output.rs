@@ -11,7 +11,7 @@ use nix::fcntl::OFlag;
 use nix::unistd::pipe2;
 
 use crate::error::RuntimeError;
-use crate::logs::{FILE_BYTES_MAX, FILES_MAX, file_name, format_line};
+use crate::logs::{FILE_BYTES_MAX, FILES_MAX, file_name, format_line, last_number};
 use crate::shim::boot_millis;
 
 /// Longer lines are split.
@@ -44,6 +44,8 @@ pub(super) struct Output {
     folder: PathBuf,
     file: File,
     written: u64,
+    /// The number of the last line, written or dropped.
+    number: u64,
     /// Lines that are not written yet.
     pending: Vec<u8>,
     pipes: Vec<Pipe>,
@@ -59,7 +61,9 @@ impl Output {
         let path = folder.join(file_name(0));
         let file = append(&path).map_err(RuntimeError::file("open", &path))?;
         let written = file.metadata().map_or(0, |file| file.len());
+        let last = last_number(&file).map_err(RuntimeError::file("read", &path))?;
         Ok(Output {
+            number: last.map_or(0, |(number, _)| number),
             folder: folder.to_owned(),
             file,
             written,
@@ -158,6 +162,7 @@ impl Output {
         if cost > self.budget {
             self.dropped += length;
             self.dropped_unreported += length;
+            self.number += ends;
             pipe.line.clear();
             return;
         }
@@ -186,7 +191,8 @@ impl Output {
     }
 
     fn write(&mut self, stream: LogStream, text: &[u8]) {
-        self.pending.extend(format_line(super::wall_millis(), stream, text));
+        self.number += 1;
+        self.pending.extend(format_line(super::wall_millis(), stream, self.number, text));
         if self.pending.len() >= WRITE_BYTES {
             self.flush();
         }
@@ -234,5 +240,5 @@ impl Output {
 }
 
 fn append(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
+    OpenOptions::new().create(true).read(true).append(true).open(path)
 }

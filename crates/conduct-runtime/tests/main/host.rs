@@ -403,6 +403,8 @@ impl Host {
             except: Vec::new(),
             since: None,
             stream: None,
+            grep: None,
+            level: None,
             part: LogPart::Newest(1000),
         };
         let page = read_logs(self.runtime.runs(), &request).expect("logs are read");
