@@ -11,17 +11,20 @@ mod body;
 mod connection;
 mod headers;
 mod instances;
+mod metrics;
 mod proxy;
 mod response;
 mod routes;
 mod settings;
 mod tcp;
+mod traces;
 mod traffic;
 
 use std::sync::Arc;
 
 use conduct_listener::{Listener, WhenFull, serve_status_page};
 use conduct_tls::TlsError;
+use prometheus_client::registry::Registry;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -31,8 +34,10 @@ use tokio_util::task::TaskTracker;
 pub use routes::Routing;
 pub use settings::{Limits, Settings};
 pub use tcp::PortSockets;
+pub use traces::{SpanKind, TraceSpan, Tracer};
 pub use traffic::TrafficCounter;
 
+use metrics::Metrics;
 use proxy::Proxy;
 use routes::Routes;
 use tcp::{OpenPorts, TcpPorts};
@@ -53,6 +58,8 @@ pub struct Sockets {
 pub struct Ingress {
     applied: watch::Receiver<u64>,
     traffic: Arc<TrafficCounter>,
+    metrics: Arc<Metrics>,
+    tracer: Arc<Tracer>,
     tasks: TaskTracker,
 }
 
@@ -64,6 +71,14 @@ impl Ingress {
 
     pub fn traffic(&self) -> Arc<TrafficCounter> {
         Arc::clone(&self.traffic)
+    }
+
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        self.metrics.register(registry);
+    }
+
+    pub fn tracer(&self) -> Arc<Tracer> {
+        Arc::clone(&self.tracer)
     }
 
     /// Waits until all connections have ended, some seconds after the shutdown began.
@@ -95,7 +110,16 @@ pub fn serve(
     let (applied_in, applied) = watch::channel(0);
     let (open_ports_in, open_ports) = watch::channel(OpenPorts::default());
 
-    tasks.spawn(routes::follow(routing, routes_in, applied_in, settings.limits, shutdown.clone()));
+    let (metrics, tracer) = (Arc::new(Metrics::new()), Arc::new(Tracer::default()));
+
+    tasks.spawn(routes::follow(
+        routing,
+        routes_in,
+        applied_in,
+        settings.limits,
+        Arc::clone(&metrics),
+        shutdown.clone(),
+    ));
     let status_routes = routes.clone();
     tasks.spawn(serve_status_page(sockets.status, shutdown.clone(), move || {
         status(&status_routes.borrow(), &open_ports.borrow())
@@ -113,6 +137,8 @@ pub fn serve(
     let traffic = Arc::new(TrafficCounter::default());
     let proxy = Arc::new(Proxy {
         traffic: Arc::clone(&traffic),
+        metrics: Arc::clone(&metrics),
+        tracer: Arc::clone(&tracer),
         routes: routes.clone(),
         settings,
         tasks: tasks.clone(),
@@ -137,7 +163,7 @@ pub fn serve(
             }
         });
     }
-    Ok(Ingress { applied, traffic, tasks })
+    Ok(Ingress { applied, traffic, metrics, tracer, tasks })
 }
 
 /// The status page: whether there is a routing yet, and what of it could not be done.

@@ -29,9 +29,11 @@ use crate::body::{ContentIdle, RequestBody, RequestContent};
 use crate::connection::{Caller, identify_caller, tunnel};
 use crate::headers::{prepare_for_instance, remove_connection_headers, requested_protocol};
 use crate::instances::{Instances, ReservedConnection};
+use crate::metrics::{Meter, Metrics};
 use crate::response::{LogEntry, ResponseBody, ResponseContent};
 use crate::routes::Routes;
 use crate::settings::Settings;
+use crate::traces::{RequestTrace, Tracer};
 use crate::traffic::TrafficCounter;
 
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -56,8 +58,16 @@ pub(crate) struct Proxy {
     pub(crate) routes: watch::Receiver<Arc<Routes>>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) traffic: Arc<TrafficCounter>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) tracer: Arc<Tracer>,
     pub(crate) tasks: TaskTracker,
     pub(crate) shutdown: CancellationToken,
+}
+
+/// What metrics and traces learn about a request on its way.
+struct Observed<'t> {
+    meter: Option<Arc<Meter>>,
+    trace: Option<Box<RequestTrace<'t>>>,
 }
 
 impl Proxy {
@@ -112,8 +122,15 @@ impl Proxy {
                 is_complete: true,
             })
         });
-        let forwarded = self.forward(caller, host, request, &mut log).await;
-        forwarded.unwrap_or_else(|refusal| refuse(refusal, &mut log))
+        let begun = Instant::now();
+        let mut observed = Observed { meter: None, trace: self.tracer.begin(&request) };
+        let forwarded = self.forward(caller, host, request, &mut log, &mut observed).await;
+        let response = forwarded.unwrap_or_else(|refusal| refuse(refusal, &mut log));
+        self.metrics.count(observed.meter.as_deref(), response.status(), begun.elapsed());
+        if let Some(trace) = observed.trace {
+            trace.end(response.status());
+        }
+        response
     }
 
     /// Behind a trusted proxy, the last address in `X-Forwarded-For` is the one that it has seen itself.
@@ -134,6 +151,7 @@ impl Proxy {
         host: Option<HeaderValue>,
         mut request: Request<Incoming>,
         log: &mut Option<Box<LogEntry>>,
+        observed: &mut Observed<'_>,
     ) -> Result<Response<ResponseBody>, Refusal> {
         if request.method() == Method::CONNECT {
             return Err(CONNECT_REFUSED);
@@ -149,6 +167,9 @@ impl Proxy {
         let instances = &routes.http[found.route];
         if let Some(log) = log {
             log.endpoint = Some(instances.endpoint.clone());
+        }
+        if let Some(trace) = &mut observed.trace {
+            trace.route_to(instances.endpoint.bundle.as_str());
         }
         if let Some(limit) = routes.limits.get(&instances.endpoint.bundle)
             && let Err(wait) = limit.admit(self.client(caller, request.headers()))
@@ -182,7 +203,7 @@ impl Proxy {
         let kept = instances.is_sticky.then(|| number_in_cookie(request.headers())).flatten();
         let number = kept.unwrap_or_else(|| instances.next_number());
         let (mut response, connection) =
-            self.send((&routes, instances, number), request, sent).await?;
+            self.send((&routes, instances, number), request, sent, observed).await?;
         if instances.is_sticky && kept.is_none() {
             let cookie = format!("{}={number}; {}", Share::COOKIE, Share::COOKIE_ATTRIBUTES);
             let cookie = HeaderValue::try_from(cookie).expect("it has only visible characters");
@@ -212,6 +233,7 @@ impl Proxy {
         (routes, instances, number): (&Routes, &Instances, u8),
         mut request: Request<RequestBody>,
         sent: Option<oneshot::Receiver<()>>,
+        observed: &mut Observed<'_>,
     ) -> Result<(Response<Incoming>, ReservedConnection), Refusal> {
         let limits = &self.settings.limits;
         let mut answer_time = pin!(async {
@@ -226,6 +248,10 @@ impl Proxy {
         let (mut instances_tried, mut closed_connections) = (0, 0);
         while instances_tried < INSTANCES_MAX && closed_connections < CLOSED_CONNECTIONS_MAX {
             let instance = instances.choose_for(number, failed.as_ref()).ok_or(NO_INSTANCE)?;
+            observed.meter = routes.meters.get(&instance.address).cloned();
+            if let Some(trace) = &mut observed.trace {
+                trace.try_instance(instance.address, request.headers_mut());
+            }
             let release = routes.release_at(instance.address).map(|it| (it, Instant::now()));
             let count = |is_error| {
                 if let Some((bundle, begun)) = release {

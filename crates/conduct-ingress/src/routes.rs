@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::instances::{Instance, Instances};
+use crate::metrics::{Meter, Metrics};
 use crate::settings::Limits;
 
 /// Between two looks at whether removed instances have answered their last requests.
@@ -37,6 +38,7 @@ pub(crate) struct Routes {
     pub(crate) http: Vec<Instances>,
     pub(crate) tcp: BTreeMap<NonZeroU16, Instances>,
     pub(crate) limits: BTreeMap<BundleName, Arc<ServiceLimit>>,
+    pub(crate) meters: BTreeMap<SocketAddr, Arc<Meter>>,
 }
 
 /// It keeps its counts while routes change, as long as the limit is the same.
@@ -61,6 +63,7 @@ pub(crate) async fn follow(
     routes: watch::Sender<Arc<Routes>>,
     applied: watch::Sender<u64>,
     limits: Limits,
+    metrics: Arc<Metrics>,
     shutdown: CancellationToken,
 ) {
     let mut instances: BTreeMap<SocketAddr, Arc<Instance>> = BTreeMap::new();
@@ -84,7 +87,7 @@ pub(crate) async fn follow(
                     let new = || Arc::new(Instance::new(*address));
                     instances.entry(*address).or_insert_with(new);
                 }
-                let next = Routes::new(&new, &instances, &routes.borrow());
+                let next = Routes::new(&new, &instances, &routes.borrow(), &metrics);
                 routes.send_replace(Arc::new(next));
                 let until = Instant::now() + limits.drain_time_max;
                 instances.retain(|address, instance| {
@@ -121,6 +124,7 @@ impl Routes {
         routing: &Arc<Routing>,
         instances: &BTreeMap<SocketAddr, Arc<Instance>>,
         before: &Routes,
+        metrics: &Metrics,
     ) -> Routes {
         let behind = |endpoint: &EndpointId, addresses: &BTreeSet<SocketAddr>| {
             let of = |addresses: Vec<SocketAddr>| {
@@ -152,6 +156,7 @@ impl Routes {
         });
         Routes {
             limits: limits.collect(),
+            meters: metrics.meters(&routing.table),
             router: Router::new(&routing.table),
             http: http.collect(),
             tcp: tcp.collect(),

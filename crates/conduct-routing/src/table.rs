@@ -58,6 +58,8 @@ pub struct RoutingTable {
     pub clashes: Vec<Clash>,
     /// The instances whose requests proxies count, with the ids of their bundles.
     pub releases: BTreeMap<SocketAddr, (String, Share)>,
+    /// The name and the id of the bundle of each instance, for metrics.
+    pub bundles: BTreeMap<SocketAddr, (BundleName, String)>,
     /// Each is for all HTTP routes of a bundle together.
     pub rate_limits: BTreeMap<BundleName, RateLimit>,
 }
@@ -115,6 +117,9 @@ impl RoutingTable {
         let mut http: BTreeMap<Precedence, HttpRoute> = BTreeMap::new();
         for exposed in table.by_seniority(endpoints) {
             table.rate_limits.extend(exposed.rate_limit.map(|it| (exposed.id.bundle.clone(), it)));
+            let bundle =
+                |at: &SocketAddr| (*at, (exposed.id.bundle.clone(), exposed.bundle_id.clone()));
+            table.bundles.extend(exposed.instances.iter().map(bundle));
             if let Some(share) = &exposed.share {
                 let release = |at: &SocketAddr| (*at, (exposed.bundle_id.clone(), share.clone()));
                 table.releases.extend(exposed.instances.iter().map(release));
