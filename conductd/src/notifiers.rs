@@ -5,25 +5,89 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use conduct_api::{DELIVERY_HEADER, Notification, SIGNATURE_HEADER, TIMESTAMP_HEADER};
+use conduct_api::{
+    Alert, DELIVERY_HEADER, Notification, SIGNATURE_HEADER, TIMESTAMP_HEADER, Timestamp,
+};
 use conduct_client::Web;
 use conduct_http::{
-    NodeHandle, Notifier, NotifierSecret, NotifierStatus, WithSecret as _, signature,
+    NodeHandle, Notifier, NotifierSecret, NotifierStatus, WithSecret as _, no_quorum, signature,
 };
-use conduct_node::Command;
-use tokio::time::sleep;
+use conduct_node::{Command, Status, View};
+use futures_util::future::join_all;
+use lettre::message::header::ContentType;
+use lettre::{AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
+use tokio::time::{sleep, timeout};
 
 use crate::clock;
 use crate::first_voter::{self, LOOK_INTERVAL, retry_delay};
 use crate::secrets_key::SecretsKey;
 
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
+const MAIL_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// A shorter loss of the quorum is not reported.
+const NO_QUORUM_TIME: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(node: NodeHandle, key: SecretsKey) {
+    tokio::spawn(report_lost_quorum(node.clone(), key.clone()));
     first_voter::for_each(node.clone(), |name, notifier| {
         deliver_all(node.clone(), key.clone(), name, notifier)
     })
     .await;
+}
+
+/// Without a quorum there is no first voter, and nothing can be recorded. So the first voter that is left
+/// sends this alert from its memory.
+async fn report_lost_quorum(node: NodeHandle, key: SecretsKey) -> Option<()> {
+    let (mut views, web) = (node.views(), Web::default());
+    let is_first = |view: &View| {
+        let answers = |key: &&_| {
+            **key == view.node || view.members.get(key).is_some_and(|it| it.status == Status::Alive)
+        };
+        view.voters.iter().find(answers) == Some(&view.node)
+    };
+    loop {
+        views.wait_for(|it| no_quorum(it).is_some()).await.map(drop).ok()?;
+        let since = Timestamp(clock::wall());
+        if timeout(NO_QUORUM_TIME, views.wait_for(|it| it.quarantine.is_none())).await.is_ok() {
+            continue;
+        }
+        let view = Arc::clone(&views.borrow());
+        let Some(alert) =
+            no_quorum(&view).filter(|_| is_first(&view)).map(|it| Alert { since, ..it })
+        else {
+            continue;
+        };
+        let notify = async |event: &str, text: String| {
+            let id = format!("{}/{}/{event}", view.node.short(), since.0.as_millis());
+            let notification = Notification {
+                id,
+                event: event.to_owned(),
+                time: Timestamp(clock::wall()),
+                text,
+                data: serde_json::json!(alert),
+            };
+            let secrets = view
+                .objects
+                .iter::<Notifier>()
+                .filter_map(|(name, _)| Notifier::secret(&view, &key, name));
+            let secrets: Vec<_> = secrets.collect();
+            join_all(secrets.iter().map(|secret| deliver_patiently(&web, secret, &notification)))
+                .await;
+        };
+        notify("alertFiring", format!("{}: {}", alert.name, alert.message)).await;
+        views.wait_for(|it| it.quarantine.is_none()).await.map(drop).ok()?;
+        notify("alertResolved", format!("Resolved: {} {}.", alert.name, alert.subject)).await;
+    }
+}
+
+/// Tries for about five minutes.
+async fn deliver_patiently(web: &Web, secret: &NotifierSecret, notification: &Notification) {
+    for failures in 1..=10 {
+        let Err(error) = deliver(web, secret, notification).await else { return };
+        tracing::warn!(event = notification.event, "could not deliver a notification: {error:#}");
+        sleep(retry_delay(failures)).await;
+    }
 }
 
 async fn deliver_all(node: NodeHandle, key: SecretsKey, name: String, notifier: Notifier) {
@@ -72,6 +136,11 @@ async fn deliver(
     secret: &NotifierSecret,
     notification: &Notification,
 ) -> anyhow::Result<()> {
+    if let Some(from) = &secret.from {
+        return timeout(MAIL_TIME_MAX, send_mail(secret, from, notification))
+            .await
+            .context("the mail server does not answer")?;
+    }
     // Slack reads these three as markup, with which a text could alert a whole channel.
     let text = notification.text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     let body = serde_json::to_vec(&Notification { text, ..notification.clone() })?;
@@ -84,4 +153,28 @@ async fn deliver(
         (SIGNATURE_HEADER, &signed),
     ];
     Ok(web.post(&secret.url, &headers, body, ANSWER_TIME_MAX).await.map(drop)?)
+}
+
+async fn send_mail(
+    secret: &NotifierSecret,
+    from: &str,
+    notification: &Notification,
+) -> anyhow::Result<()> {
+    let Notification { text, time, data, .. } = notification;
+    let address = |text: &str| text.parse().with_context(|| format!("{text} is no mail address"));
+    let mut mail = Message::builder().from(address(from)?).header(ContentType::TEXT_PLAIN);
+    for to in &secret.to {
+        mail = mail.to(address(to)?);
+    }
+    let details = if data.is_null() { String::new() } else { format!("\n{data:#}\n") };
+    let subject = format!("[conduct] {:.120}", text.lines().next().unwrap_or_default());
+    let mail = mail.subject(subject).body(format!("{text}\n\n{time}\n{details}"))?;
+    // A password must not travel in clear text.
+    let needs_starttls = secret.url.starts_with("smtp:") && secret.url.contains('@');
+    let url = match secret.url.split('?').next().filter(|_| needs_starttls) {
+        Some(url) => format!("{url}?tls=required"),
+        None => secret.url.clone(),
+    };
+    let transport = AsyncSmtpTransport::<Tokio1Executor>::from_url(&url)?.build::<Tokio1Executor>();
+    Ok(transport.send(mail).await.map(drop)?)
 }

@@ -6,16 +6,19 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use conduct_api::{LogPage, LogRequest};
-use conduct_http::EventRequest;
+use conduct_http::{EventRequest, EventStore, NodeHandle, is_reported_by_all};
 use conduct_model::NodeKey;
 use conduct_net::{IncomingStream, Net, RequestHandler};
-use conduct_node::{Event, View};
+use conduct_node::{Command, Duty, Event, View};
 use conduct_runtime::Runtime;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use tokio::sync::watch;
 
 use crate::audit::Audit;
+use crate::diagnostics::Diagnostics;
+use crate::first_voter;
+use crate::forwarding::{Progress, access_of};
 use crate::identity::Signer;
 use crate::peers::{PeerRequest, StreamRequest, own_held_ports, read_own_logs, read_own_usage};
 use crate::secrets::Decrypter;
@@ -23,10 +26,8 @@ use crate::service_addresses::ServiceAddresses;
 use crate::snapshots::Snapshots;
 use crate::transfers::Transfers;
 
-/// Reads the latest events of this node.
-pub(crate) type ReadEvents = Arc<dyn Fn(&EventRequest) -> Vec<Arc<Event>> + Send + Sync>;
-
 pub(crate) struct PeerHandler {
+    pub(crate) node: NodeHandle,
     pub(crate) audit: Audit,
     pub(crate) views: watch::Receiver<Arc<View>>,
     /// Where the instances of this node have their logs.
@@ -34,8 +35,9 @@ pub(crate) struct PeerHandler {
     /// Set when the instances are adopted.
     pub(crate) runtime: Arc<OnceLock<Runtime>>,
     pub(crate) ingress_ip: Option<IpAddr>,
-    /// Set when the control API serves.
-    pub(crate) events: watch::Receiver<Option<ReadEvents>>,
+    pub(crate) events: Arc<EventStore>,
+    pub(crate) progress: Arc<Progress>,
+    pub(crate) diagnostics: Diagnostics,
     /// Only where this node has the cluster's authority.
     pub(crate) signer: Option<Signer>,
     /// Only on core nodes.
@@ -57,7 +59,29 @@ impl RequestHandler for PeerHandler {
                 Ok(PeerRequest::Knowledge) => {
                     json(&Ok(conduct_http::knowledge(&self.views.borrow(), self.signer.is_some())))
                 }
-                Ok(PeerRequest::Events(request)) => json(&self.events(&request)),
+                Ok(PeerRequest::Events(request)) => json(&self.events(request).await),
+                Ok(PeerRequest::StoreEvents { after, events }) => {
+                    json(&Ok(self.events.add_copies(from, after, events)))
+                }
+                Ok(PeerRequest::RecordAlerts(log)) => json(&with_causes(
+                    first_voter::change(&self.node, Command::set(&from.to_string(), &log)).await,
+                )),
+                Ok(PeerRequest::Forwarding) => json(&Ok(self.progress.all())),
+                Ok(PeerRequest::LogTargetAccess { name, version }) => {
+                    json(&match &self.decrypter {
+                        Some(decrypter) => {
+                            access_of(&self.views.borrow(), &decrypter.key, &name, version)
+                        }
+                        None => Err("the node has no key for secrets".to_owned()),
+                    })
+                }
+                Ok(PeerRequest::Diagnostics) => {
+                    let duty = self.views.borrow().members.get(&from).and_then(|it| it.duty);
+                    json(&match duty.is_some_and(Duty::is_core) {
+                        true => Ok(self.diagnostics.files().await),
+                        false => Err("only core nodes may read the log of a daemon".to_owned()),
+                    })
+                }
                 Ok(PeerRequest::HeldPorts(ports)) => {
                     json(&with_causes(own_held_ports(self.ingress_ip, ports).await))
                 }
@@ -110,11 +134,10 @@ impl PeerHandler {
         with_causes(read_own_logs(&self.runs, request).await)
     }
 
-    fn events(&self, request: &EventRequest) -> Result<Vec<Arc<Event>>, String> {
-        match &*self.events.borrow() {
-            Some(read) => Ok(read(request)),
-            None => Err("this node is starting".to_owned()),
-        }
+    async fn events(&self, mut request: EventRequest) -> Result<Vec<Arc<Event>>, String> {
+        const COUNT_MAX: usize = 1_000;
+        request.count = request.count.min(COUNT_MAX);
+        self.events.newest(request, |it| !is_reported_by_all(it)).await.map_err(|it| it.to_string())
     }
 }
 

@@ -1,14 +1,18 @@
 //! Requests between daemons, and the logs and events that people see of other nodes.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_api::{
-    Knowledge, LogPage, LogRequest, NodeUsage, SessionFrame, SessionRequest, SnapshotReason,
+    Forwarding, Knowledge, LogPage, LogRequest, NodeUsage, SessionFrame, SessionRequest,
+    SnapshotReason, SupportFile,
 };
-use conduct_http::{EventRequest, InstanceAccess, Journal, SessionStream, SourceError};
+use conduct_http::{
+    AlertLog, EventRequest, InstanceAccess, Journal, SessionStream, SourceError, StoredEvent,
+};
 use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId};
 use conduct_net::{Net, NetError, PeerStream};
 use conduct_node::Event;
@@ -19,6 +23,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use crate::audit_files::{Chunk, FileName};
+use crate::diagnostics::Diagnostics;
+use crate::forwarding::Progress;
 use crate::snapshots::ReplicaRequest;
 
 /// Each is answered with the JSON of a `Result<_, String>`.
@@ -27,6 +33,20 @@ use crate::snapshots::ReplicaRequest;
 pub(crate) enum PeerRequest {
     Logs(LogRequest),
     Events(EventRequest),
+    /// Keep events of the sender, which follow the position `after`, and say how far they have arrived.
+    StoreEvents {
+        after: u64,
+        events: Vec<StoredEvent>,
+    },
+    /// Record the alerts of the sender, which is an agent.
+    RecordAlerts(AlertLog),
+    Forwarding,
+    /// Tell an agent how it reaches a log target.
+    LogTargetAccess {
+        name: String,
+        version: Option<RequestId>,
+    },
+    Diagnostics,
     /// Add lines of the sender to the audit log, and say how much of their file is on disk.
     StoreAudit(Chunk),
     ListAudit,
@@ -132,6 +152,8 @@ pub(crate) struct AnyNode {
     pub(crate) net: Net,
     pub(crate) runtime: Runtime,
     pub(crate) ingress_ip: Option<IpAddr>,
+    pub(crate) progress: Arc<Progress>,
+    pub(crate) diagnostics: Diagnostics,
 }
 
 impl Journal for AnyNode {
@@ -155,6 +177,37 @@ impl Journal for AnyNode {
         request: EventRequest,
     ) -> BoxFuture<'_, Result<Vec<Arc<Event>>, SourceError>> {
         Box::pin(self.ask(node, PeerRequest::Events(request)))
+    }
+
+    fn forwarding(
+        &self,
+        node: NodeKey,
+    ) -> BoxFuture<'_, Result<BTreeMap<String, Forwarding>, SourceError>> {
+        Box::pin(async move {
+            if node == self.own {
+                Ok(self.progress.all())
+            } else {
+                self.ask(node, PeerRequest::Forwarding).await
+            }
+        })
+    }
+
+    fn diagnostics(&self, node: NodeKey) -> BoxFuture<'_, Result<Vec<SupportFile>, SourceError>> {
+        Box::pin(async move {
+            if node == self.own {
+                Ok(self.diagnostics.files().await)
+            } else {
+                self.ask(node, PeerRequest::Diagnostics).await
+            }
+        })
+    }
+
+    fn record_alerts(
+        &self,
+        voter: NodeKey,
+        log: AlertLog,
+    ) -> BoxFuture<'_, Result<(), SourceError>> {
+        Box::pin(self.ask(voter, PeerRequest::RecordAlerts(log)))
     }
 
     fn knowledge(&self, node: NodeKey) -> BoxFuture<'_, Result<Knowledge, SourceError>> {
@@ -186,6 +239,14 @@ impl InstanceAccess for AnyNode {
             read_own_usage(self.runtime.clone())
                 .await
                 .map_err(|error| SourceError::Failed(error.into()))
+        })
+    }
+
+    fn disk_use(&self) -> BoxFuture<'_, Result<BTreeMap<InstanceId, u64>, SourceError>> {
+        let runtime = self.runtime.clone();
+        Box::pin(async move {
+            let read = async { anyhow::Ok(spawn_blocking(move || runtime.disk_use()).await??) };
+            read.await.map_err(|error| SourceError::Failed(error.into()))
         })
     }
 

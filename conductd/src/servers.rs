@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use conduct_http::{AdminSocket, NodeHandle, Services, exposed_endpoints, random_id};
-use conduct_ingress::{Ingress, PortSockets, Routing, TrafficCounter};
+use conduct_ingress::{Ingress, PortSockets, Routing, Tracer, TrafficCounter};
 use conduct_model::BundleId;
 use conduct_node::{Command, View};
 use conduct_routing::{Clash, RoutingTable};
@@ -24,7 +24,6 @@ use tokio_util::task::TaskTracker;
 use crate::admin::{self, AdminServer};
 use crate::audit::Audit;
 use crate::identity::ServerIdentity;
-use crate::peer_server::ReadEvents;
 use crate::settings::Settings;
 
 /// How long callers may take to get their answers when the daemon ends.
@@ -45,7 +44,7 @@ impl Servers {
     pub(crate) fn start(
         settings: &Settings,
         sockets: &Sockets,
-        services: Services,
+        mut services: Services,
         identity: ServerIdentity,
         audit: Audit,
     ) -> anyhow::Result<Servers> {
@@ -57,6 +56,7 @@ impl Servers {
                 let (routing, received) = watch::channel(None);
                 let proxy = settings.proxy.clone();
                 let ingress = conduct_ingress::serve(proxy, sockets.open()?, received, &stop)?;
+                ingress.register_metrics(&mut services.registry);
                 let feed = feed_ingress(services.node.clone(), routing, reserved_ports.clone());
                 tokio::spawn(stop.clone().run_until_cancelled_owned(feed));
                 Some(ingress)
@@ -93,6 +93,7 @@ impl Servers {
             admin: AdminSocket { listener, user: geteuid().as_raw() },
             status: async_listener(&sockets.status)?,
             locator: async_listener(&sockets.locator)?,
+            statsd: settings.statsd_address.and_then(open_statsd),
         };
         let node = services.node.clone();
         let http = Arc::new(conduct_http::serve(services, http, listeners, &stop));
@@ -105,9 +106,12 @@ impl Servers {
         Ok(Servers { http, ingress, admin, control_socket, stop })
     }
 
-    pub(crate) fn events(&self) -> ReadEvents {
-        let http = Arc::clone(&self.http);
-        Arc::new(move |query| http.events(query))
+    pub(crate) fn http(&self) -> Arc<conduct_http::Server> {
+        Arc::clone(&self.http)
+    }
+
+    pub(crate) fn tracer(&self) -> Arc<Tracer> {
+        self.ingress.as_ref().map(Ingress::tracer).unwrap_or_default()
     }
 
     /// Accepts no more callers, and waits until the others have their answers.
@@ -131,6 +135,14 @@ impl Servers {
         admin::remove_socket(&self.control_socket);
         self.admin.finish().await;
     }
+}
+
+/// The cluster does not need this server, so a port in use must not fail an upgrade.
+fn open_statsd(address: SocketAddr) -> Option<tokio::net::UdpSocket> {
+    let socket =
+        std::net::UdpSocket::bind(address).and_then(|it| it.set_nonblocking(true).and(Ok(it)));
+    let socket = socket.and_then(tokio::net::UdpSocket::from_std);
+    socket.inspect_err(|error| tracing::error!(%address, %error, "could not listen for StatsD; change conduct.statsd")).ok()
 }
 
 /// Ports of this node, which no bundle gets. Only an ingress opens ports for bundles.

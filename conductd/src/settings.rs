@@ -75,6 +75,8 @@ pub(crate) struct Settings {
     pub(crate) cut_file: Option<PathBuf>,
     pub(crate) log_level: &'static str,
     pub(crate) log_format: LogFormat,
+    pub(crate) spool_bytes_max: u64,
+    pub(crate) statsd_address: Option<SocketAddr>,
 }
 
 impl Settings {
@@ -328,6 +330,15 @@ impl Effective {
             .collect()
     }
 
+    /// A line for each setting, with the place where it was set.
+    pub(crate) fn listing(&self) -> Result<String, SettingsError> {
+        Ok(self
+            .lines()?
+            .iter()
+            .map(|[path, value, origin]| format!("{path} = {value}  # {origin}\n"))
+            .collect())
+    }
+
     pub(crate) fn settings(&self) -> Result<Settings, SettingsError> {
         let settings = Settings {
             ip: self.parsed("conduct.ip", "an IP address of this machine, never 0.0.0.0")?,
@@ -360,6 +371,13 @@ impl Effective {
                 _ => Some(self.parsed("conduct.dns.ip", "auto or an IP address of this machine")?),
             },
             dns_port: self.port("conduct.dns.port")?,
+            spool_bytes_max: self.value("conduct.limits.log-target")?.as_bytes()?,
+            statsd_address: match self.text("conduct.statsd")? {
+                "off" => None,
+                _ => {
+                    Some(self.parsed("conduct.statsd", "off or an address such as 127.0.0.1:8125")?)
+                }
+            },
             network_mode: self.one_of(
                 "conduct.network.mode",
                 &[

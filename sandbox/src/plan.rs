@@ -148,11 +148,13 @@ impl FromArgMatches for Groups {
     }
 }
 
-/// The features of ConductR's sandbox, and what replaces them.
-const FEATURES: [(&str, &str); 7] = [
+/// The feature that starts a log store.
+const LOGGING: &str = "logging";
+
+/// The other features of ConductR's sandbox, and what replaces them.
+const FEATURES: [(&str, &str); 6] = [
     ("proxying", "every node has an ingress"),
     ("lite-logging", "every node keeps the output of its instances: conduct logs BUNDLE"),
-    ("logging", "every node keeps the output of its instances: conduct logs BUNDLE"),
     ("oci-in-docker", "containers run through runc, without Docker"),
     ("continuous-delivery", "use conduct load and conduct run"),
     ("visualization", "use sandbox status and conduct watch"),
@@ -164,7 +166,7 @@ impl NodeOptions {
     pub(crate) fn feature_notes(&self) -> Result<Vec<String>, Failure> {
         let asked: Vec<&str> =
             self.groups.features.iter().filter_map(|words| Some(words.first()?.as_str())).collect();
-        if asked.contains(&"logging") && asked.contains(&"lite-logging") {
+        if asked.contains(&LOGGING) && asked.contains(&"lite-logging") {
             return Err(Failure::new(
                 Exit::Failed,
                 "features logging and lite-logging exclude each other",
@@ -175,13 +177,18 @@ impl NodeOptions {
                 Ok(format!("Feature {name} is not needed: {replacement}."))
             }
             None => {
-                let known: Vec<&str> = FEATURES.iter().map(|(name, _)| *name).collect();
+                let known: Vec<&str> =
+                    FEATURES.iter().map(|(name, _)| *name).chain([LOGGING]).collect();
                 let failure =
                     Failure::new(Exit::Failed, format_args!("there is no feature {name}"));
                 Err(failure.detail(format_args!("features: {}", known.join(", "))))
             }
         };
-        asked.iter().map(note).collect()
+        asked.iter().filter(|it| **it != LOGGING).map(note).collect()
+    }
+
+    pub(crate) fn has_log_store(&self) -> bool {
+        self.groups.features.iter().any(|words| words[0] == LOGGING)
     }
 
     pub(crate) fn ingress_port(&self) -> Option<u16> {

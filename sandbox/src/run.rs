@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
@@ -217,10 +218,14 @@ async fn start(
             record.nodes[at].process = Some(daemon::start(&program, &folder, &record, at)?);
         }
         folder.write(&record)?;
-        if !args.no_wait {
+        if !args.no_wait || args.nodes.has_log_store() {
             let all: Vec<usize> = (0..record.nodes.len()).collect();
             let limit = Duration::from_secs(args.wait_timeout);
             daemon::wait_until_ready(&folder, &record, &all, limit).await?;
+        }
+        if args.nodes.has_log_store() {
+            let url = start_log_store(&program, &folder, &record).await?;
+            session.output.note(format_args!("Search all logs at {url}"));
         }
         record.phase = Phase::Running;
         folder.write(&record)?;
@@ -244,6 +249,36 @@ async fn start(
         folder.remove()?;
     }
     outcome.map(|interrupted| Err(interrupted.expect_err("a success has returned above")))
+}
+
+/// Returns the address of its page.
+async fn start_log_store(
+    daemon: &Path,
+    folder: &Folder,
+    record: &Record,
+) -> Result<String, Failure> {
+    let bundle = folder.path().join("logstore");
+    let steps =
+        [("conduct-logstore", &[][..]), ("conduct", &["deploy", "--quiet", "--monitor", "0"])];
+    for (name, arguments) in steps {
+        let mut command = tokio::process::Command::new(daemon.with_file_name(name));
+        command
+            .args(arguments)
+            .arg(&bundle)
+            .env_clear()
+            .envs(variables(record))
+            .env("HOME", folder.home())
+            .kill_on_drop(true);
+        let done = command.output().await.or_fail(
+            Exit::Failed,
+            format_args!("could not run {name} beside {}", daemon.display()),
+        )?;
+        if !done.status.success() {
+            return Err(Failure::new(Exit::Failed, "could not start the log store")
+                .detail(String::from_utf8_lossy(&done.stderr).trim()));
+        }
+    }
+    Ok(format!("http://{}/services/elastic-search", record.nodes[0].at(LOCATOR_PORT)))
 }
 
 async fn stop_previous(session: &mut Session<'_>) -> Result<(), Failure> {

@@ -24,9 +24,7 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
     let effective = settings.sources().read()?;
     // Fails where they cannot be used.
     effective.settings()?;
-    for [path, value, origin] in effective.lines()? {
-        writeln!(out, "{path} = {value}  # {origin}")?;
-    }
+    out.write_all(effective.listing()?.as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }
 

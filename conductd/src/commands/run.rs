@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
 use conduct_api::{Login, SavedAuthority};
-use conduct_http::{NodeHandle, Services};
+use conduct_http::{EventStore, NodeHandle, Services};
 use conduct_net::{JoinHandler, Net};
 use conduct_node::{ArchiveEvent, Config};
 use conduct_runtime::{Runtime, ServiceListener};
@@ -14,11 +14,16 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::writer::MakeWriterExt as _;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::archives::Archives;
 use crate::audit::Audit;
 use crate::audit_files::AuditFiles;
 use crate::clock::Alarm;
+use crate::diagnostics::{DaemonLog, Diagnostics};
+use crate::forwarding::{Forwarder, Progress};
 use crate::identity::{self, Keys, Renewal, ServerIdentity, Signer};
 use crate::joining::{BootstrapPermit, RefusedTries, TokenHandler, Tokens, read_seeds};
 use crate::node_loop::{EffectHandlers, Ended, Inputs, NodeLoop, StartedNode};
@@ -37,7 +42,9 @@ use crate::state_dir::{Reserve, StateDir, mark_left, refuse_left};
 use crate::state_snapshots::StateSnapshots;
 use crate::trace::Trace;
 use crate::transfers::Transfers;
-use crate::{autoscaling, cuts, dns, first_login, notifiers, process, runtime, triggers};
+use crate::{
+    autoscaling, cuts, dns, event_copies, first_login, notifiers, process, runtime, triggers,
+};
 
 /// Service managers start the daemon again.
 const EXIT_PANICKED: u8 = 70;
@@ -55,7 +62,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
-    let settings = settings.read()?;
+    let effective = settings.sources().read()?;
+    let settings = effective.settings()?;
     start_log(&settings);
     process::forbid_core_dumps().context("could not switch off core dumps")?;
     refuse_left(&settings.state_dir)?;
@@ -64,7 +72,7 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
     // A port that is in use ends the daemon before it touches anything else.
     let sockets = Sockets::open(&settings)?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let node = run_node(&settings, args.trace.as_deref(), &sockets, &program);
+    let node = run_node(&settings, effective.listing()?, args.trace.as_deref(), &sockets, &program);
     let (ended, reason) = runtime.block_on(node)?;
     runtime.shutdown_background();
     if (&ended, reason) == (&Ended::Stopped, StopReason::Upgrade) {
@@ -90,22 +98,29 @@ fn start_log(settings: &Settings) {
          conduct_http={level},cluster={level},audit=info"
     ));
     let is_terminal = std::io::stderr().is_terminal();
-    let log = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    let is_human = settings.log_format == LogFormat::Human
+        || settings.log_format == LogFormat::Auto && is_terminal;
+    let human = tracing_subscriber::fmt::layer()
         .with_ansi(is_terminal)
+        .with_target(false)
         .with_writer(std::io::stderr);
-    match settings.log_format {
-        LogFormat::Human => log.with_target(false).init(),
-        LogFormat::Auto if is_terminal => log.with_target(false).init(),
-        LogFormat::Auto | LogFormat::Json => {
-            log.json().flatten_event(true).with_current_span(false).init();
-        }
-    }
+    let json = tracing_subscriber::fmt::layer()
+        .json()
+        .flatten_event(true)
+        .with_current_span(false)
+        .with_ansi(false);
+    let writers = std::io::stderr.with_filter(move |_| !is_human).and(|| DaemonLog);
+    tracing_subscriber::registry()
+        .with(filter)
+        .with(is_human.then_some(human))
+        .with(json.with_writer(writers))
+        .init();
 }
 
 /// Starts everything, runs until the node or a signal ends it, and stops in the opposite order.
 async fn run_node(
     settings: &Settings,
+    settings_text: String,
     trace: Option<&Path>,
     sockets: &Sockets,
     program: &Path,
@@ -137,6 +152,8 @@ async fn run_node(
     };
     let reserve = Reserve::new(&state_dir);
     let audit_files = AuditFiles::open(state_dir.path().join("audit"), own, reserve.clone())?;
+    let events = EventStore::open(&state_dir.path().join("events"))
+        .context("could not read the history of events")?;
     let (records, restored) = Records::open(&state_dir, reserve, report)?;
 
     // The node, before anything has left this machine.
@@ -161,7 +178,9 @@ async fn run_node(
 
     // The network.
     let transfers = Transfers::new(archives, archive_events);
-    let (events, read_events) = watch::channel(None);
+    let (http, started_http) = watch::channel(None);
+    let diagnostics = Diagnostics { http: started_http, settings: settings_text };
+    let progress = Arc::new(Progress::default());
     let (net_events, net_inputs) = mpsc::channel(NET_EVENTS_MAX);
     let (runs, open_runtime) = (state_dir.path().join("runs"), Arc::new(OnceLock::new()));
     let started_snapshots = Arc::new(OnceLock::new());
@@ -185,12 +204,15 @@ async fn run_node(
         archives: Arc::new(transfers.clone()),
         join_handler,
         request_handler: Arc::new(PeerHandler {
+            node: handle.clone(),
             views: views.clone(),
             audit: audit.clone(),
             runs,
             runtime: Arc::clone(&open_runtime),
             ingress_ip,
-            events: read_events,
+            events: Arc::clone(&events),
+            progress: Arc::clone(&progress),
+            diagnostics: diagnostics.clone(),
             signer,
             decrypter: decrypter.clone(),
             transfers: transfers.clone(),
@@ -280,8 +302,14 @@ async fn run_node(
         shutdown: shutdown.clone(),
     };
     let uploads = Arc::new(transfers);
-    let any_node =
-        Arc::new(AnyNode { own, net: net.clone(), runtime: runtime.clone(), ingress_ip });
+    let any_node = Arc::new(AnyNode {
+        own,
+        net: net.clone(),
+        runtime: runtime.clone(),
+        ingress_ip,
+        progress: Arc::clone(&progress),
+        diagnostics,
+    });
     let state_snapshots = StateSnapshots::of(state_dir.path());
     if settings.duty.is_core() {
         tokio::spawn(state_snapshots.clone().run(handle.clone()));
@@ -301,10 +329,14 @@ async fn run_node(
         tokio::spawn(triggers::run(handle.clone(), key.clone(), program.to_owned(), login));
         tokio::spawn(notifiers::run(handle.clone(), key.clone()));
     }
+    tokio::spawn(Arc::clone(&events).keep_writing());
+    tokio::spawn(event_copies::run(Arc::clone(&events), handle.clone(), net.clone()));
+    progress.register(&mut registry);
     let services = Services {
-        node: handle,
+        node: handle.clone(),
+        events: Arc::clone(&events),
         audit: Arc::new(audit.clone()),
-        secrets_key: secrets_key.map(|key| Arc::new(key) as _),
+        secrets_key: secrets_key.clone().map(|key| Arc::new(key) as _),
         authority: saved_authority,
         state_snapshots: Arc::new(state_snapshots),
         uploads: Arc::clone(&uploads) as _,
@@ -317,7 +349,19 @@ async fn run_node(
     };
     first_login::store(&settings.state_dir, &services.node, &audit)?;
     let servers = Servers::start(settings, sockets, services, server_identity, audit.clone())?;
-    events.send_replace(Some(servers.events()));
+    http.send_replace(Some(servers.http()));
+    let forwarder = Forwarder {
+        node: handle,
+        net: net.clone(),
+        key: secrets_key,
+        events: Arc::clone(&events),
+        tracer: servers.tracer(),
+        progress,
+        runs: state_dir.path().join("runs"),
+        folder: state_dir.path().join("log-targets"),
+        spool_bytes_max: settings.spool_bytes_max,
+    };
+    tokio::spawn(forwarder.run());
     process::start_watchdog(heartbeat)?;
     let mut running = loop_runtime.spawn(node.run(inputs));
     notify_service_manager("READY=1");
@@ -336,6 +380,9 @@ async fn run_node(
         }
     };
     servers.finish().await;
+    if let Err(error) = events.write() {
+        tracing::warn!(%error, "could not write the last events to the disk");
+    }
     audit.close().await;
     net.close().await;
     drop(state_dir);

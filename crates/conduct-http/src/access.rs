@@ -27,7 +27,8 @@ use futures_util::StreamExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::daemon::{AuditLog, Author, now, random_id, user_name};
+use crate::clock::now;
+use crate::daemon::{AuditLog, Author, random_id, user_name};
 use crate::error::ApiError;
 
 pub(crate) use conduct_model::AccessRole as Role;

@@ -16,6 +16,7 @@ use crate::daemon::{
     SnapshotStore, StateSnapshots, UploadStore, random_id,
 };
 use crate::error::ApiError;
+use crate::event_store::EventStore;
 use crate::feed::Feed;
 
 /// Uploads at a time. Each needs a disk and a processor for its digest.
@@ -36,6 +37,7 @@ pub(crate) struct Shared {
     pub(crate) instances: Arc<dyn InstanceAccess>,
     pub(crate) snapshots: Arc<dyn SnapshotStore>,
     pub(crate) journal: Arc<dyn Journal>,
+    pub(crate) events: Arc<EventStore>,
     pub(crate) signals: Arc<dyn Signals>,
     /// Cancelled once the node has [settled](NodeHandle::settled).
     pub(crate) settled: CancellationToken,

@@ -25,7 +25,8 @@ use tokio_util::io::ReaderStream;
 
 use crate::access::{Caller, Role};
 use crate::app::{App, loaded_at, name_of};
-use crate::daemon::{SourceError, now, random_id};
+use crate::clock::now;
+use crate::daemon::{SourceError, random_id};
 use crate::error::ApiError;
 use crate::route::{BODY_TIME_MAX, Route};
 use crate::secrets::{check_secrets_are_set, no_key};
@@ -46,6 +47,7 @@ const UNSAVED_KINDS: &[&str] = &[
     "rebalancing",
     "trigger-call",
     "notifier-status",
+    "alerts",
 ];
 
 const BODY_BYTES_MAX: usize = 1 << 20;

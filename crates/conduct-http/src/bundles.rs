@@ -358,7 +358,7 @@ async fn archives(app: &App, view: &View, bundle: BundleId) -> Result<Response, 
     Ok((headers, body).into_response())
 }
 
-fn bundle(view: &View, id: BundleId, bundle: &BundleView, folder: &FilePath) -> Bundle {
+pub(crate) fn bundle(view: &View, id: BundleId, bundle: &BundleView, folder: &FilePath) -> Bundle {
     let descriptor = bundle.descriptor.as_deref();
     let unreadable = || "this node cannot read the bundle's record".to_owned();
     let error = bundle.error.clone();

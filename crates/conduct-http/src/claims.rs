@@ -20,6 +20,9 @@ use crate::app::App;
 use crate::daemon::random_id;
 use crate::error::ApiError;
 
+/// A bundle with this service name gets all logs and events, as in ConductR.
+pub const LOG_STORE_SERVICE: &str = "elastic-search";
+
 /// How long a node waits for another node to grant or withdraw a pending claim.
 const RIVAL_TIME_MAX: Duration = Duration::from_secs(3);
 
@@ -157,6 +160,13 @@ pub(crate) fn check(
         let (name, role) = (&person.name, person.role);
         let text = format!("taking over needs the role admin, and {name} has the role {role}");
         return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
+    }
+    let mut services = bundle.endpoints.values().filter_map(|it| it.service_name.as_ref());
+    if !caller.sees_all() && services.any(|it| it.eq_ignore_ascii_case(LOG_STORE_SERVICE)) {
+        let text = format!(
+            "the service {LOG_STORE_SERVICE} gets the logs of all bundles, so it needs a token without a scope"
+        );
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
     }
     for (owner, _) in owners.conflicts(bundle) {
         if !takes_over {

@@ -8,24 +8,25 @@ use std::io::{Read, Seek};
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use conduct_api::{
-    AuditEntry, AuditQuery, AuditVerification, Knowledge, LogPage, LogRequest, NodeUsage,
-    SavedAuthority, SavedState, SessionRequest, SnapshotList, SnapshotReason, StateSnapshot,
-    Timestamp,
+    AuditEntry, AuditQuery, AuditVerification, Forwarding, Knowledge, LogPage, LogRequest,
+    NodeUsage, SavedAuthority, SavedState, SessionRequest, SnapshotList, SnapshotReason,
+    StateSnapshot, SupportFile, Timestamp,
 };
 use conduct_listener::proxy_protocol::Ends;
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId, Wall};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId};
 use conduct_node::{Command, Event, Move, Reply, View, Why};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use prometheus_client::registry::Registry;
 use rand::TryRng;
-use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
+use crate::alert_log::AlertLog;
+use crate::event_store::{EventRequest, EventStore};
 use crate::external::ExternalAddress;
 
 /// Requests that wait for the node. It answers within microseconds; when the queue is full, callers
@@ -149,12 +150,6 @@ pub fn random_id() -> RequestId {
     RequestId::from_u128(random & !fixed | 0x4 << 76 | 0x2 << 62)
 }
 
-/// By the clock of this machine.
-pub(crate) fn now() -> Wall {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    Wall::from_millis(now.as_millis() as u64)
-}
-
 /// Everything that [`serve`](crate::serve) needs.
 pub struct Services {
     pub node: NodeHandle,
@@ -169,6 +164,7 @@ pub struct Services {
     pub instances: Arc<dyn InstanceAccess>,
     pub snapshots: Arc<dyn SnapshotStore>,
     pub journal: Arc<dyn Journal>,
+    pub events: Arc<EventStore>,
     pub signals: Arc<dyn Signals>,
     /// Metrics of the rest of the daemon. `/metrics` reports them with those of HTTP.
     pub registry: Registry,
@@ -338,6 +334,9 @@ pub enum SourceError {
 pub trait InstanceAccess: Send + Sync + 'static {
     fn usage(&self, node: NodeKey) -> BoxFuture<'_, Result<NodeUsage, SourceError>>;
 
+    /// The disk space of each instance on this node. It can take seconds.
+    fn disk_use(&self) -> BoxFuture<'_, Result<BTreeMap<InstanceId, u64>, SourceError>>;
+
     fn open_session(
         &self,
         node: NodeKey,
@@ -376,13 +375,28 @@ pub trait Journal: Send + Sync + 'static {
         request: LogRequest,
     ) -> BoxFuture<'_, Result<LogPage, SourceError>>;
 
-    /// The newest events that another node reported, oldest first. That node answers with
-    /// [`Server::events`](crate::Server::events).
+    /// The newest events on another node, oldest first, without those that every node has itself.
     fn events(
         &self,
         node: NodeKey,
         request: EventRequest,
     ) -> BoxFuture<'_, Result<Vec<Arc<Event>>, SourceError>>;
+
+    /// How far a node is with each log target.
+    fn forwarding(
+        &self,
+        node: NodeKey,
+    ) -> BoxFuture<'_, Result<BTreeMap<String, Forwarding>, SourceError>>;
+
+    /// The log, the metrics, the settings and the version of a daemon.
+    fn diagnostics(&self, node: NodeKey) -> BoxFuture<'_, Result<Vec<SupportFile>, SourceError>>;
+
+    /// Lets a voter record the alerts of this node.
+    fn record_alerts(
+        &self,
+        voter: NodeKey,
+        log: AlertLog,
+    ) -> BoxFuture<'_, Result<(), SourceError>>;
 
     /// What another node knows of the cluster.
     fn knowledge(&self, node: NodeKey) -> BoxFuture<'_, Result<Knowledge, SourceError>>;
@@ -393,14 +407,6 @@ pub trait Journal: Send + Sync + 'static {
         node: NodeKey,
         ports: Vec<u16>,
     ) -> BoxFuture<'_, Result<Vec<(u16, String)>, SourceError>>;
-}
-
-/// Asks one node for its newest events.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct EventRequest {
-    pub bundle: Option<BundleId>,
-    pub count: usize,
-    pub since: Option<Wall>,
 }
 
 /// Start signals of instances.

@@ -1,4 +1,4 @@
-//! Events: lists from all nodes, and streams of what this node reports.
+//! Events: lists from all nodes, and streams. `event_store.rs` keeps their history.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,16 +8,19 @@ use axum::extract::{Path, Query, RawQuery, State};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use conduct_api::{EventLine, EventQuery, Frame, Timestamp, paths};
-use conduct_model::{BundleId, NodeKey};
-use conduct_node::{Event, EventKind, MemberView, Status, View};
+use conduct_api::{EventLine, EventQuery, Frame, SILENT_HEADER, Timestamp, paths};
+use conduct_model::{BundleId, NodeKey, Span, Wall};
+use conduct_node::{Duty, Event, EventKind, MemberView, Status, View};
 use futures_util::future::join_all;
+use futures_util::stream;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::access::{Caller, Role};
 use crate::app::{App, host_of, name_of};
-use crate::daemon::{EventRequest, SourceError};
+use crate::daemon::SourceError;
 use crate::error::ApiError;
-use crate::feed::{Change, json_frame};
+use crate::event_store::{EventRequest, EventStore};
+use crate::feed::{Change, HEARTBEAT, event_stream, json_frame};
 use crate::route::Route;
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -44,7 +47,9 @@ pub(crate) fn routes() -> Vec<Route> {
             Role::View,
             paths::EVENT_STREAM,
             stream,
-            "Reports every event of this node by its name; `data` is the same as in `/v2/events`.",
+            "Reports every event by its name; `data` is the same as in `/v2/events`. A core node has the \
+             events of all nodes. `Last-Event-ID` also works after a restart, and on another node; there \
+             the events of the last 5 seconds come again.",
         )
         .event_stream(),
         Route::get(
@@ -93,18 +98,16 @@ async fn newest(
         count: if caller.sees_all() { count } else { COUNT_MAX as usize },
         since: query.since.map(|since| since.0),
     };
-    let mut events = app.feed.events(&request);
+    let mut events =
+        app.events.newest(request.clone(), |_| true).await.map_err(ApiError::internal)?;
     let others = reachable(view, |key, _| *key != view.node);
     let answers = ask_nodes(others, |node| app.journal.events(node, request.clone())).await;
-    for (_, answer) in &answers {
-        // All nodes report these events, so those of this node are enough.
-        let is_own = |event: &&Arc<Event>| !matches!(component(&event.kind), "state" | "cluster");
-        events.extend(answer.iter().flatten().filter(is_own).cloned());
-    }
+    events.extend(answers.iter().flat_map(|(_, answer)| answer).flatten().cloned());
     events.retain(|event| may_see(caller, view, event));
     events.sort_by_key(|event| (event.at, event.node, event.sequence));
+    events.dedup();
     events.drain(..events.len().saturating_sub(count));
-    let lines: Vec<EventLine> = events.iter().map(|event| line(view, event)).collect();
+    let lines: Vec<EventLine> = events.iter().map(|event| event_line(view, event)).collect();
     Ok(with_silent_nodes(view, &answers, Json(lines)))
 }
 
@@ -172,7 +175,7 @@ where
     join_all(nodes.into_iter().take(NODES_MAX).map(ask)).await
 }
 
-/// Adds a header with the hosts that did not answer.
+/// Adds a header with the hosts that did not answer, or are known not to.
 pub(crate) fn with_silent_nodes<T>(
     view: &View,
     answers: &Answers<T>,
@@ -180,17 +183,26 @@ pub(crate) fn with_silent_nodes<T>(
 ) -> Response {
     let mut response = response.into_response();
     let silent = answers.iter().filter(|(_, answer)| answer.is_err());
-    let silent: Vec<String> = silent.map(|(node, _)| host_of(view, *node)).collect();
+    let is_away = |member: &MemberView| !matches!(member.status, Status::Alive | Status::Left);
+    let away = view.members.iter().filter(|(key, it)| **key != view.node && is_away(it));
+    let silent = silent.map(|(node, _)| node).chain(away.map(|(node, _)| node));
+    let silent: Vec<String> = silent.map(|node| host_of(view, *node)).collect();
     if !silent.is_empty()
         && let Ok(silent) = HeaderValue::from_str(&silent.join(","))
     {
-        response.headers_mut().insert("conduct-silent", silent);
+        response.headers_mut().insert(SILENT_HEADER, silent);
     }
     response
 }
 
-fn line(view: &View, event: &Event) -> EventLine {
+/// Whether every node reports an event like this one by itself, when it learns of a change.
+pub fn is_reported_by_all(event: &Event) -> bool {
+    matches!(component(&event.kind), "state" | "cluster")
+}
+
+pub fn event_line(view: &View, event: &Event) -> EventLine {
     EventLine {
+        id: format!("{}-{}-{}", event.node.short(), event.at.as_millis(), event.sequence),
         timestamp: Timestamp(event.at),
         event: format!("conductr.{}.{}", component(&event.kind), event.kind.name()),
         description: event.describe(&|node| host_of(view, node)),
@@ -246,13 +258,84 @@ async fn stream(
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let views = app.node.views();
-    app.feed.follow(&headers, move |change| match change {
-        Change::Event(event) if may_see(&caller, &views.borrow(), event) => {
-            vec![json_frame(event.kind.name(), &line(&views.borrow(), event))]
+    let _slot = app.feed.reserve_stream()?;
+    let (mut positions, own) = (app.events.positions(), app.node.views().borrow().node.short());
+    let newest = *positions.borrow_and_update();
+    let last =
+        headers.get("last-event-id").and_then(|id| id.to_str().ok()).filter(|id| !id.is_empty());
+    let position = match last
+        .map(|id| id.split_once('-').and_then(|(node, it)| Some((node, it.parse().ok()?))))
+    {
+        None => Some(newest),
+        Some(None) => None,
+        Some(Some((node, position))) if node == own => {
+            let is_complete =
+                app.events.reaches_back_to(position).await.map_err(ApiError::internal)?;
+            is_complete.then_some(position.min(newest))
         }
-        _ => Vec::new(),
-    })
+        Some(Some((_, position))) => {
+            let time =
+                EventStore::time_of(position).as_millis().saturating_sub(OVERLAP.as_millis());
+            // An agent has only its own events.
+            let view = app.view().await?;
+            let is_core =
+                view.members.get(&view.node).and_then(|it| it.duty).is_none_or(Duty::is_core);
+            is_core.then_some(EventStore::position_at(Wall::from_millis(time)).min(newest))
+        }
+    };
+    let Some(position) = position else {
+        return Ok(event_stream(stream::iter([Frame::event("lagged", "").text()])));
+    };
+    let follower = Follower { app, caller, own, position, positions, _slot };
+    Ok(event_stream(stream::unfold(follower, |mut it| async move {
+        it.next().await.map(|text| (text, it))
+    })))
+}
+
+/// An event reaches two nodes within this time, by their clocks.
+const OVERLAP: Span = Span::secs(5);
+const CHUNK_EVENTS_MAX: usize = 64;
+
+/// It remembers only its position, so a slow client costs no memory and misses nothing.
+struct Follower {
+    app: App,
+    caller: Caller,
+    /// The beginning of all ids.
+    own: String,
+    position: u64,
+    positions: watch::Receiver<u64>,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Follower {
+    /// The next frames; nothing at the end of the stream.
+    async fn next(&mut self) -> Option<String> {
+        let heartbeat = tokio::time::Instant::now() + HEARTBEAT;
+        loop {
+            self.positions.mark_unchanged();
+            let events = self.app.events.after(self.position, CHUNK_EVENTS_MAX).await;
+            let events =
+                events.inspect_err(|error| tracing::warn!(%error, "could not read events")).ok()?;
+            let (view, mut text) = (Arc::clone(&self.app.node.views().borrow()), String::new());
+            for stored in events.iter().filter(|it| may_see(&self.caller, &view, &it.event)) {
+                let frame = json_frame(stored.event.kind.name(), &event_line(&view, &stored.event));
+                text += &Frame { id: Some(format!("{}-{}", self.own, stored.position)), ..frame }
+                    .text();
+            }
+            match events.last() {
+                Some(last) => self.position = last.position,
+                None => tokio::select! {
+                    biased;
+                    () = self.app.feed.stopped() => return None,
+                    () = tokio::time::sleep_until(heartbeat) => return Some(Frame::HEARTBEAT.to_owned()),
+                    changed = self.positions.changed() => changed.ok()?,
+                },
+            }
+            if !text.is_empty() {
+                return Some(text);
+            }
+        }
+    }
 }
 
 #[derive(utoipa::IntoParams)]

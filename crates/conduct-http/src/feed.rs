@@ -4,7 +4,7 @@
 //! reads slowly costs no more than its connection. When it is further behind than the log reaches,
 //! it gets the event `lagged`, and the stream ends.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,7 +14,6 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use conduct_api::{Frame, ServiceHost, UniqueAddress};
-use conduct_model::BundleId;
 use conduct_node::{Event, EventKind, View};
 use futures_util::stream::{self, Stream, StreamExt as _};
 use serde::Serialize;
@@ -23,22 +22,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use crate::daemon::{AuditLog, EventRequest, NodeHandle, random_id};
+use crate::daemon::{AuditLog, NodeHandle, random_id};
 use crate::error::ApiError;
+use crate::event_store::EventStore;
 
 /// Changes from which a client can continue.
 const CHANGES_MAX: usize = 4096;
-/// Events that are kept for each bundle, however many there are of others.
-const BUNDLE_EVENTS_MAX: usize = 100;
-/// Bundles of which events are kept.
-const BUNDLES_MAX: usize = 2048;
 /// Event streams at a time, on all ports.
 const STREAMS_MAX: usize = 8192;
 /// What is prepared for one stream at a time.
 const CHUNK_BYTES_MAX: usize = 32 * 1024;
 const CHUNK_CHANGES_MAX: usize = 256;
 /// Old clients count heartbeats and read the state again after every third.
-const HEARTBEAT: Duration = Duration::from_secs(1);
+pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Change {
@@ -70,7 +66,6 @@ struct Log {
     changes: VecDeque<Arc<Change>>,
     /// Sequence number of the next change.
     next: u64,
-    bundles: BTreeMap<BundleId, VecDeque<Arc<Event>>>,
 }
 
 impl Feed {
@@ -90,36 +85,12 @@ impl Feed {
 
     fn push(&self, change: Change) {
         let mut log = self.log();
-        if let Change::Event(event) = &change {
-            log.keep(event);
-        }
         log.changes.push_back(Arc::new(change));
         if log.changes.len() > CHANGES_MAX {
             log.changes.pop_front();
         }
         log.next += 1;
         self.next.send_replace(log.next);
-    }
-
-    /// The newest events that this node has reported, oldest first.
-    pub(crate) fn events(&self, request: &EventRequest) -> Vec<Arc<Event>> {
-        let log = self.log();
-        let is_wanted = |event: &&Arc<Event>| request.since.is_none_or(|since| event.at >= since);
-        let mut found: Vec<Arc<Event>> = match &request.bundle {
-            Some(bundle) => {
-                let events = log.bundles.get(bundle).into_iter().flatten().rev();
-                events.filter(is_wanted).take(request.count).cloned().collect()
-            }
-            None => {
-                let events = log.changes.iter().rev().filter_map(|change| match &**change {
-                    Change::Event(event) => Some(event),
-                    _ => None,
-                });
-                events.filter(is_wanted).take(request.count).cloned().collect()
-            }
-        };
-        found.reverse();
-        found
     }
 
     pub(crate) fn open_streams(&self) -> usize {
@@ -186,22 +157,6 @@ impl Log {
     /// Sequence number of the oldest change.
     fn first(&self) -> u64 {
         self.next - self.changes.len() as u64
-    }
-
-    fn keep(&mut self, event: &Arc<Event>) {
-        let Some(bundle) = event.bundle else { return };
-        let events = self.bundles.entry(bundle).or_default();
-        events.push_back(Arc::clone(event));
-        if events.len() > BUNDLE_EVENTS_MAX {
-            events.pop_front();
-        }
-        if self.bundles.len() > BUNDLES_MAX {
-            let newest = |events: &VecDeque<Arc<Event>>| events.back().map(|it| it.sequence);
-            let oldest = self.bundles.iter().min_by_key(|(_, events)| newest(events));
-            if let Some(oldest) = oldest.map(|(bundle, _)| *bundle) {
-                self.bundles.remove(&oldest);
-            }
-        }
     }
 }
 
@@ -340,9 +295,10 @@ fn with_author(mut event: Arc<Event>, audit: &dyn AuditLog) -> Arc<Event> {
     event
 }
 
-/// Fills the feed until the daemon stops.
+/// Fills the feed and the store of events until the daemon stops.
 pub(crate) async fn fill(
     feed: Arc<Feed>,
+    store: Arc<EventStore>,
     node: NodeHandle,
     audit: Arc<dyn AuditLog>,
     mut finders: Vec<FindChanges>,
@@ -356,7 +312,11 @@ pub(crate) async fn fill(
     loop {
         tokio::select! {
             event = events.recv() => match event {
-                Ok(event) => feed.push(Change::Event(with_author(event, &*audit))),
+                Ok(event) => {
+                    let event = with_author(event, &*audit);
+                    store.add(Arc::clone(&event));
+                    feed.push(Change::Event(event));
+                }
                 Err(RecvError::Lagged(missed)) => {
                     tracing::warn!(missed, "events came faster than they could be kept");
                     feed.push(Change::Gap);

@@ -5,18 +5,23 @@
 //! handler runs. What else the daemon provides is behind the traits in `daemon`.
 
 mod access;
+mod alert_log;
+mod alerts;
 mod app;
 mod audit;
 mod backups;
 mod bundles;
 mod claims;
+mod clock;
 mod daemon;
 mod deployments;
 mod error;
+mod event_store;
 mod events;
 mod external;
 mod feed;
 mod instances;
+mod log_targets;
 mod logs;
 mod members;
 mod metrics;
@@ -29,24 +34,33 @@ mod route;
 mod routes;
 mod schedules;
 mod secrets;
+mod series;
 mod server;
 mod services;
 mod snapshots;
+mod statsd;
 mod status;
+mod support;
 mod tokens;
 mod uploads;
 mod volumes;
 mod webhooks;
 
+pub use alert_log::AlertLog;
+pub use alerts::no_quorum;
 pub use app::host_of;
 pub use backups::saved_state;
+pub use claims::LOG_STORE_SERVICE;
 pub use daemon::{
-    ArchiveSource, AuditEntries, AuditLog, Author, Authority, ChangeError, EventRequest,
-    InstanceAccess, Journal, LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, ReadSeek,
-    SecretCipher, Services, SessionStream, Settings, Signals, SnapshotStore, SourceError,
-    StateSnapshots, Upload, UploadError, UploadStore, random_id,
+    ArchiveSource, AuditEntries, AuditLog, Author, Authority, ChangeError, InstanceAccess, Journal,
+    LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, ReadSeek, SecretCipher, Services,
+    SessionStream, Settings, Signals, SnapshotStore, SourceError, StateSnapshots, Upload,
+    UploadError, UploadStore, random_id,
 };
+pub use event_store::{EventRequest, EventStore, StoredEvent};
+pub use events::{event_line, is_reported_by_all};
 pub use external::{ExternalAddress, ExternalError};
+pub use log_targets::LogTarget;
 pub use proxies::exposed_endpoints;
 pub use recovery::knowledge;
 pub use server::{AdminSocket, Listeners, Server, serve};

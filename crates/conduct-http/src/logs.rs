@@ -8,9 +8,10 @@ use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use axum::{Extension, Json};
 use conduct_api::{
-    Frame, LogLine, LogPage, LogPart, LogPositions, LogQuery, LogRequest, Timestamp, paths,
+    Frame, LogLine, LogPage, LogPart, LogPattern, LogPositions, LogQuery, LogRequest, Timestamp,
+    paths,
 };
-use conduct_model::NodeKey;
+use conduct_model::{BundleId, NodeKey};
 use conduct_node::{BundleView, Duty, View};
 use futures_util::stream;
 use tokio::sync::OwnedSemaphorePermit;
@@ -18,7 +19,8 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::access::{Caller, Role};
 use crate::app::{App, host_of};
-use crate::daemon::{SourceError, now};
+use crate::clock::now;
+use crate::daemon::SourceError;
 use crate::error::{ApiError, STOPPING};
 use crate::events::{Answers, ask_nodes, count, reachable, with_silent_nodes};
 use crate::feed::{event_stream, json_frame};
@@ -40,6 +42,28 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
+/// The newest lines of a bundle on all nodes.
+pub(crate) async fn newest_lines(
+    app: &App,
+    bundle: BundleId,
+    count: usize,
+) -> Result<Vec<LogLine>, ApiError> {
+    let request = LogRequest {
+        bundle,
+        instance: None,
+        except: Vec::new(),
+        since: None,
+        stream: None,
+        grep: None,
+        level: None,
+        part: LogPart::Newest(count),
+    };
+    Ok(LogReader { app: Arc::clone(app), request, positions: BTreeMap::new(), begun_at: None }
+        .read()
+        .await?
+        .lines)
+}
+
 async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -47,6 +71,7 @@ async fn list(
     Query(query): Query<LogQuery>,
 ) -> Result<Response, ApiError> {
     let (view, bundle) = app.bundle(&caller, &name).await?;
+    query.grep.as_deref().map(str::parse::<LogPattern>).transpose().map_err(ApiError::malformed)?;
     let executions = view.bundles.get(&bundle).map(|it| &it.instances);
     let running = executions.into_iter().flatten();
     let running = running.filter(|(_, it)| query.previous && it.state.takes_room());
@@ -56,6 +81,8 @@ async fn list(
         except: running.map(|(instance, _)| *instance).collect(),
         since: query.since,
         stream: query.stream,
+        grep: query.grep,
+        level: query.level,
         part: match query.job && query.follow {
             true => LogPart::After(LogPositions::new()),
             false => LogPart::Newest(count(query.count, "lines", &bundle.to_string())?),

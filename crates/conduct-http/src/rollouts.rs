@@ -20,7 +20,7 @@ use conduct_node::{
 use crate::access::{Caller, Role};
 use crate::app::{App, host_of, name_of};
 use crate::claims;
-use crate::daemon::now;
+use crate::clock::now;
 use crate::error::ApiError;
 use crate::route::Route;
 use crate::secrets::check_secrets_are_set;

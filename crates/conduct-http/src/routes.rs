@@ -21,9 +21,9 @@ use crate::app::App;
 use crate::error::ApiError;
 use crate::route::Route;
 use crate::{
-    audit, backups, bundles, deployments, events, instances, logs, members, metrics, policies,
-    proxies, recovery, rollouts, schedules, secrets, services, snapshots, status, tokens, uploads,
-    volumes, webhooks,
+    alerts, audit, backups, bundles, deployments, events, instances, log_targets, logs, members,
+    metrics, policies, proxies, recovery, rollouts, schedules, secrets, services, snapshots,
+    status, support, tokens, uploads, volumes, webhooks,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,7 +67,12 @@ fn sections() -> Vec<Section> {
         section("Backups", Port::Control, backups::routes()),
         section("Recovery", Port::Control, recovery::routes()),
         section("Routes for proxies", Port::Control, proxies::routes()),
-        section("Health", Port::Control, metrics::routes()),
+        section("Log targets", Port::Control, log_targets::routes()),
+        section(
+            "Health",
+            Port::Control,
+            [metrics::routes(), alerts::routes(), support::routes()].concat(),
+        ),
         section("Other", Port::Control, others),
         section("Status service", Port::Status, status::routes()),
         section("Service locator", Port::Locator, services::routes()),

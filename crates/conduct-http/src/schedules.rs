@@ -18,7 +18,8 @@ use jiff::tz::TimeZone;
 
 use crate::access::{Caller, Role};
 use crate::app::App;
-use crate::daemon::{NodeHandle, now, random_id};
+use crate::clock::now;
+use crate::daemon::{NodeHandle, random_id};
 use crate::error::ApiError;
 use crate::members::change;
 use crate::policies::current_view;

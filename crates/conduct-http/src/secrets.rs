@@ -12,7 +12,7 @@ use conduct_node::{Command, Secret, View};
 
 use crate::access::{Caller, Role};
 use crate::app::{App, schedule_of};
-use crate::daemon::now;
+use crate::clock::now;
 use crate::error::ApiError;
 use crate::members::change;
 use crate::route::Route;

@@ -12,12 +12,12 @@ use conduct_listener::proxy_protocol::Ends;
 use conduct_listener::{
     ConnectionError, HttpSettings, Listener, SlowRequest, WhenFull, serve_http,
 };
-use conduct_node::Event;
 use conduct_tls::{Tls, speaks_tls};
 use futures_util::TryFutureExt as _;
+use futures_util::future::OptionFuture;
 use hyper::body::Incoming;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UdpSocket, UnixListener};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -25,8 +25,9 @@ use tokio_util::task::TaskTracker;
 use tower::Service;
 
 use crate::access::{AccessRules, Connection, Transport, protect_response};
-use crate::app::{PerView, Shared, UPLOADS_MAX};
-use crate::daemon::{AuditLog, Author, EventRequest, Services, Settings, random_id};
+use crate::alerts;
+use crate::app::{App, PerView, Shared, UPLOADS_MAX};
+use crate::daemon::{AuditLog, Author, Services, Settings, random_id};
 use crate::error::complete_error;
 use crate::feed::{self, Feed};
 use crate::members::agent_changes;
@@ -45,6 +46,7 @@ pub struct Listeners {
     pub admin: AdminSocket,
     pub status: TcpListener,
     pub locator: TcpListener,
+    pub statsd: Option<UdpSocket>,
 }
 
 /// A socket for the control API, whose callers need no token.
@@ -55,17 +57,17 @@ pub struct AdminSocket {
     pub user: u32,
 }
 
-#[derive(Debug)]
 pub struct Server {
-    feed: Arc<Feed>,
+    app: App,
+    metrics: Arc<Metrics>,
     proxies: Arc<Proxies>,
     tasks: TaskTracker,
 }
 
 impl Server {
-    /// The newest events of this node, for another node that asks for them.
-    pub fn events(&self, request: &EventRequest) -> Vec<Arc<Event>> {
-        self.feed.events(request)
+    /// The text of `/metrics`, or why there is none.
+    pub async fn metrics(&self) -> String {
+        self.metrics.scrape(&self.app).await.unwrap_or_else(|error| error.text)
     }
 
     /// The ingress of this node leads requests as the view with this routing version says. Instances
@@ -104,6 +106,7 @@ pub fn serve(
         instances: services.instances,
         snapshots: services.snapshots,
         journal: services.journal,
+        events: Arc::clone(&services.events),
         signals: services.signals,
         settled: CancellationToken::new(),
         feed: Arc::clone(&feed),
@@ -114,12 +117,18 @@ pub fn serve(
 
     let tasks = TaskTracker::new();
     let changes = vec![agent_changes(), host_changes()];
-    tasks.spawn(feed::fill(Arc::clone(&feed), node.clone(), Arc::clone(&audit), changes));
+    tasks.spawn(feed::fill(feed, services.events, node.clone(), Arc::clone(&audit), changes));
     let count = count_events(Arc::clone(&metrics), node.events());
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(count));
     let report = Arc::clone(&proxies).report_to(node.clone());
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(report));
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(report_due_times(node.clone())));
+    let (for_metrics, own_metrics) = (Arc::clone(&app), Arc::clone(&metrics));
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(async move {
+        let statsd = listeners.statsd.map(|socket| own_metrics.statsd.receive(socket));
+        let alerts = alerts::watch(Arc::clone(&for_metrics), Arc::clone(&own_metrics));
+        tokio::join!(own_metrics.follow_scrapes(&for_metrics), alerts, OptionFuture::from(statsd));
+    }));
     let settled = app.settled.clone();
     tasks.spawn(async move {
         node.settled().await;
@@ -155,7 +164,7 @@ pub fn serve(
         let audit = Arc::clone(&audit);
         tasks.spawn(serve_port(socket, tls, router, audit, tasks.clone(), shutdown.clone()));
     }
-    Server { feed, proxies, tasks }
+    Server { app, metrics, proxies, tasks }
 }
 
 /// Connections to one port.

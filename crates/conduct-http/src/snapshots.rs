@@ -15,7 +15,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::access::{Caller, Role};
 use crate::app::{App, host_of};
-use crate::daemon::now;
+use crate::clock::now;
 use crate::error::ApiError;
 use crate::members::change;
 use crate::route::{JSON_LINES, Route};

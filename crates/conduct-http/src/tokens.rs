@@ -10,7 +10,8 @@ use conduct_node::{AccessToken, Command};
 
 use crate::access::{ANYONE, Caller, Role};
 use crate::app::App;
-use crate::daemon::{Author, now, random_id};
+use crate::clock::now;
+use crate::daemon::{Author, random_id};
 use crate::error::ApiError;
 use crate::members::change;
 use crate::route::Route;
@@ -33,7 +34,7 @@ pub(crate) fn routes() -> Vec<Route> {
         .json::<Access>(),
         Route::get(
             ANYONE,
-            "/v2/authority",
+            paths::AUTHORITY,
             authority,
             "Returns the certificate of the cluster's authority, for clients that take a file with \
              it. Compare its SHA-256 fingerprint with the end of a login string before you use it.",

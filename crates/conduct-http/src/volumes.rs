@@ -14,7 +14,7 @@ use conduct_node::{
 
 use crate::access::{Caller, Role};
 use crate::app::{App, host_of};
-use crate::daemon::now;
+use crate::clock::now;
 use crate::error::ApiError;
 use crate::members::{find, is_gone};
 use crate::route::Route;

@@ -1,4 +1,4 @@
-//! Triggers, which deploy new images, and notifiers, which report rollouts and failed jobs.
+//! Triggers, which deploy new images, and notifiers, which report alerts, rollouts and failed jobs.
 //!
 //! This file stores them, and accepts webhooks. One daemon acts on them for the whole cluster:
 //! `conductd`, `triggers.rs` and `notifiers.rs`.
@@ -23,8 +23,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::access::{ANYONE, Caller, Role, hashed, matches};
+use crate::alert_log::AlertLog;
 use crate::app::App;
-use crate::daemon::{SecretCipher, now, random_id};
+use crate::clock::now;
+use crate::daemon::{SecretCipher, random_id};
 use crate::error::ApiError;
 use crate::members::change;
 use crate::policies::{current_view, service};
@@ -447,6 +449,10 @@ pub struct Notifier {
 pub struct NotifierSecret {
     pub url: String,
     pub signing: String,
+    /// The sender of mail.
+    pub from: Option<String>,
+    /// Empty for a webhook.
+    pub to: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -549,6 +555,32 @@ impl Notifier {
                 );
             }
         }
+        for (source, AlertLog(alerts)) in view.objects.iter() {
+            for (alert, ended) in alerts {
+                // Subjects can have characters that a header cannot.
+                let id = format!(
+                    "{source:.7}/{}/{}",
+                    Digest::of(format!("{} {}", alert.name, alert.subject).as_bytes()).short(),
+                    alert.since.0.as_millis()
+                );
+                add(
+                    &id,
+                    "alertFiring",
+                    alert.since,
+                    format!("{}: {}", alert.name, alert.message),
+                    json!(alert),
+                );
+                if let Some(ended) = ended {
+                    add(
+                        &id,
+                        "alertResolved",
+                        Timestamp(ended),
+                        format!("Resolved: {} {}.", alert.name, alert.subject),
+                        json!(alert),
+                    );
+                }
+            }
+        }
         let oldest = now()
             .as_millis()
             .saturating_sub(NOTIFICATION_AGE_MAX.as_millis())
@@ -591,11 +623,21 @@ async fn set_notifier(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
-    Json(NotifierRequest { url }): Json<NotifierRequest>,
+    Json(NotifierRequest { url, from, to }): Json<NotifierRequest>,
 ) -> Result<Json<Webhook>, ApiError> {
     check_name(&name)?;
-    let target = origin(&url, &["https", "http"])
-        .ok_or_else(|| ApiError::malformed("the URL begins with https:// or http://"))?;
+    let target = origin(&url, &["https", "http", "smtps", "smtp"]).ok_or_else(|| {
+        ApiError::malformed("the URL begins with https://, http://, smtps:// or smtp://")
+    })?;
+    let is_mail = target.starts_with("smtp");
+    if from.is_some() != is_mail
+        || to.is_empty() == is_mail
+        || from.iter().chain(&to).any(|it| !it.contains('@'))
+    {
+        return Err(ApiError::malformed(
+            "mail needs the addresses --from and --to, and a webhook has none",
+        ));
+    }
     let view = current_view(&app).await?;
     if view.objects.version::<Notifier>(&name).is_none()
         && view.objects.count::<Notifier>() >= NOTIFIERS_MAX
@@ -610,7 +652,7 @@ async fn set_notifier(
         &app,
         &caller,
         &name,
-        &NotifierSecret { url, signing: signing.clone() },
+        &NotifierSecret { url, signing: signing.clone(), from, to },
     )
     .await?;
     app.send(Command::delete::<NotifierStatus>(&name)).await?;
