@@ -1,5 +1,6 @@
 //! `conduct events`
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use conduct_api::EventLine;
@@ -10,6 +11,9 @@ use tokio::time::Instant;
 use crate::errors::Error;
 use crate::session::{Format, Session};
 use crate::{Exit, Failure, Table, plain, times};
+
+/// Another node repeats some events. So many ids are remembered to leave them out.
+const SHOWN_MAX: usize = 1_000;
 
 /// Show what happened to a bundle or in the whole cluster
 #[derive(Debug, clap::Args)]
@@ -98,11 +102,12 @@ async fn follow(args: &Args, only: Option<&str>, session: &mut Session<'_>) -> R
         show(session, event, args.utc)?;
     }
     let (mut retry, mut last_id) = (Retry::default(), None);
+    let mut shown = earlier.into_iter().map(|it| it.id).collect();
     loop {
         match stream {
             Ok(open) => {
                 retry = Retry::default();
-                read(open, &mut last_id, only, args, session).await?;
+                read(open, (&mut last_id, &mut shown), only, args, session).await?;
             }
             Err(error) => retry.after(error, session)?,
         }
@@ -114,7 +119,7 @@ async fn follow(args: &Args, only: Option<&str>, session: &mut Session<'_>) -> R
 /// Shows events until the stream breaks off.
 async fn read(
     mut stream: EventStream,
-    last_id: &mut Option<String>,
+    (last_id, shown): (&mut Option<String>, &mut VecDeque<String>),
     only: Option<&str>,
     args: &Args,
     session: &mut Session<'_>,
@@ -126,8 +131,11 @@ async fn read(
             *last_id = None;
         } else if let Ok(event) = serde_json::from_str::<EventLine>(&frame.data)
             && only.is_none_or(|id| event.bundle_id.as_deref() == Some(id))
+            && (event.id.is_empty() || !shown.contains(&event.id))
         {
             show(session, &event, args.utc)?;
+            shown.push_front(event.id);
+            shown.truncate(SHOWN_MAX);
         }
     }
     Ok(())

@@ -45,6 +45,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         super::acls::warn_of_ports(session, bundle).await?;
     }
     super::cluster::warn_of_quarantine(session).await?;
+    super::alerts::warn_of_log_targets(session).await?;
     let failing: Vec<&Bundle> = bundles.iter().filter(|it| it.has_error).collect();
     for bundle in &failing {
         if let (problem, Some(help)) = split_error(bundle.error.as_deref().unwrap_or_default()) {

@@ -3,6 +3,7 @@
 
 mod acls;
 mod agents;
+mod alerts;
 mod apply;
 mod audit;
 mod autoscale;
@@ -23,12 +24,14 @@ mod info;
 mod init;
 mod load;
 mod load_license;
+mod log_target;
 mod login;
 mod login_registry;
 mod logout;
 mod logout_registry;
 mod logs;
 mod members;
+mod monitoring;
 mod node;
 mod notify;
 mod port_forward;
@@ -45,6 +48,7 @@ mod secret;
 mod service_names;
 mod snapshots;
 mod stop;
+mod support_bundle;
 mod token;
 mod top;
 mod trigger;
@@ -118,6 +122,10 @@ commands! {
     Cp => cp needs Deploy,
     PortForward => port_forward needs Deploy,
     Events => events needs View,
+    Alerts => alerts needs View,
+    LogTarget => log_target needs Admin,
+    Monitoring => monitoring needs Admin,
+    SupportBundle => support_bundle needs Admin,
     Audit => audit needs Admin,
     Watch => watch needs View,
     Members => members needs View,

@@ -13,7 +13,7 @@ use crate::{Exit, Failure, OrFail as _, Table, plain};
 const GREETING_TIME_MAX: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Report rollouts and failed jobs to a webhook, such as that of Slack
+/// Report alerts, rollouts and failed jobs by mail or to a webhook, such as that of Slack
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example: conduct notify add team https://hooks.slack.com/services/T0/B0/XXXX"
@@ -29,8 +29,14 @@ enum Action {
     Add {
         /// Name of the notifier
         name: String,
-        /// URL that gets the notifications; - reads it from stdin
+        /// URL of a webhook, or smtps://USER:PASSWORD@HOST; - reads it from stdin
         url: String,
+        /// Sender of the mails
+        #[arg(long, value_name = "ADDRESS", requires = "to")]
+        from: Option<String>,
+        /// Recipient of the mails; repeatable
+        #[arg(long, value_name = "ADDRESS", requires = "from")]
+        to: Vec<String>,
     },
     /// List the notifiers, and whether their deliveries succeed
     List,
@@ -44,7 +50,14 @@ enum Action {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let client = session.client()?;
     match &args.action {
-        Action::Add { name, url } => add(name, url, session).await?,
+        Action::Add { name, url, from, to } => {
+            add(
+                name,
+                &NotifierRequest { url: read_url(url)?, from: from.clone(), to: to.clone() },
+                session,
+            )
+            .await?;
+        }
         Action::List => {
             let all: Vec<Notifier> = session.answer(client.list(paths::NOTIFIERS)).await?;
             let mut table = Table::new(&["NAME", "TARGET", "PENDING", "PROBLEM"]);
@@ -77,17 +90,17 @@ pub(super) fn read_url(argument: &str) -> Result<String, Failure> {
     Ok(if argument == "-" { line.trim() } else { argument }.to_owned())
 }
 
-async fn add(name: &str, url: &str, session: &mut Session<'_>) -> Result<(), Error> {
+async fn add(
+    name: &str,
+    request: &NotifierRequest,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
     let client = session.client()?;
-    let hook: Webhook = session
-        .checked(client.put(paths::NOTIFIER, name, &NotifierRequest { url: read_url(url)? }))
-        .await?;
-    let text = format!(
-        "{} notifies {}.\nSecret of the signatures  {}\n",
-        plain(name),
-        plain(&hook.url),
-        plain(&hook.secret)
-    );
+    let hook: Webhook = session.checked(client.put(paths::NOTIFIER, name, request)).await?;
+    let mut text = format!("{} notifies {}.\n", plain(name), plain(&hook.url));
+    if request.to.is_empty() {
+        text += &format!("Secret of the signatures  {}\n", plain(&hook.secret));
+    }
     session.show(
         &if session.output.quiet { format!("{}\n", plain(&hook.secret)) } else { text },
         &json!(hook),

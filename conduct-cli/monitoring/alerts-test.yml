@@ -1,0 +1,50 @@
+# promtool test rules alerts-test.yml
+rule_files: [alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'conduct_quarantined{node="a"}', values: '0x49 1x20'}
+      - {series: 'conduct_member_down{node="a", member="b"}', values: '_x50 1x20'}
+      - {series: 'up{job="conduct", node="c"}', values: '1x49 0x20'}
+      - {series: 'conduct_bundle_crash_loop{bundle="never-ready"}', values: '0x49 1x20'}
+      - {series: 'conduct_bundle_restarts_total{bundle="crashes"}', values: '7x49 8+1x20'}
+      - {series: 'conduct_bundle_desired_instances{bundle="crashes"}', values: '2x70'}
+      - {series: 'conduct_bundle_restarts_total{bundle="lost-a-node"}', values: '0x54 9x15'}
+      - {series: 'conduct_bundle_desired_instances{bundle="lost-a-node"}', values: '9x70'}
+      - {series: 'conduct_bundle_missing_instances{bundle="waits"}', values: '0x49 1x20'}
+      - {series: 'conduct_bundle_missing_instances{bundle="starts"}', values: '0x57 1x12'}
+      - {series: 'conduct_volume_free_bytes{volume="fast"}', values: '1000-1x70'}
+      - {series: 'conduct_volume_free_bytes{volume="slow"}', values: '2000-1x70'}
+      - {series: 'conduct_volume_full{volume="full"}', values: '0x49 1x20'}
+      - {series: 'conduct_snapshot_interval_seconds{volume="old"}', values: '1200x70'}
+      - {series: 'conduct_snapshot_age_seconds{volume="old"}', values: '0+60x70'}
+      - {series: 'conduct_snapshot_interval_seconds{volume="never"}', values: '1200x70'}
+      - {series: 'conduct_snapshot_failures_total{volume="never"}', values: '0x49 1+1x20'}
+      - {series: 'conduct_certificate_end_seconds{node="a"}', values: '607500x70'}
+      - {series: 'conduct_ingress_requests_total{bundle="bad"}', values: '0+100x70'}
+      - {series: 'conduct_ingress_errors_total{bundle="bad"}', values: '0x49 10+10x20'}
+      - {series: 'conduct_ingress_requests_total{bundle="quiet"}', values: '0+1x70'}
+      - {series: 'conduct_ingress_errors_total{bundle="quiet"}', values: '0+1x70'}
+      - {series: 'conduct_log_target_up{target="t"}', values: '1x49 0x20'}
+      - {series: 'conduct_log_target_dropped_total{target="t"}', values: '0x49 5x20'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 35m
+        exp_samples: []
+      - expr: count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 60m
+        exp_samples:
+          - {labels: '{alertname="NoQuorum", node="a"}', value: 1}
+          - {labels: '{alertname="NodeDown", member="b"}', value: 1}
+          - {labels: '{alertname="NodeDown", member="c"}', value: 1}
+          - {labels: '{alertname="CrashLoop", bundle="never-ready"}', value: 1}
+          - {labels: '{alertname="CrashLoop", bundle="crashes"}', value: 1}
+          - {labels: '{alertname="InstancesMissing", bundle="waits"}', value: 1}
+          - {labels: '{alertname="VolumeFull", volume="fast"}', value: 1}
+          - {labels: '{alertname="VolumeFull", volume="full"}', value: 1}
+          - {labels: '{alertname="SnapshotTooOld", volume="old"}', value: 1}
+          - {labels: '{alertname="SnapshotTooOld", volume="never"}', value: 1}
+          - {labels: '{alertname="CertificateEnds", node="a"}', value: 1}
+          - {labels: '{alertname="HighErrorRate", bundle="bad"}', value: 1}
+          - {labels: '{alertname="LogTargetDown", target="t"}', value: 1}
+          - {labels: '{alertname="LogLinesDropped", target="t"}', value: 1}

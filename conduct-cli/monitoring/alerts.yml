@@ -1,0 +1,73 @@
+# The runbook in docs/guide/alerts.md has a section for each alert.
+groups:
+  - name: conduct
+    rules:
+      - alert: NoQuorum
+        expr: >-
+          conduct_quarantined == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} has no quorum and accepts no changes."
+      - alert: NodeDown
+        expr: >-
+          max by (member) (conduct_member_down) == 1
+          or max by (member) (label_replace(up{job="conduct"}, "member", "$1", "node", "(.*)")) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "The node {{ $labels.member }} is down."
+      - alert: CrashLoop
+        expr: >-
+          max by (bundle) (conduct_bundle_crash_loop) == 1
+          or max by (bundle) (increase(conduct_bundle_restarts_total[10m]) >= 3 * (conduct_bundle_desired_instances > 0))
+        labels: {severity: critical}
+        annotations:
+          summary: "Instances of {{ $labels.bundle }} fail again and again."
+      - alert: InstancesMissing
+        expr: >-
+          max by (bundle) (conduct_bundle_missing_instances) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.bundle }} misses {{ $value }} of its instances."
+      - alert: VolumeFull
+        expr: >-
+          max by (volume) (conduct_volume_full) == 1
+          or max by (volume) (max_over_time(predict_linear(conduct_volume_free_bytes[1h], 24 * 3600)[30m:5m]) < 0 and conduct_volume_free_bytes offset 40m)
+        labels: {severity: warning}
+        annotations:
+          summary: "The volume {{ $labels.volume }} is nearly full, or will be within 24 h."
+      - alert: SnapshotTooOld
+        expr: >-
+          max by (volume) (conduct_snapshot_age_seconds > 2 * conduct_snapshot_interval_seconds + 600 or (increase(conduct_snapshot_failures_total[1d]) >= 2 and conduct_snapshot_interval_seconds unless conduct_snapshot_age_seconds))
+        labels: {severity: warning}
+        annotations:
+          summary: "The volume {{ $labels.volume }} has had no snapshot for more than twice its interval."
+      - alert: CertificateEnds
+        expr: >-
+          conduct_certificate_end_seconds - time() < 7 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.node }} ends within 7 days."
+      - alert: HighErrorRate
+        expr: >-
+          sum by (bundle) (increase(conduct_ingress_errors_total[5m])) / (sum by (bundle) (increase(conduct_ingress_requests_total[5m])) >= 20) > 0.05
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.bundle }} fail."
+      - alert: LogTargetDown
+        expr: >-
+          conduct_log_target_up == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} cannot deliver to the log target {{ $labels.target }}."
+      - alert: LogLinesDropped
+        expr: >-
+          increase(conduct_log_target_dropped_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} has dropped lines for the log target {{ $labels.target }}."

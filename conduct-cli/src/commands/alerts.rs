@@ -1,0 +1,49 @@
+//! `conduct alerts`
+
+use conduct_api::{Alert, paths};
+use serde_json::json;
+
+use crate::errors::Error;
+use crate::session::Session;
+use crate::{Exit, Table, plain, times};
+
+/// List the problems that need a person
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: conduct alerts")]
+pub(crate) struct Args {}
+
+pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let client = session.client()?;
+    let alerts: Vec<Alert> = session.answer(client.list(paths::ALERTS)).await?;
+    let mut table = Table::new(&["ALERT", "SINCE", "MESSAGE"]);
+    for alert in &alerts {
+        table.row([&alert.name, &times::age(&alert.since.to_string()), &alert.message]);
+    }
+    session.show(
+        &if alerts.is_empty() { "No alert fires.\n".to_owned() } else { table.text() },
+        &json!(alerts),
+    )?;
+    if let Some(alert) =
+        alerts.iter().find(|it| ["CrashLoop", "InstancesMissing"].contains(&it.name.as_str()))
+    {
+        session.hint(format_args!(
+            "Details: {}",
+            session.command(&format!("why {}", plain(&alert.subject)))
+        ));
+    }
+    Ok(Exit::Done)
+}
+
+/// Lost logs show nowhere else in `conduct info`.
+pub(super) async fn warn_of_log_targets(session: &mut Session<'_>) -> Result<(), Error> {
+    // Servers of others have no such route.
+    let alerts: Vec<Alert> = session.client()?.list(paths::ALERTS).await.unwrap_or_default();
+    for alert in alerts.iter().filter(|it| it.name.starts_with("Log")) {
+        session.output.warning(format_args!(
+            "{} Details: {}",
+            plain(&alert.message),
+            session.command("log-target list")
+        ));
+    }
+    Ok(())
+}
