@@ -13,6 +13,7 @@ mod bundles;
 mod containers;
 mod core;
 mod ingress;
+mod monitoring;
 mod networks;
 mod snapshots;
 mod wrk;
@@ -48,6 +49,8 @@ const FIGURES: &[Figure] = &[
     Figure { name: "archives", measure: archives },
     Figure { name: "bundle", measure: bundles::large_bundle },
     Figure { name: "snapshot", measure: snapshots::second_snapshot },
+    Figure { name: "forward", measure: monitoring::forward },
+    Figure { name: "scrape", measure: monitoring::scrape },
     Figure { name: "place", measure: core::place_instances },
     Figure { name: "state", measure: core::exchange_state },
 ];

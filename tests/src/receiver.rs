@@ -80,7 +80,7 @@ fn serve(stream: TcpStream, status: &AtomicU16, accepted: &Mutex<Vec<Received>>)
             accepted.lock().unwrap_or_else(PoisonError::into_inner).push(request);
         }
         let response = format!(
-            "HTTP/1.1 {status} X\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{{}}"
+            "HTTP/1.1 {status} X\r\nContent-Type: application/json\r\nContent-Length: 16\r\n\r\n{{\"errors\":false}}"
         );
         reader.get_mut().write_all(response.as_bytes())?;
     }

@@ -52,10 +52,10 @@ impl Tracer {
     }
 }
 
-/// Threads that have ended count as traced.
+/// Threads that have ended count as traced. A write in the background can get a daemon killed at once.
 fn is_traced(task: &Path) -> bool {
     let status = fs::read_to_string(task.join("status")).unwrap_or_default();
-    !status.contains("TracerPid:\t0\n")
+    !status.contains("TracerPid:\t0\n") || status.contains("State:\tZ")
 }
 
 impl Drop for Tracer {

@@ -128,7 +128,7 @@ fn a_node_has_health_checks_and_metrics() {
     }
     let metrics = node.get("/metrics").unwrap();
     let kind = metrics.header("content-type").unwrap_or_default();
-    assert!(kind.starts_with("application/openmetrics-text"), "{kind}");
+    assert!(kind.starts_with("text/plain; version=0.0.4"), "{kind}");
     let text = metrics.text();
     for name in [
         "conduct_members{state=\"reachable\"} 1",
@@ -145,7 +145,6 @@ fn a_node_has_health_checks_and_metrics() {
     ] {
         assert!(text.contains(name), "{name} is not in {text}");
     }
-    assert!(text.ends_with("# EOF\n"));
     let synced = text.lines().find_map(|line| line.strip_prefix("conduct_sync_seconds_count "));
     let synced: Option<u64> = synced.and_then(|count| count.parse().ok());
     assert!(synced > Some(0), "{text}");

@@ -45,6 +45,7 @@ const OUTSIDE: &[&str] = &[
     "conduct-tests",
     "conduct-figures",
     "conduct-bundle-lib",
+    "conduct-logstore",
     "chirper-common",
     "chirper-friend",
     "chirper-chirp",

@@ -76,6 +76,29 @@ fn the_guide_to_automation_is_correct() {
 }
 
 #[test]
+fn the_guide_to_observability_is_correct() {
+    if !have("curl", "curl") || !have("prometheus", "prometheus") {
+        return;
+    }
+    let (cluster, receiver) = (Cluster::start(1), Receiver::start());
+    let variables = [
+        ("CONDUCTR_HOST", cluster[0].ip().to_string()),
+        ("PROMETHEUS", format!("{}:9090", cluster[0].ip())),
+        ("LOKI", receiver.url("")),
+        ("WEBHOOK", receiver.url("/chat")),
+    ];
+    transcript::run(&guide("observability.md"), &[], &variables);
+    let alert = receiver
+        .accepted()
+        .into_iter()
+        .find(|it| it.path == "/chat" && it.json()["event"] == "alertFiring");
+    assert_eq!(
+        alert.expect("an alert").json()["text"],
+        "CrashLoop: The starts of shop fail again and again."
+    );
+}
+
+#[test]
 fn the_guide_to_images_is_correct() {
     if !images::available() || !have("runc", "runc") || !have("curl", "curl") {
         return;

@@ -40,6 +40,7 @@ mod leaving;
 mod networks;
 mod node_failures;
 mod node_keys;
+mod observability;
 mod original_client;
 mod recovery;
 mod registry;

@@ -101,8 +101,14 @@ fn a_secret_reaches_instances_on_all_kinds_of_nodes_and_is_found_nowhere_else() 
     let mut in_memory = Vec::new();
     for node in cluster.nodes() {
         let bundle = format!("/v2/bundles/{id}");
-        let paths =
-            ["/v2/secrets", "/v2/bundles", "/v2/events?count=1000", "/v2/audit", "/metrics"];
+        let paths = [
+            "/v2/secrets",
+            "/v2/bundles",
+            "/v2/events?count=1000",
+            "/v2/audit",
+            "/metrics",
+            "/v2/support-bundle",
+        ];
         for path in paths.into_iter().chain([&*format!("{bundle}/logs"), &bundle]) {
             assert!(!node.get(path).unwrap().text().contains(&marker), "{path}");
         }

@@ -32,7 +32,12 @@ const TOOLS: &[Tool] = &[
         package: "docker.io",
         serves: "components of type docker on a real engine",
     },
-    Tool { program: "prometheus", package: "prometheus", serves: "autoscaling by a query" },
+    Tool {
+        program: "prometheus",
+        package: "prometheus",
+        serves: "metrics, alerts, autoscaling by a query",
+    },
+    Tool { program: "rsyslogd", package: "rsyslog-gnutls", serves: "logs by syslog, with TLS" },
     Tool { program: "restic", package: "restic", serves: "snapshots of volumes" },
     Tool { program: "umoci", package: "umoci", serves: "images in OCI layout" },
     Tool { program: "buildah", package: "buildah", serves: "build in Compose files" },
