@@ -366,7 +366,7 @@ pub enum StopReason {
 pub struct Runs {
     /// The latest time of the cron expression that was handled.
     pub last_due: Wall,
-    /// The same for [`Schedule::triggered_at`].
+    /// The same for `Schedule::triggered_at`.
     pub last_trigger: Wall,
     /// Oldest first.
     pub runs: Vec<Run>,
