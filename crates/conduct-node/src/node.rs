@@ -418,6 +418,7 @@ impl Node {
         }
         self.renew_writer_if_needed();
         self.follow_own_drain();
+        self.update_scheduler_drains();
         self.update_scheduler_assignments();
         self.update_scheduler_epoch_floor();
         let voters = self.shared.membership.voters().clone();

@@ -243,6 +243,7 @@ impl Node {
             self.shared.publish_about(bundle, EventKind::BundleRemoved);
         }
         self.shared.cluster = self.shared.cluster.emptied();
+        self.update_scheduler_drains();
         self.revision += 1;
         self.own_records_changed();
         self.shared.publish(EventKind::StateBegunAnew);
@@ -338,6 +339,7 @@ impl Node {
                 let on = self.shared.cluster.objects.get::<Drain>(&name).is_some();
                 let Ok(node) = name.parse::<NodeKey>() else { return };
                 self.follow_own_drain();
+                self.update_scheduler_drains();
                 if on != was_set {
                     self.shared.publish(EventKind::Draining { node, on });
                 }
@@ -621,6 +623,12 @@ impl Node {
             let (offer, instances) = (report.offer.clone(), instances.collect());
             self.shared.step_scheduler(SchedulerInput::Report { node, offer, instances });
         }
+    }
+
+    pub(crate) fn update_scheduler_drains(&mut self) {
+        let drains = self.shared.cluster.objects.iter::<Drain>();
+        let nodes = drains.filter_map(|(name, _)| name.parse().ok()).collect();
+        self.shared.step_scheduler(SchedulerInput::Drains(nodes));
     }
 
     /// Gives the scheduler all assignments, and the systems that this node may not decide for, at

@@ -449,6 +449,8 @@ pub struct ClusterView {
     nodes: BTreeMap<NodeKey, Node>,
     /// Nodes that came and went, by the time from which on they get instances again.
     flapping: BTreeSet<(Time, NodeKey)>,
+    /// Nodes that an operator drains. Their own reports say so only later.
+    pub(crate) drain_requests: BTreeSet<NodeKey>,
     changes: u64,
     new_offers: u64,
 }
@@ -504,6 +506,7 @@ impl ClusterView {
             role_matching,
             nodes: BTreeMap::new(),
             flapping: BTreeSet::new(),
+            drain_requests: BTreeSet::new(),
             changes: 0,
             new_offers: 0,
         }
@@ -683,6 +686,11 @@ impl ClusterView {
                 | InstanceReport::Superseded(_) => {}
             }
         }
+    }
+
+    pub(crate) fn set_drain_requests(&mut self, nodes: BTreeSet<NodeKey>) {
+        self.changes += u64::from(!self.drain_requests.is_subset(&nodes));
+        self.drain_requests = nodes;
     }
 
     /// A node is no member any more.

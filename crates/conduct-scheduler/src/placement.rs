@@ -235,8 +235,9 @@ fn unreported(_: &ClusterView, node: &Node, _: &NewInstance<'_>) -> Option<Rejec
 }
 
 /// An instance restarts on a drained node if its volumes are there.
-fn closed(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+fn closed(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
     node.closed()
+        .or_else(|| cluster.drain_requests.contains(&node.key).then_some(Closed::Draining))
         .filter(|why| *why != Closed::Draining || new.volume_node.is_none())
         .map(Rejection::Closed)
 }

@@ -54,6 +54,8 @@ pub enum SchedulerInput {
     Assignment { system: SystemName, assignment: Option<Arc<Assignment>> },
     /// This node cannot read a record of the system, and leaves it to others.
     Barred { system: SystemName, barred: bool },
+    /// All nodes that an operator drains.
+    Drains(BTreeSet<NodeKey>),
     /// After a recovery: owners need an epoch above this number, which the lost voters do not reach.
     EpochFloor(u64),
     Message {
@@ -233,6 +235,10 @@ impl Scheduler {
             SchedulerInput::Assignment { system, assignment } => {
                 return self.handle_assignment(&system, assignment);
             }
+            SchedulerInput::Drains(nodes) => {
+                self.cluster.set_drain_requests(nodes);
+                return self.offer_room();
+            }
             SchedulerInput::EpochFloor(floor) => self.elections.set_floor(now, floor),
             SchedulerInput::Barred { system, barred } => {
                 match barred {
@@ -282,7 +288,8 @@ impl Scheduler {
             (false, true) => self.effects.push(SchedulerEffect::Refill),
             (true, false) => {
                 // What it knows of the others is of no use to it any more.
-                self.cluster = ClusterView::new(self.role_rule);
+                let before = std::mem::replace(&mut self.cluster, ClusterView::new(self.role_rule));
+                self.cluster.drain_requests = before.drain_requests;
                 self.systems.clear();
                 let requested = std::mem::take(&mut self.requests).into_keys();
                 for system in std::mem::take(&mut self.desired).into_keys().chain(requested) {

@@ -3,7 +3,7 @@
 use conduct_model::{BundleId, VolumeId};
 use conduct_node::runtime::ExitStatus;
 use conduct_node::{Command, Refusal, Reply, VolumeAction, VolumeFailure, VolumeView};
-use conduct_sim::{Request, Sim, bundle, millis, secs};
+use conduct_sim::{DiskFault, Request, Sim, bundle, millis, secs};
 
 fn data() -> VolumeId {
     "db/data".parse().expect("an id")
@@ -191,6 +191,20 @@ fn a_drained_node_keeps_and_restarts_an_instance_with_a_volume_and_does_not_leav
     sim.command(0, Command::Drain { node, is_forced: true });
     sim.run(secs(10));
     assert_eq!(sim.running_of(db).count(), 0);
+}
+
+#[test]
+fn a_volume_does_not_move_to_a_drained_node_that_has_not_reported_its_drain_yet() {
+    for step in [1, 2] {
+        let (mut sim, db, home) = database();
+        let (drained, free) = ((home + step) % 3, (home + 3 - step) % 3);
+        let until = sim.now + millis(800);
+        sim.break_disk(drained, DiskFault::Stalled(until));
+        sim.ok(home, db, Request::Drain(drained));
+        ask(&mut sim, home, VolumeAction::Move { node: None, size_bytes: None });
+        sim.run(secs(20));
+        assert_eq!(sim.starts(db), [home, free]);
+    }
 }
 
 #[test]
