@@ -284,11 +284,14 @@ impl Site {
     }
 
     /// Waits until the databases have failed to write, and the cluster says why.
-    fn expect_no_space(&self, home: usize, events_before: &[Option<Value>]) {
+    fn expect_no_space(&self, home: usize, folders: &[PathBuf], events_before: &[Option<Value>]) {
         for (database, before) in self.databases.iter().zip(events_before) {
             let Database { name, id, writers } = database;
             eventually(&format!("{name} finds no space"), || {
                 let errors = format!("{:?}", writers.history().errors);
+                // The node gives up its reserve, and PostgreSQL removes old files. Redis would need many
+                // minutes to use that space.
+                folders.iter().for_each(|folder| drop(fill(folder)));
                 // Redis exits, and only its log says why. A node with a full disk cannot keep the log.
                 let says_why = || match self.storage {
                     // The code of PostgreSQL for a full disk.
@@ -325,7 +328,7 @@ impl Site {
     fn fill_up(&self, home: usize, folders: &[PathBuf]) -> Vec<PathBuf> {
         let before = Vec::from_iter(self.databases.iter().map(|it| self.last_full_event(home, it)));
         let fillers = Vec::from_iter(folders.iter().map(|folder| fill(folder)));
-        self.expect_no_space(home, &before);
+        self.expect_no_space(home, folders, &before);
         // The node still writes changes to its own store.
         for command in ["drain", "undrain"] {
             let ip = self.ip((home + 1) % 3);
@@ -346,7 +349,7 @@ impl Drop for Site {
 
 fn fill(folder: &Path) -> PathBuf {
     let path = folder.join("filler");
-    let mut file = File::options().create_new(true).append(true).open(&path).unwrap();
+    let mut file = File::options().create(true).append(true).open(&path).unwrap();
     let owner = folder.metadata().unwrap();
     std::os::unix::fs::fchown(&file, Some(owner.uid()), Some(owner.gid())).unwrap();
     for bytes in [1 << 24, 1 << 18, 1 << 12] {
