@@ -45,11 +45,13 @@ struct Counts {
     passed: u64,
     failed: u64,
     left_out: Vec<String>,
+    /// Why tests failed. The summary repeats it, because long logs are often cut in the middle.
+    panics: Vec<String>,
 }
 
 impl Counts {
     fn one(ok: bool) -> Counts {
-        Counts { passed: u64::from(ok), failed: u64::from(!ok), left_out: Vec::new() }
+        Counts { passed: u64::from(ok), failed: u64::from(!ok), ..Counts::default() }
     }
 }
 
@@ -73,12 +75,13 @@ pub(crate) fn run(words: &[String]) -> Result<(), String> {
             Counts::one(false)
         });
         let seconds = begun.elapsed().as_secs();
-        let Counts { passed, failed, left_out } = counts;
+        let Counts { passed, failed, left_out, panics } = counts;
         summary
             .push(format!("{:8} {passed:6} passed  {failed:4} failed  {seconds:5} s", layer.name));
         total.passed += passed;
         total.failed += failed;
         total.left_out.extend(left_out);
+        total.panics.extend(panics);
     }
     report(&summary, &total);
     if total.failed == 0 { Ok(()) } else { Err("some checks failed".to_owned()) }
@@ -101,6 +104,9 @@ fn choose(words: &[String]) -> Result<Vec<&'static Layer>, String> {
 
 fn report(summary: &[String], total: &Counts) {
     println!("\n── summary");
+    for panic in &total.panics {
+        println!("{panic}");
+    }
     for line in summary {
         println!("{line}");
     }
@@ -132,7 +138,7 @@ fn run_tests(targets: &[&str]) -> Result<Counts, String> {
         command.env("RUST_TEST_THREADS", (cores * 3).to_string());
     }
     let outcome = shown(command)?;
-    let mut counts = Counts::default();
+    let mut counts = Counts { panics: panics(&outcome.lines), ..Counts::default() };
     for line in &outcome.lines {
         if let Some((passed, failed)) = result_line(line) {
             counts.passed += passed;
@@ -146,6 +152,19 @@ fn run_tests(targets: &[&str]) -> Result<Counts, String> {
         return Err("the tests did not finish".to_owned());
     }
     Ok(counts)
+}
+
+/// The place and the beginning of the message of each panic.
+fn panics(lines: &[String]) -> Vec<String> {
+    const LINES_MAX: usize = 4;
+    const CHARS_MAX: usize = 900;
+    let places = lines.iter().enumerate().filter(|(_, line)| line.contains(" panicked at "));
+    let message = |(at, _)| {
+        let lines: &[String] = &lines[at..];
+        let lines = lines.iter().take_while(|line| !line.contains("backtrace")).take(LINES_MAX);
+        lines.map(|line| line.chars().take(CHARS_MAX).collect())
+    };
+    places.flat_map(message).collect()
 }
 
 /// Reads `test result: ok. 12 passed; 0 failed; …`.
@@ -164,7 +183,7 @@ fn seeds(range: &str) -> Result<Counts, String> {
         passed: played - failed,
         // The simulator also fails if a rule was never tested.
         failed: if outcome.ok { failed } else { failed.max(1) },
-        left_out: Vec::new(),
+        ..Counts::default()
     })
 }
 
