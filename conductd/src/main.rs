@@ -6,6 +6,7 @@ mod archives;
 mod audit;
 mod audit_files;
 mod autoscaling;
+mod client_program;
 mod clock;
 mod cuts;
 mod diagnostics;

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use conduct_api::{LogPage, LogRequest};
-use conduct_http::{EventRequest, EventStore, NodeHandle, is_reported_by_all};
+use conduct_http::{EventRequest, EventStore, History, NodeHandle, is_reported_by_all};
 use conduct_model::NodeKey;
 use conduct_net::{IncomingStream, Net, RequestHandler};
 use conduct_node::{Command, Duty, Event, View};
@@ -36,6 +36,7 @@ pub(crate) struct PeerHandler {
     pub(crate) runtime: Arc<OnceLock<Runtime>>,
     pub(crate) ingress_ip: Option<IpAddr>,
     pub(crate) events: Arc<EventStore>,
+    pub(crate) history: Arc<History>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) diagnostics: Diagnostics,
     /// Only where this node has the cluster's authority.
@@ -56,6 +57,7 @@ impl RequestHandler for PeerHandler {
                     Some(runtime) => with_causes(read_own_usage(runtime.clone()).await),
                     None => Err("this node is starting".to_owned()),
                 }),
+                Ok(PeerRequest::History(request)) => json(&Ok(self.history.read(request))),
                 Ok(PeerRequest::Knowledge) => {
                     json(&Ok(conduct_http::knowledge(&self.views.borrow(), self.signer.is_some())))
                 }

@@ -11,9 +11,10 @@ use conduct_api::{
     SnapshotReason, SupportFile,
 };
 use conduct_http::{
-    AlertLog, EventRequest, InstanceAccess, Journal, SessionStream, SourceError, StoredEvent,
+    AlertLog, EventRequest, History, HistoryRequest, InstanceAccess, Journal, Sample,
+    SessionStream, SourceError, StoredEvent,
 };
-use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId};
+use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId, Wall};
 use conduct_net::{Net, NetError, PeerStream};
 use conduct_node::Event;
 use conduct_runtime::{Destination, Runtime, other_listener, read_logs};
@@ -51,6 +52,7 @@ pub(crate) enum PeerRequest {
     StoreAudit(Chunk),
     ListAudit,
     Usage,
+    History(HistoryRequest),
     Knowledge,
     /// Say which of these ports of the ingress other programs hold.
     HeldPorts(Vec<u16>),
@@ -148,6 +150,7 @@ pub(crate) async fn read_own_usage(runtime: Runtime) -> anyhow::Result<NodeUsage
 
 /// Logs, events and instances of any node, for the control API.
 pub(crate) struct AnyNode {
+    pub(crate) history: Arc<History>,
     pub(crate) own: NodeKey,
     pub(crate) net: Net,
     pub(crate) runtime: Runtime,
@@ -239,6 +242,19 @@ impl InstanceAccess for AnyNode {
             read_own_usage(self.runtime.clone())
                 .await
                 .map_err(|error| SourceError::Failed(error.into()))
+        })
+    }
+
+    fn history(
+        &self,
+        node: NodeKey,
+        request: HistoryRequest,
+    ) -> BoxFuture<'_, Result<Vec<(Wall, Sample)>, SourceError>> {
+        Box::pin(async move {
+            match node == self.own {
+                true => Ok(self.history.read(request)),
+                false => self.ask(node, PeerRequest::History(request)).await,
+            }
         })
     }
 

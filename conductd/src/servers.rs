@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use conduct_http::{AdminSocket, NodeHandle, Services, exposed_endpoints, random_id};
+use conduct_http::{AdminSocket, History, NodeHandle, Services, exposed_endpoints, random_id};
 use conduct_ingress::{Ingress, PortSockets, Routing, Tracer, TrafficCounter};
 use conduct_model::BundleId;
 use conduct_node::{Command, View};
@@ -23,6 +23,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::admin::{self, AdminServer};
 use crate::audit::Audit;
+use crate::clock;
 use crate::identity::ServerIdentity;
 use crate::settings::Settings;
 
@@ -83,6 +84,8 @@ impl Servers {
             external: settings.external_services.clone(),
             locator_max_age: settings.locator_max_age,
             reserved_ports,
+            ingress_port: settings.ingress.as_ref().map(|it| it.port),
+            sessions_file: Some(settings.state_dir.join("console-sessions")),
             archive_bytes_max: settings.archive_bytes_max,
             archive_folder: settings.state_dir.join("archives"),
             ..conduct_http::Settings::default()
@@ -95,12 +98,12 @@ impl Servers {
             locator: async_listener(&sockets.locator)?,
             statsd: settings.statsd_address.and_then(open_statsd),
         };
-        let node = services.node.clone();
+        let (node, history) = (services.node.clone(), Arc::clone(&services.history));
         let http = Arc::new(conduct_http::serve(services, http, listeners, &stop));
         if let Some(ingress) = &ingress {
             let report = report_applied(ingress.applied(), Arc::clone(&http));
             tokio::spawn(stop.clone().run_until_cancelled_owned(report));
-            let report = report_traffic(ingress.traffic(), node);
+            let report = report_traffic(ingress.traffic(), node, history);
             tokio::spawn(stop.clone().run_until_cancelled_owned(report));
         }
         Ok(Servers { http, ingress, admin, control_socket, stop })
@@ -219,14 +222,16 @@ async fn report_applied(mut applied: watch::Receiver<u64>, http: Arc<conduct_htt
 }
 
 /// Tells the owners of systems how many requests their releases get, and how they answer.
-async fn report_traffic(counter: Arc<TrafficCounter>, node: NodeHandle) {
+async fn report_traffic(counter: Arc<TrafficCounter>, node: NodeHandle, history: Arc<History>) {
     const INTERVAL: Duration = Duration::from_millis(200);
     loop {
         let mut counted = counter.take().await;
         let view = Arc::clone(&node.views().borrow());
         let counts =
             view.bundles.keys().filter_map(|id| Some((*id, counted.remove(&id.to_string())?)));
-        if node.command(random_id(), Command::Traffic(counts.collect())).await.is_err() {
+        let counts: Vec<_> = counts.collect();
+        history.add_traffic(clock::now().wall, &counts);
+        if node.command(random_id(), Command::Traffic(counts)).await.is_err() {
             return;
         }
         tokio::time::sleep(INTERVAL).await;

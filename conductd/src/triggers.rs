@@ -1,20 +1,14 @@
 //! Deploys the new images of triggers, after a webhook or by asking the registry.
 //!
 //! The daemon only finds out which image is new. It leaves the rest to `conduct deploy`, with a token
-//! for this service and its system. So the daemon never reads an image from outside, and a trigger
-//! deploys exactly as a person does. If the daemon is root, that program runs as another user.
+//! for this service and its system. So a trigger deploys exactly as a person does.
 
-use std::fs::{self, File};
-use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{PermissionsExt as _, chown};
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use conduct_api::{Login, RegistryLogin};
+use conduct_api::RegistryLogin;
 use conduct_client::Credentials;
 use conduct_client::registry::{self, ImageName};
 use conduct_http::{
@@ -22,10 +16,10 @@ use conduct_http::{
 };
 use conduct_model::{AccessRole, BundleId, Digest, Span};
 use conduct_node::{AccessToken, Command, Descriptor, View};
-use nix::unistd::geteuid;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::client_program::ClientProgram;
 use crate::clock;
 use crate::first_voter::{self, LOOK_INTERVAL, retry_delay};
 use crate::secrets_key::SecretsKey;
@@ -39,26 +33,18 @@ const MESSAGE_BYTES_MAX: usize = 500;
 /// A webhook can arrive before its image. After so many failures it is given up.
 const ATTEMPTS_MAX: u32 = 8;
 
-/// The user and group of `conduct deploy`. No account and no instance has this id.
-const UNPRIVILEGED_ID: u32 = 65_533;
-
 struct Triggers {
     node: NodeHandle,
     key: SecretsKey,
-    /// The program `conduct`.
-    program: PathBuf,
-    /// How it reaches this node. The token is missing.
-    login: Login,
+    program: ClientProgram,
     deploys: Semaphore,
 }
 
-pub(crate) async fn run(node: NodeHandle, key: SecretsKey, daemon: PathBuf, login: Login) {
-    let program = daemon.with_file_name("conduct");
+pub(crate) async fn run(node: NodeHandle, key: SecretsKey, program: ClientProgram) {
     let triggers = Arc::new(Triggers {
         node: node.clone(),
         key,
         program,
-        login,
         deploys: Semaphore::new(DEPLOYS_MAX),
     });
     first_voter::for_each(node, |name, trigger| Arc::clone(&triggers).follow(name, trigger)).await;
@@ -200,48 +186,15 @@ impl Triggers {
             "trigger",
             DEPLOY_SPAN_MAX,
         );
-        // The other user cannot enter the state folder, and /tmp may be too small for an image.
-        let home = tempfile::Builder::new()
-            .prefix("conduct-trigger-")
-            .permissions(fs::Permissions::from_mode(0o700))
-            .tempdir_in("/var/tmp")
-            .context("could not make a folder in /var/tmp")?;
-        write_login(home.path(), &image.registry, login)?;
-        // Through the open file, the other user needs no access to the folders above the program.
-        let program = File::open(&self.program)
-            .with_context(|| format!("a trigger needs the program {}", self.program.display()))?;
-        let mut command =
-            tokio::process::Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
-        command
-            .arg0("conduct")
-            .arg("deploy")
-            .arg(format!("docker://{}:{}@sha256:{digest}", trigger.repository, image.tag));
-        command
-            .args(["--replace", &old.to_string(), "--queue", "--no-wait", "--quiet"])
-            .args(&trigger.options);
-        let is_for_network = |name: &str| {
-            ["https_proxy", "no_proxy", "ssl_cert_file", "ssl_cert_dir"]
-                .contains(&name.to_lowercase().as_str())
-        };
-        command.env_clear().envs(
-            std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_for_network)),
-        );
-        command
-            .envs(["HOME", "TMPDIR", "DOCKER_CONFIG"].map(|name| (name, home.path())))
-            .current_dir(home.path());
-        command.env("CONDUCT_TOKEN", Login { token, ..self.login.clone() }.to_string());
-        command.stdin(Stdio::null()).kill_on_drop(true);
-        if geteuid().is_root() {
-            for path in [home.path(), &home.path().join("config.json")] {
-                chown(path, Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID))?;
-            }
-            command.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
-        }
+        let source = format!("docker://{}:{}@sha256:{digest}", trigger.repository, image.tag);
+        let words =
+            ["deploy", &source, "--replace", &old.to_string(), "--queue", "--no-wait", "--quiet"];
+        let arguments = [&words.map(str::to_owned)[..], &trigger.options].concat();
+        let files = vec![("config.json".into(), docker_config(&image.registry, login))];
         first_voter::change(&self.node, Command::set(&name, &stored)).await?;
-        let output =
-            timeout(Duration::from_millis(DEPLOY_SPAN_MAX.as_millis()), command.output()).await;
+        let output = self.program.run(arguments, files, token, DEPLOY_SPAN_MAX).await;
         first_voter::change(&self.node, Command::delete::<AccessToken>(&name)).await?;
-        let output = output.with_context(|| format!("it took longer than {DEPLOY_SPAN_MAX}"))??;
+        let output = output?;
         let errors = String::from_utf8_lossy(&output.stderr);
         let error = errors.lines().find_map(|it| it.strip_prefix("error: "));
         ensure!(
@@ -269,12 +222,12 @@ fn running_release<'v>(
     }
 }
 
-/// Writes the file in which Docker and `conduct` look for logins.
-fn write_login(folder: &Path, registry: &str, login: Option<RegistryLogin>) -> std::io::Result<()> {
+/// The file in which Docker and `conduct` look for logins.
+fn docker_config(registry: &str, login: Option<RegistryLogin>) -> String {
     let mut config = serde_json::json!({"auths": {}});
     if let Some(RegistryLogin { username, password }) = login {
         config["auths"][registry] =
             serde_json::json!({"auth": BASE64_STANDARD.encode(format!("{username}:{password}"))});
     }
-    fs::write(folder.join("config.json"), config.to_string())
+    config.to_string()
 }

@@ -148,16 +148,16 @@ impl FromArgMatches for Groups {
     }
 }
 
-/// The feature that starts a log store.
-const LOGGING: &str = "logging";
+/// The features that start a bundle.
+pub(crate) const LOGGING: &str = "logging";
+pub(crate) const VISUALIZATION: &str = "visualization";
 
 /// The other features of ConductR's sandbox, and what replaces them.
-const FEATURES: [(&str, &str); 6] = [
+const FEATURES: [(&str, &str); 5] = [
     ("proxying", "every node has an ingress"),
     ("lite-logging", "every node keeps the output of its instances: conduct logs BUNDLE"),
     ("oci-in-docker", "containers run through runc, without Docker"),
     ("continuous-delivery", "use conduct load and conduct run"),
-    ("visualization", "use sandbox status and conduct watch"),
     ("monitoring", "every node has /metrics at its control port"),
 ];
 
@@ -177,22 +177,25 @@ impl NodeOptions {
                 Ok(format!("Feature {name} is not needed: {replacement}."))
             }
             None => {
-                let known: Vec<&str> =
-                    FEATURES.iter().map(|(name, _)| *name).chain([LOGGING]).collect();
+                let known: Vec<&str> = FEATURES
+                    .iter()
+                    .map(|(name, _)| *name)
+                    .chain([LOGGING, VISUALIZATION])
+                    .collect();
                 let failure =
                     Failure::new(Exit::Failed, format_args!("there is no feature {name}"));
                 Err(failure.detail(format_args!("features: {}", known.join(", "))))
             }
         };
-        asked.iter().filter(|it| **it != LOGGING).map(note).collect()
+        asked.iter().filter(|it| ![LOGGING, VISUALIZATION].contains(it)).map(note).collect()
     }
 
-    pub(crate) fn has_log_store(&self) -> bool {
-        self.groups.features.iter().any(|words| words[0] == LOGGING)
+    pub(crate) fn has_feature(&self, name: &str) -> bool {
+        self.groups.features.iter().any(|words| words[0] == name)
     }
 
     pub(crate) fn ingress_port(&self) -> Option<u16> {
-        let is_asked = self.groups.features.iter().any(|words| words[0] == "proxying");
+        let is_asked = self.has_feature("proxying");
         (is_asked || !self.no_default_features).then_some(self.bundle_http_port)
     }
 

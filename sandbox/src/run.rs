@@ -15,7 +15,7 @@ use crate::daemon;
 use crate::logs::Logs;
 use crate::network::{self, Networks};
 use crate::place::{Folder, Lock, point_to};
-use crate::plan::NodeOptions;
+use crate::plan::{LOGGING, NodeOptions, VISUALIZATION};
 use crate::process::Process;
 use crate::record::{CONTROL_PORT, DEFAULT_NAME, LOCATOR_PORT, Phase, Record};
 use crate::session::{Ended, Format, Session};
@@ -218,14 +218,26 @@ async fn start(
             record.nodes[at].process = Some(daemon::start(&program, &folder, &record, at)?);
         }
         folder.write(&record)?;
-        if !args.no_wait || args.nodes.has_log_store() {
+        if !args.no_wait || [LOGGING, VISUALIZATION].iter().any(|it| args.nodes.has_feature(it)) {
             let all: Vec<usize> = (0..record.nodes.len()).collect();
             let limit = Duration::from_secs(args.wait_timeout);
             daemon::wait_until_ready(&folder, &record, &all, limit).await?;
         }
-        if args.nodes.has_log_store() {
-            let url = start_log_store(&program, &folder, &record).await?;
-            session.output.note(format_args!("Search all logs at {url}"));
+        if args.nodes.has_feature(LOGGING) {
+            start_bundle("conduct-logstore", &program, &folder, &record).await?;
+            let locator = record.nodes[0].at(LOCATOR_PORT);
+            session
+                .output
+                .note(format_args!("Search all logs at http://{locator}/services/elastic-search"));
+        }
+        if args.nodes.has_feature(VISUALIZATION) {
+            start_bundle("conduct-visualizer", &program, &folder, &record).await?;
+            let address = record.nodes[0].at(if record.ingress_port.is_some() {
+                VISUALIZER_PORT
+            } else {
+                CONTROL_PORT
+            });
+            session.output.note(format_args!("See the cluster at http://{address}/"));
         }
         record.phase = Phase::Running;
         folder.write(&record)?;
@@ -251,15 +263,18 @@ async fn start(
     outcome.map(|interrupted| Err(interrupted.expect_err("a success has returned above")))
 }
 
-/// Returns the address of its page.
-async fn start_log_store(
+/// As in the `bundle.conf` of `conduct-visualizer`.
+const VISUALIZER_PORT: u16 = 9999;
+
+/// Runs a program that writes its own bundle, and deploys that.
+async fn start_bundle(
+    program: &str,
     daemon: &Path,
     folder: &Folder,
     record: &Record,
-) -> Result<String, Failure> {
-    let bundle = folder.path().join("logstore");
-    let steps =
-        [("conduct-logstore", &[][..]), ("conduct", &["deploy", "--quiet", "--monitor", "0"])];
+) -> Result<(), Failure> {
+    let bundle = folder.path().join(program);
+    let steps = [(program, &[][..]), ("conduct", &["deploy", "--quiet", "--monitor", "0"])];
     for (name, arguments) in steps {
         let mut command = tokio::process::Command::new(daemon.with_file_name(name));
         command
@@ -274,11 +289,11 @@ async fn start_log_store(
             format_args!("could not run {name} beside {}", daemon.display()),
         )?;
         if !done.status.success() {
-            return Err(Failure::new(Exit::Failed, "could not start the log store")
+            return Err(Failure::new(Exit::Failed, format_args!("could not start {program}"))
                 .detail(String::from_utf8_lossy(&done.stderr).trim()));
         }
     }
-    Ok(format!("http://{}/services/elastic-search", record.nodes[0].at(LOCATOR_PORT)))
+    Ok(())
 }
 
 async fn stop_previous(session: &mut Session<'_>) -> Result<(), Failure> {

@@ -49,7 +49,7 @@ fn every_error_has_a_status_a_code_and_a_message() {
         ("GET", "/v2/bundles/hello", 406, "not-acceptable", "application/hocon"),
         ("GET", "/v2/bundles/hello/nothing", 404, "not-found", "nothing at this path"),
         ("GET", "/v2/license", 404, "not-found", "no licences"),
-        ("GET", "/", 404, "not-found", "'visualizer'"),
+        ("GET", "/console/../Cargo.toml", 404, "not-found", "no such file"),
         ("GET", "/v2/deployments/batches/1", 404, "unknown-rollout", "there is no rollout"),
         ("PUT", "/v2/bundles/hello", 400, "malformed", "either scale or scaleOffset"),
         ("PUT", "/v2/bundles/hello?scale=1&scaleOffset=1", 400, "malformed", "either"),
@@ -175,18 +175,4 @@ fn a_wrong_report_of_a_proxy_is_refused_with_the_reason() {
     }
     report("edge-17", routing).check_error(429, "proxies-busy", "which is the most");
     assert_eq!(report("edge-1", routing).status, 204);
-}
-
-#[test]
-fn the_root_is_redirected_to_the_service_visualizer() {
-    let cluster = Cluster::start(1);
-    let id = cluster.load(0, &Bundle::answerer(cluster.folder(), "visualizer", "1.0.0"));
-    let bundle = cluster.run(0, &id, 1);
-    let port = &bundle["bundleExecutions"][0]["endpoints"]["web"]["hostPort"];
-    let redirect = eventually("requests are redirected", || {
-        let response = cluster[0].get("/?tag=a")?;
-        if response.status == 307 { Ok(response) } else { Err(response.text()) }
-    });
-    let location = format!("http://{}:{port}/?tag=a", cluster[0].ip());
-    assert_eq!(redirect.header("location"), Some(location.as_str()));
 }

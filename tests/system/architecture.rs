@@ -46,6 +46,7 @@ const OUTSIDE: &[&str] = &[
     "conduct-figures",
     "conduct-bundle-lib",
     "conduct-logstore",
+    "conduct-visualizer",
     "chirper-common",
     "chirper-friend",
     "chirper-chirp",

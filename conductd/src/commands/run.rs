@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
 use conduct_api::{Login, SavedAuthority};
-use conduct_http::{EventStore, NodeHandle, Services};
+use conduct_http::{EventStore, History, NodeHandle, Services};
 use conduct_net::{JoinHandler, Net};
 use conduct_node::{ArchiveEvent, Config};
 use conduct_runtime::{Runtime, ServiceListener};
@@ -21,6 +21,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::archives::Archives;
 use crate::audit::Audit;
 use crate::audit_files::AuditFiles;
+use crate::client_program::ClientProgram;
 use crate::clock::Alarm;
 use crate::diagnostics::{DaemonLog, Diagnostics};
 use crate::forwarding::{Forwarder, Progress};
@@ -180,7 +181,7 @@ async fn run_node(
     let transfers = Transfers::new(archives, archive_events);
     let (http, started_http) = watch::channel(None);
     let diagnostics = Diagnostics { http: started_http, settings: settings_text };
-    let progress = Arc::new(Progress::default());
+    let (progress, history) = (Arc::new(Progress::default()), Arc::new(History::default()));
     let (net_events, net_inputs) = mpsc::channel(NET_EVENTS_MAX);
     let (runs, open_runtime) = (state_dir.path().join("runs"), Arc::new(OnceLock::new()));
     let started_snapshots = Arc::new(OnceLock::new());
@@ -211,6 +212,7 @@ async fn run_node(
             runtime: Arc::clone(&open_runtime),
             ingress_ip,
             events: Arc::clone(&events),
+            history: Arc::clone(&history),
             progress: Arc::clone(&progress),
             diagnostics: diagnostics.clone(),
             signer,
@@ -307,6 +309,7 @@ async fn run_node(
         net: net.clone(),
         runtime: runtime.clone(),
         ingress_ip,
+        history: Arc::clone(&history),
         progress: Arc::clone(&progress),
         diagnostics,
     });
@@ -315,18 +318,19 @@ async fn run_node(
         tokio::spawn(state_snapshots.clone().run(handle.clone()));
     }
     tokio::spawn(autoscaling::report_load(handle.clone(), runtime.clone()));
+    // A certificate from files is for a name, and of an authority that the machine trusts.
+    let name = settings.control_names.first().filter(|_| !settings.control_tls.is_empty());
+    let login = Login {
+        token: String::new(),
+        host: Some(name.map_or_else(
+            || settings.control_address().to_string(),
+            |it| format!("{it}:{}", settings.control_port),
+        )),
+        authority: settings.control_tls.is_empty().then_some(server_identity.authority.digest),
+    };
+    let client = ClientProgram::beside(program, login);
     if let Some(key) = &secrets_key {
-        // A certificate from files is for a name, and of an authority that the machine trusts.
-        let name = settings.control_names.first().filter(|_| !settings.control_tls.is_empty());
-        let login = Login {
-            token: String::new(),
-            host: Some(name.map_or_else(
-                || settings.control_address().to_string(),
-                |it| format!("{it}:{}", settings.control_port),
-            )),
-            authority: settings.control_tls.is_empty().then_some(server_identity.authority.digest),
-        };
-        tokio::spawn(triggers::run(handle.clone(), key.clone(), program.to_owned(), login));
+        tokio::spawn(triggers::run(handle.clone(), key.clone(), client.clone()));
         tokio::spawn(notifiers::run(handle.clone(), key.clone()));
     }
     tokio::spawn(Arc::clone(&events).keep_writing());
@@ -344,6 +348,8 @@ async fn run_node(
         instances: Arc::clone(&any_node) as _,
         snapshots: Arc::new(AnySnapshots(snapshots)),
         journal: any_node,
+        history,
+        compose: Arc::new(client),
         signals: Arc::new(InstanceSignals(runtime)),
         registry,
     };

@@ -8,6 +8,7 @@
 mod audit;
 mod backups;
 mod bundles;
+mod console;
 mod instances;
 mod logs;
 mod members;
@@ -33,6 +34,10 @@ pub use backups::{
 pub use bundles::{
     Accepted, Attributes, Bundle, BundleConfig, BundleEndpoint, Execution, ExecutionPorts,
     Installation, InstanceFailure, LoadQuery, Scale, ScaleQuery, Why, WhyNode,
+};
+pub use console::{
+    ClusterSummary, ComposeRequest, ComposeResult, LoginState, NodeSummary, Overview,
+    ReleaseTraffic, RolloutTraffic, UsagePoint, Variable,
 };
 pub use instances::{
     InstanceUsage, NodeUsage, SESSION_PROTOCOL, SessionAction, SessionFrame, SessionFrameError,

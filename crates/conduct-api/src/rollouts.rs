@@ -73,6 +73,8 @@ pub struct Rollout {
     pub new_ready: u32,
     /// The share of the requests that the new release gets, if the rollout sets one.
     pub percent: Option<u8>,
+    /// The percentages of a canary.
+    pub steps: Vec<u8>,
     /// Why a new instance does not start.
     pub problem: Option<String>,
     /// Whether the output of the new release may explain its failure.

@@ -1,7 +1,8 @@
 //! Who may call. Every request passes [`admit`] before its handler runs. It
 //!
 //! 1. refuses web pages of others, and host names that this node does not have;
-//! 2. finds out who calls: an administrator of this machine, or the owner of an access token;
+//! 2. finds out who calls: an administrator of this machine, or the owner of an access token or of
+//!    a session in a browser;
 //! 3. refuses callers without the role that the route needs;
 //! 4. records in the audit log what it or the handler refuses.
 //!
@@ -16,7 +17,7 @@ use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -30,6 +31,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::clock::now;
 use crate::daemon::{AuditLog, Author, random_id, user_name};
 use crate::error::ApiError;
+use crate::sessions::{KEY_HEADER, Sessions};
 
 pub(crate) use conduct_model::AccessRole as Role;
 
@@ -85,17 +87,31 @@ pub(crate) struct Person {
     /// Patterns for the names of bundles. None means all bundles.
     pub(crate) scopes: Vec<String>,
     /// The digest of the access token.
-    token: Option<Digest>,
+    pub(crate) token: Option<Digest>,
+    /// The id of the session that stands for the token.
+    pub(crate) session: Option<Digest>,
 }
 
 impl Person {
     fn administrator(name: impl Into<String>) -> Person {
-        Person { name: name.into(), role: Role::Admin, scopes: Vec::new(), token: None }
+        Person {
+            name: name.into(),
+            role: Role::Admin,
+            scopes: Vec::new(),
+            token: None,
+            session: None,
+        }
     }
 
     /// A caller without a token.
     fn anyone(role: Role) -> Person {
-        Person { name: Author::ANYONE.to_owned(), role, scopes: Vec::new(), token: None }
+        Person {
+            name: Author::ANYONE.to_owned(),
+            role,
+            scopes: Vec::new(),
+            token: None,
+            session: None,
+        }
     }
 }
 
@@ -161,7 +177,13 @@ fn find_owner(view: &View, name: &str, digest: Digest) -> Option<Person> {
     // Comparing digests takes the same time however much of the token is right.
     let is_valid = known.digest == digest && now() < known.expires_at;
     let AccessToken { role, scopes, .. } = known;
-    is_valid.then(|| Person { name: name.to_owned(), role, scopes, token: Some(digest) })
+    is_valid.then(|| Person {
+        name: name.to_owned(),
+        role,
+        scopes,
+        token: Some(digest),
+        session: None,
+    })
 }
 
 fn invalid_token() -> ApiError {
@@ -200,9 +222,9 @@ pub(crate) async fn admit(
     let is_change = needed.is_some() && !request.method().is_safe();
     let person = access.check(connection, request.uri(), request.headers(), needed).await;
     let person = person.inspect(|person| author.by.clone_from(&person.name));
-    let has_token = person.as_ref().is_ok_and(|person| person.token.is_some());
-    let token = read_token(request.headers()).filter(|_| has_token);
-    let response = match (person, needed) {
+    let owner = person.as_ref().ok().filter(|person| person.token.is_some()).cloned();
+    let is_console = request.headers().contains_key(KEY_HEADER);
+    let mut response = match (person, needed) {
         (Err(refused), _) => refused.into_response(),
         (Ok(person), Some(needed)) if person.role < needed => {
             access.missing_role(&person, needed).into_response()
@@ -217,8 +239,12 @@ pub(crate) async fn admit(
     if let Some((code, reason)) = refusal(&response, is_change) {
         audit.record_refusal(author, code, reason);
     }
-    match token.filter(|_| is_event_stream(&response)) {
-        Some(token) => access.end_with_token(response, token),
+    if is_console {
+        // The browser would open its own dialog for a password.
+        response.headers_mut().remove(header::WWW_AUTHENTICATE);
+    }
+    match owner.filter(|_| is_event_stream(&response)) {
+        Some(owner) => access.end_with_token(response, owner),
         None => response,
     }
 }
@@ -271,6 +297,8 @@ pub(crate) struct AccessRules {
     /// Where the access tokens are.
     views: watch::Receiver<Arc<View>>,
     failures: Failures,
+    /// Only the control API has them.
+    pub(crate) sessions: Option<Arc<Sessions>>,
 }
 
 impl AccessRules {
@@ -279,7 +307,7 @@ impl AccessRules {
         is_anonymous: bool,
         views: watch::Receiver<Arc<View>>,
     ) -> AccessRules {
-        AccessRules { names, is_anonymous, views, failures: Failures::default() }
+        AccessRules { names, is_anonymous, views, failures: Failures::default(), sessions: None }
     }
 
     async fn check(
@@ -303,19 +331,33 @@ impl AccessRules {
             let text = format!("only https is accepted from other machines: use https://{node}");
             return Err(ApiError::new(StatusCode::FORBIDDEN, "https", text));
         }
-        self.identify(ends.source.ip(), headers).await
+        match self.find_known(ends, headers) {
+            Some(person) => Ok(person),
+            None => self.wait_for_token(ends.source.ip(), headers).await,
+        }
     }
 
-    async fn identify(&self, source: IpAddr, headers: &HeaderMap) -> Result<Person, ApiError> {
+    /// The caller, if this node knows them already.
+    pub(crate) fn find_known(&self, ends: Ends, headers: &HeaderMap) -> Option<Person> {
+        let person = match read_token(headers) {
+            Some(token) => self.find(&token),
+            None => {
+                let session =
+                    self.sessions.as_ref().and_then(|it| it.find(headers, ends.destination.port()));
+                session.and_then(|id| self.owner_of_session(id))
+            }
+        };
+        person.or_else(|| self.is_anonymous.then(|| Person::anyone(Role::Admin)))
+    }
+
+    async fn wait_for_token(
+        &self,
+        source: IpAddr,
+        headers: &HeaderMap,
+    ) -> Result<Person, ApiError> {
         let begun = Instant::now();
         let token = read_token(headers);
         let find = || token.as_deref().and_then(|token| self.find(token));
-        if let Some(person) = find() {
-            return Ok(person);
-        }
-        if self.is_anonymous {
-            return Ok(Person::anyone(Role::Admin));
-        }
         if !headers.contains_key(header::AUTHORIZATION) {
             let text = "you are not logged in: this needs an access token";
             return Err(ApiError::new(StatusCode::UNAUTHORIZED, "token", text));
@@ -334,7 +376,24 @@ impl AccessRules {
     /// The owner of a token, if it is valid.
     fn find(&self, token: &str) -> Option<Person> {
         let (name, _) = token.rsplit_once('.')?;
-        find_owner(&self.views.borrow(), name, Digest::of(token.as_bytes()))
+        let digest = Digest::of(token.as_bytes());
+        let owner = find_owner(&self.views.borrow(), name, digest);
+        owner.or_else(|| self.owner_of_session(digest))
+    }
+
+    fn owner_of_session(&self, id: Digest) -> Option<Person> {
+        let session = self.sessions.as_ref()?.get(id)?;
+        let owner = find_owner(&self.views.borrow(), &session.name, session.token)?;
+        Some(Person { session: Some(id), ..owner })
+    }
+
+    fn is_still_valid(&self, person: &Person) -> bool {
+        match (person.session, person.token) {
+            (Some(id), _) => self.owner_of_session(id).is_some(),
+            (None, token) => {
+                token.is_none_or(|it| find_owner(&self.views.borrow(), &person.name, it).is_some())
+            }
+        }
     }
 
     fn missing_role(&self, person: &Person, needed: Role) -> ApiError {
@@ -356,11 +415,11 @@ impl AccessRules {
         ApiError::new(StatusCode::FORBIDDEN, "role", text)
     }
 
-    /// Ends an event stream as soon as its token is revoked or expires.
-    fn end_with_token(self: Arc<AccessRules>, response: Response, token: String) -> Response {
+    /// Ends an event stream as soon as its token is revoked or expires, or its session ends.
+    fn end_with_token(self: Arc<AccessRules>, response: Response, owner: Person) -> Response {
         let mut views = self.views.clone();
         let invalid = async move {
-            while self.find(&token).is_some() {
+            while self.is_still_valid(&owner) {
                 if let Ok(Err(_)) = timeout(EXPIRY_CHECK_INTERVAL, views.changed()).await {
                     // The daemon stops.
                     return;
@@ -386,7 +445,14 @@ impl AccessRules {
                 return Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, "host", text));
             }
         }
-        if !self.is_from_own_page(ends, headers) {
+        // Other pages may link to the console. It does nothing before the person acts.
+        let is_link = uri.path() == "/"
+            && self.sessions.is_some()
+            && headers.get("sec-fetch-mode").is_some_and(|it| it == "navigate");
+        if !is_link
+            && !self.is_from_own_page(ends, headers)
+            && !self.is_from_console_of_member(ends, headers)
+        {
             let text = "web pages of others may not call this node";
             return Err(ApiError::new(StatusCode::FORBIDDEN, "origin", text));
         }
@@ -423,6 +489,57 @@ impl AccessRules {
         let is_port = port.is_some_and(|port| port == local.port().to_string());
         is_port && self.is_own_name(name, local.ip().to_canonical())
     }
+
+    /// Whether the request is from the console of another node, which continues here if that node dies.
+    fn is_from_console_of_member(&self, ends: Ends, headers: &HeaderMap) -> bool {
+        let origin = headers.get(header::ORIGIN).and_then(|it| it.to_str().ok());
+        let Some(("http" | "https", host)) = origin.and_then(|it| it.split_once("://")) else {
+            return false;
+        };
+        let (name, port) = split_port(host);
+        let is_member = |ip: IpAddr| {
+            self.views
+                .borrow()
+                .members
+                .values()
+                .any(|it| it.address.is_some_and(|it| it.ip() == ip))
+        };
+        self.sessions.is_some()
+            && port.is_some_and(|port| port == ends.destination.port().to_string())
+            // Several nodes can share a name.
+            && (name.trim_matches(['[', ']']).parse().is_ok_and(is_member) || self.names.iter().any(|it| it.eq_ignore_ascii_case(name)))
+    }
+}
+
+/// Tells browsers that the consoles of other members may call this node (CORS).
+pub(crate) async fn allow_consoles(
+    State(access): State<Arc<AccessRules>>,
+    Extension(connection): Extension<Connection>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let origin = request.headers().get(header::ORIGIN).cloned();
+    let Some(origin) =
+        origin.filter(|_| access.is_from_console_of_member(connection.ends, request.headers()))
+    else {
+        return next.run(request).await;
+    };
+    let mut response = match request.method() == Method::OPTIONS {
+        true => StatusCode::NO_CONTENT.into_response(),
+        false => next.run(request).await,
+    };
+    let headers = response.headers_mut();
+    headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+    for (name, value) in [
+        (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),
+        (header::ACCESS_CONTROL_ALLOW_METHODS, "GET, PUT, POST, DELETE"),
+        (header::ACCESS_CONTROL_ALLOW_HEADERS, "authorization, conduct-console, content-type"),
+        (header::ACCESS_CONTROL_EXPOSE_HEADERS, "conduct-incomplete"),
+        (header::ACCESS_CONTROL_MAX_AGE, "600"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    response
 }
 
 /// Whether both ends of a connection are on this machine, so that nobody else can read it.
@@ -492,10 +609,10 @@ pub(crate) async fn protect_response(mut response: Response) -> Response {
         ("x-content-type-options", "nosniff"),
         ("content-security-policy", "default-src 'none'; frame-ancestors 'none'"),
         ("cross-origin-resource-policy", "same-origin"),
+        ("cache-control", "no-store"),
     ] {
-        headers.insert(name, HeaderValue::from_static(value));
+        headers.entry(name).or_insert(HeaderValue::from_static(value));
     }
-    headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
     response
 }
 

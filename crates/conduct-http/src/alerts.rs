@@ -83,11 +83,15 @@ async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Vec<Alert>>, ApiError> {
-    let mut all = firing(&*app.view().await?);
+    Ok(Json(visible(&*app.view().await?, &caller)))
+}
+
+pub(crate) fn visible(view: &View, caller: &Caller) -> Vec<Alert> {
+    let mut all = firing(view);
     all.retain(|it| {
         caller.sees(&it.subject) || ["NoQuorum", "NodeDown"].contains(&it.name.as_str())
     });
-    Ok(Json(all))
+    all
 }
 
 /// Checks the conditions and records their changes, until the daemon stops.

@@ -12,15 +12,21 @@ use tokio_util::sync::CancellationToken;
 
 use crate::access::Caller;
 use crate::daemon::{
-    ArchiveSource, AuditLog, InstanceAccess, Journal, NodeHandle, SecretCipher, Settings, Signals,
-    SnapshotStore, StateSnapshots, UploadStore, random_id,
+    ArchiveSource, AuditLog, ComposeRunner, InstanceAccess, Journal, NodeHandle, SecretCipher,
+    Settings, Signals, SnapshotStore, StateSnapshots, UploadStore, random_id,
 };
 use crate::error::ApiError;
 use crate::event_store::EventStore;
 use crate::feed::Feed;
+use crate::history::History;
+use crate::sessions::Sessions;
 
 /// Uploads at a time. Each needs a disk and a processor for its digest.
 pub(crate) const UPLOADS_MAX: usize = 4;
+/// Compose projects that are applied at a time.
+pub(crate) const PROJECTS_MAX: usize = 2;
+/// Open consoles. The stream of each keeps a copy of the state.
+pub(crate) const OVERVIEWS_MAX: usize = 128;
 
 pub(crate) type App = Arc<Shared>;
 
@@ -38,12 +44,17 @@ pub(crate) struct Shared {
     pub(crate) snapshots: Arc<dyn SnapshotStore>,
     pub(crate) journal: Arc<dyn Journal>,
     pub(crate) events: Arc<EventStore>,
+    pub(crate) history: Arc<History>,
+    pub(crate) compose: Arc<dyn ComposeRunner>,
+    pub(crate) sessions: Arc<Sessions>,
     pub(crate) signals: Arc<dyn Signals>,
     /// Cancelled once the node has [settled](NodeHandle::settled).
     pub(crate) settled: CancellationToken,
     pub(crate) settings: Settings,
     pub(crate) feed: Arc<Feed>,
     pub(crate) upload_slots: Semaphore,
+    pub(crate) compose_slots: Arc<Semaphore>,
+    pub(crate) overview_slots: Arc<Semaphore>,
     /// The response to `GET /v2/bundles`.
     pub(crate) bundle_list: PerView<Bytes>,
 }

@@ -10,8 +10,8 @@ use axum::{Extension, Json};
 use bytes::Bytes;
 use conduct_api::{
     Accepted, Acl, Attributes, Bundle, BundleConfig, BundleEndpoint, Cpus, Execution,
-    ExecutionPorts, Installation, InstanceFailure, Scale, ScaleQuery, Timestamp, Why, WhyNode,
-    paths,
+    ExecutionPorts, Installation, InstanceFailure, Scale, ScaleQuery, Timestamp, Variable, Why,
+    WhyNode, paths,
 };
 use conduct_bundle::archive::{Archive, ArchiveName, Limits};
 use conduct_bundle::conf::Conf;
@@ -98,6 +98,8 @@ pub(crate) fn routes() -> Vec<Route> {
              condition that is not met. Also lists paths and ports that belong to other bundles.",
         )
         .json::<Why>(),
+        Route::get(Role::View, "/v2/bundles/{bundle}/environment", environment, "Lists the variables that a bundle and its configuration set. The values need the role deploy; those of secrets, and those that look like credentials, are left out.")
+            .json_list::<Variable>(),
     ]
 }
 
@@ -284,6 +286,45 @@ async fn why(
         answer.archive = why.archive;
     }
     Ok(Json(answer))
+}
+
+async fn environment(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<Vec<Variable>>, ApiError> {
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    let read = conduct_bundle::conf::read(&conf(&app, &view, bundle).await?, None);
+    let descriptor =
+        read.descriptor.ok_or_else(|| ApiError::internal("could not read bundle.conf"))?;
+    let mut variables = Vec::new();
+    for (component, it) in &descriptor.components {
+        variables.extend(it.environment.iter().map(|(name, value)| {
+            Variable {
+                name: name.clone(),
+                component: Some(component.to_string()),
+                value: (caller.person.role >= Role::Deploy && !looks_like_credential(name, value))
+                    .then(|| value.clone()),
+                secret: None,
+            }
+        }));
+    }
+    variables.extend(descriptor.secrets.iter().filter_map(|it| {
+        let (name, secret) = (it.env.as_ref()?.to_string(), Some(it.id.to_string()));
+        Some(Variable { name, component: None, value: None, secret })
+    }));
+    Ok(Json(variables))
+}
+
+/// People put passwords into plain variables, and others can see their screens.
+fn looks_like_credential(name: &str, value: &str) -> bool {
+    const WORDS: [&str; 10] =
+        ["auth", "credential", "dsn", "key", "pass", "private", "pw", "salt", "secret", "token"];
+    let (name, value) = (name.to_lowercase(), value.to_lowercase());
+    let has_login = value.split_once("://").is_some_and(|(_, rest)| rest.contains('@'));
+    let has_parameter =
+        value.rsplit_once('=').is_some_and(|(keys, _)| WORDS.iter().any(|it| keys.contains(it)));
+    has_login || has_parameter || WORDS.iter().any(|it| name.contains(it))
 }
 
 /// The `bundle.conf` of a bundle, overridden by that of its configuration.

@@ -11,12 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_api::{
-    AuditEntry, AuditQuery, AuditVerification, Forwarding, Knowledge, LogPage, LogRequest,
-    NodeUsage, SavedAuthority, SavedState, SessionRequest, SnapshotList, SnapshotReason,
-    StateSnapshot, SupportFile, Timestamp,
+    AuditEntry, AuditQuery, AuditVerification, ComposeRequest, ComposeResult, Forwarding,
+    Knowledge, LogPage, LogRequest, NodeUsage, SavedAuthority, SavedState, SessionRequest,
+    SnapshotList, SnapshotReason, StateSnapshot, SupportFile, Timestamp,
 };
 use conduct_listener::proxy_protocol::Ends;
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId};
+use conduct_model::{
+    BundleId, Digest, InstanceId, NodeKey, RequestId, SecretId, Span, VolumeId, Wall,
+};
 use conduct_node::{Command, Event, Move, Reply, View, Why};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
@@ -28,6 +30,7 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use crate::alert_log::AlertLog;
 use crate::event_store::{EventRequest, EventStore};
 use crate::external::ExternalAddress;
+use crate::history::{History, HistoryRequest, Sample};
 
 /// Requests that wait for the node. It answers within microseconds; when the queue is full, callers
 /// wait.
@@ -165,6 +168,8 @@ pub struct Services {
     pub snapshots: Arc<dyn SnapshotStore>,
     pub journal: Arc<dyn Journal>,
     pub events: Arc<EventStore>,
+    pub history: Arc<History>,
+    pub compose: Arc<dyn ComposeRunner>,
     pub signals: Arc<dyn Signals>,
     /// Metrics of the rest of the daemon. `/metrics` reports them with those of HTTP.
     pub registry: Registry,
@@ -334,6 +339,12 @@ pub enum SourceError {
 pub trait InstanceAccess: Send + Sync + 'static {
     fn usage(&self, node: NodeKey) -> BoxFuture<'_, Result<NodeUsage, SourceError>>;
 
+    fn history(
+        &self,
+        node: NodeKey,
+        request: HistoryRequest,
+    ) -> BoxFuture<'_, Result<Vec<(Wall, Sample)>, SourceError>>;
+
     /// The disk space of each instance on this node. It can take seconds.
     fn disk_use(&self) -> BoxFuture<'_, Result<BTreeMap<InstanceId, u64>, SourceError>>;
 
@@ -409,6 +420,17 @@ pub trait Journal: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Vec<(u16, String)>, SourceError>>;
 }
 
+/// Runs `conduct diff` or `conduct apply` against this node.
+pub trait ComposeRunner: Send + Sync + 'static {
+    /// An error says why the program could not run, or did not end in time.
+    fn run(
+        &self,
+        request: ComposeRequest,
+        token: Option<String>,
+        limit: Span,
+    ) -> BoxFuture<'_, Result<ComposeResult, String>>;
+}
+
 /// Start signals of instances.
 pub trait Signals: Send + Sync + 'static {
     /// Which of these instances of one bundle on this node opened a connection, as the kernel proves it.
@@ -448,6 +470,9 @@ pub struct Settings {
     pub archive_folder: PathBuf,
     /// Ports of the node itself, which no bundle gets.
     pub reserved_ports: BTreeSet<NonZeroU16>,
+    /// For the links of the console.
+    pub ingress_port: Option<u16>,
+    pub sessions_file: Option<PathBuf>,
 }
 
 impl Default for Settings {
@@ -464,6 +489,8 @@ impl Default for Settings {
             locator_max_age: Duration::from_secs(60),
             archive_folder: PathBuf::from("/var/lib/conduct/archives"),
             reserved_ports: BTreeSet::new(),
+            ingress_port: None,
+            sessions_file: None,
         }
     }
 }

@@ -12,7 +12,7 @@ use conduct_api::{EventLine, EventQuery, Frame, SILENT_HEADER, Timestamp, paths}
 use conduct_model::{BundleId, NodeKey, Span, Wall};
 use conduct_node::{Duty, Event, EventKind, MemberView, Status, View};
 use futures_util::future::join_all;
-use futures_util::stream;
+use futures_util::stream::{self, Stream};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::access::{Caller, Role};
@@ -287,9 +287,18 @@ async fn stream(
         return Ok(event_stream(stream::iter([Frame::event("lagged", "").text()])));
     };
     let follower = Follower { app, caller, own, position, positions, _slot };
-    Ok(event_stream(stream::unfold(follower, |mut it| async move {
-        it.next().await.map(|text| (text, it))
-    })))
+    Ok(event_stream(follower.frames()))
+}
+
+/// The frames of all later events, and heartbeats.
+pub(crate) fn from_now(
+    app: &App,
+    caller: &Caller,
+) -> Result<impl Stream<Item = String> + use<>, ApiError> {
+    let (_slot, positions) = (app.feed.reserve_stream()?, app.events.positions());
+    let (own, position) = (app.node.views().borrow().node.short(), *positions.borrow());
+    Ok(Follower { app: Arc::clone(app), caller: caller.clone(), own, position, positions, _slot }
+        .frames())
 }
 
 /// An event reaches two nodes within this time, by their clocks.
@@ -308,6 +317,10 @@ struct Follower {
 }
 
 impl Follower {
+    fn frames(self) -> impl Stream<Item = String> {
+        stream::unfold(self, |mut it| async move { it.next().await.map(|text| (text, it)) })
+    }
+
     /// The next frames; nothing at the end of the stream.
     async fn next(&mut self) -> Option<String> {
         let heartbeat = tokio::time::Instant::now() + HEARTBEAT;

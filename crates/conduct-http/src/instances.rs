@@ -1,6 +1,6 @@
 //! Running instances: what they use, and sessions for `conduct exec`, `cp` and `port-forward`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::extract::{Path, Query, Request, State};
@@ -8,17 +8,22 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use conduct_api::{
-    NodeUsage, SESSION_PROTOCOL, SessionAction, SessionQuery, SessionRequest, paths,
+    NodeUsage, ReleaseTraffic, RolloutTraffic, SESSION_PROTOCOL, SessionAction, SessionQuery,
+    SessionRequest, Timestamp, UsagePoint, paths,
 };
+use conduct_model::{BundleId, NodeKey, Span, Traffic, Wall};
 use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
 
 use crate::access::{Caller, Role};
 use crate::app::{App, host_of, name_of};
+use crate::clock::now;
 use crate::error::{ApiError, with_causes};
 use crate::events::{ask_nodes, reachable};
+use crate::history::{HistoryRequest, SLOT_MILLIS, Sample};
 use crate::route::Route;
 use crate::volumes::allowed_id;
+use crate::{members, rollouts};
 
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Of the description of a session in the audit log.
@@ -33,6 +38,14 @@ pub(crate) fn routes() -> Vec<Route> {
             "Lists the processor time, memory and network traffic of nodes and their instances.",
         )
         .json_list::<NodeUsage>(),
+        Route::get(Role::View, "/v2/bundles/{bundle}/usage", usage_of_bundle, "Lists what the instances of a bundle have used together, every 10 seconds of the last hour.")
+            .json_list::<UsagePoint>(),
+        Route::get(Role::View, "/v2/members/{member}/usage", usage_of_node, "Lists what a machine has used, every 10 seconds of the last hour.")
+            .json_list::<UsagePoint>()
+            .error(404, "No such member"),
+        Route::get(Role::View, "/v2/rollouts/{rollout}/traffic", traffic, "Counts the requests to both releases during a rollout of the last hour.")
+            .json::<RolloutTraffic>()
+            .error(404, "There is no such rollout"),
         Route::post(
             Role::Deploy,
             paths::SESSION,
@@ -65,6 +78,105 @@ async fn usage(
         NodeUsage { host: host_of(&view, *node), ..usage }
     });
     Ok(Json(nodes.collect()))
+}
+
+/// Adds a sample to the history at the beginning of each slot, until the daemon stops.
+pub(crate) async fn record_usage(app: App) {
+    let (views, mut before) = (app.node.views(), None);
+    loop {
+        let view = views.borrow().clone();
+        match app.instances.usage(view.node).await {
+            Ok(after) => {
+                let bundles = view.bundles.iter().flat_map(|(id, bundle)| {
+                    let own = bundle.instances.iter().filter(|(_, it)| it.node == view.node);
+                    own.map(|(instance, _)| (instance.to_string(), *id))
+                });
+                if let Some(before) = &before {
+                    app.history.add_usage(now(), (before, &after), &bundles.collect());
+                }
+                before = Some(after);
+            }
+            Err(error) => tracing::debug!(error = with_causes(&error), "could not read the usage"),
+        }
+        tokio::time::sleep(Duration::from_millis(SLOT_MILLIS - now().as_millis() % SLOT_MILLIS))
+            .await;
+    }
+}
+
+/// The sums of these nodes. Nodes that do not answer are missing in them.
+async fn read_history(
+    app: &App,
+    nodes: Vec<NodeKey>,
+    request: HistoryRequest,
+) -> BTreeMap<Wall, Sample> {
+    let answers = ask_nodes(nodes, |node| app.instances.history(node, request)).await;
+    let mut sums: BTreeMap<Wall, Sample> = BTreeMap::new();
+    for (at, sample) in answers.iter().flat_map(|(_, answer)| answer).flatten() {
+        sums.entry(*at).or_default().add(sample);
+    }
+    sums
+}
+
+async fn usage_points(
+    app: &App,
+    nodes: Vec<NodeKey>,
+    bundle: Option<BundleId>,
+) -> Json<Vec<UsagePoint>> {
+    /// Until then, some nodes may not have their sample of a slot yet.
+    const COMPLETE_MILLIS: u64 = 1_000;
+    let sums = read_history(app, nodes, HistoryRequest { bundle, since: Wall::default() }).await;
+    let complete =
+        sums.into_iter().filter(|(at, _)| at.as_millis() + COMPLETE_MILLIS <= now().as_millis());
+    let points = complete.filter_map(|(at, sample)| {
+        let (cpu_millis, memory_bytes) = sample.usage?;
+        Some(UsagePoint { time: Timestamp(at), cpu_millis, memory_bytes })
+    });
+    Json(points.collect())
+}
+
+async fn usage_of_bundle(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<Vec<UsagePoint>>, ApiError> {
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    let mut nodes = reachable(&view, |_, _| true);
+    nodes.sort_by_key(|node| !view.bundles[&bundle].assigned.contains(node));
+    Ok(usage_points(&app, nodes, Some(bundle)).await)
+}
+
+async fn usage_of_node(
+    State(app): State<App>,
+    Path(name): Path<String>,
+) -> Result<Json<Vec<UsagePoint>>, ApiError> {
+    let view = app.view().await?;
+    let node = members::find(&view, &name)?;
+    Ok(usage_points(&app, reachable(&view, |key, _| *key == node), None).await)
+}
+
+async fn traffic(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(id): Path<String>,
+) -> Result<Json<RolloutTraffic>, ApiError> {
+    let view = app.view().await?;
+    let rollout = rollouts::find(&view, &caller, &id)?;
+    let (since, until) = (rollout.request.at, rollout.ended.as_ref().map_or_else(now, |it| it.at));
+    let count = async |bundle: Option<BundleId>| {
+        let mut sum = Traffic::default();
+        if bundle.is_some() {
+            let nodes = reachable(&view, |_, _| true);
+            let samples = read_history(&app, nodes, HistoryRequest { bundle, since }).await;
+            samples.range(..=until).for_each(|(_, it)| sum.add(&it.traffic));
+        }
+        ReleaseTraffic {
+            requests: sum.requests,
+            errors: sum.errors,
+            p99_ms: sum.p99().map(Span::as_millis),
+        }
+    };
+    let (old, new) = tokio::join!(count(rollout.replaced()), count(Some(rollout.release())));
+    Ok(Json(RolloutTraffic { old, new }))
 }
 
 async fn session(

@@ -13,6 +13,7 @@ mod backups;
 mod bundles;
 mod claims;
 mod clock;
+mod console;
 mod daemon;
 mod deployments;
 mod error;
@@ -20,12 +21,14 @@ mod event_store;
 mod events;
 mod external;
 mod feed;
+mod history;
 mod instances;
 mod log_targets;
 mod logs;
 mod members;
 mod metrics;
 mod multipart;
+mod overview;
 mod policies;
 mod proxies;
 mod recovery;
@@ -37,6 +40,7 @@ mod secrets;
 mod series;
 mod server;
 mod services;
+mod sessions;
 mod snapshots;
 mod statsd;
 mod status;
@@ -52,14 +56,15 @@ pub use app::host_of;
 pub use backups::saved_state;
 pub use claims::LOG_STORE_SERVICE;
 pub use daemon::{
-    ArchiveSource, AuditEntries, AuditLog, Author, Authority, ChangeError, InstanceAccess, Journal,
-    LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, ReadSeek, SecretCipher, Services,
-    SessionStream, Settings, Signals, SnapshotStore, SourceError, StateSnapshots, Upload,
-    UploadError, UploadStore, random_id,
+    ArchiveSource, AuditEntries, AuditLog, Author, Authority, ChangeError, ComposeRunner,
+    InstanceAccess, Journal, LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, ReadSeek,
+    SecretCipher, Services, SessionStream, Settings, Signals, SnapshotStore, SourceError,
+    StateSnapshots, Upload, UploadError, UploadStore, random_id,
 };
 pub use event_store::{EventRequest, EventStore, StoredEvent};
 pub use events::{event_line, is_reported_by_all};
 pub use external::{ExternalAddress, ExternalError};
+pub use history::{History, HistoryRequest, Sample};
 pub use log_targets::LogTarget;
 pub use proxies::exposed_endpoints;
 pub use recovery::knowledge;

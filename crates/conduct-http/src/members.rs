@@ -395,7 +395,7 @@ pub(crate) fn find(view: &View, name: &str) -> Result<NodeKey, ApiError> {
     }
 }
 
-fn resources(resources: &Resources) -> AgentResources {
+pub(crate) fn resources(resources: &Resources) -> AgentResources {
     AgentResources {
         nr_of_cpus: Cpus { millis: resources.cpu_millis },
         memory: resources.memory_bytes,
@@ -435,7 +435,7 @@ fn authority(member: &MemberView) -> String {
 }
 
 /// Before a node has reported what it does, it counts as one that keeps state.
-fn is_core(member: &MemberView) -> bool {
+pub(crate) fn is_core(member: &MemberView) -> bool {
     member.duty.is_none_or(Duty::is_core)
 }
 

@@ -72,9 +72,12 @@ async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Vec<api::Rollout>>, ApiError> {
-    let view = app.view().await?;
+    Ok(Json(visible(&*app.view().await?, &caller)))
+}
+
+pub(crate) fn visible(view: &View, caller: &Caller) -> Vec<api::Rollout> {
     let seen = view.objects.rollouts().into_iter().filter(|it| caller.sees(&it.request.service));
-    Ok(Json(seen.map(|it| describe(&view, &it)).collect()))
+    seen.map(|it| describe(view, &it)).collect()
 }
 
 async fn get(
@@ -378,7 +381,9 @@ async fn report(
         let RequestCount { requests, errors } = *counts.get(&id.to_string())?;
         Some((*id, Traffic { requests, errors, ..Traffic::default() }))
     });
-    app.send(Command::Traffic(counts.collect())).await?;
+    let counts: Vec<_> = counts.collect();
+    app.history.add_traffic(now(), &counts);
+    app.send(Command::Traffic(counts)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -432,6 +437,10 @@ pub(crate) fn describe(view: &View, kept: &KeptRollout) -> api::Rollout {
         old_ready: old.map_or(0, ready),
         new_ready: ready(new),
         percent: present.and_then(Rollout::new_percent),
+        steps: match &kept.request.plan.strategy {
+            Strategy::Canary { steps, .. } => steps.clone(),
+            Strategy::Rolling | Strategy::BlueGreen => Vec::new(),
+        },
         problem: loaded.and_then(|it| it.error.clone()).filter(|_| state == RolloutState::Running),
         has_failed: failure.is_some_and(|it| !is_of_others(it)),
         by: kept.request.by.clone(),

@@ -47,6 +47,7 @@ const PATH_PARAMETERS: &[(&str, &str)] = &[
     ("{service}", "Name of the service"),
     ("{name}", "Its name"),
     ("{host}", "IP address"),
+    ("{*file}", "Path of the file"),
     ("{*rest}", "Rest of the path, for the service"),
 ];
 
@@ -222,6 +223,12 @@ impl Route {
         self.header("Last-Event-ID", "Id of the last event that the client has seen")
             .text("text/event-stream")
             .error(429, "Too many streams are open")
+    }
+
+    /// An event stream whose data is JSON.
+    pub(crate) fn events<T: ToSchema>(mut self) -> Route {
+        let schema = self.reference::<T>();
+        self.content("text/event-stream", &schema)
     }
 
     pub(crate) fn text(self, content_type: &str) -> Route {

@@ -8,22 +8,22 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use axum::Router;
 use axum::handler::Handler as _;
 use axum::http::header;
 use axum::middleware::from_fn_with_state;
 use axum::response::IntoResponse;
+use axum::{Extension, Router};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use crate::access::{ANYONE, AccessRules, admit};
+use crate::access::{ANYONE, AccessRules, admit, allow_consoles};
 use crate::app::App;
 use crate::error::ApiError;
 use crate::route::Route;
 use crate::{
-    alerts, audit, backups, bundles, deployments, events, instances, log_targets, logs, members,
-    metrics, policies, proxies, recovery, rollouts, schedules, secrets, services, snapshots,
-    status, support, tokens, uploads, volumes, webhooks,
+    alerts, audit, backups, bundles, console, deployments, events, instances, log_targets, logs,
+    members, metrics, overview, policies, proxies, recovery, rollouts, schedules, secrets,
+    services, snapshots, status, support, tokens, uploads, volumes, webhooks,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,7 +48,7 @@ fn sections() -> Vec<Section> {
     let bundles = [bundles::routes(), uploads::routes(), logs::routes()].concat();
     let purpose = "Returns this description as an OpenAPI document.";
     let description = Route::get(ANYONE, "/v2/openapi.json", openapi, purpose);
-    let mut others = services::forwarded_routes();
+    let mut others = services::license_routes();
     others.push(description.text("application/json"));
     vec![
         section("Bundles", Port::Control, bundles),
@@ -73,6 +73,7 @@ fn sections() -> Vec<Section> {
             Port::Control,
             [metrics::routes(), alerts::routes(), support::routes()].concat(),
         ),
+        section("Console", Port::Control, [console::routes(), overview::routes()].concat()),
         section("Other", Port::Control, others),
         section("Status service", Port::Status, status::routes()),
         section("Service locator", Port::Locator, services::routes()),
@@ -102,7 +103,7 @@ pub(crate) fn router(port: Port, access: AccessRules) -> Router<App> {
             router = router.route(route.path, handler);
         }
     }
-    router
+    router.layer(from_fn_with_state(Arc::clone(&access), allow_consoles)).layer(Extension(access))
 }
 
 async fn unknown_path() -> ApiError {
@@ -233,10 +234,53 @@ mod tests {
         words.join(" ").replace('|', "\\|")
     }
 
+    /// The schemas as types for TypeScript, with which the scripts of the console are checked.
+    fn console_types() -> String {
+        fn of(schema: &Value) -> String {
+            if let Some(path) = schema["$ref"].as_str() {
+                return path.rsplit('/').next().unwrap().to_owned();
+            }
+            if let Some(cases) = schema["oneOf"].as_array() {
+                return cases.iter().map(of).collect::<Vec<_>>().join(" | ");
+            }
+            if let Some(words) = schema["enum"].as_array() {
+                return words.iter().map(Value::to_string).collect::<Vec<_>>().join(" | ");
+            }
+            let kinds =
+                schema["type"].as_array().cloned().unwrap_or_else(|| vec![schema["type"].clone()]);
+            let kinds =
+                kinds.iter().map(|kind| match (kind.as_str(), schema["properties"].as_object()) {
+                    (Some("integer"), _) => "number".to_owned(),
+                    (Some("array"), _) => format!("Array<{}>", of(&schema["items"])),
+                    (Some("object"), Some(fields)) => {
+                        let fields =
+                            fields.iter().map(|(name, it)| format!("{name:?}: {}", of(it)));
+                        format!("{{ {} }}", fields.collect::<Vec<_>>().join("; "))
+                    }
+                    (Some("object"), None) => {
+                        format!("Record<string, {}>", of(&schema["additionalProperties"]))
+                    }
+                    (kind, _) => kind.unwrap_or("unknown").to_owned(),
+                });
+            kinds.collect::<Vec<_>>().join(" | ")
+        }
+        let document = document();
+        let schemas = document["components"]["schemas"].as_object().unwrap();
+        let types = schemas.iter().map(|(name, it)| format!("  type {name} = {};\n", of(it)));
+        format!(
+            "// Made from the table of routes.\ndeclare namespace Api {{\n{}}}\n",
+            types.collect::<String>()
+        )
+    }
+
     #[test]
     fn the_reference_of_all_routes_is_current() {
-        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference");
-        for (name, expected) in [("api.md", page()), ("openapi.json", document_text())] {
+        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+        for (name, expected) in [
+            ("docs/reference/api.md", page()),
+            ("docs/reference/openapi.json", document_text()),
+            ("crates/conduct-http/console/api-types.d.ts", console_types()),
+        ] {
             let path = format!("{folder}/{name}");
             if std::env::var("CONDUCT_REFERENCE").is_ok_and(|mode| mode == "write") {
                 std::fs::write(&path, &expected).unwrap();
@@ -244,7 +288,7 @@ mod tests {
             let found = std::fs::read_to_string(&path).unwrap_or_default();
             assert!(
                 found == expected,
-                "docs/reference/{name} does not match the routes; write it again with: \
+                "{name} does not match the routes; write it again with: \
                  CONDUCT_REFERENCE=write cargo test -p conduct-http reference"
             );
         }

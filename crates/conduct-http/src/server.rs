@@ -26,16 +26,18 @@ use tower::Service;
 
 use crate::access::{AccessRules, Connection, Transport, protect_response};
 use crate::alerts;
-use crate::app::{App, PerView, Shared, UPLOADS_MAX};
+use crate::app::{App, OVERVIEWS_MAX, PROJECTS_MAX, PerView, Shared, UPLOADS_MAX};
 use crate::daemon::{AuditLog, Author, Services, Settings, random_id};
 use crate::error::complete_error;
 use crate::feed::{self, Feed};
+use crate::instances::record_usage;
 use crate::members::agent_changes;
 use crate::metrics::{Metrics, count_events, measure};
 use crate::proxies::Proxies;
 use crate::routes::{Port, router};
 use crate::schedules::report_due_times;
 use crate::services::{Locator, host_changes};
+use crate::sessions::Sessions;
 
 /// Sockets that already listen.
 #[derive(Debug)]
@@ -107,10 +109,15 @@ pub fn serve(
         snapshots: services.snapshots,
         journal: services.journal,
         events: Arc::clone(&services.events),
+        history: services.history,
+        compose: services.compose,
+        sessions: Arc::new(Sessions::load(settings.sessions_file.clone())),
         signals: services.signals,
         settled: CancellationToken::new(),
         feed: Arc::clone(&feed),
         upload_slots: Semaphore::new(UPLOADS_MAX),
+        compose_slots: Arc::new(Semaphore::new(PROJECTS_MAX)),
+        overview_slots: Arc::new(Semaphore::new(OVERVIEWS_MAX)),
         bundle_list: PerView::default(),
         settings,
     });
@@ -123,6 +130,7 @@ pub fn serve(
     let report = Arc::clone(&proxies).report_to(node.clone());
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(report));
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(report_due_times(node.clone())));
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(record_usage(Arc::clone(&app))));
     let (for_metrics, own_metrics) = (Arc::clone(&app), Arc::clone(&metrics));
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(async move {
         let statsd = listeners.statsd.map(|socket| own_metrics.statsd.receive(socket));
@@ -137,7 +145,9 @@ pub fn serve(
 
     let make_router = |port| {
         let Settings { names, is_anonymous, .. } = &app.settings;
-        router(port, AccessRules::new(names.clone(), *is_anonymous, app.node.views()))
+        let mut access = AccessRules::new(names.clone(), *is_anonymous, app.node.views());
+        access.sessions = (port == Port::Control).then(|| Arc::clone(&app.sessions));
+        router(port, access)
             .layer(Extension(Arc::clone(&audit)))
             .layer(Extension(Arc::clone(&proxies)))
             .layer(Extension(Arc::clone(&locator)))

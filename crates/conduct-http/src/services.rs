@@ -17,7 +17,7 @@ use futures_util::future::{BoxFuture, FutureExt as _, Shared, join_all};
 use percent_encoding::percent_decode_str;
 use tokio::net::TcpStream;
 
-use crate::access::{ANYONE, Caller, Role};
+use crate::access::{ANYONE, Caller};
 use crate::app::{App, PerView};
 use crate::claims::{Name, Owners};
 use crate::daemon::random_id;
@@ -225,12 +225,9 @@ fn redirect(host: &ServiceHost, rest: &str, uri: &Uri, max_age: Duration) -> Res
     (headers, plain(StatusCode::TEMPORARY_REDIRECT, text)).into_response()
 }
 
-/// A path of the control API that belongs to a service, and one that old clients ask for.
-pub(crate) fn forwarded_routes() -> Vec<Route> {
+/// A path of the control API that old clients ask for.
+pub(crate) fn license_routes() -> Vec<Route> {
     vec![
-        Route::get(Role::View, "/", visualizer, "Redirects to the service `visualizer`.")
-            .error(307, "`Location` is the service")
-            .error(404, "The service does not run"),
         Route::any(
             ANYONE,
             "/v2/license",
@@ -241,31 +238,8 @@ pub(crate) fn forwarded_routes() -> Vec<Route> {
     ]
 }
 
-async fn visualizer(
-    app: State<App>,
-    locator: Extension<Arc<Locator>>,
-    uri: OriginalUri,
-) -> Result<Response, ApiError> {
-    forward(&app, &locator, "visualizer", &uri)
-}
-
 async fn license() -> ApiError {
     ApiError::not_found("there are no licences here, and none is needed")
-}
-
-/// Redirects instead of forwarding the response: a page of a bundle must not have the origin of the
-/// control API, or it could call it.
-fn forward(app: &App, locator: &Locator, service: &str, uri: &Uri) -> Result<Response, ApiError> {
-    let view = app.node.views().borrow().clone();
-    let instances = locator.instances(&view);
-    let Some(host) = instances.of_service(service).next() else {
-        return Err(ApiError::not_found(format!(
-            "this path belongs to the service '{service}', and no bundle that offers it is running"
-        )));
-    };
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let location = [(header::LOCATION, host.location(path))];
-    Ok((StatusCode::TEMPORARY_REDIRECT, location).into_response())
 }
 
 /// The ready instances of all services.
@@ -324,11 +298,6 @@ impl Instances {
             let hosts = instances.iter().map(|it| it.host.clone());
             hosts.map(|host| (service.clone(), host))
         })
-    }
-
-    fn of_service(&self, service: &str) -> impl Iterator<Item = &ServiceHost> {
-        let instances = self.0.get(service).into_iter().flatten();
-        instances.map(|it| &it.host)
     }
 }
 

@@ -1,20 +1,26 @@
 //! Access tokens: who may use the control API, and for what. `access` checks them.
 
+use std::sync::Arc;
+
 use axum::extract::{Path, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use conduct_api::{Access, Done, Login, NewToken, Timestamp, Token, TokenRequest, paths, quoted};
+use conduct_api::{
+    Access, Done, Login, LoginState, NewToken, Timestamp, Token, TokenRequest, paths, quoted,
+};
 use conduct_model::{Digest, Span, Wall};
 use conduct_node::{AccessToken, Command};
+use tokio::task::spawn_blocking;
 
-use crate::access::{ANYONE, Caller, Role};
+use crate::access::{ANYONE, AccessRules, Caller, Connection, Person, Role, Transport};
 use crate::app::App;
 use crate::clock::now;
 use crate::daemon::{Author, random_id};
 use crate::error::ApiError;
 use crate::members::change;
 use crate::route::Route;
+use crate::sessions::{KEY_HEADER, SESSION_LIFE, cookie_name};
 
 /// Unless the request says something else.
 pub const TOKEN_LIFE: Span = Span::secs(90 * 24 * 60 * 60);
@@ -22,6 +28,9 @@ pub const TOKEN_LIFE: Span = Span::secs(90 * 24 * 60 * 60);
 const LIFE_SECONDS_MAX: u64 = 10 * 365 * 24 * 60 * 60;
 const NAME_CHARS_MAX: usize = 64;
 const SCOPES_MAX: usize = 32;
+
+const LOGIN: &str = "/v2/login";
+const KEY: &str = "A random key that the page keeps";
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -32,6 +41,11 @@ pub(crate) fn routes() -> Vec<Route> {
             "Returns who the caller is, and what they may do.",
         )
         .json::<Access>(),
+        Route::post(Role::View, LOGIN, log_in, "Begins a session of 12 hours for a browser, on this node. The cookie and the key together then stand for the access token.")
+            .header("Conduct-Console", KEY)
+            .json::<LoginState>(),
+        Route::get(ANYONE, LOGIN, login_state, "Says whether a browser has a session.").header("Conduct-Console", KEY).json::<LoginState>(),
+        Route::delete(ANYONE, LOGIN, log_out, "Ends the session of a browser.").header("Conduct-Console", KEY).json::<LoginState>(),
         Route::get(
             ANYONE,
             paths::AUTHORITY,
@@ -66,8 +80,77 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn access(Extension(caller): Extension<Caller>) -> Json<Access> {
-    let person = caller.person;
-    Json(Access { name: person.name, role: person.role, scopes: person.scopes })
+    Json(describe(caller.person))
+}
+
+fn describe(person: Person) -> Access {
+    Access { name: person.name, role: person.role, scopes: person.scopes }
+}
+
+async fn login_state(
+    Extension(access): Extension<Arc<AccessRules>>,
+    Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
+) -> Json<LoginState> {
+    // Tokens are only tried where wrong ones are slowed down and recorded.
+    let person = access
+        .find_known(caller.connection, &headers)
+        .filter(|_| !headers.contains_key(header::AUTHORIZATION));
+    Json(LoginState { access: person.map(describe) })
+}
+
+async fn log_in(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(connection): Extension<Connection>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    const KEY_BYTES_MIN: usize = 16;
+    let key = headers.get(KEY_HEADER).filter(|it| it.len() >= KEY_BYTES_MIN).cloned();
+    let (Some(key), Some(token), None) = (key, caller.person.token, caller.person.session) else {
+        return Err(ApiError::malformed(
+            "a login needs an access token, and a random key of at least 16 bytes in the header Conduct-Console",
+        ));
+    };
+    let name = caller.person.name.clone();
+    let begun = spawn_blocking(move || app.sessions.begin(&name, token, key.as_bytes())).await;
+    let cookie =
+        set_cookie(connection, &headers, &begun.map_err(ApiError::internal)?, SESSION_LIFE);
+    tracing::info!(target: "audit", by = caller.person.name, from = caller.author.from, "logged in to the console");
+    Ok((cookie, Json(LoginState { access: Some(describe(caller.person)) })).into_response())
+}
+
+async fn log_out(
+    State(app): State<App>,
+    Extension(connection): Extension<Connection>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    if let Some(id) = app.sessions.find(&headers, connection.ends.destination.port()) {
+        spawn_blocking(move || app.sessions.end(id)).await.map_err(ApiError::internal)?;
+    }
+    Ok((set_cookie(connection, &headers, "", Span::secs(0)), Json(LoginState { access: None }))
+        .into_response())
+}
+
+fn set_cookie(
+    connection: Connection,
+    request: &HeaderMap,
+    value: &str,
+    life: Span,
+) -> [(HeaderName, String); 1] {
+    let is_cross_site = request.get("sec-fetch-site").is_some_and(|it| it == "cross-site");
+    let limits = match (is_cross_site, connection.transport) {
+        // The page is from another node. The browser keeps the cookie for that page only.
+        (true, _) => "SameSite=None; Secure; Partitioned",
+        (false, Transport::Tls) => "SameSite=Strict; Secure",
+        (false, _) => "SameSite=Strict",
+    };
+    let (name, seconds) =
+        (cookie_name(connection.ends.destination.port()), life.as_millis() / 1000);
+    [(
+        header::SET_COOKIE,
+        format!("{name}={value}; Path=/v2; Max-Age={seconds}; HttpOnly; {limits}"),
+    )]
 }
 
 async fn authority(State(app): State<App>) -> Result<Response, ApiError> {

@@ -50,9 +50,12 @@ async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Vec<api::Volume>>, ApiError> {
-    let view = app.view().await?;
+    Ok(Json(visible(&*app.view().await?, &caller)))
+}
+
+pub(crate) fn visible(view: &View, caller: &Caller) -> Vec<api::Volume> {
     let allowed = view.volumes.keys().filter(|id| caller.check_system(id.system.as_str()).is_ok());
-    Ok(Json(allowed.map(|id| describe(&view, id)).collect()))
+    allowed.map(|id| describe(view, id)).collect()
 }
 
 async fn get(

@@ -65,9 +65,9 @@ fn a_run_replaces_what_runs_and_begins_empty() {
     world.must("run -n 1");
     let first = world.must("ps -q").stdout;
     assert_eq!(world.conduct(&format!("load -q {}", archive.display())).code, 0);
-    let second = world.must("run 2.1.4 -n 2 -i image -f visualization");
+    let second = world.must("run 2.1.4 -n 2 -i image -f monitoring");
     assert!(second.stderr.contains("Ignored the version and the image"), "{second:#?}");
-    assert!(second.stderr.contains("Feature visualization"), "{second:#?}");
+    assert!(second.stderr.contains("Feature monitoring"), "{second:#?}");
     let pids = world.must("ps -q").stdout;
     assert_eq!(pids.lines().count(), 2);
     assert!(pids.lines().all(|pid| pid != first.trim()));

@@ -1,0 +1,129 @@
+//! What the console in the browser needs beyond the other resources.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::bundles::Bundle;
+use crate::members::AgentResources;
+use crate::monitoring::Alert;
+use crate::rollouts::Rollout;
+use crate::tokens::Access;
+use crate::values::Timestamp;
+use crate::volumes::Volume;
+
+/// The state of the cluster, or the part of it that has changed.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, ToSchema)]
+pub struct Overview {
+    pub cluster: ClusterSummary,
+    /// By key.
+    pub nodes: BTreeMap<String, NodeSummary>,
+    /// By id, without `bundleInstallations`.
+    pub bundles: BTreeMap<String, Bundle>,
+    /// By id.
+    pub rollouts: BTreeMap<String, Rollout>,
+    /// By `SYSTEM/NAME`.
+    pub volumes: BTreeMap<String, Volume>,
+    /// Keys of the maps that exist no more.
+    pub removed: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Debug, Default, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ClusterSummary {
+    /// Key of the node that answers.
+    pub node: String,
+    /// Why that node accepts no changes, if so.
+    pub quarantine: Option<String>,
+    /// The HTTP port of its ingress.
+    pub ingress_port: Option<u16>,
+    pub alerts: Vec<Alert>,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeSummary {
+    pub key: String,
+    /// IP address.
+    pub host: String,
+    /// `reachable`, `unreachable`, `restarting`, `down` or `left`.
+    pub verdict: String,
+    /// Whether it keeps the cluster's state.
+    pub is_core: bool,
+    pub is_voter: bool,
+    pub is_draining: bool,
+    pub runs_instances: bool,
+    pub roles: Vec<String>,
+    pub version: String,
+    pub capacity: AgentResources,
+    /// The resources that no instance has reserved.
+    pub free: AgentResources,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, ToSchema)]
+pub struct LoginState {
+    /// Missing if the caller is not logged in.
+    pub access: Option<Access>,
+}
+
+/// What a node or all instances of a bundle used at one time.
+#[derive(Clone, PartialEq, Debug, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct UsagePoint {
+    pub time: Timestamp,
+    /// Thousandths of a processor.
+    pub cpu_millis: u64,
+    pub memory_bytes: u64,
+}
+
+/// The requests that proxies have counted during a rollout. Nodes remember them for an hour.
+#[derive(Clone, PartialEq, Debug, Serialize, ToSchema)]
+pub struct RolloutTraffic {
+    pub old: ReleaseTraffic,
+    pub new: ReleaseTraffic,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ReleaseTraffic {
+    pub requests: u64,
+    /// Answered with a status from 500 on, or not at all.
+    pub errors: u64,
+    /// The 99th percentile of the latency. HAProxy does not report it.
+    pub p99_ms: Option<u64>,
+}
+
+/// A variable that a bundle sets for its instances.
+#[derive(Clone, PartialEq, Debug, Serialize, ToSchema)]
+pub struct Variable {
+    pub name: String,
+    /// Missing for a variable that all components get.
+    pub component: Option<String>,
+    /// Missing if it comes from a secret or looks like a credential, and below the role `deploy`.
+    pub value: Option<String>,
+    /// The secret that has the value.
+    pub secret: Option<String>,
+}
+
+/// The files of a Compose project.
+#[derive(Clone, PartialEq, Debug, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct ComposeRequest {
+    pub project: String,
+    /// Texts by the name of their file: Compose files, `.env`, and the files that those name.
+    pub files: BTreeMap<String, String>,
+    /// The names of the Compose files among them. Later ones override earlier ones.
+    pub compose_files: Vec<String>,
+    /// Only show what would change.
+    pub dry_run: bool,
+}
+
+/// How `conduct diff` or `conduct apply` has ended.
+#[derive(Clone, PartialEq, Debug, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ComposeResult {
+    pub has_succeeded: bool,
+    pub stdout: String,
+    pub stderr: String,
+}

@@ -1,0 +1,167 @@
+// All changes that the page can make. Each says what happens, shows its command, and then asks.
+
+import * as api from "./api.js";
+import { count, errorText, name, quoted, shortId } from "./format.js";
+import { rolloutHref } from "./router.js";
+import { may, redraw, scaleOf } from "./state.js";
+import { useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
+import { Command, Failure, html } from "./widgets.js";
+
+/**
+ * @typedef {object} Action
+ * @property {string} label Of its buttons.
+ * @property {string} subject
+ * @property {string} effect
+ * @property {import("./state.js").Role} role
+ * @property {(instances: number) => string} command
+ * @property {(instances: number) => Promise<unknown>} run
+ * @property {number} [instances] The first value of the field for the number of instances, if it has one.
+ * @property {boolean} [isFinal] It cannot be undone.
+ */
+
+/** @param {Api.Bundle} bundle */
+const describe = (bundle) => `${name(bundle.attributes.bundleName)} ${shortId(bundle.bundleId)}`;
+
+/** @param {Api.Rollout} rollout */
+export const showRollout = (rollout) => location.assign(rolloutHref(rollout.id));
+
+/** @type {(bundle: Api.Bundle) => Action} */
+export const scale = (bundle) => ({
+  label: scaleOf(bundle) > 0 ? "Scale" : "Run",
+  subject: describe(bundle),
+  effect: "Instances start one at a time.",
+  role: "deploy",
+  instances: scaleOf(bundle) || 1,
+  command: (instances) => `conduct run ${shortId(bundle.bundleId)} --scale ${instances}`,
+  run: (instances) => api.scale(bundle.bundleId, instances),
+});
+
+/** @type {(bundle: Api.Bundle) => Action} */
+export const stop = (bundle) => ({
+  label: "Stop",
+  subject: describe(bundle),
+  effect: `${count(scaleOf(bundle), "instance")} will stop, and requests to the bundle will fail. Its volumes stay.`,
+  role: "deploy",
+  command: () => `conduct stop ${shortId(bundle.bundleId)}`,
+  run: () => api.scale(bundle.bundleId, 0),
+});
+
+/** @type {(bundle: Api.Bundle) => Action} */
+export const restart = (bundle) => ({
+  label: "Restart",
+  subject: describe(bundle),
+  effect: "A rollout replaces the instances one at a time.",
+  role: "deploy",
+  command: () => `conduct restart ${shortId(bundle.bundleId)}`,
+  run: () => api.startRollout({ bundle: bundle.bundleId, replace: bundle.bundleId }).then(showRollout),
+});
+
+/** @type {(bundle: Api.Bundle) => Action} */
+export const rollBack = (bundle) => ({
+  label: "Roll back to",
+  subject: describe(bundle),
+  effect: "A rollout replaces the running release by this one, with the configuration that it had.",
+  role: "deploy",
+  command: () => `conduct rollback ${quoted(bundle.attributes.bundleName)} --to ${shortId(bundle.bundleId)}`,
+  run: () => api.startRollout({ bundle: bundle.bundleId }).then(showRollout),
+});
+
+/** @type {(bundle: Api.Bundle) => Action} */
+export const unload = (bundle) => ({
+  label: "Unload",
+  subject: describe(bundle),
+  effect: "All nodes delete its archive and its configuration. To run this release again, you need your own copy of both. Its volumes stay.",
+  role: "deploy",
+  isFinal: true,
+  command: () => `conduct unload ${shortId(bundle.bundleId)}`,
+  run: () => api.unload(bundle.bundleId).then(() => location.assign("#/bundles")),
+});
+
+const ROLLOUT_TEXTS = {
+  pause: ["Pause", "Both releases keep their instances until you resume."],
+  resume: ["Resume", "The rollout goes on with its next step."],
+  promote: ["Promote", "The rollout skips its remaining steps and pauses. The new release replaces the old one."],
+  abort: ["Abort", "The old release gets its instances back, and the new one stops."],
+};
+
+/** @type {(rollout: Api.Rollout, action: Api.RolloutAction) => Action} */
+export const changeRollout = (rollout, action) => ({
+  label: ROLLOUT_TEXTS[action][0],
+  subject: `the rollout of ${name(rollout.service)}`,
+  effect: ROLLOUT_TEXTS[action][1],
+  role: "deploy",
+  command: () => `conduct rollout ${action} ${quoted(rollout.service)}`,
+  run: () => api.changeRollout(rollout.id, action),
+});
+
+/** @type {(node: Api.NodeSummary) => Action} */
+export const toggleDrain = ({ key, host, isDraining }) => ({
+  label: isDraining ? "Undrain" : "Drain",
+  subject: host,
+  effect: isDraining
+    ? "The node gets new instances again."
+    : "Its instances move to other nodes, and it gets no new ones. Instances that can run nowhere else stay.",
+  role: "admin",
+  command: () => `conduct ${isDraining ? "undrain" : "drain"} ${host}`,
+  run: () => api.setDrain(key, !isDraining),
+});
+
+/** @type {(node: Api.NodeSummary) => Action} */
+export const removeNode = ({ key, host }) => ({
+  label: "Remove",
+  subject: host,
+  effect: "The cluster refuses the key of this node for ever. The machine can only join again as a new node, without its state and its logs.",
+  role: "admin",
+  isFinal: true,
+  command: () => `conduct node remove ${key.slice(0, 7)}`,
+  run: () => api.removeNode(key).then(() => location.assign("#/nodes")),
+});
+
+/** The action whose dialog is open. @type {Action | undefined} */
+let chosen;
+
+/** @param {Action} [action] */
+function choose(action) {
+  chosen = action;
+  redraw();
+}
+
+/** Absent if the role does not allow the action. @param {{action: Action, label?: string}} props */
+export const ActionButton = ({ action, label = action.label }) =>
+  may(action.role) && html`<button aria-haspopup="dialog" onClick=${() => choose(action)}>${label}</button>`;
+
+export const ActionDialog = () => chosen && html`<${Confirmation} action=${chosen} />`;
+
+/** @param {{action: Action}} props */
+function Confirmation({ action }) {
+  const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
+  const [instances, setInstances] = useState(String(action.instances ?? 0));
+  const [{ isBusy, error }, setProgress] = useState({ isBusy: false, error: "" });
+  useLayoutEffect(() => dialog.current?.showModal(), []);
+  const close = () => dialog.current?.close();
+  const submit = (/** @type {Event} */ event) => {
+    event.preventDefault();
+    if (isBusy) return;
+    setProgress({ isBusy: true, error: "" });
+    action.run(Number(instances)).then(close, (error) => setProgress({ isBusy: false, error: errorText(error) }));
+  };
+  return html`<dialog ref=${dialog} aria-labelledby="action-title" aria-describedby="action-effect" onClose=${() => choose()}>
+    <form class="stack" onSubmit=${submit}>
+      <h2 id="action-title">${action.label} ${action.subject}</h2>
+      <p id="action-effect">${action.isFinal && html`<strong>This cannot be undone. </strong>`}${action.effect}</p>
+      ${action.instances !== undefined &&
+      html`<label>Number of instances
+        <input type="number" min="0" required value=${instances}
+          onInput=${(/** @type {{currentTarget: HTMLInputElement}} */ event) => setInstances(event.currentTarget.value)} />
+      </label>`}
+      <${Command} text=${action.command(Number(instances))} />
+      <${Failure} text=${error} />
+      <div class="row end">
+        <button type="button" onClick=${close} autofocus=${action.isFinal}>Cancel</button>
+        <button type="submit" class=${action.isFinal ? "danger" : "primary"} aria-disabled=${isBusy}>
+          ${isBusy ? "Working…" : action.label.replace(/ to$/, "")}
+        </button>
+      </div>
+    </form>
+  </dialog>`;
+}

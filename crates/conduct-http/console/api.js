@@ -1,0 +1,209 @@
+// The only module that talks to nodes. Requests go to one node until it fails, and then to the next.
+
+const KEY_ITEM = "conduct-session-key";
+const PROBE_MS_MAX = 2000;
+
+const standby = document.querySelector("meta[name=standby-nodes]")?.getAttribute("content") ?? "";
+
+/** The node that served the page, and those on which the page can continue. */
+export const origins = [location.origin, ...standby.split(" ").filter(Boolean)];
+let current = 0;
+
+export const currentOrigin = () => origins[current];
+
+/** @param {string} [origin] Default: the next one. */
+export function changeNode(origin) {
+  current = origin ? origins.indexOf(origin) : (current + 1) % origins.length;
+}
+
+/** The node has answered with an error. Its message is for people. */
+export class ApiError extends Error {}
+
+/**
+ * @param {string} method
+ * @param {string} path Below `/v2`.
+ * @param {{json?: object, body?: FormData, headers?: Record<string, string>, signal?: AbortSignal, origin?: string}} options
+ */
+async function request(method, path, { json, body, headers, signal, origin = currentOrigin() } = {}) {
+  const response = await fetch(`${origin}/v2${path}`, {
+    method,
+    signal,
+    credentials: "include",
+    body: json ? JSON.stringify(json) : body,
+    headers: {
+      // The half of the session that is not in the cookie.
+      "Conduct-Console": localStorage.getItem(KEY_ITEM) ?? "none",
+      ...(json && { "Content-Type": "application/json" }),
+      ...headers,
+    },
+  }).catch((cause) => {
+    throw new Error(`${new URL(origin).hostname} does not answer`, { cause });
+  });
+  if (!response.ok) throw new ApiError((await response.text()).trim());
+  return response;
+}
+
+/** @type {(...parameters: Parameters<typeof request>) => Promise<any>} */
+const call = async (...parameters) => (await request(...parameters)).json();
+
+/**
+ * Reads a response line by line. Fails if nothing arrives for `silenceMsMax`.
+ * @param {string} path
+ * @param {AbortSignal} signal
+ * @param {number} silenceMsMax
+ * @param {(line: string) => void} onLine
+ */
+async function readLines(path, signal, silenceMsMax, onLine) {
+  const silence = new AbortController();
+  const startTimer = () => setTimeout(() => silence.abort(), silenceMsMax);
+  let timer = startTimer();
+  try {
+    const response = await request("GET", path, { signal: AbortSignal.any([signal, silence.signal]) });
+    const reader = /** @type {ReadableStream} */ (response.body).pipeThrough(new TextDecoderStream()).getReader();
+    let rest = "";
+    for (let read = await reader.read(); !read.done; read = await reader.read()) {
+      const lines = read.value.split("\n");
+      lines[0] = rest + lines[0];
+      rest = lines.pop() ?? "";
+      lines.forEach(onLine);
+      clearTimeout(timer);
+      timer = startTimer();
+    }
+    return response;
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
+/**
+ * Follows an event stream until it ends. `EventSource` would not do: it cannot send a header, and does not
+ * notice a node that falls silent. A heartbeat has neither a name nor data.
+ * @param {string} path
+ * @param {AbortSignal} signal
+ * @param {number} silenceMsMax
+ * @param {(name: string, data: any) => void} onFrame
+ */
+function follow(path, signal, silenceMsMax, onFrame) {
+  let [name, data] = ["", ""];
+  return readLines(path, signal, silenceMsMax, (line) => {
+    if (line.startsWith("event:")) name = line.slice("event:".length);
+    if (line.startsWith("data:")) data = line.slice("data:".length);
+    if (line !== "") return;
+    onFrame(name, data && JSON.parse(data));
+    [name, data] = ["", ""];
+  });
+}
+
+// Sessions
+
+/** @returns {Promise<Api.LoginState>} */
+export const loginState = (origin = currentOrigin()) =>
+  call("GET", "/login", { origin, signal: AbortSignal.timeout(PROBE_MS_MAX) });
+
+/**
+ * Logs in on all nodes at once, because the page does not keep the token.
+ * @param {string} login A token, or a whole login as `conduct token create` prints it.
+ */
+export async function logIn(login) {
+  const token = login.trim().split(/[@#]/)[0];
+  if (!/^[\w.-]+$/.test(token)) throw new Error("this is not a token; was all of it copied?");
+  localStorage.setItem(KEY_ITEM, crypto.getRandomValues(new Uint32Array(4)).join("-"));
+  const headers = { Authorization: `Bearer ${token}` };
+  changeNode(origins[0]);
+  await call("POST", "/login", { headers });
+  // A node that does not answer is only missing as a standby.
+  const signal = AbortSignal.timeout(PROBE_MS_MAX);
+  await Promise.allSettled(origins.slice(1).map((origin) => call("POST", "/login", { headers, origin, signal })));
+}
+
+export async function logOut() {
+  const signal = AbortSignal.timeout(PROBE_MS_MAX);
+  await Promise.allSettled(origins.map((origin) => call("DELETE", "/login", { origin, signal })));
+  // Without the key, a session on a node that did not answer is useless too.
+  localStorage.removeItem(KEY_ITEM);
+}
+
+// Reading
+
+/** @type {(signal: AbortSignal, onFrame: Parameters<typeof follow>[3]) => Promise<unknown>} */
+export const followOverview = (signal, onFrame) => follow("/overview", signal, 4000, onFrame);
+
+/** @type {(id: string, filter: Record<string, string>, signal: AbortSignal, onFrame: Parameters<typeof follow>[3]) => Promise<unknown>} */
+export const followLogs = (id, filter, signal, onFrame) =>
+  follow(`/bundles/${id}/logs?${new URLSearchParams({ ...filter, follow: "true", count: "100" })}`, signal, 12_000, onFrame);
+
+/** @type {(bundleId?: string) => Promise<Api.EventLine[]>} */
+export const events = (bundleId) => call("GET", `${bundleId ? `/bundles/${bundleId}` : ""}/events?count=100`);
+
+/** @type {() => Promise<Api.Bundle[]>} */
+export const bundles = () => call("GET", "/bundles");
+
+/** @type {(id: string) => Promise<Api.Why>} */
+export const why = (id) => call("GET", `/bundles/${id}/why`);
+
+/** @type {(id: string) => Promise<Api.Variable[]>} */
+export const environment = (id) => call("GET", `/bundles/${id}/environment`);
+
+/** @type {() => Promise<Api.NodeUsage[]>} */
+export const usage = () => call("GET", "/usage");
+
+/** @type {(of: "bundles" | "members", id: string) => Promise<Api.UsagePoint[]>} */
+export const usageHistory = (of, id) => call("GET", `/${of}/${id}/usage`);
+
+/** @type {(id: string) => Promise<Api.RolloutTraffic>} */
+export const traffic = (id) => call("GET", `/rollouts/${id}/traffic`);
+
+/** @param {string} id */
+export const conf = async (id) => (await request("GET", `/bundles/${id}`, { headers: { Accept: "application/hocon" } })).text();
+
+/** @param {string} id */
+export const configurationArchive = async (id) => (await request("GET", `/bundles/${id}/configuration`)).blob();
+
+/**
+ * Returns whether the node has all entries.
+ * @param {Date} since
+ * @param {AbortSignal} signal
+ * @param {(entry: Api.AuditEntry) => void} onEntry
+ */
+export async function readAudit(since, signal, onEntry) {
+  const response = await readLines(`/audit?since=${since.toISOString()}`, signal, 20_000, (line) => onEntry(JSON.parse(line)));
+  return !response.headers.has("conduct-incomplete");
+}
+
+// Changing
+
+/** @type {(id: string, count: number) => Promise<Api.Accepted>} */
+export const scale = (id, count) => call("PUT", `/bundles/${id}?scale=${count}`);
+
+/** @type {(id: string) => Promise<Api.Accepted>} */
+export const unload = (id) => call("DELETE", `/bundles/${id}`);
+
+/** @type {(json: Partial<Api.RolloutStart>) => Promise<Api.Rollout>} */
+export const startRollout = (json) => call("POST", "/rollouts", { json });
+
+/** @type {(id: string, action: Api.RolloutAction) => Promise<Api.Rollout>} */
+export const changeRollout = (id, action) => call("POST", `/rollouts/${id}`, { json: { action } });
+
+/** @type {(key: string, isDrained: boolean) => Promise<Api.Done>} */
+export const setDrain = (key, isDrained) => call(isDrained ? "PUT" : "DELETE", `/members/${key}/drain`);
+
+/** @type {(key: string) => Promise<Api.Done>} */
+export const removeNode = (key) => call("PUT", `/members/${key}/revocation`);
+
+/** @type {(json: Api.ComposeRequest) => Promise<Api.ComposeResult>} */
+export const compose = (json) => call("POST", "/compose", { json });
+
+/**
+ * The names of both files must end in their digests.
+ * @param {File} bundle
+ * @param {File} [configuration]
+ * @returns {Promise<Api.Accepted>}
+ */
+export function load(bundle, configuration) {
+  const body = new FormData();
+  // With this field, the node reads bundle.conf from the archive, and needs no copy of it.
+  body.append("bundleName", "");
+  body.append("bundle", bundle);
+  if (configuration) body.append("configuration", configuration);
+  return call("POST", "/bundles", { body });
+}

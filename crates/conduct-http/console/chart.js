@@ -1,0 +1,94 @@
+// The curves of processor and memory.
+
+import * as api from "./api.js";
+import { bytes, clock, cpus } from "./format.js";
+import { useEffect, useRef, useState } from "./vendor/hooks.js";
+import { Empty, Failure, Section, html, useLoaded } from "./widgets.js";
+
+const SAMPLE_MS = 10_000;
+const HEIGHT = 150;
+
+/** @param {{of: "bundles" | "members", id: string}} props */
+export function UsageCharts({ of, id }) {
+  const { value: points, error } = useLoaded(() => api.usageHistory(of, id), id, SAMPLE_MS / 2);
+  return html`<${Section} title="CPU and memory in the last hour">
+    <${Failure} text=${error} />
+    ${points?.length
+      ? html`<div class="columns">
+          <${Chart} title="CPU" points=${points} read=${readCpus} format=${cpus} least=${0.02} />
+          <${Chart} title="Memory" points=${points} read=${readMebibytes} format=${formatMebibytes} least=${1} />
+        </div>`
+      : !error && html`<${Empty}>No measurements yet. Nodes take one every 10 seconds.<//>`}
+  <//>`;
+}
+
+const readCpus = (/** @type {Api.UsagePoint} */ point) => point.cpuMillis / 1000;
+const readMebibytes = (/** @type {Api.UsagePoint} */ point) => point.memoryBytes / 2 ** 20;
+const formatMebibytes = (/** @type {number} */ value) => bytes(value * 2 ** 20);
+
+/**
+ * @param {{title: string, points: Api.UsagePoint[], read: (point: Api.UsagePoint) => number, format: (value: number) => string, least: number}} props
+ * The axis reaches at least up to `least`, so that noise does not look like load.
+ */
+function Chart({ title, points, read, format, least }) {
+  const area = useRef(/** @type {HTMLDivElement | null} */ (null));
+  const [pointed, setPointed] = useState("");
+  const values = points.map(read);
+  useEffect(() => {
+    const element = /** @type {HTMLDivElement} */ (area.current);
+    const [times, curve] = withGaps(points, values);
+    const color = (/** @type {string} */ name) => () => getComputedStyle(element).getPropertyValue(name);
+    const axis = { stroke: color("--muted"), grid: { stroke: color("--line"), width: 1 }, ticks: { show: false }, font: "12px system-ui" };
+    // Most pages have no chart, so the library is loaded late.
+    const drawn = import("./vendor/uplot.js").then(({ default: Plot }) => {
+      /** @type {import("uplot").Options} */
+      const options = {
+        width: element.clientWidth,
+        height: HEIGHT,
+        ms: 1,
+        legend: { show: false },
+        cursor: { y: false, drag: { x: false } },
+        scales: {
+          x: { range: (_, first, last) => [Math.min(first, last - 300_000), last] },
+          y: { range: (_, __, most) => [0, Math.max(most * 1.15, least)] },
+        },
+        axes: [
+          { ...axis, size: 26, space: 70, values: (_, ticks) => ticks.map((time) => clock(time).slice(0, 5)), incrs: [60e3, 120e3, 300e3, 600e3, 1200e3] },
+          { ...axis, size: 76, values: (_, ticks) => ticks.map(format) },
+        ],
+        series: [{}, { stroke: color("--curve"), fill: color("--curve-area"), width: 1.5, points: { show: times.length < 3 } }],
+        hooks: { setCursor: [({ cursor: { idx } }) => setPointed(idx == null || curve[idx] == null ? "" : `${format(curve[idx])} at ${clock(times[idx])}`)] },
+      };
+      const plot = new Plot(options, [times, curve], element);
+      const resize = new ResizeObserver(() => plot.setSize({ width: element.clientWidth, height: HEIGHT }));
+      resize.observe(element);
+      return { plot, resize };
+    });
+    return () => void drawn.then(({ plot, resize }) => (resize.disconnect(), plot.destroy()));
+  }, [points.at(-1)?.time]);
+  const summary = `${format(values.at(-1) ?? 0)} last, ${format(Math.max(...values))} at most`;
+  return html`<figure class="card">
+    <figcaption class="heading"><strong>${title}</strong><span class="muted">${pointed || summary}</span></figcaption>
+    <div class="chart" ref=${area} aria-hidden="true"></div>
+  </figure>`;
+}
+
+/**
+ * Interrupts the curve where samples are missing.
+ * @param {Api.UsagePoint[]} points
+ * @param {number[]} values
+ * @returns {[number[], (number | null)[]]}
+ */
+function withGaps(points, values) {
+  const [times, curve] = [/** @type {number[]} */ ([]), /** @type {(number | null)[]} */ ([])];
+  points.forEach((point, at) => {
+    const [time, before] = [Date.parse(point.time), times.at(-1)];
+    if (before && time - before > 2 * SAMPLE_MS) {
+      times.push(before + SAMPLE_MS);
+      curve.push(null);
+    }
+    times.push(time);
+    curve.push(values[at]);
+  });
+  return [times, curve];
+}

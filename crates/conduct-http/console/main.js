@@ -1,0 +1,105 @@
+// The frame around all views: navigation, the state of the connection, and what works on every page.
+
+import { ActionDialog } from "./actions.js";
+import * as api from "./api.js";
+import { duration, name } from "./format.js";
+import { route } from "./router.js";
+import { changes, connect, disconnect, forget, may, redraw, state } from "./state.js";
+import { useEffect, useRef, useState } from "./vendor/hooks.js";
+import { render } from "./vendor/preact.js";
+import { AuditView } from "./views/audit.js";
+import { BundleView } from "./views/bundle.js";
+import { BundlesView } from "./views/bundles.js";
+import { EventsView } from "./views/events.js";
+import { LoginView } from "./views/login.js";
+import { NodeView } from "./views/node.js";
+import { NodesView } from "./views/nodes.js";
+import { OverviewView } from "./views/overview.js";
+import { RolloutView, RolloutsView } from "./views/rollouts.js";
+import { Search } from "./views/search.js";
+import { UploadView, receiveFiles } from "./views/upload.js";
+import { Icon, NotFound, html } from "./widgets.js";
+
+/**
+ * By the first part of the address. `item` is the view for an address with more parts.
+ * @type {Record<string, {title: string, view: Function, item?: Function, role?: import("./state.js").Role}>}
+ */
+const VIEWS = {
+  "": { title: "Overview", view: OverviewView },
+  bundles: { title: "Bundles", view: BundlesView, item: BundleView },
+  nodes: { title: "Nodes", view: NodesView, item: NodeView },
+  rollouts: { title: "Rollouts", view: RolloutsView, item: RolloutView },
+  events: { title: "Events", view: EventsView },
+  audit: { title: "Audit", view: AuditView, role: "admin" },
+  deploy: { title: "Deploy", view: UploadView, role: "deploy" },
+};
+
+function Console() {
+  const [section, id, tab] = route().parts;
+  const main = useRef(/** @type {HTMLElement | null} */ (null));
+  const place = `${section}/${id}`;
+  const firstPlace = useRef(place);
+  // As after loading a page, keyboards and screen readers begin at the top.
+  useEffect(() => {
+    if (firstPlace.current !== place) main.current?.focus({ preventScroll: true });
+    firstPlace.current = "";
+    scrollTo(0, 0);
+  }, [place]);
+  const View = Object.hasOwn(VIEWS, section) && VIEWS[section][id ? "item" : "view"];
+  return html`<header>
+      <button class="skip" onClick=${() => main.current?.focus()}>Skip to the content</button>
+      <a class="brand" href="#/"><img src="/console/icon.svg" alt="" />Conduct</a>
+      <nav aria-label="Views">
+        ${Object.entries(VIEWS).map(([path, { title, role = "view" }]) =>
+          may(role) && html`<a href="#/${path}" aria-current=${path === section ? "page" : undefined}>${title}</a>`)}
+      </nav>
+      <div class="row"><${Search} /><${Account} /></div>
+    </header>
+    <main ref=${main} tabindex="-1">
+      <div role="status">${!state.isLive && html`<${ConnectionLost} />`}</div>
+      <div class="view ${state.isLive ? "" : "stale"}">
+        ${state.cluster && (View ? html`<${View} key=${place} id=${id} tab=${tab} />` : html`<${NotFound} title="There is no such page" />`)}
+      </div>
+    </main>
+    <footer class="muted">${state.isLive && `Live from ${new URL(api.currentOrigin()).hostname}`}</footer>
+    <${ActionDialog} />`;
+}
+
+function Account() {
+  const { name: person = "", role } = state.access ?? {};
+  if (person === "anyone") return html`<span class="muted">No login needed</span>`;
+  return html`<span class="muted">${name(person)} (${role})</span><button onClick=${() => api.logOut().then(forget)}>Log out</button>`;
+}
+
+function ConnectionLost() {
+  const others = api.origins.slice(1).map((origin) => html` <a href="${origin}/${location.hash}">${new URL(origin).hostname}</a>`);
+  // A screen reader would read the age again every second.
+  const age = html`<span aria-hidden="true"> This data is ${duration(Date.now() - state.heardAt)} old.</span>`;
+  return html`<p class="notice warning">
+    <${Icon} tone="warning" />
+    <span><strong>${state.failure || "No connection to the cluster."}</strong>${state.cluster && age} Trying again.${others.length > 0 && html` Or open${others}.`}</span>
+  </p>`;
+}
+
+function App() {
+  const [, setDrawings] = useState(0);
+  useEffect(() => {
+    changes.addEventListener("change", () => setDrawings((drawings) => drawings + 1));
+    connect();
+  }, []);
+  if (state.access === null) return html`<${LoginView} />`;
+  return state.access ? html`<${Console} />` : html`<main><p class="muted">Connecting…</p></main>`;
+}
+
+addEventListener("hashchange", redraw);
+// Ages grow.
+setInterval(redraw, 1000);
+// A browser has only six connections to a node, for all its tabs together.
+document.addEventListener("visibilitychange", () => (document.hidden ? disconnect() : connect()));
+addEventListener("dragover", (event) => event.preventDefault());
+addEventListener("drop", (event) => {
+  if (!event.dataTransfer?.files.length) return;
+  event.preventDefault();
+  if (state.access) receiveFiles([...event.dataTransfer.files]);
+});
+render(html`<${App} />`, /** @type {HTMLElement} */ (document.getElementById("app")));

@@ -1,0 +1,249 @@
+// What the page knows of the cluster, the stream that keeps it current, and what follows from it.
+
+import * as api from "./api.js";
+import { compare, errorText, shortId } from "./format.js";
+
+const EVENTS_MAX = 500;
+const RETRY_MS = 1000;
+/** Frames within this time are drawn together. */
+const DRAW_MS = 100;
+
+/** @typedef {{tone: "good" | "warning" | "bad" | "busy" | "idle", label: string}} Status */
+/** @typedef {{bundle: Api.Bundle, instance: Api.Execution}} Placed */
+
+export const state = {
+  /** `undefined` until a node has said whether there is a session. @type {Api.Access | null | undefined} */
+  access: undefined,
+  isLive: false,
+  /** When the last frame came. */
+  heardAt: 0,
+  /** Why the stream has ended. */
+  failure: "",
+  /** @type {Api.ClusterSummary | undefined} */
+  cluster: undefined,
+  /** By address. @type {Map<string, Api.NodeSummary>} */
+  nodes: new Map(),
+  /** By system and name. @type {Map<string, Api.Bundle>} */
+  bundles: new Map(),
+  /** Newest first. @type {Map<string, Api.Rollout>} */
+  rollouts: new Map(),
+  /** @type {Map<string, Api.Volume>} */
+  volumes: new Map(),
+  /** Newest first. @type {Api.EventLine[]} */
+  events: [],
+  /** By the key of their node. @type {Map<string, Placed[]>} */
+  instances: new Map(),
+  /** Open rollouts by the ids of both releases. @type {Map<string | null, Api.Rollout>} */
+  rolloutOf: new Map(),
+};
+
+// The stream
+
+/** The page draws itself again on `change`. */
+export const changes = new EventTarget();
+export const redraw = () => changes.dispatchEvent(new Event("change"));
+
+/** What has arrived since the last drawing. */
+const pending = { overviews: /** @type {Api.Overview[]} */ ([]), events: /** @type {Api.EventLine[]} */ ([]), timer: 0 };
+let connection = new AbortController();
+
+/** Follows the cluster, and changes to another node when one fails. Ends an earlier connection. */
+export async function connect() {
+  connection.abort();
+  const { signal } = (connection = new AbortController());
+  for (let failures = 1; ; failures++) {
+    try {
+      const { access } = await api.loginState();
+      if (signal.aborted) return;
+      if (!access && api.currentOrigin() === api.origins[0]) return forget();
+      if (access) {
+        state.access = access;
+        await follow(signal, () => (failures = 1));
+      }
+    } catch (error) {
+      state.failure = error instanceof api.ApiError ? errorText(error) : "";
+    }
+    if (signal.aborted) return;
+    state.isLive = false;
+    redraw();
+    if (failures > api.origins.length) await sleep(RETRY_MS);
+    if (signal.aborted) return;
+    api.changeNode();
+  }
+}
+
+/** @param {number} ms */
+export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
+export const disconnect = () => connection.abort();
+
+/** Leaves nothing of the cluster in the page. */
+export function forget() {
+  disconnect();
+  for (const map of [state.nodes, state.bundles, state.rollouts, state.volumes, state.instances]) map.clear();
+  Object.assign(pending, { overviews: [], events: [] });
+  Object.assign(state, { access: null, cluster: undefined, events: [], isLive: false });
+  redraw();
+}
+
+/**
+ * @param {AbortSignal} signal
+ * @param {() => void} onLive
+ */
+function follow(signal, onLive) {
+  let isFirst = true;
+  return api.followOverview(signal, (name, data) => {
+    state.heardAt = Date.now();
+    if (name === "overview") pending.overviews.push(data);
+    else if (data) pending.events.push(data);
+    if (name === "overview" && isFirst) {
+      isFirst = false;
+      pending.overviews = [data];
+      for (const map of [state.nodes, state.bundles, state.rollouts, state.volumes]) map.clear();
+      Object.assign(state, { isLive: true, failure: "" });
+      onLive();
+      applyPending();
+      // If this fails, the stream fails too, and both begin again.
+      api.events().then((events) => signal.aborted || pending.events.push(...events), () => {}).then(scheduleDrawing);
+    } else if (data) {
+      scheduleDrawing();
+    }
+  });
+}
+
+function scheduleDrawing() {
+  pending.timer ||= setTimeout(applyPending, DRAW_MS);
+}
+
+function applyPending() {
+  clearTimeout(pending.timer);
+  pending.timer = 0;
+  if (pending.overviews.length > 0) applyOverviews(pending.overviews.splice(0));
+  state.events = mergeEvents(state.events, pending.events.splice(0));
+  redraw();
+}
+
+/** @param {Api.Overview[]} overviews */
+function applyOverviews(overviews) {
+  for (const overview of overviews) {
+    state.cluster = overview.cluster;
+    for (const kind of /** @type {const} */ (["nodes", "bundles", "rollouts", "volumes"])) {
+      for (const [key, value] of Object.entries(overview[kind])) state[kind].set(key, value);
+      for (const key of overview.removed) state[kind].delete(key);
+    }
+  }
+  state.nodes = sorted(state.nodes, (node) => node.host);
+  state.bundles = sorted(state.bundles, ({ attributes }) => `${attributes.system} ${attributes.bundleName}`);
+  state.rollouts = sorted(state.rollouts, (rollout) => rollout.startedAt, -1);
+  const placed = [...state.bundles.values()].flatMap((bundle) => bundle.bundleExecutions.map((instance) => ({ bundle, instance })));
+  state.instances = groupBy(placed, ({ instance }) => instance.node);
+  state.rolloutOf = new Map(openRollouts().flatMap((rollout) => [[rollout.old, rollout], [rollout.new, rollout]]));
+}
+
+/** @type {<T>(map: Map<string, T>, by: (value: T) => string, direction?: number) => Map<string, T>} */
+const sorted = (map, by, direction = 1) => new Map([...map].sort(([, a], [, b]) => direction * compare(by(a), by(b))));
+
+/**
+ * @template T
+ * @param {Iterable<T>} items
+ * @param {(item: T) => string} keyOf
+ */
+export function groupBy(items, keyOf) {
+  /** @type {Map<string, T[]>} */
+  const groups = new Map();
+  for (const item of items) groups.get(keyOf(item))?.push(item) ?? groups.set(keyOf(item), [item]);
+  return groups;
+}
+
+/** The newest events of both lists, each once. @type {(a: Api.EventLine[], b: Api.EventLine[]) => Api.EventLine[]} */
+export function mergeEvents(known, more) {
+  if (more.length === 0) return known;
+  const all = new Map([...more.toReversed(), ...known].map((event) => [event.id, event]));
+  const newestFirst = [...all.values()].sort((a, b) => Number(a.timestamp < b.timestamp) - Number(a.timestamp > b.timestamp));
+  return newestFirst.slice(0, EVENTS_MAX);
+}
+
+// What follows from the state
+
+/** @typedef {"view" | "logs" | "deploy" | "admin"} Role */
+const ROLES = ["view", "logs", "deploy", "admin"];
+
+/** @param {Role} role */
+export const may = (role) => ROLES.indexOf(state.access?.role ?? "") >= ROLES.indexOf(role);
+
+/** @param {Api.Bundle} bundle */
+export const scaleOf = (bundle) => bundle.bundleScale?.scale ?? 0;
+
+/** @param {Api.Bundle} bundle */
+export const readyOf = (bundle) => bundle.bundleExecutions.filter((instance) => instance.isActive).length;
+
+export const openRollouts = () => [...state.rollouts.values()].filter((rollout) => !rollout.endedAt);
+
+/** The bundles without the earlier releases that are only kept for a rollback. */
+export const currentBundles = () =>
+  [...state.bundles.values()].filter((bundle) => !bundle.isSpare || state.rolloutOf.has(bundle.bundleId));
+
+/** By its id, its short id or its name. A name means the release that runs. @param {string} reference */
+export function findBundle(reference) {
+  const all = [...state.bundles.values()];
+  const named = all.filter((bundle) => bundle.attributes.bundleName === reference);
+  return (
+    all.find((bundle) => [bundle.bundleId, shortId(bundle.bundleId)].includes(reference)) ??
+    named.find((bundle) => scaleOf(bundle) > 0) ??
+    named.find((bundle) => !bundle.isSpare)
+  );
+}
+
+/** By its address or the beginning of its key. @param {string} reference */
+export const findNode = (reference) =>
+  [...state.nodes.values()].find((node) => node.host === reference || node.key.startsWith(reference));
+
+/** @type {(bundle: Api.Bundle) => Status} */
+export function bundleStatus(bundle) {
+  const [scale, ready] = [scaleOf(bundle), readyOf(bundle)];
+  const missing = scale - ready - bundle.completed;
+  const starting = bundle.preparing + bundle.bundleExecutions.filter((instance) => instance.state === "starting").length;
+  const label = `${ready} of ${scale} ready`;
+  if (state.rolloutOf.has(bundle.bundleId)) return { tone: "busy", label: `${ready} ready, in a rollout` };
+  if (scale === 0) return { tone: "idle", label: bundle.bundleExecutions.length > 0 ? "stopping" : "stopped" };
+  if (missing <= 0 && ready === 0) {
+    return bundle.lastFailure && bundle.hasError ? { tone: "bad", label: "failed" } : { tone: "idle", label: "completed" };
+  }
+  if (missing <= 0) return { tone: bundle.hasError ? "warning" : "good", label };
+  if (starting > 0 && !bundle.hasError && !bundle.lastFailure) return { tone: "busy", label };
+  return { tone: ready === 0 ? "bad" : "warning", label };
+}
+
+/** @type {(instance: Api.Execution) => Status} */
+export function instanceStatus({ isActive, state }) {
+  if (isActive) return { tone: "good", label: "ready" };
+  if (state === "starting" || state === "stopping") return { tone: "busy", label: state };
+  return { tone: "bad", label: state === "running" ? "not reachable" : state };
+}
+
+/** @type {(node: Api.NodeSummary) => Status} */
+export function nodeStatus({ key, verdict, isDraining }) {
+  if (key === state.cluster?.node && state.cluster.quarantine) return { tone: "bad", label: "no quorum" };
+  if (verdict === "left") return { tone: "idle", label: verdict };
+  if (verdict !== "reachable") return { tone: verdict === "down" ? "bad" : "warning", label: verdict };
+  return isDraining ? { tone: "idle", label: state.instances.has(key) ? "draining" : "drained" } : { tone: "good", label: "alive" };
+}
+
+/** @type {(rollout: Api.Rollout) => Status} */
+export function rolloutStatus({ state }) {
+  /** @type {Record<Api.RolloutState, Status["tone"]>} */
+  const tones = { queued: "idle", running: "busy", paused: "idle", "rolling-back": "warning", succeeded: "good", "rolled-back": "bad", refused: "bad" };
+  return { tone: tones[state], label: state.replace("-", " ") };
+}
+
+/** @type {(volume: Api.Volume) => Status} */
+export function volumeStatus({ state }) {
+  if (["full", "node down", "missing"].includes(state)) return { tone: "bad", label: state };
+  return { tone: state === "ready" ? "good" : state.endsWith("ing") ? "busy" : "idle", label: state };
+}
+
+/** @param {Status} status */
+export const isProblem = ({ tone }) => tone === "bad" || tone === "warning";
+
+/** The nodes from which the answering node hears nothing. */
+export const silentNodes = () => [...state.nodes.values()].filter(({ verdict }) => verdict !== "reachable" && verdict !== "left");

@@ -1,0 +1,34 @@
+import { matches, plain } from "../format.js";
+import { queryValue } from "../router.js";
+import { state } from "../state.js";
+import { BundleLink, Choice, Filter, Heading, NodeLink, Time, html, table } from "../widgets.js";
+
+/** Events about single steps of what other events say as a whole. */
+const DETAILS = /\.(bundle(Installation|Execution)\w+|written|replicationStarted|archive(Verified|Deleted)|owning|disowned|placed|scaleScheduler\.noted|starting|launched)$/;
+
+/** @param {Api.EventLine[]} events */
+export const withoutDetails = (events) => events.filter(({ event }) => !DETAILS.test(event));
+
+/** @param {Api.EventLine[]} events */
+export const eventTable = (events) =>
+  table("Events", events, "No events.", [
+    { title: "When", cell: (event) => html`<${Time} time=${event.timestamp} />` },
+    {
+      title: "What happened",
+      cell: ({ bundleId, description }) =>
+        html`${bundleId && html`<${BundleLink} id=${bundleId} />: `}${plain(description.replace(/ (bundle|instance|requestId)=\S+/g, ""))}`,
+    },
+    { title: "Reported by", isMinor: true, cell: (event) => html`<${NodeLink} ...${event} />` },
+  ]);
+
+export function EventsView() {
+  const search = queryValue("search");
+  const events = queryValue("show") === "all" ? state.events : withoutDetails(state.events);
+  const found = events.filter(({ description, host, bundleId }) =>
+    matches(search, description, host, state.bundles.get(bundleId ?? "")?.attributes.bundleName ?? ""));
+  return html`<${Heading} title="Events" about="The newest events of all nodes">
+      <${Filter} label="Filter events" />
+      <${Choice} label="Events to show" field="show" options=${{ "": "Main events", all: "All events" }} />
+    <//>
+    ${eventTable(found)}`;
+}

@@ -1,0 +1,32 @@
+import * as api from "../api.js";
+import { errorText } from "../format.js";
+import { connect } from "../state.js";
+import { useState } from "../vendor/hooks.js";
+import { Command, Failure, Heading, html } from "../widgets.js";
+
+export function LoginView() {
+  const [{ isBusy, error }, setProgress] = useState({ isBusy: false, error: "" });
+  // Nodes refuse a token that has crossed the network as plain text. By then, others may have read it.
+  if (!isSecureContext) {
+    const secure = location.href.replace(/^http:/, "https:");
+    return html`<main class="login stack"><${Heading} title="Use HTTPS" /><p>Log in at <a href=${secure}>${secure}</a></p></main>`;
+  }
+  const submit = (/** @type {SubmitEvent & {currentTarget: HTMLFormElement}} */ event) => {
+    event.preventDefault();
+    setProgress({ isBusy: true, error: "" });
+    const token = String(new FormData(event.currentTarget).get("token"));
+    api.logIn(token).then(connect, (error) => setProgress({ isBusy: false, error: errorText(error) }));
+  };
+  return html`<main class="login stack">
+    <p class="brand"><img src="/console/icon.svg" alt="" />Conduct</p>
+    <form class="card stack" onSubmit=${submit}>
+      <${Heading} title="Log in" about=${location.host} />
+      <input hidden autocomplete="username" value=${location.host} />
+      <label>Access token<input name="token" type="password" autocomplete="current-password" required autofocus /></label>
+      <${Failure} text=${error} />
+      <button type="submit" class="primary" disabled=${isBusy}>Log in</button>
+    </form>
+    <p class="muted">An administrator creates a token with this command. You can paste the whole line that it prints.</p>
+    <${Command} text="conduct token create NAME --role view" />
+  </main>`;
+}

@@ -1,0 +1,96 @@
+// The output of a bundle's instances, as it is written.
+
+import * as api from "../api.js";
+import { clock, errorText, plain, quoted, shortId } from "../format.js";
+import { queryValue } from "../router.js";
+import { may, state } from "../state.js";
+import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "../vendor/hooks.js";
+import { Choice, Command, Failure, Filter, NeedsRole, html } from "../widgets.js";
+
+const LINES_MAX = 500;
+const DRAW_MS = 100;
+const TYPING_MS = 250;
+const RETRY_MS = 1000;
+const LEVELS = { "": "All levels", info: "Info and above", warn: "Warnings and errors", error: "Errors" };
+
+/** @typedef {{key: number, time: string, host: string, text: string, isError: boolean}} Line */
+
+/** @param {{bundle: Api.Bundle}} props */
+export function Logs({ bundle }) {
+  return may("logs") ? html`<${LiveLogs} id=${bundle.bundleId} />` : html`<${NeedsRole} role="logs" task="Reading logs" />`;
+}
+
+/** @param {{id: string}} props */
+function LiveLogs({ id }) {
+  const [search, level] = [queryValue("search"), queryValue("level")];
+  // The node searches, so that it also finds older lines. It expects a regular expression.
+  const grep = search && `(?i)${search.replace(/[\\.+*?()|[\]{}^$]/g, "\\$&")}`;
+  const { lines, error } = useLines(id, { ...(grep && { grep }), ...(level && { level }) });
+  const area = useRef(/** @type {HTMLElement | null} */ (null));
+  /** While a person reads older lines, these stay as they are. */
+  const [frozen, setFrozen] = useState(/** @type {Line[] | undefined} */ (undefined));
+  useEffect(() => setFrozen(undefined), [search, level]);
+  const shown = frozen ?? lines;
+  useLayoutEffect(() => void (frozen || area.current?.scrollTo(0, area.current.scrollHeight)), [shown, frozen]);
+  const onScroll = (/** @type {{currentTarget: HTMLElement}} */ { currentTarget: it }) => {
+    if (it.scrollHeight - it.scrollTop - it.clientHeight > 40) setFrozen(shown);
+  };
+  const rows = useMemo(
+    () => shown?.map((line) => html`<div key=${line.key}>
+      <span class="muted">${line.time} <span class="minor">${line.host} </span>${line.isError ? "err" : "out"}</span><span>${line.text}</span>
+    </div>`),
+    [shown],
+  );
+  return html`<div class="row">
+      <${Filter} label="Search the logs" />
+      <${Choice} label="Level" field="level" options=${LEVELS} />
+      <button onClick=${() => setFrozen(frozen ? undefined : (lines ?? []))}>${frozen ? "Follow" : "Pause"}</button>
+    </div>
+    <${Failure} text=${error} />
+    <div class="card log" ref=${area} role="log" aria-live="off" aria-label="Output" tabindex="0" onScroll=${onScroll}>
+      ${rows?.length ? rows : html`<p class="muted">${!rows ? "Loading…" : search || level ? "No line matches." : "No output yet."}</p>`}
+    </div>
+    <${Command} text="conduct logs ${shortId(id)} --follow${grep && ` --grep ${quoted(grep)}`}${level && ` --level ${quoted(level)}`}" />`;
+}
+
+/**
+ * The newest lines. After a failure they are read again, from the node that the page uses then.
+ * @param {string} id
+ * @param {Record<string, string>} filter
+ */
+function useLines(id, filter) {
+  const [result, setResult] = useState(/** @type {{lines?: Line[], error?: string}} */ ({}));
+  useEffect(() => {
+    const stop = new AbortController();
+    let [key, drawing] = [0, 0];
+    const follow = async () => {
+      /** @type {Line[]} */
+      const lines = [];
+      const draw = () => {
+        drawing = 0;
+        if (!stop.signal.aborted) setResult({ lines: [...lines] });
+      };
+      const add = (/** @type {Api.LogLine} */ { timestamp, host, message, stream }) => {
+        // The copy lets go of a long message, which a slice of it would keep in memory.
+        lines.push({ key: key++, time: clock(timestamp), host, text: structuredClone(plain(message)), isError: stream === "stderr" });
+        if (lines.length > LINES_MAX) lines.shift();
+      };
+      try {
+        await api.followLogs(id, filter, stop.signal, (name, line) => {
+          if (name === "line") add(line);
+          if (name === "lagged") lines.push({ key: key++, time: clock(Date.now()), host: "", text: "[Some lines were skipped.]", isError: true });
+          if (name || lines.length === 0) drawing ||= setTimeout(draw, DRAW_MS);
+        });
+      } catch (error) {
+        if (!stop.signal.aborted) setResult((before) => ({ ...before, error: errorText(error) }));
+      }
+      if (!stop.signal.aborted) timer = setTimeout(follow, RETRY_MS);
+    };
+    let timer = state.isLive && !document.hidden ? setTimeout(follow, result.lines ? TYPING_MS : 0) : 0;
+    return () => {
+      stop.abort();
+      clearTimeout(timer);
+    };
+  }, [id, JSON.stringify(filter), state.isLive, document.hidden]);
+  return result;
+}

@@ -1,0 +1,202 @@
+// Deploys what people drop on the page: a bundle, or the files of a Compose project. The changes are shown first.
+
+import { showRollout } from "../actions.js";
+import * as api from "../api.js";
+import { errorText, name, plain, quoted, shortId } from "../format.js";
+import { may, redraw, scaleOf, state } from "../state.js";
+import { useEffect, useState } from "../vendor/hooks.js";
+import { Command, Failure, Heading, Icon, NeedsRole, Section, html } from "../widgets.js";
+
+const TEXT_BYTES_MAX = 1024 * 1024;
+const OUTPUT_CHARS_MAX = 100_000;
+
+/** The files that wait for the view, and the number of drops so far. */
+const dropped = { files: /** @type {File[]} */ ([]), number: 0 };
+
+/** @param {File[]} files */
+export function receiveFiles(files) {
+  dropped.files = files;
+  dropped.number++;
+  location.assign("#/deploy");
+  redraw();
+}
+
+export function UploadView() {
+  useEffect(() => () => void (dropped.files = []), []);
+  const heading = html`<${Heading} title="Deploy" about="You see the changes before anything is started or stopped." />`;
+  if (!may("deploy")) return html`${heading}<${NeedsRole} role="deploy" task="Deploying" />`;
+  const { files, number } = dropped;
+  const choose = (/** @type {{currentTarget: HTMLInputElement}} */ { currentTarget: input }) => {
+    receiveFiles([...(input.files ?? [])]);
+    input.value = "";
+  };
+  const isBundle = files.length === 1 && files[0].name.endsWith(".zip");
+  return html`${heading}
+    <label class="card drop">
+      <strong>Drop files anywhere on the page, or choose them</strong>
+      <span class="muted">One bundle (.zip), or a Compose file with its .env and the other files that it names</span>
+      <input type="file" multiple class="unseen" onChange=${choose} />
+    </label>
+    ${files.length > 0 && html`<${isBundle ? BundleUpload : ComposeUpload} key=${number} files=${files} />`}`;
+}
+
+/** Runs one task at a time, and shows its progress or its error. */
+function useTask() {
+  const [{ activity, error }, setProgress] = useState({ activity: "", error: "" });
+  /** @type {(activity: string, task: () => Promise<unknown>) => void} */
+  const run = (activity, task) => {
+    setProgress({ activity, error: "" });
+    task().then(() => "", errorText).then((error) => setProgress({ activity: "", error }));
+  };
+  const progress = html`<div role="status">${activity && html`<p class="notice busy"><${Icon} tone="busy" />${activity}…</p>`}</div>
+    <${Failure} text=${error} />`;
+  return { run, progress, isBusy: activity !== "" };
+}
+
+/** @param {{lines: string[]}} props */
+const Output = ({ lines }) => html`<pre class="card output">${lines.map((line) =>
+  html`<div class=${/^\+ /.test(line) ? "added" : /^- /.test(line) ? "removed" : undefined}>${plain(line)}</div>`)}</pre>`;
+
+// Bundles
+
+/** @param {{files: File[]}} props */
+function BundleUpload({ files: [file] }) {
+  const { run, progress, isBusy } = useTask();
+  const [plan, setPlan] = useState(/** @type {Awaited<ReturnType<typeof planBundle>> | undefined} */ (undefined));
+  useEffect(() => run(`Uploading ${name(file.name)}`, () => planBundle(file).then(setPlan)), []);
+  if (!plan) return progress;
+  const { release, old, wasLoaded, changes } = plan;
+  const [id, service] = [release.bundleId, name(release.attributes.bundleName)];
+  if (old?.bundleId === id) return html`<p class="notice good"><${Icon} tone="good" />${service} ${shortId(id)} runs already.</p>`;
+  const deploy = () => run("Starting the rollout", () => api.startRollout({ bundle: id, replace: old?.bundleId }).then(showRollout));
+  const discard = () => run("Discarding", async () => {
+    if (!wasLoaded) await api.unload(id);
+    receiveFiles([]);
+  });
+  return html`<${Section} title="Changes">
+    <p>${old
+      ? `${service} ${shortId(id)} replaces ${shortId(old.bundleId)}, one instance at a time, and keeps its scale and its configuration. If it fails, the cluster goes back.`
+      : `${service} ${shortId(id)} is new, and starts with one instance.`}</p>
+    <${Output} lines=${changes} />
+    <${Command} text="conduct deploy ${quoted(`./${file.name}`)}" />
+    ${progress}
+    <div class="row end">
+      <button disabled=${isBusy} onClick=${discard}>Discard</button>
+      <button class="primary" disabled=${isBusy} onClick=${deploy}>Deploy</button>
+    </div>
+  <//>`;
+}
+
+/** Loads a bundle with the configuration of the running release, and compares the two. @param {File} file */
+async function planBundle(file) {
+  const [archive, loadedBefore] = [await withDigest(file), new Set(state.bundles.keys())];
+  const { bundleId } = await api.load(archive);
+  const all = await api.bundles();
+  const bare = all.find((it) => it.bundleId === bundleId);
+  if (!bare) throw new Error("the bundle was unloaded in the meantime");
+  const { bundleName, compatibilityVersion } = bare.attributes;
+  const running = all.filter((it) => scaleOf(it) > 0 && it.attributes.bundleName === bundleName && it.attributes.compatibilityVersion === compatibilityVersion);
+  if (running.length > 1) throw new Error(`several releases of ${bundleName} run; choose one with: conduct deploy FILE --replace BUNDLE`);
+  const old = running.at(0);
+  let release = bare;
+  if (old?.configurationDigest) {
+    const configuration = new File([await api.configurationArchive(old.bundleId)], `configuration-${old.configurationDigest}.zip`);
+    release = { ...bare, bundleId: (await api.load(archive, configuration)).bundleId };
+    if (!loadedBefore.has(bundleId)) await api.unload(bundleId);
+  }
+  const before = old ? [`archive = ${shortId(old.bundleDigest)}`, ...flatten(await api.conf(old.bundleId))] : [];
+  const after = [`archive = ${shortId(release.bundleDigest)}`, ...flatten(await api.conf(release.bundleId))];
+  return { release, old, wasLoaded: loadedBefore.has(release.bundleId), changes: difference(before, after) };
+}
+
+/** The cluster needs the digest of an archive in its name. @param {File} file */
+async function withDigest(file) {
+  if (/-[0-9a-f]{64}\.zip$/.test(file.name)) return file;
+  const digest = new Uint8Array(await crypto.subtle.digest("SHA-256", await file.arrayBuffer()));
+  return new File([file], `bundle-${[...digest].map((byte) => byte.toString(16).padStart(2, "0")).join("")}.zip`);
+}
+
+/** A `bundle.conf` as a node writes it, with the whole path of each value in its line. @param {string} conf */
+function flatten(conf) {
+  /** @type {string[]} */
+  const path = [];
+  return conf.split("\n").map((line) => line.trim().replace(/,$/, "")).flatMap((line) => {
+    if (/[{[]$/.test(line)) path.push(line.replace(/\s*[=:]?\s*[{[]$/, ""));
+    else if (/^[}\]]$/.test(line)) path.pop();
+    else if (line) return [path.filter(Boolean).join(".") + (path.length === 0 ? "" : /^\S+ = /.test(line) ? "." : " has ") + line];
+    return [];
+  });
+}
+
+/** @type {(before: string[], after: string[]) => string[]} */
+function difference(before, after) {
+  const removed = before.filter((line) => !after.includes(line)).map((line) => `- ${line}`);
+  const added = after.filter((line) => !before.includes(line)).map((line) => `+ ${line}`);
+  const keyOf = (/** @type {string} */ line) => line.slice(2).split(" ")[0];
+  return [...removed, ...added].sort((a, b) => keyOf(a).localeCompare(keyOf(b)));
+}
+
+// Compose projects
+
+/** @param {{files: File[]}} props */
+function ComposeUpload({ files }) {
+  const { run, progress, isBusy } = useTask();
+  const [project, setProject] = useState(/** @type {Omit<Api.ComposeRequest, "dryRun"> | undefined} */ (undefined));
+  const [result, setResult] = useState(/** @type {(Api.ComposeResult & {dryRun: boolean}) | undefined} */ (undefined));
+  /** @type {(request: Omit<Api.ComposeRequest, "dryRun">, dryRun: boolean) => void} */
+  const send = (request, dryRun) => {
+    setResult(undefined);
+    run(dryRun ? "Pulling images and comparing" : "Applying. The node goes on if you leave this page", async () =>
+      setResult({ ...(await api.compose({ ...request, dryRun })), dryRun }));
+  };
+  const [mistake, setMistake] = useState("");
+  useEffect(() => {
+    readProject(files).then((read) => {
+      setProject(read);
+      if (read.project && may("admin")) send(read, true);
+    }, (error) => setMistake(errorText(error)));
+  }, []);
+  if (!project) return html`<${Failure} text=${mistake} />`;
+  const options = project.composeFiles.map((file) => `-f ${quoted(file)}`).join(" ");
+  const command = html`<${Command} text="conduct apply ${options} --project ${quoted(project.project || "NAME")}" />`;
+  if (!may("admin")) {
+    return html`<${NeedsRole} role="admin" task="Applying a Compose file on a node" /><p>You can apply it from your own machine:</p>${command}`;
+  }
+  const rename = (/** @type {{currentTarget: HTMLInputElement}} */ event) => {
+    setProject({ ...project, project: event.currentTarget.value });
+    setResult(undefined);
+  };
+  const compare = (/** @type {Event} */ event) => {
+    event.preventDefault();
+    send(project, true);
+  };
+  const lines = (/** @type {string} */ text) => text.slice(-OUTPUT_CHARS_MAX).split("\n").filter(Boolean);
+  return html`<form class="row bottom" onSubmit=${compare}>
+      <label>Project<input required pattern="[a-z0-9][a-z0-9_\\-]*" title="Small letters, digits, dashes and underscores"
+        value=${project.project} disabled=${isBusy} onInput=${rename} /></label>
+      <button type="submit" disabled=${isBusy}>Show changes</button>
+    </form>
+    ${progress}
+    ${result &&
+    html`<${Section} title=${!result.hasSucceeded ? "Failed" : result.dryRun ? "Changes" : "Applied"}>
+      <${Output} lines=${[...lines(result.stderr), ...lines(result.stdout)]} />
+      ${command}
+      ${result.dryRun && result.hasSucceeded && result.stdout &&
+      html`<div class="row end"><button class="primary" onClick=${() => send(project, false)}>Apply</button></div>`}
+    <//>`}`;
+}
+
+/** @param {File[]} files */
+async function readProject(files) {
+  const mistake = "drop one bundle (.zip), or a Compose file with text files of at most 1 MiB together; for more, use conduct apply";
+  if (files.reduce((sum, file) => sum + file.size, 0) > TEXT_BYTES_MAX) throw new Error(mistake);
+  const decode = async (/** @type {File} */ file) => [file.name, new TextDecoder("utf-8", { fatal: true }).decode(await file.arrayBuffer())];
+  /** @type {Record<string, string>} */
+  const texts = Object.fromEntries(await Promise.all(files.map(decode)).catch(() => Promise.reject(new Error(mistake))));
+  const composeFiles = Object.keys(texts).filter((file) => /\.ya?ml$/.test(file) && /^(services|include):/m.test(texts[file]));
+  if (composeFiles.length === 0) throw new Error(mistake);
+  // compose.override.yaml and compose.prod.yaml come after compose.yaml.
+  composeFiles.sort((a, b) => a.length - b.length);
+  const project = composeFiles.map((file) => /^name:\s*["']?([\w-]+)["']?\s*$/m.exec(texts[file])?.[1]).findLast(Boolean) ?? "";
+  return { project, files: texts, composeFiles };
+}
