@@ -14,6 +14,7 @@
 //! * [`transcript`] runs the commands of a guide and compares their output
 
 mod addresses;
+pub mod browser;
 pub mod bundle;
 mod cluster;
 pub mod databases;

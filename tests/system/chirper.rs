@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
+use conduct_tests::browser::{Browser, Driver};
 use conduct_tests::http::{Events, Response};
 use conduct_tests::tools::have;
 use conduct_tests::{eventually, http, program};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
 /// A running service. Killed when it is dropped.
 struct Service {
@@ -223,152 +223,5 @@ fn two_browsers_show_new_chirps_at_once() {
         let console = browser.console();
         let refused = console.iter().find(|line| line.contains("Content Security Policy"));
         assert_eq!(refused, None);
-    }
-}
-
-/// The key of an element's id in responses.
-const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
-
-/// For running as root without a display and without network requests.
-const FLAGS: &[&str] = &[
-    "--headless",
-    "--no-sandbox",
-    "--disable-gpu",
-    "--disable-quic",
-    "--disable-dev-shm-usage",
-    "--no-first-run",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-];
-
-/// ChromeDriver, which controls browsers as defined in <https://www.w3.org/TR/webdriver2/>.
-pub(crate) struct Driver {
-    child: Child,
-    address: SocketAddr,
-}
-
-/// A browser with its own profile. Closed when it is dropped.
-pub(crate) struct Browser<'a> {
-    driver: &'a Driver,
-    session: String,
-    _profile: TempDir,
-}
-
-impl Driver {
-    pub(crate) fn start() -> Driver {
-        let address = conduct_tests::free_port();
-        let child = Command::new("chromedriver")
-            .arg(format!("--port={}", address.port()))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("chromedriver is installed");
-        let driver = Driver { child, address };
-        eventually("chromedriver answers", || http::request(address, "GET", "/status", &[], b""));
-        driver
-    }
-
-    /// Opens a window with this size.
-    pub(crate) fn browser(&self, width: u32, height: u32) -> Browser<'_> {
-        let profile = tempfile::tempdir().expect("a folder");
-        let mut flags: Vec<String> = FLAGS.iter().map(|flag| (*flag).to_owned()).collect();
-        flags.push(format!("--user-data-dir={}", profile.path().display()));
-        let options = json!({ "capabilities": { "alwaysMatch": {
-            "goog:chromeOptions": {
-                "args": flags,
-                // Windows cannot be narrower than 500 points, but an emulated phone can.
-                "mobileEmulation": { "deviceMetrics": {
-                    "width": width, "height": height, "pixelRatio": 1.0, "mobile": width < 500,
-                } },
-            },
-            "goog:loggingPrefs": { "browser": "ALL" },
-        } } });
-        let value = self.ask("POST", "/session", Some(&options));
-        let session = value["sessionId"].as_str().expect("a session").to_owned();
-        Browser { driver: self, session, _profile: profile }
-    }
-
-    #[track_caller]
-    fn ask(&self, method: &str, path: &str, body: Option<&Value>) -> Value {
-        let body = body.map(Value::to_string).unwrap_or_default();
-        let response = http::request(self.address, method, path, &[], body.as_bytes());
-        let response = response.expect("chromedriver answers");
-        assert_eq!(response.status, 200, "{method} {path}: {}", response.text());
-        response.json()["value"].take()
-    }
-}
-
-impl Drop for Driver {
-    fn drop(&mut self) {
-        // Errors mean that it has ended already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-impl Browser<'_> {
-    #[track_caller]
-    fn ask(&self, method: &str, path: &str, body: Option<&Value>) -> Value {
-        let path = format!("/session/{}{path}", self.session);
-        self.driver.ask(method, &path, body)
-    }
-
-    #[track_caller]
-    pub(crate) fn open(&self, url: &str) {
-        self.ask("POST", "/url", Some(&json!({ "url": url })));
-    }
-
-    /// Runs JavaScript and returns its result.
-    #[track_caller]
-    pub(crate) fn run(&self, script: &str) -> Value {
-        let body = json!({ "script": script, "args": [] });
-        self.ask("POST", "/execute/sync", Some(&body))
-    }
-
-    #[track_caller]
-    pub(crate) fn wait_until(&self, fact: &str) {
-        eventually(fact, || {
-            let value = self.run(&format!("return Boolean({fact})"));
-            value.as_bool().filter(|holds| *holds).ok_or_else(|| value.to_string())
-        });
-    }
-
-    #[track_caller]
-    pub(crate) fn click(&self, selector: &str) {
-        let element = self.element(selector);
-        let path = format!("/element/{element}/click");
-        self.ask("POST", &path, Some(&json!({})));
-    }
-
-    #[track_caller]
-    pub(crate) fn type_into(&self, selector: &str, text: &str) {
-        let element = self.element(selector);
-        let path = format!("/element/{element}/value");
-        self.ask("POST", &path, Some(&json!({ "text": text })));
-    }
-
-    /// The messages of the console.
-    pub(crate) fn console(&self) -> Vec<String> {
-        let entries = self.ask("POST", "/se/log", Some(&json!({ "type": "browser" })));
-        let entries = entries.as_array().expect("a list").clone();
-        let messages = entries.iter().filter_map(|entry| entry["message"].as_str());
-        messages.map(str::to_owned).collect()
-    }
-
-    #[track_caller]
-    fn element(&self, selector: &str) -> String {
-        let body = json!({ "using": "css selector", "value": selector });
-        let found = self.ask("POST", "/element", Some(&body));
-        found[ELEMENT].as_str().expect("an element").to_owned()
-    }
-}
-
-impl Drop for Browser<'_> {
-    fn drop(&mut self) {
-        let path = format!("/session/{}", self.session);
-        // Fails if the driver has ended.
-        let _ = http::request(self.driver.address, "DELETE", &path, &[], b"");
     }
 }

@@ -42,6 +42,13 @@ fn the_guide_to_the_command_line_is_correct() {
 }
 
 #[test]
+fn the_guide_to_the_console_is_correct() {
+    if have("curl", "curl") && have("openssl", "openssl") {
+        on_a_cluster("console.md", 1, &[]);
+    }
+}
+
+#[test]
 fn the_guide_to_deploying_is_correct() {
     if !have("curl", "curl") {
         return;

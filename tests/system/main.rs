@@ -22,6 +22,7 @@ mod cli;
 mod compose;
 mod concurrent_changes;
 mod connection_limits;
+mod console;
 mod containers;
 mod crash_points;
 mod daemon_restarts;

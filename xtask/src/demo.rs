@@ -75,7 +75,7 @@ fn tell_what_next(sandbox: &Sandbox) {
     println!(
         "
   http://{address}:9000/            the page: sign up, follow, chirp
-  http://{address}:9005/v2/bundles  the control API
+  http://{address}:9005/            the console: nodes, instances, logs
 
 Try next:
 

@@ -53,12 +53,13 @@ const TOOLS: &[Tool] = &[
         serves: "the sample in shell, the recipes for scripts",
     },
     Tool { program: "python3", package: "python3", serves: "the sample in Python, test images" },
-    Tool { program: "chromium", package: "chromium", serves: "the page of the demo in a browser" },
     Tool {
-        program: "chromedriver",
-        package: "chromium-driver",
-        serves: "the page of the demo in a browser",
+        program: "npm",
+        package: "npm",
+        serves: "the console: its types, its accessibility, a large cluster",
     },
+    Tool { program: "chromium", package: "chromium", serves: "pages in a browser" },
+    Tool { program: "chromedriver", package: "chromium-driver", serves: "pages in a browser" },
     Tool {
         program: "haproxy",
         package: "haproxy",

@@ -1,0 +1,590 @@
+//! The console, in a real browser. `cargo screenshots` runs these tests and keeps the pictures for the guide.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use conduct_tests::browser::{Browser, Driver};
+use conduct_tests::http::{self, Events};
+use conduct_tests::tools::have;
+use conduct_tests::{
+    Addresses, Bundle, Cluster, Load, eventually, free_port, holds, program, root, run,
+};
+use serde_json::{Value, json};
+
+use crate::access::{WITH_LOGIN, create_token};
+
+fn sources() -> PathBuf {
+    root().join("crates/conduct-http/console")
+}
+
+fn npm(arguments: &[&str]) {
+    run(Command::new("npm").args(arguments).current_dir(sources())).ok();
+}
+
+/// Installs the tools of `package.json`, once for all tests.
+fn have_tools() -> bool {
+    static INSTALLED: OnceLock<()> = OnceLock::new();
+    let tools = [("npm", "npm"), ("chromium", "chromium"), ("chromedriver", "chromium-driver")];
+    let has_all = tools.iter().all(|(tool, package)| have(tool, package));
+    if has_all {
+        INSTALLED.get_or_init(|| {
+            npm(&["install", "--prefer-offline", "--no-audit", "--no-fund", "--ignore-scripts"])
+        });
+    }
+    has_all
+}
+
+/// A program that is killed when this is dropped.
+struct Server(Child);
+
+impl Server {
+    fn start(command: &mut Command) -> Server {
+        Server(
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+                .unwrap(),
+        )
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        // Errors mean that it has ended already.
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+fn go(browser: &Browser<'_>, address: &str, expected: &str) {
+    browser.run(&format!("location.hash = {}", json!(address)));
+    browser.wait_for_text(expected);
+}
+
+fn log_in(browser: &Browser<'_>, login: &str) {
+    browser.wait_for_text("Access token");
+    browser.run("document.querySelector('[name=token]').value = ''");
+    browser.type_into("[name=token]", login.trim_start_matches("Bearer "));
+    browser.press("Log in");
+}
+
+/// Opens the dialog of an action, compares its command, and confirms it.
+#[track_caller]
+fn act(browser: &Browser<'_>, label: &str, command: &str) {
+    browser.press(label);
+    browser.wait_for_text(command);
+    browser.press(label);
+    eventually("the dialog closes", || {
+        holds(
+            browser.run("return document.querySelector('dialog[open]') === null") == true,
+            browser.text(),
+        )
+    });
+}
+
+fn drop_files(browser: &Browser<'_>, files: &[&Path]) {
+    // Only a field for files can read one from the disk.
+    browser.run("document.body.append(Object.assign(document.createElement('input'), {type: 'file', id: 'disk', multiple: true}))");
+    browser.type_into(
+        "#disk",
+        &Vec::from_iter(files.iter().map(|it| it.display().to_string())).join("\n"),
+    );
+    browser.run(
+        "const [disk, dataTransfer] = [document.getElementById('disk'), new DataTransfer()];
+         [...disk.files].forEach(file => dataTransfer.items.add(file));
+         disk.remove();
+         document.querySelector('main').dispatchEvent(new DragEvent('drop', {dataTransfer, bubbles: true}))",
+    );
+}
+
+fn emulate(browser: &Browser<'_>, scheme: &str, width: u32, height: u32) {
+    let features = json!([{"name": "prefers-color-scheme", "value": scheme}]);
+    browser.devtools("Emulation.setEmulatedMedia", &json!({"features": features}));
+    let screen = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+    browser.devtools("Emulation.setDeviceMetricsOverride", &screen);
+}
+
+/// Checks what the page shows now: dark on a phone, which is narrower than a laptop at 200 % zoom, and
+/// light on a laptop.
+#[track_caller]
+fn check_view(browser: &Browser<'_>, name: &str) {
+    if browser.run("return typeof axe") != "object" {
+        browser
+            .run(&fs::read_to_string(sources().join("node_modules/axe-core/axe.min.js")).unwrap());
+    }
+    for (scheme, width, height) in [("dark", 360, 760), ("light", 1200, 760)] {
+        emulate(browser, scheme, width, height);
+        let violations = browser.run(
+            "return axe.run({resultTypes: ['violations'], preload: false}).then(({violations}) =>
+                violations.map(it => [it.id, it.nodes[0].html, it.nodes[0].failureSummary]))",
+        );
+        assert_eq!(violations, json!([]), "{name}, {scheme}");
+        browser.wait_until("document.documentElement.scrollWidth <= innerWidth");
+        if std::env::var_os("CONDUCT_SCREENSHOTS").is_some() {
+            let picture = browser.devtools("Page.captureScreenshot", &json!({}));
+            let picture = BASE64_STANDARD.decode(picture["data"].as_str().unwrap()).unwrap();
+            let file = format!("console-{name}-{scheme}.png");
+            let is_used =
+                fs::read_to_string(root().join("docs/guide/console.md")).unwrap().contains(&file);
+            let folder =
+                root().join(if is_used { "docs/guide/images" } else { "target/screenshots" });
+            fs::create_dir_all(&folder)
+                .and_then(|()| fs::write(folder.join(file), picture))
+                .unwrap();
+        }
+    }
+}
+
+/// The browser itself reports each request that fails. `expected` are parts of such messages.
+#[track_caller]
+fn check_no_errors(browser: &Browser<'_>, expected: &[&str]) {
+    let mut messages = browser.console();
+    messages.retain(|message| !expected.iter().any(|it| message.contains(it)));
+    assert_eq!(messages, [""; 0]);
+}
+
+#[test]
+fn the_types_are_right_and_the_libraries_are_those_of_their_packages() {
+    if have_tools() {
+        npm(&["run", "check"]);
+    }
+}
+
+#[test]
+fn a_session_needs_its_cookie_and_its_key_and_ends_with_the_logout_or_the_token() {
+    let mut cluster = Cluster::with(1, WITH_LOGIN);
+    let (address, token) = (cluster[0].control(), create_token(&cluster[0], "ada", "view", ""));
+    let ask = |method, path, headers: &[(&str, &str)]| {
+        http::request(address, method, path, headers, b"").unwrap()
+    };
+    let key = ("Conduct-Console", "a key of sixteen bytes");
+    let begin = || {
+        let response = ask("POST", "/v2/login", &[("Authorization", &token), key]);
+        let cookie = response.header("set-cookie").unwrap().to_owned();
+        assert!(cookie.contains("Max-Age=43200; HttpOnly; SameSite=Strict"), "{cookie}");
+        cookie.split(';').next().unwrap().to_owned()
+    };
+    let cookie = begin();
+    let session = [("Cookie", cookie.as_str()), key];
+    assert_eq!(ask("GET", "/v2/access", &session).json()["name"], "ada");
+    // This is what a bundle on the same machine learns, and what a forged request carries.
+    assert_eq!(ask("GET", "/v2/access", &session[..1]).status, 401);
+    assert_eq!(ask("GET", "/v2/access", &session[1..]).status, 401);
+    assert_eq!(
+        ask("GET", "/v2/access", &[session[0], key, ("Origin", "http://example.com:9005")]).status,
+        403
+    );
+    assert_eq!(ask("GET", "/v2/tokens", &session).status, 403);
+    assert_eq!(ask("POST", "/v2/login", &session).status, 400, "a session cannot renew itself");
+    let page = ask("GET", "/", &[("Sec-Fetch-Site", "cross-site"), ("Sec-Fetch-Mode", "navigate")]);
+    let policy = page.header("content-security-policy").unwrap();
+    assert!(
+        page.status == 200 && policy.starts_with("default-src 'none'; script-src 'self';"),
+        "{policy}"
+    );
+    assert!(!policy.contains("unsafe") && !policy.contains('*'), "{policy}");
+
+    cluster[0].stop();
+    cluster.start_node(0);
+    cluster.settle();
+    let mut stream = Events::open(address, "/v2/overview", &session).unwrap();
+    eventually("the state comes", || holds(stream.next_event().unwrap().name == "overview", ""));
+    ask("DELETE", "/v2/login", &session);
+    eventually("the stream ends", || holds(stream.next_of_any_kind().is_err(), ""));
+    assert_eq!(ask("GET", "/v2/access", &session).status, 401);
+
+    let cookie = begin();
+    assert_eq!(cluster[0].delete("/v2/tokens/ada").status, 200);
+    eventually("the session ends", || {
+        holds(ask("GET", "/v2/access", &[("Cookie", &cookie), key]).status == 401, "")
+    });
+}
+
+const TALKER: &str = r#"
+import os, time, urllib.request
+status = "%s/bundles/%s?isStarted=true" % (os.environ["CONDUCTR_STATUS"], os.environ["BUNDLE_ID"])
+print("<b>bold</b> \x1b[31m (red)", flush=True)
+urllib.request.urlopen(urllib.request.Request(status, method="PUT")).read()
+for order in range(1, 9999):
+    print("INFO shipped order %d" % order, flush=True)
+    time.sleep(1)
+"#;
+
+const TALKER_CONF: &str = r#"
+system = shop
+system-version = "2"
+components.web.environment { REGION = eu-west, DB_URL = "postgres://app:hunter2@db/shop" }
+components.web.volumes.orders = /data
+secrets.payment { env = PAYMENT }
+"#;
+
+#[test]
+fn people_see_and_change_a_cluster_as_far_as_their_roles_allow() {
+    if !have_tools() {
+        return;
+    }
+    let mut cluster = Cluster::with(3, &[WITH_LOGIN[0], "conduct.ingress.enabled=on"]);
+    let conduct = |line: &str| {
+        run(&mut cluster[0].conduct(&Vec::from_iter(line.split(' ')))).ok().trim().to_owned()
+    };
+    let release = |tag| Bundle::answerer(cluster.folder(), "shop-web", tag).with("system = shop");
+    let (first, second) = (release("1.0.0"), release("1.1.0").with("memory = 96 MiB"));
+    let web = conduct(&format!("load -q {} --env COLOUR=green", first.archive().display()));
+    cluster.run(0, &cluster[0].bundles().unwrap()[0], 3);
+    assert_eq!(
+        cluster[0].request("PUT", "/v2/secrets/shop/payment", &[], b"hunter3").unwrap().status,
+        200
+    );
+    let orders = Bundle::python(cluster.folder(), "shop-orders", TALKER, TALKER_CONF);
+    let orders = conduct(&format!("load -q --long-ids {}", orders.archive().display()));
+    cluster.run(0, &orders, 1);
+    let [viewer, deployer, admin] = [("vera", "view"), ("dave", "deploy"), ("ada", "admin")]
+        .map(|(name, role)| create_token(&cluster[0], name, role, ""));
+
+    let driver = Driver::start();
+    let browser = &driver.browser(1200, 760);
+    // A deep link survives the login.
+    browser.open(&format!("https://{}/#/bundles/shop-orders/settings", cluster[0].control()));
+    log_in(browser, "nobody.00000000000000000000000000000000");
+    browser.wait_for_text("The token is not valid");
+    check_view(browser, "login");
+    check_no_errors(browser, &["status of 401"]);
+
+    log_in(browser, &viewer);
+    browser.wait_for_text("REGION\thidden");
+    browser.wait_for_text("Changing a bundle needs the role deploy. Your role is view.");
+    assert!(
+        !["Scale", "Audit", "Deploy"].iter().any(|it| browser.text().contains(it)),
+        "{}",
+        browser.text()
+    );
+    assert_eq!(
+        browser.run("return document.cookie + JSON.stringify(localStorage).includes('vera')"),
+        "false"
+    );
+    browser.press("Logs");
+    browser.wait_for_text("Reading logs needs the role logs");
+    browser.press("Log out");
+
+    log_in(browser, &deployer);
+    browser.wait_for_text("<b>bold</b> ␛[31m (red)");
+    browser.wait_for_text("INFO shipped order 3");
+    check_view(browser, "logs");
+    browser.type_into("[type=search]", "(RED)");
+    browser.wait_until(
+        "document.querySelector('[role=log]').innerText.match(/^[^\\n]*\\s*<b>bold.*$/)",
+    );
+    browser.press("Settings");
+    for text in ["REGION\teu-west", "DB_URL\thidden", "PAYMENT\tthe secret shop/payment"] {
+        browser.wait_for_text(text);
+    }
+    assert!(
+        !cluster[0]
+            .get(&format!("/v2/bundles/{orders}/environment"))
+            .unwrap()
+            .text()
+            .contains("hunter")
+    );
+    check_view(browser, "settings");
+    browser.run("history.back()");
+    browser.wait_until("document.querySelector('[type=search]')?.value === '(RED)'");
+    browser.press("Instances");
+    browser.wait_for_text("shop/orders");
+
+    // By keyboard alone.
+    browser.press_keys("/shop-w");
+    browser.wait_until("document.querySelectorAll('[role=option]').length === 1");
+    check_view(browser, "search");
+    browser.press_keys("\n");
+    browser.wait_for_text(&format!("http://{}/shop-web", cluster[0].ingress()));
+    browser.press("Scale");
+    browser.run("document.querySelector('dialog[open] input').select()");
+    browser.press_keys("4");
+    browser.wait_for_text("--scale 4");
+    check_view(browser, "scale");
+    browser.press_keys("\n");
+    browser.wait_for_text("4 of 4 ready");
+
+    // A canary that is promoted by hand, and one that goes back by itself.
+    let load = Load::start(cluster[1].ingress(), "/shop-web", 40);
+    conduct(&format!(
+        "deploy {} --no-wait --strategy canary --interval 10m",
+        second.archive().display()
+    ));
+    go(browser, "/", "Running rollouts");
+    browser.press("shop-web 1.1.0");
+    browser.wait_until("document.querySelector('[aria-current=step]')?.innerText.includes('5 %')");
+    browser.wait_until("document.body.innerText.match(/Success\\s+100 %\\s+Latency p99\\s+\\d+ ms/g)?.length === 2");
+    check_view(browser, "rollout");
+    act(browser, "Promote", "conduct rollout promote shop-web");
+    browser.wait_for_text("succeeded");
+    conduct(
+        "deploy shop-web --env FAULT=errors --no-wait --strategy canary --steps 50 --interval 10m",
+    );
+    go(browser, "/rollouts", "rolled back");
+    browser.click("tbody a");
+    browser.wait_until("document.body.innerText.match(/Success\\s+0 %/)");
+    check_view(browser, "rolled-back");
+    load.end();
+
+    // A dropped bundle keeps the configuration of the running release.
+    drop_files(browser, &[release("1.2.0").archive()]);
+    browser.wait_until("document.querySelector('.removed')?.parentNode.innerText.match(/- memory = .*\\n\\+ memory = /)");
+    assert!(!browser.text().contains("COLOUR"), "{}", browser.text());
+    check_view(browser, "upload");
+    browser.press("Deploy");
+    browser.wait_for_text("succeeded");
+    go(browser, "/bundles/shop-web/settings", "COLOUR\tgreen");
+    browser.press("Releases");
+    browser.wait_for_text("Roll back");
+    check_view(browser, "releases");
+    act(browser, "Roll back", "conduct rollback shop-web --to");
+    browser.wait_for_text("succeeded");
+    go(browser, &format!("/bundles/{web}/events"), "rollout of shop-web: succeeded");
+    browser.press("Log out");
+
+    log_in(browser, &admin);
+    browser.wait_for_text("ada (admin)");
+    let files = free_port();
+    let _server = Server::start(
+        Command::new("python3")
+            .args(["-m", "http.server", "--bind", "127.0.0.1"])
+            .arg(files.port().to_string())
+            .current_dir(cluster.folder()),
+    );
+    eventually("the files are served", || {
+        std::net::TcpStream::connect(files).map_err(|it| it.to_string())
+    });
+    let name =
+        Bundle::ready(cluster.folder(), "worker", "").archive().file_name().unwrap().to_owned();
+    let (compose, variables) =
+        (cluster.folder().join("compose.yaml"), cluster.folder().join(".env"));
+    let service = format!(
+        "{{x-conduct: {{bundle: 'http://{files}/{}'}}, deploy: {{replicas: '$COUNT'}}}}",
+        name.display()
+    );
+    fs::write(&compose, format!("name: reports\nservices:\n  worker: {service}\n")).unwrap();
+    fs::write(&variables, "COUNT=2\n").unwrap();
+    drop_files(browser, &[&compose, &variables]);
+    browser.wait_for_text("create service worker\n  replicas: 0 → 2");
+    assert!(!conduct("info").contains("reports-worker"));
+    browser.press("Apply");
+    browser.wait_for_text("Applied");
+    go(browser, "/audit?search=load+reports", "ada\tload reports-worker");
+    go(browser, "/audit", "dave\tpromote the rollout of shop-web");
+    check_view(browser, "audit");
+    go(browser, "/", "All is well: 7 instances ready on 3 nodes.");
+    check_view(browser, "overview");
+    go(browser, "/bundles", "reports-worker");
+    go(browser, "/events?search=worker", "is loaded");
+    go(browser, "/bundles/shop-orders", "at most");
+    browser.wait_until("document.querySelectorAll('canvas').length === 2");
+    check_view(browser, "bundle");
+    go(browser, &format!("/nodes/{}", cluster[2].ip()), "at most");
+    check_view(browser, "node");
+    act(browser, "Drain", &format!("conduct drain {}", cluster[2].ip()));
+    act(browser, "Undrain", &format!("conduct undrain {}", cluster[2].ip()));
+    go(browser, "/bundles/reports-worker", "ready");
+    act(browser, "Stop", "conduct stop");
+    browser.wait_for_text("stopped");
+    check_no_errors(browser, &[]);
+    act(browser, "Unload", "This cannot be undone. All nodes delete its archive");
+    browser.wait_until(
+        "location.hash === '#/bundles' && !document.body.innerText.includes('reports-worker')",
+    );
+
+    // The page goes on with another node, in the same session.
+    cluster[0].kill_all();
+    go(browser, "/nodes", "Not reachable from");
+    go(browser, "/bundles/shop-web", "4 of 4 ready");
+    act(browser, "Stop", "conduct stop");
+    browser.wait_for_text("stopped");
+    (1..3).for_each(|node| cluster[node].kill());
+    browser.wait_until("document.querySelector('.stale') && document.body.innerText.match(/This data is \\d+ s old/)");
+    check_view(browser, "stale");
+    check_no_errors(browser, &["net::ERR_", "status of 404"]);
+}
+
+/// A sandbox in its own home folder. It is stopped when this is dropped.
+struct Sandbox(tempfile::TempDir);
+
+impl Sandbox {
+    fn command(&self, name: &str, line: &str) -> Command {
+        let mut command = Command::new(program(name));
+        command
+            .args(line.split(' '))
+            .env("HOME", self.0.path())
+            .env_remove("XDG_STATE_HOME")
+            .env_remove("XDG_RUNTIME_DIR");
+        command
+    }
+
+    #[track_caller]
+    fn run(&self, name: &str, line: &str) {
+        run(&mut self.command(name, line)).ok();
+    }
+}
+
+impl Drop for Sandbox {
+    fn drop(&mut self) {
+        run(&mut self.command("sandbox", "stop --purge"));
+    }
+}
+
+#[test]
+fn the_console_of_a_sandbox_shows_changes_a_split_and_a_dead_node() {
+    if !have_tools() {
+        return;
+    }
+    let (addresses, sandbox) = (Addresses::reserve(), Sandbox(tempfile::tempdir().unwrap()));
+    let range = Ipv4Addr::from_bits(addresses.ip(1).to_bits() - 1);
+    sandbox.run("sandbox", &format!("run -f visualization --addr-range {range}/24"));
+    let bundle = Bundle::python(sandbox.0.path(), "orders", TALKER, "");
+    sandbox.run("conduct", &format!("load {}", bundle.archive().display()));
+    let driver = Driver::start();
+    let browser = &driver.browser(1200, 760);
+    eventually("the visualizer answers", || {
+        http::request((addresses.ip(1), 9999).into(), "GET", "/", &[], b"")
+    });
+    browser.open(&format!("http://{}:9999/", addresses.ip(1)));
+    browser.wait_for_text("Quorum: 3 of 3 voters");
+
+    go(browser, "/", "orders");
+    // On a busy machine, one of several tries has to be fast enough.
+    let mut scale = 4;
+    let took = eventually("a new scale is shown within a second", || {
+        scale += 1;
+        sandbox.run("conduct", &format!("run orders --no-wait --scale {scale}"));
+        let begun = Instant::now();
+        browser.wait_for_text(&format!("of {scale} ready"));
+        Some(begun.elapsed())
+            .filter(|it| *it <= Duration::from_secs(1))
+            .ok_or(format!("{:?}", begun.elapsed()))
+    });
+    println!("from the end of conduct run to the page: {took:.2?}");
+    browser.wait_for_text("no node can take another");
+    browser.wait_for_text("already runs orders");
+    check_view(browser, "problems");
+    sandbox.run("conduct", "run orders --scale 3");
+    browser.wait_for_text("All is well");
+    go(browser, "/nodes", "Memory");
+    check_view(browser, "nodes");
+    check_no_errors(browser, &[]);
+
+    sandbox.run("sandbox", "cut 3");
+    browser
+        .wait_for_text(&format!("The network is split. Your browser reaches {}", addresses.ip(3)));
+    browser.wait_for_text("Quorum: 2 of 3 voters");
+    check_view(browser, "split");
+    browser.press(&format!("Look from {}", addresses.ip(3)));
+    browser.wait_for_text("No quorum here.");
+    sandbox.run("sandbox", "heal");
+    browser.wait_for_text("Quorum: 3 of 3 voters");
+    check_no_errors(browser, &[]);
+
+    // The page uses this node now, and it falls silent without closing its connections.
+    sandbox.run("sandbox", "pause 3");
+    browser.wait_for_text(&format!("Live from {}", addresses.ip(1)));
+    sandbox.run("sandbox", "kill 3");
+    go(browser, "/", &format!("Node {}\ndown", addresses.ip(3)));
+    assert!(!browser.text().contains("The network is split"), "{}", browser.text());
+    check_no_errors(browser, &["net::ERR_"]);
+}
+
+#[test]
+fn a_cluster_of_500_nodes_is_shown_fast_with_steady_memory_and_hostile_texts_stay_texts() {
+    if !have_tools() {
+        return;
+    }
+    let address = free_port();
+    let script = root().join("tests/system/console_server.mjs");
+    let _server = Server::start(
+        Command::new("node").arg(script).arg(sources()).arg(address.port().to_string()),
+    );
+    eventually("the server answers", || http::request(address, "GET", "/v2/login", &[], b""));
+    let driver = Driver::start();
+    let browser = &driver.browser(1200, 760);
+    let metric = |name: &str| {
+        let metrics = browser.devtools("Performance.getMetrics", &json!({}));
+        let found = metrics["metrics"].as_array().unwrap().iter().find(|it| it["name"] == name);
+        found.and_then(|it| it["value"].as_f64()).unwrap()
+    };
+    // Waits inside the page, so that waiting costs no time of its own.
+    let drawn = |action: &str, text: &str| -> Value {
+        browser.run(&format!(
+            "{action}; return new Promise(done => (function look() {{
+                document.querySelector('main')?.textContent.includes({}) ? requestAnimationFrame(() => done(performance.now())) : setTimeout(look, 20)
+            }})())",
+            json!(text)
+        ))
+    };
+    // The processor time of the page does not depend on what else the machine does.
+    browser.devtools("Performance.enable", &json!({"timeDomain": "threadTicks"}));
+    browser.open(&format!("http://{address}/"));
+    let wall_ms = drawn("", "2,000 instances ready on 500 nodes");
+    let first_paint = metric("TaskDuration");
+    println!(
+        "first paint: {first_paint:.2} s of processor time, after {:.0} ms",
+        wall_ms.as_f64().unwrap()
+    );
+    assert!(first_paint > 0.0 && first_paint <= 1.0, "{first_paint} s");
+
+    let type_text = |text| {
+        format!(
+            "const field = document.querySelector('[type=search]'); field.value = '{text}'; field.dispatchEvent(new Event('input'))"
+        )
+    };
+    let inputs = [
+        ("location.hash = '/nodes'".to_owned(), "470 left"),
+        (type_text("10.0.1.24"), "10.0.1.243"),
+        ("location.hash = '/bundles'".to_owned(), "150 left"),
+        (type_text("service-19"), "service-199"),
+    ];
+    let mut fastest = [f64::MAX; 4];
+    eventually("each input is answered within 100 ms", || {
+        for ((action, text), fastest) in inputs.iter().zip(&mut fastest) {
+            let before = metric("TaskDuration");
+            drawn(action, text);
+            *fastest = fastest.min(metric("TaskDuration") - before);
+        }
+        holds(fastest.iter().all(|it| *it <= 0.1), fastest)
+    });
+    println!("reactions to input: {fastest:.3?} s of processor time");
+
+    // 7,200 replacements are an hour in which two instances end every second.
+    go(browser, "/events", "No events");
+    let mut replaced = 0;
+    let [before, after] = [1_000, 7_200].map(|count| {
+        replaced += count;
+        http::request(address, "GET", &format!("/replace?count={count}"), &[], b"").unwrap();
+        drawn("", &format!("replacement {replaced}."));
+        browser.devtools("HeapProfiler.collectGarbage", &json!({}));
+        (metric("JSHeapUsedSize"), metric("Nodes"))
+    });
+    println!("bytes and elements before and after an hour of events: {before:?}, {after:?}");
+    assert!(after.0 <= before.0 * 1.2 && after.1 <= before.1 * 1.2, "{before:?} {after:?}");
+
+    let hostile = "<img src=x onerror=\"document.title='hacked'\">␛[2J\u{fffd}";
+    for address in ["/events", "/nodes", "/nodes/10.0.0.0", "/bundles", "/"] {
+        go(browser, address, hostile);
+        assert_eq!(browser.run("return document.querySelectorAll('main img').length"), 0);
+    }
+    browser.press(hostile);
+    browser.press("Logs");
+    browser.wait_for_text("x… (1,046,576 more characters)");
+    assert!(
+        browser
+            .run("return document.querySelector('[role=log]').innerText")
+            .as_str()
+            .unwrap()
+            .contains(hostile)
+    );
+    check_view(browser, "hostile");
+    check_no_errors(browser, &[]);
+}
