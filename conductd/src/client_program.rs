@@ -93,7 +93,12 @@ impl ComposeRunner for ClientProgram {
     ) -> BoxFuture<'_, Result<ComposeResult, String>> {
         const FOLDER: &str = "project";
         let command = if request.dry_run { "diff" } else { "apply" };
-        let mut arguments = vec![command.to_owned(), format!("--project={}", request.project)];
+        // Otherwise `${CONDUCT_TOKEN}` in a file would hand the token to a container.
+        let mut arguments = vec![
+            command.to_owned(),
+            "--ignore-environment".to_owned(),
+            format!("--project={}", request.project),
+        ];
         arguments
             .extend(request.compose_files.iter().map(|name| format!("--file={FOLDER}/{name}")));
         let files =

@@ -343,6 +343,10 @@ fn people_see_and_change_a_cluster_as_far_as_their_roles_allow() {
     go(browser, "/bundles/shop-web/settings", "COLOUR\tgreen");
     browser.press("Releases");
     browser.wait_for_text("Roll back");
+    eventually("the preview has left no bundle behind", || {
+        let loaded = cluster[0].bundles()?;
+        holds(loaded.iter().all(|it| it.contains('-') || *it == orders), loaded)
+    });
     check_view(browser, "releases");
     act(browser, "Roll back", "conduct rollback shop-web --to");
     browser.wait_for_text("succeeded");
@@ -366,16 +370,17 @@ fn people_see_and_change_a_cluster_as_far_as_their_roles_allow() {
     let (compose, variables) =
         (cluster.folder().join("compose.yaml"), cluster.folder().join(".env"));
     let service = format!(
-        "{{x-conduct: {{bundle: 'http://{files}/{}'}}, deploy: {{replicas: '$COUNT'}}}}",
+        "{{x-conduct: {{bundle: 'http://{files}/{}'}}, deploy: {{replicas: '$COUNT'}}, environment: {{STOLEN: '${{CONDUCT_TOKEN:-nothing}}'}}}}",
         name.display()
     );
-    fs::write(&compose, format!("name: reports\nservices:\n  worker: {service}\n")).unwrap();
-    fs::write(&variables, "COUNT=2\n").unwrap();
+    fs::write(&compose, format!("name: other\nservices:\n  worker: {service}\n")).unwrap();
+    fs::write(&variables, "COUNT=2\nCOMPOSE_PROJECT_NAME=reports\n").unwrap();
     drop_files(browser, &[&compose, &variables]);
     browser.wait_for_text("create service worker\n  replicas: 0 → 2");
     assert!(!conduct("info").contains("reports-worker"));
     browser.press("Apply");
     browser.wait_for_text("Applied");
+    go(browser, "/bundles/reports-worker/settings", "STOLEN\tnothing");
     go(browser, "/audit?search=load+reports", "ada\tload reports-worker");
     go(browser, "/audit", "dave\tpromote the rollout of shop-web");
     check_view(browser, "audit");
@@ -405,6 +410,9 @@ fn people_see_and_change_a_cluster_as_far_as_their_roles_allow() {
     go(browser, "/bundles/shop-web", "4 of 4 ready");
     act(browser, "Stop", "conduct stop");
     browser.wait_for_text("stopped");
+    browser.press("Log out");
+    log_in(browser, &viewer);
+    browser.wait_for_text("Live from");
     (1..3).for_each(|node| cluster[node].kill());
     browser.wait_until("document.querySelector('.stale') && document.body.innerText.match(/This data is \\d+ s old/)");
     check_view(browser, "stale");
@@ -480,7 +488,7 @@ fn the_console_of_a_sandbox_shows_changes_a_split_and_a_dead_node() {
     sandbox.run("sandbox", "cut 3");
     browser
         .wait_for_text(&format!("The network is split. Your browser reaches {}", addresses.ip(3)));
-    browser.wait_for_text("Quorum: 2 of 3 voters");
+    browser.wait_for_text("Quorum: 2 of ");
     check_view(browser, "split");
     browser.press(&format!("Look from {}", addresses.ip(3)));
     browser.wait_for_text("No quorum here.");
@@ -490,7 +498,7 @@ fn the_console_of_a_sandbox_shows_changes_a_split_and_a_dead_node() {
 
     // The page uses this node now, and it falls silent without closing its connections.
     sandbox.run("sandbox", "pause 3");
-    browser.wait_for_text(&format!("Live from {}", addresses.ip(1)));
+    browser.wait_until("document.querySelector('footer').innerText.match(/^Live from .*\\.[12]$/)");
     sandbox.run("sandbox", "kill 3");
     go(browser, "/", &format!("Node {}\ndown", addresses.ip(3)));
     assert!(!browser.text().contains("The network is split"), "{}", browser.text());

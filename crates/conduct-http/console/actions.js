@@ -58,8 +58,8 @@ export const restart = (bundle) => ({
 
 /** @type {(bundle: Api.Bundle) => Action} */
 export const rollBack = (bundle) => ({
-  label: "Roll back to",
-  subject: describe(bundle),
+  label: "Roll back",
+  subject: `to ${describe(bundle)}`,
   effect: "A rollout replaces the running release by this one, with the configuration that it had.",
   role: "deploy",
   command: () => `conduct rollback ${quoted(bundle.attributes.bundleName)} --to ${shortId(bundle.bundleId)}`,
@@ -80,7 +80,7 @@ export const unload = (bundle) => ({
 const ROLLOUT_TEXTS = {
   pause: ["Pause", "Both releases keep their instances until you resume."],
   resume: ["Resume", "The rollout goes on with its next step."],
-  promote: ["Promote", "The rollout skips its remaining steps and pauses. The new release replaces the old one."],
+  promote: ["Promote", "The new release replaces the old one now, without further steps or pauses."],
   abort: ["Abort", "The old release gets its instances back, and the new one stops."],
 };
 
@@ -126,9 +126,9 @@ function choose(action) {
   redraw();
 }
 
-/** Absent if the role does not allow the action. @param {{action: Action, label?: string}} props */
-export const ActionButton = ({ action, label = action.label }) =>
-  may(action.role) && html`<button aria-haspopup="dialog" onClick=${() => choose(action)}>${label}</button>`;
+/** Absent if the role does not allow the action. @param {{action: Action}} props */
+export const ActionButton = ({ action }) =>
+  may(action.role) && html`<button aria-haspopup="dialog" onClick=${() => choose(action)}>${action.label}</button>`;
 
 export const ActionDialog = () => chosen && html`<${Confirmation} action=${chosen} />`;
 
@@ -137,7 +137,11 @@ function Confirmation({ action }) {
   const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
   const [instances, setInstances] = useState(String(action.instances ?? 0));
   const [{ isBusy, error }, setProgress] = useState({ isBusy: false, error: "" });
-  useLayoutEffect(() => dialog.current?.showModal(), []);
+  useLayoutEffect(() => {
+    dialog.current?.showModal();
+    // The session may end while the dialog is open.
+    return () => void (chosen === action && (chosen = undefined));
+  }, []);
   const close = () => dialog.current?.close();
   const submit = (/** @type {Event} */ event) => {
     event.preventDefault();
@@ -159,7 +163,7 @@ function Confirmation({ action }) {
       <div class="row end">
         <button type="button" onClick=${close} autofocus=${action.isFinal}>Cancel</button>
         <button type="submit" class=${action.isFinal ? "danger" : "primary"} aria-disabled=${isBusy}>
-          ${isBusy ? "Working…" : action.label.replace(/ to$/, "")}
+          ${isBusy ? "Working…" : action.label}
         </button>
       </div>
     </form>

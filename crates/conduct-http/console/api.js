@@ -1,7 +1,9 @@
 // The only module that talks to nodes. Requests go to one node until it fails, and then to the next.
 
 const KEY_ITEM = "conduct-session-key";
-const PROBE_MS_MAX = 2000;
+const PROBE_MS_MAX = 3000;
+const STANDBY_LOGIN_MS_MAX = 5000;
+const CHANGE_MS_MAX = 30_000;
 
 const standby = document.querySelector("meta[name=standby-nodes]")?.getAttribute("content") ?? "";
 
@@ -37,7 +39,8 @@ async function request(method, path, { json, body, headers, signal, origin = cur
       ...headers,
     },
   }).catch((cause) => {
-    throw new Error(`${new URL(origin).hostname} does not answer`, { cause });
+    const doubt = method === "GET" || path === "/login" ? "" : "; the change may still have taken effect";
+    throw new Error(`${new URL(origin).hostname} does not answer${doubt}`, { cause });
   });
   if (!response.ok) throw new ApiError((await response.text()).trim());
   return response;
@@ -107,13 +110,13 @@ export const loginState = (origin = currentOrigin()) =>
 export async function logIn(login) {
   const token = login.trim().split(/[@#]/)[0];
   if (!/^[\w.-]+$/.test(token)) throw new Error("this is not a token; was all of it copied?");
-  localStorage.setItem(KEY_ITEM, crypto.getRandomValues(new Uint32Array(4)).join("-"));
-  const headers = { Authorization: `Bearer ${token}` };
-  changeNode(origins[0]);
+  const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
+  const headers = { Authorization: `Bearer ${token}`, "Conduct-Console": key };
   await call("POST", "/login", { headers });
-  // A node that does not answer is only missing as a standby.
-  const signal = AbortSignal.timeout(PROBE_MS_MAX);
-  await Promise.allSettled(origins.slice(1).map((origin) => call("POST", "/login", { headers, origin, signal })));
+  localStorage.setItem(KEY_ITEM, key);
+  // If another node does not answer now, the page cannot continue there later. The login still counts.
+  const [others, signal] = [origins.filter((origin) => origin !== currentOrigin()), AbortSignal.timeout(STANDBY_LOGIN_MS_MAX)];
+  await Promise.allSettled(others.map((origin) => call("POST", "/login", { headers, origin, signal })));
 }
 
 export async function logOut() {
@@ -172,23 +175,26 @@ export async function readAudit(since, signal, onEntry) {
 
 // Changing
 
+/** @type {(method: string, path: string, json?: object) => Promise<any>} */
+const change = (method, path, json) => call(method, path, { json, signal: AbortSignal.timeout(CHANGE_MS_MAX) });
+
 /** @type {(id: string, count: number) => Promise<Api.Accepted>} */
-export const scale = (id, count) => call("PUT", `/bundles/${id}?scale=${count}`);
+export const scale = (id, count) => change("PUT", `/bundles/${id}?scale=${count}`);
 
 /** @type {(id: string) => Promise<Api.Accepted>} */
-export const unload = (id) => call("DELETE", `/bundles/${id}`);
+export const unload = (id) => change("DELETE", `/bundles/${id}`);
 
 /** @type {(json: Partial<Api.RolloutStart>) => Promise<Api.Rollout>} */
-export const startRollout = (json) => call("POST", "/rollouts", { json });
+export const startRollout = (json) => change("POST", "/rollouts", json);
 
 /** @type {(id: string, action: Api.RolloutAction) => Promise<Api.Rollout>} */
-export const changeRollout = (id, action) => call("POST", `/rollouts/${id}`, { json: { action } });
+export const changeRollout = (id, action) => change("POST", `/rollouts/${id}`, { action });
 
 /** @type {(key: string, isDrained: boolean) => Promise<Api.Done>} */
-export const setDrain = (key, isDrained) => call(isDrained ? "PUT" : "DELETE", `/members/${key}/drain`);
+export const setDrain = (key, isDrained) => change(isDrained ? "PUT" : "DELETE", `/members/${key}/drain`);
 
 /** @type {(key: string) => Promise<Api.Done>} */
-export const removeNode = (key) => call("PUT", `/members/${key}/revocation`);
+export const removeNode = (key) => change("PUT", `/members/${key}/revocation`);
 
 /** @type {(json: Api.ComposeRequest) => Promise<Api.ComposeResult>} */
 export const compose = (json) => call("POST", "/compose", { json });

@@ -15,7 +15,7 @@ export function plain(text, charsMax = TEXT_CHARS_MAX) {
   return text.length > charsMax ? `${shown}… (${count(text.length - charsMax, "more character")})` : shown;
 }
 
-/** @param {string} text */
+/** Like `plain`, for short texts. @param {string} text */
 export const name = (text) => plain(text, 100);
 
 /** With a capital, unless it begins with a name such as `shop-web`. @param {string} text */
@@ -58,7 +58,7 @@ export function ago(time) {
 export const clock = (time) => new Date(time).toTimeString().slice(0, 8);
 
 /** An argument of a command, so that a shell takes it as it stands. @param {string} text */
-export const quoted = (text) => (/^[\w.:/@=,+-]+$/.test(text) ? text : `'${name(text).replaceAll("'", "'\\''")}'`);
+export const quoted = (text) => (/^[\w.:/@=,+-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
 
 /** An address as part of a URL. @param {string} host */
 export const urlHost = (host) => (host.includes(":") ? `[${host}]` : host);

@@ -56,7 +56,7 @@ function Console() {
       <div class="row"><${Search} /><${Account} /></div>
     </header>
     <main ref=${main} tabindex="-1">
-      <div role="status">${!state.isLive && html`<${ConnectionLost} />`}</div>
+      <div role="status">${state.failure && html`<${ConnectionLost} />`}</div>
       <div class="view ${state.isLive ? "" : "stale"}">
         ${state.cluster && (View ? html`<${View} key=${place} id=${id} tab=${tab} />` : html`<${NotFound} title="There is no such page" />`)}
       </div>
@@ -77,7 +77,7 @@ function ConnectionLost() {
   const age = html`<span aria-hidden="true"> This data is ${duration(Date.now() - state.heardAt)} old.</span>`;
   return html`<p class="notice warning">
     <${Icon} tone="warning" />
-    <span><strong>${state.failure || "No connection to the cluster."}</strong>${state.cluster && age} Trying again.${others.length > 0 && html` Or open${others}.`}</span>
+    <span><strong>${state.failure}</strong>${state.cluster && age} Trying again.${others.length > 0 && html` Or open${others}.`}</span>
   </p>`;
 }
 
@@ -88,11 +88,11 @@ function App() {
     connect();
   }, []);
   if (state.access === null) return html`<${LoginView} />`;
-  return state.access ? html`<${Console} />` : html`<main><p class="muted">Connecting…</p></main>`;
+  return state.access ? html`<${Console} />` : html`<main>${state.failure ? html`<${ConnectionLost} />` : "Connecting…"}</main>`;
 }
 
 addEventListener("hashchange", redraw);
-// Ages grow.
+// Texts such as "5 s ago" change without an event.
 setInterval(redraw, 1000);
 // A browser has only six connections to a node, for all its tabs together.
 document.addEventListener("visibilitychange", () => (document.hidden ? disconnect() : connect()));

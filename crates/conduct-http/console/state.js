@@ -5,6 +5,7 @@ import { compare, errorText, shortId } from "./format.js";
 
 const EVENTS_MAX = 500;
 const RETRY_MS = 1000;
+const NO_CONNECTION = "No connection to the cluster.";
 /** Frames within this time are drawn together. */
 const DRAW_MS = 100;
 
@@ -51,24 +52,32 @@ let connection = new AbortController();
 export async function connect() {
   connection.abort();
   const { signal } = (connection = new AbortController());
-  for (let failures = 1; ; failures++) {
+  /** Nodes that have failed since the page was last live, and one of them that asks for a login. */
+  let [failures, loginOrigin] = [0, ""];
+  while (!signal.aborted) {
     try {
       const { access } = await api.loginState();
       if (signal.aborted) return;
-      if (!access && api.currentOrigin() === api.origins[0]) return forget();
       if (access) {
         state.access = access;
-        await follow(signal, () => (failures = 1));
+        await follow(signal, () => ([failures, loginOrigin] = [0, ""]));
+      } else {
+        loginOrigin ||= api.currentOrigin();
       }
     } catch (error) {
-      state.failure = error instanceof api.ApiError ? errorText(error) : "";
+      state.failure = error instanceof api.ApiError ? errorText(error) : NO_CONNECTION;
     }
     if (signal.aborted) return;
-    state.isLive = false;
+    const hasTriedAll = ++failures >= api.origins.length;
+    // A standby node may lack the session that the others have.
+    if (loginOrigin === api.origins[0] || (loginOrigin && hasTriedAll)) {
+      api.changeNode(loginOrigin);
+      return forget();
+    }
+    Object.assign(state, { isLive: false, failure: state.failure || NO_CONNECTION });
     redraw();
-    if (failures > api.origins.length) await sleep(RETRY_MS);
-    if (signal.aborted) return;
     api.changeNode();
+    if (hasTriedAll) await sleep(RETRY_MS);
   }
 }
 
@@ -82,7 +91,7 @@ export function forget() {
   disconnect();
   for (const map of [state.nodes, state.bundles, state.rollouts, state.volumes, state.instances]) map.clear();
   Object.assign(pending, { overviews: [], events: [] });
-  Object.assign(state, { access: null, cluster: undefined, events: [], isLive: false });
+  Object.assign(state, { access: null, cluster: undefined, events: [], isLive: false, failure: "" });
   redraw();
 }
 

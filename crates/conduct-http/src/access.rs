@@ -284,7 +284,7 @@ pub(crate) fn hashed(name: &str) -> RequestId {
     RequestId::from_u128(u128::from_be_bytes(*half))
 }
 
-/// Open event streams look so often whether their token has expired.
+/// Open event streams check at this interval whether their token has expired.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The rules for one port.
@@ -333,7 +333,7 @@ impl AccessRules {
         }
         match self.find_known(ends, headers) {
             Some(person) => Ok(person),
-            None => self.wait_for_token(ends.source.ip(), headers).await,
+            None => self.check_unknown_token(ends.source.ip(), headers).await,
         }
     }
 
@@ -350,7 +350,7 @@ impl AccessRules {
         person.or_else(|| self.is_anonymous.then(|| Person::anyone(Role::Admin)))
     }
 
-    async fn wait_for_token(
+    async fn check_unknown_token(
         &self,
         source: IpAddr,
         headers: &HeaderMap,

@@ -24,9 +24,7 @@ use crate::sessions::Sessions;
 /// Uploads at a time. Each needs a disk and a processor for its digest.
 pub(crate) const UPLOADS_MAX: usize = 4;
 /// Compose projects that are applied at a time.
-pub(crate) const PROJECTS_MAX: usize = 2;
-/// Open consoles. The stream of each keeps a copy of the state.
-pub(crate) const OVERVIEWS_MAX: usize = 128;
+pub(crate) const COMPOSE_RUNS_MAX: usize = 2;
 
 pub(crate) type App = Arc<Shared>;
 
@@ -54,7 +52,6 @@ pub(crate) struct Shared {
     pub(crate) feed: Arc<Feed>,
     pub(crate) upload_slots: Semaphore,
     pub(crate) compose_slots: Arc<Semaphore>,
-    pub(crate) overview_slots: Arc<Semaphore>,
     /// The response to `GET /v2/bundles`.
     pub(crate) bundle_list: PerView<Bytes>,
 }

@@ -21,7 +21,7 @@ use crate::app::App;
 use crate::error::ApiError;
 use crate::route::{BODY_TIME_MAX, Route};
 
-/// Other nodes on which a page can continue.
+/// Standby nodes are the other voters on which a page can continue.
 const STANDBY_NODES_MAX: usize = 4;
 
 const COMPOSE_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -94,10 +94,12 @@ async fn page(State(app): State<App>, Extension(connection): Extension<Connectio
     let others = view.voters.iter().filter(|it| **it != view.node);
     let others =
         others.filter_map(|it| Some(SocketAddr::new(view.members.get(it)?.address?.ip(), port)));
+    // The page sends its token to these nodes, which must not happen as plain text over a network.
+    let others = others.filter(|it| scheme == "https" || it.ip().is_loopback());
     let others: Vec<SocketAddr> = others.take(STANDBY_NODES_MAX).collect();
     let origins: Vec<String> = others.iter().map(|it| format!("{scheme}://{it}")).collect();
     let sources = match others.iter().any(SocketAddr::is_ipv6) {
-        // A policy has no way to write such an address.
+        // A content security policy cannot name an IPv6 address.
         true => format!("{scheme}://*:{port}"),
         false => origins.join(" "),
     };
@@ -187,7 +189,10 @@ fn check(request: &ComposeRequest) -> Result<(), String> {
         !["", ".", ".."].contains(&name) && !name.contains(['/', '\0']) && name.len() <= 255
     };
     if let Some(name) = request.files.keys().find(|it| !is_name(it)) {
-        return Err(format!("{} is no name of a file; folders are not supported", quoted(name)));
+        return Err(format!(
+            "{} is not a valid file name; folders are not supported",
+            quoted(name)
+        ));
     }
     if request.files.len() > COMPOSE_FILES_MAX {
         return Err(format!(

@@ -1,6 +1,7 @@
 //! The one stream from which the console gets the state of the cluster, its changes, and its events.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use axum::Extension;
@@ -21,6 +22,32 @@ use crate::{alerts, bundles, events, rollouts, volumes};
 /// Changes within this time are sent together.
 const PAUSE: Duration = Duration::from_millis(150);
 
+/// Each stream keeps a copy of the state.
+const STREAMS_MAX: usize = 128;
+const STREAMS_PER_TOKEN_MAX: usize = 32;
+
+/// The names of the callers of all open streams.
+#[derive(Debug, Default)]
+pub(crate) struct OverviewSlots(Mutex<Vec<Weak<str>>>);
+
+impl OverviewSlots {
+    /// The slot is free again when the result is dropped.
+    fn reserve(&self, caller: &Caller) -> Result<Arc<str>, ApiError> {
+        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        open.retain(|it| it.strong_count() > 0);
+        let name: Arc<str> = caller.person.name.as_str().into();
+        let own = open.iter().filter_map(Weak::upgrade).filter(|it| *it == name).count();
+        if open.len() >= STREAMS_MAX || own >= STREAMS_PER_TOKEN_MAX {
+            return Err(ApiError::too_many(
+                "streams-busy",
+                "too many consoles are open on this node",
+            ));
+        }
+        open.push(Arc::downgrade(&name));
+        Ok(name)
+    }
+}
+
 pub(crate) fn routes() -> Vec<Route> {
     vec![
         Route::get(
@@ -37,10 +64,10 @@ pub(crate) fn routes() -> Vec<Route> {
 
 async fn follow(
     State(app): State<App>,
+    Extension(slots): Extension<Arc<OverviewSlots>>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Response, ApiError> {
-    let busy = |_| ApiError::too_many("streams-busy", "too many consoles are open on this node");
-    let slot = app.overview_slots.clone().try_acquire_owned().map_err(busy)?;
+    let slot = slots.reserve(&caller)?;
     let events = events::from_now(&app, &caller)?;
     let stopped = app.clone();
     let state = (app.node.views(), None::<Overview>, slot);

@@ -26,13 +26,14 @@ use tower::Service;
 
 use crate::access::{AccessRules, Connection, Transport, protect_response};
 use crate::alerts;
-use crate::app::{App, OVERVIEWS_MAX, PROJECTS_MAX, PerView, Shared, UPLOADS_MAX};
+use crate::app::{App, COMPOSE_RUNS_MAX, PerView, Shared, UPLOADS_MAX};
 use crate::daemon::{AuditLog, Author, Services, Settings, random_id};
 use crate::error::complete_error;
 use crate::feed::{self, Feed};
 use crate::instances::record_usage;
 use crate::members::agent_changes;
 use crate::metrics::{Metrics, count_events, measure};
+use crate::overview::OverviewSlots;
 use crate::proxies::Proxies;
 use crate::routes::{Port, router};
 use crate::schedules::report_due_times;
@@ -116,8 +117,7 @@ pub fn serve(
         settled: CancellationToken::new(),
         feed: Arc::clone(&feed),
         upload_slots: Semaphore::new(UPLOADS_MAX),
-        compose_slots: Arc::new(Semaphore::new(PROJECTS_MAX)),
-        overview_slots: Arc::new(Semaphore::new(OVERVIEWS_MAX)),
+        compose_slots: Arc::new(Semaphore::new(COMPOSE_RUNS_MAX)),
         bundle_list: PerView::default(),
         settings,
     });
@@ -152,6 +152,7 @@ pub fn serve(
             .layer(Extension(Arc::clone(&proxies)))
             .layer(Extension(Arc::clone(&locator)))
             .layer(Extension(Arc::clone(&metrics)))
+            .layer(Extension(Arc::new(OverviewSlots::default())))
             .layer(map_response(complete_error))
             .layer(map_response(protect_response))
             .layer(from_fn_with_state(Arc::clone(&metrics), measure))

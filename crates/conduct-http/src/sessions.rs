@@ -4,7 +4,10 @@
 //! header. The cookie alone would not do. Browsers send it with requests that other pages cause, and to
 //! every port of this machine, so bundles get it too.
 //!
-//! Each node has its own sessions, so people can log in while the cluster has no quorum.
+//! Each node has its own sessions, so people can log in while the cluster has no quorum. `tokens.rs` has
+//! the routes for that.
+//!
+//! The token of a program that works for a caller is a session too: a [`Delegation`].
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,6 +37,7 @@ pub(crate) struct Session {
     pub(crate) name: String,
     pub(crate) token: Digest,
     expires_at: Wall,
+    is_delegation: bool,
 }
 
 #[derive(Debug, Default)]
@@ -84,7 +88,7 @@ impl Sessions {
     /// Returns the value of the cookie. It blocks, like all changes.
     pub(crate) fn begin(&self, name: &str, token: Digest, key: &[u8]) -> String {
         let cookie = random_id().to_string();
-        self.add(id_of(&cookie, key), name, token, SESSION_LIFE);
+        self.add(id_of(&cookie, key), name, token, None);
         cookie
     }
 
@@ -97,24 +101,29 @@ impl Sessions {
         life: Span,
     ) -> Delegation {
         let text = Login::token(name, random_id().as_u128());
-        self.add(Digest::of(text.as_bytes()), name, token, life);
+        self.add(Digest::of(text.as_bytes()), name, token, Some(life));
         Delegation { sessions: Arc::clone(self), token: text }
     }
 
-    fn add(&self, id: Digest, name: &str, token: Digest, life: Span) {
+    /// Only a delegation has a life of its own.
+    fn add(&self, id: Digest, name: &str, token: Digest, life: Option<Span>) {
         let (mut open, now) = (self.open(), now());
         open.retain(|_, it| now < it.expires_at);
         let mut same: Vec<_> = open
             .iter()
-            .filter(|(_, it)| it.name == name)
+            .filter(|(_, it)| it.name == name && !it.is_delegation)
             .map(|(id, it)| (it.expires_at, *id))
             .collect();
         same.sort();
         for (_, oldest) in same.iter().rev().skip(SESSIONS_PER_TOKEN_MAX - 1) {
             open.remove(oldest);
         }
-        let expires_at = Wall::from_millis(now.as_millis() + life.as_millis());
-        open.insert(id, Session { name: name.to_owned(), token, expires_at });
+        let expires_at =
+            Wall::from_millis(now.as_millis() + life.unwrap_or(SESSION_LIFE).as_millis());
+        open.insert(
+            id,
+            Session { name: name.to_owned(), token, expires_at, is_delegation: life.is_some() },
+        );
         self.save(&open);
     }
 

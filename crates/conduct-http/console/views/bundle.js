@@ -140,7 +140,7 @@ function Releases({ bundle }) {
       ${table("Releases", releases, "", [
         { title: "Release", cell: (it) => html`<${Release} id=${it.bundleId} />` },
         { title: "State", cell: (it) => html`<div class="row"><${Badge} ...${bundleStatus(it)} />
-          ${canRollBack(it) && html`<${ActionButton} action=${actions.rollBack(it)} label="Roll back" />`}</div>` },
+          ${canRollBack(it) && html`<${ActionButton} action=${actions.rollBack(it)} />`}</div>` },
         { title: "Loaded", isMinor: true, cell: (it) => html`<${Time} time=${it.loadedAt} />` },
       ])}
     <//>

@@ -20,7 +20,7 @@ export function LoginView() {
   return html`<main class="login stack">
     <p class="brand"><img src="/console/icon.svg" alt="" />Conduct</p>
     <form class="card stack" onSubmit=${submit}>
-      <${Heading} title="Log in" about=${location.host} />
+      <${Heading} title="Log in" about=${new URL(api.currentOrigin()).host} />
       <input hidden autocomplete="username" value=${location.host} />
       <label>Access token<input name="token" type="password" autocomplete="current-password" required autofocus /></label>
       <${Failure} text=${error} />

@@ -63,50 +63,63 @@ const Output = ({ lines }) => html`<pre class="card output">${lines.map((line) =
 function BundleUpload({ files: [file] }) {
   const { run, progress, isBusy } = useTask();
   const [plan, setPlan] = useState(/** @type {Awaited<ReturnType<typeof planBundle>> | undefined} */ (undefined));
-  useEffect(() => run(`Uploading ${name(file.name)}`, () => planBundle(file).then(setPlan)), []);
+  /** Bundles that were loaded only for this preview. They are unloaded when it closes. */
+  const [temporary] = useState(/** @type {Set<string>} */ (new Set()));
+  useEffect(() => {
+    const planned = planBundle(file, temporary).then(setPlan);
+    run(`Uploading ${name(file.name)}`, () => planned);
+    // If that fails, the bundle stays in the list as stopped.
+    return () => void Promise.allSettled([planned]).then(() => Promise.allSettled([...temporary].map(api.unload)));
+  }, []);
   if (!plan) return progress;
-  const { release, old, wasLoaded, changes } = plan;
+  const { release, old, other, changes } = plan;
   const [id, service] = [release.bundleId, name(release.attributes.bundleName)];
   if (old?.bundleId === id) return html`<p class="notice good"><${Icon} tone="good" />${service} ${shortId(id)} runs already.</p>`;
-  const deploy = () => run("Starting the rollout", () => api.startRollout({ bundle: id, replace: old?.bundleId }).then(showRollout));
-  const discard = () => run("Discarding", async () => {
-    if (!wasLoaded) await api.unload(id);
-    receiveFiles([]);
+  const deploy = () => run("Starting the rollout", async () => {
+    temporary.delete(id);
+    showRollout(await api.startRollout({ bundle: id, replace: old?.bundleId }));
   });
   return html`<${Section} title="Changes">
     <p>${old
       ? `${service} ${shortId(id)} replaces ${shortId(old.bundleId)}, one instance at a time, and keeps its scale and its configuration. If it fails, the cluster goes back.`
       : `${service} ${shortId(id)} is new, and starts with one instance.`}</p>
+    ${other && html`<p class="notice warning"><${Icon} tone="warning" /><span>
+      ${service} ${shortId(other.bundleId)} has another compatibility version. It keeps running, and its configuration is not carried over.</span></p>`}
     <${Output} lines=${changes} />
     <${Command} text="conduct deploy ${quoted(`./${file.name}`)}" />
     ${progress}
     <div class="row end">
-      <button disabled=${isBusy} onClick=${discard}>Discard</button>
+      <button disabled=${isBusy} onClick=${() => receiveFiles([])}>Discard</button>
       <button class="primary" disabled=${isBusy} onClick=${deploy}>Deploy</button>
     </div>
   <//>`;
 }
 
-/** Loads a bundle with the configuration of the running release, and compares the two. @param {File} file */
-async function planBundle(file) {
+/**
+ * Loads a bundle with the configuration of the running release, and compares the two.
+ * @param {File} file
+ * @param {Set<string>} temporary Gets the ids that were not loaded before.
+ */
+async function planBundle(file, temporary) {
   const [archive, loadedBefore] = [await withDigest(file), new Set(state.bundles.keys())];
-  const { bundleId } = await api.load(archive);
-  const all = await api.bundles();
-  const bare = all.find((it) => it.bundleId === bundleId);
+  /** @param {File} [configuration] */
+  const load = async (configuration) => {
+    const { bundleId } = await api.load(archive, configuration);
+    if (!loadedBefore.has(bundleId)) temporary.add(bundleId);
+    return bundleId;
+  };
+  const [bareId, all] = [await load(), await api.bundles()];
+  const bare = all.find((it) => it.bundleId === bareId);
   if (!bare) throw new Error("the bundle was unloaded in the meantime");
   const { bundleName, compatibilityVersion } = bare.attributes;
-  const running = all.filter((it) => scaleOf(it) > 0 && it.attributes.bundleName === bundleName && it.attributes.compatibilityVersion === compatibilityVersion);
-  if (running.length > 1) throw new Error(`several releases of ${bundleName} run; choose one with: conduct deploy FILE --replace BUNDLE`);
-  const old = running.at(0);
-  let release = bare;
-  if (old?.configurationDigest) {
-    const configuration = new File([await api.configurationArchive(old.bundleId)], `configuration-${old.configurationDigest}.zip`);
-    release = { ...bare, bundleId: (await api.load(archive, configuration)).bundleId };
-    if (!loadedBefore.has(bundleId)) await api.unload(bundleId);
-  }
-  const before = old ? [`archive = ${shortId(old.bundleDigest)}`, ...flatten(await api.conf(old.bundleId))] : [];
-  const after = [`archive = ${shortId(release.bundleDigest)}`, ...flatten(await api.conf(release.bundleId))];
-  return { release, old, wasLoaded: loadedBefore.has(release.bundleId), changes: difference(before, after) };
+  const running = all.filter((it) => scaleOf(it) > 0 && it.attributes.bundleName === bundleName);
+  const compatible = running.filter((it) => it.attributes.compatibilityVersion === compatibilityVersion);
+  if (compatible.length > 1) throw new Error(`several releases of ${bundleName} run; choose one with: conduct deploy FILE --replace BUNDLE`);
+  const old = compatible.at(0);
+  const configuration = old?.configurationDigest && new File([await api.configurationArchive(old.bundleId)], `configuration-${old.configurationDigest}.zip`);
+  const release = configuration ? { ...bare, bundleId: await load(configuration) } : bare;
+  const describe = async (/** @type {Api.Bundle} */ it) => [`archive = ${shortId(it.bundleDigest)}`, ...flatten(await api.conf(it.bundleId))];
+  return { release, old, other: old ? undefined : running.at(0), changes: difference(old ? await describe(old) : [], await describe(release)) };
 }
 
 /** The cluster needs the digest of an archive in its name. @param {File} file */
@@ -133,7 +146,9 @@ function difference(before, after) {
   const removed = before.filter((line) => !after.includes(line)).map((line) => `- ${line}`);
   const added = after.filter((line) => !before.includes(line)).map((line) => `+ ${line}`);
   const keyOf = (/** @type {string} */ line) => line.slice(2).split(" ")[0];
-  return [...removed, ...added].sort((a, b) => keyOf(a).localeCompare(keyOf(b)));
+  // Like `conduct diff`, it does not show the values of variables.
+  const hide = (/** @type {string} */ line) => line.replace(/(\.environment\.\S+ = ).*/, "$1(hidden)");
+  return [...removed, ...added].sort((a, b) => keyOf(a).localeCompare(keyOf(b))).map(hide);
 }
 
 // Compose projects
@@ -172,7 +187,7 @@ function ComposeUpload({ files }) {
   };
   const lines = (/** @type {string} */ text) => text.slice(-OUTPUT_CHARS_MAX).split("\n").filter(Boolean);
   return html`<form class="row bottom" onSubmit=${compare}>
-      <label>Project<input required pattern="[a-z0-9][a-z0-9_\\-]*" title="Small letters, digits, dashes and underscores"
+      <label>Project<input required pattern="[a-z0-9][a-z0-9_\\-]*" title="Lowercase letters, digits, dashes and underscores"
         value=${project.project} disabled=${isBusy} onInput=${rename} /></label>
       <button type="submit" disabled=${isBusy}>Show changes</button>
     </form>
@@ -193,10 +208,18 @@ async function readProject(files) {
   const decode = async (/** @type {File} */ file) => [file.name, new TextDecoder("utf-8", { fatal: true }).decode(await file.arrayBuffer())];
   /** @type {Record<string, string>} */
   const texts = Object.fromEntries(await Promise.all(files.map(decode)).catch(() => Promise.reject(new Error(mistake))));
-  const composeFiles = Object.keys(texts).filter((file) => /\.ya?ml$/.test(file) && /^(services|include):/m.test(texts[file]));
-  if (composeFiles.length === 0) throw new Error(mistake);
-  // compose.override.yaml and compose.prod.yaml come after compose.yaml.
-  composeFiles.sort((a, b) => a.length - b.length);
-  const project = composeFiles.map((file) => /^name:\s*["']?([\w-]+)["']?\s*$/m.exec(texts[file])?.[1]).findLast(Boolean) ?? "";
+  // Other YAML files are only read where a Compose file names them.
+  const names = Object.keys(texts);
+  const usual = names.find((file) => /^(docker-)?compose\.ya?ml$/.test(file));
+  const candidates = usual ? [usual] : names.filter((file) => /\.ya?ml$/.test(file) && /^(services|include):/m.test(texts[file]));
+  if (candidates.length === 0) throw new Error(mistake);
+  if (candidates.length > 1) throw new Error("several files have services; call the main one compose.yaml");
+  const composeFiles = [...candidates, ...names.filter((file) => usual && /^(docker-)?compose\.override\.ya?ml$/.test(file))];
+  // The same order as in `conduct apply`. The page shows the name, and asks if it finds none.
+  const named = [
+    ...composeFiles.map((file) => /^name:\s*(.*)/m.exec(texts[file])?.[1]),
+    /^(?:export )?COMPOSE_PROJECT_NAME=(.*)/m.exec(texts[".env"] ?? "")?.[1],
+  ];
+  const project = /^["']?([\w-]+)["']?\s*(#.*)?$/.exec(named.findLast(Boolean) ?? "")?.[1] ?? "";
   return { project, files: texts, composeFiles };
 }
