@@ -63,6 +63,11 @@ use crate::settings::SettingsArgs;
 /// The command cannot work with this configuration: service managers do not try again.
 const EXIT_CONFIG: u8 = 78;
 
+/// The allocator of musl has one lock for all threads, and the proxy allocates on each of them.
+#[cfg(target_env = "musl")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Run and manage one node of a cluster
 #[derive(Parser)]
 #[command(name = "conductd", version)]
