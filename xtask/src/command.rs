@@ -62,3 +62,15 @@ pub(crate) fn is_installed(program: &str) -> bool {
         .chain(["/usr/sbin".into(), "/sbin".into()])
         .any(|folder| folder.join(program).is_file())
 }
+
+/// Runs a program and returns its standard output. The error of a failure has its standard error.
+pub(crate) fn output(command: &mut Command) -> Result<String, String> {
+    let name = command.get_program().to_string_lossy().into_owned();
+    let ran = command.stdin(Stdio::null()).output();
+    let ran = ran.map_err(|error| format!("could not start {name}: {error}"))?;
+    if !ran.status.success() {
+        let said = String::from_utf8_lossy(&ran.stderr);
+        return Err(format!("{command:?} failed with {}\n{}", ran.status, said.trim_end()));
+    }
+    String::from_utf8(ran.stdout).map_err(|_| format!("the output of {name} is not UTF-8"))
+}

@@ -6,7 +6,10 @@
 mod bundles;
 mod command;
 mod demo;
+mod dist;
 mod figures;
+mod files;
+mod manual;
 mod simulate;
 mod tools;
 mod verify;
@@ -21,6 +24,7 @@ usage:
   cargo soak [MINUTES]      simulate new seeds for some minutes (default 60), then test real databases
   cargo bundles [--release] build the demo application and pack its bundles
   cargo figures [-- NAME…]  measure real daemons and print the results with their targets
+  cargo dist-all [--help]   build the packages of a release
   cargo demo [-- --stop]    start a sandbox with the demo application, or stop it";
 
 fn main() -> ExitCode {
@@ -34,6 +38,7 @@ fn main() -> ExitCode {
         "soak" => simulate::soak(&rest),
         "demo" => demo::run(&rest),
         "figures" => figures::run(&rest),
+        "dist-all" => dist::run(&rest),
         "help" | "--help" | "-h" => {
             println!("{USAGE}");
             Ok(())
