@@ -8,6 +8,7 @@ use conduct_api::{Bundle, LogLine, LogQuery, LogStream};
 use conduct_client::{ByteCounter, Client, ClientError, Upload};
 use conduct_hocon::Value;
 use conduct_model::{Check, SecretName};
+#[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -62,9 +63,14 @@ pub(crate) async fn run(
 ) -> Result<Exit, Error> {
     let id = load(source, None, &options.settings, &options.sources, session).await?;
     let client = session.client()?;
-    let listen = |kind| signal(kind).or_fail(Exit::Failed, "could not listen for signals");
-    let (mut interrupt, mut terminate) =
-        (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    #[cfg(unix)]
+    let (interrupt, terminate) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
+    #[cfg(windows)]
+    let (interrupt, terminate) =
+        (tokio::signal::windows::ctrl_c(), tokio::signal::windows::ctrl_close());
+    let (mut interrupt, mut terminate) = interrupt
+        .and_then(|interrupt| Ok((interrupt, terminate?)))
+        .or_fail(Exit::Failed, "could not listen for signals")?;
     let ended = tokio::select! {
         ended = follow(&id, wait.limit(), session) => ended,
         _ = interrupt.recv() => Ok(Exit::Remote(130)),

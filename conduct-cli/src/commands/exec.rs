@@ -1,17 +1,11 @@
 //! `conduct exec`
 
-use std::io::{self, IsTerminal as _};
+use conduct_api::SessionAction;
 
-use conduct_api::{SessionAction, SessionFrame, TerminalSize};
-use conduct_client::SessionSender;
-use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
-use tokio::io::AsyncReadExt as _;
-use tokio::signal::unix::{SignalKind, signal};
-
+use crate::Exit;
 use crate::errors::Error;
 use crate::instance::exchange;
 use crate::session::Session;
-use crate::{Exit, OrFail as _};
 
 /// Run a command inside a running instance
 ///
@@ -34,63 +28,88 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let has_terminal = !args.no_tty && io::stdin().is_terminal() && io::stdout().is_terminal();
     let command =
         if args.command.is_empty() { vec!["sh".to_owned()] } else { args.command.clone() };
-    let action = SessionAction::Exec { command, terminal: has_terminal.then(terminal_size) };
+    #[cfg(unix)]
+    if !args.no_tty && terminal::is_present() {
+        return terminal::run(args, command, session).await;
+    }
+    let action = SessionAction::Exec { command, terminal: None };
     let (mut sender, receiver) =
         session.enter(&args.bundle, args.component.as_deref(), &action).await?;
-    let _raw = has_terminal
-        .then(RawMode::enter)
-        .transpose()
-        .or_fail(Exit::Failed, "could not set up the terminal")?;
-    let sending = async {
-        match has_terminal {
-            true => send_keys(&mut sender).await,
-            false => sender.send_all(tokio::io::stdin()).await,
-        }
-    };
+    let sending = sender.send_all(tokio::io::stdin());
     exchange(sending, receiver, tokio::io::stdout()).await.map(Exit::Remote)
 }
 
-async fn send_keys(sender: &mut SessionSender) -> io::Result<()> {
-    let mut resized = signal(SignalKind::window_change())?;
-    let (mut stdin, mut keys) = (tokio::io::stdin(), [0; 1024]);
-    loop {
-        let frame = tokio::select! {
-            count = stdin.read(&mut keys) => SessionFrame::Data(keys[..count?].to_vec()),
-            _ = resized.recv() => SessionFrame::Resize(terminal_size()),
-        };
-        if frame == SessionFrame::Data(Vec::new()) {
-            return Err(io::Error::other("the terminal was closed"));
-        }
-        if !sender.send(&frame).await {
-            return Ok(());
+/// On Windows, a command gets no terminal.
+#[cfg(unix)]
+mod terminal {
+    use std::io::{self, IsTerminal as _};
+
+    use conduct_api::{SessionAction, SessionFrame, TerminalSize};
+    use conduct_client::SessionSender;
+    use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
+    use tokio::io::AsyncReadExt as _;
+    use tokio::signal::unix::{SignalKind, signal};
+
+    use super::{Args, Error, Exit, Session, exchange};
+    use crate::OrFail as _;
+
+    pub(super) fn is_present() -> bool {
+        io::stdin().is_terminal() && io::stdout().is_terminal()
+    }
+
+    pub(super) async fn run(
+        args: &Args,
+        command: Vec<String>,
+        session: &mut Session<'_>,
+    ) -> Result<Exit, Error> {
+        let action = SessionAction::Exec { command, terminal: Some(terminal_size()) };
+        let (mut sender, receiver) =
+            session.enter(&args.bundle, args.component.as_deref(), &action).await?;
+        let _raw = RawMode::enter().or_fail(Exit::Failed, "could not set up the terminal")?;
+        exchange(send_keys(&mut sender), receiver, tokio::io::stdout()).await.map(Exit::Remote)
+    }
+
+    async fn send_keys(sender: &mut SessionSender) -> io::Result<()> {
+        let mut resized = signal(SignalKind::window_change())?;
+        let (mut stdin, mut keys) = (tokio::io::stdin(), [0; 1024]);
+        loop {
+            let frame = tokio::select! {
+                count = stdin.read(&mut keys) => SessionFrame::Data(keys[..count?].to_vec()),
+                _ = resized.recv() => SessionFrame::Resize(terminal_size()),
+            };
+            if frame == SessionFrame::Data(Vec::new()) {
+                return Err(io::Error::other("the terminal was closed"));
+            }
+            if !sender.send(&frame).await {
+                return Ok(());
+            }
         }
     }
-}
 
-fn terminal_size() -> TerminalSize {
-    let (rows, columns) = console::Term::stdout().size();
-    TerminalSize { rows, columns }
-}
-
-/// While it exists, every key goes to the command, also Ctrl-C.
-struct RawMode(Termios);
-
-impl RawMode {
-    fn enter() -> nix::Result<RawMode> {
-        let before = tcgetattr(io::stdin())?;
-        let mut raw = before.clone();
-        cfmakeraw(&mut raw);
-        tcsetattr(io::stdin(), SetArg::TCSANOW, &raw)?;
-        Ok(RawMode(before))
+    fn terminal_size() -> TerminalSize {
+        let (rows, columns) = console::Term::stdout().size();
+        TerminalSize { rows, columns }
     }
-}
 
-impl Drop for RawMode {
-    fn drop(&mut self) {
-        // Fails only if the terminal is gone.
-        let _ = tcsetattr(io::stdin(), SetArg::TCSANOW, &self.0);
+    /// While it exists, every key goes to the command, also Ctrl-C.
+    struct RawMode(Termios);
+
+    impl RawMode {
+        fn enter() -> nix::Result<RawMode> {
+            let before = tcgetattr(io::stdin())?;
+            let mut raw = before.clone();
+            cfmakeraw(&mut raw);
+            tcsetattr(io::stdin(), SetArg::TCSANOW, &raw)?;
+            Ok(RawMode(before))
+        }
+    }
+
+    impl Drop for RawMode {
+        fn drop(&mut self) {
+            // Fails only if the terminal is gone.
+            let _ = tcsetattr(io::stdin(), SetArg::TCSANOW, &self.0);
+        }
     }
 }

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -371,7 +370,7 @@ fn pack_files(service: &Service, below: &str) -> anyhow::Result<Packing<'static>
             Entry::Folder => packing.folder(name)?,
             Entry::Text(text) => packing.bytes(name, Mode::FILE, text.as_str())?,
             Entry::File(path) => {
-                let mode = Mode::from_unix(path.metadata()?.permissions().mode()).plain();
+                let mode = Mode::of_file(&path.metadata()?);
                 packing.file(name, mode, Box::new(FileContent(path.clone())))?;
             }
         }

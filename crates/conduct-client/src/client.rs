@@ -235,7 +235,7 @@ impl Node {
         if let Some(http) = self.http.get() {
             return Ok(http.clone());
         }
-        let Target { scheme, ca_file, authority, socket, .. } = &self.target;
+        let Target { scheme, ca_file, authority, .. } = &self.target;
         let mut builder = http_builder(self.target.is_loopback(), limits.connect);
         builder = match (ca_file, authority, scheme) {
             (None, _, Scheme::Http) => builder.tls_certs_only([]),
@@ -247,7 +247,8 @@ impl Node {
             (Some(file), None, _) => builder.tls_certs_only(read_authorities(file)?),
             (None, None, _) => builder,
         };
-        if let Some(socket) = socket {
+        #[cfg(unix)]
+        if let Some(socket) = &self.target.socket {
             builder = builder.unix_socket(socket.as_path());
         }
         let http = builder.build().map_err(|error| ClientError::Setup(reason(&error)))?;

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -113,12 +112,19 @@ fn millis(time: SystemTime) -> u64 {
 
 /// The socket of a daemon that runs on this machine, if this user may use it. The variable of the
 /// daemon for its state folder counts here, too.
+#[cfg(unix)]
 pub fn machine_socket() -> Option<PathBuf> {
     let folder = std::env::var_os("CONDUCT_STATE_DIR").filter(|folder| !folder.is_empty());
     let folder = folder.map_or_else(|| PathBuf::from("/var/lib/conduct"), PathBuf::from);
     let socket = folder.join("control.sock");
     // A daemon that was killed leaves its socket.
-    UnixStream::connect(&socket).is_ok().then_some(socket)
+    std::os::unix::net::UnixStream::connect(&socket).is_ok().then_some(socket)
+}
+
+/// Daemons do not run on Windows.
+#[cfg(not(unix))]
+pub fn machine_socket() -> Option<PathBuf> {
+    None
 }
 
 #[cfg(test)]

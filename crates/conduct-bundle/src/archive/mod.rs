@@ -6,6 +6,7 @@
 //! what they can. Only decompression is left to a library.
 
 mod error;
+#[cfg(unix)]
 mod extract;
 mod format;
 mod path;
@@ -14,6 +15,7 @@ mod trailer;
 mod writer;
 
 pub use error::{ArchiveError, Defect, Limits, Rule};
+#[cfg(unix)]
 pub use extract::{Extracted, extract};
 pub use format::{Entry, Mode, Stamp};
 pub use path::{ArchiveName, ArchiveNameError, CONF_NAME, EntryPath, SCRIPT_NAME};

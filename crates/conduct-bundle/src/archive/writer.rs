@@ -308,7 +308,7 @@ impl Walk<'_, '_> {
         }
         let metadata = fs::metadata(path).map_err(ArchiveError::file("read", path))?;
         if metadata.is_file() {
-            let mode = mode_of(&metadata);
+            let mode = Mode::of_file(&metadata);
             return self.packing.file(place, mode, Box::new(FileContent(path.to_owned())));
         }
         if !metadata.is_dir() {
@@ -329,7 +329,17 @@ fn canonical(path: &Path) -> Result<PathBuf, ArchiveError> {
     fs::canonicalize(path).map_err(ArchiveError::file("read", path))
 }
 
-fn mode_of(metadata: &Metadata) -> Mode {
-    use std::os::unix::fs::PermissionsExt;
-    Mode::from_unix(metadata.permissions().mode()).plain()
+impl Mode {
+    /// The mode that a file of this machine gets in an archive.
+    #[cfg(unix)]
+    pub fn of_file(metadata: &Metadata) -> Mode {
+        use std::os::unix::fs::PermissionsExt;
+        Mode::from_unix(metadata.permissions().mode()).plain()
+    }
+
+    /// Windows does not know which files are programs, so all may run, as with Docker.
+    #[cfg(not(unix))]
+    pub fn of_file(_: &Metadata) -> Mode {
+        Mode::PROGRAM
+    }
 }
