@@ -50,6 +50,7 @@ say_next_step() {
 }
 
 say_what_stays() {
+    echo 'Instances that still run on this machine end by themselves.'
     echo 'These stay, if they exist. Delete them yourself when you no longer need them:'
     echo '  /var/lib/conduct   keys of the node, bundles, logs and the data of volumes'
     echo '  /etc/conduct       settings'

@@ -1,0 +1,119 @@
+# Builds a draft release from a tag. See docs/releasing.md.
+name: release
+
+on:
+  push:
+    tags: ["v[0-9]*"]
+
+permissions:
+  contents: read
+
+defaults:
+  run:
+    shell: bash
+
+env:
+  RUSTUP_TOOLCHAIN: 1.95.0
+  CONDUCT_RELEASE_KEY: ${{ vars.RELEASE_PUBLIC_KEY }}
+  RELEASES: ${{ github.server_url }}/${{ github.repository }}/releases/download
+
+jobs:
+  compile:
+    strategy:
+      matrix:
+        include:
+          - { platform: linux-x86_64, target: x86_64-unknown-linux-musl, runner: ubuntu-24.04 }
+          - { platform: linux-aarch64, target: aarch64-unknown-linux-musl, runner: ubuntu-24.04 }
+          - { platform: macos-x86_64, target: x86_64-apple-darwin, runner: macos-15 }
+          - { platform: macos-aarch64, target: aarch64-apple-darwin, runner: macos-15 }
+          - { platform: windows-x86_64, target: x86_64-pc-windows-msvc, runner: windows-2025 }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - if: vars.RELEASE_PUBLIC_KEY == ''
+        run: echo "::error::Set the variable RELEASE_PUBLIC_KEY, see docs/releasing.md" && exit 1
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install --profile minimal --target ${{ matrix.target }} "$RUSTUP_TOOLCHAIN"
+      - if: runner.os == 'Linux'
+        run: |
+          python3 -m venv "$RUNNER_TEMP/zig"
+          "$RUNNER_TEMP/zig/bin/pip" install -r packaging/requirements.txt
+          echo "$RUNNER_TEMP/zig/bin" >> "$GITHUB_PATH"
+      - run: cargo dist-all --compile-only --platform ${{ matrix.platform }} --url "$RELEASES" --out programs
+      - uses: actions/upload-artifact@v4
+        with:
+          name: programs-${{ matrix.platform }}
+          path: programs
+
+  pack:
+    needs: compile
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    environment: release
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The release notes need the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: programs-*
+          merge-multiple: true
+          path: programs
+      - run: rustup toolchain install --profile minimal "$RUSTUP_TOOLCHAIN"
+      - run: sudo apt-get update && sudo apt-get install -y rpm
+      - name: Check that the tag names the version of the programs
+        run: |
+          chmod -R +x programs
+          test "$(programs/linux-x86_64/conductd --version)" = "conductd ${GITHUB_REF_NAME#v}"
+      - name: Pack and sign
+        env:
+          PRIVATE_KEY: ${{ secrets.RELEASE_PRIVATE_KEY }}
+        run: |
+          (umask 077 && printenv PRIVATE_KEY > "$RUNNER_TEMP/key.pem")
+          unset PRIVATE_KEY
+          options=()
+          for folder in programs/*; do options+=(--programs "${folder#*/}=$folder"); done
+          cargo dist-all "${options[@]}" --key "$RUNNER_TEMP/key.pem" --url "$RELEASES" --out release
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: release
+
+  try:
+    needs: pack
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15, windows-2025]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 10
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+      - if: runner.os == 'Linux'
+        run: sudo sh install.sh --from . && sudo sandbox exec -- conduct members
+      - if: runner.os == 'macOS'
+        run: sh install.sh --from . --client && ~/.local/bin/conduct version
+      - if: runner.os == 'Windows'
+        run: tar -xzf conduct-*-windows-x86_64.tar.gz --strip-components 1 && bin/conduct.exe version
+
+  draft:
+    needs: try
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+      - env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: >-
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag
+          --prerelease=${{ contains(github.ref_name, '-') }} --notes-file RELEASE-NOTES.md ./*
