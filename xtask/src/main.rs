@@ -11,6 +11,7 @@ mod figures;
 mod files;
 mod manual;
 mod simulate;
+mod site;
 mod tools;
 mod verify;
 
@@ -25,6 +26,7 @@ usage:
   cargo bundles [--release] build the demo application and pack its bundles
   cargo figures [-- NAME…]  measure real daemons and print the results with their targets
   cargo dist-all [--help]   build the packages of a release
+  cargo site                build the documentation as a website, and check its links
   cargo demo [-- --stop]    start a sandbox with the demo application, or stop it";
 
 fn main() -> ExitCode {
@@ -39,6 +41,7 @@ fn main() -> ExitCode {
         "demo" => demo::run(&rest),
         "figures" => figures::run(&rest),
         "dist-all" => dist::run(&rest),
+        "site" => site::run(&rest),
         "help" | "--help" | "-h" => {
             println!("{USAGE}");
             Ok(())
