@@ -42,6 +42,7 @@ mod node_failures;
 mod node_keys;
 mod observability;
 mod original_client;
+mod packages;
 mod recovery;
 mod registry;
 mod rollouts;

@@ -1,0 +1,268 @@
+//! Packs releases with `cargo dist-all`, and installs them with the real tools.
+//!
+//! One test packs the real programs. The others pack small scripts, which is much faster.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use conduct_tests::tools::have;
+use conduct_tests::{Ran, program, root, run};
+use serde_json::Value;
+use tempfile::TempDir;
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// A folder with a private key, in which shell commands run.
+struct Folder(TempDir);
+
+impl Folder {
+    /// `None` if a tool is missing.
+    fn new(tools: &[(&str, &str)]) -> Option<Folder> {
+        let always = [("openssl", "openssl")];
+        tools.iter().chain(&always).all(|(tool, package)| have(tool, package)).then(|| {
+            let folder = Folder(tempfile::tempdir().unwrap());
+            folder.sh("openssl genpkey -algorithm ed25519 -out key.pem").ok();
+            folder
+        })
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn sh(&self, script: &str) -> Ran {
+        let mut sh = Command::new("sh");
+        sh.args(["-ec", script]).current_dir(&self.0).env("XTASK", program("xtask"));
+        run(sh.env_remove("CONDUCT_RELEASE_KEY").env_remove("CONDUCT_RELEASE_URL"))
+    }
+
+    fn write_script(&self, name: &str, text: &str) {
+        let path = self.path(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        // A file that this process has open for writing cannot run while another test forks.
+        fs::write(self.path("script"), format!("#!/bin/sh\n{text}\n")).unwrap();
+        self.sh(&format!("install -m 755 script {name}")).ok();
+    }
+
+    /// Packs scripts that answer like the programs of this version.
+    fn release(&self, version: &str, out: &str, options: &str) {
+        for name in ["conductd", "conduct", "bndl", "shazar", "sandbox"] {
+            let text = format!(
+                "case $1 in --version) echo {name} {version};; unit) echo ExecStart=$0;; \
+                 *) printf 'A program\\n\\nUsage: {name}\\n';; esac"
+            );
+            self.write_script(&format!("programs/{name}"), &text);
+        }
+        self.sh(&format!(
+            "$XTASK dist-all --programs programs --key key.pem --out {out} {options}"
+        ))
+        .ok();
+    }
+}
+
+#[test]
+fn the_packages_contain_programs_that_run_and_their_documents() {
+    let Some(folder) = Folder::new(&[("dpkg-deb", "dpkg"), ("mandoc", "mandoc")]) else { return };
+    let programs = program("").display().to_string();
+    let options = "--key key.pem --out release --only tar,deb,sbom";
+    folder.sh(&format!("$XTASK dist-all --programs '{programs}' {options}")).ok();
+    folder.sh("cd release && sha256sum --check --ignore-missing SHA256SUMS").ok();
+
+    folder.sh("release/install.sh --from release --prefix local; dpkg-deb -x release/*.deb .").ok();
+    let local = folder.path("local").canonicalize().unwrap();
+    for (tree, prefix) in [("local", local.as_path()), ("usr", Path::new("/usr"))] {
+        let version = folder.sh(&format!("{tree}/bin/conductd --version"));
+        assert_eq!(version.ok(), format!("conductd {VERSION}\n"));
+        let unit = folder.sh(&format!("cat {tree}/lib/systemd/system/conductd.service"));
+        let start = format!("ExecStart={}/bin/conductd ", prefix.display());
+        assert!(unit.ok().contains(&start) && !unit.ok().contains(&programs), "{unit:?}");
+        folder.sh(&format!("bash -n {tree}/share/bash-completion/completions/conduct")).ok();
+    }
+
+    assert_eq!(folder.sh("mandoc -T lint -W warning local/share/man/man1/*").ok(), "");
+    for (page, text) in [
+        ("conduct-volume-move", "--to <NODE>"),
+        ("conduct", "--context <NAME>"),
+        ("conductd-join", "conductd join"),
+        ("bndl-inspect", "bndl inspect"),
+        ("shazar", "--output-dir <DIR>"),
+        ("sandbox-cut", "Split the network"),
+    ] {
+        let shown =
+            folder.sh(&format!("mandoc usr/share/man/man1/{page}.1.gz | sed 's/.\\x08//g'"));
+        assert!(shown.ok().contains(text), "{text} is not in {shown:?}");
+    }
+
+    let sbom: Value = serde_json::from_str(folder.sh("cat release/*.cdx.json").ok()).unwrap();
+    let has = |name| sbom["components"].as_array().unwrap().iter().any(|it| it["name"] == name);
+    assert!(has("rustls") && has("redb") && !has("proptest"));
+}
+
+#[test]
+fn packing_again_gives_the_same_bytes() {
+    let Some(folder) = Folder::new(&[("dpkg-deb", "dpkg"), ("rpmbuild", "rpm")]) else { return };
+    let options = "--only tar,deb,rpm,oci,notes --programs linux-aarch64=programs \
+                   --programs linux-x86_64=programs --programs macos-aarch64=programs";
+    folder.release("1.0.0-rc.1", "first", options);
+    // The clock has moved on, and folder, time zone and umask differ.
+    folder
+        .sh(&format!(
+            "now=$(date +%s); while [ $(date +%s) = $now ]; do sleep 0.1; done; umask 077
+         TZ=Asia/Tokyo $XTASK dist-all --key key.pem --out other/second {options}"
+        ))
+        .ok();
+    folder.sh("diff -r first other/second").ok();
+    assert_eq!(folder.sh("ls first | grep -cE '(tar|gz|deb|rpm)$'").ok(), "8\n");
+    assert_eq!(folder.sh("dpkg-deb -f first/*arm64.deb Version").ok(), "1.0.0~rc.1\n");
+}
+
+#[test]
+fn package_managers_stop_the_daemon_only_when_they_remove_it() {
+    let tools = [("dpkg", "dpkg"), ("rpmbuild", "rpm"), ("busybox", "busybox-static")];
+    let Some(folder) = Folder::new(&tools).filter(|_| nix::unistd::geteuid().is_root()) else {
+        return;
+    };
+    folder.release("1.0.0", "old", "--only deb,rpm");
+    folder.release("1.1.0", "new", "--only deb,rpm");
+    let dpkg = "PATH=$PATH:/usr/sbin:/sbin:/bin dpkg --log=/dev/null --root=$PWD/deb";
+    for (format, install, remove) in [
+        ("deb", format!("{dpkg} -i"), format!("{dpkg} -r")),
+        ("rpm", "rpm --root $PWD/rpm --nodeps -U".into(), "rpm --root $PWD/rpm -e".into()),
+    ] {
+        // A root folder with a shell, data, and a systemctl that records its calls.
+        let systemctl = "if [ $1 = is-active ]; then [ -e /running ]; else echo $* >> /calls; fi";
+        folder.write_script(&format!("{format}/bin/systemctl"), systemctl);
+        folder
+            .sh(&format!(
+                "cd {format}; cp $(command -v busybox) bin/sh
+             mkdir -p run/systemd/system var/lib/conduct var/lib/dpkg; touch var/lib/conduct/data"
+            ))
+            .ok();
+        let file = |name: &str| folder.path(format).join(name);
+        let calls = || fs::read_to_string(file("calls")).unwrap();
+
+        let installed = folder.sh(&format!("{install} old/*.{format}"));
+        assert!(installed.ok().contains("conductd init"), "{installed:?}");
+        let unit = fs::read_to_string(file("usr/lib/systemd/system/conductd.service")).unwrap();
+        assert_eq!(unit, "ExecStart=/usr/bin/conductd\n");
+
+        fs::write(file("running"), "").unwrap();
+        let upgraded = folder.sh(&format!("{install} new/*.{format}"));
+        assert!(upgraded.ok().contains("systemctl reload conductd"), "{upgraded:?}");
+        assert_eq!(
+            folder.sh(&format!("{format}/usr/bin/conductd --version")).ok(),
+            "conductd 1.1.0\n"
+        );
+        assert_eq!(calls(), "daemon-reload\ndaemon-reload\n");
+
+        let removed = folder.sh(&format!("{remove} conduct"));
+        assert!(removed.ok().contains("/var/lib/conduct"), "{removed:?}");
+        assert!(calls().contains("disable --now conductd.service"), "{}", calls());
+        assert!(!file("usr/bin/conductd").exists() && file("var/lib/conduct/data").exists());
+    }
+}
+
+#[test]
+fn the_image_has_the_programs_for_both_processors() {
+    let Some(folder) = Folder::new(&[("skopeo", "skopeo"), ("umoci", "umoci")]) else { return };
+    let options = "--only oci --programs linux-aarch64=programs --programs linux-x86_64=programs";
+    folder.release("1.0.0", "release", options);
+    for processor in ["amd64", "arm64"] {
+        let config = folder.sh(&format!(
+            "skopeo --override-arch {processor} copy -q oci-archive:release/conduct-1.0.0-oci.tar oci:image:it
+             umoci unpack --rootless --image image:it {processor} >&2
+             skopeo inspect --config oci:image:it"
+        ));
+        let config: Value = serde_json::from_str(config.ok()).unwrap();
+        assert_eq!(config["architecture"], processor);
+        let files = folder.path(processor).join("rootfs");
+        let mode = |name| files.join(name).metadata().unwrap().permissions().mode() & 0o7777;
+        assert_eq!((mode("usr/bin/conduct"), mode("tmp")), (0o755, 0o1777));
+        assert_eq!(mode("etc/ssl/certs/ca-certificates.crt"), 0o644);
+    }
+}
+
+#[test]
+fn the_script_installs_nothing_that_the_key_has_not_signed() {
+    let Some(folder) = Folder::new(&[]) else { return };
+    folder.release("1.0.0", "good", "--only tar");
+    folder.sh("openssl genpkey -algorithm ed25519 -out key.pem").ok();
+    folder.release("1.0.0", "foreign", "--only tar");
+    for (change, options, error) in [
+        ("echo >> $(ls *.tar.gz)", "", "the checksum of conduct-1.0.0-linux-"),
+        ("echo >> $(ls *.tar.gz); sha256sum *.tar.gz > SHA256SUMS", "", "the signature of"),
+        ("cp ../foreign/* .", "", "the signature of"),
+        ("rm SHA256SUMS.sig", "", "could not get bad/SHA256SUMS.sig"),
+        ("true", "--version 2.0.0", "is version 1.0.0, not 2.0.0"),
+    ] {
+        folder.sh(&format!("rm -rf bad; cp -r good bad; cd bad; {change}")).ok();
+        folder.sh(&format!("good/install.sh --from bad --prefix local {options}")).failed(1, error);
+        assert!(!folder.path("local").exists(), "{change}");
+    }
+    let source = root().join("packaging/install.sh");
+    folder
+        .sh(&format!("'{}' --from good --prefix local", source.display()))
+        .failed(1, "has no key");
+    folder.sh("good/install.sh --prefix").failed(2, "--prefix needs a value");
+}
+
+#[test]
+fn the_script_downloads_upgrades_and_removes_only_its_own_files() {
+    let Some(folder) = Folder::new(&[("curl", "curl"), ("python3", "python3")]) else { return };
+    // The server ends with its standard input, also if the test fails.
+    let serve = "import http.server as h, sys, threading as t
+s = h.ThreadingHTTPServer(('127.0.0.1', 0), h.SimpleHTTPRequestHandler)
+print(s.server_port, flush=True)
+t.Thread(target=s.serve_forever, daemon=True).start()
+sys.stdin.read()";
+    let mut server = Command::new("python3");
+    server.args(["-c", serve]).current_dir(&folder.0).stderr(Stdio::null());
+    let mut server = server.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let port = BufReader::new(server.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    let options = format!("--only tar --url http://127.0.0.1:{port}");
+    folder.release("1.0.0", "v1.0.0", &options);
+    folder.release("1.1.0", "v1.1.0", &options);
+    folder.sh("mkdir -p 'my tools/bin'; touch 'my tools/bin/other'").ok();
+    let install = |options: &str| {
+        folder.sh(&format!("cat v1.0.0/install.sh | sh -s -- --prefix 'my tools' {options}"))
+    };
+
+    assert!(install("--client").ok().contains("Installed conduct 1.0.0"));
+    assert_eq!(folder.sh("ls my*/bin").ok(), "bndl\nconduct\nother\nshazar\n");
+    install("--version 9.0.0").failed(1, "could not get http://");
+    install("--version 1.1.0").ok();
+    assert_eq!(folder.sh("my*/bin/conduct --version").ok(), "conduct 1.1.0\n");
+    assert!(folder.path("my tools/lib/systemd/system/conductd.service").exists());
+
+    assert!(install("--uninstall").ok().contains("/var/lib/conduct"));
+    assert_eq!(folder.sh("find my* -type f").ok(), "my tools/bin/other\n");
+    install("--uninstall").failed(1, "has installed nothing");
+    server.wait().unwrap();
+}
+
+#[test]
+fn each_error_of_the_troubleshooting_page_is_in_the_source() {
+    let mut find = Command::new("find");
+    find.args(["crates", "conductd", "conduct-cli", "-path", "*/src/*.rs", "!", "-path", "*test*"]);
+    let mut texts = Vec::new();
+    for file in run(find.current_dir(root())).ok().lines().chain(["packaging/install.sh"]) {
+        let code = fs::read_to_string(root().join(file)).unwrap();
+        let shipped = code.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        // A backslash continues a string on the next line.
+        let joined: String = shipped.split("\\\n").map(str::trim_start).collect();
+        let lines = joined.lines().filter(|line| !line.trim_start().starts_with("//"));
+        texts.extend(lines.map(str::to_owned));
+    }
+    let page = fs::read_to_string(root().join("docs/troubleshooting.md")).unwrap();
+    let headings = page.lines().filter_map(|line| line.strip_prefix("### "));
+    let errors: Vec<&str> = headings.map(|heading| heading.trim_matches('`')).collect();
+    let has = |text: &str, error: &str| {
+        error.split('…').try_fold(text, |rest, part| Some(rest.split_once(part)?.1)).is_some()
+    };
+    let unknown: Vec<_> =
+        errors.iter().filter(|it| !texts.iter().any(|text| has(text, it))).collect();
+    assert!(!errors.is_empty() && unknown.is_empty(), "no program prints {unknown:#?}");
+}
