@@ -53,8 +53,9 @@ say_what_stays() {
     echo 'Instances that still run on this machine end by themselves.'
     echo 'These stay, if they exist. Delete them yourself when you no longer need them:'
     echo '  /var/lib/conduct   keys of the node, bundles, logs and the data of volumes'
-    echo '  /etc/conduct       settings'
+    echo '  /etc/conduct.conf  settings'
     echo '  ~/.conductr        logins and caches of each user'
+    echo '  the user conduct and /etc/systemd/system/conductd.service.d, if the node ran without root'
     echo 'A node stays a member of its cluster. Remove it on another node: conduct node remove ADDRESS'
 }
 # END shared
