@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use crate::command::{cargo, is_installed, root, shown, target};
 use crate::files;
-use crate::manual::PROGRAMS;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Platform {
@@ -22,6 +21,25 @@ pub(super) const PLATFORMS: &[Platform] = &[
     Platform { system: "macos", processor: "aarch64", target: "aarch64-apple-darwin" },
     Platform { system: "windows", processor: "x86_64", target: "x86_64-pc-windows-msvc" },
 ];
+
+/// One run of cargo.
+struct Build {
+    profile: &'static str,
+    crates: &'static [&'static str],
+    programs: &'static [&'static str],
+}
+
+const CLIENTS: Build = Build {
+    profile: "dist-client",
+    crates: &["-p", "conduct-cli"],
+    programs: &["conduct", "bndl", "shazar"],
+};
+
+const NODE: Build = Build {
+    profile: "dist",
+    crates: &["-p", "conductd", "-p", "sandbox"],
+    programs: &["conductd", "sandbox"],
+};
 
 /// A build for Linux on x86-64 fails if one of these programs is larger.
 const PROGRAM_BYTES_MAX: &[(&str, u64)] = &[("conductd", 15_000_000), ("conduct", 6_000_000)];
@@ -52,16 +70,17 @@ impl Platform {
     }
 
     /// Nodes run only on Linux.
-    pub(super) fn programs(self) -> &'static [&'static str] {
-        if self.is_linux() { PROGRAMS } else { &["conduct", "bndl", "shazar"] }
+    fn builds(self) -> &'static [Build] {
+        if self.is_linux() { &[CLIENTS, NODE] } else { &[CLIENTS] }
+    }
+
+    pub(super) fn programs(self) -> impl Iterator<Item = &'static str> {
+        self.builds().iter().flat_map(|build| build.programs).copied()
     }
 
     /// The options of cargo that choose the crates of these programs.
-    pub(super) fn crates(self) -> &'static [&'static str] {
-        match self.is_linux() {
-            true => &["-p", "conductd", "-p", "conduct-cli", "-p", "sandbox"],
-            false => &["-p", "conduct-cli"],
-        }
+    pub(super) fn crates(self) -> impl Iterator<Item = &'static str> {
+        self.builds().iter().flat_map(|build| build.crates).copied()
     }
 
     pub(super) fn file(self, program: &str) -> String {
@@ -77,10 +96,30 @@ pub(super) fn compile(platform: Platform, variables: &[(&str, String)]) -> Resul
             "static programs need cargo-zigbuild and Zig: pip install cargo-zigbuild".into()
         );
     }
-    let build = if platform.is_linux() { "zigbuild" } else { "build" };
-    let mut command = cargo(&[build, "--locked", "--profile", "dist", "--target", platform.target]);
-    command.args(platform.crates()).arg("--bins").envs(variables.iter().cloned());
+    let subcommand = if platform.is_linux() { "zigbuild" } else { "build" };
+    let built = target().join(platform.target);
+    let folder = built.join("programs");
+    for Build { profile, crates, programs } in platform.builds() {
+        let mut command = cargo(&[subcommand, "--locked", "--bins", "--profile", profile]);
+        command.args(["--target", platform.target]).args(*crates).envs(variables.iter().cloned());
+        command.env("CARGO_ENCODED_RUSTFLAGS", compiler_flags(platform)?.join("\x1f"));
+        if !shown(command)?.ok {
+            return Err(format!("could not compile for {}", platform.name()));
+        }
+        for file in programs.iter().map(|program| platform.file(program)) {
+            files::copy(&built.join(profile).join(&file), &folder.join(&file))?;
+        }
+    }
+    for (program, limit) in PROGRAM_BYTES_MAX.iter().filter(|_| platform == PLATFORMS[0]) {
+        let bytes = files::size(&folder.join(program))?;
+        if bytes > *limit {
+            return Err(format!("{program} has {bytes} bytes, and the limit is {limit}"));
+        }
+    }
+    Ok(folder)
+}
 
+fn compiler_flags(platform: Platform) -> Result<Vec<String>, String> {
     // Messages of panics contain paths, which differ between machines.
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(std::env::home_dir()?.join(".cargo")));
@@ -97,17 +136,10 @@ pub(super) fn compile(platform: Platform, variables: &[(&str, String)]) -> Resul
         // No runtime library to install, and no time in the file.
         flags.extend(["-Ctarget-feature=+crt-static".into(), "-Clink-arg=/Brepro".into()]);
     }
-    command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
-    if !shown(command)?.ok {
-        return Err(format!("could not compile for {}", platform.name()));
+    if platform.is_linux() {
+        // Zig links static programs at a fixed address, and programs without symbols have no use for
+        // backtraces. Functions that can unwind keep their tables.
+        flags.extend(["-Crelocation-model=static".into(), "-Cforce-unwind-tables=no".into()]);
     }
-
-    let folder = target().join(platform.target).join("dist");
-    for (program, limit) in PROGRAM_BYTES_MAX.iter().filter(|_| platform == PLATFORMS[0]) {
-        let bytes = files::size(&folder.join(program))?;
-        if bytes > *limit {
-            return Err(format!("{program} has {bytes} bytes, and the limit is {limit}"));
-        }
-    }
-    Ok(folder)
+    Ok(flags)
 }

@@ -132,7 +132,7 @@ pub(crate) fn run(words: &[String]) -> Result<(), String> {
     let expected_key = std::env::var(KEY_VARIABLE).ok().filter(|key| !key.is_empty());
     if options.compile_only {
         for (platform, folder) in options.compile(expected_key.as_deref(), time)? {
-            for file in platform.programs().iter().map(|program| platform.file(program)) {
+            for file in platform.programs().map(|program| platform.file(program)) {
                 files::copy(&folder.join(&file), &out.join(platform.name()).join(&file))?;
             }
         }

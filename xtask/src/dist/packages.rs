@@ -71,7 +71,7 @@ impl Packer<'_> {
 
     pub(super) fn tree(&self, platform: Platform, programs: &Path) -> Result<Tree, String> {
         let folder = self.scratch.join(platform.name()).join(format!("conduct-{}", self.version));
-        let names = platform.programs().iter().map(|program| platform.file(program));
+        let names = platform.programs().map(|program| platform.file(program));
         let bytes: Result<u64, String> = names.map(|it| files::size(&programs.join(it))).sum();
         let is_debug = bytes? > RELEASE_BYTES_MAX && Ok(platform) == Platform::host();
         files::create_folder(&folder.join("bin"))?;
