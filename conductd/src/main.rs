@@ -34,6 +34,7 @@ mod state_snapshots;
 mod trace;
 mod transfers;
 mod triggers;
+mod upgrades;
 
 mod commands {
     pub(crate) mod config;
@@ -82,6 +83,7 @@ enum Command {
     Drain(drain::Args),
     Undrain(undrain::Args),
     Leave(leave::Args),
+    #[command(visible_alias = "reload")]
     Upgrade(upgrade::Args),
     Doctor(doctor::Args),
     Unit(unit::Args),
@@ -97,7 +99,7 @@ fn main() -> ExitCode {
     let cli = Cli::parse_from(move_settings(words));
     let settings = &cli.settings;
     let outcome = match cli.command.unwrap_or(Command::Run(run::Args::default())) {
-        Command::Run(args) => run::run(&args, settings),
+        Command::Run(args) => run::run(&args, settings).inspect_err(upgrades::report_error),
         Command::Init(args) => init::run(&args, settings),
         Command::Token(args) => token::run(&args, settings),
         Command::Join(args) => join::run(&args, settings),

@@ -13,6 +13,7 @@ use conduct_node::{Command, Duty, Event, View};
 use conduct_runtime::Runtime;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 
 use crate::audit::Audit;
@@ -25,6 +26,7 @@ use crate::secrets::Decrypter;
 use crate::service_addresses::ServiceAddresses;
 use crate::snapshots::Snapshots;
 use crate::transfers::Transfers;
+use crate::upgrades::Upgrades;
 
 pub(crate) struct PeerHandler {
     pub(crate) node: NodeHandle,
@@ -45,6 +47,7 @@ pub(crate) struct PeerHandler {
     pub(crate) transfers: Transfers,
     /// Set with the runtime.
     pub(crate) snapshots: Arc<OnceLock<Arc<Snapshots>>>,
+    pub(crate) upgrades: Arc<Upgrades>,
 }
 
 impl RequestHandler for PeerHandler {
@@ -58,6 +61,10 @@ impl RequestHandler for PeerHandler {
                 }),
                 Ok(PeerRequest::Knowledge) => {
                     json(&Ok(conduct_http::knowledge(&self.views.borrow(), self.signer.is_some())))
+                }
+                Ok(PeerRequest::Version) => {
+                    let view = Arc::clone(&self.views.borrow());
+                    json(&with_causes(self.upgrades.version(&view).await))
                 }
                 Ok(PeerRequest::Events(request)) => json(&self.events(request).await),
                 Ok(PeerRequest::StoreEvents { after, events }) => {
@@ -147,6 +154,7 @@ pub(crate) struct StreamHandler {
     pub(crate) addresses: Arc<ServiceAddresses>,
     pub(crate) runtime: Runtime,
     pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) upgrades: Arc<Upgrades>,
 }
 
 impl StreamHandler {
@@ -162,11 +170,28 @@ impl StreamHandler {
     }
 
     async fn serve(self, incoming: IncomingStream) -> anyhow::Result<()> {
-        let IncomingStream { from, request, stream } = incoming;
+        let IncomingStream { from, is_from_core, request, mut stream } = incoming;
         match serde_json::from_slice(&request)? {
             StreamRequest::Session(request) => {
                 self.runtime.serve_session(&request, stream).await;
                 Ok(())
+            }
+            StreamRequest::Upgrade(request) => {
+                // Whoever has broken into an agent must not get further this way.
+                let answer = if is_from_core {
+                    self.upgrades.receive(&request, &mut stream).await
+                } else {
+                    let mut file = (&mut stream).take(request.file_bytes());
+                    crate::upgrades::copy(&mut file, &mut tokio::io::sink()).await?;
+                    Err("only a core node may send it: ask one with --host".to_owned())
+                };
+                let answered = async {
+                    stream.write_all(&json(&answer)).await?;
+                    stream.shutdown().await
+                };
+                let answered = answered.await;
+                self.upgrades.start();
+                Ok(answered?)
             }
             StreamRequest::Volume => {
                 self.runtime.volumes().receive(Box::new(stream)).await;

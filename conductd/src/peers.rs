@@ -4,28 +4,36 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use conduct_api::{
-    Forwarding, Knowledge, LogPage, LogRequest, NodeUsage, SessionFrame, SessionRequest,
-    SnapshotReason, SupportFile,
+    Forwarding, Knowledge, LogPage, LogRequest, NodeUsage, NodeVersion, SessionFrame,
+    SessionRequest, SnapshotReason, SupportFile, Upgrade, UpgradeRequest,
 };
 use conduct_http::{
-    AlertLog, EventRequest, InstanceAccess, Journal, SessionStream, SourceError, StoredEvent,
+    AlertLog, EventRequest, InstanceAccess, Journal, Programs, SessionStream, SourceError,
+    StoredEvent,
 };
 use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId};
 use conduct_net::{Net, NetError, PeerStream};
-use conduct_node::Event;
+use conduct_node::{Event, View};
 use conduct_runtime::{Destination, Runtime, other_listener, read_logs};
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use crate::audit_files::{Chunk, FileName};
 use crate::diagnostics::Diagnostics;
 use crate::forwarding::Progress;
 use crate::snapshots::ReplicaRequest;
+use crate::upgrades::{self, Upgrades};
+
+/// How long a node may take to unpack, check and install a program.
+const UPGRADE_ANSWER_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// Each is answered with the JSON of a `Result<_, String>`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,6 +60,7 @@ pub(crate) enum PeerRequest {
     ListAudit,
     Usage,
     Knowledge,
+    Version,
     /// Say which of these ports of the ingress other programs hold.
     HeldPorts(Vec<u16>),
     ReadAudit {
@@ -93,6 +102,9 @@ pub(crate) enum StreamRequest {
     Replica { volume: VolumeId, request: ReplicaRequest },
     /// Copy a volume of the sender to the receiver.
     Volume,
+    /// Replace the program of the receiver. The file follows, and the receiver answers as to a
+    /// [`PeerRequest`].
+    Upgrade(UpgradeRequest),
 }
 
 pub(crate) async fn open_stream(
@@ -154,6 +166,51 @@ pub(crate) struct AnyNode {
     pub(crate) ingress_ip: Option<IpAddr>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) diagnostics: Diagnostics,
+    pub(crate) upgrades: Arc<Upgrades>,
+    pub(crate) views: watch::Receiver<Arc<View>>,
+}
+
+impl Programs for AnyNode {
+    fn version(&self, node: NodeKey) -> BoxFuture<'_, Result<NodeVersion, SourceError>> {
+        Box::pin(async move {
+            if node != self.own {
+                return self.ask(node, PeerRequest::Version).await;
+            }
+            let view = Arc::clone(&self.views.borrow());
+            self.upgrades.version(&view).await.map_err(|error| SourceError::Failed(error.into()))
+        })
+    }
+
+    fn upgrade(
+        &self,
+        node: NodeKey,
+        request: UpgradeRequest,
+        file: Box<dyn AsyncRead + Unpin + Send>,
+    ) -> BoxFuture<'_, Result<Result<Option<Upgrade>, String>, String>> {
+        let (upgrades, net, is_own) =
+            (Arc::clone(&self.upgrades), self.net.clone(), node == self.own);
+        let send = async move {
+            if is_own {
+                let answer = upgrades.receive(&request, file).await;
+                // The daemon answers its callers before it stops.
+                upgrades.start();
+                return Ok(answer);
+            }
+            let mut file = file.take(request.file_bytes());
+            let mut stream = open_stream(&net, node, &StreamRequest::Upgrade(request)).await?;
+            upgrades::copy(&mut file, &mut stream).await?;
+            let (mut answer, mut stream) =
+                (Vec::new(), stream.take(UpgradeRequest::LINE_BYTES_MAX));
+            tokio::time::timeout(UPGRADE_ANSWER_TIME_MAX, stream.read_to_end(&mut answer))
+                .await??;
+            anyhow::Ok(serde_json::from_slice(&answer)?)
+        };
+        // A caller that goes away must not leave an upgrade half prepared.
+        Box::pin(async move {
+            let sent = tokio::spawn(send).await.map_err(|error| error.to_string())?;
+            sent.map_err(|error| format!("{error:#}"))
+        })
+    }
 }
 
 impl Journal for AnyNode {

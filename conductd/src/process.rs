@@ -1,17 +1,12 @@
-//! The program as a process: output, signals, upgrades in place, the watchdog, the service manager.
+//! The program as a process: output, signals, the watchdog, the service manager.
 
-use std::convert::Infallible;
 use std::io::{self, Write};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use nix::sys::resource::{Resource, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -49,9 +44,6 @@ impl<W: Write> Write for Output<W> {
     }
 }
 
-/// How long a new program may take to print its version.
-const VERSION_TIME_MAX: Duration = Duration::from_secs(5);
-
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// A loop without a heartbeat in so many intervals is stuck.
 const SILENT_INTERVALS_MAX: u32 = 5;
@@ -62,72 +54,30 @@ const PAUSED_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) enum StopReason {
     /// SIGTERM or SIGINT.
     Stop,
-    /// SIGUSR2: the program on the disk takes over.
+    /// The program on the disk takes over.
     Upgrade,
 }
 
+/// The signals that end the daemon.
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
-    upgrade: Signal,
-    program: PathBuf,
 }
 
 impl Signals {
-    /// `program` is the path that this program was started from. Another one may be there by then.
-    pub(crate) fn listen(program: PathBuf) -> io::Result<Signals> {
+    pub(crate) fn listen() -> io::Result<Signals> {
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
-            upgrade: signal(SignalKind::user_defined2())?,
-            program,
         })
     }
 
-    /// Waits for a signal that ends the daemon.
-    pub(crate) async fn stop_reason(&mut self) -> StopReason {
-        loop {
-            tokio::select! {
-                _ = self.terminate.recv() => return StopReason::Stop,
-                _ = self.interrupt.recv() => return StopReason::Stop,
-                _ = self.upgrade.recv() => match version(&self.program).await {
-                    Ok(version) => {
-                        tracing::info!(%version, "daemon upgrades");
-                        return StopReason::Upgrade;
-                    }
-                    Err(error) => {
-                        tracing::error!(error = format!("{error:#}"), "daemon not upgraded");
-                    }
-                },
-            }
+    pub(crate) async fn stop(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
         }
     }
-}
-
-/// Makes sure that a program runs at all, while the old one can still go on.
-async fn version(program: &Path) -> anyhow::Result<String> {
-    let output = tokio::process::Command::new(program)
-        .arg("--version")
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output();
-    let output = tokio::time::timeout(VERSION_TIME_MAX, output)
-        .await
-        .with_context(|| format!("{} does not print its version", program.display()))?
-        .with_context(|| format!("{} does not start", program.display()))?;
-    let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    if !output.status.success() || !text.starts_with("conductd ") {
-        anyhow::bail!("{} is not conductd", program.display());
-    }
-    Ok(text)
-}
-
-/// Replaces this program by the one on the disk. Process number, child processes and the sockets that
-/// are named in `variable` stay.
-pub(crate) fn exec(program: &Path, variable: (&str, String)) -> anyhow::Result<Infallible> {
-    let error =
-        Command::new(program).args(std::env::args_os().skip(1)).env(variable.0, variable.1).exec();
-    Err(error).with_context(|| format!("{} could not take over", program.display()))
 }
 
 /// Counts the turns of the node's loop.

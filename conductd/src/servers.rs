@@ -30,7 +30,7 @@ use crate::settings::Settings;
 const ANSWERS_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The socket through which `conduct` reaches the daemon on the same machine.
-const CONTROL_SOCKET: &str = "control.sock";
+pub(crate) const CONTROL_SOCKET: &str = "control.sock";
 
 pub(crate) struct Servers {
     http: Arc<conduct_http::Server>,
@@ -308,6 +308,7 @@ impl Sockets {
         if let Some(ingress) = &ingress {
             inherited.take_ports(&ingress.ports);
         }
+        inherited.close_rest();
         Ok(Sockets { control, status, locator, ingress })
     }
 
@@ -367,6 +368,13 @@ impl Inherited {
             if let Some((port, listener)) = port.zip(self.take(&name)) {
                 ports.put(port, listener);
             }
+        }
+    }
+
+    /// New settings need fewer sockets. Callers would wait at the others for ever.
+    fn close_rest(&mut self) {
+        while let Some((name, _)) = self.0.first().cloned() {
+            drop(self.take(&name));
         }
     }
 

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use conduct_client::ReleaseKey;
 use conduct_hocon::{Document, HoconError, Limits, Object, Source, Value, nearest_name};
 use conduct_http::ExternalAddress;
 use conduct_model::{Role, Roles, Span};
@@ -28,6 +29,19 @@ const CERTIFICATE_LIFE_MIN: Span = Span::secs(1);
 const INGRESS_ROLE: &str = "proxy";
 
 const DEFAULTS: &str = "the defaults";
+
+/// A reload does not change these. Other nodes, open sockets or running instances depend on them.
+pub(crate) const NEED_RESTART: [&str; 9] = [
+    "conduct.ip",
+    "conduct.state-dir",
+    "conduct.duty",
+    "conduct.cluster.port",
+    "conduct.control.ip",
+    "conduct.control.port",
+    "conduct.status.port",
+    "conduct.locator.port",
+    "conduct.ingress.ip",
+];
 
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
@@ -65,6 +79,9 @@ pub(crate) struct Settings {
     pub(crate) certificate_life: Span,
     pub(crate) start_timeout: Span,
     pub(crate) stop_grace: Span,
+    pub(crate) remote_upgrades: RemoteUpgrades,
+    pub(crate) release_key: Option<ReleaseKey>,
+    pub(crate) upgrade_start_timeout: Duration,
     pub(crate) restic: PathBuf,
     pub(crate) volume_undo_span: Span,
     pub(crate) runc: PathBuf,
@@ -159,6 +176,25 @@ pub(crate) enum IsolationMode {
     /// On where the machine allows it.
     Auto,
     Off,
+}
+
+/// Which programs a node accepts from `conduct upgrade`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RemoteUpgrades {
+    Signed,
+    Any,
+    Off,
+}
+
+/// The settings that have different values in two [listings](Effective::listing). Those that only one
+/// version of the program knows are left out.
+pub(crate) fn changed_settings(old: &str, new: &str) -> Vec<String> {
+    fn values(listing: &str) -> impl Iterator<Item = (&str, &str)> {
+        listing.lines().filter_map(|line| line.rsplit_once("  # ")?.0.split_once(" = "))
+    }
+    let old: BTreeMap<&str, &str> = values(old).collect();
+    let changed = values(new).filter(|(path, value)| old.get(path).is_some_and(|it| it != value));
+    changed.map(|(path, _)| path.to_owned()).collect()
 }
 
 /// An entry of `reference.conf`.
@@ -406,6 +442,21 @@ impl Effective {
             certificate_life: self.span("conduct.certificates.life")?,
             start_timeout: self.span("conduct.start-timeout")?,
             stop_grace: self.span("conduct.stop-grace")?,
+            remote_upgrades: self.one_of(
+                "conduct.upgrade.accept",
+                &[
+                    ("signed", RemoteUpgrades::Signed),
+                    ("any", RemoteUpgrades::Any),
+                    ("none", RemoteUpgrades::Off),
+                ],
+            )?,
+            release_key: match self.text("conduct.release-key")? {
+                "built-in" => ReleaseKey::built_in(),
+                _ => Some(self.parsed("conduct.release-key", "built-in or 32 bytes in base64")?),
+            },
+            upgrade_start_timeout: Duration::from_millis(
+                self.span("conduct.upgrade.start-timeout")?.as_millis(),
+            ),
             restic: PathBuf::from(self.text("conduct.restic")?),
             volume_undo_span: self.span("conduct.snapshots.keep-for-undo")?,
             runc: PathBuf::from(self.text("conduct.runc")?),
@@ -663,6 +714,23 @@ mod tests {
         assert_eq!(settings.archive_bytes_max, 1 << 30);
         assert_eq!(settings.endpoint_ports, 10000..=10999);
         assert!(settings.ingress.is_none());
+    }
+
+    #[test]
+    fn a_listing_can_be_read_again_and_shows_what_has_changed() {
+        let listing = |sources: Sources| sources.read().unwrap().listing().unwrap();
+        let overrides = ["conduct.roles=[a]", "conduct.locator.external={ m = \"tcp://m:25\" }"];
+        let old = listing(Sources {
+            overrides: overrides.map(String::from).into(),
+            ..Sources::default()
+        });
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, &old).unwrap();
+        let overrides = vec!["conduct.log.level=debug".to_owned()];
+        let new =
+            listing(Sources { file: Some(file.path().into()), overrides, ..Sources::default() });
+        assert_eq!(changed_settings(&old, &new), ["conduct.log.level"]);
+        assert!(NEED_RESTART.iter().all(|path| all().any(|it| it.path == *path)));
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //! | `tokens/`, `seeds` | join tokens, and the members that this node joined by | `joining` |
 //! | `audit/` | who changed what, and who was refused | `audit_files` |
 //! | `bootstrap` | exists from `conductd init` until the new cluster is in the records | `joining` |
+//! | `programs/` | the previous program, and how the last upgrade ended | `upgrades` |
 //! | `crashes` | inputs that the node panicked on | `node_loop` |
 //! | `daemon.sock` | requests of administrators on this machine | `admin` |
 //! | `control.sock` | the control API for administrators on this machine | `servers` |

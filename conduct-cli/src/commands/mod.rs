@@ -54,6 +54,7 @@ mod top;
 mod trigger;
 mod undrain;
 mod unload;
+mod upgrade;
 mod version;
 mod volume;
 mod watch;
@@ -134,6 +135,7 @@ commands! {
     Undrain => undrain needs Admin,
     Rebalance => rebalance needs Admin,
     Node => node needs Admin,
+    Upgrade => upgrade needs Admin,
     Cluster => cluster needs Admin,
     Backup => backup needs Admin,
     Restore => restore needs Admin,

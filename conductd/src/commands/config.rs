@@ -2,7 +2,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use crate::process::stdout;
-use crate::settings::{self, SettingsArgs};
+use crate::settings::{self, NEED_RESTART, SettingsArgs};
 
 /// Show the current settings, and where each was set
 #[derive(clap::Args)]
@@ -34,16 +34,22 @@ fn reference() -> String {
         "# Settings of `conductd`\n\n\
          Settings are read from a HOCON file (`--config FILE`), the environment, and the command \
          line (`-Dsetting=value`); the later wins. `conductd config` shows the current ones and \
-         where each was set. Unknown settings are errors.\n\n\
+         where each was set. Unknown settings are errors. `conductd reload` applies a changed file, \
+         except for the settings that need a restart.\n\n\
          | setting | default | environment | meaning |\n|---|---|---|---|\n",
     );
     for setting in settings::all() {
         page.push_str(&format!(
-            "| `{}` | `{}` | `{}` | {} |\n",
+            "| `{}` | `{}` | `{}` | {}{} |\n",
             setting.path,
             setting.default,
             setting.variable(),
-            setting.help
+            setting.help,
+            if NEED_RESTART.contains(&setting.path) {
+                " **A change needs a restart.**"
+            } else {
+                ""
+            }
         ));
     }
     page

@@ -11,6 +11,7 @@ use conduct_node::{ArchiveEvent, Config};
 use conduct_runtime::{Runtime, ServiceListener};
 use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, Handle};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
@@ -33,15 +34,16 @@ use crate::process::{Heartbeat, Signals, StopReason, notify_service_manager};
 use crate::records::Records;
 use crate::runtime::InstanceSignals;
 use crate::secrets::{Decrypter, Secrets};
-use crate::servers::{SOCKETS_VARIABLE, Servers, Sockets};
+use crate::servers::{Servers, Sockets};
 use crate::service_addresses::ServiceAddresses;
 use crate::settings::SettingsArgs;
-use crate::settings::{LogFormat, Settings};
+use crate::settings::{LogFormat, Settings, Sources};
 use crate::snapshots::{AnySnapshots, Restic, SnapshotSettings, Snapshots};
 use crate::state_dir::{Reserve, StateDir, mark_left, refuse_left};
 use crate::state_snapshots::StateSnapshots;
 use crate::trace::Trace;
 use crate::transfers::Transfers;
+use crate::upgrades::{Handover, Upgrades};
 use crate::{
     autoscaling, cuts, dns, event_copies, first_login, notifiers, process, runtime, triggers,
 };
@@ -62,22 +64,32 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
-    let effective = settings.sources().read()?;
+    let (options, handover) = (settings, Handover::received());
+    let sources = match &handover {
+        Some(it) => Sources { file: Some(it.settings_file()), ..Sources::default() },
+        None => options.sources(),
+    };
+    let effective = sources.read()?;
     let settings = effective.settings()?;
     start_log(&settings);
+    if let Some(code) = handover.as_ref().map(Handover::carry_out).transpose()?.flatten() {
+        return Ok(code);
+    }
     process::forbid_core_dumps().context("could not switch off core dumps")?;
     refuse_left(&settings.state_dir)?;
     // Later the file may have been replaced, and the kernel would call it deleted.
     let program = std::env::current_exe().context("this program has no path")?;
+    let installed = handover.as_ref().map_or(&*program, Handover::program);
+    let upgrades = Upgrades::new(installed, &settings, effective.listing()?, options);
     // A port that is in use ends the daemon before it touches anything else.
     let sockets = Sockets::open(&settings)?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let node = run_node(&settings, effective.listing()?, args.trace.as_deref(), &sockets, &program);
+    let node = run_node(&settings, &upgrades, args.trace.as_deref(), &sockets, &program);
     let (ended, reason) = runtime.block_on(node)?;
     runtime.shutdown_background();
     if (&ended, reason) == (&Ended::Stopped, StopReason::Upgrade) {
         let kept = sockets.keep_open().context("could not keep the sockets open")?;
-        match process::exec(&program, (SOCKETS_VARIABLE, kept))? {}
+        match upgrades.hand_over(&kept)? {}
     }
     match ended {
         Ended::Stopped => Ok(ExitCode::SUCCESS),
@@ -120,18 +132,20 @@ fn start_log(settings: &Settings) {
 /// Starts everything, runs until the node or a signal ends it, and stops in the opposite order.
 async fn run_node(
     settings: &Settings,
-    settings_text: String,
+    upgrades: &Arc<Upgrades>,
     trace: Option<&Path>,
     sockets: &Sockets,
     program: &Path,
 ) -> anyhow::Result<(Ended, StopReason)> {
-    let mut signals = Signals::listen(program.to_owned())?;
+    let mut signals = Signals::listen()?;
+    let mut upgrade_signal = signal(SignalKind::user_defined2())?;
     let loop_runtime = start_loop_thread()?;
     let heartbeat = Heartbeat::default();
     let shutdown = CancellationToken::new();
 
     // What is on disk.
     let state_dir = StateDir::lock(&settings.state_dir)?;
+    upgrades.tidy();
     let keys = Keys::of(state_dir.path());
     let (identity, authority) =
         identity::load(&keys, settings.certificate_life, &settings.certificate_names())?;
@@ -179,7 +193,7 @@ async fn run_node(
     // The network.
     let transfers = Transfers::new(archives, archive_events);
     let (http, started_http) = watch::channel(None);
-    let diagnostics = Diagnostics { http: started_http, settings: settings_text };
+    let diagnostics = Diagnostics { http: started_http, settings: upgrades.listing().to_owned() };
     let progress = Arc::new(Progress::default());
     let (net_events, net_inputs) = mpsc::channel(NET_EVENTS_MAX);
     let (runs, open_runtime) = (state_dir.path().join("runs"), Arc::new(OnceLock::new()));
@@ -217,6 +231,7 @@ async fn run_node(
             decrypter: decrypter.clone(),
             transfers: transfers.clone(),
             snapshots: Arc::clone(&started_snapshots),
+            upgrades: Arc::clone(upgrades),
         }),
         packet_runtime: loop_runtime.clone(),
     };
@@ -271,8 +286,12 @@ async fn run_node(
     let relays = ServiceListener::open(state_dir.path())
         .context("could not open the socket for service addresses")?;
     let addresses = ServiceAddresses::start(relays, handle.clone(), net.clone(), runtime.clone())?;
-    let streams =
-        StreamHandler { addresses, runtime: runtime.clone(), snapshots: Arc::clone(&snapshots) };
+    let streams = StreamHandler {
+        addresses,
+        runtime: runtime.clone(),
+        snapshots: Arc::clone(&snapshots),
+        upgrades: Arc::clone(upgrades),
+    };
     tokio::spawn(streams.run(net.clone()));
     // The cluster does not need this server, so a port in use must not fail an upgrade.
     if let Err(error) = dns::start(settings.dns_address(), handle.clone()).await {
@@ -309,6 +328,8 @@ async fn run_node(
         ingress_ip,
         progress: Arc::clone(&progress),
         diagnostics,
+        upgrades: Arc::clone(upgrades),
+        views: handle.views(),
     });
     let state_snapshots = StateSnapshots::of(state_dir.path());
     if settings.duty.is_core() {
@@ -343,6 +364,7 @@ async fn run_node(
         archives: uploads,
         instances: Arc::clone(&any_node) as _,
         snapshots: Arc::new(AnySnapshots(snapshots)),
+        programs: Arc::clone(&any_node) as _,
         journal: any_node,
         signals: Arc::new(InstanceSignals(runtime)),
         registry,
@@ -366,9 +388,15 @@ async fn run_node(
     let mut running = loop_runtime.spawn(node.run(inputs));
     notify_service_manager("READY=1");
 
+    let stop_reason = async {
+        tokio::select! {
+            () = signals.stop() => StopReason::Stop,
+            () = upgrades.prepared(&mut upgrade_signal) => StopReason::Upgrade,
+        }
+    };
     let (ended, reason) = tokio::select! {
         ended = &mut running => (ended, StopReason::Stop),
-        reason = signals.stop_reason() => {
+        reason = stop_reason => {
             tracing::info!(?reason, "daemon stops, instances go on");
             notify_service_manager(match reason {
                 StopReason::Stop => "STOPPING=1",

@@ -1,53 +1,68 @@
 use std::io::Write;
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use conduct_api::{Upgrade, UpgradeState};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::process::stdout;
 use crate::settings::SettingsArgs;
 use crate::state_dir::daemon_pid;
+use crate::upgrades::{ALIVE, ProgramFolder, answers};
 
-const TIME_MAX: Duration = Duration::from_secs(20);
+/// For the checks and the stops of an upgrade, without its starts.
+const TIME_MAX: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Replace the running daemon by the program on the disk; instances and callers notice nothing
+/// Let the running daemon use the program and the settings on the disk; instances and callers notice
+/// nothing
 #[derive(clap::Args)]
 pub(crate) struct Args {}
 
 pub(crate) fn run(settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
-    let state_dir = settings.read()?.state_dir;
+    let settings = settings.read()?;
+    let state_dir = &settings.state_dir;
     let folder = state_dir.display();
-    let pid = daemon_pid(&state_dir)?
+    let pid = daemon_pid(state_dir)?
         .with_context(|| format!("no daemon runs on {folder}; start it with: conductd run"))?;
-    let before = program_addresses(pid)?;
+    let before = ProgramFolder::of(state_dir).history()?.last;
+    anyhow::ensure!(
+        before.as_ref().is_none_or(|it| it.state != UpgradeState::Running),
+        "another upgrade is running; try again in a moment"
+    );
     kill(Pid::from_raw(pid as i32), Signal::SIGUSR2)
         .with_context(|| format!("could not signal daemon {pid}"))?;
-    let deadline = Instant::now() + TIME_MAX;
-    while Instant::now() < deadline {
-        std::thread::sleep(CHECK_INTERVAL);
-        // The new program is ready for the next command once it has locked the folder.
-        if program_addresses(pid)? != before && daemon_pid(&state_dir)? == Some(pid) {
-            let version = env!("CARGO_PKG_VERSION");
-            writeln!(stdout(), "daemon {pid} now runs conductd {version}")?;
-            return Ok(ExitCode::SUCCESS);
-        }
+    let time_max = TIME_MAX + 3 * settings.upgrade_start_timeout;
+    let upgrade = wait(state_dir, pid, before.map_or(0, |it| it.number), time_max)?;
+    if upgrade.state == UpgradeState::Failed {
+        anyhow::bail!(
+            "{}\n  daemon {pid} goes on with the program and the settings that it had",
+            upgrade.reason
+        );
     }
-    anyhow::bail!(
-        "daemon {pid} still runs the old program after {} s; see its log",
-        TIME_MAX.as_secs()
-    )
+    let mut out = stdout();
+    writeln!(out, "daemon {pid} now runs conductd {}", upgrade.to.version)?;
+    for setting in upgrade.settings {
+        writeln!(out, "changed {setting}")?;
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
-/// Where the kernel has put the program of a process. An exec changes that, and not the process number.
-fn program_addresses(pid: u32) -> anyhow::Result<String> {
-    let path = format!("/proc/{pid}/stat");
-    let stat = std::fs::read_to_string(&path)
-        .with_context(|| format!("daemon {pid} has ended (could not read {path}); see its log"))?;
-    let after_name = stat.rsplit_once(')').map_or("", |(_, after)| after);
-    // startcode, endcode and startstack.
-    let addresses: Vec<&str> = after_name.split_whitespace().skip(23).take(3).collect();
-    Ok(addresses.join(" "))
+/// Waits until an upgrade after the one with `number` has ended, and the daemon answers again.
+fn wait(state_dir: &Path, pid: u32, number: u64, time_max: Duration) -> anyhow::Result<Upgrade> {
+    let deadline = Instant::now() + time_max;
+    while Instant::now() < deadline {
+        std::thread::sleep(CHECK_INTERVAL);
+        kill(Pid::from_raw(pid as i32), None)
+            .with_context(|| format!("daemon {pid} has ended; see its log"))?;
+        let last = ProgramFolder::of(state_dir).history()?.last;
+        let ended = last.filter(|it| it.number > number && it.state != UpgradeState::Running);
+        if let Some(upgrade) = ended.filter(|_| answers(state_dir, ALIVE)) {
+            return Ok(upgrade);
+        }
+    }
+    anyhow::bail!("daemon {pid} has not upgraded within {} s; see its log", time_max.as_secs())
 }

@@ -21,6 +21,7 @@ mod routing;
 mod snapshots;
 mod sse;
 mod tokens;
+mod upgrades;
 mod values;
 mod volumes;
 mod webhooks;
@@ -70,6 +71,9 @@ pub use snapshots::{
 };
 pub use sse::{Frame, FrameReader};
 pub use tokens::{Access, Login, LoginError, NewToken, SecretInfo, Token, TokenRequest};
+pub use upgrades::{
+    NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource, UpgradeState,
+};
 pub use values::{Cpus, Timestamp, TimestampError, quoted};
 pub use volumes::{Volume, VolumeAction, VolumeChange, VolumeLocation, VolumeUser};
 pub use webhooks::{

@@ -24,6 +24,7 @@ mod snapshots;
 mod streams;
 mod target;
 mod transfer;
+mod upgrades;
 mod web;
 
 #[cfg(test)]
@@ -42,4 +43,5 @@ pub use shared_folder::{RunningSandbox, settings_folder};
 pub use streams::{EventStream, Watch};
 pub use target::{ApiVersion, Credentials, Scheme, Target, TargetError};
 pub use transfer::{ByteCounter, Part, Upload};
+pub use upgrades::{ReleaseError, ReleaseKey, file_digest};
 pub use web::{PostError, Web, download, public_url, upload};

@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::access::Caller;
 use crate::daemon::{
-    ArchiveSource, AuditLog, InstanceAccess, Journal, NodeHandle, SecretCipher, Settings, Signals,
-    SnapshotStore, StateSnapshots, UploadStore, random_id,
+    ArchiveSource, AuditLog, InstanceAccess, Journal, NodeHandle, Programs, SecretCipher, Settings,
+    Signals, SnapshotStore, StateSnapshots, UploadStore, random_id,
 };
 use crate::error::ApiError;
 use crate::event_store::EventStore;
@@ -36,6 +36,7 @@ pub(crate) struct Shared {
     pub(crate) archives: Arc<dyn ArchiveSource>,
     pub(crate) instances: Arc<dyn InstanceAccess>,
     pub(crate) snapshots: Arc<dyn SnapshotStore>,
+    pub(crate) programs: Arc<dyn Programs>,
     pub(crate) journal: Arc<dyn Journal>,
     pub(crate) events: Arc<EventStore>,
     pub(crate) signals: Arc<dyn Signals>,

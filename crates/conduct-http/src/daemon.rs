@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use conduct_api::{
     AuditEntry, AuditQuery, AuditVerification, Forwarding, Knowledge, LogPage, LogRequest,
-    NodeUsage, SavedAuthority, SavedState, SessionRequest, SnapshotList, SnapshotReason,
-    StateSnapshot, SupportFile, Timestamp,
+    NodeUsage, NodeVersion, SavedAuthority, SavedState, SessionRequest, SnapshotList,
+    SnapshotReason, StateSnapshot, SupportFile, Timestamp, Upgrade, UpgradeRequest,
 };
 use conduct_listener::proxy_protocol::Ends;
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId};
@@ -163,6 +163,7 @@ pub struct Services {
     pub archives: Arc<dyn ArchiveSource>,
     pub instances: Arc<dyn InstanceAccess>,
     pub snapshots: Arc<dyn SnapshotStore>,
+    pub programs: Arc<dyn Programs>,
     pub journal: Arc<dyn Journal>,
     pub events: Arc<EventStore>,
     pub signals: Arc<dyn Signals>,
@@ -364,6 +365,20 @@ pub trait SnapshotStore: Send + Sync + 'static {
 
     /// A cluster without a password gets one.
     fn password(&self) -> BoxFuture<'_, Result<String, String>>;
+}
+
+/// The program `conductd` of each node, also of this one.
+pub trait Programs: Send + Sync + 'static {
+    /// Without what the view has of the node.
+    fn version(&self, node: NodeKey) -> BoxFuture<'_, Result<NodeVersion, SourceError>>;
+
+    /// The outer error says why the node was not reached, the inner one why it refuses.
+    fn upgrade(
+        &self,
+        node: NodeKey,
+        request: UpgradeRequest,
+        file: Box<dyn AsyncRead + Unpin + Send>,
+    ) -> BoxFuture<'_, Result<Result<Option<Upgrade>, String>, String>>;
 }
 
 /// Logs and events of each node.

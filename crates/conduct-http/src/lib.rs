@@ -42,6 +42,7 @@ mod statsd;
 mod status;
 mod support;
 mod tokens;
+mod upgrades;
 mod uploads;
 mod volumes;
 mod webhooks;
@@ -53,8 +54,8 @@ pub use backups::saved_state;
 pub use claims::LOG_STORE_SERVICE;
 pub use daemon::{
     ArchiveSource, AuditEntries, AuditLog, Author, Authority, ChangeError, InstanceAccess, Journal,
-    LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, ReadSeek, SecretCipher, Services,
-    SessionStream, Settings, Signals, SnapshotStore, SourceError, StateSnapshots, Upload,
+    LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, Programs, ReadSeek, SecretCipher,
+    Services, SessionStream, Settings, Signals, SnapshotStore, SourceError, StateSnapshots, Upload,
     UploadError, UploadStore, random_id,
 };
 pub use event_store::{EventRequest, EventStore, StoredEvent};

@@ -23,7 +23,7 @@ use crate::route::Route;
 use crate::{
     alerts, audit, backups, bundles, deployments, events, instances, log_targets, logs, members,
     metrics, policies, proxies, recovery, rollouts, schedules, secrets, services, snapshots,
-    status, support, tokens, uploads, volumes, webhooks,
+    status, support, tokens, upgrades, uploads, volumes, webhooks,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -58,6 +58,7 @@ fn sections() -> Vec<Section> {
         section("Schedules", Port::Control, schedules::routes()),
         section("Instances", Port::Control, instances::routes()),
         section("Members and agents", Port::Control, members::routes()),
+        section("Versions and upgrades", Port::Control, upgrades::routes()),
         section("Events", Port::Control, events::routes()),
         section("Access", Port::Control, tokens::routes()),
         section("Audit log", Port::Control, audit::routes()),

@@ -105,6 +105,7 @@ pub fn serve(
         archives: services.archives,
         instances: services.instances,
         snapshots: services.snapshots,
+        programs: services.programs,
         journal: services.journal,
         events: Arc::clone(&services.events),
         signals: services.signals,

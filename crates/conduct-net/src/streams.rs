@@ -25,7 +25,7 @@ use tokio_rustls::TlsStream;
 
 use crate::BoxFuture;
 use crate::error::NetError;
-use crate::identity::node_of;
+use crate::identity::{is_core, node_of};
 use crate::socket::Cuts;
 use crate::tls::StreamTls;
 
@@ -45,6 +45,8 @@ const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new()
 /// A stream that a peer has opened.
 pub struct IncomingStream {
     pub from: NodeKey,
+    /// The certificate of the peer is that of a core node.
+    pub is_from_core: bool,
     pub request: Bytes,
     pub stream: PeerStream,
 }
@@ -182,6 +184,8 @@ impl Streams {
     ) -> io::Result<IncomingStream> {
         let tls = self.tls().server.accept(configure(socket)?).await?.into();
         let from = self.node_at(&tls).map_err(io::Error::other)?;
+        let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let is_from_core = certificate.is_some_and(|it| is_core(it));
         let mut stream = self.guard(tls, from, address_of(from));
         let length = stream.read_u32().await? as usize;
         if length > REQUEST_BYTES_MAX {
@@ -191,7 +195,7 @@ impl Streams {
         stream.read_exact(&mut request).await?;
         stream.write_u8(0).await?;
         stream.flush().await?;
-        Ok(IncomingStream { from, request: request.freeze(), stream })
+        Ok(IncomingStream { from, is_from_core, request: request.freeze(), stream })
     }
 
     fn tls(&self) -> StreamTls {

@@ -1,0 +1,299 @@
+//! Tries a new program or new settings, and goes back if they do not work.
+//!
+//! The daemon stops and executes its own program again, as a supervisor that holds only the listening
+//! sockets. The supervisor starts the new daemon as its child, on the real state and with the real
+//! callers. If the child becomes healthy, the supervisor stops it and executes the new program.
+//! Otherwise it kills the child and executes the old program with the old settings.
+//!
+//! So the process that a service manager or a container watches never ends, and never runs a program
+//! that has not worked on this node. Callers wait in the queues of the sockets meanwhile.
+
+use std::convert::Infallible;
+use std::io::{Read, Write};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use anyhow::Context;
+use conduct_api::{UpgradeState, paths};
+use conduct_runtime::socket;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
+use tokio::process::Child;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{sleep, timeout};
+
+use super::files::{ProgramFolder, RUNNING, install, is_running};
+use crate::process::{Signals, notify_service_manager};
+use crate::servers::{CONTROL_SOCKET, SOCKETS_VARIABLE};
+
+/// Contains a [`Handover`]. Only the program that has written it reads it.
+const HANDOVER_VARIABLE: &str = "CONDUCT_HANDOVER";
+/// Tells a daemon of any version that it is on trial, and where it writes why it cannot start.
+const TRIAL_VARIABLE: &str = "CONDUCT_TRIAL";
+
+/// Succeeds while a daemon runs, also without a quorum.
+pub(crate) const ALIVE: &str = "/healthz";
+
+/// How long a new daemon has to keep running after it was healthy for the first time.
+const OBSERVATION_TIME: Duration = Duration::from_secs(2);
+const STOP_TIME_MAX: Duration = Duration::from_secs(15);
+const PROBE_TIME_MAX: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Trial {
+    /// Where the new program is installed.
+    pub(super) program: PathBuf,
+    pub(super) state_dir: PathBuf,
+    /// The old daemon had a quorum, so the new one needs one too.
+    pub(super) needs_quorum: bool,
+    pub(super) start_time_max: Duration,
+    /// `false` if only the settings are new.
+    pub(super) is_new_program: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+enum Stage {
+    Supervise,
+    /// The child of the supervisor, before it executes the new program.
+    StartChild,
+    /// The old daemon after a failed trial.
+    Fallback,
+}
+
+/// What a process tells the same program in its next stage.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Handover {
+    /// Of the daemon. Other processes inherit the variable too.
+    pid: u32,
+    stage: Stage,
+    trial: Trial,
+}
+
+impl Handover {
+    pub(crate) fn received() -> Option<Handover> {
+        let handover: Handover =
+            serde_json::from_str(&std::env::var(HANDOVER_VARIABLE).ok()?).ok()?;
+        let daemon = match handover.stage {
+            Stage::StartChild => std::os::unix::process::parent_id(),
+            Stage::Supervise | Stage::Fallback => std::process::id(),
+        };
+        (handover.pid == daemon).then_some(handover)
+    }
+
+    /// The settings that have worked.
+    pub(crate) fn settings_file(&self) -> PathBuf {
+        self.trial.folder().fallback_settings()
+    }
+
+    pub(crate) fn program(&self) -> &Path {
+        &self.trial.program
+    }
+
+    /// Does the work of this stage. `None`: this process goes on as a daemon.
+    pub(crate) fn carry_out(&self) -> anyhow::Result<Option<ExitCode>> {
+        match self.stage {
+            Stage::Supervise => self.trial.supervise().map(Some),
+            Stage::StartChild => match self.trial.start_child()? {},
+            Stage::Fallback => Ok(None),
+        }
+    }
+}
+
+pub(super) fn is_on_trial() -> bool {
+    std::env::var_os(TRIAL_VARIABLE).is_some()
+}
+
+/// Tells the supervisor, if there is one, why this daemon ends.
+pub(crate) fn report_error(error: &anyhow::Error) {
+    if let Some(file) = std::env::var_os(TRIAL_VARIABLE) {
+        // The log has the error too.
+        let _ = std::fs::write(file, format!("{error:#}"));
+    }
+}
+
+/// A program with the arguments of this process.
+pub(super) fn same_command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.args(std::env::args_os().skip(1)).env_remove(HANDOVER_VARIABLE);
+    command
+}
+
+/// Replaces the program of this process. Its number, its children and its open sockets stay.
+pub(super) fn exec(command: &mut Command) -> anyhow::Result<Infallible> {
+    let error = command.exec();
+    Err(error).with_context(|| format!("could not run {}", command.get_program().display()))
+}
+
+/// Whether the daemon of a state folder answers a `GET` with 200.
+pub(crate) fn answers(state_dir: &Path, path: &str) -> bool {
+    let ask = || {
+        let mut stream = socket::connect(&state_dir.join(CONTROL_SOCKET))?;
+        stream.set_read_timeout(Some(PROBE_TIME_MAX))?;
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).map(|()| status)
+    };
+    ask().is_ok_and(|status| status.ends_with(b" 200"))
+}
+
+impl Trial {
+    fn folder(&self) -> ProgramFolder {
+        ProgramFolder::of(&self.state_dir)
+    }
+
+    fn command(&self, program: &Path, stage: Stage) -> Command {
+        let handover = Handover { pid: std::process::id(), stage, trial: self.clone() };
+        let handover = serde_json::to_string(&handover).expect("its paths come from settings");
+        let mut command = same_command(program);
+        command.arg0(&self.program).env(HANDOVER_VARIABLE, handover);
+        command
+    }
+
+    pub(super) fn supervisor(&self) -> Command {
+        self.command(RUNNING.as_ref(), Stage::Supervise)
+    }
+
+    fn start_child(&self) -> anyhow::Result<Infallible> {
+        // A daemon that outlives a killed supervisor would keep the next daemon from starting.
+        nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
+        let sockets = std::env::var(SOCKETS_VARIABLE)?;
+        let sockets = sockets.split_once(':').map_or("", |(_, sockets)| sockets);
+        let sockets = format!("{}:{sockets}", std::process::id());
+        exec(same_command(&self.program).env(SOCKETS_VARIABLE, sockets))
+    }
+
+    fn supervise(&self) -> anyhow::Result<ExitCode> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let mut is_stopped = false;
+        let outcome = runtime.block_on(async {
+            let mut signals = Signals::listen()?;
+            // Without a listener, the request for another upgrade would end this process.
+            let _upgrades = signal(SignalKind::user_defined2())?;
+            tokio::spawn(async {
+                loop {
+                    notify_service_manager("WATCHDOG=1");
+                    sleep(WATCHDOG_INTERVAL).await;
+                }
+            });
+            let mut child = self.spawn_child()?;
+            let outcome = tokio::select! {
+                outcome = self.observe(&mut child) => outcome,
+                () = signals.stop() => {
+                    is_stopped = true;
+                    Err(anyhow::anyhow!("the daemon was stopped during the upgrade"))
+                }
+            };
+            // Also waits until the child has released the state folder.
+            child.kill().await.context("could not end the new daemon").and(outcome)
+        });
+        runtime.shutdown_background();
+        let error = match outcome {
+            Ok(()) => {
+                if let Err(error) = self.accept() {
+                    tracing::error!(error = format!("{error:#}"), "upgrade not completed");
+                }
+                let Err(error) = exec(&mut same_command(&self.program));
+                error
+            }
+            Err(error) => error,
+        };
+        let old = self.restore(&format!("{error:#}"));
+        match is_stopped {
+            true => Ok(ExitCode::SUCCESS),
+            false => match exec(&mut self.command(&old, Stage::Fallback))? {},
+        }
+    }
+
+    fn spawn_child(&self) -> anyhow::Result<Child> {
+        let error_file = self.folder().trial_error();
+        std::fs::write(&error_file, "")?;
+        let mut command = self.command(RUNNING.as_ref(), Stage::StartChild);
+        // The service manager knows only this process.
+        command.env(TRIAL_VARIABLE, error_file).env_remove("NOTIFY_SOCKET");
+        tokio::process::Command::from(command).spawn().context("could not start the new daemon")
+    }
+
+    /// Succeeds when the child has worked, and has ended as it was told.
+    async fn observe(&self, child: &mut Child) -> anyhow::Result<()> {
+        let pid = Pid::from_raw(child.id().context("the new daemon has no process")? as i32);
+        let stays_healthy = async {
+            self.wait_healthy().await?;
+            sleep(OBSERVATION_TIME).await;
+            self.wait_healthy().await
+        };
+        tokio::select! {
+            healthy = stays_healthy => healthy?,
+            status = child.wait() => {
+                let said = std::fs::read_to_string(self.folder().trial_error()).unwrap_or_default();
+                let said = if said.is_empty() { said } else { format!(": {said}") };
+                anyhow::bail!("the new daemon ended with {}{said}", status?);
+            }
+        }
+        kill(pid, Signal::SIGTERM)?;
+        let status = timeout(STOP_TIME_MAX, child.wait()).await;
+        let status = status.ok().context("the new daemon does not stop on SIGTERM")??;
+        anyhow::ensure!(status.success(), "the new daemon ended with {status}");
+        Ok(())
+    }
+
+    async fn wait_healthy(&self) -> anyhow::Result<()> {
+        let path = if self.needs_quorum { paths::READY } else { ALIVE };
+        let healthy = async {
+            loop {
+                let state_dir = self.state_dir.clone();
+                if tokio::task::spawn_blocking(move || answers(&state_dir, path)).await? {
+                    return Ok(());
+                }
+                sleep(PROBE_INTERVAL).await;
+            }
+        };
+        timeout(self.start_time_max, healthy).await.unwrap_or_else(|_| {
+            anyhow::bail!(
+                "the new daemon was not healthy within {} s (conduct.upgrade.start-timeout)",
+                self.start_time_max.as_secs_f32()
+            )
+        })
+    }
+
+    fn accept(&self) -> anyhow::Result<()> {
+        let folder = self.folder();
+        let kept =
+            self.is_new_program.then(|| std::fs::rename(folder.fallback(), folder.previous()));
+        folder.change_history(|history| {
+            if let Some(last) = &mut history.last {
+                last.state = UpgradeState::Done;
+                if matches!(kept, Some(Ok(()))) {
+                    history.previous = Some(last.from.clone());
+                }
+            }
+        })?;
+        kept.transpose().map(drop).context("could not keep the previous program")
+    }
+
+    /// Puts the old program back. Returns a path at which it can be run.
+    fn restore(&self, reason: &str) -> PathBuf {
+        tracing::error!(reason, "upgrade failed, daemon goes back");
+        let folder = self.folder();
+        let restored = match is_running(&self.program) {
+            true => Ok(()),
+            false => install(RUNNING.as_ref(), &self.program),
+        };
+        let (reason, old) = match restored {
+            Ok(()) => (reason.to_owned(), self.program.clone()),
+            Err(error) => {
+                let advice = format!("{error:#}; install a working version before the next start");
+                tracing::error!(error = advice, "old program not restored");
+                (format!("{reason}; {advice}"), folder.fallback())
+            }
+        };
+        if let Err(error) = folder.record_failure(&reason) {
+            tracing::error!(error = format!("{error:#}"), "failed upgrade not recorded");
+        }
+        old
+    }
+}
