@@ -84,7 +84,32 @@ pub(crate) struct Claim {
     _name: UnixListener,
 }
 
-/// Claims addresses of `range`, or of the first range where all are free. `taken` are those of other
+/// Checks what does not depend on other programs. Returns addresses that the nodes could get.
+pub(crate) fn check(
+    range: Option<Range>,
+    count: usize,
+    ingress_port: Option<u16>,
+) -> Result<Vec<IpAddr>, Failure> {
+    let own = [CLUSTER_PORT, CONTROL_PORT, STATUS_PORT, LOCATOR_PORT, INGRESS_STATUS_PORT];
+    if let Some(port) = ingress_port.filter(|port| own.contains(port)) {
+        let message = format!("the nodes need port {port} themselves");
+        return Err(Failure::new(Exit::Usage, message).hint("Use another --bundle-http-port."));
+    }
+    let range = range.unwrap_or(Range { first: Ipv4Addr::new(127, 0, 10, 0).into(), prefix: 24 });
+    if !range.is_loopback() {
+        return Err(Failure::new(Exit::Usage, format_args!("{range} is not a loopback range"))
+            .detail("other machines could reach the nodes, which have no login")
+            .hint("Use a range such as 127.0.10.0/24"));
+    }
+    let addresses = range.hosts(count);
+    if addresses.len() < count {
+        let message = format!("{range} has {} addresses for {count} nodes", addresses.len());
+        return Err(Failure::new(Exit::Usage, message));
+    }
+    Ok(addresses)
+}
+
+/// After [`check`], claims addresses of `range`, or of the first range where all are free. `taken` are those of other
 /// sandboxes, whose nodes may be down.
 pub(crate) fn claim(
     range: Option<Range>,
@@ -119,13 +144,6 @@ pub(crate) fn claim(
             }
             format!("no range of loopback addresses has {count} free ones")
         }
-        Some(range) if !range.is_loopback() => {
-            let failure =
-                Failure::new(Exit::Usage, format_args!("{range} is not a loopback range"));
-            let failure =
-                failure.detail("other machines could reach the nodes, which have no login");
-            return Err(failure.hint("Use a range such as 127.0.10.0/24"));
-        }
         Some(range) => {
             let Some(name) = claim_name(range) else {
                 return Err(Failure::new(
@@ -134,10 +152,6 @@ pub(crate) fn claim(
                 ));
             };
             let all = range.hosts(count + IN_USE_MAX);
-            if all.len() < count {
-                let message = format!("{range} has {} addresses for {count} nodes", all.len());
-                return Err(Failure::new(Exit::Usage, message));
-            }
             let addresses = free(all);
             if addresses.len() == count {
                 return Ok(Claim { addresses, _name: name });

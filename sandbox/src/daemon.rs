@@ -65,6 +65,21 @@ pub(crate) fn program() -> Result<PathBuf, Failure> {
     })
 }
 
+/// Lets the daemon read the arguments and variables of a node, without starting it.
+pub(crate) async fn check_settings(program: &Path, node: &Node) -> Result<(), Failure> {
+    let mut command = tokio::process::Command::new(program);
+    command.args(&node.words).arg("config").envs(&node.environment).stdin(Stdio::null());
+    let done = command.kill_on_drop(true).output().await;
+    let done = done.or_fail(Exit::Failed, format_args!("could not run {}", program.display()))?;
+    if done.status.success() {
+        return Ok(());
+    }
+    let failure =
+        Failure::new(Exit::Failed, format_args!("node {} has wrong options", node.number));
+    let said = String::from_utf8_lossy(&done.stderr);
+    Err(said.trim_start_matches("error: ").lines().take(SHOWN_LINES).fold(failure, Failure::detail))
+}
+
 /// Makes the keys of a node. The authority of the first one signs for the others.
 pub(crate) async fn make_keys(program: &Path, folder: &Folder, node: &Node) -> Result<(), Failure> {
     let mut command = tokio::process::Command::new(program);

@@ -123,7 +123,9 @@ async fn restart(_: &RestartArgs, session: &mut Session<'_>) -> Result<Ended, Fa
 }
 
 fn sandbox(output: &mut Output) -> Result<Ended, Failure> {
-    let cli = Cli::parse();
+    let mut cli = Cli::parse();
+    cli.place
+        .choose(matches!(cli.command, Command::Run(_) | Command::Exec(_) | Command::Version(_)))?;
     output.quiet = cli.quiet;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

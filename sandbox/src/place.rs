@@ -29,8 +29,11 @@ const LOCK_POLL: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Sandbox")]
 pub(crate) struct Place {
-    /// Name of the sandbox; several can run side by side
-    #[arg(long, global = true, value_name = "NAME", default_value = DEFAULT_NAME, value_parser = parse_name)]
+    /// Name of the sandbox; several can run side by side [default: the only one that runs, or default]
+    #[arg(id = "name", long = "name", global = true, value_name = "NAME", value_parser = parse_name)]
+    given_name: Option<String>,
+    /// Set by [`Place::choose`].
+    #[arg(skip)]
     pub name: String,
     /// Folder for all sandboxes [default: ~/.conductr/sandbox]
     #[arg(
@@ -124,6 +127,32 @@ pub(crate) fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
 }
 
 impl Place {
+    /// Decides which sandbox is meant. A command that starts one never means another running one.
+    pub(crate) fn choose(&mut self, starts_one: bool) -> Result<(), Failure> {
+        self.name = self.given_name.clone().unwrap_or_else(|| DEFAULT_NAME.to_owned());
+        if self.given_name.is_none()
+            && !starts_one
+            && let [only] = self.running_names()?.as_slice()
+        {
+            self.name.clone_from(only);
+        }
+        Ok(())
+    }
+
+    /// Also of a sandbox that was started with another --dir.
+    fn running_names(&self) -> Result<Vec<String>, Failure> {
+        let pointer = RunningSandbox::read().ok().flatten().filter(|_| self.dir.is_none());
+        let elsewhere = pointer.and_then(|it| Folder(it.folder).read().ok()?);
+        let all = self.all()?.into_iter().map(|(_, record)| record).chain(elsewhere);
+        let running = all.filter(|it| {
+            it.phase == Phase::Changing || it.phase == Phase::Running && !it.has_crashed()
+        });
+        let mut names: Vec<String> = running.map(|it| it.name).collect();
+        names.sort();
+        names.dedup();
+        Ok(names)
+    }
+
     fn base(&self) -> Result<PathBuf, Failure> {
         let base = self.dir.clone().unwrap_or_else(|| settings_folder().join("sandbox"));
         std::path::absolute(&base).or_fail(Exit::Failed, base.display())
@@ -170,8 +199,13 @@ impl Place {
     }
 
     fn not_running(&self) -> Failure {
-        Failure::new(Exit::NotFound, format_args!("sandbox {} does not run", self.name))
-            .hint(format_args!("Start it: {}", command_for(&self.name, "run")))
+        let failure =
+            Failure::new(Exit::NotFound, format_args!("sandbox {} does not run", self.name))
+                .hint(format_args!("Start it: {}", command_for(&self.name, "run")));
+        match self.running_names().unwrap_or_default().join(", ").as_str() {
+            "" => failure,
+            names => failure.hint(format_args!("Or choose with --name: {names}")),
+        }
     }
 
     /// All sandboxes, in the order of their starts.

@@ -10,7 +10,7 @@ use conduct_terminal::{Exit, Failure, OrFail as _, Table, seconds};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::addresses::{Range, claim};
+use crate::addresses::{self, Range, claim};
 use crate::daemon;
 use crate::logs::Logs;
 use crate::network::{self, Networks};
@@ -183,9 +183,10 @@ async fn start(
             .note("Ignored the version and the image: nodes are processes of this version.");
     }
     let program = daemon::program()?;
-    stop_previous(session).await?;
     let folder = session.place.new_folder()?;
+    check(args, &program, &folder).await?;
     folder.create()?;
+    stop_previous(session).await?;
     let lock = folder.lock(session.output)?;
     folder.empty()?;
     let mut record = Record::new(&session.place.name, words);
@@ -202,9 +203,6 @@ async fn start(
         let count = args.nodes.shape.duties().len();
         // Held until the daemons have bound their ports.
         let claim = claim(args.addr_range, count, record.ingress_port, &taken)?;
-        if args.netns {
-            network::check(&claim.addresses)?;
-        }
         record.nodes = args.nodes.nodes(&folder, &claim.addresses);
         // Written before anything runs, so that a later command knows what to clean up.
         folder.write(&record)?;
@@ -249,6 +247,24 @@ async fn start(
         folder.remove()?;
     }
     outcome.map(|interrupted| Err(interrupted.expect_err("a success has returned above")))
+}
+
+/// Refuses wrong options while a running sandbox is still untouched.
+async fn check(args: &Args, program: &Path, folder: &Folder) -> Result<(), Failure> {
+    let count = args.nodes.shape.duties().len();
+    let addresses = addresses::check(args.addr_range, count, args.nodes.ingress_port())?;
+    if args.netns {
+        network::check(&addresses)?;
+    }
+    let mut kinds = Vec::new();
+    for node in args.nodes.nodes(folder, &addresses) {
+        let kind = (node.duty, node.roles.clone());
+        if !kinds.contains(&kind) {
+            daemon::check_settings(program, &node).await?;
+            kinds.push(kind);
+        }
+    }
+    Ok(())
 }
 
 /// Returns the address of its page.

@@ -23,6 +23,31 @@ fn sandboxes_run_side_by_side_and_conduct_speaks_with_the_last() {
 }
 
 #[test]
+fn the_only_running_sandbox_needs_no_name_and_wrong_options_leave_it_alone() {
+    let world = World::new();
+    world.must("run -n 1 --name one");
+    let daemons = world.must("ps -q").stdout;
+    assert_eq!(daemons.lines().count(), 1);
+    for wrong in [
+        "--arg -Dconduct.no-such-setting=1",
+        "--env CONDUCT_PROFILE=moon",
+        "-n 1:2 --arg-agent --nonsense",
+        "--addr-range 10.0.0.0/24",
+        "-n 5 --addr-range 127.0.10.0/30",
+        "--bundle-http-port 9005",
+        "--feature nonsense",
+    ] {
+        let ran = world.sandbox(&format!("run --name one {wrong}"));
+        assert_ne!(ran.code, 0, "{wrong}: {ran:#?}");
+        assert_eq!(world.must("ps -q").stdout, daemons, "{wrong}: {ran:#?}");
+    }
+    for words in ["status", "env", "logs", "restart", "stop"] {
+        world.must(words);
+    }
+    world.assert_empty();
+}
+
+#[test]
 fn a_sandbox_without_a_range_of_its_own_passes_over_what_is_taken() {
     let world = World::new();
     let run = |name: &str| {
