@@ -363,10 +363,9 @@ fn an_external_haproxy_is_reloaded_by_a_script_of_its_owner() {
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
 
     let lines = format!(
-        "export HAPROXY_CONFIG_FILE={} HAPROXY_RELOAD_SCRIPT_SOURCE={} HAPROXY_ADMIN_SOCKET={}",
+        "export HAPROXY_CONFIG_FILE={} HAPROXY_RELOAD_SCRIPT_SOURCE={}",
         config.display(),
         script.display(),
-        folder.join("admin.sock").display()
     );
     run_configured(&cluster, &[], &lines);
     run_service(&cluster, "web");

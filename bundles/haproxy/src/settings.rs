@@ -47,7 +47,7 @@ impl Settings {
 
         let admin_socket = match get("HAPROXY_ADMIN_SOCKET") {
             Some(path) => path,
-            None => admin_socket(&folder, &runs)?,
+            None => admin_socket(&folder, &runs),
         };
         let admin_socket = parse("HAPROXY_ADMIN_SOCKET", &admin_socket)?;
         let mut haproxy = config::Settings::new(ip("HAPROXY_BIND_HOST")?, admin_socket);
@@ -140,19 +140,15 @@ impl Runs {
     }
 }
 
-/// The kernel accepts only short paths of sockets, and folders of instances can be deep. A HAProxy of
-/// our own works in the same folder, so the name is enough.
-fn admin_socket(folder: &Path, runs: &Runs) -> anyhow::Result<String> {
+/// The kernel accepts only short paths of sockets, and folders of instances are deep. A HAProxy of
+/// our own works in the same folder, so the name is enough. Another one finds the folder in `/proc`.
+fn admin_socket(folder: &Path, runs: &Runs) -> String {
     let name = "haproxy-admin.sock";
     let path = folder.join(name);
     match runs {
-        _ if path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX => Ok(path.display().to_string()),
-        Runs::Here { .. } => Ok(format!("{RELATIVE_SOCKET}{name}")),
-        Runs::Elsewhere { .. } => bail!(
-            "{} is too long for a socket: set HAPROXY_ADMIN_SOCKET to a path of at most \
-             {SOCKET_PATH_BYTES_MAX} bytes",
-            path.display()
-        ),
+        _ if path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX => path.display().to_string(),
+        Runs::Here { .. } => format!("{RELATIVE_SOCKET}{name}"),
+        Runs::Elsewhere { .. } => format!("/proc/{}/cwd/{name}", std::process::id()),
     }
 }
 
