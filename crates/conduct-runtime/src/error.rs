@@ -24,6 +24,8 @@ pub enum RuntimeError {
         "port {port} for endpoint {endpoint} is taken by another program; with network = own in bundle.conf, fixed ports never collide"
     )]
     PortTaken { port: u16, endpoint: String },
+    #[error("could not open port {port} for endpoint {endpoint}")]
+    PortClosed { port: u16, endpoint: String, source: io::Error },
     #[error("this node cannot run components of type {0}")]
     Kind(&'static str),
     #[error("could not prepare the image of component {component}")]

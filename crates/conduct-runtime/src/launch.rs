@@ -382,7 +382,7 @@ impl Launcher<'_> {
         prepared: &Prepared,
         has_own_network: bool,
     ) -> Result<BTreeMap<String, Ports>, RuntimeError> {
-        let mut ports = BTreeMap::new();
+        let mut ports: BTreeMap<String, Ports> = BTreeMap::new();
         let components = prepared.descriptor.components.values();
         let endpoints = components.flat_map(|component| {
             let kind = component.file_system_type;
@@ -396,7 +396,14 @@ impl Launcher<'_> {
                 _ if has_own_network => self.pool.allocate(),
                 // A Docker container has its own network, so it can bind any port.
                 (_, 0) | (FileSystemType::Docker, _) => self.pool.allocate(),
-                (_, fixed) => self.pool.reserve(fixed, name.as_str()).map(|()| fixed),
+                // Endpoints of one instance may share a port: TCP and UDP, or the port of an image
+                // and an endpoint that an option adds for it.
+                (_, fixed) if ports.values().any(|it| (it.bind, it.host) == (fixed, fixed)) => {
+                    self.pool.probe(fixed, endpoint.bind_protocol, name.as_str()).map(|()| fixed)
+                }
+                (_, fixed) => {
+                    self.pool.reserve(fixed, endpoint.bind_protocol, name.as_str()).map(|()| fixed)
+                }
             };
             match host {
                 Ok(host) => {
@@ -875,13 +882,33 @@ impl PortPool {
     }
 
     /// Reserves a port that the bundle prescribes.
-    pub(crate) fn reserve(&self, port: u16, endpoint: &str) -> Result<(), RuntimeError> {
+    pub(crate) fn reserve(
+        &self,
+        port: u16,
+        protocol: BindProtocol,
+        endpoint: &str,
+    ) -> Result<(), RuntimeError> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.used.contains(&port) || !self.is_free(port) {
+        if state.used.contains(&port) {
             return Err(RuntimeError::PortTaken { port, endpoint: endpoint.to_owned() });
         }
+        self.probe(port, protocol, endpoint)?;
         state.used.insert(port);
         Ok(())
+    }
+
+    /// Checks that a port can be opened for this protocol.
+    fn probe(&self, port: u16, protocol: BindProtocol, endpoint: &str) -> Result<(), RuntimeError> {
+        let (address, endpoint) = (SocketAddr::new(self.ip, port), endpoint.to_owned());
+        let bound = match protocol {
+            BindProtocol::Udp => UdpSocket::bind(address).map(drop),
+            // Without listening: a copy of the socket in a process that starts now blocks nobody.
+            BindProtocol::Http | BindProtocol::Tcp => bind_without_listening(address),
+        };
+        bound.map_err(|source| match source.kind() {
+            io::ErrorKind::AddrInUse => RuntimeError::PortTaken { port, endpoint },
+            _ => RuntimeError::PortClosed { port, endpoint, source },
+        })
     }
 
     /// Marks the port of an adopted instance as used.
@@ -896,6 +923,15 @@ impl PortPool {
     fn is_free(&self, port: u16) -> bool {
         TcpListener::bind((self.ip, port)).is_ok() && UdpSocket::bind((self.ip, port)).is_ok()
     }
+}
+
+fn bind_without_listening(address: SocketAddr) -> io::Result<()> {
+    let socket = match address {
+        SocketAddr::V4(_) => tokio::net::TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => tokio::net::TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)
 }
 
 #[cfg(test)]
@@ -972,13 +1008,19 @@ mod tests {
         let other_program = TcpListener::bind((LOOPBACK, 20010)).unwrap();
         let pool = PortPool::new(LOOPBACK, 20010..=20011);
         assert_eq!(pool.allocate().unwrap(), 20011);
-        let why = pool.reserve(20010, "web").unwrap_err().to_string();
+        let why = pool.reserve(20010, BindProtocol::Tcp, "web").unwrap_err().to_string();
         assert!(
             why.starts_with("port 20010 for endpoint web is taken by another program"),
             "{why}"
         );
+        pool.probe(20010, BindProtocol::Udp, "dns").unwrap();
+        let elsewhere = PortPool::new(Ipv4Addr::new(192, 0, 2, 1).into(), 1..=1);
+        let why = elsewhere.reserve(20010, BindProtocol::Tcp, "web").unwrap_err().to_string();
+        assert_eq!(why, "could not open port 20010 for endpoint web");
         drop(other_program);
         // A process that another test starts has a copy of the socket until its `exec`.
-        eventually("the port is free", || pool.reserve(20010, "web").map_err(|it| it.to_string()));
+        eventually("the port is free", || {
+            pool.reserve(20010, BindProtocol::Tcp, "web").map_err(|it| it.to_string())
+        });
     }
 }

@@ -86,6 +86,20 @@ async fn a_failed_start_names_the_reason_and_releases_its_ports() {
 }
 
 #[tokio::test]
+async fn endpoints_of_one_instance_may_share_a_fixed_port() {
+    let mut host = Host::new().await;
+    let port = host.first_port + 1;
+    let endpoint = |name: &str| {
+        format!(
+            "components.shop.endpoints.by-{name} {{ bind-protocol = {name}, bind-port = {port} }}\n"
+        )
+    };
+    let bundle = host.bundle("exec sleep 1000", &["tcp", "udp", "http"].map(endpoint).concat());
+    let (instance, ..) = host.start(bundle).await;
+    host.stop_and_wait(instance).await;
+}
+
+#[tokio::test]
 async fn ports_of_other_programs_are_skipped() {
     let mut host = Host::new().await;
     let taken: Vec<_> = (0..3)
