@@ -12,6 +12,7 @@ use crate::{Exit, Failure, Table, plain};
 
 /// As many characters of an instance's id are printed.
 const INSTANCE_CHARS_MIN: usize = 7;
+const SHORT_ID_CHARS: usize = 7;
 
 impl Session<'_> {
     pub(crate) async fn bundles(&mut self) -> Result<Vec<Bundle>, Error> {
@@ -24,6 +25,28 @@ impl Session<'_> {
     pub(crate) async fn bundle(&mut self, reference: &str) -> Result<Bundle, Error> {
         let all = self.client()?.bundles().await?;
         self.one_of(&all, reference)
+    }
+
+    /// What a hint calls a bundle: its name, unless that could mean another one.
+    pub(crate) async fn reference(&mut self, bundle: &Bundle) -> Result<String, Error> {
+        // The id is right in any case, so a hint needs no answer.
+        let all = self.client()?.bundles().await.unwrap_or_default();
+        Ok(match find(&all, bundle.name()).as_slice() {
+            [one] if one.bundle_id == bundle.bundle_id => plain(bundle.name()),
+            _ => self.id(&bundle.bundle_id),
+        })
+    }
+
+    /// The name of a service, which may also be given as the id of one of its bundles.
+    pub(crate) async fn service(&mut self, reference: &str) -> Result<String, Error> {
+        let is_digit = |c: char| c.is_ascii_hexdigit() || c == '-';
+        if reference.len() >= SHORT_ID_CHARS && reference.chars().all(is_digit) {
+            let all = self.client()?.bundles().await?;
+            if let [one] = find(&all, reference).as_slice() {
+                return Ok(one.name().to_owned());
+            }
+        }
+        Ok(reference.to_owned())
     }
 
     pub(crate) fn one_of(&self, all: &[Bundle], reference: &str) -> Result<Bundle, Error> {
@@ -58,12 +81,17 @@ impl Session<'_> {
 /// The first way to name a bundle that anything answers to decides, as on nodes: so a whole name is
 /// never ambiguous with a longer one. Spare releases count only if nothing else does.
 pub(crate) fn find<'b>(all: &'b [Bundle], reference: &str) -> Vec<&'b Bundle> {
-    let ways: [fn(&Bundle, &str) -> bool; 5] = [
+    let ways: [fn(&Bundle, &str) -> bool; 6] = [
         |bundle, reference| bundle.bundle_id == reference,
         |bundle, reference| {
             let mut tags = bundle.attributes.tags.iter();
             let (name, tag) = reference.split_once(':').unwrap_or((reference, ""));
             reference == bundle.name() || (name == bundle.name() && tags.any(|it| it == tag))
+        },
+        // The short id of a plain bundle also begins the ids of its configurations.
+        |bundle, reference| {
+            let id = &bundle.bundle_id;
+            reference.len() == SHORT_ID_CHARS && !id.contains('-') && id.starts_with(reference)
         },
         |bundle, reference| match (bundle.bundle_id.split_once('-'), reference.split_once('-')) {
             (Some((first, second)), Some((begin, other))) => {
@@ -212,7 +240,8 @@ mod tests {
             ("shopping", &["7777777dddd"]),
             ("fri", &["8888888eeee"]),
             ("shop", &["0123456aaaa", "0123456bbbb-9876543cccc"]),
-            ("0123456", &["0123456aaaa", "0123456bbbb-9876543cccc"]),
+            ("0123456", &["0123456aaaa"]),
+            ("012345", &["0123456aaaa", "0123456bbbb-9876543cccc"]),
             ("zzz", &[]),
             ("", &[]),
         ] {

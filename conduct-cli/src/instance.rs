@@ -23,7 +23,7 @@ impl Session<'_> {
         match bundle.bundle_executions.iter().min_by_key(rank).cloned() {
             Some(instance) => Ok((bundle, instance)),
             None => {
-                let name = plain(bundle.name());
+                let name = self.reference(&bundle).await?;
                 let failure =
                     Failure::new(Exit::NotFound, format_args!("no instance of {name} runs"));
                 Err(failure

@@ -131,11 +131,20 @@ pub(crate) struct WaitOptions {
 
 impl GlobalOptions {
     pub(crate) fn settings(&self) -> Result<Settings, Failure> {
-        // As in ConductR, the file follows the variables, not --settings-dir.
-        let path = self.custom_settings_file.clone();
-        let path = path.or_else(|| variable("CONDUCTR_CUSTOM_SETTINGS_FILE").map(PathBuf::from));
-        let path = path.unwrap_or_else(|| settings_folder().join("settings.conf"));
+        let named = self.custom_settings_file.clone();
+        let named = named.or_else(|| variable("CONDUCTR_CUSTOM_SETTINGS_FILE").map(PathBuf::from));
+        // Without its settings, a command would go to another cluster.
+        if let Some(path) = named.as_ref().filter(|it| it.try_exists().is_ok_and(|found| !found)) {
+            let message = format!("the settings file {} does not exist", path.display());
+            return Err(Failure::new(Exit::Usage, message)
+                .hint("Correct --custom-settings-file or CONDUCTR_CUSTOM_SETTINGS_FILE."));
+        }
+        let path = named.unwrap_or_else(|| self.folder().join("settings.conf"));
         Settings::read(&path).map_err(settings_failure)
+    }
+
+    fn folder(&self) -> PathBuf {
+        self.settings_dir.clone().unwrap_or_else(settings_folder)
     }
 }
 
@@ -349,7 +358,7 @@ impl<'o> Session<'o> {
 
     /// The folder for settings and caches.
     pub(crate) fn folder(&self) -> PathBuf {
-        self.options.settings_dir.clone().unwrap_or_else(settings_folder)
+        self.options.folder()
     }
 
     fn find_cluster(&mut self) -> Result<Cluster, Failure> {

@@ -91,7 +91,8 @@ pub(crate) async fn wait(
                 let (name, scale) =
                     (plain(bundle.name()), count(scale as usize, "instance", "instances"));
                 let message = format!("another request has set {name} to {scale}");
-                let events = session.command(&format!("events {name}"));
+                let reference = session.reference(bundle).await?;
+                let events = session.command(&format!("events {reference}"));
                 return Err(Failure::new(Exit::Refused, message)
                     .hint(format_args!("See who: {events}"))
                     .into());

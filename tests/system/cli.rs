@@ -287,6 +287,44 @@ fn a_command_ends_without_an_error_when_its_output_is_closed() {
 }
 
 #[test]
+fn ids_and_hints_that_commands_print_work_when_a_bundle_has_a_configuration() {
+    let cluster = Cluster::start(1);
+    let conduct = |words: &str| run(&mut cluster[0].conduct(&words.split(' ').collect::<Vec<_>>()));
+    let load = |bundle: &Bundle, options: &str| {
+        let ran = conduct(&format!("load {}{options}", bundle.archive().display()));
+        ran.ok();
+        let (_, id) = ran.stderr.split_once("conduct run ").unwrap();
+        id.split_whitespace().next().unwrap().to_owned()
+    };
+    let follow_hint = |ran: conduct_tests::Ran, before: &str| {
+        let (_, rest) = ran.stderr.split_once(before).unwrap_or_else(|| panic!("{ran:?}"));
+        let ran = conduct(rest.lines().next().unwrap().trim_start_matches("conduct "));
+        assert_ne!(ran.code, 3, "{ran:?}");
+    };
+    let app = Bundle::ready(cluster.folder(), "app", "");
+    let ids = [load(&app, ""), load(&app, " --env A=b")];
+    assert!(ids[1].starts_with(&format!("{}-", ids[0])), "{ids:?}");
+    for id in &ids {
+        follow_hint(conduct(&format!("exec {id} true")), "See why: ");
+        follow_hint(conduct(&format!("run {id} --scale 2")), "Details: ");
+        for command in
+            ["run", "info", "why", "logs", "events", "restart", "history", "rollout status"]
+        {
+            conduct(&format!("{command} {id}")).ok();
+        }
+        assert!(conduct(&format!("top {id}")).ok().contains("app"));
+        conduct(&format!("rate-limit set {id} --per-client 9/s")).ok();
+        conduct(&format!("rate-limit remove {id}")).ok();
+        cluster[0].json(&format!("/v2/bundles/{id}/events")).unwrap();
+        conduct(&format!("stop {id}")).ok();
+    }
+    let failing = Bundle::failing(cluster.folder(), "broken");
+    let id = [load(&failing, " --env A=b"), load(&failing, "")];
+    follow_hint(conduct(&format!("run {}", id[1])), "All output: ");
+    ids.iter().for_each(|id| drop(conduct(&format!("unload {id}")).ok().to_owned()));
+}
+
+#[test]
 fn watch_prints_the_list_after_each_change() {
     let cluster = Cluster::start(1);
     let mut watch = cluster[0].conduct(&["watch", "--output", "json"]);

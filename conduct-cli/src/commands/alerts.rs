@@ -1,6 +1,6 @@
 //! `conduct alerts`
 
-use conduct_api::{Alert, paths};
+use conduct_api::{Alert, Bundle, paths};
 use serde_json::json;
 
 use crate::errors::Error;
@@ -26,10 +26,14 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
     if let Some(alert) =
         alerts.iter().find(|it| ["CrashLoop", "InstancesMissing"].contains(&it.name.as_str()))
     {
-        session.hint(format_args!(
-            "Details: {}",
-            session.command(&format!("why {}", plain(&alert.subject)))
-        ));
+        // An alert is about all releases with its name.
+        let all = session.client()?.bundles().await?;
+        let releases = all.iter().filter(|it| it.name() == alert.subject);
+        let trouble = |it: &&Bundle| (it.has_error, it.scale() as usize > it.started(), it.scale());
+        if let Some(bundle) = releases.max_by_key(trouble) {
+            let why = format!("why {}", session.reference(bundle).await?);
+            session.hint(format_args!("Details: {}", session.command(&why)));
+        }
     }
     Ok(Exit::Done)
 }

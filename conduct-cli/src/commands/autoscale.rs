@@ -64,6 +64,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     match &args.action {
         Action::Set(set) => {
             let Set { service, min, max, cpu, requests, calm, .. } = set;
+            let service = &session.service(service).await?;
             let query = set.prometheus.clone().zip(set.query.clone()).zip(set.target);
             let query = query.map(|((url, text), target)| AutoscalingQuery { url, text, target });
             let policy = AutoscalingPolicy {
@@ -100,6 +101,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             session.show(&table.text(), &json!(all))?;
         }
         Action::Remove { service } => {
+            let service = &session.service(service).await?;
             session.answer(client.delete(paths::AUTOSCALING, service)).await?;
             session.done(
                 service,

@@ -70,7 +70,8 @@ async fn listen(args: &Args, session: &mut Session<'_>) -> Result<Vec<(TcpListen
         let (address, listener) = bound
             .or_fail(Exit::Failed, format_args!("could not listen on {address}"))
             .map_err(|failure| {
-                let command = session.command(&format!("port-forward {name} :{remote}"));
+                let command =
+                    session.command(&format!("port-forward {} :{remote}", plain(&args.bundle)));
                 failure.hint(format_args!("Use a free port: {command}"))
             })?;
         session.show_next(

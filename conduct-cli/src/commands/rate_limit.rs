@@ -44,6 +44,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let client = session.client()?;
     match &args.action {
         Action::Set { service, per_client, per_service } => {
+            let service = &session.service(service).await?;
             let limit =
                 RateLimit { id: String::new(), per_client: *per_client, per_service: *per_service };
             let _: Done = session.checked(client.put(paths::RATE_LIMIT, service, &limit)).await?;
@@ -65,6 +66,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             session.show(&table.text(), &json!(all))?;
         }
         Action::Remove { service } => {
+            let service = &session.service(service).await?;
             session.answer(client.delete(paths::RATE_LIMIT, service)).await?;
             session.done(service, format_args!("{service} has no rate limit any more."))?;
         }

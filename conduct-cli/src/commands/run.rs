@@ -102,7 +102,11 @@ pub(crate) async fn scale(
     if let Some(bundle) = &outcome.bundle {
         super::acls::warn_of_ports(session, bundle).await?;
     }
-    let details = session.command(&format!("why {name}"));
+    let reference = match outcome.end {
+        End::Reached | End::Failed => id,
+        End::NoRoom(_) | End::Timeout => session.reference(before).await?,
+    };
+    let details = session.command(&format!("why {reference}"));
     // Who wants errors only has not seen the name.
     let subject = match session.output.quiet {
         true => format!("{name}: "),
@@ -188,8 +192,8 @@ async fn failed_start(
         }
         None => failure,
     };
-    Ok(failure
-        .hint(format_args!("All output: {}", session.command(&format!("logs {name} --previous")))))
+    let logs = format!("logs {} --previous", session.reference(bundle).await?);
+    Ok(failure.hint(format_args!("All output: {}", session.command(&logs))))
 }
 
 /// What the events since the request tell about failed starts: `shop exited with 1 after 359 ms, on 3

@@ -21,7 +21,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct top --watch")]
 pub(crate) struct Args {
-    /// Only instances of bundles whose name begins with this
+    /// Only instances of bundles whose name begins with this, or of the bundle with this id
     name: Option<String>,
     /// Show new numbers every second, until Ctrl-C
     #[arg(short, long)]
@@ -42,7 +42,12 @@ async fn show(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
         tokio::time::sleep(INTERVAL).await;
         let (mut now, mut bundles) = tokio::try_join!(client.usage(), client.bundles())?;
         now.sort_by_key(|node| by_address(&node.host));
-        bundles.retain(|it| it.name().starts_with(args.name.as_deref().unwrap_or_default()));
+        let name = args.name.as_deref().unwrap_or_default();
+        if bundles.iter().any(|it| it.name().starts_with(name)) {
+            bundles.retain(|it| it.name().starts_with(name));
+        } else {
+            bundles = crate::bundles::find(&bundles, name).into_iter().cloned().collect();
+        }
         let (nodes_text, nodes) = nodes(&before, &now);
         let (instances_text, instances) = instances(&before, &now, &bundles);
         let text = format!("{nodes_text}\n{instances_text}");

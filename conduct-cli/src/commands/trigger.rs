@@ -74,6 +74,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             session.show(&table.text(), &json!(all))?;
         }
         Action::Remove { service } => {
+            let service = &session.service(service).await?;
             session.answer(client.delete(paths::TRIGGER, service)).await?;
             session.done(service, format_args!("Removed the trigger of {service}."))?;
         }
@@ -118,9 +119,8 @@ async fn set(wanted: &Set, session: &mut Session<'_>) -> Result<(), Error> {
         options,
         login: login.map(|it| RegistryLogin { username: it.username, password: it.password }),
     };
-    let client = session.client()?;
-    let hook: Webhook =
-        session.checked(client.put(paths::TRIGGER, &wanted.service, &request)).await?;
+    let (client, service) = (session.client()?, session.service(&wanted.service).await?);
+    let hook: Webhook = session.checked(client.put(paths::TRIGGER, &service, &request)).await?;
     let text = format!(
         "{} follows {}.\nWebhook  {}\nSecret   {}\n",
         plain(&hook.id),

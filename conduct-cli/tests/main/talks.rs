@@ -114,6 +114,22 @@ fn who_is_asked_is_said_by_flags_then_variables_then_files() {
     assert_eq!(ask(&elsewhere, &[]), usual);
     let flags = ["--custom-settings-file", &mine];
     assert_eq!(ask(&elsewhere[..1], &flags), usual);
+    world.write("other/settings.conf", &settings);
+    let other = world.path("other").display().to_string();
+    assert_eq!(ask(&elsewhere[..1], &["--settings-dir", &other]), usual);
+    let missing = conduct(&world, &[], &["members", "--custom-settings-file", "missing.conf"]);
+    missing.failed(2, "the settings file missing.conf does not exist");
+}
+
+#[test]
+fn the_error_page_of_a_proxy_is_not_printed() {
+    let world = World::new();
+    for page in ["text/html\n<h1>Bad Gateway</h1>", "text/plain\n<!DOCTYPE html><p>Bad Gateway"] {
+        let proxy = Fake::new(&format!("> GET /v2/bundles\n< 502 {page}"));
+        let ran = conduct(&world, &[], &["info", "--host", &proxy.address().to_string()]);
+        ran.failed(1, "answered 502 Bad Gateway");
+        assert!(!ran.stderr.contains('<'), "{ran:?}");
+    }
 }
 
 #[test]

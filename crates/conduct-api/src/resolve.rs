@@ -37,8 +37,8 @@ pub fn resolve<'a>(
         1..=REFERENCE_CHARS_MAX => bundles.collect(),
         _ => Vec::new(),
     };
-    let ways: [fn(&Named<'_>, &str) -> bool; 4] =
-        [has_id, has_name, has_id_prefix, has_name_prefix];
+    let ways: [fn(&Named<'_>, &str) -> bool; 5] =
+        [has_id, has_name, has_short_id, has_id_prefix, has_name_prefix];
     for is_named in ways {
         let named = || bundles.iter().filter(|it| is_named(it, reference));
         let has_other = named().any(|it| !it.is_spare);
@@ -70,6 +70,11 @@ fn has_name(bundle: &Named<'_>, reference: &str) -> bool {
     let tagged = reference.split_once(':');
     reference == bundle.name
         || tagged.is_some_and(|(name, tag)| name == bundle.name && has_tag(tag))
+}
+
+/// The id as commands print it. That of a plain bundle also begins the ids of its configurations.
+fn has_short_id(bundle: &Named<'_>, reference: &str) -> bool {
+    bundle.id.short().eq_ignore_ascii_case(reference)
 }
 
 /// With a dash, the reference has a prefix of both halves of the id.
@@ -135,6 +140,7 @@ mod tests {
             ("shoppi".to_owned(), id("shopping")),
             // The id of `shop` is also the first half of another one.
             (id("shop").to_string(), id("shop")),
+            (id("shop").short(), id("shop")),
         ] {
             assert_eq!(find(&reference), Ok(found), "{reference}");
         }
@@ -147,8 +153,6 @@ mod tests {
         for id in [id("shop"), configured()] {
             assert!(text.contains(&id.to_string()), "{text}");
         }
-        let seven = find(&id("shop").short());
-        assert!(matches!(seven, Err(Unresolved::Ambiguous { .. })), "{seven:?}");
     }
 
     #[test]

@@ -306,13 +306,18 @@ impl Answer {
         answer.limits.answer_bytes = limits.answer_bytes.min(ERROR_BYTES_MAX);
         let url = answer.url.clone();
         // If the body cannot be read, the status is still worth reporting.
+        let is_page = answer.content_type() == "text/html";
         let body = answer.bytes().await.unwrap_or_default();
+        let body = String::from_utf8_lossy(&body).trim().to_owned();
+        // The error page of a proxy says no more than its status.
+        let start = body.to_ascii_lowercase();
+        let is_page = is_page || start.starts_with("<!doctype html") || start.starts_with("<html");
         Err(ClientError::Status {
             url,
             status: status.as_u16(),
             phrase: status.canonical_reason().unwrap_or_default().to_owned(),
             code,
-            body: String::from_utf8_lossy(&body).trim().to_owned(),
+            body: if is_page { String::new() } else { body },
         })
     }
 

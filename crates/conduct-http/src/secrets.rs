@@ -11,7 +11,7 @@ use conduct_model::{BundleId, Digest, SecretId};
 use conduct_node::{Command, Secret, View};
 
 use crate::access::{Caller, Role};
-use crate::app::{App, schedule_of};
+use crate::app::{App, name_of, schedule_of};
 use crate::clock::now;
 use crate::error::ApiError;
 use crate::members::change;
@@ -133,8 +133,10 @@ async fn remove(
         let text = format!("there is no secret {id}\nsee all: conduct secret list");
         return Err(ApiError::new(StatusCode::NOT_FOUND, "unknown-secret", text));
     }
-    if let Some(bundle) = users(&view, &id).first() {
-        let text = format!("{bundle} uses the secret {id}\nstop it first: conduct stop {bundle}");
+    if let Some((bundle, name)) = users(&view, &id).next() {
+        let is_ambiguous = view.bundles.values().filter(|it| name_of(it) == name).count() > 1;
+        let reference = if is_ambiguous { bundle.short() } else { name.to_owned() };
+        let text = format!("{name} uses the secret {id}\nstop it first: conduct stop {reference}");
         return Err(ApiError::conflict(text));
     }
     change(&app, caller, "remove secret", &name, Command::delete::<Secret>(&name)).await
@@ -182,12 +184,12 @@ fn exists(view: &View, id: &SecretId) -> bool {
 }
 
 /// The names of the bundles that should run and use a secret.
-fn users(view: &View, id: &SecretId) -> BTreeSet<String> {
+fn users<'v>(view: &'v View, id: &'v SecretId) -> impl Iterator<Item = (BundleId, &'v str)> {
     let running =
         view.bundles.iter().filter(|(id, it)| it.scale() > 0 || schedule_of(view, **id).is_some());
-    let descriptors = running.filter_map(|(_, bundle)| bundle.descriptor.as_ref());
-    let users = descriptors.filter(|it| it.secrets.iter().any(|secret| secret.id == *id));
-    users.map(|descriptor| descriptor.name.clone()).collect()
+    let descriptors = running.filter_map(|(key, it)| Some((*key, it.descriptor.as_deref()?)));
+    let users = descriptors.filter(move |(_, it)| it.secrets.iter().any(|secret| secret.id == *id));
+    users.map(|(bundle, descriptor)| (bundle, descriptor.name.as_str()))
 }
 
 fn describe(view: &View, id: &SecretId, secret: Secret) -> SecretInfo {
@@ -195,6 +197,8 @@ fn describe(view: &View, id: &SecretId, secret: Secret) -> SecretInfo {
         id: id.to_string(),
         changed_at: Timestamp(secret.changed_at),
         changed_by: secret.changed_by,
-        used_by: users(view, id).into_iter().collect(),
+        used_by: BTreeSet::from_iter(users(view, id).map(|(_, name)| name.to_owned()))
+            .into_iter()
+            .collect(),
     }
 }
