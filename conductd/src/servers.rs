@@ -308,7 +308,7 @@ impl Sockets {
         if let Some(ingress) = &ingress {
             inherited.take_ports(&ingress.ports);
         }
-        inherited.close_rest();
+        inherited.close_all();
         Ok(Sockets { control, status, locator, ingress })
     }
 
@@ -371,10 +371,9 @@ impl Inherited {
         }
     }
 
-    /// New settings need fewer sockets. Callers would wait at the others for ever.
-    fn close_rest(&mut self) {
+    fn close_all(&mut self) {
         while let Some((name, _)) = self.0.first().cloned() {
-            drop(self.take(&name));
+            self.take(&name);
         }
     }
 

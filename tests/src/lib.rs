@@ -8,6 +8,7 @@
 //! * [`Load`] keeps sending requests while a test changes the cluster
 //! * [`databases`] keeps writing to PostgreSQL and Redis, and notices lost writes and second writers
 //! * [`receiver`] and [`prometheus`] are systems outside of the cluster
+//! * [`previous`] has the programs of the previous release
 //! * [`strace`] delays or fails system calls of a daemon
 //! * [`figures`] measures speed and costs of daemons
 //! * [`tools`] finds programs of the system that a test needs
@@ -23,6 +24,7 @@ pub mod images;
 pub mod load;
 pub mod networks;
 mod node;
+pub mod previous;
 mod programs;
 pub mod prometheus;
 pub mod receiver;

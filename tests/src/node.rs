@@ -27,6 +27,9 @@ pub struct Node {
     namespace: Option<String>,
     /// Another user for the daemon, and a copy of the program that this user can reach.
     user: Option<(u32, PathBuf)>,
+    /// A copy of the program, which an upgrade may replace.
+    installed: Option<PathBuf>,
+    config: Option<PathBuf>,
     login: Option<String>,
     daemon: Option<Child>,
 }
@@ -60,6 +63,8 @@ impl Node {
             is_traced: false,
             namespace: None,
             user: None,
+            installed: None,
+            config: None,
             login: None,
             daemon: None,
         }
@@ -77,6 +82,24 @@ impl Node {
             run(Command::new("cp").arg(program("conductd")).arg(&copy)).ok();
         }
         self.user = Some((user, copy));
+    }
+
+    /// Gives the node its own copy of this `conductd`, from the next start on.
+    pub fn install(&mut self, daemon: &Path) {
+        let folder = self.folder.with_extension("bin");
+        fs::create_dir_all(&folder).expect("a folder");
+        fs::hard_link(daemon, folder.join("conductd")).expect("a link");
+        self.installed = Some(folder.join("conductd"));
+    }
+
+    /// The path of its `conductd`.
+    pub fn program(&self) -> PathBuf {
+        self.installed.clone().unwrap_or_else(|| program("conductd"))
+    }
+
+    /// Reads further settings from this file, from the next start on.
+    pub fn read_settings_from(&mut self, file: &Path) {
+        self.config = Some(file.to_owned());
     }
 
     /// Writes a trace from the next start on.
@@ -118,7 +141,7 @@ impl Node {
             (Some(namespace), _) => {
                 let mut command = Command::new("ip");
                 command.args(["netns", "exec", namespace]);
-                command.arg(program("conductd"));
+                command.arg(self.program());
                 command
             }
             (None, Some((user, copy))) => {
@@ -126,13 +149,15 @@ impl Node {
                 command.uid(*user).gid(*user).current_dir("/");
                 command
             }
-            (None, None) => Command::new(program("conductd")),
+            (None, None) => Command::new(self.program()),
         };
         command.args(arguments);
         for setting in &self.settings {
             command.arg(format!("-D{setting}"));
         }
-        command.env_remove("CONDUCT_CONFIG");
+        command
+            .env_remove("CONDUCT_CONFIG")
+            .envs(self.config.iter().map(|it| ("CONDUCT_CONFIG", it)));
         command
     }
 

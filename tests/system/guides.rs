@@ -296,21 +296,31 @@ done 2> /dev/null
 
 #[test]
 fn the_guide_to_operations_is_correct() {
-    with_own_daemons("operations.md");
+    if !have("openssl", "openssl") {
+        return;
+    }
+    // The guide replaces its daemon, so it gets a copy.
+    let folder = tempfile::tempdir().unwrap();
+    let mut strip = Command::new("strip");
+    run(strip.arg("-o").arg(folder.path().join("conductd")).arg(program("conductd"))).ok();
+    let (own, built) = (folder.path().display(), program(""));
+    let path = format!("{own}:{}:{}", built.display(), std::env::var("PATH").unwrap());
+    let variables = [("PATH", path), ("CONDUCT_UPGRADE_START_TIMEOUT", "100s".to_owned())];
+    with_own_daemons("operations.md", &variables);
 }
 
 #[test]
 fn the_guide_to_security_is_correct() {
-    with_own_daemons("security.md");
+    with_own_daemons("security.md", &[]);
 }
 
 #[test]
 fn the_guide_to_disasters_is_correct() {
-    with_own_daemons("disaster.md");
+    with_own_daemons("disaster.md", &[]);
 }
 
 /// Runs a guide that starts its own daemons.
-fn with_own_daemons(name: &str) {
+fn with_own_daemons(name: &str, variables: &[(&str, String)]) {
     if !have("curl", "curl") {
         return;
     }
@@ -322,6 +332,7 @@ fn with_own_daemons(name: &str) {
         &Setting {
             addresses: Some(("127.0.10.", prefix.to_owned())),
             finally: Some(END_DAEMONS),
+            variables,
             ..Setting::default()
         },
     );

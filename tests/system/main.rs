@@ -52,6 +52,7 @@ mod sessions;
 mod snapshots;
 mod speed;
 mod state_folder;
+mod upgrades;
 mod uploads;
 mod volume_copies;
 mod volumes;

@@ -22,7 +22,13 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     let mut tests = cargo(&["test", "--workspace", "--test", "system", "databases::"]);
     // They mostly wait for leases.
     tests.args(["--", "--show-output", "--test-threads", "4"]).env("CONDUCT_LONG_TESTS", "1");
-    if shown(tests)?.ok { Ok(()) } else { Err("the tests of databases failed".to_owned()) }
+    if !shown(tests)?.ok {
+        return Err("the tests of databases failed".to_owned());
+    }
+    let mut tests = cargo(&["test", "--workspace", "--test", "system", "upgrades::"]);
+    // They measure times.
+    tests.args(["--", "--show-output", "--test-threads", "1"]).env("CONDUCT_LONG_TESTS", "1");
+    if shown(tests)?.ok { Ok(()) } else { Err("the tests of upgrades failed".to_owned()) }
 }
 
 pub(crate) fn simulator(words: &[&str]) -> Result<Outcome, String> {

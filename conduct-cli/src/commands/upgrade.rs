@@ -59,7 +59,7 @@ struct Delivery {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let nodes = healthy_nodes(args, session).await?;
+    let nodes = healthy_nodes(args, "nothing was upgraded", session).await?;
     // Whatever is missing is found before the first node changes.
     let mut releases = Releases::default();
     let mut deliveries = Vec::new();
@@ -98,8 +98,12 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     Ok(Exit::Done)
 }
 
-/// The nodes to upgrade, in their order.
-async fn healthy_nodes(args: &Args, session: &mut Session<'_>) -> Result<Vec<NodeVersion>, Error> {
+/// The nodes to upgrade, in their order. `outcome` begins the error if one is not healthy.
+async fn healthy_nodes(
+    args: &Args,
+    outcome: &str,
+    session: &mut Session<'_>,
+) -> Result<Vec<NodeVersion>, Error> {
     let (client, deadline) = (session.client()?, Instant::now() + SETTLING_TIME_MAX);
     loop {
         let mut nodes = if args.all { client.versions().await? } else { Vec::new() };
@@ -115,7 +119,7 @@ async fn healthy_nodes(args: &Args, session: &mut Session<'_>) -> Result<Vec<Nod
         let is_down = |it: &NodeVersion| it.problem.as_deref() == Some("down");
         if Instant::now() > deadline || nodes.iter().any(is_down) {
             let failure =
-                Failure::new(Exit::Refused, "nothing was upgraded: a node is not healthy");
+                Failure::new(Exit::Refused, format_args!("{outcome}: a node is not healthy"));
             let failure = problems.iter().map(|it| plain(it)).fold(failure, Failure::detail);
             let others = session.command("upgrade NODE…");
             return Err(failure
@@ -137,10 +141,7 @@ async fn upgrade(
     let (client, host) = (session.client()?, plain(&node.host));
     if args.all {
         // A node that was upgraded before may have failed since.
-        healthy_nodes(args, session).await.map_err(|error| Failure {
-            message: format!("stopped before {host}: a node is not healthy"),
-            ..session.explain(error)
-        })?;
+        healthy_nodes(args, &format!("stopped before {host}"), session).await?;
     }
     let request = UpgradeRequest { source: delivery.source, force: args.force };
     let counter = ByteCounter::default();

@@ -86,7 +86,7 @@ pub enum ReleaseError {
     Unsigned,
     #[error("SHA256SUMS.sig is not a signature of SHA256SUMS by the release key")]
     Signature,
-    #[error("the checksum of the file is not in SHA256SUMS")]
+    #[error("the checksum of the file is not in SHA256SUMS, as that of conductd or a .tar.gz")]
     Checksum,
 }
 
@@ -112,8 +112,11 @@ impl ReleaseKey {
         let signature = BASE64_STANDARD.decode(signature).map_err(|_| ReleaseError::Signature)?;
         let key = UnparsedPublicKey::new(&ED25519, self.0);
         key.verify(checksums.as_bytes(), &signature).map_err(|_| ReleaseError::Signature)?;
-        let mut digests = checksums.lines().filter_map(|line| line.split(' ').next());
-        digests.any(|it| it == file.digest).then_some(()).ok_or(ReleaseError::Checksum)
+        // A release also has scripts and packages, which must not be run as a daemon.
+        let is_daemon = |name: &str| name.ends_with(".tar.gz") || name.ends_with("conductd");
+        let mut lines = checksums.lines().filter_map(|line| line.split_once(' '));
+        let is_listed = lines.any(|(digest, name)| digest == file.digest && is_daemon(name));
+        is_listed.then_some(()).ok_or(ReleaseError::Checksum)
     }
 }
 
@@ -127,13 +130,14 @@ mod tests {
     fn only_a_file_in_the_signed_checksums_is_accepted() {
         let pair = |seed| Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).expect("a key");
         let key: ReleaseKey = BASE64_STANDARD.encode(pair(1).public_key()).parse().expect("a key");
-        let checksums = "aa  one.tar.gz\nbb  two.tar.gz\n";
+        let checksums = "aa  install.sh\nbb  two.tar.gz\n";
         let sign = |seed| Some(BASE64_STANDARD.encode(pair(seed).sign(checksums.as_bytes())));
         let verify = |digest: &str, checksums: &str, signature| {
             let (digest, checksums) = (digest.to_owned(), Some(checksums.to_owned()));
             key.verify(&UpgradeFile { bytes: 1, digest, checksums, signature })
         };
         assert_eq!(verify("bb", checksums, sign(1)), Ok(()));
+        assert_eq!(verify("aa", checksums, sign(1)), Err(ReleaseError::Checksum));
         assert_eq!(verify("b", checksums, sign(1)), Err(ReleaseError::Checksum));
         assert_eq!(verify("bb", checksums, sign(2)), Err(ReleaseError::Signature));
         assert_eq!(verify("cc", "cc  one.tar.gz\n", sign(1)), Err(ReleaseError::Signature));

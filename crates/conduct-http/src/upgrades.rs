@@ -48,26 +48,31 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(State(app): State<App>) -> Result<Json<Vec<NodeVersion>>, ApiError> {
+async fn list(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<Vec<NodeVersion>>, ApiError> {
     let view = app.view().await?;
     let members = view.members.iter().filter(|(_, it)| it.status != Status::Left);
     let nodes: Vec<NodeKey> = members.map(|(key, _)| *key).collect();
     let mut versions = Vec::new();
     for part in nodes.chunks(NODES_AT_ONCE) {
-        versions.extend(join_all(part.iter().map(|node| version(&app, &view, *node))).await);
+        versions
+            .extend(join_all(part.iter().map(|node| version(&app, &caller, &view, *node))).await);
     }
     Ok(Json(versions))
 }
 
 async fn get(
     State(app): State<App>,
+    Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> Result<Json<NodeVersion>, ApiError> {
     let view = app.view().await?;
-    Ok(Json(version(&app, &view, find(&view, &name)?).await))
+    Ok(Json(version(&app, &caller, &view, find(&view, &name)?).await))
 }
 
-async fn version(app: &App, view: &View, node: NodeKey) -> NodeVersion {
+async fn version(app: &App, caller: &Caller, view: &View, node: NodeKey) -> NodeVersion {
     let member = &view.members[&node];
     let answer = match node == view.node || member.status == Status::Alive {
         true => app.programs.version(node).await.map_err(|error| match error {
@@ -76,11 +81,15 @@ async fn version(app: &App, view: &View, node: NodeKey) -> NodeVersion {
         }),
         false => Err(verdict_name(member.status).to_owned()),
     };
-    let own = answer.unwrap_or_else(|problem| NodeVersion {
+    let mut own = answer.unwrap_or_else(|problem| NodeVersion {
         problem: Some(problem),
         running: Program { version: member.build.clone(), digest: String::new() },
         ..NodeVersion::default()
     });
+    // A reason can quote the settings of the node, which may contain passwords.
+    if let Some(upgrade) = own.last_upgrade.as_mut().filter(|_| caller.person.role < Role::Admin) {
+        upgrade.reason.clear();
+    }
     let is_core = member.duty.is_none_or(Duty::is_core);
     NodeVersion { id: node.to_string(), host: host_of(view, node), is_core, ..own }
 }
