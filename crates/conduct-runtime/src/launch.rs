@@ -348,6 +348,8 @@ impl Launcher<'_> {
             .arg("shim")
             .arg(folder.path())
             .current_dir("/")
+            // With this variable of systemd, runc waits for a container to report itself as ready.
+            .env_remove("NOTIFY_SOCKET")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(log);
