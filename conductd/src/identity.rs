@@ -119,15 +119,20 @@ impl Keys {
         authority.ok_or_else(|| KeysError::NoAuthority(self.0.clone()))
     }
 
+    pub(crate) fn refuse_existing(&self) -> Result<(), KeysError> {
+        match self.read(NODE_KEY)?.is_some() || self.read(AUTHORITY_KEY)?.is_some() {
+            true => Err(KeysError::Exists(self.0.clone())),
+            false => Ok(()),
+        }
+    }
+
     /// Creates a node of this authority, and stores the authority beside it unless it is an agent.
     pub(crate) fn create_node(
         &self,
         authority: &Authority,
         names: &[String],
     ) -> Result<Identity, KeysError> {
-        if self.read(NODE_KEY)?.is_some() || self.read(AUTHORITY_KEY)?.is_some() {
-            return Err(KeysError::Exists(self.0.clone()));
-        }
+        self.refuse_existing()?;
         let identity = authority.create_node_named(names).map_err(self.unusable())?;
         if identity.is_core() {
             self.write(AUTHORITY_CERTIFICATE, &authority.certificate_pem())?;

@@ -23,6 +23,8 @@ use crate::secrets_key::SecretsKey;
 use crate::state_dir::{DiskError, create_folder, open_file, replace_file, sync_folder};
 
 pub(crate) const TOKEN_LIFE_MAX: Span = Span::secs(60 * 60);
+/// How many nodes can join with one token.
+pub(crate) const TOKEN_NODES_MAX: u8 = 100;
 /// Tokens are kept so much longer, so that a second use is refused with the true reason.
 const TOKEN_MEMORY: Span = Span::secs(24 * 60 * 60);
 
@@ -35,7 +37,8 @@ const ADDRESSES_MAX: usize = 1024;
 /// The folder `tokens` below the state folder: a file for each token, named by the digest of its
 /// secret, with the time of its expiry. `conductd token` writes it, a running daemon reads it.
 ///
-/// A used token is renamed. Of two joiners with the same token only one finds a file to rename.
+/// A token for several nodes has a file for each. A used file is renamed, and of two joiners only one
+/// can rename it.
 #[derive(Debug, Clone)]
 pub(crate) struct Tokens(PathBuf);
 
@@ -48,6 +51,7 @@ impl Tokens {
         &self,
         cluster: Digest,
         life: Span,
+        nodes: u8,
         now: Wall,
     ) -> Result<JoinToken, DiskError> {
         create_folder(&self.0)?;
@@ -60,22 +64,22 @@ impl Tokens {
             secret,
             expires: Wall::from_millis(now.as_millis() + life.as_millis()),
         };
-        let path = self.path(&secret);
-        let mut file = open_file(&path)?;
-        write!(file, "{}", token.expires.as_millis())
-            .and_then(|()| file.sync_all())
-            .map_err(DiskError::at("write", &path))?;
+        for path in self.paths(&secret).take(nodes.into()) {
+            let mut file = open_file(&path)?;
+            write!(file, "{}", token.expires.as_millis())
+                .and_then(|()| file.sync_all())
+                .map_err(DiskError::at("write", &path))?;
+        }
         sync_folder(&self.0)?;
         Ok(token)
     }
 
     /// Whether a node could join with this secret now.
     fn check(&self, secret: &[u8; 32], now: Wall) -> Result<(), JoinRefusal> {
-        let path = self.path(secret);
-        match expiry(&path) {
+        match self.paths(secret).find_map(|path| expiry(&path)) {
             Some(expires) if expires < now => Err(JoinRefusal::Expired),
             Some(_) => Ok(()),
-            None if used(&path).exists() => Err(JoinRefusal::Used),
+            None if self.paths(secret).any(|path| used(&path).exists()) => Err(JoinRefusal::Used),
             None => Err(JoinRefusal::Unknown),
         }
     }
@@ -83,16 +87,22 @@ impl Tokens {
     /// Uses a token up. That is on disk before anybody is accepted by it.
     fn redeem(&self, secret: &[u8; 32], now: Wall) -> Result<(), JoinRefusal> {
         self.check(secret, now)?;
-        let path = self.path(secret);
-        fs::rename(&path, used(&path)).map_err(|_| JoinRefusal::Used)?;
+        if !self.paths(secret).any(|path| fs::rename(&path, used(&path)).is_ok()) {
+            return Err(JoinRefusal::Used);
+        }
         sync_folder(&self.0).map_err(|error| {
             tracing::error!(%error, "join token not marked as used");
             JoinRefusal::Used
         })
     }
 
-    fn path(&self, secret: &[u8; 32]) -> PathBuf {
-        self.0.join(Digest::of(secret).to_string())
+    /// All files that a token can have.
+    fn paths(&self, secret: &[u8; 32]) -> impl Iterator<Item = PathBuf> {
+        let digest = Digest::of(secret);
+        (1..=TOKEN_NODES_MAX).map(move |number| match number {
+            1 => self.0.join(digest.to_string()),
+            number => self.0.join(format!("{digest}-{number}")),
+        })
     }
 
     fn remove_expired(&self, now: Wall) -> Result<(), DiskError> {
@@ -291,7 +301,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let tokens = Tokens::of(folder.path());
         let create = |now| {
-            let token = tokens.create(Digest::of(b"cluster"), TOKEN_LIFE_MAX, now);
+            let token = tokens.create(Digest::of(b"cluster"), TOKEN_LIFE_MAX, 1, now);
             token.unwrap().secret
         };
         let secret = create(NOW);
@@ -306,6 +316,19 @@ mod tests {
         let forgotten = tokens.check(&secret, later(3600));
         assert_eq!(forgotten, Err(JoinRefusal::Unknown));
         assert_eq!(tokens.check(&younger, later(3600)), Ok(()));
+    }
+
+    #[test]
+    fn a_token_for_three_nodes_admits_three_of_those_that_come_at_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let tokens = Tokens::of(folder.path());
+        let secret = tokens.create(Digest::of(b"cluster"), TOKEN_LIFE_MAX, 3, NOW).unwrap().secret;
+        let admitted = std::thread::scope(|scope| {
+            let joiners = [(); 8].map(|()| scope.spawn(|| tokens.redeem(&secret, NOW)));
+            joiners.into_iter().filter_map(|it| it.join().unwrap().ok()).count()
+        });
+        assert_eq!(admitted, 3);
+        assert_eq!(tokens.check(&secret, NOW), Err(JoinRefusal::Used));
     }
 
     #[test]

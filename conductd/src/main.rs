@@ -1,6 +1,7 @@
 //! `conductd`: one node of a cluster. Each command has its file in `commands`; `conductd run` starts in
 //! `commands/run.rs`.
 
+mod addresses;
 mod admin;
 mod archives;
 mod audit;
@@ -26,6 +27,7 @@ mod runtime;
 mod secrets;
 mod secrets_key;
 mod servers;
+mod service;
 mod service_addresses;
 mod settings;
 mod snapshots;

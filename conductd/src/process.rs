@@ -1,13 +1,14 @@
 //! The program as a process: output, signals, the watchdog, the service manager.
 
-use std::io::{self, Write};
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::io::{self, IoSlice, Write};
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Keeps keys and secrets out of core dumps. Shims and instances inherit this.
@@ -130,23 +131,52 @@ impl Watchdog {
 /// Tells systemd a state such as `READY=1`, if it has started this process.
 pub(crate) fn notify_service_manager(state: &str) {
     if let Some(path) = std::env::var_os("NOTIFY_SOCKET")
-        && let Err(error) = notify(state, path.as_encoded_bytes())
+        && let Err(error) = notify(state, &[], path.as_encoded_bytes())
     {
         tracing::debug!(%error, state, "service manager not notified");
     }
 }
 
-fn notify(state: &str, path: &[u8]) -> io::Result<()> {
+/// Gives systemd a socket for the next start. It closes the socket if the service stays stopped.
+pub(crate) fn store_socket(name: &str, socket: RawFd) -> io::Result<()> {
+    std::env::var_os("NOTIFY_SOCKET").map_or(Ok(()), |path| {
+        notify(&format!("FDSTORE=1\nFDNAME={name}"), &[socket], path.as_encoded_bytes())
+    })
+}
+
+/// The sockets that the daemon before has given to systemd. From now on only this process has them.
+pub(crate) fn take_stored_sockets() -> Vec<(String, RawFd)> {
+    const FIRST_DESCRIPTOR: RawFd = 3;
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    if variable("LISTEN_PID") != std::process::id().to_string() {
+        return Vec::new();
+    }
+    let names = variable("LISTEN_FDNAMES");
+    let names = names.split(':').take(variable("LISTEN_FDS").parse().unwrap_or(0));
+    let sockets: Vec<_> = names.map(str::to_owned).zip(FIRST_DESCRIPTOR..).collect();
+    for (name, _) in &sockets {
+        notify_service_manager(&format!("FDSTOREREMOVE=1\nFDNAME={name}"));
+    }
+    sockets
+}
+
+fn notify(state: &str, descriptors: &[RawFd], path: &[u8]) -> io::Result<()> {
     let address = match path.strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
-        None => SocketAddr::from_pathname(std::str::from_utf8(path).map_err(io::Error::other)?)?,
+        Some(name) => UnixAddr::new_abstract(name)?,
+        None => UnixAddr::new(path)?,
     };
     let socket = UnixDatagram::unbound()?;
-    socket.send_to_addr(state.as_bytes(), &address).map(drop)
+    let rights = (!descriptors.is_empty()).then_some(ControlMessage::ScmRights(descriptors));
+    let text = [IoSlice::new(state.as_bytes())];
+    sendmsg(socket.as_raw_fd(), &text, rights.as_slice(), MsgFlags::empty(), Some(&address))?;
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::SocketAddr;
+
     use super::*;
 
     #[test]
@@ -185,7 +215,7 @@ mod tests {
             (UnixDatagram::bind(&path), path.display().to_string()),
             (UnixDatagram::bind_addr(&abstract_address), format!("@{name}")),
         ] {
-            notify("READY=1", address.as_bytes()).unwrap();
+            notify("READY=1", &[], address.as_bytes()).unwrap();
             let mut received = [0; 16];
             let length = manager.unwrap().recv(&mut received).unwrap();
             assert_eq!(&received[..length], b"READY=1");

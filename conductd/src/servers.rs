@@ -2,12 +2,13 @@
 //! on them, the ingress, and the sockets for administrators.
 
 use std::collections::BTreeSet;
+use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::num::NonZeroU16;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use conduct_http::{AdminSocket, NodeHandle, Services, exposed_endpoints, random_id};
@@ -24,6 +25,7 @@ use tokio_util::task::TaskTracker;
 use crate::admin::{self, AdminServer};
 use crate::audit::Audit;
 use crate::identity::ServerIdentity;
+use crate::process::{store_socket, take_stored_sockets};
 use crate::settings::Settings;
 
 /// How long callers may take to get their answers when the daemon ends.
@@ -31,6 +33,9 @@ const ANSWERS_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The socket through which `conduct` reaches the daemon on the same machine.
 pub(crate) const CONTROL_SOCKET: &str = "control.sock";
+
+/// How long systemd may take to close its copy of a socket that the new settings replace.
+const RELEASE_TIME_MAX: Duration = Duration::from_secs(3);
 
 pub(crate) struct Servers {
     http: Arc<conduct_http::Server>,
@@ -137,6 +142,20 @@ impl Servers {
     }
 }
 
+/// Calls the control API of the daemon of a state folder. Returns the body of a successful response.
+pub(crate) fn get_from_daemon(state_dir: &Path, path: &str) -> anyhow::Result<String> {
+    const TIME_MAX: Duration = Duration::from_secs(5);
+    let socket = conduct_runtime::socket::connect(&state_dir.join(CONTROL_SOCKET));
+    let mut socket = socket.context("the daemon does not answer")?;
+    socket.set_read_timeout(Some(TIME_MAX))?;
+    write!(socket, "GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n")?;
+    let mut response = String::new();
+    socket.read_to_string(&mut response).context("the daemon does not answer")?;
+    let (head, body) = response.split_once("\r\n\r\n").context("the daemon does not answer")?;
+    anyhow::ensure!(head.split(' ').nth(1) == Some("200"), "{}", body.trim());
+    Ok(body.to_owned())
+}
+
 /// The cluster does not need this server, so a port in use must not fail an upgrade.
 fn open_statsd(address: SocketAddr) -> Option<tokio::net::UdpSocket> {
     let socket =
@@ -240,8 +259,8 @@ pub(crate) const SOCKETS_VARIABLE: &str = "CONDUCT_SOCKETS";
 /// The names of sockets for TCP ports of bundles begin with this.
 const PORT: &str = "port-";
 
-/// The sockets that callers connect to. During an upgrade they stay open, and callers wait in the
-/// kernel's queue until the next program accepts them.
+/// The sockets that callers connect to. During an upgrade, and a restart by systemd, they stay open, and
+/// callers wait in the kernel's queue until the next program accepts them.
 #[derive(Debug)]
 pub(crate) struct Sockets {
     control: TcpListener,
@@ -279,14 +298,21 @@ impl Sockets {
     /// Takes over the sockets of the program before, and opens the others.
     pub(crate) fn open(settings: &Settings) -> anyhow::Result<Sockets> {
         let variable = std::env::var(SOCKETS_VARIABLE).unwrap_or_default();
-        let mut inherited = Inherited::parse(&variable, std::process::id()).unwrap_or_default();
+        // After an upgrade, the variables of systemd are left over from the first program.
+        let mut inherited = Inherited::parse(&variable, std::process::id())
+            .unwrap_or_else(|| Inherited(take_stored_sockets()));
+        let patience = if inherited.0.is_empty() { Duration::ZERO } else { RELEASE_TIME_MAX };
         let mut open = |name: &str, purpose: &str, ip: IpAddr, port: u16| {
             let address = SocketAddr::new(ip, port);
-            match inherited.take(name) {
-                Some(listener) if is_at(&listener, address) => Ok(listener),
-                _ => conduct_listener::bind(address)
-                    .with_context(|| format!("could not open {address} for the {purpose}")),
+            if let Some(listener) = inherited.take(name).filter(|it| is_at(it, address)) {
+                return Ok(listener);
             }
+            let bound = conduct_listener::bind(address).or_else(|_| {
+                // The port may have had another purpose before.
+                inherited.close_all();
+                bind_within(address, patience)
+            });
+            bound.with_context(|| format!("could not open {address} for the {purpose}"))
         };
         let control = open("control", "control API", settings.control_ip, settings.control_port)?;
         let ip = settings.local_ip();
@@ -316,11 +342,22 @@ impl Sockets {
     /// [`SOCKETS_VARIABLE`] for it.
     pub(crate) fn keep_open(&self) -> nix::Result<String> {
         let mut parts = Vec::new();
-        let mut keep = |name: &str, listener: &TcpListener| {
+        self.each(|name, listener| {
             fcntl(listener, FcntlArg::F_SETFD(FdFlag::empty()))?;
             parts.push(format!("{name}={}", listener.as_raw_fd()));
             Ok::<(), nix::Error>(())
-        };
+        })?;
+        Ok(format!("{}:{}", std::process::id(), parts.join(",")))
+    }
+
+    /// Keeps the sockets open for the next process, if systemd restarts the service.
+    pub(crate) fn store(&self) {
+        if let Err(error) = self.each(|name, listener| store_socket(name, listener.as_raw_fd())) {
+            tracing::warn!(%error, "ports not handed to the service manager");
+        }
+    }
+
+    fn each<E>(&self, mut keep: impl FnMut(&str, &TcpListener) -> Result<(), E>) -> Result<(), E> {
         keep("control", &self.control)?;
         keep("status", &self.status)?;
         keep("locator", &self.locator)?;
@@ -333,7 +370,19 @@ impl Sockets {
             let ports = &ingress.ports;
             ports.each(|port, listener| keep(&format!("{PORT}{port}"), listener))?;
         }
-        Ok(format!("{}:{}", std::process::id(), parts.join(",")))
+        Ok(())
+    }
+}
+
+fn bind_within(address: SocketAddr, patience: Duration) -> std::io::Result<TcpListener> {
+    let deadline = Instant::now() + patience;
+    loop {
+        match conduct_listener::bind(address) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            bound => return bound,
+        }
     }
 }
 

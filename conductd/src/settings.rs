@@ -20,6 +20,9 @@ use nix::ifaddrs::getifaddrs;
 /// Every setting with its default, and what it is for. `docs/reference/settings.md` is made of it.
 const REFERENCE: &str = include_str!("reference.conf");
 
+/// The settings of the node that runs as the service of this machine.
+pub(crate) const MACHINE_FILE: &str = "/etc/conduct.conf";
+
 const FILE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Dates in certificates are whole seconds.
@@ -249,7 +252,7 @@ fn did_you_mean(nearest: &Option<String>) -> String {
 
 #[derive(clap::Args)]
 pub(crate) struct SettingsArgs {
-    /// Read settings from this file
+    /// Read settings from this file [default: /etc/conduct.conf, unless conduct.state-dir is given]
     #[arg(
         long,
         global = true,
@@ -264,9 +267,19 @@ pub(crate) struct SettingsArgs {
 }
 
 impl SettingsArgs {
+    /// Whether the command is about the service of this machine. Other nodes, such as those of a
+    /// sandbox, have their own file or state folder, and must not get its settings.
+    pub(crate) fn means_this_machine(&self) -> bool {
+        let names_folder = std::env::var_os("CONDUCT_STATE_DIR").is_some()
+            || self.overrides.iter().any(|it| it.contains("state-dir"));
+        self.config.as_ref().map_or(!names_folder, |file| file == Path::new(MACHINE_FILE))
+    }
+
     pub(crate) fn sources(&self) -> Sources {
+        let machine = Some(PathBuf::from(MACHINE_FILE));
+        let machine = machine.filter(|file| self.means_this_machine() && file.exists());
         Sources {
-            file: self.config.clone(),
+            file: self.config.clone().or(machine),
             environment: std::env::vars().collect(),
             overrides: self.overrides.clone(),
         }
@@ -312,6 +325,24 @@ impl Sources {
         refuse_unknown(value.as_object()?, "")?;
         Ok(Effective(value))
     }
+
+    /// Lines for a settings file with the effect of the environment and the command line.
+    pub(crate) fn lines_beside_file(&self) -> Result<Vec<String>, SettingsError> {
+        let effective = self.read()?;
+        let is_given = |setting: &Setting| {
+            let own = format!("{}.", setting.path);
+            let mut paths = self.overrides.iter().filter_map(|it| it.split_once('='));
+            self.environment.iter().any(|(name, _)| *name == setting.variable())
+                || paths.any(|(path, _)| {
+                    let path = format!("{}.", path.trim());
+                    own.starts_with(&path) || path.starts_with(&own)
+                })
+        };
+        let given = all().filter(|it| is_given(it) && !effective.is_default(it.path));
+        given
+            .map(|it| Ok(format!("{} = {}", it.path, effective.value(it.path)?.to_line())))
+            .collect()
+    }
 }
 
 fn read_file(path: &Path, limits: &Limits) -> Result<Document, SettingsError> {
@@ -356,6 +387,11 @@ fn origin(value: &Value) -> String {
 const SWITCH: &[(&str, bool)] = &[("on", true), ("off", false), ("true", true), ("false", false)];
 
 impl Effective {
+    /// Whether nobody has set this setting.
+    pub(crate) fn is_default(&self, path: &str) -> bool {
+        self.0.at(path).is_some_and(|value| origin(value) == DEFAULTS)
+    }
+
     /// Path, value and origin of every setting.
     pub(crate) fn lines(&self) -> Result<Vec<[String; 3]>, SettingsError> {
         all()
@@ -714,6 +750,25 @@ mod tests {
         assert_eq!(settings.archive_bytes_max, 1 << 30);
         assert_eq!(settings.endpoint_ports, 10000..=10999);
         assert!(settings.ingress.is_none());
+    }
+
+    #[test]
+    fn options_and_variables_become_lines_of_a_file() {
+        let sources = Sources {
+            file: None,
+            environment: vec![("CONDUCT_DUTY".to_owned(), "core".to_owned())],
+            overrides: ["conduct.ip=10.0.0.1", "conduct.log={level=debug}"]
+                .map(String::from)
+                .into(),
+        };
+        assert_eq!(
+            sources.lines_beside_file().unwrap(),
+            [
+                r#"conduct.ip = "10.0.0.1""#,
+                r#"conduct.duty = "core""#,
+                r#"conduct.log.level = "debug""#
+            ]
+        );
     }
 
     #[test]

@@ -20,13 +20,14 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use conduct_model::Digest;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::statvfs::statvfs;
+use nix::unistd::{Gid, Uid, getegid, geteuid, setegid, seteuid};
 
 /// Only the daemon's user may read the state.
 const FOLDER_MODE: u32 = 0o700;
@@ -98,6 +99,23 @@ pub(crate) fn daemon_pid(path: &Path) -> Result<Option<u32>, DiskError> {
     }
     let text = fs::read_to_string(&path).map_err(DiskError::at("read", &path))?;
     Ok(text.trim().parse().ok())
+}
+
+/// Lets root write into the state folder of a daemon without root, so that the daemon can read the files.
+pub(crate) fn as_owner<T>(
+    path: &Path,
+    write: impl FnOnce() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let (user, group) = (geteuid(), getegid());
+    let Some(folder) = fs::metadata(path).ok().filter(|it| user.is_root() && it.uid() != 0) else {
+        return write();
+    };
+    setegid(Gid::from_raw(folder.gid()))?;
+    seteuid(Uid::from_raw(folder.uid()))?;
+    let written = write();
+    seteuid(user)?;
+    setegid(group)?;
+    written
 }
 
 /// Creates a folder, and those above it, that only the daemon's user may read.

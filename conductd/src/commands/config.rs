@@ -32,8 +32,9 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
 fn reference() -> String {
     let mut page = String::from(
         "# Settings of `conductd`\n\n\
-         Settings are read from a HOCON file (`--config FILE`), the environment, and the command \
-         line (`-Dsetting=value`); the later wins. `conductd config` shows the current ones and \
+         Settings are read from a HOCON file (`--config FILE`, by default `/etc/conduct.conf`), the \
+         environment, and the command line (`-Dsetting=value`); the later wins. \
+         `conductd config` shows the current ones and \
          where each was set. Unknown settings are errors. `conductd reload` applies a changed file, \
          except for the settings that need a restart.\n\n\
          | setting | default | environment | meaning |\n|---|---|---|---|\n",

@@ -1,12 +1,15 @@
-//! Each check changes nothing and takes less than a second.
+//! Each check leaves the machine as it was, and waits for the network for at most a few seconds.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::io::{ErrorKind, Write};
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use conduct_api::{Agent, Members, UniqueAddress, paths};
 use conduct_model::Wall;
 use conduct_net::Validity;
 use conduct_node::Duty;
@@ -18,11 +21,14 @@ use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::{Uid, geteuid};
 use serde::Serialize;
 
+use crate::addresses::missing_address;
 use crate::clock;
 use crate::identity::{Keys, KeysError};
 use crate::joining::read_seeds;
 use crate::process::stdout;
 use crate::runtime::isolation_gap;
+use crate::servers::get_from_daemon;
+use crate::service;
 use crate::settings::Settings;
 use crate::settings::SettingsArgs;
 use crate::snapshots::find_restic;
@@ -34,7 +40,17 @@ const DISK_BYTES_MIN: u64 = GIB;
 const OPEN_FILES_MIN: u64 = 4096;
 /// A clock with an earlier date was never set.
 const MILLIS_2025: u64 = 1_735_689_600_000;
-const REFUSAL_TIME_MAX: Duration = Duration::from_millis(300);
+/// Isolation needs `mount_setattr`.
+const KERNEL_MIN: (u32, u32) = (5, 12);
+/// Each change of the cluster waits for a sync on a quorum.
+const SYNC_TIME_MAX: Duration = Duration::from_millis(50);
+const SYNCS: usize = 9;
+/// Dates in HTTP are whole seconds.
+const CLOCK_OFFSET_SECONDS_MAX: i64 = 3;
+const ANSWER_TIME_MAX: Duration = Duration::from_millis(2100);
+/// A single datagram may get lost.
+const DATAGRAMS: u32 = 3;
+const PEERS_MAX: usize = 64;
 
 /// Check this machine and these settings for problems
 #[derive(clap::Args)]
@@ -84,7 +100,7 @@ fn error(subject: &'static str, text: impl Into<String>) -> Finding {
 }
 
 pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
-    let findings = check(&settings.read()?);
+    let findings = check(&settings.read()?, settings.means_this_machine());
     match args.output {
         Format::Json => writeln!(stdout(), "{}", serde_json::to_string_pretty(&findings)?)?,
         Format::Table => stdout().write_all(table(&findings).as_bytes())?,
@@ -112,34 +128,63 @@ fn table(findings: &[Finding]) -> String {
     text
 }
 
-fn check(settings: &Settings) -> Vec<Finding> {
+/// For a machine that is about to become a node: prints the warnings, and fails on errors.
+pub(super) fn check_before_setup(settings: &Settings) -> anyhow::Result<()> {
+    let mut findings = check_machine(settings);
+    findings.extend(check_ports(settings));
+    let of = |severity| findings.iter().filter(move |it| it.severity == severity);
+    let errors: String = of(Severity::Error).map(|it| format!("\n  {}", it.text)).collect();
+    anyhow::ensure!(errors.is_empty(), "this machine cannot be a node yet:{errors}");
+    for it in of(Severity::Warning) {
+        writeln!(io::stderr(), "warning: {}: {}", it.subject, it.text)?;
+    }
+    Ok(())
+}
+
+/// What does not depend on keys, a daemon, or other machines.
+fn check_machine(settings: &Settings) -> Vec<Finding> {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let mut findings = vec![
+        check_kernel(release.trim()),
+        check_folder(settings),
+        check_disk(settings),
+        check_syncs(settings),
+        check_clock(),
+        check_control_groups(),
+        check_isolation(settings),
+        check_network(settings),
+    ];
+    findings.extend(check_component_kinds(settings));
+    findings
+}
+
+fn check(settings: &Settings, is_service: bool) -> Vec<Finding> {
     let pid = daemon_pid(&settings.state_dir);
-    let is_running = matches!(pid, Ok(Some(_)));
+    let running = pid.as_ref().ok().copied().flatten();
     let mut findings = vec![match pid {
         Ok(Some(pid)) => ok("daemon", format!("runs as process {pid}")),
         Ok(None) => ok("daemon", "does not run on this state folder"),
         Err(reason) => error("daemon", reason.to_string()),
     }];
+    findings.extend(is_service.then(service::is_enabled).flatten().map(|it| match it {
+        true => ok("service", "starts at boot"),
+        false => warning("service", "does not start at boot; on a node: systemctl enable conductd"),
+    }));
     findings.extend(check_keys(settings));
+    findings.extend(check_machine(settings));
     findings.extend([
-        check_folder(settings),
-        check_disk(settings),
-        check_clock(),
-        check_open_files(),
-        check_control_groups(),
-        check_isolation(settings),
-        check_network(settings),
+        check_open_files(running),
+        check_dns(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default(), 53),
         check_volumes(),
         match find_restic(&settings.restic) {
             Ok(program) => ok("snapshots", format!("are taken by {}", program.display())),
             Err(why) => warning("snapshots", why.to_string()),
         },
     ]);
-    if !is_running {
+    if running.is_none() {
         findings.extend(check_ports(settings));
     }
-    findings.extend(check_seeds(settings));
-    findings.extend(check_component_kinds(settings));
+    findings.extend(check_peers(settings));
     findings
 }
 
@@ -225,10 +270,54 @@ fn check_volumes() -> Finding {
     }
 }
 
+fn check_kernel(release: &str) -> Finding {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|it| it.parse().ok());
+    let (major, minor) = KERNEL_MIN;
+    match numbers.next().flatten().zip(numbers.next().flatten()) {
+        Some(version) if version >= KERNEL_MIN => ok("kernel", format!("Linux {release}")),
+        _ => warning(
+            "kernel",
+            format!("Linux {release} cannot isolate instances: install {major}.{minor} or newer"),
+        ),
+    }
+}
+
+/// The state folder, or the folder in which it will be created.
+fn nearest_folder(settings: &Settings) -> &Path {
+    settings.state_dir.ancestors().find(|it| it.exists()).unwrap_or(&settings.state_dir)
+}
+
+fn check_syncs(settings: &Settings) -> Finding {
+    let measure = || {
+        let mut file = tempfile::tempfile_in(nearest_folder(settings))?;
+        let mut times = [Duration::ZERO; SYNCS];
+        for time in &mut times {
+            let begin = Instant::now();
+            file.write_all(&[1; 4096]).and_then(|()| file.sync_data())?;
+            *time = begin.elapsed();
+        }
+        times.sort();
+        io::Result::Ok(times[SYNCS / 2])
+    };
+    measure().map_or_else(
+        |reason| warning("disk", format!("could not measure its speed: {reason}")),
+        judge_sync,
+    )
+}
+
+fn judge_sync(time: Duration) -> Finding {
+    let text = format!("a write is on the disk after {:.1} ms", time.as_secs_f64() * 1000.0);
+    match time > SYNC_TIME_MAX {
+        true => warning(
+            "disk",
+            text + ", and each change waits for that: put the state folder on an SSD",
+        ),
+        false => ok("disk", text),
+    }
+}
+
 fn check_disk(settings: &Settings) -> Finding {
-    let mut existing = settings.state_dir.ancestors().filter(|it| it.exists());
-    let folder = existing.next().unwrap_or(&settings.state_dir);
-    match free_bytes(folder) {
+    match free_bytes(nearest_folder(settings)) {
         Err(reason) => error("disk", reason.to_string()),
         Ok(free) => {
             let text = format!("{:.1} GiB free", free as f64 / GIB as f64);
@@ -250,13 +339,19 @@ fn check_clock() -> Finding {
     }
 }
 
-fn check_open_files() -> Finding {
-    match getrlimit(Resource::RLIMIT_NOFILE) {
-        Ok((limit, _)) if limit < OPEN_FILES_MIN => warning(
+/// A running daemon has the limit of its service, and not that of this shell.
+fn check_open_files(daemon: Option<u32>) -> Finding {
+    let of_daemon = daemon.and_then(|pid| {
+        let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
+        let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
+        line.split_whitespace().next()?.parse().ok()
+    });
+    match of_daemon.map_or_else(|| getrlimit(Resource::RLIMIT_NOFILE).map(|it| it.0), Ok) {
+        Ok(limit) if limit < OPEN_FILES_MIN => warning(
             "files",
             format!("only {limit} can be open at once; raise it to {OPEN_FILES_MIN}: ulimit -n"),
         ),
-        Ok((limit, _)) => ok("files", format!("{limit} can be open at once")),
+        Ok(limit) => ok("files", format!("{limit} can be open at once")),
         Err(reason) => warning("files", format!("could not read the limit: {reason}")),
     }
 }
@@ -337,60 +432,168 @@ fn check_network(settings: &Settings) -> Finding {
 }
 
 fn check_ports(settings: &Settings) -> Vec<Finding> {
+    if let Some(ip) = missing_address(settings) {
+        let text =
+            format!("this machine does not have the address {ip}; `ip address` lists its own");
+        return vec![error("ports", text)];
+    }
     let tcp = |purpose, ip, port| {
         let address = SocketAddr::new(ip, port);
         check_port(purpose, address, TcpListener::bind(address).map(drop))
     };
     let cluster = settings.cluster_address();
-    vec![
+    let mut findings = vec![
         tcp("control API", settings.control_ip, settings.control_port),
         tcp("status service", settings.local_ip(), settings.status_port),
         tcp("service locator", settings.local_ip(), settings.locator_port),
         tcp("DNS server", settings.dns_address().ip(), settings.dns_port),
         tcp("streams between nodes", cluster.ip(), cluster.port()),
         check_port("cluster", cluster, UdpSocket::bind(cluster).map(drop)),
-    ]
+    ];
+    if let Some(ingress) = &settings.ingress {
+        let ports = [ingress.port, ingress.status_port].into_iter().chain(ingress.https_port);
+        findings.extend(ports.map(|port| tcp("ingress", ingress.ip, port)));
+    }
+    findings
 }
 
-fn check_port(purpose: &str, address: SocketAddr, bound: std::io::Result<()>) -> Finding {
+fn check_port(purpose: &str, address: SocketAddr, bound: io::Result<()>) -> Finding {
     match bound {
         Ok(()) => ok("ports", format!("{address} is free for the {purpose}")),
+        Err(reason) if reason.kind() == ErrorKind::AddrInUse => error(
+            "ports",
+            format!(
+                "{address} for the {purpose} is in use; `ss -tulpn` shows the program: stop it, or \
+                 set another port"
+            ),
+        ),
         Err(reason) => error("ports", format!("{address} for the {purpose}: {reason}")),
     }
 }
 
-fn check_seeds(settings: &Settings) -> Vec<Finding> {
-    let mut seeds = settings.seeds.clone();
-    if seeds.is_empty() {
-        match read_seeds(&settings.state_dir) {
-            Ok(stored) => seeds = stored,
-            Err(reason) => return vec![error("seeds", reason.to_string())],
-        }
-    }
-    let own = settings.cluster_address();
-    seeds.retain(|seed| *seed != own);
-    let check = |seed| match probe(own, seed) {
-        Ok(()) => ok("seeds", format!("{seed} does not refuse packets")),
-        Err(reason) if reason.kind() == ErrorKind::ConnectionRefused => {
-            warning("seeds", format!("no daemon runs at {seed}"))
-        }
-        Err(reason) => warning("seeds", format!("{seed}: {reason}")),
+/// Asks the name servers of the machine for the servers of the root zone.
+fn check_dns(resolv_conf: &str, port: u16) -> Finding {
+    const QUERY: &[u8] = &[0xc0, 0xde, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+    const EFFECT: &str =
+        "instances, log targets and notifiers cannot use names outside the cluster";
+    let servers = resolv_conf.lines().filter_map(|line| line.strip_prefix("nameserver"));
+    let mut servers = servers.filter_map(|it| it.split_whitespace().next()?.parse::<IpAddr>().ok());
+    let Some(first) = servers.next() else {
+        return warning("dns", format!("/etc/resolv.conf has no nameserver: {EFFECT}"));
     };
-    seeds.into_iter().map(check).collect()
+    let own = crate::addresses::address_towards(first);
+    match own.and_then(|own| exchange(own, SocketAddr::new(first, port), QUERY)) {
+        Ok(()) => ok("dns", format!("the name server {first} answers")),
+        Err(_) => warning(
+            "dns",
+            format!("the name server {first} does not answer: {EFFECT}; check /etc/resolv.conf"),
+        ),
+    }
 }
 
-/// Sends a byte that daemons ignore. A host without a daemon refuses it.
-fn probe(own: SocketAddr, seed: SocketAddr) -> std::io::Result<()> {
-    let socket = UdpSocket::bind((own.ip(), 0))?;
-    socket.connect(seed)?;
-    socket.set_read_timeout(Some(REFUSAL_TIME_MAX))?;
-    socket.send(&[0])?;
-    match socket.recv(&mut [0; 16]) {
-        Err(reason) if matches!(reason.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-            Ok(())
-        }
-        received => received.map(drop),
+/// The members that the daemon knows, or else those that it would start with.
+fn find_peers(settings: &Settings) -> anyhow::Result<BTreeSet<SocketAddr>> {
+    let folder = &settings.state_dir;
+    let Ok(members) = get_from_daemon(folder, paths::MEMBERS) else {
+        return Ok(settings.seeds.iter().copied().chain(read_seeds(folder)?).collect());
+    };
+    let members = serde_json::from_str::<Members>(&members)?.members.into_iter();
+    let agents: Vec<Agent> = serde_json::from_str(&get_from_daemon(folder, paths::AGENTS)?)?;
+    let all = members.filter(|it| it.verdict != "left").map(|it| it.node.address);
+    let all = all.chain(agents.into_iter().map(|it| it.address));
+    Ok(all.filter_map(|uri| UniqueAddress::authority(&uri).parse().ok()).collect())
+}
+
+fn check_peers(settings: &Settings) -> Vec<Finding> {
+    let mut peers = match find_peers(settings) {
+        Ok(peers) => peers,
+        Err(reason) => return vec![error("peers", format!("{reason:#}"))],
+    };
+    peers.remove(&settings.cluster_address());
+    let check = |peer: SocketAddr| {
+        let udp = exchange(settings.ip, peer, &quic_probe());
+        let tcp = TcpStream::connect_timeout(&peer, ANSWER_TIME_MAX).map(drop);
+        let is_up = udp.is_ok() || tcp.is_ok();
+        let control = SocketAddr::new(peer.ip(), settings.control_port);
+        let offset = is_up.then(|| clock_offset(control)).flatten();
+        [judge_peer(peer, udp, tcp)].into_iter().chain(offset.map(|it| judge_offset(peer, it)))
+    };
+    let mut findings: Vec<Finding> = std::thread::scope(|scope| {
+        let checks = peers.iter().take(PEERS_MAX).map(|peer| scope.spawn(|| check(*peer)));
+        let checks: Vec<_> = checks.collect();
+        checks.into_iter().flat_map(|it| it.join().expect("a check does not panic")).collect()
+    });
+    if peers.len() > PEERS_MAX {
+        findings.push(ok("peers", format!("{} more were not checked", peers.len() - PEERS_MAX)));
     }
+    findings
+}
+
+fn judge_peer(peer: SocketAddr, udp: io::Result<()>, tcp: io::Result<()>) -> Finding {
+    const SUBJECT: &str = "peers";
+    let (ip, port) = (peer.ip(), peer.port());
+    let blocked = |protocol| {
+        let text = format!("a firewall blocks {protocol} to {peer}: allow port {port} on {ip}");
+        error(SUBJECT, text + " for all nodes")
+    };
+    match (udp, tcp) {
+        (Ok(()), Ok(())) => ok(SUBJECT, format!("{peer} answers by UDP and TCP")),
+        (Ok(()), Err(_)) => blocked("TCP"),
+        (Err(_), Ok(())) => blocked("UDP"),
+        (Err(_), Err(reason)) if reason.kind() == ErrorKind::ConnectionRefused => {
+            warning(SUBJECT, format!("no daemon runs at {peer}, or a firewall rejects its port"))
+        }
+        (Err(_), Err(_)) => warning(
+            SUBJECT,
+            format!(
+                "{ip} does not answer: it is off, or a firewall blocks UDP and TCP to port {port}"
+            ),
+        ),
+    }
+}
+
+/// A packet with a reserved version of QUIC. Every server responds with the versions that it has
+/// (RFC 9000, section 6), so the check needs no keys.
+fn quic_probe() -> Vec<u8> {
+    let mut packet = vec![0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8, 1, 2, 3, 4, 5, 6, 7, 8, 0];
+    packet.resize(1200, 0);
+    packet
+}
+
+/// Succeeds if a datagram gets any response.
+fn exchange(own: IpAddr, to: SocketAddr, datagram: &[u8]) -> io::Result<()> {
+    let socket = UdpSocket::bind((own, 0))?;
+    socket.connect(to)?;
+    socket.set_read_timeout(Some(ANSWER_TIME_MAX / DATAGRAMS))?;
+    for _ in 0..DATAGRAMS {
+        socket.send(datagram)?;
+        match socket.recv(&mut [0; 16]) {
+            Err(reason) if reason.kind() == ErrorKind::WouldBlock => {}
+            received => return received.map(drop),
+        }
+    }
+    Err(ErrorKind::TimedOut.into())
+}
+
+/// By how many seconds the clock of a node is ahead, if its control API can be reached.
+fn clock_offset(control: SocketAddr) -> Option<i64> {
+    const HEAD_BYTES_MAX: u64 = 4096;
+    let mut socket = TcpStream::connect_timeout(&control, ANSWER_TIME_MAX).ok()?;
+    socket.set_read_timeout(Some(ANSWER_TIME_MAX)).ok()?;
+    write!(socket, "GET /healthz HTTP/1.0\r\nhost: {control}\r\n\r\n").ok()?;
+    let mut lines = BufReader::new(socket.take(HEAD_BYTES_MAX)).lines().map_while(Result::ok);
+    let date = lines.find_map(|line| Some(line.strip_prefix("date: ")?.to_owned()))?;
+    let date = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date).ok()?;
+    Some(date.as_second() - (clock::wall().as_millis() / 1000) as i64)
+}
+
+fn judge_offset(peer: SocketAddr, seconds: i64) -> Finding {
+    let ip = peer.ip();
+    if seconds.abs() <= CLOCK_OFFSET_SECONDS_MAX {
+        return ok("clock", format!("{ip} has the same time"));
+    }
+    let (amount, side) = (seconds.abs(), if seconds > 0 { "ahead" } else { "behind" });
+    warning("clock", format!("{ip} is {amount} s {side}; on both machines: timedatectl set-ntp on"))
 }
 
 fn check_component_kinds(settings: &Settings) -> Vec<Finding> {
@@ -425,14 +628,50 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_without_a_daemon_is_told_from_a_silent_one() {
-        let own = SocketAddr::from(([127, 0, 0, 1], 0));
-        let silent = UdpSocket::bind(own).unwrap();
-        let address = silent.local_addr().unwrap();
-        assert!(probe(own, address).is_ok());
-        drop(silent);
-        let refusal = probe(own, address).unwrap_err();
-        assert_eq!(refusal.kind(), ErrorKind::ConnectionRefused);
+    fn a_firewall_is_told_from_a_node_that_is_off() {
+        let peer = SocketAddr::from(([10, 0, 0, 2], 9004));
+        let silent = || Err(ErrorKind::TimedOut.into());
+        let refused = || Err(ErrorKind::ConnectionRefused.into());
+        for (udp, tcp, severity, text) in [
+            (Ok(()), Ok(()), Severity::Ok, "answers"),
+            (Ok(()), silent(), Severity::Error, "blocks TCP"),
+            (refused(), Ok(()), Severity::Error, "blocks UDP"),
+            (refused(), refused(), Severity::Warning, "no daemon runs"),
+            (silent(), silent(), Severity::Warning, "it is off"),
+        ] {
+            let found = judge_peer(peer, udp, tcp);
+            assert!(found.severity == severity && found.text.contains(text), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn old_kernels_slow_disks_and_wrong_clocks_are_warnings() {
+        let peer = SocketAddr::from(([10, 0, 0, 2], 9004));
+        for (good, bad) in [
+            (check_kernel("6.1.0-18-amd64"), check_kernel("5.4.0")),
+            (check_kernel("5.12"), check_kernel("")),
+            (judge_sync(SYNC_TIME_MAX), judge_sync(SYNC_TIME_MAX * 2)),
+            (judge_offset(peer, -1), judge_offset(peer, -40)),
+        ] {
+            assert_eq!((good.severity, bad.severity), (Severity::Ok, Severity::Warning), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_name_server_has_to_answer() {
+        let conf = "search example\nnameserver 127.0.0.1\n";
+        let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let port = server.local_addr().unwrap().port();
+        assert!(check_dns(conf, port).text.contains("does not answer"));
+        assert!(check_dns("", port).text.contains("has no nameserver"));
+        std::thread::spawn(move || {
+            let mut query = [0; 512];
+            while let Ok((length, from)) = server.recv_from(&mut query) {
+                hickory_proto::op::Message::from_vec(&query[..length]).unwrap();
+                server.send_to(&query[..length], from).unwrap();
+            }
+        });
+        assert_eq!(check_dns(conf, port).severity, Severity::Ok);
     }
 
     #[test]

@@ -7,15 +7,28 @@ use anyhow::Context as _;
 use conduct_backup::{Backup, BackupError, PASSPHRASE_VARIABLE, Passphrase};
 use conduct_net::Authority;
 
+use super::{doctor, token};
+use crate::addresses::choose_address;
 use crate::first_login;
 use crate::identity::Keys;
-use crate::joining::BootstrapPermit;
+use crate::joining::{BootstrapPermit, TOKEN_LIFE_MAX, TOKEN_NODES_MAX};
 use crate::process::stdout;
+use crate::service::{Setup, SetupArgs};
 use crate::settings::SettingsArgs;
+use crate::state_dir::as_owner;
 
-/// Create a new cluster, with this node as its first one
+/// Create a new cluster, with this machine as its first node
+///
+/// Finds the address, writes /etc/conduct.conf with the settings of -D, and starts the service. With
+/// another --config or conduct.state-dir, it only creates the keys.
 #[derive(clap::Args)]
 pub(crate) struct Args {
+    #[command(flatten)]
+    setup: SetupArgs,
+    /// How many machines can join with the printed token. With 0, no token is made
+    #[arg(long, value_name = "NUMBER", default_value_t = 4,
+          value_parser = clap::value_parser!(u8).range(..=i64::from(TOKEN_NODES_MAX)))]
+    nodes: u8,
     /// Join the cluster of another state folder on this machine instead, without a token
     #[arg(long, value_name = "FOLDER")]
     authority: Option<PathBuf>,
@@ -29,7 +42,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
-    let settings = settings.read()?;
+    let setup = Setup::plan(&args.setup, settings, choose_address)?;
+    let settings = &setup.settings;
     let authority = match (&args.authority, &args.from_backup) {
         (Some(state_dir), _) => Keys::of(state_dir).require_authority()?,
         (_, Some(backup)) => read_authority(backup, args.passphrase_file.as_deref())
@@ -44,24 +58,55 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
          set conduct.duty to both or core, or join a cluster with: conductd join"
     );
     let authority = authority.with_node_life(settings.certificate_life);
-    let identity = keys.create_node(&authority, &settings.certificate_names())?;
-    if is_new {
-        BootstrapPermit::of(&settings.state_dir).create()?;
+    keys.refuse_existing()?;
+    if setup.is_machine() {
+        doctor::check_before_setup(settings)?;
     }
-    let mut out = stdout();
+    setup.create_state_dir()?;
+    setup.write_settings()?;
+    let (identity, login) = as_owner(&settings.state_dir, || {
+        let identity = keys.create_node(&authority, &settings.certificate_names())?;
+        if is_new {
+            BootstrapPermit::of(&settings.state_dir).create()?;
+        }
+        // A restore replaces no token, and the backup has an `admin` whose login should work again.
+        let name = if args.from_backup.is_some() { "restore" } else { "admin" };
+        let login = (is_new && !settings.is_anonymous)
+            .then(|| first_login::create(settings, name, identity.cluster()));
+        Ok((identity, login.transpose()?))
+    })?;
+    let (mut out, mut err) = (stdout(), std::io::stderr());
     writeln!(out, "node     {}", identity.node())?;
     writeln!(out, "cluster  {}", identity.cluster())?;
     writeln!(out, "keys in  {}", keys.folder().display())?;
-    if is_new && !settings.is_anonymous {
-        // A restore replaces no token, and the backup has an `admin` whose login should work again.
-        let name = if args.from_backup.is_some() { "restore" } else { "admin" };
-        let login = first_login::create(&settings, name, identity.cluster())?;
+    // Before the start, because the login would be lost if that fails.
+    if let Some(login) = &login {
         writeln!(out, "login    {login}")?;
+    }
+    if !setup.start()? {
+        if login.is_some() {
+            writeln!(
+                err,
+                "The login is for the first administrator and shown only once. After the start of \
+                 the daemon, paste it into: conduct login"
+            )?;
+        }
+        if setup.is_machine() {
+            writeln!(err, "This machine has no systemd. Start the daemon with: conductd run")?;
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
+    writeln!(err, "\nThe cluster runs on {}.", settings.ip)?;
+    if login.is_some() {
         writeln!(
-            std::io::stderr(),
-            "The login is for the first administrator and shown only once. After the start of the \
-             daemon, paste it into: conduct login"
+            err,
+            "The login is shown only once. On your laptop, paste it into: conduct login"
         )?;
+    }
+    if args.nodes > 0 {
+        let token = token::create(settings, TOKEN_LIFE_MAX, args.nodes)?;
+        writeln!(err, "{} can join within an hour. Run there:\n", token::machines(args.nodes))?;
+        writeln!(out, "sudo conductd join {token}")?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,28 +1,38 @@
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use conduct_net::{CertificateRequest, JoinToken};
+use conduct_net::{CertificateRequest, JoinToken, NetError};
 
+use super::doctor;
+use crate::addresses::address_towards;
 use crate::identity::{Keys, KeysError};
 use crate::joining::{WelcomeMessage, write_seeds};
 use crate::process::stdout;
+use crate::service::{Setup, SetupArgs};
 use crate::settings::SettingsArgs;
+use crate::state_dir::as_owner;
 
 const CLUSTER_PORT: u16 = 9004;
 const TOKEN_BYTES_MAX: u64 = 4096;
 
 /// Join a cluster with a token of one of its nodes
 ///
+/// Finds the address, writes /etc/conduct.conf with the settings of -D, and starts the service. With
+/// another --config or conduct.state-dir, it only gets the keys.
+///
 /// Also used by a node whose certificate has expired, and by an agent with other names or another duty
 /// than it has joined with: it is the same node afterwards.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The node that made the token: address, or address:port
-    #[arg(value_name = "NODE")]
-    node: String,
+    /// The token, as conductd init and conductd token print it. If an option gives the token: the
+    /// address of its node, where that differs from the one in the token
+    #[arg(value_name = "TOKEN|NODE")]
+    argument: Option<String>,
+    #[command(flatten)]
+    setup: SetupArgs,
     /// A file with the token, or - for standard input
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
@@ -32,36 +42,74 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
-    let settings = settings.read()?;
-    let node = parse_address(&args.node)?;
+    let (token, node) = match args.argument.as_deref() {
+        Some(text) if text.starts_with("conduct-") => parse_token(text, None)?,
+        node => parse_token(&read_token(args)?, node)?,
+    };
+    let detect = || {
+        address_towards(node.ip()).with_context(|| format!("this machine has no route to {node}"))
+    };
+    let setup = Setup::plan(&args.setup, settings, detect)?;
+    let settings = &setup.settings;
     let keys = Keys::of(&settings.state_dir);
     let names = settings.certificate_names();
     // A token works once, so everything that can fail here is checked before it is used.
     let request = match keys.identity() {
-        Err(KeysError::NoNode(_)) => CertificateRequest::new(&names)?,
+        Err(KeysError::NoNode(_)) => {
+            if setup.is_machine() {
+                doctor::check_before_setup(settings)?;
+            }
+            setup.create_state_dir()?;
+            CertificateRequest::new(&names)?
+        }
         Ok(outdated) if !outdated.is_valid_for(&names) => outdated.request_renewal(&names)?,
         Ok(_) => return Err(KeysError::Exists(keys.folder().to_owned()).into()),
         Err(error) => return Err(error.into()),
     };
-    keys.check_writable()?;
-    let token: JoinToken = read_token(args)?.parse()?;
+    as_owner(&settings.state_dir, || Ok(keys.check_writable()?))?;
     let runtime = tokio::runtime::Runtime::new()?;
     let join = conduct_net::join(settings.cluster_address(), node, &token, request.der());
-    let welcome =
-        runtime.block_on(join).with_context(|| format!("{node} did not accept this node"))?;
+    let welcome = match runtime.block_on(join) {
+        Err(error @ NetError::Unreachable { .. }) => anyhow::bail!(
+            "{:#}\n  \
+             check that the daemon runs there, and that its firewall allows UDP to port {} from {}",
+            anyhow::Error::from(error),
+            node.port(),
+            settings.ip
+        ),
+        welcome => welcome.with_context(|| format!("{node} did not accept this node"))?,
+    };
     let message: WelcomeMessage =
         serde_json::from_slice(&welcome.message).context("the answer is not understood")?;
     let identity = request.complete(welcome.certificate, welcome.authority)?;
-    write_seeds(&settings.state_dir, &message.members)?;
-    if let Some(key) = message.secrets_key {
-        keys.store_secrets_key(&key)?;
-    }
-    keys.store(&identity)?;
+    setup.write_settings()?;
+    as_owner(&settings.state_dir, || {
+        write_seeds(&settings.state_dir, &message.members)?;
+        if let Some(key) = &message.secrets_key {
+            keys.store_secrets_key(key)?;
+        }
+        Ok(keys.store(&identity)?)
+    })?;
     let mut out = stdout();
     writeln!(out, "node     {}", identity.node())?;
     writeln!(out, "cluster  {}", identity.cluster())?;
-    writeln!(std::io::stderr(), "Start it with: conductd run")?;
+    if setup.is_machine() {
+        writeln!(out, "control  {}", settings.control_address())?;
+    }
+    match setup.start()? {
+        true => writeln!(std::io::stderr(), "{} has joined the cluster.", settings.ip)?,
+        false => writeln!(std::io::stderr(), "Start it with: conductd run")?,
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Reads `TOKEN@NODE`. `node` replaces the second part.
+fn parse_token(text: &str, node: Option<&str>) -> anyhow::Result<(JoinToken, SocketAddr)> {
+    let text = text.trim();
+    let (token, named) = text.split_once('@').map_or((text, None), |(it, at)| (it, Some(at)));
+    let token = token.parse()?;
+    let node = node.or(named).context("the token ends without @ADDRESS; was all of it copied?")?;
+    Ok((token, parse_address(node)?))
 }
 
 fn parse_address(text: &str) -> anyhow::Result<SocketAddr> {
@@ -78,12 +126,11 @@ fn read_token(args: &Args) -> anyhow::Result<String> {
     match (&args.token_file, &args.token) {
         (None, Some(token)) => text.push_str(token),
         (None, None) => {
-            anyhow::bail!("no token: write --token-file FILE, or --token-file - and paste it")
+            anyhow::bail!("no token: make one on the first node with: conductd token")
         }
         (Some(path), _) if path.as_os_str() == "-" => {
-            std::io::stdin()
-                .take(TOKEN_BYTES_MAX)
-                .read_to_string(&mut text)
+            BufReader::new(std::io::stdin().take(TOKEN_BYTES_MAX))
+                .read_line(&mut text)
                 .context("could not read the token from standard input")?;
         }
         (Some(path), _) => {
@@ -98,6 +145,18 @@ fn read_token(args: &Args) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_token_names_its_node_unless_the_operator_names_another() {
+        let (cluster, expires) = (conduct_model::Digest::of(b"cluster"), Default::default());
+        let token = JoinToken { cluster, secret: [7; 32], expires };
+        let node = |text: &str, node| parse_token(text, node).map(|it| it.1.to_string());
+        let whole = format!("{token}@10.0.0.1:9004\n");
+        assert_eq!(node(&whole, None).unwrap(), "10.0.0.1:9004");
+        assert_eq!(node(&whole, Some("10.0.0.2")).unwrap(), "10.0.0.2:9004");
+        let cut = node(&token.to_string(), None).unwrap_err().to_string();
+        assert!(cut.contains("was all of it copied?"), "{cut}");
+    }
 
     #[test]
     fn a_node_is_named_with_or_without_its_port() {

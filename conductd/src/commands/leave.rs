@@ -6,6 +6,7 @@ use super::drain::{print_left, timed_out};
 use crate::admin::{self, AdminRequest, Outcome};
 use crate::identity::Keys;
 use crate::process::stdout;
+use crate::service;
 use crate::settings::SettingsArgs;
 
 /// Leave the cluster for good: move all instances away, then end the daemon
@@ -36,6 +37,9 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
         Outcome::TimedOut(left) => timed_out(left),
         Outcome::Done => {
             admin::wait_for_end(&state_dir)?;
+            if settings.means_this_machine() {
+                service::disable()?;
+            }
             let folder = state_dir.display();
             writeln!(stdout(), "This node has left its cluster; {folder} is of no further use.")?;
             Ok(ExitCode::SUCCESS)

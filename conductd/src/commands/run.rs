@@ -19,6 +19,7 @@ use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use crate::addresses::wait_for_addresses;
 use crate::archives::Archives;
 use crate::audit::Audit;
 use crate::audit_files::AuditFiles;
@@ -50,6 +51,7 @@ use crate::{
 
 /// Service managers start the daemon again.
 const EXIT_PANICKED: u8 = 70;
+const EXIT_NO_ADDRESS: u8 = 75;
 
 /// Events that wait for the node. When the queue is full, senders wait; datagrams are dropped.
 const NET_EVENTS_MAX: usize = 4096;
@@ -81,6 +83,9 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
     let program = std::env::current_exe().context("this program has no path")?;
     let installed = handover.as_ref().map_or(&*program, Handover::program);
     let upgrades = Upgrades::new(installed, &settings, effective.listing()?, options);
+    if !wait_for_addresses(&settings) {
+        return Ok(ExitCode::from(EXIT_NO_ADDRESS));
+    }
     // A port that is in use ends the daemon before it touches anything else.
     let sockets = Sockets::open(&settings)?;
     let runtime = tokio::runtime::Runtime::new()?;
@@ -90,6 +95,9 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
     if (&ended, reason) == (&Ended::Stopped, StopReason::Upgrade) {
         let kept = sockets.keep_open().context("could not keep the sockets open")?;
         match upgrades.hand_over(&kept)? {}
+    }
+    if matches!(ended, Ended::Stopped | Ended::Panicked) {
+        sockets.store();
     }
     match ended {
         Ended::Stopped => Ok(ExitCode::SUCCESS),
