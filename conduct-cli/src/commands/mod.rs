@@ -30,6 +30,7 @@ mod login_registry;
 mod logout;
 mod logout_registry;
 mod logs;
+mod machine;
 mod members;
 mod monitoring;
 mod node;
@@ -134,6 +135,7 @@ commands! {
     Drain => drain needs Admin,
     Undrain => undrain needs Admin,
     Rebalance => rebalance needs Admin,
+    Machine => machine,
     Node => node needs Admin,
     Upgrade => upgrade needs Admin,
     Cluster => cluster needs Admin,

@@ -1,0 +1,548 @@
+//! `conduct machine`
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _, Write as _};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::time::Instant;
+
+use conduct_api::Login;
+use conduct_client::Context;
+use serde_json::{Value, json};
+
+use crate::errors::Error;
+use crate::session::{Session, variable};
+use crate::{Exit, Failure, OrFail as _, count, plain, seconds};
+
+/// A jump host with OpenSSH's defaults refuses more than ten logins at a time.
+const PARALLEL_MAX: usize = 8;
+const OUTPUT_BYTES_MAX: u64 = 1 << 20;
+/// Lines of a failed step that are shown.
+const LAST_LINES: usize = 8;
+const CONTROL_PORT: u16 = 9005;
+
+/// For each context, the ssh destination of the machine that makes join tokens.
+const FIRST_MACHINES_FILE: &str = "first-machines.json";
+
+/// Begins each script. `root` runs a command as root; `sudo` may have another `PATH`.
+const PRELUDE: &str = r#"set -eu; PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin; root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n env PATH="$PATH" "$@"; fi; }; "#;
+
+/// Prints a line `name value` for each fact about a machine.
+const INSPECT: &str = r#"
+root true || { echo "log in as root, or as a user whose sudo needs no password" >&2; exit 1; }
+[ -d /run/systemd/system ] || { echo "the machine does not run systemd" >&2; exit 1; }
+echo "architecture $(uname -m)"
+echo "reached ${SSH_CONNECTION:-}"
+command -v conductd > /dev/null || exit 0
+echo "installed yes"
+settings=$(root conductd config)
+get() { echo "$settings" | sed -n "s/^conduct.$1 = \"\(.*\)\"  #.*/\1/p"; }
+dir=$(get state-dir)
+echo "folder $dir"; echo "address $(get ip)"; echo "duty $(get duty)"
+root test -f "$dir/keys/node.key" || exit 0
+echo "cluster $(root sed '1,/END CERTIFICATE/d' "$dir/keys/node.pem" | cksum)"
+if root test -f "$dir/keys/authority.key"; then echo "authority yes"; fi
+if root test -f "$dir/left"; then echo "left yes"; fi
+"#;
+
+/// Make machines nodes of a cluster, or take them out, over SSH
+///
+/// Uses your own ssh with its configuration, keys, agent and jump hosts. You log in as root, or as a
+/// user whose sudo needs no password.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: conduct machine add root@10.0.0.1 root@10.0.0.2 root@10.0.0.3")]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    /// Install the programs and join the cluster. Without a cluster, create one and log in to it
+    Add(AddArgs),
+    /// Move the instances and volumes of a machine to others, then let it leave the cluster for good
+    Remove {
+        /// The machine, as ssh takes it
+        #[arg(value_name = "[USER@]HOST")]
+        machine: String,
+        /// Do not ask
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct AddArgs {
+    /// The machines, as ssh takes them. Those that are nodes already stay as they are
+    #[arg(value_name = "[USER@]HOST", required = true)]
+    machines: Vec<String>,
+    /// The release for machines without conductd: a folder on this machine, or a URL
+    #[arg(long, value_name = "FOLDER|URL")]
+    from: Option<String>,
+    /// The first node of the cluster to join [default: that of the cluster that you are logged in to]
+    #[arg(long, value_name = "[USER@]HOST")]
+    via: Option<String>,
+    /// Create another cluster although you are logged in to one
+    #[arg(long, conflicts_with = "via")]
+    new: bool,
+    /// The address of the first node of a new cluster [default: the one that ssh reaches]
+    #[arg(long, value_name = "IP", conflicts_with = "via")]
+    address: Option<IpAddr>,
+    /// A setting of the new nodes, for example conduct.duty=agent
+    #[arg(short = 'D', value_name = "SETTING=VALUE")]
+    settings: Vec<String>,
+}
+
+pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    match &args.action {
+        Action::Add(args) => add(args, session)?,
+        Action::Remove { machine, yes } => remove(machine, *yes, session)?,
+    }
+    Ok(Exit::Done)
+}
+
+/// A machine, and what [`INSPECT`] has found there.
+#[derive(Debug, Clone)]
+struct Machine {
+    destination: String,
+    facts: BTreeMap<String, String>,
+}
+
+impl Machine {
+    fn inspect(destination: &str) -> Result<Machine, Failure> {
+        let output = ssh(destination, "inspect", INSPECT, |_| Ok(()), &|_| {})?;
+        let facts = output.lines().filter_map(|line| line.split_once(' '));
+        let facts = facts.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        Ok(Machine { destination: destination.to_owned(), facts })
+    }
+
+    fn has(&self, fact: &str) -> bool {
+        self.facts.contains_key(fact)
+    }
+
+    fn fact(&self, fact: &str) -> &str {
+        self.facts.get(fact).map_or("", String::as_str)
+    }
+
+    /// The machine's own end of the SSH connection, unless that is a tunnel's.
+    fn reached_at(&self) -> Option<IpAddr> {
+        let ip = self.fact("reached").split(' ').nth(2)?.parse::<IpAddr>().ok()?;
+        Some(ip).filter(|ip| !ip.is_loopback())
+    }
+}
+
+fn add(args: &AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+    let begin = Instant::now();
+    let mut destinations: Vec<&String> = Vec::new();
+    for destination in args.machines.iter().chain(&args.via) {
+        if !destinations.contains(&destination) {
+            destinations.push(destination);
+        }
+    }
+    // Questions of ssh about new host keys must not overlap.
+    let parallel = if io::stdin().is_terminal() { 1 } else { PARALLEL_MAX };
+    let inspected = for_each(session, &destinations, parallel, |it, _| Machine::inspect(it));
+    let machines = all_or_first_failure(session, inspected)?;
+    let first = find_first(args, session, &machines)?;
+    if let Some(failure) = machines.iter().find_map(|it| refusal(it, first.as_ref())) {
+        return Err(failure);
+    }
+    let (nodes, new): (Vec<&Machine>, Vec<&Machine>) =
+        machines.iter().partition(|it| it.has("cluster"));
+    for node in nodes.iter().filter(|it| args.machines.contains(&it.destination)) {
+        session.output.note(plain(&format!("  {}  is a node already", node.destination)));
+    }
+
+    let empty: Vec<&Machine> = new.iter().copied().filter(|it| !it.has("installed")).collect();
+    if let Some(machine) = empty.first() {
+        let release = find_release(args, machine)?;
+        let installed = for_each(session, &empty, PARALLEL_MAX, |machine, say| {
+            say(&machine.destination, "installing");
+            install(machine, &release)
+        });
+        all_or_first_failure(session, installed)?;
+    }
+
+    let options: String = args.settings.iter().map(|it| format!(" -D {}", quote(it))).collect();
+    let (first, joiners) = match &first {
+        Some(first) => (first, new.as_slice()),
+        None => {
+            create_cluster(session, new[0], args.address, &options)?;
+            (new[0], &new[1..])
+        }
+    };
+    let joined = for_each(session, joiners, PARALLEL_MAX, |machine, say| {
+        let script = "root conductd token --quiet --minutes 10";
+        let token = ssh(&first.destination, "make a token on", script, |_| Ok(()), &|_| {})?;
+        // What a login script prints comes before it.
+        let token = token.lines().last().unwrap_or_default();
+        let script = format!("root conductd join --token-file -{options}");
+        let send = |input: &mut dyn io::Write| writeln!(input, "{token}");
+        let output = ssh(&machine.destination, "add", &script, send, &|line| {
+            if line.starts_with("warning: ") {
+                say(&machine.destination, line);
+            }
+        })?;
+        say(&machine.destination, "joined");
+        Ok(output.lines().find_map(|line| Some(line.strip_prefix("control ")?.trim().to_owned())))
+    });
+    add_hosts(session, first, joined.iter().flatten().flatten())?;
+    all_or_first_failure(session, joined).map_err(|failure| {
+        failure.hint("Run this command again when that is fixed. It skips machines that are nodes.")
+    })?;
+    let (added, took) = (count(new.len(), "machine", "machines"), seconds(begin.elapsed()));
+    let text = format!("Added {added} in {took}.\n");
+    let document: Value = new.iter().map(|it| json!({"id": it.destination})).collect();
+    session.show(if session.output.quiet { "" } else { &text }, &document)?;
+    session.hint("See them with: conduct members");
+    Ok(())
+}
+
+/// The node that makes tokens. `None` if a cluster has to be created.
+fn find_first(
+    args: &AddArgs,
+    session: &Session<'_>,
+    machines: &[Machine],
+) -> Result<Option<Machine>, Failure> {
+    let named = match &args.via {
+        Some(via) => machines.iter().find(|it| it.destination == *via),
+        None => machines.iter().find(|it| it.has("authority")),
+    };
+    let contexts = session.contexts()?;
+    let context = session.options.cluster.context.clone().or_else(|| variable("CONDUCT_CONTEXT"));
+    let context = context.or_else(|| contexts.current().map(|(name, _)| name.to_owned()));
+    let first = match (named, context.filter(|_| !args.new)) {
+        (Some(named), _) => named.clone(),
+        (None, None) => return Ok(None),
+        (None, Some(context)) => match read_first_machines(session)?.get(&context) {
+            Some(destination) => Machine::inspect(destination)?,
+            None => {
+                let text =
+                    format!("the first node of the cluster {} is not known", plain(&context));
+                return Err(Failure::new(Exit::Usage, text)
+                    .hint("Name it: --via USER@HOST")
+                    .hint("Or create another cluster: --new"));
+            }
+        },
+    };
+    if !first.has("authority") {
+        let text = format!("{} does not have the authority of a cluster", first.destination);
+        return Err(Failure::new(Exit::Refused, plain(&text))
+            .hint("Name the machine on which the cluster was created: --via USER@HOST"));
+    }
+    Ok(Some(first))
+}
+
+/// Why a machine cannot be added to the cluster of `first`.
+fn refusal(machine: &Machine, first: Option<&Machine>) -> Option<Failure> {
+    let (name, folder) = (plain(&machine.destination), plain(machine.fact("folder")));
+    if machine.has("left") {
+        let text = format!("{name} has left a cluster, and still has its data");
+        let hint = format!("Move the data away: ssh {name} sudo mv {folder} {folder}.old");
+        return Some(Failure::new(Exit::Refused, text).hint(hint));
+    }
+    let is_foreign = first.is_none_or(|it| it.fact("cluster") != machine.fact("cluster"));
+    (machine.has("cluster") && is_foreign).then(|| {
+        Failure::new(Exit::Refused, format_args!("{name} is a node of another cluster"))
+            .hint("To add machines to that one, name its first node: --via USER@HOST")
+    })
+}
+
+enum Release {
+    Folder(PathBuf),
+    Url(String),
+}
+
+fn find_release(args: &AddArgs, machine: &Machine) -> Result<Release, Failure> {
+    let base = variable("CONDUCT_RELEASE_URL");
+    let base = base.as_deref().or(option_env!("CONDUCT_RELEASE_URL"));
+    let own = base.map(|it| format!("{}/v{}", it.trim_end_matches('/'), env!("CARGO_PKG_VERSION")));
+    match args.from.clone().or(own) {
+        Some(url) if url.contains("://") => Ok(Release::Url(url)),
+        Some(folder) if Path::new(&folder).join("install.sh").is_file() => {
+            Ok(Release::Folder(folder.into()))
+        }
+        Some(folder) => Err(Failure::new(
+            Exit::NotFound,
+            format_args!("{} is no release: it has no install.sh", plain(&folder)),
+        )),
+        None => {
+            let text = format!("{} has no conductd", plain(&machine.destination));
+            Err(Failure::new(Exit::Usage, text).hint("Name a release: --from FOLDER or --from URL"))
+        }
+    }
+}
+
+/// `install.sh` checks the signature of the release on the machine.
+fn install(machine: &Machine, release: &Release) -> Result<(), Failure> {
+    let (fetch, from) = match release {
+        Release::Folder(_) => ("tar -xf -".to_owned(), r#""$dir""#.to_owned()),
+        Release::Url(url) => {
+            let script = quote(&format!("{}/install.sh", url.trim_end_matches('/')));
+            (
+                format!("curl -fsSL -o install.sh {script} || wget -q -O install.sh {script}"),
+                quote(url),
+            )
+        }
+    };
+    let key = variable("CONDUCT_RELEASE_KEY");
+    let key = key.map_or(String::new(), |it| format!("CONDUCT_RELEASE_KEY={}", quote(&it)));
+    let script = format!(
+        r#"dir=$(mktemp -d); trap 'rm -rf "$dir"' EXIT; cd "$dir"; {fetch}; root env {key} sh install.sh --from {from}"#
+    );
+    let send = |input: &mut dyn io::Write| {
+        let Release::Folder(folder) = release else {
+            return Ok(());
+        };
+        let programs = format!("-linux-{}.tar.gz", machine.fact("architecture"));
+        let mut archive = tar::Builder::new(input);
+        for entry in std::fs::read_dir(folder)? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            if name == "install.sh" || name.starts_with("SHA256SUMS") || name.ends_with(&programs) {
+                archive.append_path_with_name(folder.join(&name), &name)?;
+            }
+        }
+        archive.finish()
+    };
+    ssh(&machine.destination, "install on", &script, send, &|_| {}).map(drop)
+}
+
+fn create_cluster(
+    session: &mut Session<'_>,
+    machine: &Machine,
+    address: Option<IpAddr>,
+    options: &str,
+) -> Result<(), Failure> {
+    // An address in the machine's settings is the operator's choice.
+    let is_set = !["", "127.0.0.1"].contains(&machine.fact("address"));
+    let address = address.or(machine.reached_at().filter(|_| !is_set));
+    let address = address.map_or(String::new(), |ip| format!(" --address {ip}"));
+    let script = format!("root conductd init --nodes 0{address}{options}");
+    let mut created = for_each(session, &[machine], 1, |machine, say| {
+        let output =
+            ssh(&machine.destination, "create a cluster on", &script, |_| Ok(()), &|line| {
+                if line.starts_with("warning: ") {
+                    say(&machine.destination, line);
+                }
+            })?;
+        say(&machine.destination, "created the cluster");
+        Ok::<_, Failure>(output)
+    });
+    let output = created.remove(0)?;
+    // A cluster without tokens prints none.
+    let Some(login) = output.lines().find_map(|line| line.strip_prefix("login ")) else {
+        return Ok(());
+    };
+    let Login { token, host, authority } =
+        login.parse::<Login>().or_fail(Exit::Failed, "could not log in")?;
+    let host = host.unwrap_or_else(|| format!("{}:{CONTROL_PORT}", machine.fact("address")));
+    let context = Context { hosts: vec![host.clone()], authority, token };
+    let name = context.target(&host).or_fail(Exit::Failed, "could not log in")?.host;
+    let (mut contexts, mut firsts) = (session.contexts()?, read_first_machines(session)?);
+    contexts.add(&name, context);
+    firsts.insert(name.clone(), machine.destination.clone());
+    let folder = session.folder();
+    contexts
+        .write(&folder)
+        .and_then(|()| std::fs::write(folder.join(FIRST_MACHINES_FILE), json!(firsts).to_string()))
+        .or_fail(Exit::Failed, format_args!("could not store the login in {}", folder.display()))?;
+    session.output.note(format_args!("Logged in to {} as admin.", plain(&name)));
+    Ok(())
+}
+
+/// Lets the login that was stored for the cluster of `first` also ask these nodes.
+fn add_hosts<'h>(
+    session: &Session<'_>,
+    first: &Machine,
+    hosts: impl Iterator<Item = &'h String>,
+) -> Result<(), Failure> {
+    let (mut contexts, firsts) = (session.contexts()?, read_first_machines(session)?);
+    let is_first = |name: &&str| firsts.get(*name) == Some(&first.destination);
+    let Some((name, context)) = contexts.current().filter(|(name, _)| is_first(name)) else {
+        return Ok(());
+    };
+    let (name, mut context) = (name.to_owned(), context.clone());
+    let new: Vec<String> = hosts.filter(|it| !context.hosts.contains(it)).cloned().collect();
+    context.hosts.extend(new);
+    contexts.add(&name, context);
+    let folder = session.folder();
+    contexts
+        .write(&folder)
+        .or_fail(Exit::Failed, format_args!("could not store the login in {}", folder.display()))
+}
+
+fn read_first_machines(session: &Session<'_>) -> Result<BTreeMap<String, String>, Failure> {
+    let path = session.folder().join(FIRST_MACHINES_FILE);
+    match std::fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
+        read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+    }
+    .or_fail(Exit::Failed, format_args!("could not read {}", path.display()))
+}
+
+fn remove(destination: &str, yes: bool, session: &mut Session<'_>) -> Result<(), Failure> {
+    let machine = Machine::inspect(destination)?;
+    let (name, folder) = (plain(destination), machine.fact("folder"));
+    if !machine.has("cluster") || machine.has("left") {
+        return Err(Failure::new(Exit::NotFound, format_args!("{name} is no node of a cluster")));
+    }
+    if machine.has("authority") {
+        let text = format!("{name} has the authority of the cluster: without it no node can join");
+        return Err(Failure::new(Exit::Refused, text).hint(format_args!(
+            "Move authority.pem and authority.key from {}/keys to a node that stays.",
+            plain(folder)
+        )));
+    }
+    session
+        .confirm(yes, &format!("{name} leaves its cluster, and can return only as a new node."))?;
+    let drain = match machine.fact("duty") {
+        "core" => String::new(),
+        _ => format!(
+            "root env CONDUCT_STATE_DIR={} conduct drain {} --move-volumes --wait-timeout 300 --quiet; ",
+            quote(folder),
+            quote(machine.fact("address"))
+        ),
+    };
+    let mut removed = for_each(session, &[&machine], 1, |machine, say| {
+        say(&machine.destination, "moving its instances and volumes to other nodes");
+        let script = format!("{drain}root conductd leave");
+        ssh(&machine.destination, "remove", &script, |_| Ok(()), &|_| {})
+    });
+    removed.remove(0).map_err(|failure| {
+        let address = plain(machine.fact("address"));
+        failure.hint(format_args!("To keep the machine instead: conduct undrain {address}"))
+    })?;
+    session.done(destination, format_args!("{name} has left the cluster."))?;
+    session.hint(format_args!("Its programs and {} are still there.", plain(folder)));
+    Ok(())
+}
+
+/// Does work for several machines at a time, and shows what it says about them meanwhile.
+fn for_each<M: Sync, T: Send>(
+    session: &mut Session<'_>,
+    machines: &[M],
+    parallel: usize,
+    work: impl Fn(&M, &dyn Fn(&str, &str)) -> T + Sync,
+) -> Vec<T> {
+    let mut results = Vec::new();
+    for group in machines.chunks(parallel) {
+        std::thread::scope(|scope| {
+            let (sender, lines) = mpsc::channel();
+            let start = |machine| {
+                let (sender, work) = (sender.clone(), &work);
+                // The receiver ends after all senders.
+                let say =
+                    move |name: &str, text: &str| drop(sender.send(format!("  {name}  {text}")));
+                scope.spawn(move || work(machine, &say))
+            };
+            let threads: Vec<_> = group.iter().map(start).collect();
+            drop(sender);
+            lines.iter().for_each(|line| session.output.note(plain(&line)));
+            results.extend(threads.into_iter().map(|it| it.join().expect("work does not panic")));
+        });
+    }
+    results
+}
+
+/// Prints all failures but the one that it returns.
+fn all_or_first_failure<T>(
+    session: &mut Session<'_>,
+    results: Vec<Result<T, Failure>>,
+) -> Result<Vec<T>, Failure> {
+    for failure in results.iter().filter_map(|it| it.as_ref().err()).skip(1) {
+        session.output.failure(failure);
+    }
+    results.into_iter().collect()
+}
+
+/// Runs a script on a machine and returns its stdout. Secrets go through `send` to its stdin, because
+/// other users of both machines can read arguments. `listen` gets each line of its stderr.
+fn ssh(
+    destination: &str,
+    action: &str,
+    script: &str,
+    send: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send,
+    listen: &dyn Fn(&str),
+) -> Result<String, Failure> {
+    let failed = plain(&format!("could not {action} {destination}"));
+    let mut command = Command::new("ssh");
+    command.args(["-T", "-o", "ConnectTimeout=20", "-o", "ServerAliveInterval=15"]);
+    if !io::stdin().is_terminal() {
+        command.args(["-o", "BatchMode=yes"]);
+    }
+    // The login shell may be any. Some accept no line break in quotes.
+    let script = format!("{PRELUDE}{}", script.trim().replace('\n', "; "));
+    command.args(["--", destination, &format!("sh -c {}", quote(&script))]);
+    let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let mut child = child.or_fail(Exit::Failed, "could not run ssh")?;
+    let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
+    let ((mut input, output), errors) = pipes.expect("all three are pipes");
+    let mut lines = Vec::new();
+    let (sent, output) = std::thread::scope(|scope| {
+        let sent = scope.spawn(move || send(&mut input).and_then(|()| input.flush()));
+        let output = scope.spawn(|| {
+            let mut bytes = Vec::new();
+            output.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes).map(|_| bytes)
+        });
+        for line in BufReader::new(errors.take(OUTPUT_BYTES_MAX)).split(b'\n').map_while(Result::ok)
+        {
+            let line = String::from_utf8_lossy(&line).trim_end().to_owned();
+            listen(&line);
+            lines.push(line);
+        }
+        (sent.join().expect("no panic"), output.join().expect("no panic"))
+    });
+    let status = child.wait().or_fail(Exit::Failed, &failed)?;
+    // A script that ends early closes its input, and says why.
+    if !sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
+        sent.or_fail(Exit::Failed, &failed)?;
+    }
+    if status.success() {
+        return Ok(String::from_utf8_lossy(&output.or_fail(Exit::Failed, &failed)?).into_owned());
+    }
+    let last = lines[lines.len().saturating_sub(LAST_LINES)..].iter();
+    let last = last.map(|line| plain(line.trim_start_matches("error: ")));
+    Err(match status.code() {
+        Some(255) => last
+            .fold(Failure::new(Exit::Unreachable, failed), Failure::detail)
+            .hint(format_args!("This has to work first: ssh {}", plain(destination))),
+        _ => last.fold(Failure::new(Exit::Failed, failed), Failure::detail),
+    })
+}
+
+/// One word for a POSIX shell.
+fn quote(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn machine(facts: &[(&str, &str)]) -> Machine {
+        let facts = facts.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        Machine { destination: "root@b".to_owned(), facts: facts.collect() }
+    }
+
+    #[test]
+    fn a_node_of_another_cluster_and_one_that_has_left_are_refused() {
+        let first = machine(&[("cluster", "1")]);
+        let why = |facts, first| refusal(&machine(facts), first).map(|it| it.message);
+        assert_eq!(why(&[], None), None);
+        assert_eq!(why(&[("cluster", "1")], Some(&first)), None);
+        for first in [None, Some(&first)] {
+            assert!(why(&[("cluster", "2")], first).unwrap().contains("another cluster"));
+        }
+        assert!(why(&[("cluster", "1"), ("left", "yes")], Some(&first)).unwrap().contains("left"));
+    }
+
+    #[test]
+    fn a_shell_reads_a_quoted_word_as_it_was() {
+        let word = r#"it's "$(a)" `b` \ ; *"#;
+        let inner = format!("printf %s {}", quote(word));
+        let output = Command::new("sh").args(["-c", &format!("sh -c {}", quote(&inner))]).output();
+        assert_eq!(output.unwrap().stdout, word.as_bytes());
+    }
+}
