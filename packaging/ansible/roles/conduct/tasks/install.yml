@@ -1,0 +1,45 @@
+- name: Check that a release is named
+  ansible.builtin.assert:
+    that: conduct_release | length > 0
+    fail_msg: Set conduct_release to the URL or the folder of a release.
+    quiet: true
+
+- name: Create a folder for the release
+  ansible.builtin.tempfile:
+    state: directory
+  register: conduct_folder
+
+- name: Install from the release
+  block:
+    - name: Download install.sh
+      ansible.builtin.get_url:
+        url: "{{ conduct_release }}/install.sh"
+        dest: "{{ conduct_folder.path }}/install.sh"
+        mode: "0600"
+      when: "'://' in conduct_release"
+
+    - name: Copy the release
+      ansible.builtin.copy:
+        src: "{{ item }}"
+        dest: "{{ conduct_folder.path }}/"
+        mode: "0600"
+      with_fileglob:
+        - "{{ conduct_release }}/install.sh"
+        - "{{ conduct_release }}/SHA256SUMS*"
+        - "{{ conduct_release }}/conduct-*-linux-{{ ansible_facts.architecture }}.tar.gz"
+      when: "'://' not in conduct_release"
+
+    - name: Check the signature and install
+      ansible.builtin.command:
+        argv:
+          - sh
+          - "{{ conduct_folder.path }}/install.sh"
+          - --from
+          - "{{ conduct_release if '://' in conduct_release else conduct_folder.path }}"
+      changed_when: true
+
+  always:
+    - name: Remove the folder
+      ansible.builtin.file:
+        path: "{{ conduct_folder.path }}"
+        state: absent

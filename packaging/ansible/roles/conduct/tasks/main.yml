@@ -1,0 +1,76 @@
+# Machines that are nodes stay as they are. Upgrade them with: conduct upgrade --all
+- name: Look for conductd
+  ansible.builtin.shell: PATH=$PATH:/usr/local/bin command -v conductd
+  register: conduct_program
+  changed_when: false
+  failed_when: false
+  check_mode: false
+
+- name: Install the programs
+  ansible.builtin.include_tasks: install.yml
+  when: conduct_program.rc != 0
+
+- name: Collect the options
+  ansible.builtin.set_fact:
+    conduct_conductd: "{{ conduct_program.stdout or '/usr/local/bin/conductd' }}"
+    conduct_options: >-
+      {{ conduct_settings.keys() | zip(conduct_settings.values() | map('to_json')) | map('join', '=')
+         | map('regex_replace', '^', '-D') | list
+         + (['--address', conduct_address] if conduct_address else []) }}
+
+- name: Look for the keys of a node
+  ansible.builtin.stat:
+    path: "{{ conduct_settings['conduct.state-dir'] | default('/var/lib/conduct') }}/keys/node.key"
+    get_checksum: false
+  register: conduct_key
+
+- name: Create the cluster
+  when: inventory_hostname == conduct_first and not conduct_key.stat.exists
+  any_errors_fatal: true
+  block:
+    - name: Run conductd init
+      ansible.builtin.command:
+        argv: "{{ [conduct_conductd, 'init', '--nodes', '0'] + conduct_options }}"
+      register: conduct_init
+      changed_when: true
+      failed_when: false
+      no_log: true
+
+    - name: Store the login
+      ansible.builtin.copy:
+        content: "{{ conduct_init.stdout | regex_search('(?m)(?<=^login) +\\S+') | trim }}\n"
+        dest: "{{ conduct_login_file }}"
+        mode: "0600"
+      when: conduct_init.stdout is search('(?m)^login ')
+      delegate_to: localhost
+      become: false
+      no_log: true
+
+    - name: Show why conductd init has failed
+      ansible.builtin.fail:
+        msg: "{{ conduct_init.stderr }}"
+      when: conduct_init.rc != 0
+
+- name: Join the cluster
+  when: inventory_hostname != conduct_first and not conduct_key.stat.exists
+  block:
+    - name: Make a join token
+      ansible.builtin.shell: PATH=$PATH:/usr/local/bin conductd token --quiet --minutes 10
+      delegate_to: "{{ conduct_first }}"
+      register: conduct_token
+      changed_when: true
+      no_log: true
+
+    - name: Run conductd join
+      ansible.builtin.command:
+        argv: "{{ [conduct_conductd, 'join', '--token-file', '-'] + conduct_options }}"
+        stdin: "{{ conduct_token.stdout }}"
+      register: conduct_join
+      changed_when: true
+      failed_when: false
+      no_log: true
+
+    - name: Show why conductd join has failed
+      ansible.builtin.fail:
+        msg: "{{ conduct_join.stderr }}"
+      when: conduct_join.rc != 0
