@@ -64,6 +64,15 @@ fn built() -> &'static Path {
     FOLDER.get_or_init(build)
 }
 
+/// The folder for what is built once per machine.
+pub(crate) fn cache() -> PathBuf {
+    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|it| it.is_absolute());
+    let cache = cache.unwrap_or_else(|| std::env::home_dir().expect("a home").join(".cache"));
+    let cache = cache.join("conduct-test-images");
+    fs::create_dir_all(&cache).expect("a cache folder");
+    cache
+}
+
 fn build() -> PathBuf {
     let recipe = root().join("tests/images");
     let files = fs::read_dir(&recipe).expect("the recipe").map(|it| it.expect("a file").path());
@@ -72,10 +81,7 @@ fn build() -> PathBuf {
     let mut key = DefaultHasher::new();
     contents.hash(&mut key);
 
-    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|it| it.is_absolute());
-    let cache = cache.unwrap_or_else(|| std::env::home_dir().expect("a home").join(".cache"));
-    let cache = cache.join("conduct-test-images");
-    fs::create_dir_all(&cache).expect("a cache folder");
+    let cache = cache();
     let lock = File::create(cache.join("lock")).expect("a file");
     lock.lock().expect("a lock");
     let folder = cache.join(format!("{:016x}", key.finish()));

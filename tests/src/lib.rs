@@ -5,6 +5,7 @@
 //! * [`Bundle`] packs the bundles that tests load
 //! * [`http`] sends requests byte by byte, also invalid ones
 //! * [`images`] builds images of real software, and starts registries
+//! * [`machines`] boots fresh Debian servers with systemd and sshd
 //! * [`Load`] keeps sending requests while a test changes the cluster
 //! * [`databases`] keeps writing to PostgreSQL and Redis, and notices lost writes and second writers
 //! * [`receiver`] and [`prometheus`] are systems outside of the cluster
@@ -22,6 +23,7 @@ pub mod figures;
 pub mod http;
 pub mod images;
 pub mod load;
+pub mod machines;
 pub mod networks;
 mod node;
 pub mod previous;

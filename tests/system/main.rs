@@ -33,6 +33,7 @@ mod haproxy;
 mod http_security;
 mod images;
 mod ingress;
+mod install;
 mod instances;
 mod isolation;
 mod joining;

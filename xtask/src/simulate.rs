@@ -25,10 +25,15 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     if !shown(tests)?.ok {
         return Err("the tests of databases failed".to_owned());
     }
-    let mut tests = cargo(&["test", "--workspace", "--test", "system", "upgrades::"]);
+    let mut tests = cargo(&["test", "--workspace", "--test", "system"]);
     // They measure times.
-    tests.args(["--", "--show-output", "--test-threads", "1"]).env("CONDUCT_LONG_TESTS", "1");
-    if shown(tests)?.ok { Ok(()) } else { Err("the tests of upgrades failed".to_owned()) }
+    tests.args(["--", "upgrades::", "install::", "--show-output", "--test-threads", "1"]);
+    tests.env("CONDUCT_LONG_TESTS", "1");
+    if shown(tests)?.ok {
+        Ok(())
+    } else {
+        Err("the tests of upgrades or installs failed".to_owned())
+    }
 }
 
 pub(crate) fn simulator(words: &[&str]) -> Result<Outcome, String> {

@@ -41,6 +41,8 @@ const TOOLS: &[Tool] = &[
     Tool { program: "rpmbuild", package: "rpm", serves: "the packages of a release" },
     Tool { program: "mandoc", package: "mandoc", serves: "man pages" },
     Tool { program: "restic", package: "restic", serves: "snapshots of volumes" },
+    Tool { program: "mmdebstrap", package: "mmdebstrap", serves: "fresh servers with systemd" },
+    Tool { program: "ssh", package: "openssh-client", serves: "fresh servers with systemd" },
     Tool { program: "umoci", package: "umoci", serves: "images in OCI layout" },
     Tool { program: "buildah", package: "buildah", serves: "build in Compose files" },
     Tool {

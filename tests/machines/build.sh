@@ -1,0 +1,27 @@
+#!/bin/sh
+# Makes the root file system of a fresh Debian server: build.sh FOLDER [PACKAGE...]
+set -eu
+root=$1
+shift
+. /etc/os-release
+# mmdebstrap makes the same files as debootstrap, in a third of the time.
+mmdebstrap --quiet --variant=apt --mode=root \
+    --aptopt='Acquire::Retries 5' \
+    --dpkgopt='force-unsafe-io' --dpkgopt='path-exclude=/usr/share/locale/*' \
+    --include="systemd systemd-sysv dbus openssh-server sudo curl openssl iproute2 nftables runc e2fsprogs $*" \
+    "$VERSION_CODENAME" "$root" http://deb.debian.org/debian
+cd "$root"
+: > etc/machine-id
+: > etc/resolv.conf
+chroot . useradd --create-home anna
+echo 'anna ALL=(ALL) NOPASSWD: ALL' > etc/sudoers.d/anna
+# These would act on the kernel or the clock, which all machines share with the one that runs the tests.
+for unit in systemd-sysctl systemd-binfmt systemd-modules-load systemd-pstore systemd-timesyncd \
+    e2scrub_reap console-getty getty-static; do
+    ln -sf /dev/null "etc/systemd/system/$unit.service"
+done
+rm -rf etc/systemd/system/timers.target.wants
+# Tests start these themselves.
+rm -f etc/systemd/system/multi-user.target.wants/firewalld.service
+mkdir -p etc/cloud
+: > etc/cloud/cloud-init.disabled

@@ -1,0 +1,328 @@
+//! Fresh Debian servers with systemd and sshd become a cluster, and stay one.
+
+use std::net::{SocketAddr, TcpStream};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use conduct_tests::machines::{self, Machines};
+use conduct_tests::tools::have;
+use conduct_tests::transcript::{self, Setting};
+use conduct_tests::{Bundle, Load, eventually, holds, http, images, root, runs_long_tests};
+use serde_json::Value;
+
+const GUIDE: &str = "docs/guide/install.md";
+
+/// Signs a release whose daemon differs from the installed one, and prints the public key.
+const MAKE_NEW_RELEASE: &str = "
+    mkdir new-release; cd new-release
+    tar -xzf ../release/*.tar.gz --wildcards '*/bin/conductd'
+    echo new >> $(echo */bin/conductd)
+    tar -c conduct-*/bin/conductd | gzip -1 > ../archive; rm -r conduct-*
+    mv ../archive $(basename ../release/*.tar.gz); sha256sum *.tar.gz > SHA256SUMS
+    openssl genpkey -algorithm ed25519 -out ../release.key
+    openssl pkeyutl -sign -rawin -inkey ../release.key -in SHA256SUMS -out SHA256SUMS.sig
+    openssl pkey -in ../release.key -pubout -outform DER | tail -c 32 | base64";
+
+/// Machines that run tests are busy.
+const BE_PATIENT: &str = "echo 'conduct.upgrade.start-timeout = 60 s' >> /etc/conduct.conf";
+
+/// The block of shell commands in a page that has this text.
+fn commands(page: &str, text: &str) -> String {
+    let page = std::fs::read_to_string(root().join(page)).unwrap();
+    let mut blocks = page.split("```sh\n").skip(1).map(|it| it.split("```").next().unwrap());
+    blocks.find(|block| block.contains(text)).expect("a block with the text").to_owned()
+}
+
+/// Waits until a node sees so many members alive.
+fn wait_for_members(machines: &Machines, number: u8, count: usize) {
+    eventually("the members are alive", || {
+        let ran = machines.run(number, "curl -fsS --unix-socket /var/lib/conduct/control.sock localhost/readyz >&2; conduct members -o json");
+        let members: Vec<Value> = serde_json::from_str(&ran.stdout).unwrap_or_default();
+        holds(members.iter().filter(|it| it["verdict"] == "reachable").count() == count, ran)
+    });
+}
+
+fn property(machines: &Machines, number: u8, name: &str) -> String {
+    machines
+        .run(number, &format!("systemctl show --value -p {name} conductd"))
+        .ok()
+        .trim()
+        .to_owned()
+}
+
+fn wait_for_answer(ingress: SocketAddr) {
+    eventually("the application answers", || {
+        let response = http::request(ingress, "GET", "/shop", &[], b"")?;
+        holds(response.status == 200, response.text())
+    });
+}
+
+#[test]
+fn the_guide_leads_from_empty_machines_to_an_application_and_back() {
+    if !machines::available() || !have("curl", "curl") {
+        return;
+    }
+    // The images are built with the network of this machine.
+    images::layout("nginx");
+    let machines = Machines::start(4, &[]);
+    let (registry, laptop) = (images::registry(), machines.laptop());
+    let key = machines.on_laptop(MAKE_NEW_RELEASE);
+    for number in 1..=4 {
+        // A build from source trusts no release.
+        machines
+            .run(
+                number,
+                &format!(
+                    "echo 'conduct.release-key = \"{}\"' > /etc/conduct.conf",
+                    key.ok().trim()
+                ),
+            )
+            .ok();
+        machines.run(number, BE_PATIENT).ok();
+    }
+    let setting = Setting {
+        variables: &[("PATH", machines.path()), registry.variable()],
+        folder: Some(&laptop),
+        ..Setting::default()
+    };
+    let begin = Instant::now();
+    transcript::run_with(&root().join(GUIDE), &setting);
+    println!("the commands took {:.1?}", begin.elapsed());
+    // Other tests take the processors away.
+    assert!(!runs_long_tests() || begin.elapsed() < Duration::from_secs(60));
+    wait_for_members(&machines, 1, 3);
+    assert_eq!(machines.run(1, "tail -c 4 /usr/bin/conductd").ok(), "new\n");
+    assert_eq!(property(&machines, 3, "ActiveState"), "inactive");
+}
+
+/// Three machines, made a cluster as the README says, with an application on each.
+fn cluster(count: u8) -> Machines {
+    let machines = Machines::start(count, &[]);
+    for number in 1..=count {
+        machines.run(number, BE_PATIENT).ok();
+    }
+    let readme = commands("README.md", "machine add");
+    assert!(readme.contains(&commands(GUIDE, "machine add")));
+    let added = machines.on_laptop(&readme);
+    assert!(added.ok().contains("Added 3 machines"), "{added:?}");
+    let bundle = Bundle::answerer(&machines.laptop(), "shop", "1").with("max-per-node = 1");
+    let archive = bundle.archive().display();
+    machines.on_laptop(&format!("conduct load {archive}; conduct run shop --scale 3")).ok();
+    machines
+}
+
+/// One cluster for all checks, because it takes longer to make than they do.
+#[test]
+fn the_service_survives_restarts_and_boots_and_stays_stopped_after_a_drain() {
+    if !machines::available() {
+        return;
+    }
+    let mut machines = cluster(4);
+    check_refusals(&machines);
+    // The login knows all nodes, so it works while one is away.
+    assert!(machines.on_laptop("cat .conductr/contexts.json").ok().contains("10.0.0.3:9005"));
+    check_restarts(&machines);
+    check_firewall(&machines);
+    check_drain(&machines);
+    check_late_boot(&mut machines, 2, Duration::ZERO);
+    check_without_root(&machines);
+}
+
+fn check_refusals(machines: &Machines) {
+    let again = machines.on_laptop("conduct machine add anna@10.0.0.2");
+    assert!(again.ok().contains("Added 0") && again.stderr.contains("a node already"), "{again:?}");
+    for (command, code, text) in [
+        ("add root@10.0.0.4", 2, "root@10.0.0.4 has no conductd"),
+        ("add nobody@10.0.0.4", 6, "Permission denied"),
+        ("add root@10.0.0.2 --new", 5, "is a node of another cluster"),
+        ("remove root@10.0.0.1 --yes", 5, "has the authority"),
+        ("remove root@10.0.0.2", 2, "add --yes"),
+    ] {
+        machines.on_laptop(&format!("conduct machine {command}")).failed(code, text);
+    }
+    machines.run(2, "conductd init").failed(78, "has the keys of a node already");
+    machines.run(2, "runuser -u anna conductd init").failed(78, "with sudo");
+}
+
+fn check_restarts(machines: &Machines) {
+    let ingress = SocketAddr::from(([10, 0, 0, 2], 9000));
+    let instance =
+        || machines.run(2, "cat /sys/fs/cgroup/conduct/*/*/run/cgroup.procs").ok().to_owned();
+    let before = instance();
+    wait_for_answer(ingress);
+    let loads =
+        [Load::start(ingress, "/shop", 100), Load::with_new_connections(ingress, "/shop", 100)];
+    // A reload in between changes who has opened the sockets.
+    for verb in ["restart", "reload", "restart"] {
+        let pid = property(machines, 2, "MainPID");
+        machines.run(2, &format!("systemctl {verb} conductd")).ok();
+        assert_eq!(property(machines, 2, "MainPID") == pid, verb == "reload");
+        wait_for_answer(ingress);
+    }
+    for tally in loads.map(Load::end) {
+        println!("restarts: {}", tally.line());
+        assert!(tally.failed == 0 && tally.succeeded > 0, "{:?}", tally.failures);
+    }
+    assert_eq!(instance(), before);
+
+    // The stored socket of the old address must make room for the new one.
+    machines
+        .run(
+            2,
+            "echo 'conduct.ingress.ip = 0.0.0.0' >> /etc/conduct.conf; systemctl restart conductd",
+        )
+        .ok();
+    wait_for_answer(ingress);
+    machines.run(2, "systemctl kill --kill-whom=main -s KILL conductd").ok();
+    wait_for_answer(ingress);
+    assert_eq!(property(machines, 2, "NRestarts"), "1");
+}
+
+fn check_firewall(machines: &Machines) {
+    wait_for_members(machines, 1, 3);
+    let rule =
+        "table inet t { chain c { type filter hook input priority 0; tcp dport 9004 drop; }; }";
+    machines.run(3, &format!("echo '{rule}' | nft -f -")).ok();
+    let doctor = machines.run(1, "conductd doctor");
+    machines.run(3, "nft delete table inet t").ok();
+    assert_eq!(doctor.code, 1, "{doctor:?}");
+    for text in ["a firewall blocks TCP to 10.0.0.3:9004", "10.0.0.2 has the same time"] {
+        assert!(doctor.stdout.contains(text), "{doctor:?}");
+    }
+}
+
+fn check_drain(machines: &Machines) {
+    machines.run(3, "conductd drain --stop").ok();
+    // A service that systemd restarts is never in this state.
+    eventually("the service has stopped", || {
+        let state = property(machines, 3, "ActiveState");
+        holds(state == "inactive", state)
+    });
+    eventually("its ports are closed", || {
+        let connected = TcpStream::connect("10.0.0.3:9000");
+        holds(connected.is_err(), connected)
+    });
+    assert_eq!(property(machines, 3, "NRestarts"), "0");
+    machines.run(3, "systemctl start conductd").ok();
+    wait_for_members(machines, 3, 3);
+}
+
+/// Cuts the power of a node. It gets its network so long after its daemon has begun to wait.
+fn check_late_boot(machines: &mut Machines, number: u8, delay: Duration) {
+    machines.switch_off(number);
+    machines.boot(number);
+    eventually("the daemon waits", || {
+        let ran = machines.run(number, "systemctl status conductd");
+        holds(ran.stdout.contains("Waiting until this machine has the address"), ran)
+    });
+    std::thread::sleep(delay);
+    machines.connect(number);
+    let begin = Instant::now();
+    wait_for_members(machines, number, 3);
+    wait_for_members(machines, number % 3 + 1, 3);
+    println!("machine {number}, network {delay:?} late: joined after {:.1?}", begin.elapsed());
+    wait_for_answer(SocketAddr::from(([10, 0, 0, number], 9000)));
+}
+
+fn check_without_root(machines: &Machines) {
+    machines.copy(&machines.laptop().join("release"), 4, "/root/release");
+    // A program that was only copied has no unit.
+    machines.run(4, "tar -xzf /root/release/*.tar.gz -C /usr/local --strip-components=1 --wildcards '*/bin/conduct*'").ok();
+    let token = machines.run(1, "conductd token --quiet");
+    machines.run(4, &format!("conductd join --no-root -Dconduct.duty=core {}", token.ok())).ok();
+    wait_for_members(machines, 4, 4);
+    machines.run(4, "systemctl reload conductd").ok();
+    let pid = property(machines, 4, "MainPID");
+    let rights =
+        machines.run(4, &format!("stat -c %U /proc/{pid}; grep CapBnd /proc/{pid}/status"));
+    assert_eq!(rights.ok(), "conduct\nCapBnd:\t0000000000000000\n");
+    machines.on_laptop("conduct machine remove anna@10.0.0.4 --yes").ok();
+    assert_eq!(property(machines, 4, "UnitFileState"), "disabled");
+    machines.on_laptop("conduct machine add anna@10.0.0.4").failed(5, "has left a cluster");
+
+    // As the first node it has two addresses, and a person chooses the second.
+    let empty = "rm -r /var/lib/conduct/* /etc/conduct.conf; ip address add 10.1.0.4/24 dev eth0";
+    machines.run(4, empty).ok();
+    let init = machines.run(4, "echo 2 | script -qec 'conductd init --no-root' /dev/null");
+    assert!(init.ok().contains("The cluster runs on 10.1.0.4"), "{init:?}");
+    assert_eq!(machines.run(4, "find /var/lib/conduct ! -user conduct").ok(), "");
+}
+
+#[test]
+fn a_node_joins_after_each_of_twenty_boots_with_a_late_network() {
+    if !runs_long_tests() || !machines::available() {
+        return;
+    }
+    let mut machines = cluster(3);
+    for boot in 0..20 {
+        let delay = Duration::from_secs(60) * u32::from(boot) / 19;
+        check_late_boot(&mut machines, boot % 3 + 1, delay);
+    }
+    // The daemon gives up before systemd does, and is started again.
+    check_late_boot(&mut machines, 1, Duration::from_secs(95));
+}
+
+#[test]
+fn the_recipes_for_ansible_cloud_init_and_firewalls_work() {
+    if !runs_long_tests() || !machines::available() {
+        return;
+    }
+    let mut machines = Machines::start(4, &["ansible-core", "cloud-init", "firewalld", "ufw"]);
+    let laptop = machines.laptop();
+
+    // Machine 4 runs Ansible.
+    machines.copy(&laptop.join("release"), 4, "/root/release");
+    machines.copy(&laptop.join("../key"), 4, "/root/.ssh/id_ed25519");
+    machines.copy(&root().join("packaging/ansible"), 4, "/root/ansible");
+    let play = format!(
+        "cd /root; export LC_ALL=C.UTF-8 ANSIBLE_HOST_KEY_CHECKING=no; {}",
+        commands(GUIDE, "ansible-playbook")
+    );
+    machines.run(4, &play).ok();
+    wait_for_members(&machines, 2, 2);
+    assert_eq!(machines.run(4, &play).ok().matches("changed=0").count(), 2);
+    let login = machines.run(4, "cat /root/ansible/admin.login");
+    machines.on_laptop(&format!("echo '{}' | conduct login", login.ok().trim())).ok();
+
+    machines.run(1, &commands(GUIDE, "ufw allow")).ok();
+    machines
+        .run(2, &format!("systemctl start firewalld; {}", commands(GUIDE, "firewall-cmd")))
+        .ok();
+
+    let mut server = Command::new("python3");
+    server.args(["-m", "http.server", "80"]).current_dir(&laptop).stderr(Stdio::null());
+    let _server = KillOnDrop(server.stdout(Stdio::null()).spawn().unwrap());
+    std::fs::copy(root().join("packaging/cloud-init.yaml"), laptop.join("cloud-init.yaml"))
+        .unwrap();
+    let fill = commands(GUIDE, "user-data");
+    machines.on_laptop(&format!("RELEASE_URL=http://10.0.0.254/release; {fill}")).ok();
+    machines.copy(&laptop.join("user-data"), 3, "/root/user-data");
+    let seed = "cloud-init schema --config-file /root/user-data
+        rm /etc/cloud/cloud-init.disabled
+        mkdir -p /var/lib/cloud/seed/nocloud; cd /var/lib/cloud/seed/nocloud
+        mv /root/user-data .; echo 'instance-id: three' > meta-data
+        echo '{datasource_list: [NoCloud], network: {config: disabled}}' > /etc/cloud/cloud.cfg.d/99.cfg";
+    machines.run(3, seed).ok();
+    machines.switch_off(3);
+    machines.boot(3);
+    machines.connect(3);
+    wait_for_members(&machines, 3, 3);
+    let doctor = machines.run(3, "conductd doctor");
+    assert_eq!(doctor.ok().matches("answers by UDP and TCP").count(), 2, "{doctor:?}");
+    // Both firewalls are on: a port that the recipes do not name is not merely unused.
+    for host in [1, 2] {
+        let address = SocketAddr::from(([10, 0, 0, host], 7777));
+        let error = TcpStream::connect_timeout(&address, Duration::from_secs(1)).unwrap_err();
+        assert_ne!(error.kind(), std::io::ErrorKind::ConnectionRefused);
+    }
+}
+
+struct KillOnDrop(std::process::Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        // Errors mean that it has ended already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
