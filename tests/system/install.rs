@@ -122,6 +122,7 @@ fn the_service_survives_restarts_and_boots_and_stays_stopped_after_a_drain() {
     // The login knows all nodes, so it works while one is away.
     assert!(machines.on_laptop("cat .conductr/contexts.json").ok().contains("10.0.0.3:9005"));
     check_restarts(&machines);
+    check_failed_upgrades(&machines);
     check_firewall(&machines);
     check_drain(&machines);
     check_late_boot(&mut machines, 2, Duration::ZERO);
@@ -224,6 +225,41 @@ fn check_late_boot(machines: &mut Machines, number: u8, delay: Duration) {
     wait_for_answer(SocketAddr::from(([10, 0, 0, number], 9000)));
 }
 
+/// Installs a daemon that runs this script instead of a node. The same process has to serve afterwards.
+fn check_goes_back(machines: &Machines, number: u8, script: &str, reason: &str) {
+    let (pid, begin) = (property(machines, number, "MainPID"), Instant::now());
+    let install = format!(
+        r#"program=$(command -v conductd); [ -e /usr/lib/real ] || ln $program /usr/lib/real
+        printf '#!/bin/sh\n[ "$1" = run ] || exec /usr/lib/real "$@"\n{script}\n' > $program.part
+        chmod 755 $program.part; mv $program.part $program"#
+    );
+    machines.run(number, &install).ok();
+    machines.run(number, "systemctl reload conductd").failed(1, "conductd.service failed");
+    println!("back after {:.1?}: {reason}", begin.elapsed());
+    assert!(!runs_long_tests() || begin.elapsed() < Duration::from_secs(30));
+    let history = machines.run(number, "cat /var/lib/conduct/programs/history.json");
+    assert!(history.ok().contains(reason), "{history:?}");
+    eventually("the service is active", || {
+        let state = property(machines, number, "ActiveState");
+        holds(state == "active", state)
+    });
+    assert_eq!(property(machines, number, "MainPID"), pid);
+}
+
+fn check_failed_upgrades(machines: &Machines) {
+    // After the status 78, systemd would start no daemon again.
+    check_goes_back(machines, 2, "exit 78", "exit status: 78");
+    if runs_long_tests() {
+        check_goes_back(machines, 2, "kill -ABRT $$", "SIGABRT");
+        machines
+            .run(2, "sed -i /start-timeout/d /etc/conduct.conf; systemctl reload conductd")
+            .ok();
+        check_goes_back(machines, 2, "exec sleep 1000", "was not healthy within 8 s");
+    }
+    machines.run(2, "cmp /usr/lib/real $(command -v conductd)").ok();
+    wait_for_members(machines, 1, 3);
+}
+
 fn check_without_root(machines: &Machines) {
     machines.copy(&machines.laptop().join("release"), 4, "/root/release");
     // A program that was only copied has no unit.
@@ -236,6 +272,9 @@ fn check_without_root(machines: &Machines) {
     let rights =
         machines.run(4, &format!("stat -c %U /proc/{pid}; grep CapBnd /proc/{pid}/status"));
     assert_eq!(rights.ok(), "conduct\nCapBnd:\t0000000000000000\n");
+    // This daemon cannot put its program back, and runs the copy in its state folder.
+    check_goes_back(machines, 4, "exit 1", "install a working version");
+    wait_for_members(machines, 4, 4);
     machines.on_laptop("conduct machine remove anna@10.0.0.4 --yes").ok();
     assert_eq!(property(machines, 4, "UnitFileState"), "disabled");
     machines.on_laptop("conduct machine add anna@10.0.0.4").failed(5, "has left a cluster");
