@@ -32,7 +32,7 @@ use crate::settings::Settings;
 const ANSWERS_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The socket through which `conduct` reaches the daemon on the same machine.
-pub(crate) const CONTROL_SOCKET: &str = "control.sock";
+const CONTROL_SOCKET: &str = "control.sock";
 
 /// How long systemd may take to close its copy of a socket that the new settings replace.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(3);

@@ -9,7 +9,6 @@
 //! that has not worked on this node. Callers wait in the queues of the sockets meanwhile.
 
 use std::convert::Infallible;
-use std::io::{Read, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -17,7 +16,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use conduct_api::{UpgradeState, paths};
-use conduct_runtime::socket;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
@@ -27,7 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use super::files::{ProgramFolder, RUNNING, install, is_running};
 use crate::process::{Signals, notify_service_manager};
-use crate::servers::{CONTROL_SOCKET, SOCKETS_VARIABLE};
+use crate::servers::{SOCKETS_VARIABLE, get_from_daemon};
 
 /// Contains a [`Handover`]. Only the program that has written it reads it.
 const HANDOVER_VARIABLE: &str = "CONDUCT_HANDOVER";
@@ -40,7 +38,6 @@ pub(crate) const ALIVE: &str = "/healthz";
 /// How long a new daemon has to keep running after it was healthy for the first time.
 const OBSERVATION_TIME: Duration = Duration::from_secs(2);
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
-const PROBE_TIME_MAX: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -131,14 +128,7 @@ pub(super) fn exec(command: &mut Command) -> anyhow::Result<Infallible> {
 
 /// Whether the daemon of a state folder answers a `GET` with 200.
 pub(crate) fn answers(state_dir: &Path, path: &str) -> bool {
-    let ask = || {
-        let mut stream = socket::connect(&state_dir.join(CONTROL_SOCKET))?;
-        stream.set_read_timeout(Some(PROBE_TIME_MAX))?;
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
-        let mut status = [0; 12];
-        stream.read_exact(&mut status).map(|()| status)
-    };
-    ask().is_ok_and(|status| status.ends_with(b" 200"))
+    get_from_daemon(state_dir, path).is_ok()
 }
 
 impl Trial {
