@@ -4,7 +4,7 @@ use std::fs;
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use conduct_tests::tools::have;
@@ -153,8 +153,11 @@ fn the_previous_release_is_upgraded_under_load_without_a_failed_request_or_a_res
     let is_skipped: Vec<bool> = ran.ok().lines().map(|it| it.contains("already runs")).collect();
     assert_eq!(is_skipped, [false, true, false, false], "{ran:?}");
     check_builds(&cluster, &[&new; 4]);
+    // The previous release reads the state that the new one has written.
+    upgrade(&cluster[0], &cluster[1].ip().to_string(), old[..7].as_ref()).ok();
+    check_builds(&cluster, &[&new, &old, &new, &new]);
     loads.into_iter().for_each(|load| drop(check_no_failures(load)));
-    assert_eq!(cluster[0].instances(&id).unwrap(), instances);
+    cluster[0].wait_instances(&id, &instances);
     assert!(cluster.nodes().iter().all(Node::is_running), "a daemon has another process");
 }
 
@@ -292,7 +295,8 @@ fn a_node_runs_nothing_that_its_settings_do_not_accept() {
     let mut server = Command::new("python3");
     server.args(["-m", "http.server", "8099", "--bind", &address.0.to_string(), "--directory"]);
     // With this variable, it ends with the node.
-    server.arg(files.path()).env("NODE", cluster[0].folder()).stderr(std::process::Stdio::null());
+    server.arg(files.path()).env("NODE", cluster[0].folder());
+    server.stdout(Stdio::null()).stderr(Stdio::null());
     let mut server = server.spawn().unwrap();
     eventually("the server listens", || TcpStream::connect(address).map_err(|it| it.to_string()));
     let download = |version: &str, key: &str| {
