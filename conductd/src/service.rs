@@ -5,7 +5,7 @@
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::net::IpAddr;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -114,6 +114,10 @@ impl Setup {
             sources.overrides.push(set_address(detect()?));
         }
         let is_new = Keys::of(&effective.settings()?.state_dir).refuse_existing().is_ok();
+        anyhow::ensure!(
+            is_new || !args.no_root || Path::new(NO_ROOT_FILE).exists(),
+            "this machine is a node that runs as root, and --no-root is only for new nodes"
+        );
         // The role `proxy` also switches the ingress on.
         if is_new
             && ["conduct.ingress.enabled", "conduct.roles"].map(|it| effective.is_default(it))
@@ -206,7 +210,6 @@ fn add_lines(mut text: String, lines: &[String]) -> String {
 
 /// Replaces a file as a whole. A new one can be read by everybody, an old one keeps its owner and mode.
 fn write_file(path: &str, text: &str) -> anyhow::Result<()> {
-    use std::os::unix::fs::MetadataExt as _;
     let write = || {
         let folder = Path::new(path).parent().unwrap_or(Path::new("/"));
         fs::create_dir_all(folder)?;
@@ -216,7 +219,7 @@ fn write_file(path: &str, text: &str) -> anyhow::Result<()> {
         let mut file = tempfile::NamedTempFile::new_in(folder)?;
         file.write_all(text.as_bytes())?;
         let old = fs::metadata(path).ok();
-        chown(file.path(), old.as_ref().map(|it| it.uid()), old.as_ref().map(|it| it.gid()))?;
+        chown(file.path(), old.as_ref().map(MetadataExt::uid), old.as_ref().map(MetadataExt::gid))?;
         let mode = old.map_or(fs::Permissions::from_mode(0o644), |it| it.permissions());
         file.as_file().set_permissions(mode)?;
         file.as_file().sync_all()?;
