@@ -315,6 +315,12 @@ fn the_recipes_for_ansible_cloud_init_and_firewalls_work() {
         let error = TcpStream::connect_timeout(&address, Duration::from_secs(1)).unwrap_err();
         assert_ne!(error.kind(), std::io::ErrorKind::ConnectionRefused);
     }
+
+    // This login did not come from `conduct machine add`.
+    let add = "conduct machine add root@10.0.0.4 --from http://10.0.0.254/release";
+    machines.on_laptop(add).failed(2, "--via USER@HOST");
+    machines.on_laptop(&format!("{add} --via root@10.0.0.1")).ok();
+    wait_for_members(&machines, 4, 4);
 }
 
 struct KillOnDrop(std::process::Child);

@@ -135,7 +135,8 @@ pub(super) fn check_before_setup(settings: &Settings) -> anyhow::Result<()> {
     let of = |severity| findings.iter().filter(move |it| it.severity == severity);
     let errors: String = of(Severity::Error).map(|it| format!("\n  {}", it.text)).collect();
     anyhow::ensure!(errors.is_empty(), "this machine cannot be a node yet:{errors}");
-    for it in of(Severity::Warning) {
+    // Containers do not need Docker, so most nodes have none.
+    for it in of(Severity::Warning).filter(|it| !it.text.ends_with("docker is not installed")) {
         writeln!(io::stderr(), "warning: {}: {}", it.subject, it.text)?;
     }
     Ok(())
