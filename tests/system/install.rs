@@ -274,6 +274,7 @@ fn check_without_root(machines: &Machines) {
     assert_eq!(rights.ok(), "conduct\nCapBnd:\t0000000000000000\n");
     // This daemon cannot put its program back, and runs the copy in its state folder.
     check_goes_back(machines, 4, "exit 1", "install a working version");
+    machines.run(4, "mv /usr/lib/real /usr/local/bin/conductd").ok();
     wait_for_members(machines, 4, 4);
     machines.on_laptop("conduct machine remove anna@10.0.0.4 --yes").ok();
     assert_eq!(property(machines, 4, "UnitFileState"), "disabled");
