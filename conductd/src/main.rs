@@ -1,6 +1,7 @@
 //! `conductd`: one node of a cluster. Each command has its file in `commands`; `conductd run` starts in
 //! `commands/run.rs`.
 
+mod addresses;
 mod admin;
 mod archives;
 mod audit;
@@ -27,6 +28,7 @@ mod runtime;
 mod secrets;
 mod secrets_key;
 mod servers;
+mod service;
 mod service_addresses;
 mod settings;
 mod snapshots;
@@ -35,6 +37,7 @@ mod state_snapshots;
 mod trace;
 mod transfers;
 mod triggers;
+mod upgrades;
 
 mod commands {
     pub(crate) mod config;
@@ -64,6 +67,11 @@ use crate::settings::SettingsArgs;
 /// The command cannot work with this configuration: service managers do not try again.
 const EXIT_CONFIG: u8 = 78;
 
+/// The allocator of musl has one lock for all threads, and the proxy allocates on each of them.
+#[cfg(target_env = "musl")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Run and manage one node of a cluster
 #[derive(Parser)]
 #[command(name = "conductd", version)]
@@ -83,6 +91,7 @@ enum Command {
     Drain(drain::Args),
     Undrain(undrain::Args),
     Leave(leave::Args),
+    #[command(visible_alias = "reload")]
     Upgrade(upgrade::Args),
     Doctor(doctor::Args),
     Unit(unit::Args),
@@ -98,7 +107,7 @@ fn main() -> ExitCode {
     let cli = Cli::parse_from(move_settings(words));
     let settings = &cli.settings;
     let outcome = match cli.command.unwrap_or(Command::Run(run::Args::default())) {
-        Command::Run(args) => run::run(&args, settings),
+        Command::Run(args) => run::run(&args, settings).inspect_err(upgrades::report_error),
         Command::Init(args) => init::run(&args, settings),
         Command::Token(args) => token::run(&args, settings),
         Command::Join(args) => join::run(&args, settings),

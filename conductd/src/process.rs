@@ -1,18 +1,14 @@
-//! The program as a process: output, signals, upgrades in place, the watchdog, the service manager.
+//! The program as a process: output, signals, the watchdog, the service manager.
 
-use std::convert::Infallible;
-use std::io::{self, Write};
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::io::{self, IoSlice, Write};
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Keeps keys and secrets out of core dumps. Shims and instances inherit this.
@@ -49,9 +45,6 @@ impl<W: Write> Write for Output<W> {
     }
 }
 
-/// How long a new program may take to print its version.
-const VERSION_TIME_MAX: Duration = Duration::from_secs(5);
-
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// A loop without a heartbeat in so many intervals is stuck.
 const SILENT_INTERVALS_MAX: u32 = 5;
@@ -62,72 +55,30 @@ const PAUSED_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) enum StopReason {
     /// SIGTERM or SIGINT.
     Stop,
-    /// SIGUSR2: the program on the disk takes over.
+    /// The program on the disk takes over.
     Upgrade,
 }
 
+/// The signals that end the daemon.
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
-    upgrade: Signal,
-    program: PathBuf,
 }
 
 impl Signals {
-    /// `program` is the path that this program was started from. Another one may be there by then.
-    pub(crate) fn listen(program: PathBuf) -> io::Result<Signals> {
+    pub(crate) fn listen() -> io::Result<Signals> {
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
-            upgrade: signal(SignalKind::user_defined2())?,
-            program,
         })
     }
 
-    /// Waits for a signal that ends the daemon.
-    pub(crate) async fn stop_reason(&mut self) -> StopReason {
-        loop {
-            tokio::select! {
-                _ = self.terminate.recv() => return StopReason::Stop,
-                _ = self.interrupt.recv() => return StopReason::Stop,
-                _ = self.upgrade.recv() => match version(&self.program).await {
-                    Ok(version) => {
-                        tracing::info!(%version, "daemon upgrades");
-                        return StopReason::Upgrade;
-                    }
-                    Err(error) => {
-                        tracing::error!(error = format!("{error:#}"), "daemon not upgraded");
-                    }
-                },
-            }
+    pub(crate) async fn stop(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
         }
     }
-}
-
-/// Makes sure that a program runs at all, while the old one can still go on.
-async fn version(program: &Path) -> anyhow::Result<String> {
-    let output = tokio::process::Command::new(program)
-        .arg("--version")
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output();
-    let output = tokio::time::timeout(VERSION_TIME_MAX, output)
-        .await
-        .with_context(|| format!("{} does not print its version", program.display()))?
-        .with_context(|| format!("{} does not start", program.display()))?;
-    let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    if !output.status.success() || !text.starts_with("conductd ") {
-        anyhow::bail!("{} is not conductd", program.display());
-    }
-    Ok(text)
-}
-
-/// Replaces this program by the one on the disk. Process number, child processes and the sockets that
-/// are named in `variable` stay.
-pub(crate) fn exec(program: &Path, variable: (&str, String)) -> anyhow::Result<Infallible> {
-    let error =
-        Command::new(program).args(std::env::args_os().skip(1)).env(variable.0, variable.1).exec();
-    Err(error).with_context(|| format!("{} could not take over", program.display()))
 }
 
 /// Counts the turns of the node's loop.
@@ -180,23 +131,52 @@ impl Watchdog {
 /// Tells systemd a state such as `READY=1`, if it has started this process.
 pub(crate) fn notify_service_manager(state: &str) {
     if let Some(path) = std::env::var_os("NOTIFY_SOCKET")
-        && let Err(error) = notify(state, path.as_encoded_bytes())
+        && let Err(error) = notify(state, &[], path.as_encoded_bytes())
     {
         tracing::debug!(%error, state, "service manager not notified");
     }
 }
 
-fn notify(state: &str, path: &[u8]) -> io::Result<()> {
+/// Gives systemd a socket for the next start. It closes the socket if the service stays stopped.
+pub(crate) fn store_socket(name: &str, socket: RawFd) -> io::Result<()> {
+    std::env::var_os("NOTIFY_SOCKET").map_or(Ok(()), |path| {
+        notify(&format!("FDSTORE=1\nFDNAME={name}"), &[socket], path.as_encoded_bytes())
+    })
+}
+
+/// The sockets that the daemon before has given to systemd. From now on only this process has them.
+pub(crate) fn take_stored_sockets() -> Vec<(String, RawFd)> {
+    const FIRST_DESCRIPTOR: RawFd = 3;
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    if variable("LISTEN_PID") != std::process::id().to_string() {
+        return Vec::new();
+    }
+    let names = variable("LISTEN_FDNAMES");
+    let names = names.split(':').take(variable("LISTEN_FDS").parse().unwrap_or(0));
+    let sockets: Vec<_> = names.map(str::to_owned).zip(FIRST_DESCRIPTOR..).collect();
+    for (name, _) in &sockets {
+        notify_service_manager(&format!("FDSTOREREMOVE=1\nFDNAME={name}"));
+    }
+    sockets
+}
+
+fn notify(state: &str, descriptors: &[RawFd], path: &[u8]) -> io::Result<()> {
     let address = match path.strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
-        None => SocketAddr::from_pathname(std::str::from_utf8(path).map_err(io::Error::other)?)?,
+        Some(name) => UnixAddr::new_abstract(name)?,
+        None => UnixAddr::new(path)?,
     };
     let socket = UnixDatagram::unbound()?;
-    socket.send_to_addr(state.as_bytes(), &address).map(drop)
+    let rights = (!descriptors.is_empty()).then_some(ControlMessage::ScmRights(descriptors));
+    let text = [IoSlice::new(state.as_bytes())];
+    sendmsg(socket.as_raw_fd(), &text, rights.as_slice(), MsgFlags::empty(), Some(&address))?;
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::SocketAddr;
+
     use super::*;
 
     #[test]
@@ -235,7 +215,7 @@ mod tests {
             (UnixDatagram::bind(&path), path.display().to_string()),
             (UnixDatagram::bind_addr(&abstract_address), format!("@{name}")),
         ] {
-            notify("READY=1", address.as_bytes()).unwrap();
+            notify("READY=1", &[], address.as_bytes()).unwrap();
             let mut received = [0; 16];
             let length = manager.unwrap().recv(&mut received).unwrap();
             assert_eq!(&received[..length], b"READY=1");

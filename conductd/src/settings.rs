@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use conduct_client::ReleaseKey;
 use conduct_hocon::{Document, HoconError, Limits, Object, Source, Value, nearest_name};
 use conduct_http::ExternalAddress;
 use conduct_model::{Role, Roles, Span};
@@ -19,6 +20,9 @@ use nix::ifaddrs::getifaddrs;
 /// Every setting with its default, and what it is for. `docs/reference/settings.md` is made of it.
 const REFERENCE: &str = include_str!("reference.conf");
 
+/// The settings of the node that runs as the service of this machine.
+pub(crate) const MACHINE_FILE: &str = "/etc/conduct.conf";
+
 const FILE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Dates in certificates are whole seconds.
@@ -28,6 +32,19 @@ const CERTIFICATE_LIFE_MIN: Span = Span::secs(1);
 const INGRESS_ROLE: &str = "proxy";
 
 const DEFAULTS: &str = "the defaults";
+
+/// A reload does not change these. Other nodes, open sockets or running instances depend on them.
+pub(crate) const NEED_RESTART: [&str; 9] = [
+    "conduct.ip",
+    "conduct.state-dir",
+    "conduct.duty",
+    "conduct.cluster.port",
+    "conduct.control.ip",
+    "conduct.control.port",
+    "conduct.status.port",
+    "conduct.locator.port",
+    "conduct.ingress.ip",
+];
 
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
@@ -65,6 +82,9 @@ pub(crate) struct Settings {
     pub(crate) certificate_life: Span,
     pub(crate) start_timeout: Span,
     pub(crate) stop_grace: Span,
+    pub(crate) remote_upgrades: RemoteUpgrades,
+    pub(crate) release_key: Option<ReleaseKey>,
+    pub(crate) upgrade_start_timeout: Duration,
     pub(crate) restic: PathBuf,
     pub(crate) volume_undo_span: Span,
     pub(crate) runc: PathBuf,
@@ -161,6 +181,25 @@ pub(crate) enum IsolationMode {
     Off,
 }
 
+/// Which programs a node accepts from `conduct upgrade`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RemoteUpgrades {
+    Signed,
+    Any,
+    Off,
+}
+
+/// The settings that have different values in two [listings](Effective::listing). Those that only one
+/// version of the program knows are left out.
+pub(crate) fn changed_settings(old: &str, new: &str) -> Vec<String> {
+    fn values(listing: &str) -> impl Iterator<Item = (&str, &str)> {
+        listing.lines().filter_map(|line| line.rsplit_once("  # ")?.0.split_once(" = "))
+    }
+    let old: BTreeMap<&str, &str> = values(old).collect();
+    let changed = values(new).filter(|(path, value)| old.get(path).is_some_and(|it| it != value));
+    changed.map(|(path, _)| path.to_owned()).collect()
+}
+
 /// An entry of `reference.conf`.
 pub(crate) struct Setting {
     pub(crate) path: &'static str,
@@ -213,7 +252,7 @@ fn did_you_mean(nearest: &Option<String>) -> String {
 
 #[derive(clap::Args)]
 pub(crate) struct SettingsArgs {
-    /// Read settings from this file
+    /// Read settings from this file [default: /etc/conduct.conf, unless conduct.state-dir is given]
     #[arg(
         long,
         global = true,
@@ -228,9 +267,19 @@ pub(crate) struct SettingsArgs {
 }
 
 impl SettingsArgs {
+    /// Whether the command is about the service of this machine. Other nodes, such as those of a
+    /// sandbox, have their own file or state folder, and must not get its settings.
+    pub(crate) fn means_this_machine(&self) -> bool {
+        let names_folder = std::env::var_os("CONDUCT_STATE_DIR").is_some()
+            || self.overrides.iter().any(|it| it.contains("state-dir"));
+        self.config.as_ref().map_or(!names_folder, |file| file == Path::new(MACHINE_FILE))
+    }
+
     pub(crate) fn sources(&self) -> Sources {
+        let machine = Some(PathBuf::from(MACHINE_FILE));
+        let machine = machine.filter(|file| self.means_this_machine() && file.exists());
         Sources {
-            file: self.config.clone(),
+            file: self.config.clone().or(machine),
             environment: std::env::vars().collect(),
             overrides: self.overrides.clone(),
         }
@@ -276,6 +325,24 @@ impl Sources {
         refuse_unknown(value.as_object()?, "")?;
         Ok(Effective(value))
     }
+
+    /// Lines for a settings file with the effect of the environment and the command line.
+    pub(crate) fn lines_beside_file(&self) -> Result<Vec<String>, SettingsError> {
+        let effective = self.read()?;
+        let is_given = |setting: &Setting| {
+            let own = format!("{}.", setting.path);
+            let mut paths = self.overrides.iter().filter_map(|it| it.split_once('='));
+            self.environment.iter().any(|(name, _)| *name == setting.variable())
+                || paths.any(|(path, _)| {
+                    let path = format!("{}.", path.trim());
+                    own.starts_with(&path) || path.starts_with(&own)
+                })
+        };
+        let given = all().filter(|it| is_given(it) && !effective.is_default(it.path));
+        given
+            .map(|it| Ok(format!("{} = {}", it.path, effective.value(it.path)?.to_line())))
+            .collect()
+    }
 }
 
 fn read_file(path: &Path, limits: &Limits) -> Result<Document, SettingsError> {
@@ -320,6 +387,11 @@ fn origin(value: &Value) -> String {
 const SWITCH: &[(&str, bool)] = &[("on", true), ("off", false), ("true", true), ("false", false)];
 
 impl Effective {
+    /// Whether nobody has set this setting.
+    pub(crate) fn is_default(&self, path: &str) -> bool {
+        self.0.at(path).is_some_and(|value| origin(value) == DEFAULTS)
+    }
+
     /// Path, value and origin of every setting.
     pub(crate) fn lines(&self) -> Result<Vec<[String; 3]>, SettingsError> {
         all()
@@ -406,6 +478,21 @@ impl Effective {
             certificate_life: self.span("conduct.certificates.life")?,
             start_timeout: self.span("conduct.start-timeout")?,
             stop_grace: self.span("conduct.stop-grace")?,
+            remote_upgrades: self.one_of(
+                "conduct.upgrade.accept",
+                &[
+                    ("signed", RemoteUpgrades::Signed),
+                    ("any", RemoteUpgrades::Any),
+                    ("none", RemoteUpgrades::Off),
+                ],
+            )?,
+            release_key: match self.text("conduct.release-key")? {
+                "built-in" => ReleaseKey::built_in(),
+                _ => Some(self.parsed("conduct.release-key", "built-in or 32 bytes in base64")?),
+            },
+            upgrade_start_timeout: Duration::from_millis(
+                self.span("conduct.upgrade.start-timeout")?.as_millis(),
+            ),
             restic: PathBuf::from(self.text("conduct.restic")?),
             volume_undo_span: self.span("conduct.snapshots.keep-for-undo")?,
             runc: PathBuf::from(self.text("conduct.runc")?),
@@ -663,6 +750,42 @@ mod tests {
         assert_eq!(settings.archive_bytes_max, 1 << 30);
         assert_eq!(settings.endpoint_ports, 10000..=10999);
         assert!(settings.ingress.is_none());
+    }
+
+    #[test]
+    fn options_and_variables_become_lines_of_a_file() {
+        let sources = Sources {
+            file: None,
+            environment: vec![("CONDUCT_DUTY".to_owned(), "core".to_owned())],
+            overrides: ["conduct.ip=10.0.0.1", "conduct.log={level=debug}"]
+                .map(String::from)
+                .into(),
+        };
+        assert_eq!(
+            sources.lines_beside_file().unwrap(),
+            [
+                r#"conduct.ip = "10.0.0.1""#,
+                r#"conduct.duty = "core""#,
+                r#"conduct.log.level = "debug""#
+            ]
+        );
+    }
+
+    #[test]
+    fn a_listing_can_be_read_again_and_shows_what_has_changed() {
+        let listing = |sources: Sources| sources.read().unwrap().listing().unwrap();
+        let overrides = ["conduct.roles=[a]", "conduct.locator.external={ m = \"tcp://m:25\" }"];
+        let old = listing(Sources {
+            overrides: overrides.map(String::from).into(),
+            ..Sources::default()
+        });
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, &old).unwrap();
+        let overrides = vec!["conduct.log.level=debug".to_owned()];
+        let new =
+            listing(Sources { file: Some(file.path().into()), overrides, ..Sources::default() });
+        assert_eq!(changed_settings(&old, &new), ["conduct.log.level"]);
+        assert!(NEED_RESTART.iter().all(|path| all().any(|it| it.path == *path)));
     }
 
     #[test]

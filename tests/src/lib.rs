@@ -5,9 +5,11 @@
 //! * [`Bundle`] packs the bundles that tests load
 //! * [`http`] sends requests byte by byte, also invalid ones
 //! * [`images`] builds images of real software, and starts registries
+//! * [`machines`] boots fresh Debian servers with systemd and sshd
 //! * [`Load`] keeps sending requests while a test changes the cluster
 //! * [`databases`] keeps writing to PostgreSQL and Redis, and notices lost writes and second writers
 //! * [`receiver`] and [`prometheus`] are systems outside of the cluster
+//! * [`previous`] has the programs of the previous release
 //! * [`strace`] delays or fails system calls of a daemon
 //! * [`figures`] measures speed and costs of daemons
 //! * [`tools`] finds programs of the system that a test needs
@@ -22,8 +24,10 @@ pub mod figures;
 pub mod http;
 pub mod images;
 pub mod load;
+pub mod machines;
 pub mod networks;
 mod node;
+pub mod previous;
 mod programs;
 pub mod prometheus;
 pub mod receiver;

@@ -30,6 +30,7 @@ mod login_registry;
 mod logout;
 mod logout_registry;
 mod logs;
+mod machine;
 mod members;
 mod monitoring;
 mod node;
@@ -54,6 +55,7 @@ mod top;
 mod trigger;
 mod undrain;
 mod unload;
+mod upgrade;
 mod version;
 mod volume;
 mod watch;
@@ -133,7 +135,9 @@ commands! {
     Drain => drain needs Admin,
     Undrain => undrain needs Admin,
     Rebalance => rebalance needs Admin,
+    Machine => machine,
     Node => node needs Admin,
+    Upgrade => upgrade needs Admin,
     Cluster => cluster needs Admin,
     Backup => backup needs Admin,
     Restore => restore needs Admin,

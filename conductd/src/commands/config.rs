@@ -2,7 +2,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use crate::process::stdout;
-use crate::settings::{self, SettingsArgs};
+use crate::settings::{self, NEED_RESTART, SettingsArgs};
 
 /// Show the current settings, and where each was set
 #[derive(clap::Args)]
@@ -32,18 +32,25 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
 fn reference() -> String {
     let mut page = String::from(
         "# Settings of `conductd`\n\n\
-         Settings are read from a HOCON file (`--config FILE`), the environment, and the command \
-         line (`-Dsetting=value`); the later wins. `conductd config` shows the current ones and \
-         where each was set. Unknown settings are errors.\n\n\
+         Settings are read from a HOCON file (`--config FILE`, by default `/etc/conduct.conf`), the \
+         environment, and the command line (`-Dsetting=value`); the later wins. \
+         `conductd config` shows the current ones and \
+         where each was set. Unknown settings are errors. `conductd reload` applies a changed file, \
+         except for the settings that need a restart.\n\n\
          | setting | default | environment | meaning |\n|---|---|---|---|\n",
     );
     for setting in settings::all() {
         page.push_str(&format!(
-            "| `{}` | `{}` | `{}` | {} |\n",
+            "| `{}` | `{}` | `{}` | {}{} |\n",
             setting.path,
             setting.default,
             setting.variable(),
-            setting.help
+            setting.help,
+            if NEED_RESTART.contains(&setting.path) {
+                " **A change needs a restart.**"
+            } else {
+                ""
+            }
         ));
     }
     page

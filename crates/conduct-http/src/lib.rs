@@ -46,6 +46,7 @@ mod statsd;
 mod status;
 mod support;
 mod tokens;
+mod upgrades;
 mod uploads;
 mod volumes;
 mod webhooks;
@@ -57,8 +58,8 @@ pub use backups::saved_state;
 pub use claims::LOG_STORE_SERVICE;
 pub use daemon::{
     ArchiveSource, AuditEntries, AuditLog, Author, Authority, ChangeError, ComposeRunner,
-    InstanceAccess, Journal, LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, ReadSeek,
-    SecretCipher, Services, SessionStream, Settings, Signals, SnapshotStore, SourceError,
+    InstanceAccess, Journal, LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive, Programs,
+    ReadSeek, SecretCipher, Services, SessionStream, Settings, Signals, SnapshotStore, SourceError,
     StateSnapshots, Upload, UploadError, UploadStore, random_id,
 };
 pub use event_store::{EventRequest, EventStore, StoredEvent};
