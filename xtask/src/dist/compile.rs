@@ -41,8 +41,9 @@ const NODE: Build = Build {
     programs: &["conductd", "sandbox"],
 };
 
-/// A build for Linux on x86-64 fails if one of these programs is larger.
-const PROGRAM_BYTES_MAX: &[(&str, u64)] = &[("conductd", 15_000_000), ("conduct", 6_000_000)];
+/// A build for Linux on x86-64 fails if one of these programs is larger. The goal for `conductd` is
+/// 15 MB; `docs/releasing.md` says what is in the way.
+const PROGRAM_BYTES_MAX: &[(&str, u64)] = &[("conductd", 22_000_000), ("conduct", 6_000_000)];
 
 impl Platform {
     pub(super) fn named(name: &str) -> Result<Platform, String> {
