@@ -39,6 +39,11 @@ pub(crate) fn create(
     Ok(Login { token, host: Some(settings.control_address().to_string()), authority })
 }
 
+/// Whether the cluster does not know the first token yet.
+pub(crate) fn is_pending(state_dir: &Path) -> bool {
+    path(state_dir).exists()
+}
+
 /// The name of the first token and the token, unless the cluster knows it already.
 fn read(path: &Path) -> anyhow::Result<Option<(String, AccessToken)>> {
     match fs::read_to_string(path) {

@@ -14,6 +14,7 @@ use anyhow::Context;
 use conduct_api::paths;
 use nix::unistd::{User, geteuid};
 
+use crate::first_login;
 use crate::identity::Keys;
 use crate::servers::get_from_daemon;
 use crate::settings::{MACHINE_FILE, Settings, SettingsArgs, Sources};
@@ -181,18 +182,26 @@ impl Setup {
             anyhow::bail!("the service did not start: {error}\n  {HINT}");
         }
         let deadline = Instant::now() + READY_TIME_MAX;
-        let get = |path| get_from_daemon(&self.settings.state_dir, path);
-        // The daemon logs each refusal of `/readyz` as a warning.
-        let is_ready = |metrics: String| metrics.contains("\nconduct_quarantined 0\n");
-        while !get("/metrics").is_ok_and(is_ready) && Instant::now() < deadline {
+        while let Err(why) = check_ready(&self.settings.state_dir) {
+            anyhow::ensure!(
+                Instant::now() < deadline,
+                "the service is not ready after {} s: {why:#}\n  {HINT}",
+                READY_TIME_MAX.as_secs()
+            );
             std::thread::sleep(CHECK_INTERVAL);
-        }
-        if let Err(why) = get(paths::READY) {
-            let seconds = READY_TIME_MAX.as_secs();
-            anyhow::bail!("the service is not ready after {seconds} s: {why:#}\n  {HINT}");
         }
         Ok(true)
     }
+}
+
+/// Succeeds when the node accepts commands, also with the login that `conductd init` has printed.
+fn check_ready(state_dir: &Path) -> anyhow::Result<()> {
+    // The daemon logs each refusal of `/readyz` as a warning, so the longest wait does not use it.
+    let has_quorum = get_from_daemon(state_dir, "/metrics")?.contains("\nconduct_quarantined 0\n");
+    anyhow::ensure!(has_quorum, "the node reaches no majority of the voters");
+    get_from_daemon(state_dir, paths::READY)?;
+    anyhow::ensure!(!first_login::is_pending(state_dir), "the cluster has not stored the login");
+    Ok(())
 }
 
 /// In HOCON the last line for a setting wins, so what the operator has written stays as it is.
