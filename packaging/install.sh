@@ -165,7 +165,7 @@ install_release() {
     files=$work/conduct-$version
 
     if [ -n "$client" ]; then
-        rm -f "$files"/bin/conductd "$files"/bin/sandbox "$files"/share/man/man1/conductd* "$files"/share/man/man1/sandbox*
+        rm -f "$files"/bin/conductd "$files"/bin/conduct-* "$files"/bin/sandbox "$files"/share/man/man1/conductd* "$files"/share/man/man1/sandbox*
     fi
     mkdir -p "$(dirname "$list")"
     touch "$list"

@@ -33,7 +33,7 @@ fn have_tools() -> bool {
     let has_all = tools.iter().all(|(tool, package)| have(tool, package));
     if has_all {
         INSTALLED.get_or_init(|| {
-            npm(&["install", "--prefer-offline", "--no-audit", "--no-fund", "--ignore-scripts"])
+            npm(&["install", "--prefer-offline", "--no-audit", "--no-fund", "--ignore-scripts"]);
         });
     }
     has_all

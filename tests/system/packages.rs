@@ -49,7 +49,15 @@ impl Folder {
 
     /// Packs scripts that answer like the programs of this version.
     fn release(&self, version: &str, out: &str, options: &str) {
-        for name in ["conductd", "conduct", "bndl", "shazar", "sandbox"] {
+        for name in [
+            "conductd",
+            "conduct",
+            "bndl",
+            "shazar",
+            "sandbox",
+            "conduct-logstore",
+            "conduct-visualizer",
+        ] {
             let text = format!(
                 "case $1 in --version) echo {name} {version};; unit) echo ExecStart=$0;; \
                  *) printf 'A program\\n\\nUsage: {name}\\n';; esac"

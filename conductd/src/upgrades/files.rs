@@ -17,7 +17,8 @@ pub(super) const RUNNING: &str = "/proc/self/exe";
 
 const DAEMON: &str = "conductd";
 /// The other programs of a release. They are replaced where they are installed beside the daemon.
-const COMPANIONS: [&str; 4] = ["conduct", "bndl", "shazar", "sandbox"];
+const COMPANIONS: [&str; 6] =
+    ["conduct", "bndl", "shazar", "sandbox", "conduct-logstore", "conduct-visualizer"];
 const PROGRAM_MODE: u32 = 0o755;
 const GZIP_START: [u8; 2] = [0x1f, 0x8b];
 

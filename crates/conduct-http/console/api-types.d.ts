@@ -55,11 +55,13 @@ declare namespace Api {
   type NewToken = { "expiresAt": Timestamp; "login": string };
   type NodeSummary = { "capacity": AgentResources; "free": AgentResources; "host": string; "isCore": boolean; "isDraining": boolean; "isVoter": boolean; "key": string; "roles": Array<string>; "runsInstances": boolean; "verdict": string; "version": string };
   type NodeUsage = { "cpus": number; "diskFreeBytes": number; "host": string; "instances": Array<InstanceUsage>; "machine": Usage | null; "uptimeMs": number; "volumes": Array<VolumeUsage> };
+  type NodeVersion = { "architecture": string; "host": string; "id": string; "isCore": boolean; "lastUpgrade": Upgrade | null; "previous": Program | null; "problem": string | null; "running": Program };
   type Notifier = { "id": string; "pending": number; "problem": string | null; "target": string };
   type NotifierRequest = { "from": string | null; "to": Array<string>; "url": string };
   type OperationForm = { "operation": string };
   type Overview = { "bundles": Record<string, Bundle>; "cluster": ClusterSummary; "nodes": Record<string, NodeSummary>; "removed": Array<string>; "rollouts": Record<string, Rollout>; "volumes": Record<string, Volume> };
   type PortAcl = { "requests": Array<number> };
+  type Program = { "digest": string; "version": string };
   type RateLimit = { "id": string; "perClient": string | null; "perService": string | null };
   type RegistryLogin = { "password": string; "username": string };
   type ReleaseTraffic = { "errors": number; "p99Ms": number | null; "requests": number };
@@ -111,6 +113,11 @@ declare namespace Api {
   type TriggerRequest = { "image": string; "login": RegistryLogin | null; "options": Array<string>; "pollMs": number | null };
   type UniqueAddress = { "address": string; "uid": number };
   type Unreachable = { "node": UniqueAddress; "observedBy": Array<UniqueAddress> };
+  type Upgrade = { "from": Program; "number": number; "reason": string; "settings": Array<string>; "state": UpgradeState; "to": Program };
+  type UpgradeFile = { "bytes": number; "checksums": string | null; "digest": string; "signature": string | null };
+  type UpgradeRequest = { "force": boolean; "source": UpgradeSource };
+  type UpgradeSource = "installed" | { "previous": string } | { "file": UpgradeFile };
+  type UpgradeState = "running" | "done" | "failed";
   type Usage = { "cpuMs": number; "memoryBytes": number; "memoryLimitBytes": number | null; "networkBytes": number | null };
   type UsagePoint = { "cpuMillis": number; "memoryBytes": number; "time": Timestamp };
   type Variable = { "component": string | null; "name": string; "secret": string | null; "value": string | null };

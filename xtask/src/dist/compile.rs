@@ -37,8 +37,18 @@ const CLIENTS: Build = Build {
 
 const NODE: Build = Build {
     profile: "dist",
-    crates: &["-p", "conductd", "-p", "sandbox"],
-    programs: &["conductd", "sandbox"],
+    crates: &[
+        "-p",
+        "conductd",
+        "-p",
+        "sandbox",
+        "-p",
+        "conduct-logstore",
+        "-p",
+        "conduct-visualizer",
+    ],
+    // The last two are the bundles that features of the sandbox start.
+    programs: &["conductd", "sandbox", "conduct-logstore", "conduct-visualizer"],
 };
 
 /// A build for Linux on x86-64 fails if one of these programs is larger. The goal for `conductd` is

@@ -83,6 +83,8 @@ impl Packer<'_> {
             } else {
                 files::copy(&from, &to)?;
             }
+        }
+        for program in platform.programs().filter(|it| manual::PROGRAMS.contains(it)) {
             let share = self.scratch.join("common").join(program);
             for name in files::below(&share)? {
                 files::copy(&share.join(&name), &folder.join("share").join(&name))?;
