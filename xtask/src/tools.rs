@@ -38,6 +38,7 @@ const TOOLS: &[Tool] = &[
         serves: "metrics, alerts, autoscaling by a query",
     },
     Tool { program: "rsyslogd", package: "rsyslog-gnutls", serves: "logs by syslog, with TLS" },
+    Tool { program: "dpkg-deb", package: "dpkg", serves: "the packages of a release" },
     Tool { program: "rpmbuild", package: "rpm", serves: "the packages of a release" },
     Tool { program: "mandoc", package: "mandoc", serves: "man pages" },
     Tool { program: "restic", package: "restic", serves: "snapshots of volumes" },
