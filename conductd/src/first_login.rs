@@ -20,7 +20,7 @@ use crate::state_dir::{DiskError, replace_file};
 /// Short, because scripts log in as soon as the node is ready.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Has the token without its secret, until the cluster knows it.
+/// This file has the token without its secret, until the cluster knows it.
 fn path(state_dir: &Path) -> PathBuf {
     state_dir.join("first-login")
 }

@@ -174,12 +174,14 @@ impl StreamHandler {
     async fn serve(self, incoming: IncomingStream) -> anyhow::Result<()> {
         let IncomingStream { from, is_from_core, request, mut stream } = incoming;
         match serde_json::from_slice(&request)? {
-            StreamRequest::Session(request) => {
+            StreamRequest::Session(mut request) => {
+                // An instance with access to its node would give a compromised agent this node too.
+                request.is_admin &= is_from_core;
                 self.runtime.serve_session(&request, stream).await;
                 Ok(())
             }
             StreamRequest::Upgrade(request) => {
-                // Whoever has broken into an agent must not get further this way.
+                // A compromised agent must not get further this way.
                 let answer = if is_from_core {
                     self.upgrades.receive(&request, &mut stream).await
                 } else {

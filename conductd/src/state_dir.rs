@@ -98,7 +98,15 @@ pub(crate) fn daemon_pid(path: &Path) -> Result<Option<u32>, DiskError> {
         return Ok(None);
     }
     let text = fs::read_to_string(&path).map_err(DiskError::at("read", &path))?;
-    Ok(text.trim().parse().ok())
+    // Root sends signals to this process, and a daemon without root can write any number here.
+    let owner = fs::metadata(&path).map_err(DiskError::at("read", &path))?.uid();
+    let is_of_owner = |pid: &u32| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        let users = status.lines().find_map(|line| line.strip_prefix("Uid:"));
+        let user = users.and_then(|it| it.split_whitespace().next()?.parse().ok());
+        user.is_some_and(|user: u32| user == owner || owner == 0)
+    };
+    Ok(text.trim().parse().ok().filter(is_of_owner))
 }
 
 /// Lets root write into the state folder of a daemon without root, so that the daemon can read the files.

@@ -27,8 +27,8 @@ const TOKEN_BYTES_MAX: u64 = 4096;
 /// than it has joined with: it is the same node afterwards.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The token, as conductd init and conductd token print it. If an option gives the token: the
-    /// address of its node, where that differs from the one in the token
+    /// The token, as conductd init and conductd token print it. With --token-file, you can name the
+    /// address of the token's node here instead
     #[arg(value_name = "TOKEN|NODE")]
     argument: Option<String>,
     #[command(flatten)]

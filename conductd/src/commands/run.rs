@@ -9,6 +9,7 @@ use conduct_http::{EventStore, History, NodeHandle, Services};
 use conduct_net::{JoinHandler, Net};
 use conduct_node::{ArchiveEvent, Config};
 use conduct_runtime::{Runtime, ServiceListener};
+use futures_util::FutureExt as _;
 use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, Handle};
 use tokio::signal::unix::{SignalKind, signal};
@@ -428,6 +429,8 @@ async fn run_node(
     audit.close().await;
     net.close().await;
     drop(state_dir);
+    // The next program in this process would never learn of a signal that has come meanwhile.
+    let reason = signals.stop().now_or_never().map_or(reason, |()| StopReason::Stop);
     Ok((ended.context("the loop of the node panicked")?, reason))
 }
 

@@ -51,7 +51,7 @@ pub(crate) struct Upgrades {
     options: Vec<std::ffi::OsString>,
     running: OnceCell<Program>,
     preparation: Mutex<()>,
-    /// Set when the daemon is to start again. Without a trial, nothing is new.
+    /// Set when the daemon is to start again. It is `None` inside if program and settings stay the same.
     next: OnceLock<Option<Trial>>,
     is_prepared: CancellationToken,
 }
@@ -210,8 +210,21 @@ impl Upgrades {
         only.context("another upgrade is running")
     }
 
-    /// After an error, the node has the program that it had before.
+    /// After an error, the node has the programs that it had before.
     async fn prepare(
+        &self,
+        request: &UpgradeRequest,
+        file: &mut (impl AsyncRead + Unpin),
+    ) -> anyhow::Result<Option<Upgrade>> {
+        let prepared = self.check_and_install(request, file).await;
+        if prepared.is_err() {
+            // The next start would take them for the rest of the last successful upgrade.
+            self.folder.clear_new()?;
+        }
+        prepared
+    }
+
+    async fn check_and_install(
         &self,
         request: &UpgradeRequest,
         file: &mut (impl AsyncRead + Unpin),
