@@ -95,6 +95,9 @@ fn the_guide_leads_from_empty_machines_to_an_application_and_back() {
     assert_eq!(property(&machines, 3, "ActiveState"), "inactive");
 }
 
+/// A released `conduct` has this key built in.
+const WITH_KEY: &str = "export CONDUCT_RELEASE_KEY=$(cat release/release-key.pub)";
+
 /// Three machines, made a cluster as the README says, with an application on each.
 fn cluster(count: u8) -> Machines {
     let machines = Machines::start(count, &[]);
@@ -103,7 +106,7 @@ fn cluster(count: u8) -> Machines {
     }
     let readme = commands("README.md", "machine add");
     assert!(readme.contains(&commands(GUIDE, "machine add")));
-    let added = machines.on_laptop(&readme);
+    let added = machines.on_laptop(&format!("{WITH_KEY}\n{readme}"));
     assert!(added.ok().contains("Added 3 machines"), "{added:?}");
     let bundle = Bundle::answerer(&machines.laptop(), "shop", "1").with("max-per-node = 1");
     let archive = bundle.archive().display();
@@ -132,8 +135,14 @@ fn the_service_survives_restarts_and_boots_and_stays_stopped_after_a_drain() {
 fn check_refusals(machines: &Machines) {
     let again = machines.on_laptop("conduct machine add anna@10.0.0.2");
     assert!(again.ok().contains("Added 0") && again.stderr.contains("a node already"), "{again:?}");
+    let changed =
+        "mkdir changed; cp release/SHA256SUMS* changed; echo 'touch /root/ran' > changed/install.sh
+        conduct machine add root@10.0.0.4 --from changed";
+    machines.on_laptop(&format!("{WITH_KEY}; {changed}")).failed(1, "install.sh is not signed");
+    machines.run(4, "test ! -e /root/ran").ok();
     for (command, code, text) in [
         ("add root@10.0.0.4", 2, "root@10.0.0.4 has no conductd"),
+        ("add root@10.0.0.4 --from http://10.0.0.254", 2, "has no key to check it"),
         ("add nobody@10.0.0.4", 6, "Permission denied"),
         ("add root@10.0.0.2 --new", 5, "is a node of another cluster"),
         ("remove root@10.0.0.1 --yes", 5, "has the authority"),
@@ -359,7 +368,7 @@ fn the_recipes_for_ansible_cloud_init_and_firewalls_work() {
     // This login did not come from `conduct machine add`.
     let add = "conduct machine add root@10.0.0.4 --from http://10.0.0.254/release";
     machines.on_laptop(add).failed(2, "--via USER@HOST");
-    machines.on_laptop(&format!("{add} --via root@10.0.0.1")).ok();
+    machines.on_laptop(&format!("{WITH_KEY}; {add} --via root@10.0.0.1")).ok();
     wait_for_members(&machines, 4, 4);
 }
 

@@ -306,6 +306,12 @@ fn a_node_runs_nothing_that_its_settings_do_not_accept() {
     };
     download("8.0.0", &key).failed(3, "404");
     download("9.0.0", &other_key).failed(5, "could not verify version 9.0.0");
+    // A mirror serves an older release under the name of a newer one.
+    sh(
+        files.path(),
+        "cp -r v9.0.0 v9.1.0; cd v9.1.0; mv conduct-9.0.0-* conduct-9.1.0-linux-$(uname -m).tar.gz",
+    );
+    download("9.1.0", &key).failed(5, "SHA256SUMS is of another release");
     assert!(download("9.0.0", &key).ok().contains("healthy after"));
     assert!(download(VERSION, &key).ok().contains("already runs it"));
     server.kill().unwrap();

@@ -45,6 +45,15 @@ root test -f "$dir/keys/node.key" || exit 0
 echo "cluster $(root sed '1,/END CERTIFICATE/d' "$dir/keys/node.pem" | cksum)"
 if root test -f "$dir/keys/authority.key"; then echo "authority yes"; fi
 if root test -f "$dir/left"; then echo "left yes"; fi
+systemctl is-active --quiet conductd || echo "stopped yes"
+"#;
+
+/// Checks `install.sh` with the key in `$key`. The script cannot vouch for itself: whoever can change
+/// it can also change the key in it.
+const CHECK_INSTALLER: &str = r#"
+printf '%s\n' '-----BEGIN PUBLIC KEY-----' "MCowBQYDK2VwAyEA$key" '-----END PUBLIC KEY-----' > key.pem
+openssl=$(command -v openssl3 || command -v openssl) || { echo "the machine needs OpenSSL 3" >&2; exit 1; }
+"$openssl" pkeyutl -verify -pubin -inkey key.pem -rawin -in SHA256SUMS -sigfile SHA256SUMS.sig > /dev/null && grep -qxF "$(sha256sum install.sh)" SHA256SUMS || { echo "install.sh is not signed with the release key $key" >&2; exit 1; }
 "#;
 
 /// Make machines nodes of a cluster, or take them out, over SSH
@@ -62,7 +71,7 @@ pub(crate) struct Args {
 enum Action {
     /// Install the programs and join the cluster. Without a cluster, create one and log in to it
     Add(AddArgs),
-    /// Move the instances and volumes of a machine to others, then let it leave the cluster for good
+    /// Move the instances and volumes of a machine to others, then let it leave the cluster permanently
     Remove {
         /// The machine, as ssh takes it
         #[arg(value_name = "[USER@]HOST")]
@@ -152,7 +161,12 @@ fn add(args: &AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let (nodes, new): (Vec<&Machine>, Vec<&Machine>) =
         machines.iter().partition(|it| it.has("cluster"));
     for node in nodes.iter().filter(|it| args.machines.contains(&it.destination)) {
-        session.output.note(plain(&format!("  {}  is a node already", node.destination)));
+        let problem = if node.has("stopped") {
+            ", but its service does not run: systemctl start conductd"
+        } else {
+            ""
+        };
+        session.output.note(plain(&format!("  {}  is a node already{problem}", node.destination)));
     }
 
     let empty: Vec<&Machine> = new.iter().copied().filter(|it| !it.has("installed")).collect();
@@ -260,6 +274,11 @@ fn find_release(args: &AddArgs, machine: &Machine) -> Result<Release, Failure> {
     let base = base.as_deref().or(option_env!("CONDUCT_RELEASE_URL"));
     let own = base.map(|it| format!("{}/v{}", it.trim_end_matches('/'), env!("CARGO_PKG_VERSION")));
     match args.from.clone().or(own) {
+        Some(url) if url.starts_with("http://") && release_key().is_none() => Err(Failure::new(
+            Exit::Usage,
+            "a release from http:// could have been changed, and this build has no key to check it",
+        )
+        .hint("Use https:// or a folder, or set CONDUCT_RELEASE_KEY.")),
         Some(url) if url.contains("://") => Ok(Release::Url(url)),
         Some(folder) if Path::new(&folder).join("install.sh").is_file() => {
             Ok(Release::Folder(folder.into()))
@@ -275,22 +294,27 @@ fn find_release(args: &AddArgs, machine: &Machine) -> Result<Release, Failure> {
     }
 }
 
-/// `install.sh` checks the signature of the release on the machine.
+fn release_key() -> Option<String> {
+    variable("CONDUCT_RELEASE_KEY").or(option_env!("CONDUCT_RELEASE_KEY").map(str::to_owned))
+}
+
+/// The machine checks the signature of the release.
 fn install(machine: &Machine, release: &Release) -> Result<(), Failure> {
     let (fetch, from) = match release {
         Release::Folder(_) => ("tar -xf -".to_owned(), r#""$dir""#.to_owned()),
         Release::Url(url) => {
-            let script = quote(&format!("{}/install.sh", url.trim_end_matches('/')));
-            (
-                format!("curl -fsSL -o install.sh {script} || wget -q -O install.sh {script}"),
-                quote(url),
-            )
+            let url = quote(url.trim_end_matches('/'));
+            let fetch = format!(
+                "for name in install.sh SHA256SUMS SHA256SUMS.sig; do curl -fsSL -o $name {url}/$name || wget -q -O $name {url}/$name; done"
+            );
+            (fetch, url)
         }
     };
-    let key = variable("CONDUCT_RELEASE_KEY");
-    let key = key.map_or(String::new(), |it| format!("CONDUCT_RELEASE_KEY={}", quote(&it)));
+    let key = release_key();
+    let check = if key.is_some() { CHECK_INSTALLER.trim() } else { "true" };
+    let key = quote(&key.unwrap_or_default());
     let script = format!(
-        r#"dir=$(mktemp -d); trap 'rm -rf "$dir"' EXIT; cd "$dir"; {fetch}; root env {key} sh install.sh --from {from}"#
+        r#"dir=$(mktemp -d); trap 'rm -rf "$dir"' EXIT; cd "$dir"; {fetch}; key={key}; {check}; root env CONDUCT_RELEASE_KEY="$key" sh install.sh --from {from}"#
     );
     let send = |input: &mut dyn io::Write| {
         let Release::Folder(folder) = release else {
@@ -330,7 +354,10 @@ fn create_cluster(
         say(&machine.destination, "created the cluster");
         Ok::<_, Failure>(output)
     });
-    let output = created.remove(0)?;
+    let output = created.remove(0).map_err(|failure| {
+        let name = plain(&machine.destination);
+        failure.hint(format_args!("If the cluster runs after a repair, get a login: ssh {name} sudo conduct token create NAME --role admin"))
+    })?;
     // A cluster without tokens prints none.
     let Some(login) = output.lines().find_map(|line| line.strip_prefix("login ")) else {
         return Ok(());
@@ -339,8 +366,12 @@ fn create_cluster(
         login.parse::<Login>().or_fail(Exit::Failed, "could not log in")?;
     let host = host.unwrap_or_else(|| format!("{}:{CONTROL_PORT}", machine.fact("address")));
     let context = Context { hosts: vec![host.clone()], authority, token };
-    let name = context.target(&host).or_fail(Exit::Failed, "could not log in")?.host;
+    let mut name = context.target(&host).or_fail(Exit::Failed, "could not log in")?.host;
     let (mut contexts, mut firsts) = (session.contexts()?, read_first_machines(session)?);
+    // A cluster in another network can have the same address, and its login must stay.
+    while contexts.get(&name).is_some() {
+        name += "-new";
+    }
     contexts.add(&name, context);
     firsts.insert(name.clone(), machine.destination.clone());
     let folder = session.folder();

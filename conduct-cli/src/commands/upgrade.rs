@@ -124,6 +124,7 @@ async fn healthy_nodes(
             let others = session.command("upgrade NODE…");
             return Err(failure
                 .hint(format_args!("Repair it, or name the others: {others}"))
+                .hint("While a voter is missing, the upgrade of another one can interrupt the quorum for some seconds.")
                 .into());
         }
         session.output.status(format_args!("waiting for {}", plain(&problems[0])));
@@ -198,7 +199,7 @@ fn stopped(error: Error, upgraded: &[&NodeVersion], session: &Session<'_>) -> Fa
     let failure = session.explain(error);
     match way_back(upgraded, false, session) {
         Some(command) => failure
-            .detail("The upgrade has stopped. Both versions work together.")
+            .detail("The upgrade has stopped. Nodes of neighbouring versions work together.")
             .hint(format_args!("To go back on the upgraded nodes: {command}")),
         None => failure.detail("No other node was changed."),
     }
@@ -304,11 +305,19 @@ impl Releases {
             let saved = with_progress(download(&url, &path, &counter), &counter, progress).await;
             saved.map_err(|it| transfer_failure(format!("download {}", public_url(&url)), it))?;
         }
-        let path = folder.path().join(archive);
+        let path = folder.path().join(&archive);
         self.downloads.push(folder);
+        // An older release has a valid signature too. Only the names in its checksums show its version.
+        let file = describe(&path)?;
+        let line = format!("{}  {archive}", file.digest);
+        if !file.checksums.iter().flat_map(|it| it.lines()).any(|it| it == line) {
+            let message =
+                format!("could not verify version {version}: {CHECKSUMS} is of another release");
+            return Err(Failure::new(Exit::Refused, message));
+        }
         // Nodes that accept any file rely on the person who sends it, and nobody has seen this one.
         if let Some(key) = release_key()? {
-            let verified = key.verify(&describe(&path)?);
+            let verified = key.verify(&file);
             verified.or_fail(Exit::Refused, format_args!("could not verify version {version}"))?;
         }
         Ok(path)
