@@ -1,5 +1,5 @@
 #cloud-config
-# Makes a new machine a node at its first boot. Replace RELEASE_URL by the URL of a release, and
+# Makes a new machine a node at its first boot. Replace RELEASE_URL by the https URL of a release, and
 # JOIN_TOKEN by the output of this command on the first node:
 #   conductd token --quiet --nodes NUMBER --minutes 15
 # Programs on the machine can read user data, so make the token for exactly the machines that you create.

@@ -193,6 +193,11 @@ uninstall() {
     if grep -qxF "$unit" "$list" && manages_service; then
         has_service=yes
         systemctl disable --now conductd.service
+    elif has_systemd && grep -qsF "$prefix/bin/conductd" /etc/systemd/system/conductd.service; then
+        # For a folder in which systemd does not look, conductd init has written the unit.
+        has_service=yes
+        systemctl disable --now conductd.service
+        rm /etc/systemd/system/conductd.service
     fi
     while read -r name; do rm -f "$prefix/$name"; done <"$list"
     rm "$list"

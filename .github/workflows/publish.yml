@@ -22,9 +22,13 @@ jobs:
     steps:
       - env:
           GH_TOKEN: ${{ github.token }}
+          KEY: ${{ vars.RELEASE_PUBLIC_KEY }}
         run: |
           version=${GITHUB_REF_NAME#v}
-          gh release download "$GITHUB_REF_NAME" --pattern '*-oci.tar'
+          gh release download "$GITHUB_REF_NAME" --pattern '*-oci.tar' --pattern 'SHA256SUMS*'
+          printf -- '-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEA%s\n-----END PUBLIC KEY-----\n' "$KEY" > key.pem
+          openssl pkeyutl -verify -pubin -inkey key.pem -rawin -in SHA256SUMS -sigfile SHA256SUMS.sig
+          sha256sum --check --ignore-missing SHA256SUMS
           printenv GH_TOKEN | skopeo login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
           skopeo copy --all "oci-archive:conduct-$version-oci.tar" "docker://ghcr.io/${GH_REPO,,}:$version"
 

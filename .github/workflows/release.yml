@@ -51,7 +51,6 @@ jobs:
     needs: compile
     runs-on: ubuntu-24.04
     timeout-minutes: 20
-    environment: release
     steps:
       - uses: actions/checkout@v4
         with:
@@ -69,22 +68,37 @@ jobs:
         run: |
           chmod -R +x programs
           test "$(programs/linux-x86_64/conductd --version)" = "conductd ${GITHUB_REF_NAME#v}"
-      - name: Pack and sign
-        env:
-          PRIVATE_KEY: ${{ secrets.RELEASE_PRIVATE_KEY }}
+      - name: Pack
         run: |
-          (umask 077 && printenv PRIVATE_KEY > "$RUNNER_TEMP/key.pem")
-          unset PRIVATE_KEY
           options=()
           for folder in programs/*; do options+=(--programs "${folder#*/}=$folder"); done
-          cargo dist-all "${options[@]}" --key "$RUNNER_TEMP/key.pem" --url "$RELEASES" --out release
+          cargo dist-all "${options[@]}" --unsigned --url "$RELEASES" --out release
+      - uses: actions/upload-artifact@v4
+        with:
+          name: unsigned
+          path: release
+
+  # Only this job gets the private key. It runs no code of the project or of its dependencies.
+  sign:
+    needs: pack
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    environment: release
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: unsigned
+          path: release
+      - env:
+          PRIVATE_KEY: ${{ secrets.RELEASE_PRIVATE_KEY }}
+        run: openssl pkeyutl -sign -rawin -inkey <(printenv PRIVATE_KEY) -in release/SHA256SUMS -out release/SHA256SUMS.sig
       - uses: actions/upload-artifact@v4
         with:
           name: release
           path: release
 
   try:
-    needs: pack
+    needs: sign
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15, windows-2025]

@@ -119,7 +119,10 @@ fn packing_again_gives_the_same_bytes() {
     folder
         .sh(&format!(
             "now=$(date +%s); while [ $(date +%s) = $now ]; do sleep 0.1; done; umask 077
-         TZ=Asia/Tokyo $XTASK dist-all --key key.pem --out other/second {options}"
+         export CONDUCT_RELEASE_KEY=$(cat first/release-key.pub)
+         TZ=Asia/Tokyo $XTASK dist-all --unsigned --out other/second {options}
+         cd other/second; test ! -e SHA256SUMS.sig
+         openssl pkeyutl -sign -rawin -inkey ../../key.pem -in SHA256SUMS -out SHA256SUMS.sig"
         ))
         .ok();
     folder.sh("diff -r first other/second").ok();

@@ -22,6 +22,7 @@ usage: cargo dist-all [OPTIONS]
   --platform NAME            compile for it; repeatable [default: linux-x86_64, linux-aarch64]
   --programs [PLATFORM=]DIR  pack these programs instead of compiling; repeatable
   --compile-only             only compile, into DIR/PLATFORM; the public key is CONDUCT_RELEASE_KEY
+  --unsigned                 pack for the public key CONDUCT_RELEASE_KEY, without SHA256SUMS.sig
   --only FORMAT,…            of tar, deb, rpm, oci, sbom, notes [default: all]";
 
 /// Each format, with the program that writes it and the Debian package of that program.
@@ -44,6 +45,7 @@ struct Options {
     platforms: Vec<Platform>,
     programs: BTreeMap<Platform, PathBuf>,
     compile_only: bool,
+    unsigned: bool,
     only: Vec<String>,
 }
 
@@ -67,6 +69,7 @@ impl Options {
                     options.programs.insert(platform, absolute(folder)?);
                 }
                 "--compile-only" => options.compile_only = true,
+                "--unsigned" => options.unsigned = true,
                 "--only" => options.only.extend(value()?.split(',').map(str::to_owned)),
                 _ => return Err(format!("there is no option {word}\n{USAGE}")),
             }
@@ -139,16 +142,20 @@ pub(crate) fn run(words: &[String]) -> Result<(), String> {
         return list(&out);
     }
     options.check_packing()?;
-    let key = options.key.clone().map_or_else(key_for_tests, Ok)?;
-    let public_key = public_key(&key)?;
+    let key = (!options.unsigned)
+        .then(|| options.key.clone().map_or_else(key_for_tests, Ok))
+        .transpose()?;
+    let public_key = key.as_deref().map(public_key).transpose()?.or(expected_key.clone());
+    let public_key = public_key.ok_or(format!("--unsigned needs the variable {KEY_VARIABLE}"))?;
     if expected_key.is_some_and(|expected| expected != public_key) {
-        return Err(format!("{KEY_VARIABLE} is not the public key of {}", key.display()));
+        return Err(format!("{KEY_VARIABLE} is not the public key of the private one"));
     }
     let programs = options.compile(Some(&public_key), time)?;
     let version = pack(&options, &programs, time, &out)?;
     write_installer(&out, &[("VERSION", &version), ("URL", &options.url), ("KEY", &public_key)])?;
     files::write(&out.join("release-key.pub"), &format!("{public_key}\n"))?;
-    sign(&out, &key)?;
+    write_checksums(&out)?;
+    key.iter().try_for_each(|key| sign(&out, key))?;
     list(&out)
 }
 
@@ -250,10 +257,13 @@ fn public_key(private: &Path) -> Result<String, String> {
     key.map(str::to_owned).ok_or_else(|| format!("{} is not an Ed25519 key", private.display()))
 }
 
-fn sign(out: &Path, key: &Path) -> Result<(), String> {
+fn write_checksums(out: &Path) -> Result<(), String> {
     let line = |name: &String| Ok(format!("{}  {name}\n", sha256(&out.join(name))?));
     let sums: Result<String, String> = files::below(out)?.iter().map(line).collect();
-    files::write(&out.join("SHA256SUMS"), &sums?)?;
+    files::write(&out.join("SHA256SUMS"), &sums?)
+}
+
+fn sign(out: &Path, key: &Path) -> Result<(), String> {
     let mut openssl = Command::new("openssl");
     openssl.args(["pkeyutl", "-sign", "-rawin", "-inkey"]).arg(key);
     openssl.arg("-in").arg(out.join("SHA256SUMS")).arg("-out").arg(out.join("SHA256SUMS.sig"));

@@ -1,13 +1,14 @@
-# The release: a URL, or a folder on the machine that runs Ansible.
+# The release: a URL with https that you trust, or a folder on the machine that runs Ansible.
 conduct_release: ""
 
 # The machine that creates the cluster and makes join tokens. It must stay the same in later runs.
-conduct_first: "{{ ansible_play_hosts_all | first }}"
+# The default is the first host of the inventory, also with --limit.
+conduct_first: "{{ groups['all'] | first }}"
 
 # The address at which the other nodes reach a machine. Empty: conductd detects it.
 conduct_address: ""
 
-# Settings of new nodes, such as {conduct.duty: agent}.
+# Settings of new nodes, such as {conduct.duty: agent}. The role does not support conduct.state-dir.
 conduct_settings: {}
 
 # Gets the login of the first administrator, on the machine that runs Ansible.

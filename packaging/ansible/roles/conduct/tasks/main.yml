@@ -1,4 +1,10 @@
 # Machines that are nodes stay as they are. Upgrade them with: conduct upgrade --all
+- name: Check the settings
+  ansible.builtin.assert:
+    that: "'conduct.state-dir' not in conduct_settings"
+    fail_msg: This role does not support conduct.state-dir. Mount the disk at /var/lib/conduct.
+    quiet: true
+
 - name: Look for conductd
   ansible.builtin.shell: PATH=$PATH:/usr/local/bin command -v conductd
   register: conduct_program
@@ -20,7 +26,7 @@
 
 - name: Look for the keys of a node
   ansible.builtin.stat:
-    path: "{{ conduct_settings['conduct.state-dir'] | default('/var/lib/conduct') }}/keys/node.key"
+    path: /var/lib/conduct/keys/node.key
     get_checksum: false
   register: conduct_key
 
@@ -28,6 +34,12 @@
   when: inventory_hostname == conduct_first and not conduct_key.stat.exists
   any_errors_fatal: true
   block:
+    - name: Check that no other host is a node already
+      ansible.builtin.assert:
+        that: ansible_play_hosts | map('extract', hostvars, ['conduct_key', 'stat', 'exists']) | select | list == []
+        fail_msg: Other hosts are nodes already. Set conduct_first to the one that has created their cluster.
+        quiet: true
+
     - name: Run conductd init
       ansible.builtin.command:
         argv: "{{ [conduct_conductd, 'init', '--nodes', '0'] + conduct_options }}"
@@ -41,6 +53,7 @@
         content: "{{ conduct_init.stdout | regex_search('(?m)(?<=^login) +\\S+') | trim }}\n"
         dest: "{{ conduct_login_file }}"
         mode: "0600"
+        backup: true
       when: conduct_init.stdout is search('(?m)^login ')
       delegate_to: localhost
       become: false
