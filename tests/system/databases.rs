@@ -284,8 +284,8 @@ impl Site {
     }
 
     /// Waits until the databases have failed to write, and the cluster says why.
-    fn expect_no_space(&self, home: usize, folders: &[PathBuf], events_before: &[Option<Value>]) {
-        for (database, before) in self.databases.iter().zip(events_before) {
+    fn expect_no_space(&self, folders: &[PathBuf]) {
+        for database in &self.databases {
             let Database { name, id, writers } = database;
             eventually(&format!("{name} finds no space"), || {
                 let errors = format!("{:?}", writers.history().errors);
@@ -311,10 +311,6 @@ impl Site {
                     holds(said.stdout.contains(&text) || said.stderr.contains(&text), said)
                 });
             }
-            eventually("an event names the volume", || {
-                let event = self.last_full_event(home, database);
-                holds(event.is_some() && event != *before, event)
-            });
         }
     }
 
@@ -328,12 +324,19 @@ impl Site {
     fn fill_up(&self, home: usize, folders: &[PathBuf]) -> Vec<PathBuf> {
         let before = Vec::from_iter(self.databases.iter().map(|it| self.last_full_event(home, it)));
         let fillers = Vec::from_iter(folders.iter().map(|folder| fill(folder)));
-        self.expect_no_space(home, folders, &before);
+        for (database, before) in self.databases.iter().zip(before) {
+            eventually("an event names the volume", || {
+                let event = self.last_full_event(home, database);
+                holds(event.is_some() && event != before, event)
+            });
+        }
         // The node still writes changes to its own store.
         for command in ["drain", "undrain"] {
             let ip = self.ip((home + 1) % 3);
             run(&mut self.cluster[home].conduct(&[command, &ip])).ok();
         }
+        // This comes last, because it also takes the space that the node had in reserve.
+        self.expect_no_space(folders);
         fillers
     }
 }
