@@ -236,11 +236,8 @@ mod tests {
         drop(claimed);
         let failure = claim(range, 5, None, &taken).expect_err("four are free");
         assert!(failure.details[0].contains("127.0.252.2:9005 is in use"), "{failure}");
-        assert_eq!(claim(range, 7, None, &[]).expect_err("six are there").exit, Exit::Usage);
+        assert_eq!(check(range, 7, None).expect_err("six are there").exit, Exit::Usage);
         let others = "192.168.10.0/24".parse().ok();
-        assert_eq!(
-            claim(others, 3, None, &[]).expect_err("others could reach it").exit,
-            Exit::Usage
-        );
+        assert_eq!(check(others, 3, None).expect_err("others could reach it").exit, Exit::Usage);
     }
 }
