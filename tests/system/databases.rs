@@ -297,8 +297,10 @@ impl Site {
                     // The code of PostgreSQL for a full disk.
                     _ if errors.contains("C53100") => true,
                     Storage::Sized => {
-                        let logs = self.conduct(&format!("logs {id} --previous -n 100"));
-                        logs.stdout.contains("No space left")
+                        // A write of which only a part fits is short, and has no error code.
+                        let pattern = "No.space.left|Short.write|AOF.write.error";
+                        let logs = self.conduct(&format!("logs {id} --previous --grep {pattern}"));
+                        ["No space left", "AOF"].iter().any(|it| logs.stdout.contains(it))
                     }
                     Storage::SmallDisk => *name == "redis",
                 };
