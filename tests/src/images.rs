@@ -23,7 +23,7 @@ use std::sync::OnceLock;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::tools::have;
+use crate::tools::{have, have_root, have_that};
 use crate::{Addresses, eventually, http, root, run};
 
 const REGISTRY_PORT: u16 = 5000;
@@ -33,14 +33,12 @@ const USERS: &str = "me:$2b$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4H
 
 /// Whether this machine can build and serve the images. If not, a test returns at once.
 #[track_caller]
-#[expect(clippy::print_stderr, reason = "part of the output of a test")]
 pub fn available() -> bool {
     let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
-    if !nix::unistd::geteuid().is_root() || !release.lines().any(|line| line == "ID=debian") {
-        eprintln!("skipped: images of real software need root on Debian");
-        return false;
-    }
-    have("python3", "python3") && have("docker-registry", "docker-registry")
+    have_root()
+        && have_that(release.lines().any(|line| line == "ID=debian"), "it needs Debian")
+        && have("python3", "python3")
+        && have("docker-registry", "docker-registry")
 }
 
 /// The OCI layout of an image such as `nginx`. All tests share it, so none may change it.

@@ -12,7 +12,7 @@
 //! * [`previous`] has the programs of the previous release
 //! * [`strace`] delays or fails system calls of a daemon
 //! * [`figures`] measures speed and costs of daemons
-//! * [`tools`] finds programs of the system that a test needs
+//! * [`tools`] finds what a test needs of its machine, or reports the test as skipped
 //! * [`transcript`] runs the commands of a guide and compares their output
 
 mod addresses;
@@ -41,7 +41,7 @@ pub use bundle::Bundle;
 pub use cluster::Cluster;
 pub use load::Load;
 pub use node::{Instance, Node, host_pid, is_alive, kill, unmount_below, variable_of, wait_ended};
-pub use programs::{Ran, program, root, run};
+pub use programs::{Ran, lock, program, root, run};
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};

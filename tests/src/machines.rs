@@ -13,18 +13,15 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use crate::tools::have;
+use crate::tools::{have, have_that};
 use crate::{Ran, eventually, holds, images, program, root, run};
 
 /// Whether this machine can run such servers. If not, a test returns at once.
-#[expect(clippy::print_stderr, reason = "part of the output of a test")]
 pub fn available() -> bool {
-    if cgroup_tree().is_none() {
-        eprintln!("skipped: machines with systemd need control groups of version 2");
-        return false;
-    }
     let tools = [("mmdebstrap", "mmdebstrap"), ("ssh", "openssh-client"), ("ip", "iproute2")];
-    images::available() && tools.iter().all(|(tool, package)| have(tool, package))
+    have_that(cgroup_tree().is_some(), "it needs control groups of version 2")
+        && images::available()
+        && tools.iter().all(|(tool, package)| have(tool, package))
 }
 
 fn cgroup_tree() -> Option<PathBuf> {
@@ -54,8 +51,7 @@ fn image(packages: &[&str]) -> PathBuf {
 /// A release of the programs under test: a package, an archive and `install.sh`. Tests share it.
 fn release() -> PathBuf {
     let (programs, folder) = (program(""), program("test-release"));
-    let lock = File::create(program("test-release.lock")).expect("a file");
-    lock.lock().expect("a lock");
+    let _only_one = crate::lock("test-release");
     let changed = |path: PathBuf| path.metadata().and_then(|it| it.modified()).ok();
     let sources = ["conductd", "conduct", "xtask"].map(program).into_iter();
     let newest = sources.chain([root().join("packaging/install.sh")]).map(changed).max().flatten();

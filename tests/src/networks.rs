@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, unshare};
 
+use crate::tools::skip;
 use crate::{Bundle, Node, eventually, holds, run};
 
 const PROGRAM: &str = include_str!("networks.py");
@@ -53,7 +54,8 @@ impl Outside {
     /// Moves this thread, and everything that it starts, to its own network and mounts. `None` without
     /// root. There all users may open `/dev/net/tun`, as on most machines.
     pub fn start() -> Option<Outside> {
-        unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).ok()?;
+        let own = unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS);
+        own.map_err(|why| skip(format!("it needs a network of its own: {why}"))).ok()?;
         let program = Command::new("python3").args(["-c", PROGRAM]).spawn();
         let outside = Outside(program.expect("Python starts"));
         unshare(CloneFlags::CLONE_NEWNET).expect("it has worked before");

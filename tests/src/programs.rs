@@ -1,5 +1,6 @@
 //! The programs under test, built from the current sources.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
@@ -88,4 +89,11 @@ impl Ran {
         assert_eq!(self.code, code, "{self:?}");
         assert!(self.stderr.contains(message), "{message:?} is not in {self:?}");
     }
+}
+
+/// Waits until no other test has the lock with this name. Tests run in threads or in processes.
+pub fn lock(name: &str) -> File {
+    let file = File::create(program(&format!("{name}.lock"))).expect("a file");
+    file.lock().expect("a lock");
+    file
 }

@@ -17,7 +17,6 @@ use tempfile::TempDir;
 
 use crate::programs::program;
 use crate::shapes::{self, Ids};
-use crate::tools::without;
 
 #[derive(Debug, PartialEq, Eq)]
 struct Step {
@@ -29,11 +28,9 @@ struct Step {
     section: usize,
 }
 
-/// Runs a guide with these environment variables. Skips sections that use a tool in `tools` if
-/// `CONDUCT_WITHOUT_TOOLS` names it.
-pub fn run(guide: &Path, tools: &[&str], variables: &[(&str, String)]) {
-    let missing: Vec<&str> = tools.iter().copied().filter(|tool| without(tool)).collect();
-    run_with(guide, &Setting { missing: &missing, variables, ..Setting::default() });
+/// Runs a guide with these environment variables. Skips sections that use one of the `missing` tools.
+pub fn run(guide: &Path, missing: &[&str], variables: &[(&str, String)]) {
+    run_with(guide, &Setting { missing, variables, ..Setting::default() });
 }
 
 #[derive(Debug, Default)]

@@ -172,7 +172,7 @@ fn attacks_of_an_ordinary_user_fail_and_leave_few_entries_without_secrets() {
     let token = create_token(node, "mallory", "deploy", "");
     let mut attacker = Command::new("python3");
     attacker.args(["-c", ATTACKER, &node.ip().to_string()]).arg(node.folder()).arg(&token);
-    if nix::unistd::geteuid().is_root() {
+    if conduct_tests::tools::have_root() {
         attacker.uid(NOBODY).gid(NOBODY).current_dir("/");
     }
     assert_eq!(run(&mut attacker).ok(), "closed closed 408 421 403 403 401\n");

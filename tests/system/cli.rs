@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use conduct_tests::tools::{have, without};
+use conduct_tests::tools::have;
 use conduct_tests::{Bundle, Cluster, eventually, program, root, run};
 use serde_json::Value;
 
@@ -214,8 +213,7 @@ fn completion_scripts_contain_all_commands_and_are_valid() {
         }
         let file = folder.path().join(shell);
         std::fs::write(&file, script.ok()).unwrap();
-        // Only bash is always installed.
-        if shell == "bash" || (!without(shell) && Path::new("/usr/bin").join(shell).exists()) {
+        if have(shell, shell) {
             run(Command::new(shell).arg("-n").arg(&file)).ok();
         }
     }

@@ -4,7 +4,6 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -28,13 +27,13 @@ fn npm(arguments: &[&str]) {
 
 /// Installs the tools of `package.json`, once for all tests.
 fn have_tools() -> bool {
-    static INSTALLED: OnceLock<()> = OnceLock::new();
     let tools = [("npm", "npm"), ("chromium", "chromium"), ("chromedriver", "chromium-driver")];
     let has_all = tools.iter().all(|(tool, package)| have(tool, package));
     if has_all {
-        INSTALLED.get_or_init(|| {
+        let _only_one = conduct_tests::lock("npm");
+        if !sources().join("node_modules/.package-lock.json").exists() {
             npm(&["install", "--prefer-offline", "--no-audit", "--no-fund", "--ignore-scripts"]);
-        });
+        }
     }
     has_all
 }

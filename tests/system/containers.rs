@@ -141,7 +141,7 @@ fn a_node_without_runc_runs_only_bundles_without_containers_and_shows_the_reason
 /// command there. `false` without root, so that the test is skipped.
 fn isolate(command: &str) -> bool {
     if let Err(why) = unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS) {
-        eprintln!("skipped: only root can create networks and mounts ({why})");
+        conduct_tests::tools::skip(format!("only root can create networks and mounts ({why})"));
         return false;
     }
     let script = format!("mount --make-rprivate / && ip link set lo up && {command}");
@@ -193,7 +193,7 @@ impl Engine {
         if !is_running {
             let log = fs::read_to_string(&log).unwrap_or_default();
             let why = log.lines().last().unwrap_or_default();
-            eprintln!("skipped: dockerd does not run on this machine: {why}");
+            conduct_tests::tools::skip(format!("dockerd does not run on this machine: {why}"));
         }
         is_running.then_some(engine)
     }

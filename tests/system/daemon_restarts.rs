@@ -175,7 +175,7 @@ fn a_process_that_has_the_old_pid_of_an_instance_is_not_killed() {
     cluster[0].kill();
     wait_ended(before.pid);
     let Some(mut other) = start_with_pid(before.pid) else {
-        eprintln!("skipped: process ids cannot be chosen here");
+        conduct_tests::tools::skip("process ids cannot be chosen here");
         return;
     };
     cluster.start_node(0);

@@ -24,7 +24,10 @@ impl SmallDisk {
         let mut mount = Command::new("mount");
         let ran = run(mount.args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(&folder));
         if ran.code != 0 {
-            eprintln!("skipped: only root can mount file systems ({})", ran.stderr.trim());
+            conduct_tests::tools::skip(format!(
+                "only root can mount file systems ({})",
+                ran.stderr.trim()
+            ));
             return None;
         }
         let addresses = Addresses::reserve();

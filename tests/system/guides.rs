@@ -12,7 +12,7 @@ use conduct_model::Wall;
 use conduct_routing::{EndpointId, ExposedEndpoint, Router, RoutingTable};
 use conduct_tests::networks::Outside;
 use conduct_tests::receiver::Receiver;
-use conduct_tests::tools::{have, without};
+use conduct_tests::tools::{have, have_root};
 use conduct_tests::transcript::Setting;
 use conduct_tests::{Addresses, Cluster, images, program, root, run, transcript};
 
@@ -23,17 +23,15 @@ fn guide(name: &str) -> PathBuf {
 #[test]
 fn the_guide_to_bundles_is_correct() {
     let tools = [("umoci", "umoci"), ("skopeo", "skopeo"), ("busybox", "busybox-static")];
-    for (tool, package) in tools {
-        let _ = have(tool, package);
-    }
-    transcript::run(&guide("bundles.md"), &tools.map(|(tool, _)| tool), &[]);
+    let missing = tools.iter().filter(|(tool, package)| !have(tool, package)).map(|it| it.0);
+    transcript::run(&guide("bundles.md"), &missing.collect::<Vec<_>>(), &[]);
 }
 
 /// Runs a guide with a new cluster.
-fn on_a_cluster(name: &str, nodes: u8, tools: &[&str]) {
+fn on_a_cluster(name: &str, nodes: u8, missing: &[&str]) {
     let cluster = Cluster::start(nodes);
     let host = [("CONDUCTR_HOST", cluster[0].ip().to_string())];
-    transcript::run(&guide(name), tools, &host);
+    transcript::run(&guide(name), missing, &host);
 }
 
 #[test]
@@ -149,12 +147,10 @@ fn chirper(folder: &Path) {
 fn the_tour_is_correct() {
     let mut missing = Vec::new();
     if !have("curl", "curl") {
-        eprintln!("skipped: the tour needs curl");
         return;
     }
     let has_tools = have("ip", "iproute2") && have("nsenter", "util-linux");
-    if !has_tools || !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: the part of the tour with network namespaces, which needs root and ip");
+    if !has_tools || !have_root() {
         missing.push("--netns");
     }
     let folder = tempfile::tempdir().expect("a folder");
@@ -205,7 +201,6 @@ fn the_guide_to_databases_is_correct() {
 #[test]
 fn the_readme_is_correct() {
     if !have("curl", "curl") {
-        eprintln!("skipped: the README needs curl");
         return;
     }
     let folder = tempfile::tempdir().expect("a folder");
@@ -214,8 +209,7 @@ fn the_readme_is_correct() {
 
 #[test]
 fn the_guide_to_scripting_is_correct() {
-    let _ = have("curl", "curl");
-    on_a_cluster("scripting.md", 2, &["curl"]);
+    on_a_cluster("scripting.md", 2, if have("curl", "curl") { &[] } else { &["curl"] });
 }
 
 #[test]
@@ -496,13 +490,13 @@ fn check_template(text: &str) {
     };
     let filled = template.fill(context).expect("a valid template");
     assert!(filled.contains("server s-127-0-0-1-10001 127.0.0.1:10001"), "{filled}");
-    if without("haproxy") {
+    if !have("haproxy", "haproxy") {
         return;
     }
     let mut file = tempfile::NamedTempFile::new().expect("a file");
     file.write_all(filled.as_bytes()).expect("written");
     let output = Command::new("haproxy").args(["-c", "-f"]).arg(file.path()).output();
-    let output = output.expect("needs haproxy: apt-get install haproxy, or CONDUCT_WITHOUT_TOOLS");
+    let output = output.expect("HAProxy starts");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}\n{filled}");
 }

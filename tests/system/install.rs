@@ -298,8 +298,9 @@ fn check_without_root(machines: &Machines) {
 }
 
 #[test]
+#[ignore = "long: cargo soak runs it"]
 fn a_node_joins_after_each_of_twenty_boots_with_a_late_network() {
-    if !runs_long_tests() || !machines::available() {
+    if !machines::available() {
         return;
     }
     let mut machines = cluster(3);
@@ -312,8 +313,9 @@ fn a_node_joins_after_each_of_twenty_boots_with_a_late_network() {
 }
 
 #[test]
+#[ignore = "long: cargo soak runs it"]
 fn the_recipes_for_ansible_cloud_init_and_firewalls_work() {
-    if !runs_long_tests() || !machines::available() {
+    if !machines::available() {
         return;
     }
     let mut machines = Machines::start(4, &["ansible-core", "cloud-init", "firewalld", "ufw"]);

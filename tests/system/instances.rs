@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use conduct_tests::tools::{have_root, have_that};
 use conduct_tests::{Bundle, Cluster, eventually, holds, host_pid, is_alive, wait_ended};
-use nix::unistd::geteuid;
 
 /// Signals its start and exits with `CODE` after a moment.
 const SHORT_LIVED: &str = r#"
@@ -184,8 +184,7 @@ time.sleep(1000)
 #[test]
 fn an_instance_that_uses_too_much_memory_is_killed_and_restarted() {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
-    if !geteuid().is_root() || !mounts.contains("cgroup") {
-        eprintln!("skipped: memory limits need root and control groups");
+    if !have_root() || !have_that(mounts.contains("cgroup"), "it needs control groups") {
         return;
     }
     let cluster = Cluster::start(1);

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::process::Command;
 
 use conduct_tests::{Addresses, Bundle, Cluster, Node, eventually, holds, program, run};
-use nix::unistd::geteuid;
 use tempfile::TempDir;
 
 const NOBODY: u32 = 65_534;
@@ -25,8 +24,7 @@ struct Target {
 impl Target {
     /// `None` without root, which is needed to act as other users.
     fn start(daemon_user: u32) -> Option<Target> {
-        if !geteuid().is_root() {
-            eprintln!("skipped: only root can act as other users");
+        if !conduct_tests::tools::have_root() {
             return None;
         }
         let (addresses, folder) = (Addresses::reserve(), tempfile::tempdir().unwrap());
@@ -71,8 +69,12 @@ impl Target {
     /// Returns the names of the attacks that succeeded.
     fn attack_as_bundle(&self, name: &str) -> String {
         let id = start(&self.node, &Bundle::python(self.folder.path(), name, &self.attacks, ""));
+        self.successful_attacks(&id)
+    }
+
+    fn successful_attacks(&self, id: &str) -> String {
         eventually("the attacks have ended", || {
-            let lines = self.node.output(&id)?;
+            let lines = self.node.output(id)?;
             let result = lines.iter().find_map(|line| line.strip_prefix("succeeded:"));
             result.map(|it| it.trim().to_owned()).ok_or_else(|| lines.join("\n"))
         })
@@ -108,6 +110,20 @@ fn attacks_fail_for_bundles_and_ordinary_users_and_succeed_for_an_exempt_bundle(
         run(as_user.arg(script).current_dir("/").uid(NOBODY).gid(NOBODY)).ok(),
         "succeeded:\n"
     );
+
+    // The name of an exempt bundle gives the role deploy nothing, also not after a restore.
+    let (node, place) = (&target.node, target.folder.path());
+    let login = run(&mut node.conduct(&["token", "create", "ci", "--role", "deploy"]));
+    let impostor = Bundle::python(place, "trusted", &target.attacks, "tags = [impostor]");
+    let mut load = node.conduct(&["load", "-q"]);
+    let loaded = run(load.arg(impostor.archive()).env("CONDUCT_TOKEN", login.ok().trim()));
+    let (id, backup) = (loaded.ok().trim(), place.join("backup.zip"));
+    run(node.conduct(&["backup", "--file"]).arg(&backup)).ok();
+    run(&mut node.conduct(&["unload", id])).ok();
+    run(node.conduct(&["restore", "--merge", "--yes"]).arg(&backup)).ok();
+    node.scale(id, 1);
+    assert_eq!(target.successful_attacks(id), "");
+    run(&mut node.conduct(&["stop", id])).ok();
 
     // This shows that the attacks work. Tokens and start signals do not depend on isolation.
     assert_eq!(

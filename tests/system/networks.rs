@@ -208,7 +208,6 @@ fn each_uplink_reaches_the_outside_but_not_the_node_and_leaves_nothing_after_a_k
         [("pasta", "passt"), ("runc", "runc"), ("umoci", "umoci"), ("busybox", "busybox-static")];
     let has_tools = have_tools() && tools.iter().all(|(tool, package)| have(tool, package));
     let Some(_outside) = has_tools.then(Outside::start).flatten() else {
-        eprintln!("skipped: uplinks are tested only with root");
         return;
     };
     let _conf = resolve_on_loopback();

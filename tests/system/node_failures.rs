@@ -152,7 +152,10 @@ impl Network {
         let hub = format!("{name}-hub");
         let made = run(Command::new("ip").args(["netns", "add", &hub]));
         if made.code != 0 {
-            eprintln!("skipped: only root can create networks ({})", made.stderr.trim());
+            conduct_tests::tools::skip(format!(
+                "only root can create networks ({})",
+                made.stderr.trim()
+            ));
             return None;
         }
         let network = Network { name, nodes };

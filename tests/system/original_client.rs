@@ -26,7 +26,9 @@ fn client() -> Option<&'static Path> {
     let client = CLIENT.get_or_init(|| {
         let installed = install();
         if let Err(why) = &installed {
-            eprintln!("skipped: the original client could not be installed: {why}");
+            conduct_tests::tools::skip(format!(
+                "the original client could not be installed: {why}"
+            ));
         }
         installed.ok()
     });
@@ -36,6 +38,7 @@ fn client() -> Option<&'static Path> {
 fn install() -> Result<PathBuf, String> {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("conductr-cli-1.2.25");
     let program = folder.join("bin/conduct");
+    let _only_one = conduct_tests::lock("conductr-cli");
     // Written last, so that an interrupted installation is repeated.
     let is_complete = folder.join("complete");
     if is_complete.exists() {

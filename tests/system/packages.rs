@@ -133,7 +133,7 @@ fn packing_again_gives_the_same_bytes() {
 #[test]
 fn package_managers_stop_the_daemon_only_when_they_remove_it() {
     let tools = [("dpkg-deb", "dpkg"), ("rpmbuild", "rpm"), ("busybox", "busybox-static")];
-    let Some(folder) = Folder::new(&tools).filter(|_| nix::unistd::geteuid().is_root()) else {
+    let Some(folder) = Folder::new(&tools).filter(|_| conduct_tests::tools::have_root()) else {
         return;
     };
     folder.release("1.0.0", "old", "--only deb,rpm");

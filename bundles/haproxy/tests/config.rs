@@ -27,18 +27,15 @@ fn rendered(endpoints: &[ExposedEndpoint]) -> String {
     render(&RoutingTable::new(endpoints, &settings.reserved_ports()), &settings)
 }
 
-/// What HAProxy objects to. Without HAProxy the test fails, unless that is wanted.
+/// What HAProxy objects to.
 fn check(text: &str) -> Result<(), String> {
-    let without = std::env::var("CONDUCT_WITHOUT_TOOLS").unwrap_or_default();
-    if without.split(',').any(|tool| tool == "haproxy") {
+    if !conduct_tests::tools::have("haproxy", "haproxy") {
         return Ok(());
     }
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(text.as_bytes()).unwrap();
     let output = Command::new("haproxy").args(["-c", "-q", "-f"]).arg(file.path()).output();
-    let output = output.expect(
-        "this test needs haproxy: apt-get install haproxy, or set CONDUCT_WITHOUT_TOOLS=haproxy",
-    );
+    let output = output.expect("HAProxy starts");
     let objections = String::from_utf8_lossy(&output.stderr);
     if output.status.success() && !objections.contains("WARNING") {
         Ok(())

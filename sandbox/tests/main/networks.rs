@@ -6,25 +6,19 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use conduct_tests::tools::{have, have_root};
+
 use crate::world::{World, ran};
 
 /// Whether networks can be made here; where not, that is said, and what is refused is tried instead.
-#[expect(clippy::print_stderr, reason = "whoever reads a run has to see what it left out")]
 fn is_allowed(world: &World) -> bool {
-    if !nix::unistd::geteuid().is_root() {
-        eprintln!("left out: networks of their own for nodes need root");
+    if !have_root() {
         let run = world.sandbox("run --netns");
         assert_eq!(run.code, 5, "{run:#?}");
         world.assert_empty();
         return false;
     }
-    let without = std::env::var("CONDUCT_WITHOUT_TOOLS").unwrap_or_default();
-    let lacks = |tool: &str| without.split([',', ' ']).any(|name| name == tool);
-    if lacks("ip") || lacks("nsenter") {
-        eprintln!("left out: networks of their own for nodes need ip and nsenter");
-        return false;
-    }
-    true
+    have("ip", "iproute2") && have("nsenter", "util-linux")
 }
 
 /// What the kernel knows of networks of this world: namespaces, and links of the machine to nodes.

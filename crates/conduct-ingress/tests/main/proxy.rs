@@ -59,8 +59,7 @@ pub(crate) async fn embedded_proxy(endpoints: &[ExposedEndpoint]) -> Proxy {
 }
 
 pub(crate) async fn haproxy(endpoints: &[ExposedEndpoint]) -> Option<Proxy> {
-    let without = std::env::var("CONDUCT_WITHOUT_TOOLS").unwrap_or_default();
-    if without.split(',').any(|tool| tool == "haproxy") {
+    if !conduct_tests::tools::have("haproxy", "haproxy") {
         return None;
     }
     let folder = tempfile::tempdir().unwrap();
@@ -78,9 +77,7 @@ pub(crate) async fn haproxy(endpoints: &[ExposedEndpoint]) -> Option<Proxy> {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn();
-    let child = child.expect(
-        "this test needs haproxy: apt-get install haproxy, or set CONDUCT_WITHOUT_TOOLS=haproxy",
-    );
+    let child = child.expect("HAProxy starts");
     let running = HaProxy { child, _folder: folder };
     within(async {
         while TcpStream::connect(http).await.is_err() {
