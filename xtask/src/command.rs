@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 pub(crate) struct Outcome {
     /// Whether it exited with zero.
     pub(crate) ok: bool,
-    /// Lines of its standard output.
+    /// Lines of its standard output and standard error.
     pub(crate) lines: Vec<String>,
 }
 
@@ -36,24 +36,42 @@ pub(crate) fn cargo(words: &[&str]) -> Command {
 }
 
 /// Runs a program, prints its output at once, and also returns it.
-pub(crate) fn shown(mut command: Command) -> Result<Outcome, String> {
+pub(crate) fn shown(command: Command) -> Result<Outcome, String> {
+    filtered(command, |_| true)
+}
+
+/// Like [`shown`], but prints only some lines.
+pub(crate) fn filtered(
+    mut command: Command,
+    is_shown: fn(&str) -> bool,
+) -> Result<Outcome, String> {
     let named = format!("{command:?}");
-    let mut child = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .map_err(|error| format!("could not start {named}: {error}"))?;
-    let output = child.stdout.take().ok_or("a piped standard output is missing")?;
+    let not_started = |error| format!("could not start {named}: {error}");
+    let (output, writer) = std::io::pipe().map_err(not_started)?;
+    command.stdin(Stdio::null()).stderr(writer.try_clone().map_err(not_started)?).stdout(writer);
+    let mut child = command.spawn().map_err(not_started)?;
+    // The pipe has no end while this process can write to it.
+    drop(command);
     let mut lines = Vec::new();
     let mut screen = std::io::stdout();
     for line in BufReader::new(output).split(b'\n') {
         let line = line.map_err(|error| format!("could not read from {named}: {error}"))?;
         let line = String::from_utf8_lossy(&line).into_owned();
-        writeln!(screen, "{line}").map_err(|error| format!("could not print: {error}"))?;
+        if is_shown(&line) {
+            writeln!(screen, "{line}").map_err(|error| format!("could not print: {error}"))?;
+        }
         lines.push(line);
     }
     let status = child.wait().map_err(|error| format!("could not wait for {named}: {error}"))?;
     Ok(Outcome { ok: status.success(), lines })
+}
+
+/// Programs that this thread starts from now on get only processor time that others leave.
+pub(crate) fn lower_priority_of_thread() -> Result<(), String> {
+    // On Linux each thread has its own priority. Other systems have no such link.
+    let Ok(link) = std::fs::read_link("/proc/thread-self") else { return Ok(()) };
+    let thread = link.file_name().unwrap_or_default();
+    output(Command::new("renice").args(["-n", "19", "-p"]).arg(thread)).map(drop)
 }
 
 pub(crate) fn is_installed(program: &str) -> bool {

@@ -27,7 +27,15 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     }
     let mut tests = cargo(&["test", "--workspace", "--test", "system"]);
     // They measure times.
-    tests.args(["--", "upgrades::", "install::", "--show-output", "--test-threads", "1"]);
+    tests.args([
+        "--",
+        "upgrades::",
+        "install::",
+        "--include-ignored",
+        "--show-output",
+        "--test-threads",
+        "1",
+    ]);
     tests.env("CONDUCT_LONG_TESTS", "1");
     if shown(tests)?.ok {
         Ok(())

@@ -70,7 +70,9 @@ const TOOLS: &[Tool] = &[
         package: "haproxy",
         serves: "the other proxy: its configurations and the tests that both proxies share",
     },
-    Tool { program: "ip", package: "iproute2", serves: "nodes with networks of their own" },
+    Tool { program: "zsh", package: "zsh", serves: "completions" },
+    Tool { program: "fish", package: "fish", serves: "completions" },
+    Tool { program: "script", package: "bsdutils", serves: "output on a terminal" },
     Tool { program: "nsenter", package: "util-linux", serves: "nodes with networks of their own" },
     Tool {
         program: "docker-registry",
@@ -79,44 +81,25 @@ const TOOLS: &[Tool] = &[
     },
 ];
 
-/// Installs missing programs if possible. Returns the tests that are skipped because of others.
-pub(crate) fn prepare() -> Vec<String> {
-    let mut left_out = prepare_tools();
-    if !is_root() {
-        left_out.push(
-            "nodes with networks of their own, and other tests for root: not root".to_owned(),
-        );
+/// Installs missing programs if possible, and names those that are still missing.
+pub(crate) fn prepare() {
+    let packages: Vec<&str> = missing().iter().map(|tool| tool.package).collect();
+    if packages.is_empty() {
+        return println!("tools: all {} are installed", TOOLS.len());
     }
-    let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
-    if !release.lines().any(|line| line == "ID=debian") {
-        left_out.push("images of real software: not Debian".to_owned());
-    }
-    left_out
-}
-
-fn prepare_tools() -> Vec<String> {
-    let missing = missing();
-    if missing.is_empty() {
-        println!("tools: all {} are installed", TOOLS.len());
-        return Vec::new();
-    }
-    let packages: Vec<&str> = missing.iter().map(|tool| tool.package).collect();
     match install(&packages) {
         Ok(()) => println!("tools: installed {}", packages.join(", ")),
         Err(why) => println!("tools: {why}"),
     }
-    self::missing()
-        .iter()
-        .map(|tool| {
-            let Tool { program, package, serves } = tool;
-            format!("{serves}: needs {program} (Debian package {package})")
-        })
-        .collect()
+    for Tool { program, package, serves } in missing() {
+        println!("tools: {program} is missing (Debian package {package}), for {serves}");
+    }
 }
 
-/// Missing programs, for `CONDUCT_WITHOUT_TOOLS`.
-pub(crate) fn absent() -> String {
-    missing().iter().map(|tool| tool.program).collect::<Vec<_>>().join(",")
+/// Whether every test must be able to run.
+pub(crate) fn is_root_on_debian() -> bool {
+    let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
+    is_root() && release.lines().any(|line| line == "ID=debian")
 }
 
 fn missing() -> Vec<&'static Tool> {

@@ -1,9 +1,11 @@
-//! `cargo verify`: runs all checks in order and prints a summary.
+//! `cargo verify`: runs all checks and prints a summary.
 
+use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::time::Instant;
 
-use crate::command::{cargo, is_installed, shown};
+use crate::command::{cargo, filtered, is_installed, lower_priority_of_thread, shown, target};
+use crate::files::failed;
 use crate::{simulate, tools};
 
 #[derive(Clone, Copy)]
@@ -13,26 +15,34 @@ struct Layer {
     check: fn() -> Result<Counts, String>,
 }
 
-const LAYERS: &[Layer] = &[
-    Layer { name: "format", what: "cargo fmt", check: format },
-    Layer { name: "lints", what: "clippy, warnings denied", check: lints },
-    Layer {
-        name: "tests",
-        what: "unit, property, archive, image, guide",
-        check: || run_tests(&[]),
-    },
+const FORMAT: Layer = Layer { name: "format", what: "cargo fmt", check: format };
+const BUILD: Layer = Layer { name: "build", what: "programs and tests", check: build };
+const TESTS: Layer = Layer {
+    name: "tests",
+    what: "unit, property, system, guide",
+    check: || run_tests(&["--tests"]),
+};
+const LINTS: Layer = Layer { name: "lints", what: "clippy, warnings denied", check: lints };
+
+/// Tests mostly wait. These use the processor time that they leave. The simulator is first, because
+/// the others keep Cargo from starting the tests.
+const BESIDE_TESTS: &[Layer] = &[
     Layer { name: "sim", what: "simulated clusters", check: || seeds(SEEDS) },
-    Layer { name: "docs", what: "cargo doc, warnings denied", check: docs },
+    LINTS,
+    Layer { name: "docs", what: "cargo doc, warnings denied; examples", check: docs },
     Layer { name: "deny", what: "licences and sources of dependencies", check: deny },
 ];
 
 /// The checks of `--quick`.
 const QUICK: &[Layer] = &[
-    LAYERS[0],
-    LAYERS[1],
+    FORMAT,
+    LINTS,
     Layer { name: "units", what: "unit tests", check: || run_tests(&["--lib", "--bins"]) },
     Layer { name: "sim", what: "a few simulated clusters", check: || seeds("1..51") },
 ];
+
+/// The summary lists so many of the slowest tests.
+const SLOWEST: usize = 20;
 
 /// Seeds of the simulated clusters. `cargo soak` uses others.
 const SEEDS: &str = "1..505";
@@ -44,9 +54,10 @@ const PROPERTY_SEED: &str = "7";
 struct Counts {
     passed: u64,
     failed: u64,
-    left_out: Vec<String>,
-    /// Why tests failed. The summary repeats it, because long logs are often cut in the middle.
-    panics: Vec<String>,
+    /// Tests that could not run, or not all of their parts.
+    skipped: u64,
+    /// The summary repeats these lines, because long logs are often cut in the middle.
+    notes: Vec<String>,
 }
 
 impl Counts {
@@ -55,65 +66,87 @@ impl Counts {
     }
 }
 
-pub(crate) fn run(words: &[String]) -> Result<(), String> {
-    if words.iter().any(|word| word == "--list") {
-        for layer in LAYERS {
-            println!("{:8} {}", layer.name, layer.what);
-        }
-        return Ok(());
-    }
-    let chosen = choose(words)?;
-    let without = tools::prepare();
-
-    let mut summary = Vec::new();
-    let mut total = Counts { left_out: without, ..Counts::default() };
-    for layer in chosen {
-        println!("\n── {} ({})", layer.name, layer.what);
-        let begun = Instant::now();
-        let counts = (layer.check)().unwrap_or_else(|why| {
-            eprintln!("error: {why}");
-            Counts::one(false)
-        });
-        let seconds = begun.elapsed().as_secs();
-        let Counts { passed, failed, left_out, panics } = counts;
-        summary
-            .push(format!("{:8} {passed:6} passed  {failed:4} failed  {seconds:5} s", layer.name));
-        total.passed += passed;
-        total.failed += failed;
-        total.left_out.extend(left_out);
-        total.panics.extend(panics);
-    }
-    report(&summary, &total);
-    if total.failed == 0 { Ok(()) } else { Err("some checks failed".to_owned()) }
+struct Checked {
+    name: &'static str,
+    counts: Counts,
+    seconds: u64,
 }
 
-fn choose(words: &[String]) -> Result<Vec<&'static Layer>, String> {
-    if words == ["--quick"] {
-        return Ok(QUICK.iter().collect());
+fn layers() -> impl Iterator<Item = Layer> {
+    [FORMAT, BUILD, TESTS].into_iter().chain(BESIDE_TESTS.iter().copied())
+}
+
+pub(crate) fn run(words: &[String]) -> Result<(), String> {
+    if words.iter().any(|word| word == "--list") {
+        layers().for_each(|layer| println!("{:8} {}", layer.name, layer.what));
+        return Ok(());
     }
-    if words.is_empty() {
-        return Ok(LAYERS.iter().collect());
+    let (chosen, begun) = (choose(words)?, Instant::now());
+    tools::prepare();
+    let checked = if chosen.is_empty() { check_all()? } else { chosen.iter().map(check).collect() };
+
+    println!("\n── summary");
+    checked.iter().flat_map(|it| &it.counts.notes).for_each(|note| println!("{note}"));
+    for Checked { name, counts: Counts { passed, failed, skipped, .. }, seconds } in &checked {
+        println!("{name:8} {passed:6} passed {failed:4} failed {skipped:4} skipped {seconds:5} s");
+    }
+    println!("in all {} s", begun.elapsed().as_secs());
+    let sum = |count: fn(&Counts) -> u64| checked.iter().map(|it| count(&it.counts)).sum::<u64>();
+    let (failed, skipped) = (sum(|it| it.failed), sum(|it| it.skipped));
+    println!("{} passed, {failed} failed, {skipped} skipped", sum(|it| it.passed));
+    verdict(failed, skipped, tools::is_root_on_debian())
+}
+
+fn verdict(failed: u64, skipped: u64, is_root_on_debian: bool) -> Result<(), String> {
+    match (failed, skipped) {
+        (1.., _) => Err("some checks failed".to_owned()),
+        (0, 1..) if is_root_on_debian => {
+            Err("as root on Debian, no test may be skipped".to_owned())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_all() -> Result<Vec<Checked>, String> {
+    let mut checked = vec![check(&FORMAT), check(&BUILD)];
+    if checked[1].counts.failed > 0 {
+        return Ok(checked);
+    }
+    std::thread::scope(|scope| {
+        let beside = scope.spawn(|| {
+            lower_priority_of_thread().map(|()| BESIDE_TESTS.iter().map(check).collect::<Vec<_>>())
+        });
+        checked.push(check(&TESTS));
+        checked.extend(beside.join().map_err(|_| "a check panicked")??);
+        Ok(checked)
+    })
+}
+
+fn check(layer: &Layer) -> Checked {
+    println!("\n── {} ({})", layer.name, layer.what);
+    let begun = Instant::now();
+    let counts = (layer.check)().unwrap_or_else(|why| Counts {
+        notes: vec![format!("error in {}: {why}", layer.name)],
+        ..Counts::one(false)
+    });
+    Checked { name: layer.name, counts, seconds: begun.elapsed().as_secs() }
+}
+
+fn choose(words: &[String]) -> Result<Vec<Layer>, String> {
+    if words == ["--quick"] {
+        return Ok(QUICK.to_vec());
     }
     let layer = |word: &String| {
-        let names = || LAYERS.iter().map(|layer| layer.name).collect::<Vec<_>>().join(", ");
-        let found = LAYERS.iter().find(|layer| layer.name == word);
+        let names = || layers().map(|layer| layer.name).collect::<Vec<_>>().join(", ");
+        let found = layers().find(|layer| layer.name == word);
         found.ok_or_else(|| format!("there is no layer {word:?}; there are {}", names()))
     };
     words.iter().map(layer).collect()
 }
 
-fn report(summary: &[String], total: &Counts) {
-    println!("\n── summary");
-    for panic in &total.panics {
-        println!("{panic}");
-    }
-    for line in summary {
-        println!("{line}");
-    }
-    for gap in &total.left_out {
-        println!("left out: {gap}");
-    }
-    println!("{} passed, {} failed", total.passed, total.failed);
+fn build() -> Result<Counts, String> {
+    let words = ["build", "--quiet", "--workspace", "--bins", "--examples", "--tests"];
+    Ok(Counts::one(shown(cargo(&words))?.ok))
 }
 
 fn format() -> Result<Counts, String> {
@@ -126,25 +159,30 @@ fn lints() -> Result<Counts, String> {
 }
 
 fn run_tests(targets: &[&str]) -> Result<Counts, String> {
-    let words = ["test", "--workspace", "--no-fail-fast"];
-    let mut command = cargo(&[&words, targets].concat());
-    command.env("CONDUCT_WITHOUT_TOOLS", tools::absent());
+    // Only the layer of unit tests needs no programs.
+    if targets.contains(&"--tests") && build()?.failed > 0 {
+        return Err("the tests do not build".to_owned());
+    }
+    let skip_file = target().join(format!("skipped-{}", std::process::id()));
+    std::fs::write(&skip_file, "").map_err(failed("create", &skip_file))?;
+    let has_nextest = is_installed("cargo-nextest");
+    let runner: &[&str] =
+        if has_nextest { &["nextest", "run", "--cargo-quiet"] } else { &["test"] };
+    let mut command = cargo(&[runner, &["--workspace", "--no-fail-fast"], targets].concat());
+    command.env("CONDUCT_SKIPPED", &skip_file).env("CONDUCT_PROGRAMS", target().join("debug"));
     // Every run tests the same cases, so that only changes of the code cause failures. `cargo test`
     // uses new ones.
-    command.env("PROPTEST_RNG_SEED", PROPERTY_SEED);
-    if std::env::var_os("RUST_TEST_THREADS").is_none() {
-        // Tests with real daemons mostly wait.
-        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        command.env("RUST_TEST_THREADS", (cores * 3).to_string());
-    }
-    let outcome = shown(command)?;
-    let mut counts = Counts { panics: panics(&outcome.lines), ..Counts::default() };
-    for line in &outcome.lines {
-        if let Some((passed, failed)) = result_line(line) {
-            counts.passed += passed;
-            counts.failed += failed;
-        }
-    }
+    command.env("PROPTEST_RNG_SEED", PROPERTY_SEED).env("CARGO_TERM_COLOR", "never");
+    // Tests with real daemons mostly wait.
+    let threads = std::thread::available_parallelism().map_or(1, NonZero::get) * 3;
+    let threads = std::env::var("RUST_TEST_THREADS").unwrap_or_else(|_| threads.to_string());
+    command.env("RUST_TEST_THREADS", &threads).env("NEXTEST_TEST_THREADS", threads);
+    let outcome = filtered(command, |line| !line.trim_start().starts_with("PASS ["))?;
+
+    let skips = std::fs::read_to_string(&skip_file)
+        .and_then(|text| std::fs::remove_file(&skip_file).map(|()| text));
+    let skips = skips.map_err(failed("read", &skip_file))?;
+    let counts = count_tests(&outcome.lines, &skips);
     if counts.passed == 0 {
         return Err("no test ran".to_owned());
     }
@@ -152,6 +190,54 @@ fn run_tests(targets: &[&str]) -> Result<Counts, String> {
         return Err("the tests did not finish".to_owned());
     }
     Ok(counts)
+}
+
+/// Reads the output of the tests, and the lines of `conduct_tests::tools::skip`.
+fn count_tests(lines: &[String], skips: &str) -> Counts {
+    let mut counts = Counts::default();
+    for (passed, failed) in lines.iter().filter_map(|line| result_line(line)) {
+        counts.passed += passed;
+        counts.failed += failed;
+    }
+    // Nextest repeats failures at the end.
+    let tests = lines.iter().filter_map(|line| test_line(line));
+    let tests: BTreeMap<_, _> = tests.map(|test| (test.name, test)).collect();
+    let mut tests: Vec<_> = tests.into_values().collect();
+    tests.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
+    let slowest = tests.iter().take(SLOWEST);
+    counts.notes.extend(slowest.map(|it| format!("slow: {:6.1} s  {}", it.seconds, it.name)));
+    for test in &tests {
+        if test.has_passed {
+            counts.passed += 1;
+        } else {
+            counts.failed += 1;
+            counts.notes.push(format!("failed: {}", test.name));
+        }
+    }
+    let skipped: BTreeMap<_, _> = skips.lines().filter_map(|line| line.split_once('\t')).collect();
+    counts.notes.extend(skipped.iter().map(|(test, why)| format!("skipped: {test}: {why}")));
+    counts.skipped = skipped.len() as u64;
+    counts.passed = counts.passed.saturating_sub(counts.skipped);
+    counts.notes.extend(panics(lines));
+    counts
+}
+
+struct EndedTest<'a> {
+    name: &'a str,
+    has_passed: bool,
+    seconds: f64,
+}
+
+/// Reads `PASS [   0.012s] (3/40) conduct-tests::system access::a_token_expires` of nextest.
+fn test_line(line: &str) -> Option<EndedTest<'_>> {
+    let (status, rest) = line.trim_start().split_once(" [")?;
+    let (seconds, name) = rest.split_once("s] ")?;
+    let is_status = status.chars().all(|it| it.is_ascii_uppercase() || " +-".contains(it));
+    Some(EndedTest {
+        name: name.split_once(") ").map_or(name, |(_, name)| name),
+        has_passed: ["PASS", "LEAK", "SLOW"].contains(&status),
+        seconds: seconds.trim().parse().ok().filter(|_| is_status)?,
+    })
 }
 
 /// The place and the beginning of the message of each panic.
@@ -198,13 +284,21 @@ fn docs() -> Result<Counts, String> {
     let mut command = cargo(&["doc", "--workspace", "--no-deps", "--quiet"]);
     // The documentation is for contributors, so links to private items are allowed.
     command.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private-intra-doc-links");
-    Ok(Counts::one(shown(command)?.ok))
+    let mut counts = Counts::one(shown(command)?.ok);
+    let examples = cargo(&["test", "--workspace", "--doc", "--quiet"]);
+    let examples = filtered(examples, |_| false)?;
+    counts.passed += count_tests(&examples.lines, "").passed;
+    if !examples.ok {
+        counts.failed += 1;
+        counts.notes = examples.lines;
+    }
+    Ok(counts)
 }
 
 fn deny() -> Result<Counts, String> {
     if !is_installed("cargo-deny") {
-        let left_out = vec!["licences and sources: needs cargo-deny (cargo install)".to_owned()];
-        return Ok(Counts { left_out, ..Counts::default() });
+        let notes = vec!["left out: licences and sources; it needs cargo-deny".to_owned()];
+        return Ok(Counts { notes, ..Counts::default() });
     }
     let words = ["deny", "--offline", "check", "bans", "licenses", "sources"];
     Ok(Counts::one(shown(cargo(&words))?.ok))
@@ -219,6 +313,24 @@ mod tests {
         let line = "test result: FAILED. 12 passed; 3 failed; 0 ignored; 0 measured";
         assert_eq!(result_line(line), Some((12, 3)));
         assert_eq!(result_line("running 12 tests"), None);
+    }
+
+    #[test]
+    fn a_skipped_test_is_not_counted_as_passed_and_fails_as_root_on_debian() {
+        let lines = [
+            "        PASS [   0.012s] (1/3) system a::runs",
+            "        SLOW [> 60.000s] (───) system a::fails",
+            "        PASS [   0.001s] (2/3) system a::returns_early",
+            "     TIMEOUT [  70.000s] (3/3) system a::fails",
+            "     Summary [  70.100s] 3 tests run: 2 passed, 1 timed out",
+            "     TIMEOUT [  70.000s] (3/3) system a::fails",
+        ];
+        let skips = "a::returns_early\tit needs root\na::returns_early\tit needs runc\n";
+        let counts = count_tests(&lines.map(str::to_owned), skips);
+        assert_eq!((counts.passed, counts.failed, counts.skipped), (1, 1, 1));
+        assert_eq!(counts.notes[0], "slow:   70.0 s  system a::fails");
+        assert!(verdict(0, 1, true).is_err() && verdict(1, 0, false).is_err());
+        assert!(verdict(0, 1, false).is_ok() && verdict(0, 0, true).is_ok());
     }
 
     #[test]
