@@ -111,7 +111,7 @@ pub(crate) async fn load(
         pack(settings, Some(Format::Configuration), &ConfOptions::default(), session.output)?;
 
     let upload =
-        Upload { parts: parts(&bundle, Some(&configuration), cluster.api), take_over: false };
+        Upload { parts: parts(&bundle, Some(&configuration), cluster.api), ..Upload::default() };
     let (counter, progress) =
         (ByteCounter::default(), session.output.progress("uploading", Some(upload.bytes())));
     Ok(with_progress(cluster.client.load(&upload, &counter), &counter, progress).await?.bundle_id)

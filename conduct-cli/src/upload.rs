@@ -80,7 +80,8 @@ pub(crate) async fn send(
     session: &mut Session<'_>,
 ) -> Result<(Accepted, u64), Error> {
     let cluster = session.cluster()?;
-    let upload = Upload { parts: parts(bundle, configuration, cluster.api), take_over };
+    let query = conduct_api::LoadQuery { take_over, untrusted: false };
+    let upload = Upload { parts: parts(bundle, configuration, cluster.api), query };
     let sent = {
         let counter = ByteCounter::default();
         let sending = cluster.client.load(&upload, &counter);

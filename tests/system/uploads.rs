@@ -142,6 +142,8 @@ archive("outside", "../evil", b"x")
 archive("link", "app/link", b"/etc", 0o120777)
 archive("bomb", "app/bomb", bytes(300_000_000), pack=zipfile.ZIP_DEFLATED)
 archive("setuid", "app/ready/setuid", b"x", 0o104755)
+# A harmless descriptor comes first, and another one is at the top.
+archive("two-confs", "bundle.conf", conf + b"\nsystem = bank")
 # The stated size is too small.
 path = archive("wrong-size", "app/wrong-size", bytes(5_000_000), pack=zipfile.ZIP_DEFLATED)
 data = open(path, "rb").read()
@@ -178,9 +180,25 @@ fn hostile_archives_are_refused_or_cannot_run() {
     python.args(["-c", WRITE_ARCHIVES]).arg(app.folder().join("bundle.conf")).arg(&folder);
     run(&mut python).ok();
     let load = |name: &str| load_archive(node, app.conf(), &folder.join(format!("{name}.zip")));
-    for (name, entry) in [("outside", "../evil"), ("link", "app/link"), ("bomb", "app/bomb")] {
+    for (name, entry) in [
+        ("outside", "../evil"),
+        ("link", "app/link"),
+        ("bomb", "app/bomb"),
+        ("two-confs", "app/bundle.conf"),
+    ] {
         load(name).check_error(400, "malformed", entry);
     }
+    let two_confs = folder.join("two-confs.zip");
+    let mut bndl = Command::new(conduct_tests::program("bndl"));
+    run(bndl.arg("validate").arg(&two_confs)).failed(1, "remove one of the two");
+    let (name, digest) = (app.file_name(), run(Command::new("sha256sum").arg(&two_confs)));
+    let as_configuration = format!("config-{}.zip", &digest.ok()[..64]);
+    let parts = [
+        ("bundleConf", None, app.conf().as_bytes()),
+        ("bundle", Some(name.as_str()), &app.bytes()[..]),
+        ("configuration", Some(&as_configuration), &fs::read(two_confs).unwrap()),
+    ];
+    upload(node.control(), &parts, &[]).unwrap().check_error(400, "malformed", "remove one of");
     wait_no_archives(node);
 
     // Only unpacking detects a wrong size.

@@ -51,7 +51,7 @@ impl Applier {
         // The cluster checks rights and conflicts when it loads. Nothing that runs has changed by then.
         for step in plan.steps().filter(|it| it.loaded.is_none()) {
             let parts = parts(&step.bundle, Some(&step.configuration), cluster.api);
-            let (upload, counter) = (Upload { parts, take_over: false }, ByteCounter::default());
+            let (upload, counter) = (Upload { parts, ..Upload::default() }, ByteCounter::default());
             let progress = session
                 .output
                 .progress(format!("{}: uploading", step.service.name), Some(upload.bytes()));

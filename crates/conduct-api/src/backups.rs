@@ -50,6 +50,9 @@ pub struct SavedBundle {
     pub affinity: Option<BundleId>,
     /// Of two bundles with the same service name, path or port, the one with the higher number has it.
     pub claim: Option<u64>,
+    /// It was not loaded with the role admin, so a restore must not give it more rights.
+    #[serde(default)]
+    pub is_untrusted: bool,
     /// Its instances run only once.
     #[serde(default)]
     pub is_job: bool,

@@ -217,6 +217,8 @@ pub struct LoadQuery {
     /// Load the bundle although other systems own its service names, paths or ports. Needs the role
     /// admin
     pub take_over: bool,
+    /// Give the bundle only the rights that the role deploy could give it
+    pub untrusted: bool,
 }
 
 /// Why a bundle has fewer instances than requested.

@@ -230,6 +230,7 @@ fn state_of_conductr(zip: &Archive<File>) -> Result<SavedState, BackupError> {
             scale: scale.map(|it| it.scale),
             affinity: listed.iter().find(|it| Some(&it.bundle_id) == affinity).and_then(id_of),
             claim: None,
+            is_untrusted: false,
             is_job: false,
             secrets: Vec::new(),
             volumes: Vec::new(),

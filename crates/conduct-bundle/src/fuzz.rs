@@ -2,7 +2,7 @@
 
 use std::io::Cursor;
 
-use crate::archive::{Archive, ArchiveError, Limits, Packing, Stamp, Trailer};
+use crate::archive::{Archive, ArchiveError, Limits, Packing, Rule, Stamp, Trailer};
 use crate::conf;
 
 /// Reads any text as `bundle.conf`. A valid descriptor must be equal after it was written and read
@@ -53,7 +53,11 @@ pub fn archive(bytes: &[u8]) {
     }
     let mut packed = Vec::new();
     packing.write_to(&mut packed, Trailer::Append).expect("writing to memory succeeds");
-    let again = Archive::open(Cursor::new(packed), limits).expect("our archives are valid");
+    let again = match Archive::open(Cursor::new(packed), limits) {
+        // Without a top folder the entries are only sorted, so another `bundle.conf` can be first.
+        Err(ArchiveError::Entry { rule: Rule::SecondRoot(_), .. }) => return,
+        opened => opened.expect("our archives are valid"),
+    };
     for entry in again.entries().iter().filter(|entry| !entry.is_folder) {
         let same = archive.entries().iter().zip(&contents).find(|(it, _)| it.path == entry.path);
         let read = again.read(entry, entry.bytes).expect("our archives are valid");

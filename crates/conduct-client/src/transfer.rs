@@ -27,8 +27,7 @@ pub(crate) const FILE_BYTES_MAX: u64 = 64 << 30;
 #[derive(Debug, Clone, Default)]
 pub struct Upload {
     pub parts: Vec<Part>,
-    /// See [`conduct_api::LoadQuery`].
-    pub take_over: bool,
+    pub query: conduct_api::LoadQuery,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -143,7 +142,12 @@ impl Client {
         counter: &ByteCounter,
     ) -> Result<Accepted, ClientError> {
         let time_max = self.limits.upload;
-        let query = if upload.take_over { "?takeOver=true" } else { "" };
+        let query = match (upload.query.take_over, upload.query.untrusted) {
+            (false, false) => "",
+            (true, false) => "?takeOver=true",
+            (false, true) => "?untrusted=true",
+            (true, true) => "?takeOver=true&untrusted=true",
+        };
         let path = format!("{}{query}", paths::BUNDLES);
         let answer = self.send_with(&Method::POST, &path, |builder| async move {
             let form = upload.form(counter).await.map_err(Failed::Request)?;

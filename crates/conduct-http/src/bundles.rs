@@ -14,7 +14,7 @@ use conduct_api::{
     WhyNode, paths,
 };
 use conduct_bundle::archive::{Archive, ArchiveName, Limits};
-use conduct_bundle::conf::Conf;
+use conduct_bundle::conf::{Conf, ConfTexts};
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Wall};
 use conduct_node::{
     BundleView, Cause, Command, Descriptor, Endpoint, InstanceState, InstanceView, View,
@@ -294,7 +294,8 @@ async fn environment(
     Path(name): Path<String>,
 ) -> Result<Json<Vec<Variable>>, ApiError> {
     let (view, bundle) = app.bundle(&caller, &name).await?;
-    let read = conduct_bundle::conf::read(&conf(&app, &view, bundle).await?, None);
+    // Only a configuration can have all keys.
+    let read = conduct_bundle::conf::read("", Some(&conf(&app, &view, bundle).await?));
     let descriptor =
         read.descriptor.ok_or_else(|| ApiError::internal("could not read bundle.conf"))?;
     let mut variables = Vec::new();
@@ -333,20 +334,18 @@ async fn conf(app: &App, view: &View, bundle: BundleId) -> Result<String, ApiErr
     fn unreadable(error: &dyn std::error::Error) -> ApiError {
         ApiError::internal(format!("could not read bundle.conf: {}", with_causes(error)))
     }
-    fn conf_of(archive: OpenArchive) -> Result<Option<String>, ApiError> {
-        let archive = Archive::open(archive.file, Limits::default());
-        let archive = archive.map_err(|error| unreadable(&error))?;
-        archive.conf().map_err(|error| unreadable(&error))
-    }
     let archive = open(app, view, bundle, bundle.bundle).await?;
     let configuration = match bundle.configuration {
         Some(digest) => Some(open(app, view, bundle, digest).await?),
         None => None,
     };
     let merge = move || {
-        let conf = conf_of(archive)?.unwrap_or_default();
-        let overlay = configuration.map(conf_of).transpose()?.flatten();
-        let merged = Conf::parse(&conf, overlay.as_deref());
+        let read = |it: OpenArchive| Archive::open(it.file, Limits::default());
+        let texts = read(archive).and_then(|bundle| {
+            ConfTexts::of_archives(&bundle, configuration.map(read).transpose()?.as_ref())
+        });
+        let texts = texts.map_err(|error| unreadable(&error))?;
+        let merged = Conf::parse(&texts.bundle, texts.overlay.as_deref());
         Ok(merged.map_err(|error| unreadable(&error))?.render())
     };
     let merged = tokio::task::spawn_blocking(merge).await;

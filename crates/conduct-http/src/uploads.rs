@@ -11,7 +11,7 @@ use axum::{Extension, Json};
 use bytes::{Bytes, BytesMut};
 use conduct_api::{Accepted, Acl, LoadQuery, paths};
 use conduct_bundle::archive::{Archive, ArchiveName, Limits, find_trailer};
-use conduct_bundle::conf;
+use conduct_bundle::conf::{self, ConfTexts};
 use conduct_model::{
     Annotation, Annotations, BundleId, Descriptor as Conf, Digest, FileSystemType,
 };
@@ -129,7 +129,7 @@ pub(crate) struct Archives {
 
 impl Archives {
     pub(crate) fn descriptor(&self) -> Result<Descriptor, ApiError> {
-        Ok(descriptor(&read_archives(&*self.bundle, self.configuration.as_deref())?, &[]))
+        Ok(descriptor(&parse(&read_archives(&*self.bundle, self.configuration.as_deref())?)?, &[]))
     }
 }
 
@@ -163,8 +163,12 @@ pub(crate) async fn store(
         configuration: configuration.as_ref().map(|it| it.digest()),
     };
     let (owner, latest) = (caller.clone(), app.view().await?);
+    // Loading the same bundle again takes no rights away.
+    let known = latest.bundles.get(&id).and_then(|it| it.descriptor.as_deref());
+    let is_trusted = trusts(&caller, query) || known.is_some_and(|it| it.is_trusted);
     let finish = move || {
-        let conf = read_archives(&*bundle, configuration.as_deref())?;
+        let texts = read_archives(&*bundle, configuration.as_deref())?;
+        let conf = parse(&texts)?;
         if described.is_some_and(|described| described != conf) {
             let text = "bundleConf and bundleConfOverlay differ from those in the archives";
             return Err(ApiError::malformed(text));
@@ -172,19 +176,27 @@ pub(crate) async fn store(
         check_rights(&latest, &owner, &conf, query)?;
         let bundle_bytes = bundle.finish()?;
         let configuration_bytes = configuration.map(Upload::finish).transpose()?;
-        Ok((conf, bundle_bytes, configuration_bytes.unwrap_or(0)))
+        Ok((conf, texts.digest(), bundle_bytes, configuration_bytes.unwrap_or(0)))
     };
     let finished = spawn_blocking(finish).await.map_err(ApiError::internal)?;
-    let (conf, bundle_bytes, configuration_bytes) = finished?;
+    let (conf, conf_digest, bundle_bytes, configuration_bytes) = finished?;
 
     let load = Load {
         bundle: id,
-        descriptor: Arc::new(descriptor(&conf, &app.settings.annotation_paths)),
+        descriptor: Arc::new(Descriptor {
+            conf_digest: Some(conf_digest),
+            is_trusted,
+            ..descriptor(&conf, &app.settings.annotation_paths)
+        }),
         bundle_bytes,
         configuration_bytes,
     };
     let command = Command::Load(Box::new(load));
     Ok((bundles::change(app, caller, "load", id, command).await?, id))
+}
+
+fn trusts(caller: &Caller, query: LoadQuery) -> bool {
+    caller.person.role >= Role::Admin && !query.untrusted
 }
 
 fn check_rights(
@@ -195,10 +207,14 @@ fn check_rights(
 ) -> Result<(), ApiError> {
     caller.check_bundle(conf.name.as_str())?;
     caller.check_system(conf.system.name.as_str())?;
-    let (name, role) = (&caller.person.name, caller.person.role);
     let privilege = conf.components.values().find_map(|it| conf::extra_privilege(&it.container));
-    if let Some(privilege) = privilege.filter(|_| role < Role::Admin) {
-        let text = format!("{privilege} needs the role admin, and {name} has the role {role}");
+    if let Some(privilege) = privilege.filter(|_| !trusts(caller, query)) {
+        let text = match (&caller.person.name, caller.person.role) {
+            (_, Role::Admin) => format!("an untrusted bundle cannot have {privilege}"),
+            (name, role) => {
+                format!("{privilege} needs the role admin, and {name} has the role {role}")
+            }
+        };
         return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
     }
     claims::check(view, caller, &descriptor(conf, &[]), query.take_over)
@@ -234,7 +250,7 @@ async fn read_confs(form: &mut Form, bytes_max: usize) -> Result<Option<Conf>, A
         form.next_part().await?;
         overlay = Some(form.text(bytes_max).await?).filter(|text| !text.trim().is_empty());
     }
-    parse(&bundle, overlay.as_deref()).map(Some)
+    parse(&ConfTexts { bundle, overlay }).map(Some)
 }
 
 /// Begins the next part, which must have this name. Returns the name of its file.
@@ -253,9 +269,9 @@ fn misplaced(expected: &str, found: Option<&str>) -> ApiError {
     ))
 }
 
-fn parse(bundle: &str, overlay: Option<&str>) -> Result<Conf, ApiError> {
+fn parse(texts: &ConfTexts) -> Result<Conf, ApiError> {
     const PROBLEMS_MAX: usize = 10;
-    let reading = conf::read(bundle, overlay);
+    let reading = texts.read();
     let mut problems: Vec<String> = reading.errors().map(ToString::to_string).collect();
     match reading.descriptor {
         Some(conf) if problems.is_empty() => Ok(conf),
@@ -363,19 +379,16 @@ impl Arrived {
     }
 }
 
-fn read_archives(bundle: &dyn Upload, overlay: Option<&dyn Upload>) -> Result<Conf, ApiError> {
-    let conf_of = |upload: &dyn Upload, which: &str| {
-        let refused = |error: &dyn std::error::Error| {
-            ApiError::malformed(format!("the {which} archive is invalid: {}", with_causes(error)))
-        };
-        let archive = Archive::open(upload.reader()?, Limits::default());
-        let archive = archive.map_err(|error| refused(&error))?;
-        archive.conf().map_err(|error| refused(&error))
+fn read_archives(bundle: &dyn Upload, overlay: Option<&dyn Upload>) -> Result<ConfTexts, ApiError> {
+    let refused = |which: &str, error: &dyn std::error::Error| {
+        ApiError::malformed(format!("{which} is invalid: {}", with_causes(error)))
     };
-    let bundle = conf_of(bundle, "bundle")?;
-    let bundle = bundle.ok_or_else(|| ApiError::malformed("the bundle has no bundle.conf"))?;
-    let overlay = overlay.map(|it| conf_of(it, "configuration")).transpose()?;
-    parse(&bundle, overlay.flatten().as_deref())
+    let open = |upload: &dyn Upload, which: &str| {
+        Archive::open(upload.reader()?, Limits::default()).map_err(|error| refused(which, &error))
+    };
+    let bundle = open(bundle, "the bundle archive")?;
+    let overlay = overlay.map(|it| open(it, "the configuration archive")).transpose()?;
+    ConfTexts::of_archives(&bundle, overlay.as_ref()).map_err(|error| refused("the bundle", &error))
 }
 
 /// What the cluster keeps of a `bundle.conf`. Of the annotations it keeps only those at
@@ -412,6 +425,8 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         snapshots: conf.snapshot_policies(),
         can_overlap: conf.can_overlap(),
         hostnames: conf.hostnames.iter().map(ToString::to_string).collect(),
+        conf_digest: None,
+        is_trusted: false,
     }
 }
 
@@ -502,7 +517,10 @@ mod tests {
     #[test]
     fn the_cluster_keeps_what_nodes_decide_by() {
         let paths = ["com.lightbend.conductr.application-ids".to_owned(), "absent".to_owned()];
-        let descriptor = descriptor(&parse(CONF, None).unwrap(), &paths);
+        let descriptor = descriptor(
+            &parse(&ConfTexts { bundle: CONF.to_owned(), overlay: None }).unwrap(),
+            &paths,
+        );
 
         assert_eq!(descriptor.name, "orders");
         assert_eq!(descriptor.system.to_string(), "shop@3");

@@ -59,7 +59,7 @@ pub(crate) struct LoadedBundle {
 }
 
 /// The descriptor of a bundle, merged with its configuration: the parts that nodes use or show. The
-/// node that loads the bundle makes it from the archive. It never changes.
+/// node that loads the bundle makes it from the archive.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Descriptor {
     pub name: String,
@@ -98,6 +98,11 @@ pub struct Descriptor {
     pub snapshots: BTreeMap<VolumeName, SnapshotPolicy>,
     /// Whether a new instance may start while the one that it replaces still runs.
     pub can_overlap: bool,
+    /// Of the texts of `bundle.conf` that were checked. Nodes start nothing that has other texts.
+    pub conf_digest: Option<Digest>,
+    /// An administrator has loaded it. Only then can it have more rights than Docker's defaults, or
+    /// be exempt from isolation by its name.
+    pub is_trusted: bool,
 }
 
 /// What happens to instances on a node without a quorum.
@@ -693,6 +698,8 @@ impl Descriptor {
             snapshots: BTreeMap::new(),
             volumes: Vec::new(),
             can_overlap: true,
+            conf_digest: None,
+            is_trusted: false,
         }
     }
 

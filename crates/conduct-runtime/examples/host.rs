@@ -1,14 +1,16 @@
 //! A minimal daemon for tests that kill daemons. It runs only the runtime, reads commands from
 //! standard input, and prints events, one per line.
 
+#[path = "../tests/main/admission.rs"]
+mod admission;
+
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use conduct_model::{InstanceId, Span, System};
-use conduct_node::Descriptor;
+use conduct_model::{InstanceId, Span};
 use conduct_node::runtime::{Adopted, RuntimeEvent, RuntimeOrder, StartInstance};
 use conduct_runtime::{IsolationPolicy, LimitPolicy, Runtime, RuntimeConfig, Service, run_helper};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -86,8 +88,8 @@ fn run_command(runtime: &Runtime, line: &str) -> Result<(), Box<dyn std::error::
     match args[..] {
         ["start", id, bundle] => {
             let (instance, bundle) = (instance(id)?, bundle.parse()?);
-            let system = System { name: "shop".parse()?, version: "1".parse()? };
-            let descriptor = Arc::new(Descriptor::plain("shop", system));
+            let state = runtime.runs().parent().ok_or("runs are in the state folder")?;
+            let descriptor = Arc::new(admission::admitted(state, bundle).ok_or("no such bundle")?);
             runtime.order(RuntimeOrder::Prepare {
                 volumes: std::collections::BTreeMap::new(),
                 instance,

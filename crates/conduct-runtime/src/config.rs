@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::pin::Pin;
 
-use conduct_model::{BundleId, BundleName, Descriptor, Digest, NodeKey, VolumeCopy};
+use conduct_model::{BundleId, Descriptor, Digest, NodeKey, VolumeCopy};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::cgroup::Limits;
@@ -77,12 +77,14 @@ impl IsolationPolicy {
     /// Length of the id of a bundle without a configuration.
     const ID_BYTES_MIN: usize = 32;
 
-    pub(crate) fn applies_to(&self, bundle: BundleId, name: &BundleName) -> bool {
+    /// `trusted_name` is the name of the bundle if an administrator has loaded it. Others could take
+    /// any name.
+    pub(crate) fn applies_to(&self, bundle: BundleId, trusted_name: Option<&str>) -> bool {
         let is_meant = |entry: &String| {
             // A bundle must not become exempt by taking the id of another one as its name.
             let is_id = entry.len() >= Self::ID_BYTES_MIN
                 && entry.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
-            if is_id { *entry == bundle.to_string() } else { entry == name.as_str() }
+            if is_id { *entry == bundle.to_string() } else { Some(entry.as_str()) == trusted_name }
         };
         !self.is_off && !self.exempt.iter().any(is_meant)
     }

@@ -7,6 +7,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use conduct_model::{BundleId, InstanceId, Wall};
+use conduct_node::Descriptor;
 use conduct_node::runtime::{Adopted, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
@@ -22,9 +23,7 @@ use crate::config::RuntimeConfig;
 use crate::disk::{DISK_CHECK_INTERVAL, DiskLimit, remove_tree};
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, Stage, boot_id, read_json};
-use crate::launch::{
-    Launched, Launcher, PortPool, Prepared, limit_disk, prepare, read_prepared, release_ports,
-};
+use crate::launch::{Launched, Launcher, PortPool, Prepared, limit_disk, prepare, release_ports};
 use crate::processes::supervised;
 use crate::protocol::{ExitRecord, FromShim, ToShim};
 use crate::secrets::{Rotation, SecretValue, remove_secrets, rotate_secrets};
@@ -33,7 +32,7 @@ use crate::volumes::Volumes;
 
 /// Commands to the task of an instance.
 pub(crate) enum Command {
-    Prepare(BundleId),
+    Prepare(BundleId, Arc<Descriptor>),
     Start(Box<StartInstance>),
     Stop { grace_millis: u64 },
     Lease { millis: u64 },
@@ -56,7 +55,7 @@ const SHIM_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) enum State {
     New,
-    Prepared(BundleId),
+    Prepared(Box<Prepared>),
     Running(Box<Running>),
     Ended(Exit),
 }
@@ -114,7 +113,7 @@ impl InstanceTask {
 
     async fn handle(&mut self, command: Command) {
         match command {
-            Command::Prepare(bundle) => self.prepare(bundle).await,
+            Command::Prepare(bundle, admitted) => self.prepare(bundle, admitted).await,
             Command::Start(start) => self.start(*start).await,
             Command::Stop { grace_millis } => self.stop(grace_millis).await,
             Command::Lease { millis } => self.send(ToShim::Lease(millis)).await,
@@ -135,26 +134,29 @@ impl InstanceTask {
         self.report(RuntimeEvent::Failed { instance: self.instance, why }).await;
     }
 
-    async fn prepare(&mut self, bundle: BundleId) {
+    async fn prepare(&mut self, bundle: BundleId, admitted: Arc<Descriptor>) {
         if matches!(self.state, State::New) {
-            if let Err(why) = self.unpack(bundle).await {
-                self.fail(&why).await;
-                return;
+            match self.unpack(bundle, admitted).await {
+                Ok(prepared) => self.state = State::Prepared(Box::new(prepared)),
+                Err(why) => return self.fail(&why).await,
             }
-            self.state = State::Prepared(bundle);
         }
         if matches!(self.state, State::Prepared(_)) {
             self.report(RuntimeEvent::Prepared { instance: self.instance }).await;
         }
     }
 
-    async fn unpack(&self, bundle: BundleId) -> Result<Prepared, RuntimeError> {
+    async fn unpack(
+        &self,
+        bundle: BundleId,
+        admitted: Arc<Descriptor>,
+    ) -> Result<Prepared, RuntimeError> {
         let (shared, folder, instance) =
             (Arc::clone(&self.shared), self.folder.clone(), self.instance);
         let done = spawn_blocking(move || {
             let unpacking = shared.cleanup.unpacking.read();
             let unpacking = unpacking.unwrap_or_else(PoisonError::into_inner);
-            let prepared = prepare(&shared.config, &folder, instance, bundle)?;
+            let prepared = prepare(&shared.config, &folder, instance, bundle, &admitted)?;
             drop(unpacking);
             let fits = shared
                 .cleanup
@@ -170,16 +172,14 @@ impl InstanceTask {
     }
 
     async fn start(&mut self, start: StartInstance) {
-        let launched = match &self.state {
-            State::Running(_) | State::Ended(_) => return,
-            State::New => match self.unpack(start.bundle).await {
-                Ok(prepared) => self.launch(prepared, &start).await,
-                Err(why) => Err(why),
-            },
-            State::Prepared(bundle) => match read_prepared(&self.folder, *bundle) {
-                Ok(prepared) => self.launch(prepared, &start).await,
-                Err(why) => Err(why),
-            },
+        let prepared = match std::mem::replace(&mut self.state, State::New) {
+            State::New => self.unpack(start.bundle, Arc::clone(&start.descriptor)).await,
+            State::Prepared(prepared) => Ok(*prepared),
+            started => return self.state = started,
+        };
+        let launched = match prepared {
+            Ok(prepared) => self.launch(prepared, &start).await,
+            Err(why) => Err(why),
         };
         let launched = match launched {
             Ok(launched) => launched,
@@ -464,7 +464,8 @@ async fn adopt_instance(
     record: Record,
 ) -> FoundInstance {
     let Stage::Started { ports, .. } = record.stage else {
-        return (instance, Adopted::Prepared, State::Prepared(record.bundle));
+        // Its start unpacks it again: the descriptor is read only from the archives.
+        return (instance, Adopted::Prepared, State::New);
     };
     if record.boot == boot_id()
         && let Some((status, reader, writer)) = connect_to_shim(&folder).await

@@ -14,7 +14,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use conduct_bundle::archive::{self, Archive, extract};
-use conduct_bundle::conf::{Conf, Rules};
+use conduct_bundle::conf::{ConfTexts, extra_privilege};
 use conduct_model::{
     BindProtocol, BundleId, Component, ComponentName, Descriptor, Digest, EnvName, FileSystemType,
     InstanceId, Part, Restart, Span, Time, VolumeName, Word,
@@ -108,7 +108,7 @@ impl Launcher<'_> {
     ) -> Result<(u32, Child), RuntimeError> {
         if !prepared.descriptor.secrets.is_empty() {
             let values = (self.config.secrets)(start.bundle).await.map_err(RuntimeError::Secret)?;
-            let user = instance_user(self.config, start.bundle, &prepared.descriptor)?;
+            let user = prepared.user(self.config)?;
             write_secrets(folder, &values, user.map_or(Reader::Daemon, Reader::User))?;
         }
         let groups = self.groups(start.instance, prepared);
@@ -166,8 +166,8 @@ impl Launcher<'_> {
         }
         let path = environment.get("PATH").cloned().unwrap_or_default();
         environment.insert("PATH".to_owned(), format!("{}:{path}", folder.bin().display()));
-        let is_isolated = self.config.isolation.applies_to(start.bundle, &descriptor.name);
-        let user = instance_user(self.config, start.bundle, descriptor)?;
+        let is_isolated = prepared.is_isolated;
+        let user = prepared.user(self.config)?;
         let isolation =
             is_isolated.then(|| self.isolation(folder, prepared, user, has_own_network));
         if let Some(isolation) = &isolation {
@@ -492,8 +492,7 @@ pub(crate) struct Prepared {
     pub(crate) configuration: Option<PathBuf>,
     /// Empty until [`Prepared::with_volumes`].
     volumes: BTreeMap<VolumeName, Attached>,
-    /// Whether processes see their volumes at the declared paths.
-    is_isolated: bool,
+    pub(crate) is_isolated: bool,
 }
 
 impl Prepared {
@@ -504,15 +503,22 @@ impl Prepared {
         folder: &RunFolder,
         start: &StartInstance,
     ) -> Result<Prepared, RuntimeError> {
-        let volumes = attach(config, folder, &self.descriptor, start)?;
+        let volumes = attach(config, folder, &self, start)?;
         let measured: Vec<_> = volumes.values().filter_map(|it| it.measured.clone()).collect();
         if !measured.is_empty()
             && let Some(limit) = read_json(&folder.disk_limit())?
         {
             store_disk_limit(folder, &DiskLimit { volumes: measured, ..limit })?;
         }
-        let is_isolated = config.isolation.applies_to(start.bundle, &self.descriptor.name);
-        Ok(Prepared { volumes, is_isolated, ..self })
+        Ok(Prepared { volumes, ..self })
+    }
+
+    /// The user of its processes. `None`: that of the daemon.
+    pub(crate) fn user(&self, config: &RuntimeConfig) -> Result<Option<u32>, RuntimeError> {
+        match self.is_isolated {
+            true => process_user(&config.state, &self.descriptor.system.name),
+            false => Ok(None),
+        }
     }
 
     /// The paths of a component's volumes, each with its folder on the node.
@@ -572,41 +578,26 @@ pub(crate) fn prepare(
     folder: &RunFolder,
     instance: InstanceId,
     bundle: BundleId,
+    admitted: &conduct_node::Descriptor,
 ) -> Result<Prepared, RuntimeError> {
     // An earlier attempt may have left an incomplete folder.
     folder.remove()?;
     folder.create()?;
-    unpack(config, bundle.bundle, &folder.bundle())?;
-    if let Some(configuration) = bundle.configuration {
-        unpack(config, configuration, &folder.configuration())?;
-    }
+    let prepared = unpack(config, folder, bundle, admitted)?;
     for path in [folder.bin(), folder.temporary(), folder.home()] {
         std::fs::create_dir(&path).map_err(RuntimeError::file("create", &path))?;
         make_readable(&path)?;
     }
     let check = folder.bin().join("check");
     symlink(&config.program, &check).map_err(RuntimeError::file("link", &check))?;
-    let prepared = read_prepared(folder, bundle)?;
     prepare_containers(config, folder, bundle, &prepared)?;
-    if let Some(user) = instance_user(config, bundle, &prepared.descriptor)? {
+    if let Some(user) = prepared.user(config)? {
         for path in folder.writable() {
             change_owner(&path, (user, user)).map_err(RuntimeError::file("give away", &path))?;
         }
     }
     Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared }.write(folder)?;
     Ok(prepared)
-}
-
-/// `None`: the processes of the bundle have the daemon's user.
-fn instance_user(
-    config: &RuntimeConfig,
-    bundle: BundleId,
-    descriptor: &Descriptor,
-) -> Result<Option<u32>, RuntimeError> {
-    match config.isolation.applies_to(bundle, &descriptor.name) {
-        true => process_user(&config.state, &descriptor.system.name),
-        false => Ok(None),
-    }
 }
 
 /// Stores what counts towards the `disk-space` of a prepared instance. Fails if that is too much
@@ -632,67 +623,62 @@ fn store_disk_limit(folder: &RunFolder, limit: &DiskLimit) -> Result<(), Runtime
     }
 }
 
-/// Reads a folder that [`prepare`] has completed, possibly in an earlier run of the daemon.
-pub(crate) fn read_prepared(
+/// The descriptor comes from the archives, never from the files that the instance will own.
+fn unpack(
+    config: &RuntimeConfig,
     folder: &RunFolder,
     bundle: BundleId,
+    admitted: &conduct_node::Descriptor,
 ) -> Result<Prepared, RuntimeError> {
-    let root = find_root(&folder.bundle())?;
-    let conf = read_text(&root.join("bundle.conf"))?;
-    let mut runtime_configs = vec![root.join("runtime-config.sh")];
-    let mut overlay = None;
+    let open = |digest: Digest| {
+        let path =
+            (config.archive)(digest).ok_or_else(|| RuntimeError::NoArchive(digest.short()))?;
+        let file = File::open(&path).map_err(RuntimeError::file("open", &path))?;
+        Archive::open(file, archive::Limits::default()).map_err(RuntimeError::Unpack)
+    };
+    let (archive, overlay) = (open(bundle.bundle)?, bundle.configuration.map(open).transpose()?);
+    let texts = ConfTexts::of_archives(&archive, overlay.as_ref()).map_err(RuntimeError::Unpack)?;
+    let descriptor = read_admitted(&texts, admitted).map_err(RuntimeError::Descriptor)?;
+    let root_in = |archive, target: PathBuf| {
+        extract(archive, &target).map(|it| it.root).map_err(RuntimeError::Unpack)
+    };
+    let root = root_in(&archive, folder.bundle())?;
     let configuration =
-        bundle.configuration.map(|_| find_root(&folder.configuration())).transpose()?;
-    if let Some(above) = &configuration {
-        runtime_configs.push(above.join("runtime-config.sh"));
-        let path = above.join("bundle.conf");
-        overlay = path.is_file().then(|| read_text(&path)).transpose()?;
-    }
-    runtime_configs.retain(|path| path.is_file());
-    let conf = Conf::parse(&conf, overlay.as_deref())
-        .map_err(|error| RuntimeError::Descriptor(error.to_string()))?;
-    let descriptor = conf.read(&Rules::default()).into_result().map_err(|wrong| {
-        let first = wrong.first().map(|diagnostic| diagnostic.message().to_owned());
-        RuntimeError::Descriptor(first.unwrap_or_default())
-    })?;
+        overlay.as_ref().map(|it| root_in(it, folder.configuration())).transpose()?;
+    let scripts =
+        std::iter::once(&root).chain(&configuration).map(|it| it.join(archive::SCRIPT_NAME));
+    let trusted_name = admitted.is_trusted.then_some(descriptor.name.as_str());
     Ok(Prepared {
-        descriptor: descriptor.0,
+        runtime_configs: scripts.filter(|path| path.is_file()).collect(),
+        is_isolated: config.isolation.applies_to(bundle, trusted_name),
+        descriptor,
         root,
-        runtime_configs,
         configuration,
         volumes: BTreeMap::new(),
-        is_isolated: false,
     })
 }
 
-fn unpack(config: &RuntimeConfig, digest: Digest, target: &Path) -> Result<(), RuntimeError> {
-    let path = (config.archive)(digest).ok_or_else(|| RuntimeError::NoArchive(digest.short()))?;
-    let file = File::open(&path).map_err(RuntimeError::file("open", &path))?;
-    let archive = Archive::open(file, archive::Limits::default()).map_err(RuntimeError::Unpack)?;
-    extract(&archive, target).map_err(RuntimeError::Unpack)?;
-    Ok(())
-}
-
-/// Finds the folder with `bundle.conf` or `runtime-config.sh`: the top one, or one directly below.
-fn find_root(unpacked: &Path) -> Result<PathBuf, RuntimeError> {
-    let holds = |folder: &Path| {
-        ["bundle.conf", "runtime-config.sh"].iter().any(|name| folder.join(name).is_file())
-    };
-    if holds(unpacked) {
-        return Ok(unpacked.to_owned());
+/// Reads a descriptor, unless it differs from the one that the cluster has admitted.
+fn read_admitted(
+    texts: &ConfTexts,
+    admitted: &conduct_node::Descriptor,
+) -> Result<Descriptor, String> {
+    let differs =
+        |what: &str| Err(format!("{what} is not what the cluster has admitted; load it again"));
+    if admitted.conf_digest != Some(texts.digest()) {
+        return differs("its bundle.conf");
     }
-    let failed = || RuntimeError::file("list", unpacked);
-    for entry in std::fs::read_dir(unpacked).map_err(failed())? {
-        let path = entry.map_err(failed())?.path();
-        if holds(&path) {
-            return Ok(path);
-        }
+    let (descriptor, _) = texts.read().into_result().map_err(|wrong| {
+        wrong.first().map(|diagnostic| diagnostic.message().to_owned()).unwrap_or_default()
+    })?;
+    // A node of another version has admitted these texts, and may have read them differently.
+    if descriptor.name.as_str() != admitted.name || descriptor.system != admitted.system {
+        return differs("its name or system");
     }
-    Err(RuntimeError::Descriptor("there is no bundle.conf".to_owned()))
-}
-
-fn read_text(path: &Path) -> Result<String, RuntimeError> {
-    std::fs::read_to_string(path).map_err(RuntimeError::file("read", path))
+    match descriptor.components.values().find_map(|it| extra_privilege(&it.container)) {
+        Some(privilege) if !admitted.is_trusted => differs(&privilege),
+        _ => Ok(descriptor),
+    }
 }
 
 /// Variables that instances inherit from the daemon. They inherit no others.

@@ -86,8 +86,8 @@ impl Runtime {
     /// Carries out an order, after earlier ones for the same instance. Never blocks.
     pub fn order(&self, order: RuntimeOrder) {
         match order {
-            RuntimeOrder::Prepare { instance, bundle, .. } => {
-                self.send(instance, Command::Prepare(bundle));
+            RuntimeOrder::Prepare { instance, bundle, descriptor, .. } => {
+                self.send(instance, Command::Prepare(bundle, descriptor));
             }
             RuntimeOrder::Start(start) => self.send(start.instance, Command::Start(start)),
             RuntimeOrder::Stop { instance, grace } => {

@@ -351,9 +351,18 @@ async fn load(
         Some(digest) => Some(fetch_archive(&client, backup, digest, &name).await?),
         None => None,
     };
+    let overlay = configuration.as_ref().and_then(|it| it.text.as_deref());
+    let conf = conduct_bundle::conf::read(bundle.text.as_deref().unwrap_or_default(), overlay);
+    // The person has agreed to a plan with the names in the list of bundles.
+    if let Some(found) = conf.descriptor.map(|it| it.name).filter(|it| it.as_str() != saved.name) {
+        let message = format!("the backup lists {name}, but its archive contains {found}");
+        return Err(Failure::new(Exit::Failed, message).hint("Use another backup.").into());
+    }
     let parts = archive::parts(&bundle, configuration.as_ref(), ApiVersion::Two);
     // An undo gives names back to the systems that had them.
-    let (upload, counter) = (Upload { parts, take_over: backup.is_none() }, ByteCounter::default());
+    let query =
+        conduct_api::LoadQuery { take_over: backup.is_none(), untrusted: saved.is_untrusted };
+    let (upload, counter) = (Upload { parts, query }, ByteCounter::default());
     let progress = session.output.progress(format!("loading {name}"), Some(upload.bytes()));
     with_progress(client.load(&upload, &counter), &counter, progress).await?;
     Ok(())

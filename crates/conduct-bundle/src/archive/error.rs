@@ -76,6 +76,9 @@ pub enum Rule {
     /// The file `a` and the file `a/b`.
     #[error("it is a file and a folder at once")]
     FileAndFolder,
+    /// `bundle.conf` after `a/bundle.conf`.
+    #[error("it is outside of the folder of {0}, which comes first; remove one of the two")]
+    SecondRoot(String),
     /// A symbolic or hard link.
     #[error("it is a link, and links are not allowed in bundles")]
     Link,

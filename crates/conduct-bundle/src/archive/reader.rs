@@ -9,7 +9,7 @@ use conduct_model::Digest;
 use flate2::bufread::DeflateDecoder;
 use sha2::{Digest as _, Sha256};
 
-use crate::archive::error::{ArchiveError, Defect, Limits, Meter, Rule};
+use crate::archive::error::{ArchiveError, Defect, Limits, Meter, Rule, quoted};
 use crate::archive::format::{
     DEFLATED, END64_BYTES, Entry, LOCAL_BYTES, TAIL_BYTES, check_end, check_local, find_end,
     local_lens, read_directory, read_end64,
@@ -44,7 +44,7 @@ impl<R: Read + Seek> Archive<R> {
         check_end(&end, found_end.records_offset, &limits).map_err(ArchiveError::Archive)?;
         let directory = read_at(&mut reader, end.directory_offset, end.directory_bytes)?;
         let entries = read_directory(&directory, &end, &limits)?;
-        let root = find_root(&entries);
+        let root = find_root(&entries)?;
         let trailer = found.map(|found| found.digest);
         Ok(Archive { reader: RefCell::new(reader), entries, root, bytes, trailer, limits })
     }
@@ -54,7 +54,8 @@ impl<R: Read + Seek> Archive<R> {
     }
 
     /// The folder of the bundle or configuration: that of the first `bundle.conf`, else of the
-    /// first `runtime-config.sh`, else the only top folder. Empty for the top level.
+    /// first `runtime-config.sh`, else the only top folder. Empty for the top level. No file with
+    /// one of these names is outside of it.
     pub fn root(&self) -> &str {
         &self.root
     }
@@ -158,15 +159,25 @@ impl<R: Read + Seek> Archive<R> {
 }
 
 /// See [`Archive::root`].
-fn find_root(entries: &[Entry]) -> String {
-    let first =
-        |name: &str| entries.iter().find(|entry| !entry.is_folder && entry.path.name() == name);
-    if let Some(mark) = first(CONF_NAME).or_else(|| first(SCRIPT_NAME)) {
-        return mark.path.folder().unwrap_or_default().to_owned();
+fn find_root(entries: &[Entry]) -> Result<String, ArchiveError> {
+    let named = |name: &'static str| {
+        entries.iter().filter(move |entry| !entry.is_folder && entry.path.name() == name)
+    };
+    let mut marks = named(CONF_NAME).chain(named(SCRIPT_NAME));
+    if let Some(first) = marks.next() {
+        let root = first.path.folder().unwrap_or_default();
+        // A person or a program that looks at the other file would see another bundle.
+        return match marks.find(|other| other.path.below(root).is_none()) {
+            None => Ok(root.to_owned()),
+            Some(other) => {
+                let rule = Rule::SecondRoot(quoted(first.path.as_str().as_bytes()));
+                Err(ArchiveError::entry(other.path.as_str().as_bytes(), rule))
+            }
+        };
     }
     let is_inside = |entry: &Entry| entry.is_folder || entry.path.folder().is_some();
     let top = |entry: &Entry| entry.path.parts().next().map(str::to_owned);
-    match entries.first().and_then(top) {
+    Ok(match entries.first().and_then(top) {
         Some(folder)
             if entries
                 .iter()
@@ -175,7 +186,7 @@ fn find_root(entries: &[Entry]) -> String {
             folder
         }
         _ => String::new(),
-    }
+    })
 }
 
 fn read_at(

@@ -1,9 +1,12 @@
 //! Merges the texts of a bundle and its configuration, and replaces old spellings of keys.
 
+use std::io::{Read, Seek};
 use std::sync::Arc;
 
 use conduct_hocon::{Document, HoconError, Limits, Object, Source, Span, Value};
+use conduct_model::Digest;
 
+use crate::archive::{Archive, ArchiveError, Defect};
 use crate::conf::descriptor;
 use crate::conf::values::{
     Alias, COMPONENT_SERVED, ENDPOINT_ALIASES, Reading, Rules, TOP_ALIASES, is_same,
@@ -13,6 +16,37 @@ use crate::conf::values::{
 pub const CONF_SOURCE: &str = "bundle.conf";
 /// The default name of a configuration's text in messages.
 pub const CONFIGURATION_SOURCE: &str = "configuration/bundle.conf";
+
+/// The texts from which the descriptor of a bundle is read. The node that admits a bundle and the
+/// node that starts it both take them from here.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ConfTexts {
+    pub bundle: String,
+    /// The `bundle.conf` of the configuration.
+    pub overlay: Option<String>,
+}
+
+impl ConfTexts {
+    pub fn of_archives<R: Read + Seek>(
+        bundle: &Archive<R>,
+        configuration: Option<&Archive<R>>,
+    ) -> Result<ConfTexts, ArchiveError> {
+        Ok(ConfTexts {
+            bundle: bundle.conf()?.ok_or(ArchiveError::Archive(Defect::NoConf))?,
+            overlay: configuration.map(Archive::conf).transpose()?.flatten(),
+        })
+    }
+
+    pub fn digest(&self) -> Digest {
+        let texts = std::iter::once(&self.bundle).chain(&self.overlay);
+        let digests = texts.flat_map(|text| *Digest::of(text.as_bytes()).as_bytes());
+        Digest::of(&digests.collect::<Vec<u8>>())
+    }
+
+    pub fn read(&self) -> Reading {
+        crate::conf::read(&self.bundle, self.overlay.as_deref())
+    }
+}
 
 /// A `bundle.conf` with the text of a configuration laid over it: objects are merged field by
 /// field, anything else is replaced.

@@ -14,7 +14,7 @@ mod volumes;
 
 pub use container::{capabilities, extra_privilege};
 pub use docker::{DOCKER_ARGS, docker_host_options};
-pub use document::{CONF_SOURCE, CONFIGURATION_SOURCE, Conf};
+pub use document::{CONF_SOURCE, CONFIGURATION_SOURCE, Conf, ConfTexts};
 pub use values::{ConfKind, Reading, Rules, SECRET_KEYS};
 pub use volumes::{IMAGE_VOLUME_PREFIX, VOLUME_KEYS};
 

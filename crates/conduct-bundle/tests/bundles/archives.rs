@@ -124,11 +124,31 @@ fn the_root_is_the_folder_of_the_descriptor_or_the_script() {
     assert_eq!(root(&["shop/bundle.conf"]), "shop");
     assert_eq!(root(&["a/my-bundle.conf", "shop/bundle.conf"]), "shop");
     assert_eq!(root(&["prod/runtime-config.sh", "prod/x"]), "prod");
-    assert_eq!(root(&["a/runtime-config.sh", "b/bundle.conf"]), "b");
+    assert_eq!(root(&["bundle.conf", "a/bundle.conf", "a/runtime-config.sh"]), "");
     assert_eq!(root(&["only/x", "only/y/z"]), "only");
     assert_eq!(root(&["a/x", "b/y"]), "");
     assert_eq!(root(&["x"]), "");
     assert_eq!(root(&[]), "");
+}
+
+#[test]
+fn an_archive_with_two_possible_roots_is_refused() {
+    for [first, second] in [
+        ["a/bundle.conf", "b/bundle.conf"],
+        ["a/bundle.conf", "ab/bundle.conf"],
+        ["a/a/bundle.conf", "a/bundle.conf"],
+        ["b/bundle.conf", "a/runtime-config.sh"],
+        ["a/bundle.conf", "runtime-config.sh"],
+        ["a/runtime-config.sh", "runtime-config.sh"],
+    ] {
+        let mut packing = Packing::new("", Stamp::EARLIEST).unwrap();
+        for name in [first, second] {
+            packing.bytes(name, Mode::FILE, "").unwrap();
+        }
+        let bytes = Cursor::new(written(&packing, Trailer::Omit));
+        let why = Archive::open(bytes, Limits::default()).err().unwrap().to_string();
+        assert!(why.contains(first) && why.contains(second), "{why}");
+    }
 }
 
 #[cfg(unix)]

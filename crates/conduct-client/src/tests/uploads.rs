@@ -8,7 +8,7 @@ use crate::{ByteCounter, Client, ClientError, Part, Upload};
 
 fn upload(file: &tempfile::NamedTempFile, bytes: u64) -> Upload {
     Upload {
-        take_over: false,
+        query: conduct_api::LoadQuery::default(),
         parts: vec![
             Part::Text {
                 name: "bundleConf",

@@ -187,7 +187,7 @@ pub(crate) fn plan_container(
     let ids = container_ids(&config.state, &descriptor.system.name)?;
     let container = &component.container;
     let refused = |why| RuntimeError::Component { component: name.to_string(), why };
-    let is_isolated = config.isolation.applies_to(start.bundle, &descriptor.name);
+    let is_isolated = prepared.is_isolated;
     let capabilities = capabilities(container);
     if is_isolated && capabilities.contains(&"SYS_ADMIN") {
         let why = "privileged and SYS_ADMIN weaken the isolation; remove them, or ask the operator \

@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use conduct_image::unpack::find_folder;
 use conduct_model::{
-    ComponentName, Descriptor, FileSystemType, Volume, VolumeAccess, VolumeCopy, VolumeId,
-    VolumeName,
+    ComponentName, FileSystemType, Volume, VolumeAccess, VolumeCopy, VolumeId, VolumeName,
 };
 use conduct_node::runtime::StartInstance;
 use nix::unistd::geteuid;
@@ -25,7 +24,8 @@ use crate::disk::{
 };
 use crate::error::{ImageFailure, RuntimeError};
 use crate::folder::{RunFolder, read_json};
-use crate::ids::{CONTAINER_IDS, container_ids, process_user};
+use crate::ids::{CONTAINER_IDS, container_ids};
+use crate::launch::Prepared;
 use crate::volumes::folder::{CopyFolder, CopyLock, CopyRecord, sync};
 
 /// Time for the processes of a killed instance to end, and so to give up their lock.
@@ -70,16 +70,16 @@ fn failed(volume: &VolumeId, source: impl Into<ImageFailure>) -> RuntimeError {
 pub(crate) fn attach(
     config: &RuntimeConfig,
     folder: &RunFolder,
-    descriptor: &Descriptor,
+    prepared: &Prepared,
     start: &StartInstance,
 ) -> Result<BTreeMap<VolumeName, Attached>, RuntimeError> {
-    let mut all = BTreeMap::new();
+    let (descriptor, mut all) = (&prepared.descriptor, BTreeMap::new());
     let mut budget = CopyBudget::new(&config.limits, descriptor);
     for (component, declared) in &descriptor.components {
         for (name, volume) in &declared.volumes {
             let id = VolumeId { system: descriptor.system.name.clone(), name: name.clone() };
             let copy = find_copy(config, &id, volume, start)?;
-            let first_use = FirstUse::of(config, folder, descriptor, start, component, volume);
+            let first_use = FirstUse::of(config, folder, prepared, component, volume);
             let first_use = first_use.map_err(|error| failed(&id, error))?;
             let mut ready = || {
                 let data = copy.data()?;
@@ -144,19 +144,15 @@ impl FirstUse {
     fn of(
         config: &RuntimeConfig,
         folder: &RunFolder,
-        descriptor: &Descriptor,
-        start: &StartInstance,
+        prepared: &Prepared,
         component: &ComponentName,
         volume: &Volume,
     ) -> Result<FirstUse, ImageFailure> {
+        let descriptor = &prepared.descriptor;
         let system = &descriptor.system.name;
         let mut first = FirstUse { mode: volume.mode, ..FirstUse::default() };
         match descriptor.components[component].file_system_type {
-            FileSystemType::Universal => {
-                if config.isolation.applies_to(start.bundle, &descriptor.name) {
-                    first.user = process_user(&config.state, system)?.map(|id| (id, id));
-                }
-            }
+            FileSystemType::Universal => first.user = prepared.user(config)?.map(|id| (id, id)),
             FileSystemType::Docker => first.owner = volume.owner.filter(|_| geteuid().is_root()),
             FileSystemType::OciImage | FileSystemType::OciBundle => {
                 let root: ContainerRoot = read_json(&folder.container_root(component.as_str()))?

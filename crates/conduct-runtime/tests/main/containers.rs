@@ -8,9 +8,11 @@ use conduct_node::runtime::{Adopted, ExitStatus};
 use conduct_runtime::detect_component_support;
 use serde_json::{Value, json};
 
-use crate::host::{CONF, Host, Setup, next_instance, orders, packing, sigkill};
+use crate::host::{CONF, Host, Setup, next_instance, packing, sigkill};
 use crate::image::{pack_image, pack_runtime_bundle};
-use crate::tools::{alive, eventually, groups_of, have, have_containers, have_groups, parent_of};
+use crate::tools::{
+    alive, eventually, groups_of, have, have_containers, have_groups, have_root, parent_of,
+};
 
 const DOCKER_CAPABILITIES: &str = "CapEff:\t00000000a80425fb";
 
@@ -97,7 +99,7 @@ async fn a_container_can_give_up_all_capabilities_and_its_writable_root() {
 
 #[tokio::test]
 async fn root_in_a_container_is_an_unprivileged_user_on_the_host() {
-    if !have_containers() || !nix::unistd::geteuid().is_root() {
+    if !have_containers() || !have_root() {
         return;
     }
     let mut host = Host::new().await;
@@ -262,7 +264,7 @@ async fn the_script_of_a_container_changes_neither_the_node_nor_the_root_of_the_
 
 async fn prepare_error(host: &mut Host, bundle: BundleId) -> String {
     let instance = next_instance();
-    let [prepare, _] = orders(instance, bundle, None, Vec::new());
+    let [prepare, _] = host.orders(instance, bundle, None, Vec::new());
     host.runtime.order(prepare);
     host.failed(instance).await
 }
@@ -280,7 +282,7 @@ async fn images_count_as_disk_space_and_the_least_recently_used_one_makes_room()
     let tight = image(&host, "exit 0", &format!("disk-space = {}", image_bytes * 3 / 2));
     let why = prepare_error(&mut host, tight).await;
     assert!(why.contains("raise disk-space"), "{why}");
-    if !nix::unistd::geteuid().is_root() {
+    if !have_root() {
         return;
     }
 
@@ -412,7 +414,7 @@ fn containers_are_supported_only_with_runc() {
 
 #[tokio::test]
 async fn a_container_changes_its_own_layer_and_its_user_and_still_opens_its_output() {
-    if !have_containers() || !nix::unistd::geteuid().is_root() {
+    if !have_containers() || !have_root() {
         return;
     }
     let mut host = Host::new().await;
@@ -465,7 +467,7 @@ async fn the_settings_of_a_component_replace_those_of_its_image() {
 
 #[tokio::test]
 async fn a_volume_takes_over_the_folder_of_its_image_once_and_never_one_of_the_node() {
-    if !have_containers() || !nix::unistd::geteuid().is_root() {
+    if !have_containers() || !have_root() {
         return;
     }
     let mut host = Host::new().await;
@@ -481,7 +483,7 @@ async fn a_volume_takes_over_the_folder_of_its_image_once_and_never_one_of_the_n
 
 #[tokio::test]
 async fn an_empty_volume_gets_the_declared_owner_and_mode_and_one_with_data_keeps_its_own() {
-    if !have_containers() || !nix::unistd::geteuid().is_root() {
+    if !have_containers() || !have_root() {
         return;
     }
     let mut host = Host::new().await;

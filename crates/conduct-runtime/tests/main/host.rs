@@ -1,10 +1,10 @@
 //! [`Host`]: the runtime over a temporary folder with bundles. It can be stopped and reopened.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use conduct_api::{LogPart, LogRequest, LogStream};
@@ -21,6 +21,7 @@ use conduct_runtime::{IsolationPolicy, LimitPolicy, Runtime, RuntimeConfig, Serv
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::admission::admitted;
 use crate::tools::{TIMEOUT, groups_of, kill, places_of, processes_that_name};
 
 /// Stops all instances that were started in it when it is dropped.
@@ -102,6 +103,8 @@ pub(crate) struct Setup {
     pub(crate) isolation: IsolationPolicy,
     pub(crate) runc: PathBuf,
     pub(crate) docker: PathBuf,
+    /// Changes what the cluster has admitted.
+    pub(crate) admission: fn(&mut Descriptor),
     /// What instances are started with.
     pub(crate) epochs: BTreeMap<VolumeName, VolumeEpoch>,
 }
@@ -114,6 +117,7 @@ impl Default for Setup {
             isolation: IsolationPolicy::default(),
             runc: "runc".into(),
             docker: "docker".into(),
+            admission: |_| {},
             epochs: BTreeMap::new(),
         }
     }
@@ -182,14 +186,14 @@ pub(crate) fn config(folder: &Folder, setup: &Setup, first_port: u16) -> Runtime
     }
 }
 
-/// Keeps hosts of one test run out of each other's ports.
 static NEXT_FOLDER: AtomicU64 = AtomicU64::new(1);
-static NEXT_PORT: AtomicU16 = AtomicU16::new(21_000);
 static NEXT_INSTANCE: AtomicU64 = AtomicU64::new(1);
 
 /// Twenty ports that no other test has.
 pub(crate) fn ports() -> u16 {
-    NEXT_PORT.fetch_add(20, Ordering::Relaxed)
+    // A socket at another address reserves them until this process ends.
+    let reserve = |first: &u16| UdpSocket::bind(("127.0.0.250", *first)).map(std::mem::forget);
+    (21_000..30_000).step_by(20).find(|first| reserve(first).is_ok()).expect("ports are free")
 }
 
 /// An instance that no other test has.
@@ -278,6 +282,38 @@ impl Host {
         self.runtime.volumes().hold(copy).await.expect("it is complete").folder().to_owned()
     }
 
+    /// Prepare and start.
+    pub(crate) fn orders(
+        &self,
+        instance: InstanceId,
+        bundle: BundleId,
+        lease: Option<Time>,
+        seeds: Vec<Seed>,
+    ) -> [RuntimeOrder; 2] {
+        let name = |text: &str| text.parse().expect("a name");
+        let system = System { name: name("shop"), version: name("1") };
+        let descriptor = admitted(self.folder.path(), bundle);
+        let mut descriptor = descriptor.unwrap_or_else(|| Descriptor::plain("shop", system));
+        (self.setup.admission)(&mut descriptor);
+        let descriptor = Arc::new(descriptor);
+        [
+            RuntimeOrder::Prepare {
+                instance,
+                bundle,
+                descriptor: Arc::clone(&descriptor),
+                volumes: BTreeMap::new(),
+            },
+            RuntimeOrder::Start(Box::new(StartInstance {
+                instance,
+                bundle,
+                descriptor,
+                seeds,
+                lease,
+                volumes: BTreeMap::new(),
+            })),
+        ]
+    }
+
     pub(crate) fn order_start(
         &self,
         bundle: BundleId,
@@ -285,7 +321,7 @@ impl Host {
         seeds: Vec<Seed>,
     ) -> InstanceId {
         let instance = next_instance();
-        let [prepare, mut start] = orders(instance, bundle, lease, seeds);
+        let [prepare, mut start] = self.orders(instance, bundle, lease, seeds);
         if let RuntimeOrder::Start(start) = &mut start {
             start.volumes = self.setup.epochs.clone();
         }
@@ -457,32 +493,4 @@ pub(crate) fn script_of(packing: &mut Packing<'_>, script: &str, more: &str) {
     );
     packing.bytes("bundle.conf", Mode::FILE, conf).expect("a path");
     packing.bytes("shop/run.sh", Mode::PROGRAM, script).expect("a path");
-}
-
-/// Prepare and start.
-pub(crate) fn orders(
-    instance: InstanceId,
-    bundle: BundleId,
-    lease: Option<Time>,
-    seeds: Vec<Seed>,
-) -> [RuntimeOrder; 2] {
-    let name = |text: &str| text.parse().expect("a name");
-    let system = System { name: name("shop"), version: name("1") };
-    let descriptor = Arc::new(Descriptor::plain("shop", system));
-    [
-        RuntimeOrder::Prepare {
-            instance,
-            bundle,
-            descriptor: Arc::clone(&descriptor),
-            volumes: BTreeMap::new(),
-        },
-        RuntimeOrder::Start(Box::new(StartInstance {
-            instance,
-            bundle,
-            descriptor,
-            seeds,
-            lease,
-            volumes: BTreeMap::new(),
-        })),
-    ]
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use conduct_node::runtime::{ExitStatus, RuntimeEvent};
 use conduct_runtime::IsolationPolicy;
 
-use crate::host::{Host, Setup, next_instance, orders};
+use crate::host::{Host, Setup, next_instance};
 
 async fn host_with(isolation: IsolationPolicy) -> Host {
     Host::with(Setup { isolation, ..Setup::default() }).await
@@ -77,10 +77,20 @@ async fn a_bundle_that_is_named_like_the_id_of_an_exempt_one_is_isolated() {
     assert_eq!(output_of(&mut host, "echo $$", &format!("name = {id:?}")).await, ["2"]);
 }
 
+#[tokio::test]
+async fn a_name_makes_a_bundle_exempt_only_if_an_administrator_has_loaded_it() {
+    let exempt = vec!["shop".to_owned()];
+    let mut host = host_with(IsolationPolicy { exempt, ..Default::default() }).await;
+    assert_ne!(output_of(&mut host, "echo $$", "").await, ["2"]);
+    host.setup.admission = |it| it.is_trusted = false;
+    assert_eq!(output_of(&mut host, "echo $$", "").await, ["2"]);
+}
+
 /// From the order to start a prepared instance until its program runs.
 async fn start_time(host: &mut Host) -> Duration {
     let instance = next_instance();
-    let [prepare, start] = orders(instance, host.bundle("exec sleep 1000", ""), None, Vec::new());
+    let [prepare, start] =
+        host.orders(instance, host.bundle("exec sleep 1000", ""), None, Vec::new());
     host.runtime.order(prepare);
     host.wait(|event| matches!(event, RuntimeEvent::Prepared { .. }).then_some(())).await;
     let started_at = Instant::now();

@@ -1,5 +1,6 @@
 //! Real processes and containers under real shims.
 
+mod admission;
 mod adoption;
 mod checks;
 mod containers;

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use conduct_node::runtime::RuntimeEvent;
 
-use crate::host::{Host, next_instance, orders};
+use crate::host::{Host, next_instance};
 use crate::tools::alive;
 
 const MANY: usize = 200;
@@ -26,7 +26,7 @@ async fn two_hundred_instances_run_at_once_and_leave_nothing() {
     let mut waiting = BTreeSet::new();
     for _ in 0..MANY {
         let instance = next_instance();
-        for order in orders(instance, bundle, None, Vec::new()) {
+        for order in host.orders(instance, bundle, None, Vec::new()) {
             host.runtime.order(order);
         }
         waiting.insert(instance);

@@ -247,3 +247,44 @@ async fn the_newest_two_run_folders_of_a_bundle_are_kept() {
     assert!(host.folder.of(instances[4], "").exists());
     assert!(host.folder.of(instances[3], "").exists());
 }
+
+#[tokio::test]
+async fn nothing_starts_that_differs_from_what_the_cluster_has_admitted() {
+    type Change = fn(&mut conduct_node::Descriptor);
+    let mut host = Host::new().await;
+    let plain = host.bundle("true", "");
+    let mut configuration = packing();
+    let more = "components.shop { file-system-type = oci-image, cap-add = [SYS_PTRACE] }";
+    configuration.bytes("bundle.conf", Mode::FILE, more).unwrap();
+    let privileged = BundleId { configuration: Some(host.folder.store(&configuration)), ..plain };
+    let cases: [(_, Change, _); 5] = [
+        (plain, |it| it.conf_digest = Some(conduct_model::Digest::of(b"other")), "bundle.conf"),
+        (plain, |it| it.conf_digest = None, "bundle.conf"),
+        (plain, |it| it.name = "bank".to_owned(), "name or system"),
+        (plain, |it| it.system.name = "bank".parse().unwrap(), "name or system"),
+        (privileged, |it| it.is_trusted = false, "SYS_PTRACE"),
+    ];
+    for (bundle, change, what) in cases {
+        host.setup.admission = change;
+        let why = host.start_error(bundle).await;
+        assert!(why.contains(&format!("{what} is not what the cluster has admitted")), "{why}");
+    }
+}
+
+#[tokio::test]
+async fn a_changed_file_of_a_prepared_instance_does_not_change_what_starts() {
+    let mut host = Host::new().await;
+    let instance = crate::host::next_instance();
+    let bundle = host.bundle("echo $BUNDLE_SYSTEM", "");
+    let [prepare, start] = host.orders(instance, bundle, None, Vec::new());
+    host.runtime.order(prepare);
+    host.wait(|it| {
+        matches!(it, conduct_node::runtime::RuntimeEvent::Prepared { .. }).then_some(())
+    })
+    .await;
+    let file = host.folder.of(instance, "bundle/shop/bundle.conf");
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + "\nsystem = bank").unwrap();
+    host.runtime.order(start);
+    host.ended(instance).await;
+    assert_eq!(host.output(instance), ["shop"]);
+}

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 pub(crate) use conduct_tests::host_pid;
-pub(crate) use conduct_tests::tools::have;
+pub(crate) use conduct_tests::tools::{have, have_root, have_that};
 
 /// Time limit for all conditions. Machines that run tests are busy.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
@@ -16,11 +16,11 @@ pub(crate) fn have_containers() -> bool {
 
 /// Whether the test may create control groups with limits.
 pub(crate) fn have_groups() -> bool {
-    std::fs::read_to_string("/proc/self/mounts")
-        .expect("there is /proc")
-        .lines()
-        .any(|line| line.contains(" cgroup") && line.contains("memory"))
-        && nix::unistd::geteuid().is_root()
+    let mounts = std::fs::read_to_string("/proc/self/mounts").expect("there is /proc");
+    let unified = std::fs::read_to_string("/sys/fs/cgroup/cgroup.controllers").unwrap_or_default();
+    let has_memory = unified.contains("memory")
+        || mounts.lines().any(|line| line.contains(" cgroup") && line.contains("memory"));
+    have_root() && have_that(has_memory, "it needs the memory controller")
 }
 
 pub(crate) fn alive(pid: u32) -> bool {

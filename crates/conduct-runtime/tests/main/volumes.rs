@@ -105,8 +105,8 @@ async fn a_second_writer_does_not_start_even_after_a_restart_of_the_daemon_unles
 
 #[tokio::test]
 async fn a_volume_with_a_size_is_full_for_its_program_only_and_is_mounted_again_after_a_reboot() {
-    if test_volume_sizes().is_err() {
-        return;
+    if let Err(why) = test_volume_sizes() {
+        return conduct_tests::tools::skip(why);
     }
     let mut host = Host::new().await;
     let copy = host.create_volume("shop/data", Some(32 << 20)).await;
