@@ -27,6 +27,9 @@ tests:
       - {series: 'conduct_ingress_errors_total{bundle="quiet"}', values: '0+1x70'}
       - {series: 'conduct_log_target_up{target="t"}', values: '1x49 0x20'}
       - {series: 'conduct_log_target_dropped_total{target="t"}', values: '0x49 5x20'}
+      - {series: 'conduct_task_panics_total{task="other"}', values: '0x70'}
+      - {series: 'conduct_task_panics_total{task="audit"}', values: '_x50 1x20'}
+      - {series: 'conduct_daemon_log_dropped_total{node="a"}', values: '0x49 5x20'}
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 35m
@@ -48,3 +51,5 @@ tests:
           - {labels: '{alertname="HighErrorRate", bundle="bad"}', value: 1}
           - {labels: '{alertname="LogTargetDown", target="t"}', value: 1}
           - {labels: '{alertname="LogLinesDropped", target="t"}', value: 1}
+          - {labels: '{alertname="TaskPanicked", task="audit"}', value: 1}
+          - {labels: '{alertname="DaemonLogDropped", node="a"}', value: 1}

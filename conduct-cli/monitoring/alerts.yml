@@ -71,3 +71,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} has dropped lines for the log target {{ $labels.target }}."
+      - alert: TaskPanicked
+        expr: >-
+          increase(conduct_task_panics_total[1h]) > 0
+          or (conduct_task_panics_total > 0 unless conduct_task_panics_total offset 1h)
+        labels: {severity: warning}
+        annotations:
+          summary: "The task {{ $labels.task }} of {{ $labels.node }} has panicked."
+      - alert: DaemonLogDropped
+        expr: >-
+          increase(conduct_daemon_log_dropped_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} has dropped lines of its own log."

@@ -128,7 +128,7 @@ pub(crate) fn wait_for_addresses(settings: &Settings) -> bool {
     let deadline = Instant::now() + WAIT_TIME_MAX;
     while let Some(address) = missing_address(settings) {
         if Instant::now() > deadline {
-            tracing::error!(%address, "the address has not come; check the network and conduct.ip");
+            tracing::error!(%address, "the address has not come within {WAIT_TIME_MAX:?}; check the network and conduct.ip");
             return false;
         }
         std::thread::sleep(CHECK_INTERVAL);

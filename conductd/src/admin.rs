@@ -13,6 +13,7 @@ use conduct_http::{AuditLog as _, Author, ChangeError, NodeGone, NodeHandle, hos
 use conduct_model::Digest;
 use conduct_node::{Command, Reply, Status, View};
 use conduct_runtime::socket;
+use conduct_tasks::supervised;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::OwnedWriteHalf;
@@ -88,6 +89,7 @@ pub(crate) fn serve(
     let tasks = TaskTracker::new();
     let connections = tasks.clone();
     tasks.spawn(async move {
+ let accept_all = || async {
         loop {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
@@ -102,6 +104,8 @@ pub(crate) fn serve(
                 () = stop.cancelled() => return,
             }
         }
+};
+supervised("admin-socket", accept_all).await;
     });
     tasks.close();
     Ok(AdminServer { path, tasks })

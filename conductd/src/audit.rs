@@ -18,6 +18,7 @@ use conduct_http::{
 use conduct_model::{BundleId, NodeKey, RequestId, Voters};
 use conduct_net::Net;
 use conduct_node::{Command, Duty, Reply, Status, View};
+use conduct_tasks::{spawn_once, supervise};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use serde::de::DeserializeOwned;
@@ -115,7 +116,7 @@ impl Audit {
 
     pub(crate) fn connect(&self, net: Net) {
         assert!(self.0.net.set(net).is_ok(), "the audit log is connected once");
-        tokio::spawn(self.clone().maintain());
+        supervise("audit", self.clone(), Audit::maintain);
     }
 
     /// Waits a moment for entries that are still being written or copied.
@@ -151,7 +152,9 @@ impl Audit {
         &self,
         write: impl FnOnce(&Arc<AuditFiles>) -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
-        timeout(RECORD_TIME_MAX, self.on_disk(write)).await.context("the disk does not answer")?
+        timeout(RECORD_TIME_MAX, self.on_disk(write))
+            .await
+            .with_context(|| format!("the disk does not answer within {RECORD_TIME_MAX:?}"))?
     }
 
     async fn ask<T: DeserializeOwned>(
@@ -389,7 +392,7 @@ impl Audit {
     fn start_fetches(&self) -> FuturesUnordered<JoinHandle<Option<Fetched>>> {
         let start = |voter| {
             let audit = self.clone();
-            tokio::spawn(async move {
+            spawn_once("audit-fetch", async move {
                 let fetched = audit.fetch(voter).await;
                 fetched.inspect_err(|error| tracing::info!("audit log not fetched: {error:#}")).ok()
             })

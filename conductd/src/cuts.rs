@@ -1,4 +1,5 @@
-//! `conduct.testing.cut-file`: the peers whose packets are dropped, one `ip:port` a line.
+//! `conduct.testing.cut-file`: the peers whose packets are dropped, one `ip:port` a line. A file
+//! with the word `panic` makes the task that reads it panic.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use conduct_net::Net;
+use conduct_tasks::supervise;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const FILE_BYTES_MAX: u64 = 256 * 1024;
@@ -16,14 +18,17 @@ const FILE_BYTES_MAX: u64 = 256 * 1024;
 /// Cuts the peers that are named now, before a packet is sent, and follows the file from then on.
 pub(crate) fn follow(file: PathBuf, net: Net) {
     tracing::warn!(file = %file.display(), "peers can be cut off by a file, which is meant for tests");
-    let mut last = version(&file);
     apply(&file, &net);
-    tokio::spawn(async move {
+    supervise("cut-file", (file, net), |(file, net)| async move {
+        let mut last = version(&file);
+        apply(&file, &net);
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let current = version(&file);
             if current != last {
                 last = current;
+                let text = fs::read_to_string(&file).unwrap_or_default();
+                assert!(text.trim() != "panic", "the cut file asks for a panic");
                 apply(&file, &net);
             }
         }

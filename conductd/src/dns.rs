@@ -8,6 +8,7 @@ use conduct_http::{Locator, NodeHandle};
 use conduct_listener::dns::{self, Transport};
 use conduct_node::View;
 use conduct_runtime::DOMAIN;
+use conduct_tasks::spawn_once;
 use hickory_proto::op::{Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::SRV;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -25,7 +26,8 @@ pub(crate) async fn start(address: SocketAddr, node: NodeHandle) -> std::io::Res
     let udp = UdpSocket::bind(address).await?;
     let tcp = TcpListener::from_std(conduct_listener::bind(address)?)?;
     let locator = Arc::new(Locator::default());
-    tokio::spawn(async move {
+    // The server supervises its own loops.
+    spawn_once("dns", async move {
         node.settled().await;
         let answer = move |query: Vec<u8>, transport| {
             let (locator, view) = (Arc::clone(&locator), Arc::clone(&node.views().borrow()));

@@ -8,6 +8,7 @@ use conduct_http::{EventStore, NodeHandle, StoredEvent, is_reported_by_all};
 use conduct_model::NodeKey;
 use conduct_net::Net;
 use conduct_node::{Duty, Status, View};
+use conduct_tasks::supervise;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -29,8 +30,11 @@ pub(crate) async fn run(store: Arc<EventStore>, node: NodeHandle, net: Net) {
         let recipients = recipients(&view);
         tasks.retain(|peer, _| recipients.contains(peer));
         for peer in recipients {
-            let copy = || copy_to(peer, view.node, Arc::clone(&store), net.clone());
-            tasks.entry(peer).or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(copy())));
+            tasks.entry(peer).or_insert_with(|| {
+                let state = (view.node, Arc::clone(&store), net.clone());
+                let copy = move |(own, store, net)| copy_to(peer, own, store, net);
+                AbortOnDropHandle::new(supervise("event-copy", state, copy))
+            });
         }
         sleep(LOOK_INTERVAL).await;
         if views.changed().await.is_err() {

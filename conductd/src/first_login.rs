@@ -11,6 +11,7 @@ use conduct_api::Login;
 use conduct_http::{Author, NodeHandle, TOKEN_LIFE, new_token, random_id};
 use conduct_model::{AccessRole, Digest};
 use conduct_node::{AccessToken, Command, Reply};
+use conduct_tasks::supervise;
 use nix::unistd::geteuid;
 
 use crate::audit::Audit;
@@ -57,7 +58,10 @@ pub(crate) fn store(state_dir: &Path, node: &NodeHandle, audit: &Audit) -> anyho
     let path = path(state_dir);
     let token = read(&path).with_context(|| format!("could not read {}", path.display()))?;
     if let Some((name, token)) = token {
-        tokio::spawn(store_token(path, name, token, node.clone(), audit.clone()));
+        let state = (path, name, token, node.clone(), audit.clone());
+        supervise("first-login", state, |(path, name, token, node, audit)| {
+            store_token(path, name, token, node, audit)
+        });
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use conduct_http::{NodeHandle, random_id};
 use conduct_node::{Command, Object, Reply};
+use conduct_tasks::supervise;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Views change much more often than these objects.
@@ -14,9 +15,11 @@ pub(crate) const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs `work` for each object while this node is the first voter. A task begins again when its object
 /// changes. For a moment two nodes may run it, so its effects must be safe to repeat.
-pub(crate) async fn for_each<T, F>(node: NodeHandle, work: impl Fn(String, T) -> F)
-where
-    T: Object,
+pub(crate) async fn for_each<T, F>(
+    node: NodeHandle,
+    work: impl Fn(String, T) -> F + Clone + Send + 'static,
+) where
+    T: Object + Clone + Send + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
     let (mut views, mut tasks) = (node.views(), BTreeMap::new());
@@ -26,7 +29,8 @@ where
         for (name, object) in view.objects.iter::<T>().filter(|_| view.is_first_voter()) {
             let key = (name.to_owned(), view.objects.version::<T>(name));
             let task = before.remove(&key).unwrap_or_else(|| {
-                AbortOnDropHandle::new(tokio::spawn(work(name.to_owned(), object)))
+                let (work, state) = (work.clone(), (name.to_owned(), object));
+                AbortOnDropHandle::new(supervise(T::KIND, state, move |(name, it)| work(name, it)))
             });
             tasks.insert(key, task);
         }

@@ -286,6 +286,7 @@ impl ServerIdentity {
 }
 
 /// Renews the certificate of this node as long as the daemon runs.
+#[derive(Clone)]
 pub(crate) struct Renewal {
     pub(crate) keys: Keys,
     /// Of the control API.

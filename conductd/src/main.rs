@@ -18,6 +18,7 @@ mod first_voter;
 mod forwarding;
 mod identity;
 mod joining;
+mod log;
 mod node_loop;
 mod notifiers;
 mod peer_server;
@@ -62,10 +63,8 @@ use clap::{Parser, Subcommand};
 use crate::commands::{
     config, doctor, drain, init, join, leave, run, token, undrain, unit, upgrade,
 };
+use crate::process::EXIT_CONFIG;
 use crate::settings::SettingsArgs;
-
-/// The command cannot work with this configuration: service managers do not try again.
-const EXIT_CONFIG: u8 = 78;
 
 /// The allocator of musl has one lock for all threads, and the proxy allocates on each of them.
 #[cfg(target_env = "musl")]
@@ -114,7 +113,7 @@ fn main() -> ExitCode {
         Command::Drain(args) => drain::run(&args, settings),
         Command::Undrain(_) => undrain::run(settings),
         Command::Leave(args) => leave::run(&args, settings),
-        Command::Upgrade(_) => upgrade::run(settings),
+        Command::Upgrade(args) => upgrade::run(&args, settings),
         Command::Doctor(args) => doctor::run(&args, settings),
         Command::Unit(_) => unit::run(settings),
         Command::Config(args) => config::run(&args, settings),

@@ -4,6 +4,9 @@
 //! A packet comes from `conduct-net` through [`Inputs::net`], becomes an `Input` in [`NodeLoop::run`],
 //! and what the node answers leaves in [`NodeLoop::perform`]. Nothing here waits for a disk or a peer:
 //! results come back as later inputs. What must not leave before it is on disk waits inside the node.
+//!
+//! This thread also answers probes, so callers must not occupy it. Answers that take long are computed
+//! elsewhere, and requests wait in their queue when they have used up their share of its time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -23,6 +26,8 @@ use conduct_node::{
     Hint, Input, LinkEvent, LinkOrder, Node, Reply, Request, Restored, View, ViewMark, Write,
 };
 use conduct_runtime::Runtime;
+use conduct_tasks::spawn_once;
+use nix::time::ClockId;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
@@ -47,6 +52,11 @@ const STOP_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The loop turns at least so often, so that the watchdog can tell an idle one from a stuck one.
 const HEARTBEAT_INTERVAL: Span = Span::secs(1);
+
+/// Callers get at most one in so many parts of the processor time of the loop's thread.
+const CALLER_TIME_PARTS: u32 = 2;
+/// How far callers may get ahead of their share.
+const CALLER_BURST: Duration = Duration::from_millis(40);
 
 const CRASHES_MAX: usize = 16;
 
@@ -129,9 +139,10 @@ fn step(node: &mut Node, crashes: &CrashLog, input: Input) -> Option<Vec<Effect>
 pub(crate) struct NodeLoop {
     node: Node,
     crashes: CrashLog,
+    /// Dropped before the handlers: the watchdog must not count their wait for the disk.
+    heartbeat: Heartbeat,
     handlers: EffectHandlers,
     alarm: Alarm,
-    heartbeat: Heartbeat,
     trace: Option<Trace>,
     metrics: Metrics,
     /// Runs the tasks that effects start.
@@ -189,11 +200,15 @@ impl NodeLoop {
 
     pub(crate) async fn run(mut self, mut inputs: Inputs) -> Ended {
         let mut stop_deadline = pin!(None::<tokio::time::Sleep>);
+        let mut callers_paid_at = Instant::now();
         while self.end.is_none() {
             self.heartbeat.beat();
             let wake_at = self.timer.min(clock::time() + HEARTBEAT_INTERVAL);
             let show_at = tokio::time::sleep_until((self.view_updated + VIEW_INTERVAL).into());
+            let callers_pause = callers_paid_at.saturating_duration_since(Instant::now());
+            let callers_pause = callers_pause.saturating_sub(CALLER_BURST);
             let input = tokio::select! {
+                () = tokio::time::sleep(callers_pause), if !callers_pause.is_zero() => continue,
                 Some(event) = inputs.net.recv() => match net_input(event) {
                     Ok(input) => input,
                     Err(ended) => return ended,
@@ -202,17 +217,21 @@ impl NodeLoop {
                     peer,
                     event: LinkEvent::Hinted(Hint::DaemonGone),
                 },
-                Some(request) = inputs.requests.recv() => {
+                Some(request) = inputs.requests.recv(), if callers_pause.is_zero() => {
+                    let before = thread_time();
                     // A client that loads a bundle relies on the archive that it has sent before.
                     while let Ok(event) = inputs.archives.try_recv() {
                         if !self.step(Input::Archive(event)) {
                             return Ended::Panicked;
                         }
                     }
-                    match self.answer(request) {
-                        Some(input) => input,
-                        None => continue,
+                    if self.answer(request).is_some_and(|input| !self.step(input)) {
+                        return Ended::Panicked;
                     }
+                    let used = thread_time().saturating_sub(before);
+                    let began = Instant::now().checked_sub(used).unwrap_or(callers_paid_at);
+                    callers_paid_at = callers_paid_at.max(began) + CALLER_TIME_PARTS * used;
+                    continue;
                 }
                 Some(event) = inputs.runtime.recv() => Input::Runtime(event),
                 Some(event) = inputs.archives.recv() => Input::Archive(event),
@@ -289,11 +308,14 @@ impl NodeLoop {
                 None
             }
             LoopRequest::Why { bundle, reply } => {
-                let _ = reply.send(self.node.why(clock::now(), bundle));
+                let why = self.node.why(clock::now(), bundle);
+                self.worker_runtime
+                    .spawn_blocking(move || reply.send(why.and_then(|it| it())).is_ok());
                 None
             }
             LoopRequest::Rebalance(reply) => {
-                let _ = reply.send(self.node.rebalance(clock::now()));
+                let moves = self.node.rebalance(clock::now());
+                self.worker_runtime.spawn_blocking(move || reply.send(moves()).is_ok());
                 None
             }
             LoopRequest::Command { id, command, reply } => {
@@ -353,7 +375,7 @@ impl NodeLoop {
 
     fn check_port(&self, peer: NodeKey) {
         let (net, closed_ports) = (self.handlers.net.clone(), self.handlers.closed_ports.clone());
-        tokio::spawn(async move {
+        spawn_once("port-check", async move {
             if net.is_port_closed(peer).await {
                 // Fails only when the daemon ends.
                 let _ = closed_ports.send(peer).await;
@@ -386,6 +408,11 @@ impl NodeLoop {
         self.view = Some((mark, Arc::clone(&view)));
         view
     }
+}
+
+/// The processor time that this thread has used. Waiting for a processor is not the fault of a caller.
+fn thread_time() -> Duration {
+    ClockId::CLOCK_THREAD_CPUTIME_ID.now().expect("Linux has this clock").into()
 }
 
 fn net_input(event: NetEvent) -> Result<Input, Ended> {

@@ -29,11 +29,11 @@ const MAIL_TIME_MAX: Duration = Duration::from_secs(30);
 const NO_QUORUM_TIME: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(node: NodeHandle, key: SecretsKey) {
-    tokio::spawn(report_lost_quorum(node.clone(), key.clone()));
-    first_voter::for_each(node.clone(), |name, notifier| {
+    let lost_quorum = report_lost_quorum(node.clone(), key.clone());
+    let notifiers = first_voter::for_each(node.clone(), move |name, notifier| {
         deliver_all(node.clone(), key.clone(), name, notifier)
-    })
-    .await;
+    });
+    tokio::join!(lost_quorum, notifiers);
 }
 
 /// Without a quorum there is no first voter, and nothing can be recorded. So the first voter that is left
@@ -139,7 +139,7 @@ async fn deliver(
     if let Some(from) = &secret.from {
         return timeout(MAIL_TIME_MAX, send_mail(secret, from, notification))
             .await
-            .context("the mail server does not answer")?;
+            .with_context(|| format!("the mail server did not answer within {MAIL_TIME_MAX:?}"))?;
     }
     // Slack reads these three as markup, with which a text could alert a whole channel.
     let text = notification.text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");

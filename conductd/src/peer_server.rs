@@ -11,6 +11,7 @@ use conduct_model::NodeKey;
 use conduct_net::{IncomingStream, Net, RequestHandler};
 use conduct_node::{Command, Duty, Event, View};
 use conduct_runtime::Runtime;
+use conduct_tasks::spawn_once;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -153,6 +154,7 @@ impl PeerHandler {
 /// Serves the byte streams that other daemons open.
 #[derive(Clone)]
 pub(crate) struct StreamHandler {
+    pub(crate) node: NodeHandle,
     pub(crate) addresses: Arc<ServiceAddresses>,
     pub(crate) runtime: Runtime,
     pub(crate) snapshots: Arc<Snapshots>,
@@ -163,7 +165,7 @@ impl StreamHandler {
     pub(crate) async fn run(self, net: Net) {
         while let Some(incoming) = net.accept_stream().await {
             let (handler, peer) = (self.clone(), incoming.from);
-            tokio::spawn(async move {
+            spawn_once("peer-stream", async move {
                 if let Err(error) = handler.serve(incoming).await {
                     tracing::debug!(peer = %peer.short(), %error, "stream ended early");
                 }
@@ -196,6 +198,9 @@ impl StreamHandler {
                 let answered = answered.await;
                 self.upgrades.start();
                 Ok(answered?)
+            }
+            StreamRequest::AwaitRestart { voters_epoch } => {
+                crate::upgrades::answer_keeper(&self.node, from, voters_epoch, stream).await
             }
             StreamRequest::Volume => {
                 self.runtime.volumes().receive(Box::new(stream)).await;

@@ -19,6 +19,7 @@ use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId, 
 use conduct_net::{Net, NetError, PeerStream};
 use conduct_node::{Event, View};
 use conduct_runtime::{Destination, Runtime, other_listener, read_logs};
+use conduct_tasks::spawn_once;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -33,7 +34,7 @@ use crate::snapshots::ReplicaRequest;
 use crate::upgrades::{self, Upgrades};
 
 /// How long a node may take to unpack, check and install a program.
-const UPGRADE_ANSWER_TIME_MAX: Duration = Duration::from_secs(120);
+const UPGRADE_ANSWER_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Each is answered with the JSON of a `Result<_, String>`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -106,6 +107,8 @@ pub(crate) enum StreamRequest {
     /// Replace the program of the receiver. The file follows, and the receiver answers as to a
     /// [`PeerRequest`].
     Upgrade(UpgradeRequest),
+    /// The daemon of the sender is being upgraded: do not vote it down yet.
+    AwaitRestart { voters_epoch: u64 },
 }
 
 pub(crate) async fn open_stream(
@@ -204,12 +207,17 @@ impl Programs for AnyNode {
             let (mut answer, mut stream) =
                 (Vec::new(), stream.take(UpgradeRequest::LINE_BYTES_MAX));
             tokio::time::timeout(UPGRADE_ANSWER_TIME_MAX, stream.read_to_end(&mut answer))
-                .await??;
+                .await
+                .map_err(|_| {
+                anyhow::anyhow!(
+                    "the node did not check the program within {UPGRADE_ANSWER_TIME_MAX:?}"
+                )
+            })??;
             anyhow::Ok(serde_json::from_slice(&answer)?)
         };
         // A caller that goes away must not leave an upgrade half prepared.
         Box::pin(async move {
-            let sent = tokio::spawn(send).await.map_err(|error| error.to_string())?;
+            let sent = spawn_once("upgrade", send).await.map_err(|error| error.to_string())?;
             sent.map_err(|error| format!("{error:#}"))
         })
     }
@@ -336,7 +344,7 @@ impl InstanceAccess for AnyNode {
             }
             let (near, far) = tokio::io::duplex(SessionFrame::CONTENT_BYTES_MAX);
             let runtime = self.runtime.clone();
-            tokio::spawn(async move { runtime.serve_session(&request, far).await });
+            spawn_once("session", async move { runtime.serve_session(&request, far).await });
             Ok(Box::new(near) as _)
         })
     }

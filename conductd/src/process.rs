@@ -11,6 +11,9 @@ use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+/// The command cannot work until a person changes something: service managers do not try again.
+pub(crate) const EXIT_CONFIG: u8 = 78;
+
 /// Keeps keys and secrets out of core dumps. Shims and instances inherit this.
 pub(crate) fn forbid_core_dumps() -> io::Result<()> {
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
@@ -50,6 +53,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const SILENT_INTERVALS_MAX: u32 = 5;
 /// An interval that lasts so long means that the whole process was paused.
 const PAUSED_INTERVAL: Duration = Duration::from_secs(2);
+/// How long systemd waits for a sign of life while programs stop, are copied and start in an upgrade.
+const UPGRADE_SILENCE_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StopReason {
@@ -92,15 +97,20 @@ impl Heartbeat {
 }
 
 /// Starts a thread that aborts the process when the loop is stuck, so that the service manager starts
-/// it again. Instances go on meanwhile.
+/// it again. Instances go on meanwhile. The thread ends when the loop has dropped its heartbeat.
 pub(crate) fn start_watchdog(heartbeat: Heartbeat) -> io::Result<()> {
     let watch = move || {
         let mut watchdog = Watchdog::default();
         loop {
             let before = Instant::now();
             std::thread::sleep(WATCH_INTERVAL);
+            if Arc::strong_count(&heartbeat.0) == 1 {
+                return;
+            }
             if watchdog.is_stuck(heartbeat.0.load(Ordering::Relaxed), before.elapsed()) {
-                tracing::error!("node loop stuck, aborting");
+                let limit = SILENT_INTERVALS_MAX * WATCH_INTERVAL;
+                tracing::error!("node loop stuck for {limit:?}, the watchdog aborts the daemon");
+                crate::log::flush();
                 std::process::abort();
             }
             notify_service_manager("WATCHDOG=1");
@@ -126,6 +136,23 @@ impl Watchdog {
         };
         self.silent_intervals >= SILENT_INTERVALS_MAX
     }
+}
+
+/// Tells systemd that the daemon runs. Its watchdog has the limit of the unit again.
+pub(crate) fn notify_ready() {
+    notify_service_manager("READY=1");
+    if let Ok(limit) = std::env::var("WATCHDOG_USEC") {
+        notify_service_manager(&format!("WATCHDOG_USEC={limit}"));
+    }
+}
+
+/// Tells systemd that an upgrade begins. Nothing feeds its watchdog between two programs, which takes
+/// long on a slow machine.
+pub(crate) fn notify_upgrade() {
+    if std::env::var_os("WATCHDOG_USEC").is_some() {
+        notify_service_manager(&format!("WATCHDOG_USEC={}", UPGRADE_SILENCE_MAX.as_micros()));
+    }
+    notify_service_manager("RELOADING=1");
 }
 
 /// Tells systemd a state such as `READY=1`, if it has started this process.

@@ -150,7 +150,10 @@ impl Secrets {
                 match timeout(PEER_TIMEOUT, peers::ask(&self.net, *node, &request)).await {
                     Ok(Ok(value)) => return Ok(value),
                     Ok(Err(error)) => why = error.to_string(),
-                    Err(_) => why = format!("node {} does not answer", node.short()),
+                    Err(_) => {
+                        why =
+                            format!("node {} did not answer within {PEER_TIMEOUT:?}", node.short())
+                    }
                 }
             }
         }

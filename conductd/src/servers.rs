@@ -16,6 +16,8 @@ use conduct_ingress::{Ingress, PortSockets, Routing, Tracer, TrafficCounter};
 use conduct_model::BundleId;
 use conduct_node::{Command, View};
 use conduct_routing::{Clash, RoutingTable};
+use conduct_tasks::supervise;
+use futures_util::FutureExt as _;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::unistd::geteuid;
 use tokio::sync::watch;
@@ -63,8 +65,10 @@ impl Servers {
                 let proxy = settings.proxy.clone();
                 let ingress = conduct_ingress::serve(proxy, sockets.open()?, received, &stop)?;
                 ingress.register_metrics(&mut services.registry);
-                let feed = feed_ingress(services.node.clone(), routing, reserved_ports.clone());
-                tokio::spawn(stop.clone().run_until_cancelled_owned(feed));
+                let state = (services.node.clone(), routing, reserved_ports.clone(), stop.clone());
+                supervise("ingress-routing", state, |(node, routing, ports, stop)| {
+                    stop.run_until_cancelled_owned(feed_ingress(node, routing, ports)).map(drop)
+                });
                 Some(ingress)
             }
             _ => None,
@@ -106,10 +110,14 @@ impl Servers {
         let (node, history) = (services.node.clone(), Arc::clone(&services.history));
         let http = Arc::new(conduct_http::serve(services, http, listeners, &stop));
         if let Some(ingress) = &ingress {
-            let report = report_applied(ingress.applied(), Arc::clone(&http));
-            tokio::spawn(stop.clone().run_until_cancelled_owned(report));
-            let report = report_traffic(ingress.traffic(), node, history);
-            tokio::spawn(stop.clone().run_until_cancelled_owned(report));
+            let state = (ingress.applied(), Arc::clone(&http), stop.clone());
+            supervise("ingress-applied", state, |(applied, http, stop)| {
+                stop.run_until_cancelled_owned(report_applied(applied, http)).map(drop)
+            });
+            let state = (ingress.traffic(), node, history, stop.clone());
+            supervise("ingress-traffic", state, |(counter, node, history, stop)| {
+                stop.run_until_cancelled_owned(report_traffic(counter, node, history)).map(drop)
+            });
         }
         Ok(Servers { http, ingress, admin, control_socket, stop })
     }
@@ -133,7 +141,7 @@ impl Servers {
         };
         let answered = tokio::time::timeout(ANSWERS_TIME_MAX, answered);
         if answered.await.is_err() {
-            tracing::warn!("some callers got no answer");
+            tracing::warn!("some callers got no answer within the {ANSWERS_TIME_MAX:?} of a stop");
         }
     }
 

@@ -30,9 +30,42 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The unit for this program with these arguments.
 pub(crate) fn unit(program: &Path, arguments: &[String]) -> String {
-    let program = quote(&program.to_string_lossy());
     let arguments: String = arguments.iter().map(|it| format!(" {}", quote(it))).collect();
+    unit_of_words(&quote(&program.to_string_lossy()), &arguments)
+}
+
+fn unit_of_words(program: &str, arguments: &str) -> String {
     format!(include_str!("conductd.service"), program = program, arguments = arguments)
+}
+
+/// The unit of this version for a unit that some version has written for this program. `None` for a
+/// unit of the operator.
+fn updated_unit(old: &str, program: &Path) -> Option<String> {
+    let program = quote(&program.to_string_lossy());
+    let start = format!("ExecStart={program} run");
+    let arguments = old.lines().find_map(|line| line.strip_prefix(&start))?;
+    old.starts_with("# Upgrades replace this file").then(|| unit_of_words(&program, arguments))
+}
+
+/// Gives the service of this daemon the unit of this version, wherever a package, `install.sh` or
+/// `conductd init` has put it.
+pub(crate) fn update_unit(program: &Path) -> anyhow::Result<()> {
+    if !geteuid().is_root() || !has_systemd() || std::env::var_os("NOTIFY_SOCKET").is_none() {
+        return Ok(());
+    }
+    let path = systemctl(&["show", "--property=FragmentPath", "--value", UNIT])?;
+    let path = path.trim();
+    // The service has another name.
+    if path.is_empty() {
+        return Ok(());
+    }
+    let old = fs::read_to_string(path).with_context(|| format!("could not read {path}"))?;
+    if let Some(new) = updated_unit(&old, program).filter(|new| *new != old) {
+        write_file(path, &new)?;
+        systemctl(&["daemon-reload"])?;
+        tracing::info!(path, "unit updated");
+    }
+    Ok(())
 }
 
 /// One word of a command line in a unit.
@@ -259,7 +292,7 @@ pub(crate) fn disable() -> anyhow::Result<()> {
 }
 
 fn systemctl(arguments: &[&str]) -> anyhow::Result<String> {
-    run(Command::new("systemctl").args(arguments))
+    run(Command::new("systemctl").args(arguments).env_remove("NOTIFY_SOCKET"))
 }
 
 fn run(command: &mut Command) -> anyhow::Result<String> {
@@ -283,6 +316,16 @@ mod tests {
         for start in ["ExecStart=/usr/bin/conductd run", "ExecReload=/usr/bin/conductd upgrade"] {
             assert!(unit.contains(&format!("\n{start} {quoted}\n")), "{unit}");
         }
+    }
+
+    #[test]
+    fn an_update_keeps_the_arguments_of_a_unit_and_leaves_that_of_an_operator_alone() {
+        let program = Path::new("/opt/a b/conductd");
+        let new = unit(program, &["--config".to_owned(), "/etc/a b.conf".to_owned()]);
+        let old = new.replace("OOMPolicy=continue\n", "");
+        assert_eq!(updated_unit(&old, program), Some(new));
+        assert_eq!(updated_unit(old.split_once('\n').unwrap().1, program), None);
+        assert_eq!(updated_unit(&old, "/usr/bin/conductd".as_ref()), None);
     }
 
     #[test]

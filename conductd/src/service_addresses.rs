@@ -12,6 +12,7 @@ use conduct_net::{Net, PeerStream};
 use conduct_node::{BundleView, Descriptor, Endpoint, InstanceState, InstanceView, Status, View};
 use conduct_routing::{Candidate, balance};
 use conduct_runtime::{DOMAIN, Destination, Runtime, ServiceCall, ServiceListener, ServiceRequest};
+use conduct_tasks::{spawn_once, supervise};
 use nix::libc::linger;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{setsockopt, sockopt};
@@ -158,11 +159,12 @@ impl ServiceAddresses {
             connections,
             loads: Mutex::default(),
         });
-        tokio::spawn(Arc::clone(&addresses).accept_calls(listener));
+        let state = (Arc::clone(&addresses), Arc::new(listener));
+        supervise("service-addresses", state, |(it, listener)| it.accept_calls(listener));
         Ok(addresses)
     }
 
-    async fn accept_calls(self: Arc<Self>, listener: ServiceListener) {
+    async fn accept_calls(self: Arc<Self>, listener: Arc<ServiceListener>) {
         self.node.settled().await;
         while let Ok(permit) = Arc::clone(&self.connections).acquire_owned().await {
             let (call, addresses) = (listener.accept().await, Arc::clone(&self));
@@ -171,7 +173,7 @@ impl ServiceAddresses {
                     "connections to services have to wait; raise the daemon's limit of open files"
                 );
             }
-            tokio::spawn(async move {
+            spawn_once("service-call", async move {
                 if let Err(error) = addresses.serve_call(call).await {
                     tracing::debug!("connection to a service ended early: {error:#}");
                 }
@@ -287,7 +289,9 @@ impl ServiceAddresses {
             Ok(Connection::Remote(node, stream))
         };
         tokio::select! {
-            opened = timeout(ATTEMPT_TIME_MAX, open) => opened?,
+            opened = timeout(ATTEMPT_TIME_MAX, open) => {
+                opened.with_context(|| format!("no connection within {ATTEMPT_TIME_MAX:?}"))?
+            }
             () = self.wait_while(node, &[Status::Alive, Status::Restarting]) => bail!("the node is unreachable"),
         }
     }

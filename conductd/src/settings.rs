@@ -85,6 +85,8 @@ pub(crate) struct Settings {
     pub(crate) remote_upgrades: RemoteUpgrades,
     pub(crate) release_key: Option<ReleaseKey>,
     pub(crate) upgrade_start_timeout: Duration,
+    /// `None`: the version that the node ran before.
+    pub(crate) upgrade_min_version: Option<semver::Version>,
     pub(crate) restic: PathBuf,
     pub(crate) volume_undo_span: Span,
     pub(crate) runc: PathBuf,
@@ -493,6 +495,13 @@ impl Effective {
             upgrade_start_timeout: Duration::from_millis(
                 self.span("conduct.upgrade.start-timeout")?.as_millis(),
             ),
+            upgrade_min_version: match self.text("conduct.upgrade.min-version")? {
+                "previous" => None,
+                _ => Some(self.parsed(
+                    "conduct.upgrade.min-version",
+                    "previous or a version such as 1.4.2",
+                )?),
+            },
             restic: PathBuf::from(self.text("conduct.restic")?),
             volume_undo_span: self.span("conduct.snapshots.keep-for-undo")?,
             runc: PathBuf::from(self.text("conduct.runc")?),

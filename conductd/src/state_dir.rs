@@ -13,6 +13,7 @@
 //! | `bootstrap` | exists from `conductd init` until the new cluster is in the records | `joining` |
 //! | `programs/` | the previous program, and how the last upgrade ended | `upgrades` |
 //! | `crashes` | inputs that the node panicked on | `node_loop` |
+//! | `unwritten.log` | last lines of a daemon that its standard error did not take | `log` |
 //! | `daemon.sock` | requests of administrators on this machine | `admin` |
 //! | `control.sock` | the control API for administrators on this machine | `servers` |
 //! | `first-login` | the first access token, until the cluster knows it | `first_login` |
@@ -263,6 +264,18 @@ mod tests {
         drop(first);
         assert_eq!(daemon_pid(&path).unwrap(), None);
         assert!(StateDir::lock(&path).is_ok());
+    }
+
+    #[test]
+    fn a_daemon_without_root_cannot_make_root_signal_the_process_of_another_user() {
+        let folder = tempfile::tempdir().unwrap();
+        let _locked = StateDir::lock(folder.path()).unwrap();
+        let lock = folder.path().join("lock");
+        if geteuid().is_root() {
+            std::os::unix::fs::chown(&lock, Some(65_533), None).unwrap();
+        }
+        fs::write(&lock, "1\n").unwrap();
+        assert_eq!(daemon_pid(folder.path()).unwrap(), None);
     }
 
     #[test]

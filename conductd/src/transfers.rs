@@ -17,6 +17,7 @@ use conduct_http::{OpenArchive, ReadSeek, SourceError, Upload, UploadError, Uplo
 use conduct_model::{Digest, NodeKey};
 use conduct_net::{ArchiveBytes, Net, NetError};
 use conduct_node::{ArchiveEvent, ArchiveOrder, FetchFailure, GoneWhy};
+use conduct_tasks::spawn_once;
 use futures_util::future::BoxFuture;
 use futures_util::stream;
 use tokio::io::AsyncRead;
@@ -180,7 +181,7 @@ impl Transfers {
     fn start_fetch(&self, digest: Digest, from: Option<NodeKey>) -> Fetch {
         let cancel = CancellationToken::new();
         let (transfers, cancelled) = (self.clone(), cancel.clone());
-        tokio::spawn(async move {
+        spawn_once("archive-fetch", async move {
             let received = match from {
                 Some(from) => Some((from, transfers.receive(digest, from, &cancelled).await)),
                 None => None,
@@ -243,7 +244,7 @@ impl Transfers {
     /// Lets a peer fetch an archive while it arrives here.
     fn offer(&self, digest: Digest, to: NodeKey) {
         let transfers = self.clone();
-        tokio::spawn(async move {
+        spawn_once("archive-offer", async move {
             let request = PeerRequest::TakeArchive { digest };
             if let Err(error) = peers::ask::<()>(transfers.net(), to, &request).await {
                 tracing::info!(peer = %to.short(), %error, "upload is copied when it is complete");

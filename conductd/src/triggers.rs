@@ -47,7 +47,8 @@ pub(crate) async fn run(node: NodeHandle, key: SecretsKey, program: ClientProgra
         program,
         deploys: Semaphore::new(DEPLOYS_MAX),
     });
-    first_voter::for_each(node, |name, trigger| Arc::clone(&triggers).follow(name, trigger)).await;
+    first_voter::for_each(node, move |name, trigger| Arc::clone(&triggers).follow(name, trigger))
+        .await;
 }
 
 impl Triggers {

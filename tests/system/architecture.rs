@@ -22,6 +22,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("node", &["conduct-node"]),
+    ("tasks", &["conduct-tasks"]),
     ("shared by edges", &["conduct-backup", "conduct-listener", "conduct-image", "conduct-tls"]),
     (
         "edges",
@@ -181,6 +182,28 @@ fn pure_crates_have_no_side_effects() {
         }
     }
     assert!(wrong.is_empty(), "effects in pure crates:\n{}", wrong.join("\n"));
+}
+
+/// These run in helper processes of an instance, whose shim notices when they fail.
+const OUTSIDE_THE_DAEMON: &[&str] =
+    &["conduct-runtime/src/health.rs", "conduct-runtime/src/network/relay.rs"];
+
+#[test]
+fn the_daemon_starts_its_tasks_through_conduct_tasks() {
+    let mut wrong = Vec::new();
+    let all = dependencies();
+    let crates = all["conductd"].iter().filter(|it| *it != "conduct-tasks");
+    let folders = crates.map(|it| root().join("crates").join(it)).chain([root().join("conductd")]);
+    for file in folders.flat_map(|it| sources(&it.join("src"))) {
+        let code = std::fs::read_to_string(&file).expect("a source file is text");
+        let shipped = code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        if ["tokio::spawn", "task::spawn("].iter().any(|it| shipped.contains(it))
+            && !OUTSIDE_THE_DAEMON.iter().any(|it| file.ends_with(it))
+        {
+            wrong.push(file);
+        }
+    }
+    assert!(wrong.is_empty(), "use supervise or spawn_once instead of tokio::spawn: {wrong:#?}");
 }
 
 /// All source files below `folder` without tests.

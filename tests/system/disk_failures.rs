@@ -152,7 +152,7 @@ fn a_daemon_does_not_start_on_a_read_only_disk() {
         return;
     };
     run(Command::new("mount").args(["-o", "remount,ro"]).arg(&disk.folder)).ok();
-    run(&mut node.conductd(&["run"])).failed(78, "Read-only file system");
+    run(&mut node.conductd(&["run"])).failed(75, "Read-only file system");
 }
 
 #[test]

@@ -263,9 +263,17 @@ fn check_failed_upgrades(machines: &Machines) {
         machines
             .run(2, "sed -i /start-timeout/d /etc/conduct.conf; systemctl reload conductd")
             .ok();
-        check_goes_back(machines, 2, "exec sleep 1000", "was not healthy within 8 s");
+        check_goes_back(machines, 2, "exec sleep 1000", "the new daemon hangs");
     }
     machines.run(2, "cmp /usr/lib/real $(command -v conductd)").ok();
+    // The unit of an older version is replaced, and the watchdog has its limit again.
+    let older =
+        "sed -i /^OOMPolicy/d $(systemctl show -P FragmentPath conductd); systemctl daemon-reload";
+    machines.run(2, &format!("{older}; systemctl reload conductd")).ok();
+    eventually("the unit is that of this version", || {
+        let found = ["OOMPolicy", "WatchdogUSec"].map(|name| property(machines, 2, name));
+        holds(found == ["continue", "10s"], found)
+    });
     wait_for_members(machines, 1, 3);
 }
 

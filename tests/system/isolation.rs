@@ -169,7 +169,7 @@ fn where_isolation_is_impossible_the_daemon_says_why_and_starts_only_with_consen
     };
     conductd(&["init"]).ok();
     let why = "instances cannot be isolated: could not create namespaces";
-    conductd(&["run"]).failed(78, why);
+    conductd(&["run"]).failed(75, why);
     let doctor = conductd(&["doctor"]);
     assert!(doctor.code == 1 && doctor.stdout.contains(why), "{doctor:?}");
     let doctor = conductd(&["doctor", "-Dconduct.isolation.mode=auto"]);

@@ -25,6 +25,7 @@ mod connection_limits;
 mod console;
 mod containers;
 mod crash_points;
+mod daemon_health;
 mod daemon_restarts;
 mod databases;
 mod disk_failures;

@@ -19,8 +19,8 @@ fn a_daemon_that_cannot_start_exits_with_the_reason() {
         ["-Dconduct.control.port=0", "-Dconduct.status.port=0", "-Dconduct.locator.port=0"];
     let start =
         |cluster: &Cluster, settings: &[&str]| run(cluster[0].conductd(&["run"]).args(settings));
-    start(&cluster, &other_ports).failed(78, "another daemon uses");
-    start(&cluster, &[]).failed(78, "for the control API");
+    start(&cluster, &other_ports).failed(75, "another daemon uses");
+    start(&cluster, &[]).failed(75, "for the control API");
     start(&cluster, &["-Dconduct.control.ip=192.0.2.1"]).failed(78, "only a loopback address");
     let folder = format!("-Dconduct.state-dir={}", cluster.folder().join("new").display());
     start(&cluster, &[&other_ports[..], &[&folder]].concat()).failed(78, "conductd init");

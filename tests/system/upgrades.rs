@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Bundle, Cluster, Load, Node, Ran, eventually, holds, previous, program, run, runs_long_tests,
+    Bundle, Cluster, Load, Node, Ran, eventually, holds, is_alive, previous, program, run,
+    runs_long_tests, within,
 };
 use serde_json::Value;
 
@@ -47,7 +48,7 @@ fn release(folder: &Path, key: &str) -> PathBuf {
     let script = format!(
         "mkdir -p v9.0.0 conduct-9.0.0/bin
          mv new conduct-9.0.0/bin/conductd
-         echo new > conduct-9.0.0/bin/bndl
+         echo new | tee conduct-9.0.0/bin/bndl > conduct-9.0.0/bin/conduct-added
          tar -c conduct-9.0.0 | gzip -1 > v9.0.0/conduct-9.0.0-linux-$(uname -m).tar.gz
          cd v9.0.0
          sha256sum *.gz > SHA256SUMS
@@ -138,7 +139,9 @@ fn the_previous_release_is_upgraded_under_load_without_a_failed_request_or_a_res
 
     upgrade(&cluster[0], &cluster[1].ip().to_string(), &release).ok();
     check_builds(&cluster, &[&old, &new, &old, &old]);
-    assert_eq!(fs::read_to_string(companion).unwrap(), "new\n");
+    for file in [companion.with_file_name("conduct-added"), companion] {
+        assert_eq!(fs::read_to_string(file).unwrap(), "new\n");
+    }
     // Each version changes the cluster, and the client of each version talks to the other one.
     for (through, name) in [(0, "by-old"), (1, "by-new")] {
         let other = cluster.load(through, &Bundle::ready(cluster.folder(), name, ""));
@@ -215,18 +218,123 @@ fn the_old_version_is_back_when_the_new_one_fails_at_once() {
     if have("openssl", "openssl") {
         let cases = [("exit 78", "ended with exit status: 78"), ("kill -ABRT $$", "SIGABRT")];
         check_goes_back(1, &[PATIENT], &cases);
+        if runs_long_tests() {
+            check_goes_back(3, &[], &[("exec sleep 1000", "the new daemon hangs")]);
+        }
     }
 }
 
 #[test]
-fn the_old_version_is_back_when_the_new_one_hangs() {
+fn a_slow_new_version_gets_its_time_and_the_way_back_from_its_hang_costs_no_instance() {
     if !have("openssl", "openssl") {
         return;
     }
-    let cases = [("exec sleep 1000", "was not healthy within")];
-    match runs_long_tests() {
-        true => check_goes_back(3, &[], &cases),
-        false => check_goes_back(1, &["conduct.upgrade.start-timeout=1s"], &cases),
+    let cluster = start(&program("conductd"), &[ANY], &[&[]]);
+    let (node, old) = (&cluster[0], digest(&cluster[0].program()));
+    let id = cluster.load(0, &Bundle::ready(cluster.folder(), "db", "exclusive = true"));
+    cluster.run(0, &id, 1);
+    let (instances, started_at) = (node.instances(&id).unwrap(), Instant::now());
+    let script = "timeout 7 nice -n 19 sh -c 'while :; do :; done'; exec sleep 1000";
+    upgrade(node, "--all", &broken(&cluster, script)).failed(1, "was idle for 10s");
+    assert!(started_at.elapsed() > Duration::from_secs(16), "time of work has counted as idle");
+    check_builds(&cluster, &[&old]);
+    node.wait_instances(&id, &instances);
+    eventually("the lease keeper is gone", || {
+        let children = sh(node.folder(), &format!("cat /proc/{}/task/*/children", node.pid()));
+        let names = children.split(' ').map(|it| fs::read_to_string(format!("/proc/{it}/comm")));
+        let names: Vec<String> = names.flatten().collect();
+        holds(!names.concat().contains("conduct-leases"), names)
+    });
+}
+
+#[test]
+fn a_node_keeps_its_instances_through_a_slow_upgrade_only_while_a_quorum_waits_for_it() {
+    let cuts = tempfile::NamedTempFile::new().unwrap();
+    let cut_file = format!("conduct.testing.cut-file={}", cuts.path().display());
+    let cluster = start(&program("conductd"), &[&cut_file], &[&[][..]; 3]);
+    let id = cluster.load(0, &Bundle::ready(cluster.folder(), "db", "exclusive = true"));
+    cluster.run(0, &id, 1);
+    let instance = cluster[0].instances(&id).unwrap().remove(0);
+    let number = cluster.number_of(&instance);
+    let (node, other) = (&cluster[number], &cluster[(number + 1) % 3]);
+    // The trial succeeds, and the start after it takes for ever.
+    let mark = cluster.folder().join("starts");
+    let script = format!(
+        "[ -n \"$CONDUCT_TRIAL\" ] && exec \"$real\" \"$@\"\ntouch '{}'\nexec sleep 1000",
+        mark.display()
+    );
+    fs::rename(broken(&cluster, &script), node.program()).unwrap();
+    node.signal("USR2");
+    eventually("the trial is over", || holds(mark.exists(), node.log()));
+
+    let away_since = Instant::now();
+    within(Duration::from_secs(60), "a lease and the wait for a restart have passed", || {
+        assert!(is_alive(instance.pid), "the instance has ended: {}", node.log());
+        holds(away_since.elapsed() > Duration::from_secs(17), "")
+    });
+    let down = format!("conduct_member_down{{member=\"{}\"}} 0", node.ip());
+    assert!(other.get("/metrics").unwrap().text().contains(&down));
+
+    fs::write(&cuts, format!("{}:9004", node.ip())).unwrap();
+    within(Duration::from_secs(17), "the lease ends the instance", || {
+        holds(!is_alive(instance.pid), "it runs")
+    });
+}
+
+#[test]
+fn a_node_refuses_versions_that_it_was_not_told_to_take_and_a_token_cannot_go_below_its_minimum() {
+    let own = [&[][..], &["conduct.upgrade.min-version=0.0.5"]];
+    let cluster = start(&program("conductd"), &[ANY, PATIENT], &own);
+    let file_of = |version: &str| {
+        let path = broken(&cluster, "exit 3");
+        let says = format!("#!/bin/sh\n[ \"$1\" = --version ] && exec echo conductd {version}\n");
+        fs::write(&path, says + &fs::read_to_string(&path).unwrap()).unwrap();
+        path
+    };
+    let to = |number: usize, version: &str, options: &[&str]| {
+        let mut conduct = cluster[0].conduct(&["upgrade", &cluster[number].ip().to_string()]);
+        run(conduct.args(options).arg("--to").arg(file_of(version)))
+    };
+    let all = ["--allow-downgrade", "--allow-skip", "--force"];
+    let tried = "ended with exit status: 3";
+    to(0, "0.0.9", &all).failed(5, "conduct.upgrade.min-version");
+    to(1, "0.0.4", &all).failed(5, "below 0.0.5");
+    to(1, "0.0.9", &["--force"]).failed(5, "add --allow-downgrade");
+    to(1, "99.0.0", &["--allow-downgrade"]).failed(5, "add --allow-skip");
+    to(1, "0.0.9", &all).failed(1, tried);
+    // The operator of the node can install any version, and has to say so too.
+    fs::rename(file_of("0.0.4"), cluster[1].program()).unwrap();
+    run(&mut cluster[1].conductd(&["upgrade"])).failed(78, "add --allow-downgrade");
+    run(cluster[1].conductd(&["upgrade"]).args(&all[..2])).failed(78, tried);
+}
+
+#[test]
+fn the_old_version_is_back_after_a_crash_or_a_stop_in_the_middle_of_an_upgrade() {
+    if !have("openssl", "openssl") {
+        return;
+    }
+    let mut cluster = start(&program("conductd"), &[PATIENT], &[&[]]);
+    let (old, new) =
+        (digest(&cluster[0].program()), build(&program("conductd"), cluster.folder(), "new"));
+    for signal in ["KILL", "TERM"] {
+        let node = &mut cluster[0];
+        let (copy, lines) = (new.with_extension("copy"), node.log().len());
+        fs::hard_link(&new, &copy).and_then(|()| fs::rename(copy, node.program())).unwrap();
+        // A caller that says nothing delays the stop of the old daemon.
+        let _caller = TcpStream::connect(node.control()).unwrap();
+        node.signal("USR2");
+        eventually("the upgrade has begun", || match signal {
+            "KILL" => holds(node.folder().join("programs/trial-error").exists(), "no trial"),
+            _ => holds(node.log()[lines..].contains("daemon stops"), "no handover"),
+        });
+        node.signal(signal);
+        node.wait_exit();
+        eventually("no process is left", || holds(node.processes().is_empty(), node.processes()));
+        cluster.start_node_with(0, &[]);
+        check_builds(&cluster, &[&old]);
+        let history =
+            fs::read_to_string(cluster[0].folder().join("programs/history.json")).unwrap();
+        assert!(history.contains("stopped during the upgrade"), "{history}");
     }
 }
 
@@ -290,6 +398,7 @@ fn a_node_runs_nothing_that_its_settings_do_not_accept() {
     let lie = cluster[0].request("POST", &path, &[], format!("{request}\n{script}").as_bytes());
     assert!(lie.unwrap().text().contains("does not have the checksum"));
     assert!(!mark.exists(), "a refused program has run");
+    assert_eq!(sh(cluster[0].folder(), "find programs/new -type f"), "", "a refused file is kept");
 
     let address = (cluster[0].ip(), 8099);
     let mut server = Command::new("python3");

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{
-    NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource, UpgradeState,
+    AllowedVersions, NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource,
+    UpgradeState,
 };
 use conduct_client::{ByteCounter, ReleaseKey, download, file_digest, public_url};
 use conduct_terminal::seconds;
@@ -47,8 +48,14 @@ pub(crate) struct Args {
     /// Also nodes that run this program already; they read their settings again
     #[arg(long)]
     force: bool,
+    /// Also a version below the running one, down to conduct.upgrade.min-version of each node
+    #[arg(long)]
+    allow_downgrade: bool,
+    /// Also a version that is more than one minor version away
+    #[arg(long)]
+    allow_skip: bool,
     /// Seconds to wait until a node is healthy again
-    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     wait_timeout: u32,
 }
 
@@ -66,7 +73,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     for node in &nodes {
         deliveries.push(releases.delivery(args, node, session).await?);
     }
-    let mut upgraded: Vec<&NodeVersion> = Vec::new();
+    let mut upgraded: Vec<(&NodeVersion, String)> = Vec::new();
     for (node, delivery) in nodes.iter().zip(deliveries) {
         let started_at = Instant::now();
         let outcome = match delivery {
@@ -86,7 +93,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             let document = json!({"id": node.id, "host": node.host, "upgrade": upgrade});
             session.show_next(&line, &document)?;
         }
-        upgraded.extend(upgrade.filter(|it| it.from != it.to).map(|_| node));
+        upgraded.extend(
+            upgrade.filter(|it| it.from != it.to).map(|it| (node, options_back(args, &it))),
+        );
     }
     match way_back(&upgraded, args.all && upgraded.len() == nodes.len(), session) {
         Some(command) => session.hint(format_args!("To go back: {command}")),
@@ -144,7 +153,8 @@ async fn upgrade(
         // A node that was upgraded before may have failed since.
         healthy_nodes(args, &format!("stopped before {host}"), session).await?;
     }
-    let request = UpgradeRequest { source: delivery.source, force: args.force };
+    let allow = AllowedVersions { downgrade: args.allow_downgrade, skip: args.allow_skip };
+    let request = UpgradeRequest { source: delivery.source, force: args.force, allow };
     let counter = ByteCounter::default();
     let sending = client.upgrade(&node.id, &request, delivery.file.as_deref(), &counter);
     let progress = session.output.progress(format!("{host}  sending"), Some(request.file_bytes()));
@@ -181,7 +191,7 @@ async fn upgrade(
         let (problem, limit) = (plain(&problem), args.wait_timeout);
         if Instant::now() > deadline {
             let message = format!("{host} is not healthy after {limit} s: {problem}");
-            let back = session.command(&format!("upgrade {host} --to {}", build(&node.running)));
+            let back = session.command(&format!("upgrade {host} {}", options_back(args, &begun)));
             return Err(failure
                 .iter()
                 .fold(Failure::new(Exit::Timeout, message), Failure::detail)
@@ -195,7 +205,7 @@ async fn upgrade(
 }
 
 /// Adds to the failure of one node what has become of the others.
-fn stopped(error: Error, upgraded: &[&NodeVersion], session: &Session<'_>) -> Failure {
+fn stopped(error: Error, upgraded: &[(&NodeVersion, String)], session: &Session<'_>) -> Failure {
     let failure = session.explain(error);
     match way_back(upgraded, false, session) {
         Some(command) => failure
@@ -205,15 +215,27 @@ fn stopped(error: Error, upgraded: &[&NodeVersion], session: &Session<'_>) -> Fa
     }
 }
 
+/// The options that undo an upgrade.
+fn options_back(args: &Args, upgrade: &Upgrade) -> String {
+    let is_other = upgrade.from.version != upgrade.to.version;
+    let downgrade = if is_other { " --allow-downgrade" } else { "" };
+    let skip = if is_other && args.allow_skip { " --allow-skip" } else { "" };
+    format!("--to {}{downgrade}{skip}", build(&upgrade.from))
+}
+
 /// The commands that give upgraded nodes the programs that they had.
-fn way_back(upgraded: &[&NodeVersion], is_all: bool, session: &Session<'_>) -> Option<String> {
+fn way_back(
+    upgraded: &[(&NodeVersion, String)],
+    is_all: bool,
+    session: &Session<'_>,
+) -> Option<String> {
     let mut hosts: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for node in upgraded {
-        hosts.entry(build(&node.running)).or_default().push(plain(&node.host));
+    for (node, options) in upgraded {
+        hosts.entry(options.clone()).or_default().push(plain(&node.host));
     }
-    let command = |(build, own): (&String, &Vec<String>)| {
+    let command = |(options, own): (&String, &Vec<String>)| {
         let nodes = if is_all && hosts.len() == 1 { "--all".to_owned() } else { own.join(" ") };
-        session.command(&format!("upgrade {nodes} --to {build}"))
+        session.command(&format!("upgrade {nodes} {options}"))
     };
     let commands: Vec<String> = hosts.iter().map(command).collect();
     (!commands.is_empty()).then(|| commands.join(" && "))

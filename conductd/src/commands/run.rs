@@ -1,7 +1,7 @@
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use anyhow::Context;
 use conduct_api::{Login, SavedAuthority};
@@ -9,16 +9,13 @@ use conduct_http::{EventStore, History, NodeHandle, Services};
 use conduct_net::{JoinHandler, Net};
 use conduct_node::{ArchiveEvent, Config};
 use conduct_runtime::{Runtime, ServiceListener};
+use conduct_tasks::supervise;
 use futures_util::FutureExt as _;
 use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, Handle};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::writer::MakeWriterExt as _;
-use tracing_subscriber::layer::SubscriberExt as _;
-use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::addresses::wait_for_addresses;
 use crate::archives::Archives;
@@ -26,34 +23,37 @@ use crate::audit::Audit;
 use crate::audit_files::AuditFiles;
 use crate::client_program::ClientProgram;
 use crate::clock::Alarm;
-use crate::diagnostics::{DaemonLog, Diagnostics};
+use crate::diagnostics::Diagnostics;
 use crate::forwarding::{Forwarder, Progress};
 use crate::identity::{self, Keys, Renewal, ServerIdentity, Signer};
 use crate::joining::{BootstrapPermit, RefusedTries, TokenHandler, Tokens, read_seeds};
 use crate::node_loop::{EffectHandlers, Ended, Inputs, NodeLoop, StartedNode};
 use crate::peer_server::{PeerHandler, StreamHandler};
 use crate::peers::AnyNode;
-use crate::process::{Heartbeat, Signals, StopReason, notify_service_manager};
+use crate::process::{EXIT_CONFIG, Heartbeat, Signals, StopReason, notify_service_manager};
 use crate::records::Records;
 use crate::runtime::InstanceSignals;
 use crate::secrets::{Decrypter, Secrets};
 use crate::servers::{Servers, Sockets};
 use crate::service_addresses::ServiceAddresses;
 use crate::settings::SettingsArgs;
-use crate::settings::{LogFormat, Settings, Sources};
+use crate::settings::{Settings, Sources};
 use crate::snapshots::{AnySnapshots, Restic, SnapshotSettings, Snapshots};
 use crate::state_dir::{Reserve, StateDir, mark_left, refuse_left};
 use crate::state_snapshots::StateSnapshots;
 use crate::trace::Trace;
 use crate::transfers::Transfers;
-use crate::upgrades::{Handover, Upgrades};
+use crate::upgrades::{Handover, Upgrades, go_back_after_crash, report_error};
 use crate::{
-    autoscaling, cuts, dns, event_copies, first_login, notifiers, process, runtime, triggers,
+    autoscaling, cuts, dns, event_copies, first_login, log, notifiers, process, runtime, triggers,
 };
 
 /// Service managers start the daemon again.
 const EXIT_PANICKED: u8 = 70;
-const EXIT_NO_ADDRESS: u8 = 75;
+const EXIT_TRY_AGAIN: u8 = 75;
+
+/// systemd starts a daemon again at once, which is right after a crash and floods the log otherwise.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// Events that wait for the node. When the queue is full, senders wait; datagrams are dropped.
 const NET_EVENTS_MAX: usize = 4096;
@@ -67,6 +67,11 @@ pub(crate) struct Args {
     trace: Option<PathBuf>,
 }
 
+/// An error that lasts until a person acts. Each other error may pass, as a busy port or a full disk does.
+#[derive(Debug, thiserror::Error)]
+#[error("{0:#}")]
+struct Lasting(anyhow::Error);
+
 pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
     let (options, handover) = (settings, Handover::received());
     let sources = match &handover {
@@ -75,23 +80,47 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
     };
     let effective = sources.read()?;
     let settings = effective.settings()?;
-    start_log(&settings);
-    if let Some(code) = handover.as_ref().map(Handover::carry_out).transpose()?.flatten() {
+    let _log = log::start(&settings)?;
+    let ended = run_daemon(args, options, &settings, effective.listing()?, handover.as_ref());
+    Ok(ended.unwrap_or_else(|error| {
+        report_error(&error);
+        log::write_last_error(&error);
+        if error.is::<Lasting>() {
+            return ExitCode::from(EXIT_CONFIG);
+        }
+        if std::env::var_os("NOTIFY_SOCKET").is_some() {
+            std::thread::sleep(RETRY_PAUSE);
+        }
+        ExitCode::from(EXIT_TRY_AGAIN)
+    }))
+}
+
+fn run_daemon(
+    args: &Args,
+    options: &SettingsArgs,
+    settings: &Settings,
+    listing: String,
+    handover: Option<&Handover>,
+) -> anyhow::Result<ExitCode> {
+    if let Some(code) = handover.map(Handover::carry_out).transpose()?.flatten() {
         return Ok(code);
     }
     process::forbid_core_dumps().context("could not switch off core dumps")?;
-    refuse_left(&settings.state_dir)?;
+    refuse_left(&settings.state_dir).map_err(Lasting)?;
     // Later the file may have been replaced, and the kernel would call it deleted.
     let program = std::env::current_exe().context("this program has no path")?;
-    let installed = handover.as_ref().map_or(&*program, Handover::program);
-    let upgrades = Upgrades::new(installed, &settings, effective.listing()?, options);
-    if !wait_for_addresses(&settings) {
-        return Ok(ExitCode::from(EXIT_NO_ADDRESS));
+    if handover.is_none() {
+        go_back_after_crash(&program, settings)?;
+    }
+    let installed = handover.map_or(&*program, Handover::program);
+    let upgrades = Upgrades::new(installed, settings, listing, options);
+    if !wait_for_addresses(settings) {
+        return Ok(ExitCode::from(EXIT_TRY_AGAIN));
     }
     // A port that is in use ends the daemon before it touches anything else.
-    let sockets = Sockets::open(&settings)?;
+    let sockets = Sockets::open(settings)?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let node = run_node(&settings, &upgrades, args.trace.as_deref(), &sockets, &program);
+    let node = run_node(settings, &upgrades, args.trace.as_deref(), &sockets, &program);
     let (ended, reason) = runtime.block_on(node)?;
     runtime.shutdown_background();
     if (&ended, reason) == (&Ended::Stopped, StopReason::Upgrade) {
@@ -107,36 +136,11 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
             mark_left(&settings.state_dir)?;
             Ok(ExitCode::SUCCESS)
         }
-        Ended::Refused(reason) => anyhow::bail!("the cluster does not accept this node: {reason}"),
+        Ended::Refused(reason) => {
+            Err(Lasting(anyhow::anyhow!("the cluster does not accept this node: {reason}")).into())
+        }
         Ended::Panicked => Ok(ExitCode::from(EXIT_PANICKED)),
     }
-}
-
-fn start_log(settings: &Settings) {
-    let level = settings.log_level;
-    // Dependencies log warnings only. The target `audit` says who changed what, at any level.
-    let filter = EnvFilter::new(format!(
-        "warn,conductd={level},conduct_node={level},conduct_net={level},conduct_runtime={level},\
-         conduct_http={level},cluster={level},audit=info"
-    ));
-    let is_terminal = std::io::stderr().is_terminal();
-    let is_human = settings.log_format == LogFormat::Human
-        || settings.log_format == LogFormat::Auto && is_terminal;
-    let human = tracing_subscriber::fmt::layer()
-        .with_ansi(is_terminal)
-        .with_target(false)
-        .with_writer(std::io::stderr);
-    let json = tracing_subscriber::fmt::layer()
-        .json()
-        .flatten_event(true)
-        .with_current_span(false)
-        .with_ansi(false);
-    let writers = std::io::stderr.with_filter(move |_| !is_human).and(|| DaemonLog);
-    tracing_subscriber::registry()
-        .with(filter)
-        .with(is_human.then_some(human))
-        .with(json.with_writer(writers))
-        .init();
 }
 
 /// Starts everything, runs until the node or a signal ends it, and stops in the opposite order.
@@ -158,8 +162,10 @@ async fn run_node(
     upgrades.tidy();
     let keys = Keys::of(state_dir.path());
     let (identity, authority) =
-        identity::load(&keys, settings.certificate_life, &settings.certificate_names())?;
-    let secrets_key = keys.secrets_key()?.filter(|_| settings.duty.is_core());
+        identity::load(&keys, settings.certificate_life, &settings.certificate_names())
+            .map_err(Lasting)?;
+    let secrets_key =
+        keys.secrets_key().map_err(|it| Lasting(it.into()))?.filter(|_| settings.duty.is_core());
     let own = identity.node();
     let trace = trace.map(|file| Trace::open(file, own)).transpose()?;
     let archives = Archives::open(&state_dir, settings.archive_bytes_max)?;
@@ -191,7 +197,10 @@ async fn run_node(
     let host = settings.cluster_address().ip();
     let audit = Audit::new(audit_files, handle.clone(), host, settings.duty);
     if may_bootstrap {
-        tokio::spawn(BootstrapPermit::of(state_dir.path()).remove_after_use(views.clone()));
+        let state = (state_dir.path().to_owned(), views.clone());
+        supervise("bootstrap", state, |(it, views)| {
+            BootstrapPermit::of(&it).remove_after_use(views)
+        });
     } else if !has_seeds && views.borrow().voters.is_empty() {
         tracing::error!(
             "this node has the keys of an existing cluster, knows none of its members, and waits for \
@@ -253,6 +262,7 @@ async fn run_node(
     }
     audit.connect(net.clone());
     let mut registry = Registry::default();
+    log::register(&mut registry);
     let (server_identity, server) = ServerIdentity::new(&identity)?;
     let names = settings.certificate_names();
     let saved_authority = authority.as_ref().map(|authority| SavedAuthority {
@@ -260,7 +270,8 @@ async fn run_node(
         key_pem: authority.key_pem(),
     });
     let renewal = Renewal { keys, names, server, net: net.clone(), authority, views };
-    tokio::spawn(renewal.run(identity, identity::end_gauge(&mut registry)));
+    let state = (renewal, identity, identity::end_gauge(&mut registry));
+    supervise("certificate-renewal", state, |(it, identity, end)| it.run(identity, end));
 
     // Instances.
     let (runtime_events, runtime_inputs) = mpsc::channel(EVENTS_MAX);
@@ -290,20 +301,21 @@ async fn run_node(
         &mut registry,
     );
     started_snapshots.get_or_init(|| Arc::clone(&snapshots));
-    tokio::spawn(secrets.keep_current(runtime.clone()));
-    tokio::spawn(transfers.clone().verify_regularly());
+    supervise("secrets", (secrets, runtime.clone()), |(it, runtime)| it.keep_current(runtime));
+    supervise("archive-checks", transfers.clone(), Transfers::verify_regularly);
 
     // Services by their names.
     let relays = ServiceListener::open(state_dir.path())
         .context("could not open the socket for service addresses")?;
     let addresses = ServiceAddresses::start(relays, handle.clone(), net.clone(), runtime.clone())?;
     let streams = StreamHandler {
+        node: handle.clone(),
         addresses,
         runtime: runtime.clone(),
         snapshots: Arc::clone(&snapshots),
         upgrades: Arc::clone(upgrades),
     };
-    tokio::spawn(streams.run(net.clone()));
+    supervise("peer-streams", (streams, net.clone()), |(it, net)| it.run(net));
     // The cluster does not need this server, so a port in use must not fail an upgrade.
     if let Err(error) = dns::start(settings.dns_address(), handle.clone()).await {
         tracing::error!(address = %settings.dns_address(), %error, "could not start the DNS server; change conduct.dns.port");
@@ -345,9 +357,11 @@ async fn run_node(
     });
     let state_snapshots = StateSnapshots::of(state_dir.path());
     if settings.duty.is_core() {
-        tokio::spawn(state_snapshots.clone().run(handle.clone()));
+        let state = (state_snapshots.clone(), handle.clone());
+        supervise("state-snapshots", state, |(it, node)| it.run(node));
     }
-    tokio::spawn(autoscaling::report_load(handle.clone(), runtime.clone()));
+    let state = (handle.clone(), runtime.clone());
+    supervise("autoscaling", state, |(node, runtime)| autoscaling::report_load(node, runtime));
     // A certificate from files is for a name, and of an authority that the machine trusts.
     let name = settings.control_names.first().filter(|_| !settings.control_tls.is_empty());
     let login = Login {
@@ -360,11 +374,13 @@ async fn run_node(
     };
     let client = ClientProgram::beside(program, login);
     if let Some(key) = &secrets_key {
-        tokio::spawn(triggers::run(handle.clone(), key.clone(), client.clone()));
-        tokio::spawn(notifiers::run(handle.clone(), key.clone()));
+        let state = (handle.clone(), key.clone(), client.clone());
+        supervise("triggers", state, |(node, key, client)| triggers::run(node, key, client));
+        supervise("notifiers", (handle.clone(), key.clone()), |(it, key)| notifiers::run(it, key));
     }
-    tokio::spawn(Arc::clone(&events).keep_writing());
-    tokio::spawn(event_copies::run(Arc::clone(&events), handle.clone(), net.clone()));
+    supervise("event-store", Arc::clone(&events), EventStore::keep_writing);
+    let state = (Arc::clone(&events), handle.clone(), net.clone());
+    supervise("event-copies", state, |(events, node, net)| event_copies::run(events, node, net));
     progress.register(&mut registry);
     let services = Services {
         node: handle.clone(),
@@ -388,7 +404,7 @@ async fn run_node(
     let servers = Servers::start(settings, sockets, services, server_identity, audit.clone())?;
     http.send_replace(Some(servers.http()));
     let forwarder = Forwarder {
-        node: handle,
+        node: handle.clone(),
         net: net.clone(),
         key: secrets_key,
         events: Arc::clone(&events),
@@ -398,10 +414,10 @@ async fn run_node(
         folder: state_dir.path().join("log-targets"),
         spool_bytes_max: settings.spool_bytes_max,
     };
-    tokio::spawn(forwarder.run());
+    supervise("log-targets", forwarder, Forwarder::run);
     process::start_watchdog(heartbeat)?;
     let mut running = loop_runtime.spawn(node.run(inputs));
-    notify_service_manager("READY=1");
+    process::notify_ready();
 
     let stop_reason = async {
         tokio::select! {
@@ -413,10 +429,10 @@ async fn run_node(
         ended = &mut running => (ended, StopReason::Stop),
         reason = stop_reason => {
             tracing::info!(?reason, "daemon stops, instances go on");
-            notify_service_manager(match reason {
-                StopReason::Stop => "STOPPING=1",
-                StopReason::Upgrade => "RELOADING=1",
-            });
+            match reason {
+                StopReason::Stop => notify_service_manager("STOPPING=1"),
+                StopReason::Upgrade => upgrades.begin(&handle),
+            }
             servers.stop().await;
             shutdown.cancel();
             (running.await, reason)
@@ -431,7 +447,7 @@ async fn run_node(
     drop(state_dir);
     // The next program in this process would never learn of a signal that has come meanwhile.
     let reason = signals.stop().now_or_never().map_or(reason, |()| StopReason::Stop);
-    Ok((ended.context("the loop of the node panicked")?, reason))
+    Ok((ended.unwrap_or(Ended::Panicked), reason))
 }
 
 /// The node has a thread of its own, which also handles packets: probes are answered without a change

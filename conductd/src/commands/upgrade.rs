@@ -4,25 +4,32 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use conduct_api::{Upgrade, UpgradeState};
+use conduct_api::{AllowedVersions, Upgrade, UpgradeState};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::process::stdout;
 use crate::settings::SettingsArgs;
-use crate::state_dir::daemon_pid;
+use crate::state_dir::{as_owner, daemon_pid};
 use crate::upgrades::{ALIVE, ProgramFolder, answers};
 
 /// For the checks and the stops of an upgrade, without its starts.
-const TIME_MAX: Duration = Duration::from_secs(60);
+const TIME_MAX: Duration = Duration::from_secs(300);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Let the running daemon use the program and the settings on the disk; instances and callers notice
 /// nothing
 #[derive(clap::Args)]
-pub(crate) struct Args {}
+pub(crate) struct Args {
+    /// Also if the program has a version below the running one
+    #[arg(long)]
+    allow_downgrade: bool,
+    /// Also if the program is more than one minor version away
+    #[arg(long)]
+    allow_skip: bool,
+}
 
-pub(crate) fn run(settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
     let settings = settings.read()?;
     let state_dir = &settings.state_dir;
     let folder = state_dir.display();
@@ -33,6 +40,8 @@ pub(crate) fn run(settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
         before.as_ref().is_none_or(|it| it.state != UpgradeState::Running),
         "another upgrade is running; try again in a moment"
     );
+    let allowed = AllowedVersions { downgrade: args.allow_downgrade, skip: args.allow_skip };
+    as_owner(state_dir, || ProgramFolder::of(state_dir).put_allowed(allowed))?;
     kill(Pid::from_raw(pid as i32), Signal::SIGUSR2)
         .with_context(|| format!("could not signal daemon {pid}"))?;
     let time_max = TIME_MAX + 3 * settings.upgrade_start_timeout;

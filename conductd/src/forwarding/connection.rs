@@ -88,7 +88,11 @@ impl Connection {
                     self.send_syslog(formats::syslog(records)),
                 )
                 .await;
-                return sent.context("the server has not read the records in time")?.map(|()| None);
+                return sent
+                    .with_context(|| {
+                        format!("the server has not read the records within {ANSWER_TIME_MAX:?}")
+                    })?
+                    .map(|()| None);
             }
             LogProtocol::Elasticsearch => {
                 ("/_bulk", "application/x-ndjson", formats::elasticsearch(records))

@@ -25,6 +25,7 @@ use conduct_model::{BundleId, RequestId};
 use conduct_net::Net;
 use conduct_node::{Duty, EventKind, Secret, Status, View};
 use conduct_runtime::{Spool, SpoolBatch, SpoolSettings};
+use conduct_tasks::supervise;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -47,6 +48,7 @@ const PROBLEM_TIME_MAX: Duration = Duration::from_secs(45);
 const BATCH_EVENTS_MAX: usize = 256;
 const BATCH_SPANS_MAX: usize = 1_024;
 
+#[derive(Clone)]
 pub(crate) struct Forwarder {
     pub(crate) node: NodeHandle,
     pub(crate) net: Net,
@@ -64,7 +66,9 @@ pub(crate) struct Forwarder {
 impl Forwarder {
     /// Runs a task for each target, until the daemon stops.
     pub(crate) async fn run(self) {
-        tokio::spawn(spans::record(self.node.clone(), Arc::clone(&self.tracer)));
+        let state = (self.node.clone(), Arc::clone(&self.tracer));
+        let spans = supervise("spans", state, |(node, tracer)| spans::record(node, tracer));
+        let _spans = AbortOnDropHandle::new(spans);
         let (forwarder, mut tasks, mut cleaned) = (Arc::new(self), BTreeMap::new(), None);
         let mut views = forwarder.node.views();
         loop {
@@ -82,7 +86,10 @@ impl Forwarder {
                     target: target.clone(),
                 };
                 tasks.entry(name.clone()).or_insert_with(|| {
-                    (versions(name), AbortOnDropHandle::new(tokio::spawn(task.run())))
+                    (
+                        versions(name),
+                        AbortOnDropHandle::new(supervise("log-target", task, Task::run)),
+                    )
                 });
             }
             let traced = targets
@@ -141,6 +148,7 @@ pub(crate) fn access_of(
 }
 
 /// Forwards to one target.
+#[derive(Clone)]
 struct Task {
     forwarder: Arc<Forwarder>,
     name: String,

@@ -14,6 +14,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use conduct_listener::{HttpSettings, Listener, WhenFull, serve_http};
 use conduct_model::Digest;
+use conduct_tasks::spawn_once;
 use futures_util::TryStreamExt as _;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
@@ -81,10 +82,15 @@ impl Gateway {
             tasks: TaskTracker::new(),
             shutdown: shutdown.clone(),
         };
-        tokio::spawn(listener.run(move |socket, _| {
-            let handler = Arc::clone(&handler);
-            serve_http(socket, &HTTP, shutdown.clone(), move |it| Arc::clone(&handler).handle(it))
-        }));
+        spawn_once(
+            "snapshot-gateway",
+            listener.run(move |socket, _| {
+                let handler = Arc::clone(&handler);
+                serve_http(socket, &HTTP, shutdown.clone(), move |it| {
+                    Arc::clone(&handler).handle(it)
+                })
+            }),
+        );
         Ok(Gateway { url, failures, _running: running })
     }
 }

@@ -29,6 +29,7 @@ use conduct_node::{
     BundleView, Command, Duty, InstanceState, RemovedVolume, Status, View, VolumeView,
 };
 use conduct_runtime::Runtime;
+use conduct_tasks::{spawn_once, supervise};
 use futures_util::future::{BoxFuture, try_join_all};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -36,8 +37,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::clock;
 use crate::peers::{StreamRequest, open_stream};
@@ -120,8 +121,8 @@ impl Snapshots {
         registry.register("failures", help, snapshots.failures.clone());
         let help = "Age of the newest good snapshot of each volume on this node";
         registry.register_with_unit("age", help, Unit::Seconds, snapshots.ages.clone());
-        tokio::spawn(Arc::clone(&snapshots).follow_volumes());
-        tokio::spawn(Arc::clone(&snapshots).expire_removed());
+        supervise("snapshot-volumes", Arc::clone(&snapshots), Snapshots::follow_volumes);
+        supervise("snapshot-expiry", Arc::clone(&snapshots), Snapshots::expire_removed);
         snapshots
     }
 
@@ -143,7 +144,8 @@ impl Snapshots {
         mut caller: impl AsyncWrite + Unpin,
     ) -> anyhow::Result<()> {
         let (progress, latest) = watch::channel(SnapshotProgress::default());
-        let mut taking = tokio::spawn(async move { self.take(&volume, reason, &progress).await });
+        let mut taking =
+            spawn_once("snapshot", async move { self.take(&volume, reason, &progress).await });
         loop {
             let event = match timeout(PROGRESS_INTERVAL, &mut taking).await {
                 Ok(ended) => ended?.map_or_else(SnapshotEvent::Failed, SnapshotEvent::Done),
@@ -237,17 +239,18 @@ impl Snapshots {
 
     /// Runs a task for each volume of this node.
     async fn follow_volumes(self: Arc<Self>) {
-        let mut tasks: BTreeMap<VolumeCopy, JoinHandle<()>> = BTreeMap::new();
+        let mut tasks: BTreeMap<VolumeCopy, AbortOnDropHandle<()>> = BTreeMap::new();
         loop {
             sleep(SCHEDULE_CHECK_INTERVAL).await;
             let view = self.view();
             tasks.retain(|_, task| !task.is_finished());
             for copy in view.volumes.keys().filter_map(|volume| own_copy(&view, volume)) {
                 if view.quarantine.is_none() && tasks.keys().all(|it| it.volume != copy.volume) {
-                    tasks.insert(
-                        copy.clone(),
-                        tokio::spawn(Arc::clone(&self).follow_schedule(copy)),
-                    );
+                    let state = (Arc::clone(&self), copy.clone());
+                    let task = supervise("snapshot-schedule", state, |(it, copy)| {
+                        it.follow_schedule(copy)
+                    });
+                    tasks.insert(copy, AbortOnDropHandle::new(task));
                 }
             }
             for (volume, state) in self.volumes().iter() {
@@ -435,7 +438,7 @@ impl SnapshotStore for AnySnapshots {
                 );
             }
             let (near, far) = tokio::io::duplex(4096);
-            tokio::spawn(Arc::clone(&self.0).serve_request(volume, reason, far));
+            spawn_once("snapshot", Arc::clone(&self.0).serve_request(volume, reason, far));
             Ok(Box::new(near) as _)
         })
     }

@@ -17,6 +17,7 @@ use conduct_http::{SessionStream, host_of};
 use conduct_model::{Digest, NodeKey, VolumeId};
 use conduct_net::Net;
 use conduct_node::{Status, View};
+use conduct_tasks::spawn_once;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{Stream, StreamExt as _, stream};
 use serde::de::DeserializeOwned;
@@ -291,7 +292,7 @@ impl Nodes {
             return Ok(Box::new(open_stream(&self.net, node, &request).await?));
         }
         let ((near, far), folder) = (tokio::io::duplex(PIECE_BYTES), self.folder.clone());
-        tokio::spawn(async move {
+        spawn_once("snapshot-replica", async move {
             if let Err(error) = serve(&folder, &volume, request, far).await {
                 tracing::debug!(%volume, %error, "request for a replica ended early");
             }
@@ -313,7 +314,9 @@ impl Nodes {
         node: NodeKey,
         work: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<T> {
-        let done = timeout(REQUEST_TIME_MAX, Box::pin(work)).await.context("it does not answer");
+        let done = timeout(REQUEST_TIME_MAX, Box::pin(work))
+            .await
+            .with_context(|| format!("it does not answer within {REQUEST_TIME_MAX:?}"));
         done.flatten().with_context(|| {
             format!("could not use the snapshots on {}", host_of(&self.view, node))
         })

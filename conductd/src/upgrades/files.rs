@@ -2,23 +2,25 @@
 //! its names and formats only grow.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Read, Seek};
+use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use conduct_api::{Program, Upgrade, UpgradeFile, UpgradeState};
+use conduct_api::{AllowedVersions, Program, Upgrade, UpgradeFile, UpgradeState};
+use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
-use crate::state_dir::{create_folder, replace_file, sync_folder};
+use crate::state_dir::{create_folder, open_file, replace_file, sync_folder};
 
 /// The program of this process, also after its file was replaced.
 pub(super) const RUNNING: &str = "/proc/self/exe";
 
 const DAEMON: &str = "conductd";
-/// The other programs of a release. They are replaced where they are installed beside the daemon.
-const COMPANIONS: [&str; 6] =
-    ["conduct", "bndl", "shazar", "sandbox", "conduct-logstore", "conduct-visualizer"];
+/// Programs in one release, with the daemon.
+const PROGRAMS_MAX: usize = 64;
+/// Beside the folder of the programs: the files that `install.sh --uninstall` removes.
+const INSTALLED_FILES: &str = "../share/conduct/installed-files";
 const PROGRAM_MODE: u32 = 0o755;
 const GZIP_START: [u8; 2] = [0x1f, 0x8b];
 
@@ -63,7 +65,29 @@ impl ProgramFolder {
     }
 
     pub(super) fn new_daemon(&self) -> PathBuf {
-        self.0.join("new").join(DAEMON)
+        self.new_programs().join(DAEMON)
+    }
+
+    fn new_programs(&self) -> PathBuf {
+        self.0.join("new/bin")
+    }
+
+    /// The supervisor of a trial holds this lock. `None` if another process has it.
+    pub(super) fn lock_trial(&self) -> anyhow::Result<Option<Flock<File>>> {
+        let file = open_file(&self.0.join("trial.lock"))?;
+        Ok(Flock::lock(file, FlockArg::LockExclusiveNonblock).ok())
+    }
+
+    /// Tells the daemon what `conductd upgrade` allows. A signal has no room for that.
+    pub(crate) fn put_allowed(&self, allowed: AllowedVersions) -> anyhow::Result<()> {
+        create_folder(&self.0)?;
+        Ok(replace_file(&self.0.join("allowed.json"), &serde_json::to_string(&allowed)?)?)
+    }
+
+    pub(super) fn take_allowed(&self) -> AllowedVersions {
+        let path = self.0.join("allowed.json");
+        let bytes = fs::read(&path).and_then(|bytes| fs::remove_file(&path).map(|()| bytes));
+        bytes.ok().and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default()
     }
 
     pub(crate) fn history(&self) -> anyhow::Result<History> {
@@ -98,7 +122,7 @@ impl ProgramFolder {
             fs::remove_dir_all(&folder)
                 .with_context(|| format!("could not remove {}", folder.display()))?;
         }
-        Ok(create_folder(&folder)?)
+        Ok(create_folder(&self.new_programs())?)
     }
 
     /// Takes the programs out of the download, which is a release archive or the daemon itself.
@@ -112,28 +136,43 @@ impl ProgramFolder {
         }
         file.rewind()?;
         let content = flate2::read::GzDecoder::new(file).take(2 * UpgradeFile::BYTES_MAX);
+        let mut count = 0;
         for entry in tar::Archive::new(content).entries()? {
             let mut entry = entry.context("the archive is damaged")?;
             let path = entry.path()?.into_owned();
-            // The name in the archive is only compared, so no entry can leave the folder.
-            let mut names = COMPANIONS.into_iter().chain([DAEMON]);
-            let name = names.find(|name| path.ends_with(Path::new("bin").join(name)));
+            // Only the last part of the path is used, so no entry can leave the folder.
+            let name = path.file_name().filter(|name| path.ends_with(Path::new("bin").join(name)));
             if let Some(name) = name.filter(|_| entry.header().entry_type().is_file()) {
-                let mut program = File::create(self.0.join("new").join(name))?;
+                count += 1;
+                anyhow::ensure!(
+                    count <= PROGRAMS_MAX,
+                    "the archive has more than {PROGRAMS_MAX} programs"
+                );
+                let mut program = File::create(self.new_programs().join(name))?;
                 io::copy(&mut entry, &mut program).context("could not unpack the archive")?;
                 program.set_permissions(Permissions::from_mode(PROGRAM_MODE))?;
+                // A start after a power loss may install it.
+                program.sync_all()?;
             }
         }
         anyhow::ensure!(self.new_daemon().exists(), "the archive contains no bin/{DAEMON}");
-        Ok(())
+        Ok(sync_folder(&self.new_programs())?)
     }
 
+    /// Installs the other programs of the release beside the daemon, also those that are new in it.
     pub(super) fn install_companions(&self, daemon: &Path) -> anyhow::Result<()> {
-        for name in COMPANIONS {
-            let (new, installed) = (self.0.join("new").join(name), daemon.with_file_name(name));
-            if new.exists() && installed.exists() {
-                install(&new, &installed)?;
+        let programs = match fs::read_dir(self.new_programs()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            listed => listed?.collect::<io::Result<Vec<_>>>()?,
+        };
+        for program in programs.iter().filter(|it| it.file_name() != DAEMON) {
+            let name = program.file_name();
+            let (installed, list) =
+                (daemon.with_file_name(&name), daemon.with_file_name(INSTALLED_FILES));
+            if !installed.exists() && list.exists() {
+                writeln!(File::options().append(true).open(list)?, "bin/{}", name.display())?;
             }
+            install(&program.path(), &installed)?;
         }
         Ok(())
     }

@@ -2,10 +2,12 @@
 //! that are on the disk then.
 //!
 //! Here the running daemon receives a program, checks it and the settings, and installs it. Then it
-//! stops, and `trial` takes over.
+//! stops, and `trial` takes over. `keeper` keeps the instances until a daemon runs again.
 
 mod files;
+mod keeper;
 mod trial;
+mod versions;
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -18,6 +20,7 @@ use conduct_api::{
     NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource, UpgradeState, paths,
 };
 use conduct_client::file_digest;
+use conduct_http::NodeHandle;
 use conduct_node::View;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::Signal;
@@ -28,14 +31,18 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::files::ProgramFolder;
 use self::files::{RUNNING, install, is_running};
-pub(crate) use self::trial::{ALIVE, Handover, answers, report_error};
-use self::trial::{Trial, exec, is_on_trial, same_command};
+pub(crate) use self::keeper::answer_keeper;
+use self::keeper::{Keeper, reap_keepers};
+pub(crate) use self::trial::{ALIVE, Handover, answers, go_back_after_crash, report_error};
+use self::trial::{INTERRUPTED, Trial, exec, is_on_trial, same_command};
+use crate::process::notify_upgrade;
 use crate::servers::SOCKETS_VARIABLE;
+use crate::service::update_unit;
 use crate::settings::{NEED_RESTART, RemoteUpgrades, Settings, SettingsArgs, changed_settings};
 use crate::state_dir::replace_file;
 
 /// How long a new program may take to print its version or its settings.
-const CHECK_TIME_MAX: Duration = Duration::from_secs(10);
+const CHECK_TIME_MAX: Duration = Duration::from_secs(60);
 /// Between two pieces of a file.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const PIECE_BYTES: usize = 256 * 1024;
@@ -51,8 +58,8 @@ pub(crate) struct Upgrades {
     options: Vec<std::ffi::OsString>,
     running: OnceCell<Program>,
     preparation: Mutex<()>,
-    /// Set when the daemon is to start again. It is `None` inside if program and settings stay the same.
-    next: OnceLock<Option<Trial>>,
+    /// Set when the daemon is to start again, with whether program or settings change.
+    next: OnceLock<(Trial, bool)>,
     is_prepared: CancellationToken,
 }
 
@@ -87,14 +94,17 @@ impl Upgrades {
         let tidy = || match self.folder.history()?.last {
             _ if is_on_trial() => Ok(()),
             Some(Upgrade { state: UpgradeState::Running, .. }) => {
-                self.folder.record_failure("the daemon was killed during the upgrade")
+                self.folder.record_failure(INTERRUPTED).and(self.folder.clear_new())
             }
             Some(Upgrade { state: UpgradeState::Done, .. }) => {
-                self.folder.install_companions(&self.program).and(self.folder.clear_new())
+                // After an error, the next start tries again.
+                let installed = self.folder.install_companions(&self.program);
+                installed.and_then(|()| self.folder.clear_new()).and(update_unit(&self.program))
             }
-            Some(_) | None => Ok(()),
+            Some(Upgrade { state: UpgradeState::Failed, .. }) => self.folder.clear_new(),
+            None => Ok(()),
         };
-        if let Err(error) = tidy() {
+        if let Err(error) = tidy().and(reap_keepers().map_err(Into::into)) {
             tracing::warn!(error = format!("{error:#}"), "last upgrade not completed");
         }
     }
@@ -102,8 +112,9 @@ impl Upgrades {
     /// Returns when the daemon has to stop for [`Upgrades::hand_over`]. `signal` asks for the program
     /// and the settings on the disk.
     pub(crate) async fn prepared(&self, signal: &mut Signal) {
-        let request = UpgradeRequest { source: UpgradeSource::Installed, force: true };
         while self.is_prepared.run_until_cancelled(signal.recv()).await.is_some() {
+            let allow = self.folder.take_allowed();
+            let request = UpgradeRequest { source: UpgradeSource::Installed, force: true, allow };
             let Ok(_only) =
                 self.lock().inspect_err(|error| tracing::warn!(%error, "signal ignored"))
             else {
@@ -162,10 +173,19 @@ impl Upgrades {
         }
     }
 
+    /// Call this before the daemon stops for [`Upgrades::hand_over`].
+    pub(crate) fn begin(&self, node: &NodeHandle) {
+        notify_upgrade();
+        let keeper = Keeper::new(&node.views().borrow());
+        if let Some(Err(error)) = self.next.get().map(|(trial, _)| trial.start_keeper(keeper)) {
+            tracing::error!(%error, "lease keeper not started; a slow upgrade can end instances");
+        }
+    }
+
     /// Replaces the stopped daemon. `sockets` is the value of [`SOCKETS_VARIABLE`].
     pub(crate) fn hand_over(&self, sockets: &str) -> anyhow::Result<Infallible> {
         let mut command = match self.next.get() {
-            Some(Some(trial)) => trial.supervisor(),
+            Some((trial, true)) => trial.supervisor(),
             _ => {
                 self.folder.change_history(|history| {
                     history.last.iter_mut().for_each(|it| it.state = UpgradeState::Done);
@@ -230,13 +250,14 @@ impl Upgrades {
         file: &mut (impl AsyncRead + Unpin),
     ) -> anyhow::Result<Option<Upgrade>> {
         let history = self.folder.history()?;
-        let new = self.obtain(&request.source, file, history.previous).await?;
+        let new = self.obtain(&request.source, file, history.previous.as_ref()).await?;
         let (from, is_same_file) = (self.running().await?, is_running(&new));
         let to = if is_same_file { from.clone() } else { describe(&new).await? };
         if to == from && !request.force {
             self.folder.clear_new()?;
             return Ok(None);
         }
+        self.check_version(request, &from, &to, history.previous.as_ref())?;
         let settings = self.check_settings(&new).await?;
         let trial = Trial {
             program: self.program.clone(),
@@ -251,9 +272,7 @@ impl Upgrades {
         let needs_trial = !is_same_file || !upgrade.settings.is_empty();
         let (folder, listing, last) = (self.folder.clone(), self.listing.clone(), upgrade.clone());
         let on_disk = move || {
-            if needs_trial {
-                replace_file(&folder.fallback_settings(), &listing)?;
-            }
+            replace_file(&folder.fallback_settings(), &listing)?;
             if !is_same_file || !is_running(&trial.program) {
                 install(RUNNING.as_ref(), &folder.fallback())?;
             }
@@ -269,7 +288,7 @@ impl Upgrades {
         let trial = spawn_blocking(on_disk).await??;
         let Upgrade { to, settings, .. } = &upgrade;
         tracing::info!(version = to.version, digest = to.digest, ?settings, "daemon upgrades");
-        self.next.get_or_init(|| needs_trial.then_some(trial));
+        self.next.get_or_init(|| (trial, needs_trial));
         Ok(Some(upgrade))
     }
 
@@ -278,7 +297,7 @@ impl Upgrades {
         &self,
         source: &UpgradeSource,
         content: &mut (impl AsyncRead + Unpin),
-        previous: Option<Program>,
+        previous: Option<&Program>,
     ) -> anyhow::Result<PathBuf> {
         self.folder.clear_new()?;
         let file = match (source, self.settings.remote_upgrades) {
@@ -317,6 +336,26 @@ impl Upgrades {
         Ok(self.folder.new_daemon())
     }
 
+    fn check_version(
+        &self,
+        request: &UpgradeRequest,
+        from: &Program,
+        to: &Program,
+        previous: Option<&Program>,
+    ) -> anyhow::Result<()> {
+        let (from, to) = (versions::parse(&from.version)?, versions::parse(&to.version)?);
+        let minimum = match (&request.source, &self.settings.upgrade_min_version, previous) {
+            // Only the operator of the node can have put this program there.
+            (UpgradeSource::Installed, ..) => None,
+            (_, Some(minimum), _) => Some(minimum.clone()),
+            (_, None, Some(previous)) => {
+                Some(versions::parse(&previous.version)?.min(from.clone()))
+            }
+            (_, None, None) => Some(from.clone()),
+        };
+        versions::check_change(&from, &to, minimum.as_ref(), request.allow)
+    }
+
     /// Lets a program read the settings. Returns those that would change.
     async fn check_settings(&self, program: &Path) -> anyhow::Result<Vec<String>> {
         let arguments = std::iter::once("config".into()).chain(self.options.iter().cloned());
@@ -338,10 +377,13 @@ pub(crate) async fn copy(
     to: &mut (impl AsyncWrite + Unpin),
 ) -> std::io::Result<()> {
     let mut piece = vec![0; PIECE_BYTES];
+    let silent = |_| std::io::Error::other(format!("the transfer stood still for {SILENCE_MAX:?}"));
     loop {
-        match timeout(SILENCE_MAX, from.read(&mut piece)).await?? {
+        match timeout(SILENCE_MAX, from.read(&mut piece)).await.map_err(silent)?? {
             0 => return to.flush().await,
-            length => timeout(SILENCE_MAX, to.write_all(&piece[..length])).await??,
+            length => {
+                timeout(SILENCE_MAX, to.write_all(&piece[..length])).await.map_err(silent)??
+            }
         }
     }
 }

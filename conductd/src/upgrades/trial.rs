@@ -7,25 +7,33 @@
 //!
 //! So the process that a service manager or a container watches never ends, and never runs a program
 //! that has not worked on this node. Callers wait in the queues of the sockets meanwhile.
+//!
+//! If the process does end during a trial, as in a power loss, the next start goes back.
 
 use std::convert::Infallible;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
 use conduct_api::{UpgradeState, paths};
+use conduct_client::file_digest;
+use conduct_runtime::listed_children;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::files::{ProgramFolder, RUNNING, install, is_running};
+use super::keeper::Keeper;
+use crate::log;
 use crate::process::{Signals, notify_service_manager};
 use crate::servers::{SOCKETS_VARIABLE, get_from_daemon};
+use crate::settings::Settings;
+use crate::state_dir::daemon_pid;
 
 /// Contains a [`Handover`]. Only the program that has written it reads it.
 const HANDOVER_VARIABLE: &str = "CONDUCT_HANDOVER";
@@ -37,9 +45,15 @@ pub(crate) const ALIVE: &str = "/healthz";
 
 /// How long a new daemon has to keep running after it was healthy for the first time.
 const OBSERVATION_TIME: Duration = Duration::from_secs(2);
-const STOP_TIME_MAX: Duration = Duration::from_secs(15);
+/// A new daemon that does not answer, and sleeps for so long, hangs. Callers wait meanwhile.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
+const STOP_TIME_MAX: Duration = Duration::from_secs(60);
+/// For the stops, copies and starts around a trial.
+const HANDOVER_TIME_MAX: Duration = Duration::from_secs(600);
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) const INTERRUPTED: &str = "the daemon or its machine stopped during the upgrade";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Trial {
@@ -53,8 +67,10 @@ pub(crate) struct Trial {
     pub(super) is_new_program: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 enum Stage {
+    /// A child of the old daemon, beside all other stages.
+    KeepLeases(Keeper),
     Supervise,
     /// The child of the supervisor, before it executes the new program.
     StartChild,
@@ -76,10 +92,12 @@ impl Handover {
         let handover: Handover =
             serde_json::from_str(&std::env::var(HANDOVER_VARIABLE).ok()?).ok()?;
         let daemon = match handover.stage {
-            Stage::StartChild => std::os::unix::process::parent_id(),
+            Stage::StartChild | Stage::KeepLeases(_) => std::os::unix::process::parent_id(),
             Stage::Supervise | Stage::Fallback => std::process::id(),
         };
-        (handover.pid == daemon).then_some(handover)
+        // A keeper whose daemon has ended already must not become a daemon.
+        (handover.pid == daemon || matches!(handover.stage, Stage::KeepLeases(_)))
+            .then_some(handover)
     }
 
     /// The settings that have worked.
@@ -93,7 +111,17 @@ impl Handover {
 
     /// Does the work of this stage. `None`: this process goes on as a daemon.
     pub(crate) fn carry_out(&self) -> anyhow::Result<Option<ExitCode>> {
-        match self.stage {
+        match &self.stage {
+            Stage::KeepLeases(keeper) => {
+                let time_max = 2 * self.trial.start_time_max + HANDOVER_TIME_MAX;
+                if let Err(error) = keeper.run(&self.trial.state_dir, self.pid, time_max) {
+                    tracing::error!(
+                        error = format!("{error:#}"),
+                        "leases are no longer renewed during the upgrade"
+                    );
+                }
+                Ok(Some(ExitCode::SUCCESS))
+            }
             Stage::Supervise => self.trial.supervise().map(Some),
             Stage::StartChild => match self.trial.start_child()? {},
             Stage::Fallback => Ok(None),
@@ -103,6 +131,51 @@ impl Handover {
 
 pub(super) fn is_on_trial() -> bool {
     std::env::var_os(TRIAL_VARIABLE).is_some()
+}
+
+/// Runs the old program with the old settings instead of this one, if the last process has ended in the
+/// middle of an upgrade.
+pub(crate) fn go_back_after_crash(program: &Path, settings: &Settings) -> anyhow::Result<()> {
+    let (state_dir, folder) = (settings.state_dir.clone(), ProgramFolder::of(&settings.state_dir));
+    // A history that cannot be read is logged later, and must not keep the daemon from starting.
+    let last = folder.history().unwrap_or_default().last;
+    let Some(last) = last.filter(|it| it.state == UpgradeState::Running && !is_on_trial()) else {
+        return Ok(());
+    };
+    let (Some(_lock), None) = (folder.lock_trial()?, daemon_pid(&state_dir)?) else {
+        return Ok(());
+    };
+    let is_new_program = last.to != last.from;
+    // The upgrade had not installed its program yet, or the operator has installed another one since.
+    let is_installed = file_digest(program)?.0.to_string() == last.to.digest;
+    if !is_installed || !is_new_program && last.settings.is_empty() {
+        return Ok(());
+    }
+    let (program, start_time_max) = (program.to_owned(), settings.upgrade_start_timeout);
+    let trial = Trial { program, state_dir, needs_quorum: false, start_time_max, is_new_program };
+    let old = trial.restore(INTERRUPTED, is_new_program.then(|| folder.fallback()).as_deref());
+    match exec(&mut trial.command(&old, Stage::Fallback))? {}
+}
+
+/// Whether a thread of this process or of its descendants runs, or waits for a processor or a disk.
+fn is_working(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let mut stats = threads.filter_map(|it| std::fs::read_to_string(it.path().join("stat")).ok());
+    stats.any(|it| it.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with(['R', 'D'])))
+        || listed_children(pid).into_iter().any(is_working)
+}
+
+/// Returns when the process has done nothing for [`IDLE_TIME_MAX`]. A slow one is not idle.
+async fn wait_idle(pid: u32) {
+    let mut idle = Duration::ZERO;
+    while idle < IDLE_TIME_MAX {
+        let before = Instant::now();
+        sleep(PROBE_INTERVAL).await;
+        if !is_working(pid) {
+            // More means that this process, or the whole machine, has waited too.
+            idle += before.elapsed().min(2 * PROBE_INTERVAL);
+        }
+    }
 }
 
 /// Tells the supervisor, if there is one, why this daemon ends.
@@ -122,6 +195,7 @@ pub(super) fn same_command(program: &Path) -> Command {
 
 /// Replaces the program of this process. Its number, its children and its open sockets stay.
 pub(super) fn exec(command: &mut Command) -> anyhow::Result<Infallible> {
+    log::flush();
     let error = command.exec();
     Err(error).with_context(|| format!("could not run {}", command.get_program().display()))
 }
@@ -148,6 +222,12 @@ impl Trial {
         self.command(RUNNING.as_ref(), Stage::Supervise)
     }
 
+    /// The next daemon in this process waits for the child.
+    pub(super) fn start_keeper(&self, keeper: Keeper) -> std::io::Result<()> {
+        let mut command = self.command(RUNNING.as_ref(), Stage::KeepLeases(keeper));
+        command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).spawn().map(drop)
+    }
+
     fn start_child(&self) -> anyhow::Result<Infallible> {
         // A daemon that outlives a killed supervisor would keep the next daemon from starting.
         nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
@@ -160,22 +240,24 @@ impl Trial {
     fn supervise(&self) -> anyhow::Result<ExitCode> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut is_stopped = false;
+        let _lock = self.folder().lock_trial();
         let outcome = runtime.block_on(async {
             let mut signals = Signals::listen()?;
             // Without a listener, the request for another upgrade would end this process.
             let _upgrades = signal(SignalKind::user_defined2())?;
-            tokio::spawn(async {
+            let feed_watchdog = async {
                 loop {
                     notify_service_manager("WATCHDOG=1");
                     sleep(WATCHDOG_INTERVAL).await;
                 }
-            });
+            };
             let mut child = self.spawn_child()?;
             let outcome = tokio::select! {
                 outcome = self.observe(&mut child) => outcome,
+                never = feed_watchdog => never,
                 () = signals.stop() => {
                     is_stopped = true;
-                    Err(anyhow::anyhow!("the daemon was stopped during the upgrade"))
+                    Err(anyhow::anyhow!(INTERRUPTED))
                 }
             };
             // Also waits until the child has released the state folder.
@@ -192,7 +274,8 @@ impl Trial {
             }
             Err(error) => error,
         };
-        let old = self.restore(&format!("{error:#}"));
+        let old = (!is_running(&self.program)).then_some(RUNNING.as_ref());
+        let old = self.restore(&format!("{error:#}"), old);
         match is_stopped {
             true => Ok(ExitCode::SUCCESS),
             false => match exec(&mut self.command(&old, Stage::Fallback))? {},
@@ -212,9 +295,9 @@ impl Trial {
     async fn observe(&self, child: &mut Child) -> anyhow::Result<()> {
         let pid = Pid::from_raw(child.id().context("the new daemon has no process")? as i32);
         let stays_healthy = async {
-            self.wait_healthy().await?;
+            self.wait_healthy(pid).await?;
             sleep(OBSERVATION_TIME).await;
-            self.wait_healthy().await
+            self.wait_healthy(pid).await
         };
         tokio::select! {
             healthy = stays_healthy => healthy?,
@@ -226,21 +309,29 @@ impl Trial {
         }
         kill(pid, Signal::SIGTERM)?;
         let status = timeout(STOP_TIME_MAX, child.wait()).await;
-        let status = status.ok().context("the new daemon does not stop on SIGTERM")??;
+        let status = status.ok().with_context(|| {
+            format!("the new daemon did not stop within {STOP_TIME_MAX:?} after SIGTERM")
+        })??;
         anyhow::ensure!(status.success(), "the new daemon ended with {status}");
         Ok(())
     }
 
-    async fn wait_healthy(&self) -> anyhow::Result<()> {
-        let path = if self.needs_quorum { paths::READY } else { ALIVE };
-        let healthy = async {
-            loop {
-                let state_dir = self.state_dir.clone();
-                if tokio::task::spawn_blocking(move || answers(&state_dir, path)).await? {
-                    return Ok(());
-                }
-                sleep(PROBE_INTERVAL).await;
+    async fn wait_healthy(&self, pid: Pid) -> anyhow::Result<()> {
+        let wait_for = async |path: &'static str| loop {
+            let state_dir = self.state_dir.clone();
+            if tokio::task::spawn_blocking(move || answers(&state_dir, path)).await? {
+                return anyhow::Ok(());
             }
+            sleep(PROBE_INTERVAL).await;
+        };
+        let healthy = async {
+            tokio::select! {
+                alive = wait_for(ALIVE) => alive?,
+                () = wait_idle(pid.as_raw() as u32) => anyhow::bail!(
+                    "the new daemon hangs: it did not answer, and was idle for {IDLE_TIME_MAX:?}"
+                ),
+            }
+            if self.needs_quorum { wait_for(paths::READY).await } else { Ok(()) }
         };
         timeout(self.start_time_max, healthy).await.unwrap_or_else(|_| {
             anyhow::bail!(
@@ -252,27 +343,24 @@ impl Trial {
 
     fn accept(&self) -> anyhow::Result<()> {
         let folder = self.folder();
-        let kept =
-            self.is_new_program.then(|| std::fs::rename(folder.fallback(), folder.previous()));
+        // After a crash before this write, the next start needs the fallback.
         folder.change_history(|history| {
-            if let Some(last) = &mut history.last {
-                last.state = UpgradeState::Done;
-                if matches!(kept, Some(Ok(()))) {
-                    history.previous = Some(last.from.clone());
-                }
-            }
+            history.last.iter_mut().for_each(|it| it.state = UpgradeState::Done);
+            history.previous.take_if(|_| self.is_new_program);
         })?;
-        kept.transpose().map(drop).context("could not keep the previous program")
+        if !self.is_new_program {
+            return Ok(());
+        }
+        let kept = std::fs::rename(folder.fallback(), folder.previous());
+        kept.context("could not keep the previous program")?;
+        folder.change_history(|it| it.previous = it.last.as_ref().map(|last| last.from.clone()))
     }
 
-    /// Puts the old program back. Returns a path at which it can be run.
-    fn restore(&self, reason: &str) -> PathBuf {
+    /// Puts the old program back from `old`, if it was replaced. Returns a path at which it can be run.
+    fn restore(&self, reason: &str, old: Option<&Path>) -> PathBuf {
         tracing::error!(reason, "upgrade failed, daemon goes back");
         let folder = self.folder();
-        let restored = match is_running(&self.program) {
-            true => Ok(()),
-            false => install(RUNNING.as_ref(), &self.program),
-        };
+        let restored = old.map_or(Ok(()), |old| install(old, &self.program));
         let (reason, old) = match restored {
             Ok(()) => (reason.to_owned(), self.program.clone()),
             Err(error) => {

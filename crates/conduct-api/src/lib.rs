@@ -77,7 +77,8 @@ pub use snapshots::{
 pub use sse::{Frame, FrameReader};
 pub use tokens::{Access, Login, LoginError, NewToken, SecretInfo, Token, TokenRequest};
 pub use upgrades::{
-    NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource, UpgradeState,
+    AllowedVersions, NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource,
+    UpgradeState,
 };
 pub use values::{Cpus, Timestamp, TimestampError, quoted};
 pub use volumes::{Volume, VolumeAction, VolumeChange, VolumeLocation, VolumeUser};

@@ -63,6 +63,18 @@ pub struct UpgradeRequest {
     /// Also if the node runs this program already.
     #[serde(default)]
     pub force: bool,
+    #[serde(default)]
+    pub allow: AllowedVersions,
+}
+
+/// Which versions a node takes besides its own and the next one.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct AllowedVersions {
+    /// A version below the running one, down to `conduct.upgrade.min-version` of the node.
+    pub downgrade: bool,
+    /// A version that is more than one minor version away.
+    pub skip: bool,
 }
 
 impl UpgradeRequest {

@@ -17,6 +17,10 @@ use crate::client::{Client, Failed, Request};
 use crate::error::{ClientError, no_answer_within, reason};
 use crate::transfer::{ByteCounter, PIECE_BYTES, file_body};
 
+/// The node unpacks, runs and copies the program before it answers, which takes so many times longer
+/// than the answer to another upload.
+const UPLOAD_TIMES: u32 = 10;
+
 impl Client {
     /// Of all nodes, also of agents.
     pub async fn versions(&self) -> Result<Vec<NodeVersion>, ClientError> {
@@ -37,7 +41,7 @@ impl Client {
         counter: &ByteCounter,
     ) -> Result<Option<Upgrade>, ClientError> {
         let line = serde_json::to_string(request).expect("a request is JSON") + "\n";
-        let (line, time_max) = (&Bytes::from(line), self.limits.upload);
+        let (line, time_max) = (&Bytes::from(line), UPLOAD_TIMES * self.limits.upload);
         let path = self.path(paths::UPGRADE, node)?;
         let answer = self.send_with(&Method::POST, &path, |builder| async move {
             let rest = match file {

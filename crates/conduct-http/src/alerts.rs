@@ -32,12 +32,14 @@ const DAY_SECONDS: f64 = 86_400.0;
 const CLUSTER: &str = "cluster";
 
 /// The series whose changes count, and for how many minutes each is remembered.
-const REMEMBERED: [(&str, u64); 5] = [
+const REMEMBERED: [(&str, u64); 7] = [
     ("conduct_bundle_restarts_total", 10),
     ("conduct_ingress_requests_total", 5),
     ("conduct_ingress_errors_total", 5),
     ("conduct_log_target_dropped_total", 60),
     ("conduct_volume_free_bytes", 60),
+    ("conduct_task_panics_total", 60),
+    ("conduct_daemon_log_dropped_total", 60),
 ];
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -307,6 +309,19 @@ impl Checker {
                 own.insert(("LogLinesDropped", target), (0, message));
             }
         }
+        let mut panics = self.increases(page, "conduct_task_panics_total", now, true);
+        panics.retain(|_, count| *count > 0.0);
+        if !panics.is_empty() {
+            let tasks = panics.into_keys().collect::<Vec<_>>().join(", ");
+            let message = format!("Tasks of {host} have panicked in the last hour: {tasks}.");
+            own.insert(("TaskPanicked", host), (0, message));
+        }
+        let dropped = self.increases(page, "conduct_daemon_log_dropped_total", now, true);
+        if let Some(lines) = dropped.into_values().find(|lines| *lines > 0.0) {
+            let message =
+                format!("{host} has dropped {lines} lines of its own log in the last hour.");
+            own.insert(("DaemonLogDropped", host), (0, message));
+        }
 
         self.remember(page, now);
         let before = std::mem::take(&mut self.pending);
@@ -383,6 +398,8 @@ mod tests {
                 format!("conduct_ingress_errors_total{{bundle=\"a\"}} {}", sum * 50),
                 format!("conduct_log_target_up{{target=\"t\"}} {}", 1 - bad),
                 format!("conduct_log_target_dropped_total{{target=\"t\"}} {}", sum.min(1)),
+                format!("conduct_task_panics_total{{task=\"audit\"}} {}", sum.min(1)),
+                format!("conduct_daemon_log_dropped_total {}", sum.min(1)),
                 format!("conduct_volume_free_bytes{{volume=\"fast\"}} {}", 1_000 - minute),
                 format!("conduct_volume_free_bytes{{volume=\"slow\"}} {}", 2_000 - minute),
                 "conduct_snapshot_interval_seconds{volume=\"never\"} 600".to_owned(),
@@ -393,12 +410,14 @@ mod tests {
         let expected = [
             ("CertificateEnds 10.0.0.1", 66, 89),
             ("CrashLoop a", 22, 37),
+            ("DaemonLogDropped 10.0.0.1", 20, 80),
             ("HighErrorRate a", 21, 34),
             ("InstancesMissing a", 25, 29),
             ("LogLinesDropped t", 20, 80),
             ("LogTargetDown t", 21, 29),
             ("NodeDown 10.0.0.2", 21, 29),
             ("SnapshotTooOld never", 30, 89),
+            ("TaskPanicked 10.0.0.1", 20, 80),
             ("VolumeFull fast", 40, 89),
         ];
         assert_eq!(found, expected.map(|(name, first, last)| (name.to_owned(), first, last)));

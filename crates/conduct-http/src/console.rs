@@ -13,6 +13,7 @@ use axum::{Extension, Json};
 use bytes::Bytes;
 use conduct_api::{ComposeRequest, ComposeResult, quoted};
 use conduct_model::{Digest, Span};
+use conduct_tasks::spawn_once;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
@@ -172,7 +173,7 @@ async fn compose(
         .map_err(|_| ApiError::too_large(COMPOSE_BYTES_MAX as u64))?;
     let request: ComposeRequest = serde_json::from_slice(&body).map_err(ApiError::malformed)?;
     check(&request).map_err(ApiError::malformed)?;
-    let work = tokio::spawn(async move {
+    let work = spawn_once("compose", async move {
         let person = caller.person;
         let delegation =
             person.token.map(|it| app.sessions.delegate(&person.name, it, COMPOSE_SPAN_MAX));

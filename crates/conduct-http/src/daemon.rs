@@ -26,7 +26,7 @@ use futures_util::stream::BoxStream;
 use prometheus_client::registry::Registry;
 use rand::TryRng;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
 use crate::alert_log::AlertLog;
 use crate::event_store::{EventRequest, EventStore};
@@ -40,6 +40,9 @@ const REQUESTS_MAX: usize = 1024;
 const EVENTS_MAX: usize = 4096;
 /// How long requests wait after a start until the node has heard from all others.
 const SETTLING_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Questions whose answers are computed at a time. Each has a copy of what the node knows of all nodes.
+const QUESTIONS_MAX: usize = 4;
 
 /// A request to the loop that runs the node.
 #[derive(Debug)]
@@ -69,6 +72,7 @@ pub struct NodeHandle {
     requests: mpsc::Sender<LoopRequest>,
     views: watch::Receiver<Arc<View>>,
     events: broadcast::Sender<Arc<Event>>,
+    questions: Arc<Semaphore>,
 }
 
 /// The ends of a handle's channels that belong to the loop.
@@ -84,7 +88,8 @@ impl NodeHandle {
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
         let (new_views, views) = watch::channel(first_view);
         let (events, _) = broadcast::channel(EVENTS_MAX);
-        let handle = NodeHandle { requests, views, events: events.clone() };
+        let questions = Arc::new(Semaphore::new(QUESTIONS_MAX));
+        let handle = NodeHandle { requests, views, events: events.clone(), questions };
         (handle, LoopEnds { requests: received, views: new_views, events })
     }
 
@@ -99,11 +104,13 @@ impl NodeHandle {
 
     /// Why a bundle has fewer instances than requested; nothing when it has them.
     pub async fn why(&self, bundle: BundleId) -> Result<Option<Why>, NodeGone> {
+        let _turn = self.questions.acquire().await;
         self.request(|reply| LoopRequest::Why { bundle, reply }).await
     }
 
     /// The moves that would even out the load of the nodes.
     pub async fn rebalance(&self) -> Result<Vec<Move>, NodeGone> {
+        let _turn = self.questions.acquire().await;
         self.request(LoopRequest::Rebalance).await
     }
 

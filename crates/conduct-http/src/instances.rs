@@ -12,6 +12,7 @@ use conduct_api::{
     SessionRequest, Timestamp, UsagePoint, paths,
 };
 use conduct_model::{BundleId, NodeKey, Span, Traffic, Wall};
+use conduct_tasks::spawn_once;
 use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
 
@@ -217,7 +218,7 @@ async fn session(
             )
         })?;
     let upgrade = hyper::upgrade::on(request);
-    tokio::spawn(async move {
+    spawn_once("session", async move {
         let relay = async {
             let mut to_caller = TokioIo::new(upgrade.await.map_err(std::io::Error::other)?);
             copy_bidirectional(&mut to_caller, &mut to_instance).await

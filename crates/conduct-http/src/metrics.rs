@@ -319,7 +319,8 @@ impl Metrics {
                 Cause::StartTimedOut => "start_timeout",
                 Cause::NotLaunched(_) | Cause::ArchiveDamaged => "not_launched",
                 Cause::Stopped => "stopped",
-                Cause::LeaseEnded => "no_quorum",
+                Cause::LeaseEnded => "lease_ended",
+                Cause::OrderExpired => "order_expired",
                 Cause::Lost => "lost",
             },
             _ => return,
@@ -399,6 +400,9 @@ impl Metrics {
         add_cluster(&mut page, view);
         add_instances(&mut page, view, &usage, &self.disk_use.borrow());
         add_volumes(&mut page, view, &usage);
+        let panics = conduct_tasks::panics().into_iter();
+        let panics = panics.map(|(task, count)| (labels(&[("task", task)]), count as f64));
+        page.add("conduct_task_panics_total", "Panics in the daemon, by task", panics);
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         failures.retain(|(bundle, _), _| view.bundles.contains_key(bundle));
         let failures = failures.iter().map(|((id, reason), count)| {

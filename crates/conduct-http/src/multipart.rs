@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use axum::http::{HeaderMap, header};
 use bytes::{Buf, Bytes, BytesMut};
+use conduct_tasks::spawn_once;
 use http_body_util::BodyExt;
 use memchr::memmem::find;
 use percent_encoding::percent_decode_str;
@@ -157,15 +158,18 @@ impl Form {
         if headers.contains_key(header::EXPECT) {
             return;
         }
-        tokio::spawn(tokio::time::timeout(LINGER_TIME_MAX, async move {
-            let mut read = 0;
-            while let Some(Ok(frame)) = self.body.frame().await {
-                read += frame.data_ref().map_or(0, |bytes| bytes.len() as u64);
-                if read > LINGER_BYTES_MAX {
-                    return;
+        spawn_once(
+            "upload",
+            tokio::time::timeout(LINGER_TIME_MAX, async move {
+                let mut read = 0;
+                while let Some(Ok(frame)) = self.body.frame().await {
+                    read += frame.data_ref().map_or(0, |bytes| bytes.len() as u64);
+                    if read > LINGER_BYTES_MAX {
+                        return;
+                    }
                 }
-            }
-        }));
+            }),
+        );
     }
 }
 

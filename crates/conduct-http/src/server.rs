@@ -12,9 +12,11 @@ use conduct_listener::proxy_protocol::Ends;
 use conduct_listener::{
     ConnectionError, HttpSettings, Listener, SlowRequest, WhenFull, serve_http,
 };
+use conduct_tasks::supervised;
 use conduct_tls::{Tls, speaks_tls};
+use futures_util::FutureExt as _;
 use futures_util::TryFutureExt as _;
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use hyper::body::Incoming;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UdpSocket, UnixListener};
@@ -124,19 +126,35 @@ pub fn serve(
     });
 
     let tasks = TaskTracker::new();
-    let changes = vec![agent_changes(), host_changes()];
-    tasks.spawn(feed::fill(feed, services.events, node.clone(), Arc::clone(&audit), changes));
-    let count = count_events(Arc::clone(&metrics), node.events());
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(count));
-    let report = Arc::clone(&proxies).report_to(node.clone());
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(report));
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(report_due_times(node.clone())));
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(record_usage(Arc::clone(&app))));
+    let state = (feed, services.events, node.clone(), Arc::clone(&audit));
+    tasks.spawn(supervised("event-feed", move || {
+        let (feed, events, node, audit) = state.clone();
+        feed::fill(feed, events, node, audit, vec![agent_changes(), host_changes()])
+    }));
+    let until_shutdown = |task: BoxFuture<'static, ()>| {
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(task));
+    };
+    // The first subscription is older than the first event.
+    let (it, from, mut first) = (Arc::clone(&metrics), node.clone(), Some(node.events()));
+    let count =
+        move || count_events(Arc::clone(&it), first.take().unwrap_or_else(|| from.events()));
+    until_shutdown(supervised("event-counts", count).boxed());
+    let (it, to) = (Arc::clone(&proxies), node.clone());
+    until_shutdown(supervised("proxies", move || Arc::clone(&it).report_to(to.clone())).boxed());
+    let it = node.clone();
+    until_shutdown(supervised("schedules", move || report_due_times(it.clone())).boxed());
+    let it = Arc::clone(&app);
+    until_shutdown(supervised("usage-history", move || record_usage(Arc::clone(&it))).boxed());
     let (for_metrics, own_metrics) = (Arc::clone(&app), Arc::clone(&metrics));
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(async move {
-        let statsd = listeners.statsd.map(|socket| own_metrics.statsd.receive(socket));
-        let alerts = alerts::watch(Arc::clone(&for_metrics), Arc::clone(&own_metrics));
-        tokio::join!(own_metrics.follow_scrapes(&for_metrics), alerts, OptionFuture::from(statsd));
+    until_shutdown(Box::pin(async move {
+        let (app, metrics) = (&for_metrics, &own_metrics);
+        let statsd = listeners
+            .statsd
+            .as_ref()
+            .map(|socket| supervised("statsd", || metrics.statsd.receive(socket)));
+        let alerts = supervised("alerts", || alerts::watch(Arc::clone(app), Arc::clone(metrics)));
+        let usage = supervised("usage", || metrics.follow_scrapes(app));
+        tokio::join!(usage, alerts, OptionFuture::from(statsd));
     }));
     let settled = app.settled.clone();
     tasks.spawn(async move {
@@ -261,7 +279,7 @@ async fn serve_admins(
     let here = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let ends = Ends { source: here, destination: here };
     let connections = Arc::new(Semaphore::new(ADMIN_CONNECTIONS_MAX));
-    let accept_all = async {
+    let accept_all = || async {
         loop {
             let permit = Arc::clone(&connections).acquire_owned().await;
             let permit = permit.expect("the semaphore of connections is never closed");
@@ -292,7 +310,7 @@ async fn serve_admins(
             });
         }
     };
-    shutdown.run_until_cancelled(accept_all).await;
+    shutdown.run_until_cancelled(supervised("control-socket", accept_all)).await;
 }
 
 /// Answers the requests of one connection.

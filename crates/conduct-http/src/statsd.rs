@@ -46,7 +46,7 @@ struct Received {
 pub(crate) struct Statsd(Mutex<Received>);
 
 impl Statsd {
-    pub(crate) async fn receive(&self, socket: UdpSocket) {
+    pub(crate) async fn receive(&self, socket: &UdpSocket) {
         let mut datagram = vec![0; u16::MAX.into()];
         loop {
             match socket.recv(&mut datagram).await {

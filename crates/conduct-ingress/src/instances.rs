@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use conduct_routing::EndpointId;
+use conduct_tasks::spawn_once;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
@@ -157,7 +158,7 @@ impl Instance {
         let handshake = http1::Builder::new().max_headers(RESPONSE_HEADERS_MAX).handshake(socket);
         let (sender, connection) = handshake.await.map_err(io::Error::other)?;
         let instance = self.address;
-        tokio::spawn(async move {
+        spawn_once("ingress-connection", async move {
             if let Err(error) = connection.with_upgrades().await {
                 tracing::debug!(%error, %instance, "connection to an instance ended early");
             }

@@ -23,6 +23,7 @@ mod traffic;
 use std::sync::Arc;
 
 use conduct_listener::{Listener, WhenFull, serve_status_page};
+use conduct_tasks::supervised;
 use conduct_tls::TlsError;
 use prometheus_client::registry::Registry;
 use serde_json::json;
@@ -112,14 +113,12 @@ pub fn serve(
 
     let (metrics, tracer) = (Arc::new(Metrics::new()), Arc::new(Tracer::default()));
 
-    tasks.spawn(routes::follow(
-        routing,
-        routes_in,
-        applied_in,
-        settings.limits,
-        Arc::clone(&metrics),
-        shutdown.clone(),
-    ));
+    let state = (routing, routes_in, applied_in, Arc::clone(&metrics), shutdown.clone());
+    let limits = settings.limits;
+    tasks.spawn(supervised("ingress-routes", move || {
+        let (routing, routes, applied, metrics, shutdown) = state.clone();
+        routes::follow(routing, routes, applied, limits, metrics, shutdown)
+    }));
     let status_routes = routes.clone();
     tasks.spawn(serve_status_page(sockets.status, shutdown.clone(), move || {
         status(&status_routes.borrow(), &open_ports.borrow())
@@ -132,7 +131,9 @@ pub fn serve(
         tasks: tasks.clone(),
         shutdown: shutdown.clone(),
     };
-    tasks.spawn(ports.follow_routes(open_ports_in));
+    tasks.spawn(supervised("ingress-ports", move || {
+        ports.clone().follow_routes(open_ports_in.clone())
+    }));
 
     let traffic = Arc::new(TrafficCounter::default());
     let proxy = Arc::new(Proxy {

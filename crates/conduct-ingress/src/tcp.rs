@@ -12,7 +12,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use crate::connection::{identify_caller, tunnel};
@@ -83,14 +83,12 @@ impl TcpPorts {
         if self.routes.wait_for(|routes| routes.routing.is_some()).await.is_err() {
             return;
         }
-        let mut open: BTreeMap<NonZeroU16, CancellationToken> = BTreeMap::new();
+        let mut open: BTreeMap<NonZeroU16, DropGuard> = BTreeMap::new();
         let mut pause = RETRY_PAUSE;
         loop {
             let wanted: BTreeSet<NonZeroU16> =
                 self.routes.borrow_and_update().tcp.keys().copied().collect();
-            for (_, close) in open.extract_if(.., |port, _| !wanted.contains(port)) {
-                close.cancel();
-            }
+            open.retain(|port, _| wanted.contains(port));
             self.sockets.lock().retain(|port, _| wanted.contains(port));
             let mut failed = BTreeMap::new();
             for port in &wanted {
@@ -99,7 +97,7 @@ impl TcpPorts {
                 }
                 match self.open_port(*port) {
                     Ok(close) => {
-                        open.insert(*port, close);
+                        open.insert(*port, close.drop_guard());
                     }
                     Err(error) => {
                         tracing::warn!(%error, %port, "could not open a port for a bundle");

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conduct_tasks::{spawn_once, supervised};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
@@ -50,14 +51,14 @@ pub async fn serve<F>(
             }
         }
     });
-    let datagrams = async {
-        let (udp, queries) = (Arc::new(udp), Arc::new(Semaphore::new(QUERIES_MAX)));
+    let (udp, queries) = (Arc::new(udp), Arc::new(Semaphore::new(QUERIES_MAX)));
+    let datagrams = || async {
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         while let Ok(permit) = Arc::clone(&queries).acquire_owned().await {
             let Ok((length, caller)) = udp.recv_from(&mut buffer).await else { continue };
             let (udp, response) =
                 (Arc::clone(&udp), answer(buffer[..length].to_vec(), Transport::Udp));
-            tokio::spawn(async move {
+            spawn_once("dns-query", async move {
                 if let Some(response) = response.await
                     && let Err(error) = udp.send_to(&response, caller).await
                 {
@@ -67,7 +68,7 @@ pub async fn serve<F>(
             });
         }
     };
-    tokio::join!(connections, datagrams);
+    tokio::join!(connections, supervised("dns", datagrams));
 }
 
 pub async fn read_message(socket: &mut TcpStream) -> io::Result<Vec<u8>> {

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conduct_tasks::supervised;
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -69,7 +70,7 @@ impl Listener {
         F: Future<Output = Result<(), ConnectionError>> + Send + 'static,
     {
         let refusals = Arc::new(Semaphore::new(REFUSALS_MAX));
-        let accept_all = async {
+        let accept_all = || async {
             loop {
                 let (socket, caller, permit) = self.accept().await;
                 if let Err(error) = configure(&socket) {
@@ -91,7 +92,7 @@ impl Listener {
                 }
             }
         };
-        self.shutdown.run_until_cancelled(accept_all).await;
+        self.shutdown.run_until_cancelled(supervised("listener", accept_all)).await;
     }
 
     /// The next connection, with a permit unless it is to be refused.

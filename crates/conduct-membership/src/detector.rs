@@ -7,7 +7,7 @@
 
 use conduct_model::{NodeKey, Span, Time};
 
-use crate::members::{Missing, OwnVote, Suspicion};
+use crate::members::{Failures, Missing, OwnVote, Suspicion};
 use crate::membership::{
     Detector, DiskRecord, Effect, IndirectProbe, Membership, Notice, Probe, Purpose, Then,
 };
@@ -82,6 +82,16 @@ impl Detector {
         }
         is_slow
     }
+}
+
+/// What a voter says to a machine whose daemon restarts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RestartAnswer {
+    Waits,
+    /// This node is no voter of that epoch, or is about to vote.
+    Abstains,
+    /// The member is down, or this voter has voted for that.
+    Down,
 }
 
 impl Membership {
@@ -623,6 +633,30 @@ impl Membership {
         {
             self.apply(key, member.claim().with(State::Restarting));
         }
+    }
+
+    /// The machine of a member says that its daemon still restarts, so this voter waits anew before
+    /// it votes the member down. `epoch` is that of the voters that the machine asks.
+    ///
+    /// The answer means the same as the ack of a probe: a member that a quorum waits for was not
+    /// down when it asked, and may renew its leases.
+    pub fn await_restart(&mut self, now: Time, key: &NodeKey, epoch: u64) -> RestartAnswer {
+        if self.is_declared_down(key) {
+            return RestartAnswer::Down;
+        }
+        let is_asked = self.is_member() && self.is_voter() && self.voters.epoch() == epoch;
+        if !is_asked || self.members.get(key).is_none() {
+            return RestartAnswer::Abstains;
+        }
+        match self.failures.get_mut(key) {
+            Some(failures) if failures.own_vote != OwnVote::None => return RestartAnswer::Abstains,
+            Some(Failures { missing: Some(missing), pre_votes, .. }) => {
+                missing.port_closed = Some(now);
+                pre_votes.remove(&self.me);
+            }
+            _ => {}
+        }
+        RestartAnswer::Waits
     }
 
     pub(crate) fn missing(&self, key: &NodeKey) -> Option<Missing> {

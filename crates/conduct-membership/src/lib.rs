@@ -23,6 +23,7 @@ mod tests;
 mod timing;
 mod voters;
 
+pub use detector::RestartAnswer;
 pub use members::{Member, Status};
 pub use membership::{
     AfterWrite, Boot, DiskKey, DiskRecord, Effect, Input, Membership, Notice, QuarantineReason,

@@ -150,6 +150,28 @@ fn a_vote_against_a_lost_member_is_cast_however_many_writes_wait_for_the_disk() 
 }
 
 #[test]
+fn a_voter_waits_for_a_restart_as_long_as_it_is_asked_to_and_never_after_its_vote() {
+    use crate::RestartAnswer::{Abstains, Down, Waits};
+    let (mut node, lost) = (Node::settled(3), ShortKey::of(&key(2)));
+    let claim = Claim { state: State::Unreachable, ..record(2).claim() };
+    node.receive(1, Body::Gossip(vec![Update::State { member: lost, claim }]));
+    let ask = |node: &mut Node, epoch| node.membership.await_restart(node.now, &key(2), epoch);
+    let pre_vote = || message(1, Body::DownVotes { pre_votes: vec![(lost, 1)], votes: Vec::new() });
+    assert_eq!(ask(&mut node, 2), Abstains);
+    for _ in 0..4 {
+        assert_eq!(ask(&mut node, 1), Waits);
+        node.run(Span::secs(14));
+        // With its own pre-vote, this one would make it vote.
+        node.take(pre_vote());
+    }
+    node.run(Span::secs(2));
+    let written = node.take(pre_vote());
+    assert_eq!(ask(&mut node, 1), Abstains);
+    node.take(first_write(written));
+    assert_eq!(ask(&mut node, 1), Down);
+}
+
+#[test]
 fn a_node_that_leaves_quarantine_is_healthy_again_and_notices_failures_as_fast_as_before() {
     let mut node = Node::settled(1);
     node.membership.quarantine(QuarantineReason::ContactLost);

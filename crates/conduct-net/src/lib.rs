@@ -25,6 +25,6 @@ pub use error::{JoinRefusal, NetError};
 pub use identity::{Authority, CertificateRequest, Identity, Validity, is_core};
 pub use join::{JoinHandler, JoinToken, TokenError, Welcome, join};
 pub use net::{Config, LinkState, Net, NetEvent, RequestHandler};
-pub use streams::{IncomingStream, PeerStream};
+pub use streams::{IncomingStream, PeerStream, open_stream_as};
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

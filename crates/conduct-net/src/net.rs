@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use conduct_model::{Digest, NodeKey};
+use conduct_tasks::{spawn_once, supervise, supervised};
 use conduct_tls::NODE_NAME;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{
@@ -214,8 +215,8 @@ impl Net {
             closing: Notify::new(),
         });
         let net = Net { shared };
-        tokio::spawn(net.clone().accept_connections());
-        tokio::spawn(net.clone().measure_round_trips());
+        supervise("peer-connections", net.clone(), Net::accept_connections);
+        supervise("round-trips", net.clone(), Net::measure_round_trips);
         net.shared.worker_runtime.spawn(net.clone().accept_streams(tcp, accepted));
         Ok(net)
     }
@@ -425,7 +426,7 @@ impl Net {
 
     fn close_when_revoked(&self, peer: NodeKey, connection: Connection) {
         let mut revoked = self.shared.revoked.subscribe();
-        tokio::spawn(async move {
+        spawn_once("peer-connection", async move {
             tokio::select! {
                 _ = connection.closed() => {}
                 Ok(_) = revoked.wait_for(|all| all.contains(&peer)) => close_revoked(&connection),
@@ -545,7 +546,7 @@ impl Net {
                 continue;
             };
             let net = self.clone();
-            tokio::spawn(async move {
+            spawn_once("peer-connection", async move {
                 match net.finish_handshake(incoming).await {
                     Ok((connection, protocol)) => {
                         drop(permit);
@@ -564,8 +565,15 @@ impl Net {
     ) {
         let net = self.clone();
         let address_of = move |peer| net.address_of(peer).ok();
+        let accept_all = || {
+            Arc::clone(&self.shared.streams).accept_all(
+                &listener,
+                address_of.clone(),
+                accepted.clone(),
+            )
+        };
         tokio::select! {
-            () = Arc::clone(&self.shared.streams).accept_all(listener, address_of, accepted) => {}
+            () = supervised("peer-listener", accept_all) => {}
             () = self.shared.closing.notified() => {}
         }
     }
@@ -657,7 +665,7 @@ impl Net {
             }
         }
         self.close_when_revoked(key, connection.clone());
-        tokio::spawn(self.clone().run_connection(key, connection, queue));
+        spawn_once("peer-connection", self.clone().run_connection(key, connection, queue));
     }
 
     async fn run_connection(
@@ -668,8 +676,9 @@ impl Net {
     ) {
         let address = connection.remote_address();
         self.report(key, LinkState::Connected(address)).await;
-        let writer = tokio::spawn(write_frames(key, connection.clone(), queue));
-        let mut reader = tokio::spawn(self.clone().read_frames(key, connection.clone()));
+        let writer = spawn_once("peer-connection", write_frames(key, connection.clone(), queue));
+        let mut reader =
+            spawn_once("peer-connection", self.clone().read_frames(key, connection.clone()));
         let responder = self.clone().serve_requests(key, connection.clone());
         let responder = self.shared.worker_runtime.spawn(responder);
         let reason = self.read_datagrams(key, &connection).await;
@@ -698,7 +707,7 @@ impl Net {
             self.report(key, LinkState::Lost).await;
         }
         if reconnects {
-            tokio::spawn(self.connect(key));
+            spawn_once("peer-connection", self.connect(key));
         }
     }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use conduct_model::NodeKey;
+use conduct_tasks::spawn_once;
 use conduct_tls::NODE_NAME;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -25,7 +26,7 @@ use tokio_rustls::TlsStream;
 
 use crate::BoxFuture;
 use crate::error::NetError;
-use crate::identity::{is_core, node_of};
+use crate::identity::{Identity, is_core, node_of};
 use crate::socket::Cuts;
 use crate::tls::StreamTls;
 
@@ -105,6 +106,22 @@ impl AsyncWrite for PeerStream {
     }
 }
 
+/// Opens a stream for a process that has the identity of a node, but not its ports.
+pub async fn open_stream_as(
+    identity: &Identity,
+    peer: NodeKey,
+    address: SocketAddr,
+    request: &[u8],
+) -> Result<PeerStream, NetError> {
+    let tls = RwLock::new(StreamTls::new(identity)?);
+    let streams = Streams { tls, revoked: watch::Sender::default(), cuts: Cuts::default() };
+    let mut stream = streams.open(peer, address, request).await?;
+    // Nothing in such a process revokes or cuts off a peer.
+    stream.reading = Permission(Some(Box::pin(std::future::pending())));
+    stream.writing = Permission(Some(Box::pin(std::future::pending())));
+    Ok(stream)
+}
+
 pub(crate) struct Streams {
     pub(crate) tls: RwLock<StreamTls>,
     pub(crate) revoked: watch::Sender<BTreeSet<NodeKey>>,
@@ -144,7 +161,7 @@ impl Streams {
     /// Never returns. `address_of` knows the cluster addresses of peers, by which they are cut off.
     pub(crate) async fn accept_all(
         self: Arc<Self>,
-        listener: TcpListener,
+        listener: &TcpListener,
         address_of: impl Fn(NodeKey) -> Option<SocketAddr> + Clone + Send + 'static,
         accepted: mpsc::Sender<IncomingStream>,
     ) {
@@ -166,7 +183,7 @@ impl Streams {
             }
             let (streams, address_of, accepted) =
                 (Arc::clone(&self), address_of.clone(), accepted.clone());
-            handshakes.push_back(tokio::spawn(async move {
+            handshakes.push_back(spawn_once("peer-stream", async move {
                 match timeout(OPEN_TIME_MAX, streams.accept(socket, address_of)).await {
                     // Fails only when the daemon ends.
                     Ok(Ok(stream)) => drop(accepted.send(stream).await),

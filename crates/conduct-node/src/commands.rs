@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use conduct_membership::Input as MembershipInput;
+use conduct_membership::RestartAnswer;
 use conduct_model::{BundleId, Digest, NodeKey, RequestId, SystemName, Wall};
 use conduct_scheduler::{
     InstanceState, RolloutEnd, RolloutRequest, Schedule, SchedulerInput, SchedulerMessage,
@@ -116,6 +117,13 @@ impl Node {
             }
             Command::SignalStarted { instance } => {
                 Some(self.instances.handle_start_signal(shared, instance))
+            }
+            Command::AwaitRestart { node, voters_epoch } => {
+                Some(match shared.membership.await_restart(shared.now.time, &node, voters_epoch) {
+                    RestartAnswer::Waits => Reply::Done,
+                    RestartAnswer::Abstains => Reply::Refused(Refusal::QuorumSilent),
+                    RestartAnswer::Down => Reply::Refused(Refusal::NodeSilent(node)),
+                })
             }
             Command::RoutingApplied { version } => {
                 if self.watch.routing_applied(version) {

@@ -377,6 +377,9 @@ pub enum Command {
     Join { seeds: Vec<SocketAddr> },
     /// An instance is ready. The client has proven that it belongs to the instance.
     SignalStarted { instance: InstanceId },
+    /// The machine of a node says that its daemon still restarts. `Done`: this node is a voter of that
+    /// epoch, has not voted the node down, and waits longer. [`Refusal::NodeSilent`]: it is too late.
+    AwaitRestart { node: NodeKey, voters_epoch: u64 },
     /// The proxy on this node has applied the view of this `routing_version`.
     RoutingApplied { version: u64 },
     /// A proxy on this node reports the requests since its last report, for rollouts and autoscaling.

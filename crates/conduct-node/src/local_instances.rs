@@ -558,7 +558,7 @@ impl LocalInstances {
         if now.since(ordered) > LAUNCH_SPAN_MAX {
             // This node or its disk was paused. The owner may have been replaced since, and another
             // instance may run already, as if the lease of this one had run out.
-            return self.kill(shared, instance, Cause::LeaseEnded);
+            return self.kill(shared, instance, Cause::OrderExpired);
         }
         let Some(descriptor) = local.find_descriptor(shared) else {
             let why = "nothing is known of its bundle here any more".into();

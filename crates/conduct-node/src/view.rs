@@ -10,9 +10,9 @@ use conduct_model::{
     Uid, VolumeId, Wall,
 };
 use conduct_scheduler::{
-    Assignment, Autoscaled, Autoscaling, Closed, ClusterView, Content, CopyState, Epoch,
-    InstanceState, Location, Move, Rollout, Runs, Termination, Version, Volume, Wait, rebalance,
-    why,
+    Assignment, Autoscaled, Autoscaling, Closed, ClusterView, Content, CopyState, DesiredState,
+    Epoch, InstanceState, Location, Move, Rollout, Runs, Termination, Version, Volume, Wait,
+    rebalance, why,
 };
 
 use crate::cluster::{Descriptor, Duty, ListedInstance, LoadedBundle, Objects, SCALE_MAX};
@@ -383,7 +383,8 @@ impl Node {
             let wait = (bundle.instances.len() < scale).then(|| {
                 let nodes =
                     nodes.get_or_insert_with(|| self.nodes_for_owners(self.shared.now.time));
-                self.scheduler_why(nodes, *id, descriptor).waits.into_iter().find_map(|wait| {
+                let (desired, assignment) = self.inputs_of_why(*id, descriptor);
+                why(nodes, &desired, &assignment, *id).waits.into_iter().find_map(|wait| {
                     let lasts = matches!(&wait, Wait::Volume { wait, .. } if wait.problem.lasts());
                     lasts.then(|| wait.sentence(&|node| self.name_of(node)))
                 })
@@ -490,18 +491,18 @@ impl Node {
         }
     }
 
-    fn scheduler_why(
+    /// What the scheduler needs to explain a bundle.
+    fn inputs_of_why(
         &self,
-        nodes: &ClusterView,
         bundle: BundleId,
         descriptor: &Descriptor,
-    ) -> conduct_scheduler::Why {
+    ) -> (DesiredState, Arc<Assignment>) {
         let nothing = Assignment::empty(Version {
             epoch: Epoch { number: 0, owner: self.shared.me },
             sequence: 0,
         });
         let assignment = self.shared.cluster.assignments.get(&descriptor.system.name);
-        let assignment = assignment.map_or(&nothing, |assignment| &**assignment);
+        let assignment = assignment.map_or_else(|| Arc::new(nothing), Arc::clone);
         let mut desired = self.desired_state(&descriptor.system.name);
         for (id, it) in &mut desired {
             it.scale = assignment.scale(*id, it.scale, it.request);
@@ -513,43 +514,55 @@ impl Node {
         {
             new.scale = new.scale.max(assigned.slots.len() as u32 + assigned.missing);
         }
-        why(nodes, &desired, assignment, bundle)
+        (desired, assignment)
     }
 
     /// Why there are fewer instances of a bundle than desired, or why they stay on a drained node.
     /// `None` if nothing is wrong.
-    pub fn why(&self, now: Now, bundle: BundleId) -> Option<Why> {
-        let known = self.shared.cluster.bundles.get(&bundle)?;
-        let descriptor = &known.loaded.descriptor;
-        let why = self.scheduler_why(&self.nodes_for_owners(now.time), bundle, descriptor);
-        let full = full_volume(descriptor, &self.volumes());
-        if why.is_met() && why.stays.is_empty() && full.is_none() {
-            return None;
-        }
-        let name = |node| self.name_of(node);
+    ///
+    /// This only copies what the answer needs. The result computes it, on any thread.
+    pub fn why(&self, now: Now, bundle: BundleId) -> Option<impl FnOnce() -> Option<Why> + use<>> {
+        let descriptor = &self.shared.cluster.bundles.get(&bundle)?.loaded.descriptor;
+        let (desired, assignment) = self.inputs_of_why(bundle, descriptor);
+        let (nodes, full) =
+            (self.nodes_for_owners(now.time), full_volume(descriptor, &self.volumes()));
+        let members = self.shared.membership.members();
+        let hosts: BTreeMap<NodeKey, IpAddr> =
+            members.map(|it| (it.key, it.address().ip())).collect();
         let mut replicas = self.shared.cluster.nodes_with_archives(&bundle);
-        let has_archive = replicas.any(|node| self.shared.serves(&node));
-        let waits = why.waits.iter().map(|wait| wait.sentence(&name));
-        Some(Why {
-            missing: why.desired.saturating_sub(why.running),
-            overall: Some(why.headline(&name)),
-            waits: waits.chain(full).collect(),
-            stays: why.stays.iter().map(|(node, why)| (*node, why.to_string())).collect(),
-            unplaceable: why.unplaceable(),
-            archive: (!has_archive).then(|| {
-                let name = &descriptor.name;
-                format!("no node that answers has the archive of {name}")
-            }),
-            nodes: why.nodes.into_iter().map(|(node, why)| (node, why.to_string())).collect(),
+        let archive = (!replicas.any(|node| self.shared.serves(&node)))
+            .then(|| format!("no node that answers has the archive of {}", descriptor.name));
+        Some(move || {
+            let why = why(&nodes, &desired, &assignment, bundle);
+            if why.is_met() && why.stays.is_empty() && full.is_none() {
+                return None;
+            }
+            let name =
+                |node: NodeKey| hosts.get(&node).map_or_else(|| node.short(), IpAddr::to_string);
+            let waits = why.waits.iter().map(|wait| wait.sentence(&name));
+            Some(Why {
+                missing: why.desired.saturating_sub(why.running),
+                overall: Some(why.headline(&name)),
+                waits: waits.chain(full).collect(),
+                stays: why.stays.iter().map(|(node, why)| (*node, why.to_string())).collect(),
+                unplaceable: why.unplaceable(),
+                archive,
+                nodes: why.nodes.into_iter().map(|(node, why)| (node, why.to_string())).collect(),
+            })
         })
     }
 
-    /// The moves that would even out the load of the nodes.
-    pub fn rebalance(&self, now: Now) -> Vec<Move> {
+    /// The moves that would even out the load of the nodes. The result computes them, on any thread.
+    pub fn rebalance(&self, now: Now) -> impl FnOnce() -> Vec<Move> + use<> {
         let assignments = self.shared.cluster.assignments.iter();
-        let systems: Vec<_> =
-            assignments.map(|(system, it)| (self.desired_state(system), &**it)).collect();
-        rebalance(self.nodes_for_owners(now.time), &systems)
+        let (desired, assignments): (Vec<_>, Vec<_>) =
+            assignments.map(|(system, it)| (self.desired_state(system), Arc::clone(it))).unzip();
+        let nodes = self.nodes_for_owners(now.time);
+        move || {
+            let systems: Vec<_> =
+                desired.into_iter().zip(assignments.iter().map(Arc::as_ref)).collect();
+            rebalance(nodes, &systems)
+        }
     }
 
     /// The nodes as owners see them. A node that is no voter computes that on request.

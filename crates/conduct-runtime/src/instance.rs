@@ -2,11 +2,12 @@
 //! reads the messages of its shim. [`adopt_instances`] finds the instances of an earlier daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use conduct_model::{BundleId, InstanceId, Wall};
+use conduct_model::{BundleId, InstanceId, Time, Wall};
 use conduct_node::Descriptor;
 use conduct_node::runtime::{Adopted, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
@@ -82,7 +83,7 @@ impl InstanceTask {
     }
 
     /// Runs until the instance is forgotten.
-    pub(crate) async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
+    pub(crate) async fn run(&mut self, commands: &mut mpsc::Receiver<Command>) {
         let mut disk_watch = pin!(watch_disk(self.folder.clone()));
         loop {
             let command = match &mut self.state {
@@ -394,8 +395,9 @@ pub(crate) fn split_connection(stream: UnixStream) -> (ShimReader, OwnedWriteHal
     (BufReader::new(read).lines(), write)
 }
 
-/// Time limit for a shim to send its status.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time limit for a shim to send its status. The instance of a shim that misses it is killed. The start
+/// of the daemon waits so long, and the other instances must not lose their leases meanwhile.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 pub(crate) type FoundInstance = (InstanceId, Adopted, State);
 
@@ -488,6 +490,25 @@ async fn adopt_instance(
     (instance, Adopted::Ended(exit), State::Ended(exit))
 }
 
+/// Renews the leases of all instances below `runs`, from a process that is not their daemon. `stamp` is
+/// the time of a contact with a quorum.
+pub async fn renew_leases(runs: &Path, stamp: Time) -> Result<(), RuntimeError> {
+    let mut line = serde_json::to_vec(&ToShim::Lease(stamp.as_millis())).expect("a number is JSON");
+    line.push(b'\n');
+    let mut renewals = JoinSet::new();
+    for (_, folder) in RunFolder::all(runs)? {
+        let line = line.clone();
+        renewals.spawn(async move {
+            // An instance that has ended needs no lease, and a slow shim gets the next stamp.
+            if let Some((_, _reader, mut writer)) = connect_to_shim(&folder).await {
+                let _ = timeout(SHIM_TIMEOUT, writer.write_all(&line)).await;
+            }
+        });
+    }
+    renewals.join_all().await;
+    Ok(())
+}
+
 /// The first message of a shim.
 pub(crate) struct Status {
     pub(crate) pid: u32,
@@ -510,5 +531,8 @@ pub(crate) async fn connect_to_shim(
             _ => None,
         }
     };
-    timeout(CONNECT_TIMEOUT, asking).await.ok().flatten()
+    timeout(CONNECT_TIMEOUT, asking).await.unwrap_or_else(|_| {
+        tracing::warn!(folder = %folder.path().display(), "the shim of an instance did not answer within {CONNECT_TIMEOUT:?}");
+        None
+    })
 }

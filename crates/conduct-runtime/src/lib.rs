@@ -46,6 +46,7 @@ pub use config::{
 };
 pub use container::{ComponentSupport, detect_component_support};
 pub use error::RuntimeError;
+pub use instance::renew_leases;
 pub use isolation::test_isolation;
 pub use logs::read_logs;
 pub use network::{
@@ -53,7 +54,7 @@ pub use network::{
     Uplink, detect_network_support,
 };
 pub use pause::Pause;
-pub use processes::{connection_owner, other_listener};
+pub use processes::{connection_owner, listed_children, other_listener};
 pub use runtime::{Runtime, run_helper};
 pub use secrets::SecretValue;
 pub use spool::{Spool, SpoolBatch, SpoolSettings, SpooledOutput, SpooledRecord};

@@ -105,7 +105,7 @@ pub(crate) fn supervised(folder: &RunFolder) -> Vec<u32> {
 
 /// The children of a process, without reading all processes if the kernel lists them. Then zombies
 /// are included.
-fn listed_children(parent: u32) -> Vec<u32> {
+pub fn listed_children(parent: u32) -> Vec<u32> {
     if !Path::new("/proc/thread-self/children").exists() {
         return children(parent);
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use conduct_api::{NodeUsage, SessionAction, SessionRequest};
 use conduct_model::InstanceId;
 use conduct_node::runtime::{RuntimeEvent, RuntimeOrder};
+use conduct_tasks::{spawn_once, supervised};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -205,9 +206,15 @@ impl Runtime {
         let (sender, commands) = mpsc::channel(COMMANDS_MAX);
         self.tasks().insert(instance, sender.clone());
         let runtime = self.clone();
-        tokio::spawn(async move {
+        spawn_once("instance", async move {
             let task = InstanceTask::new(Arc::clone(&runtime.shared), instance, state);
-            task.run(commands).await;
+            // After a panic the task goes on with its state, or the instance would lose its lease.
+            let task = tokio::sync::Mutex::new((task, commands));
+            let run = || async {
+                let (task, commands) = &mut *task.lock().await;
+                task.run(commands).await;
+            };
+            supervised("instance", run).await;
             runtime.tasks().remove(&instance);
         });
         sender

@@ -426,7 +426,7 @@ pub enum Cause {
     /// It could not be fetched, unpacked or launched.
     NotLaunched(Arc<str>),
     Stopped,
-    /// Its node had lost the majority.
+    /// Its daemon was away, or had no quorum, for the time of a lease.
     LeaseEnded,
     /// It is gone and nobody knows how, as after a reboot.
     Lost,
@@ -434,6 +434,8 @@ pub enum Cause {
     ArchiveDamaged,
     /// It was killed because it exceeded its `disk-space`.
     OutOfDisk,
+    /// Its node was paused or slow between the order and the start, so the order may be out of date.
+    OrderExpired,
 }
 
 /// What follows from a [`Termination`].
@@ -826,7 +828,9 @@ impl Cause {
 impl Termination {
     pub(crate) const fn outcome(&self, restart: Restart) -> Outcome {
         match self.cause {
-            Cause::Stopped | Cause::LeaseEnded | Cause::Lost => Outcome::Interrupted,
+            Cause::Stopped | Cause::LeaseEnded | Cause::OrderExpired | Cause::Lost => {
+                Outcome::Interrupted
+            }
             Cause::ArchiveDamaged => Outcome::Failed,
             _ if self.daemon_away && !self.was_ready => Outcome::Interrupted,
             Cause::Exited(0 | 143) | Cause::Killed(15)

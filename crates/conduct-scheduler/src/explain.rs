@@ -402,7 +402,14 @@ impl fmt::Display for Termination {
             Cause::StartTimedOut => write!(f, "did not become ready within {lasted}"),
             Cause::NotLaunched(why) => write!(f, "could not start: {why}"),
             Cause::Stopped => write!(f, "was stopped after {lasted}"),
-            Cause::LeaseEnded => write!(f, "was stopped because its node lost the majority"),
+            Cause::LeaseEnded => write!(
+                f,
+                "was stopped because its lease ran out: its daemon was away or had no quorum for 12 s"
+            ),
+            Cause::OrderExpired => write!(
+                f,
+                "was not started: its node took more than 3 s to write the order to its disk"
+            ),
             Cause::Lost => write!(f, "is gone, and nobody knows how it ended"),
             Cause::ArchiveDamaged => {
                 write!(f, "could not start: its archive is damaged on that node")

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use conduct_tasks::supervised;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::{self, PemObject};
@@ -68,7 +69,8 @@ pub fn watch(
     let certificates = Certificates(files.iter().map(read).collect::<Result<_, TlsError>>()?);
     let (config_in, config) = watch::channel(certificates.server_config(protocols));
     tasks.spawn(async move {
-        shutdown.run_until_cancelled(reload_changes(certificates, protocols, config_in)).await;
+        let reload = || reload_changes(certificates.clone(), protocols, config_in.clone());
+        shutdown.run_until_cancelled(supervised("certificate-files", reload)).await;
     });
     Ok(Tls(config))
 }

@@ -391,7 +391,7 @@ fn an_instance_does_not_start_if_the_disk_took_three_seconds_to_note_it() {
         assert_eq!(host.count(is_start), starts);
         if starts == 0 {
             host.ended(id(1), ExitStatus::Signal(9));
-            assert_eq!(host.end_of(id(1)).cause, Cause::LeaseEnded);
+            assert_eq!(host.end_of(id(1)).cause, Cause::OrderExpired);
         }
     }
 }

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use conduct_api::VolumeUsage;
 use conduct_model::{NodeKey, VolumeCopy, VolumeEpoch};
 use conduct_node::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
+use conduct_tasks::{spawn_once, supervise};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -123,7 +124,7 @@ impl Volumes {
             receivers: Semaphore::new(RECEIVERS_MAX),
         }));
         volumes.report(VolumeEvent::Found { copies }).await;
-        tokio::spawn(watch(Arc::downgrade(&volumes.0)));
+        supervise("volume-usage", Arc::downgrade(&volumes.0), watch);
         Ok(volumes)
     }
 
@@ -143,7 +144,7 @@ impl Volumes {
         });
         locked(&work.orders).push(order.clone());
         let volumes = self.clone();
-        tokio::spawn(async move {
+        spawn_once("volume-order", async move {
             let _running = match &deletion {
                 Some((earlier, _)) => {
                     drop(earlier.running.write().await);
@@ -273,7 +274,7 @@ impl Volumes {
             return (self.0.config.open_volume_stream)(node).await.map_err(io::Error::other);
         }
         let ((near, far), volumes) = (tokio::io::duplex(OWN_STREAM_BYTES), self.clone());
-        tokio::spawn(async move { volumes.receive(Box::new(far)).await });
+        spawn_once("volume-copy", async move { volumes.receive(Box::new(far)).await });
         Ok(Box::new(near))
     }
 

@@ -182,7 +182,7 @@ fn rebalancing_fills_a_returned_node_without_a_gap() {
     sim.power_on(2);
     sim.until_gathered(secs(20));
     sim.run(secs(2));
-    let plan = |sim: &Sim| sim.node(0).expect("it runs").rebalance(conduct_model::Now::default());
+    let plan = |sim: &Sim| sim.node(0).expect("it runs").rebalance(conduct_model::Now::default())();
     let moves = plan(&sim).iter().map(|it| (it.instance, it.to)).collect();
     sim.command(0, Command::set("web", &Rebalancing { moves }));
     sim.until(secs(10), "two on each node", |world| {
