@@ -199,6 +199,7 @@ uninstall() {
         systemctl disable --now conductd.service
         rm /etc/systemd/system/conductd.service
     fi
+    if [ -n "$has_service" ]; then systemctl stop 'conductd-instances.*'; fi
     while read -r name; do rm -f "$prefix/$name"; done <"$list"
     rm "$list"
     for folder in "$prefix/share/conduct" "$prefix/share/doc/conduct"; do

@@ -32,6 +32,7 @@ mod servers;
 mod service;
 mod service_addresses;
 mod settings;
+mod shutdown;
 mod snapshots;
 mod state_dir;
 mod state_snapshots;

@@ -284,6 +284,8 @@ pub(crate) fn is_enabled() -> Option<bool> {
 pub(crate) fn disable() -> anyhow::Result<()> {
     if is_enabled() == Some(true) {
         systemctl(&["disable", UNIT])?;
+        // A pattern is no error where the unit does not exist.
+        systemctl(&["stop", "conductd-instances.*"])?;
     }
     match fs::remove_file(NO_ROOT_FILE) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

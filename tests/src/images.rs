@@ -63,7 +63,7 @@ fn built() -> &'static Path {
 }
 
 /// The folder for what is built once per machine.
-pub(crate) fn cache() -> PathBuf {
+pub fn cache() -> PathBuf {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|it| it.is_absolute());
     let cache = cache.unwrap_or_else(|| std::env::home_dir().expect("a home").join(".cache"));
     let cache = cache.join("conduct-test-images");

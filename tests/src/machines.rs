@@ -49,7 +49,7 @@ fn image(packages: &[&str]) -> PathBuf {
 }
 
 /// A release of the programs under test: a package, an archive and `install.sh`. Tests share it.
-fn release() -> PathBuf {
+pub fn release() -> PathBuf {
     let (programs, folder) = (program(""), program("test-release"));
     let _only_one = crate::lock("test-release");
     let changed = |path: PathBuf| path.metadata().and_then(|it| it.modified()).ok();

@@ -156,8 +156,12 @@ fn check_refusals(machines: &Machines) {
 
 fn check_restarts(machines: &Machines) {
     let ingress = SocketAddr::from(([10, 0, 0, 2], 9000));
-    let instance =
-        || machines.run(2, "cat /sys/fs/cgroup/conduct/*/*/run/cgroup.procs").ok().to_owned();
+    let instance = || {
+        machines
+            .run(2, "cat /sys/fs/cgroup/conductd-instances.service/*/*/run/cgroup.procs")
+            .ok()
+            .to_owned()
+    };
     let before = instance();
     wait_for_answer(ingress);
     let loads =

@@ -23,6 +23,7 @@ usage:
   cargo verify --quick      format, lints, unit tests and 50 simulated clusters: a few minutes
   cargo sim [-- ARGS…]      run the simulator (cargo sim -- --help)
   cargo soak [MINUTES]      simulate new seeds for some minutes (default 60), then test real databases
+  cargo soak --server       test the package on a stock Debian server in QEMU (root on Debian)
   cargo bundles [--release] build the demo application and pack its bundles
   cargo figures [-- NAME…]  measure real daemons and print the results with their targets
   cargo dist-all [--help]   build the packages of a release

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::command::{Outcome, cargo, root, shown, target};
+use crate::command::{Outcome, cargo, is_installed, root, shown, target};
 
 const SOAK_MINUTES: u32 = 60;
 
@@ -15,6 +15,7 @@ pub(crate) fn sim(words: &[String]) -> Result<(), String> {
 /// Simulates new seeds for some minutes. Then real databases get each fault 20 times.
 pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     let minutes = match words.first() {
+        Some(word) if word == "--server" => return soak_server(&words[1..]),
         None => SOAK_MINUTES,
         Some(word) => word.parse().map_err(|_| format!("{word:?} is not a number of minutes"))?,
     };
@@ -41,6 +42,32 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
         Ok(())
     } else {
         Err("the tests of upgrades or installs failed".to_owned())
+    }
+}
+
+/// Tests the package on a stock Debian server in QEMU.
+fn soak_server(words: &[String]) -> Result<(), String> {
+    let needed = [
+        ("qemu-system-x86_64", "qemu-system-x86"),
+        ("mmdebstrap", "mmdebstrap"),
+        ("mkfs.ext4", "e2fsprogs"),
+        ("systemctl", "systemd"),
+        ("ssh", "openssh-client"),
+        ("busybox", "busybox-static"),
+        ("docker-registry", "docker-registry"),
+        ("python3", "python3"),
+        ("openssl", "openssl"),
+    ];
+    let missing = needed.iter().filter(|(program, _)| !is_installed(program));
+    let missing: Vec<&str> = missing.map(|(_, package)| *package).collect();
+    if !missing.is_empty() {
+        crate::tools::install(&missing)?;
+    }
+    let mut test = cargo(&["test", "--workspace", "--test", "server", "--"]);
+    match test.args(words).status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(_) => Err("the tests on a server failed".to_owned()),
+        Err(error) => Err(format!("could not start cargo: {error}")),
     }
 }
 

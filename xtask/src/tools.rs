@@ -106,7 +106,7 @@ fn missing() -> Vec<&'static Tool> {
     TOOLS.iter().filter(|tool| !is_installed(tool.program)).collect()
 }
 
-fn install(packages: &[&str]) -> Result<(), String> {
+pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
     if !is_installed("apt-get") {
         return Err("apt-get is not installed".to_owned());
     }

@@ -14,7 +14,8 @@ use conduct_model::Wall;
 use conduct_net::Validity;
 use conduct_node::Duty;
 use conduct_runtime::{
-    NetworkSupport, Uplink, detect_component_support, detect_network_support, test_volume_sizes,
+    NetworkSupport, Uplink, detect_component_support, detect_network_support, test_limits,
+    test_volume_sizes,
 };
 use jiff::Timestamp;
 use nix::sys::resource::{Resource, getrlimit};
@@ -151,7 +152,7 @@ fn check_machine(settings: &Settings) -> Vec<Finding> {
         check_disk(settings),
         check_syncs(settings),
         check_clock(),
-        check_control_groups(),
+        check_control_groups(settings),
         check_isolation(settings),
         check_network(settings),
     ];
@@ -167,9 +168,10 @@ fn check(settings: &Settings, is_service: bool) -> Vec<Finding> {
         Ok(None) => ok("daemon", "does not run on this state folder"),
         Err(reason) => error("daemon", reason.to_string()),
     }];
+    let is_service = is_service && Keys::of(&settings.state_dir).refuse_existing().is_err();
     findings.extend(is_service.then(service::is_enabled).flatten().map(|it| match it {
         true => ok("service", "starts at boot"),
-        false => warning("service", "does not start at boot; on a node: systemctl enable conductd"),
+        false => warning("service", "does not start at boot; run: systemctl enable conductd"),
     }));
     findings.extend(check_keys(settings));
     findings.extend(check_machine(settings));
@@ -197,6 +199,9 @@ fn check_keys(settings: &Settings) -> Vec<Finding> {
         vec![error("keys", words.join(" "))]
     };
     let (own, authority) = match (keys.identity(), keys.authority()) {
+        (Err(KeysError::NoNode(_)), _) => {
+            return vec![ok("keys", "none yet; next: conductd init, or conductd join TOKEN")];
+        }
         (Err(reason), _) | (_, Err(reason)) => return unusable(reason),
         (Ok(own), Ok(authority)) => (own, authority),
     };
@@ -357,28 +362,15 @@ fn check_open_files(daemon: Option<u32>) -> Finding {
     }
 }
 
-fn check_control_groups() -> Finding {
+fn check_control_groups(settings: &Settings) -> Finding {
     const SUBJECT: &str = "cgroups";
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    let has = |kind: &str| {
-        let mut kinds = mounts.lines().map(|line| line.split_whitespace().nth(2));
-        kinds.any(|it| it == Some(kind))
-    };
-    let found = match (has("cgroup2"), has("cgroup")) {
-        (true, true) => "versions 1 and 2 are mounted",
-        (true, false) => "version 2 is mounted",
-        (false, true) => "version 1 is mounted",
-        (false, false) => {
-            let text = "none is mounted: limits are not enforced, and processes that instances \
-                        start are recognized only by their environment";
-            return warning(SUBJECT, text);
-        }
-    };
-    if geteuid().is_root() {
-        return ok(SUBJECT, found);
+    if settings.duty == Duty::Core {
+        return ok(SUBJECT, "this node runs no instances");
     }
-    let text = format!("{found}; without root, limits work only where a group is delegated");
-    warning(SUBJECT, text)
+    match test_limits() {
+        Ok(()) => ok(SUBJECT, "instances are limited in memory, processors and processes"),
+        Err(why) => warning(SUBJECT, why),
+    }
 }
 
 fn check_isolation(settings: &Settings) -> Finding {

@@ -45,7 +45,8 @@ use crate::trace::Trace;
 use crate::transfers::Transfers;
 use crate::upgrades::{Handover, Upgrades, go_back_after_crash, report_error};
 use crate::{
-    autoscaling, cuts, dns, event_copies, first_login, log, notifiers, process, runtime, triggers,
+    autoscaling, cuts, dns, event_copies, first_login, log, notifiers, process, runtime, shutdown,
+    triggers,
 };
 
 /// Service managers start the daemon again.
@@ -421,7 +422,7 @@ async fn run_node(
 
     let stop_reason = async {
         tokio::select! {
-            () = signals.stop() => StopReason::Stop,
+            () = shutdown::wait_for_stop(&mut signals, &state_dir) => StopReason::Stop,
             () = upgrades.prepared(&mut upgrade_signal) => StopReason::Upgrade,
         }
     };

@@ -318,7 +318,7 @@ impl Metrics {
                 Cause::OutOfDisk => "out_of_disk",
                 Cause::StartTimedOut => "start_timeout",
                 Cause::NotLaunched(_) | Cause::ArchiveDamaged => "not_launched",
-                Cause::Stopped => "stopped",
+                Cause::Stopped | Cause::Shutdown => "stopped",
                 Cause::LeaseEnded => "lease_ended",
                 Cause::OrderExpired => "order_expired",
                 Cause::Lost => "lost",

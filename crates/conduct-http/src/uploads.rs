@@ -427,7 +427,15 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         hostnames: conf.hostnames.iter().map(ToString::to_string).collect(),
         conf_digest: None,
         is_trusted: false,
+        depends_on: depends_on(&conf.annotations).unwrap_or_default(),
     }
+}
+
+/// `conduct apply` keeps the definition of a service in an annotation, as JSON.
+fn depends_on(annotations: &Annotations) -> Option<Vec<String>> {
+    let record = Annotation::find(annotations, &["conduct-compose"])?.as_text()?;
+    let record: Value = serde_json::from_str(record).ok()?;
+    Some(record["definition"]["depends_on"].as_object()?.keys().cloned().collect())
 }
 
 fn endpoints(conf: &Conf) -> BTreeMap<String, Endpoint> {

@@ -45,6 +45,10 @@ pub(crate) const ARCHIVES_MAX: usize = 16_384;
 /// change then costs a sixteenth of the list on every disk. An empty page has no record.
 pub(crate) const PAGES: u8 = 16;
 
+/// Added to the default time for a start. A busy machine needs this long before the program of a
+/// container even runs.
+const CONTAINER_CREATION_SPAN: Span = Span::secs(60);
+
 /// A load of a bundle. Each load of the same bundle has a record of its own.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct LoadedBundle {
@@ -103,6 +107,9 @@ pub struct Descriptor {
     /// An administrator has loaded it. Only then can it have more rights than Docker's defaults, or
     /// be exempt from isolation by its name.
     pub is_trusted: bool,
+    /// The services of its project that it calls, by the version of their system. At a shutdown they
+    /// stop after it.
+    pub depends_on: Vec<String>,
 }
 
 /// What happens to instances on a node without a quorum.
@@ -700,6 +707,7 @@ impl Descriptor {
             can_overlap: true,
             conf_digest: None,
             is_trusted: false,
+            depends_on: Vec::new(),
         }
     }
 
@@ -710,6 +718,10 @@ impl Descriptor {
 
     /// What the scheduler needs to know of a bundle.
     fn requirements(&self, start_timeout: Span, stop_grace: Span) -> Requirements {
+        let start_timeout = match self.kinds.iter().all(|it| *it == ComponentKind::Universal) {
+            true => start_timeout,
+            false => start_timeout + CONTAINER_CREATION_SPAN,
+        };
         Requirements {
             name: self.name.as_str().into(),
             system: self.system.clone(),
@@ -1014,6 +1026,23 @@ impl Cluster {
     pub(crate) fn descriptor(&self, bundle: &BundleId) -> Option<&Arc<Descriptor>> {
         let bundle = self.bundles.get(bundle)?;
         Some(&bundle.loaded.descriptor)
+    }
+
+    /// The services that a service calls, directly or through others. None if it is part of a circle,
+    /// in which no service could stop first.
+    pub(crate) fn dependencies(&self, service: &System) -> BTreeSet<&System> {
+        let bundles = self.systems.get(&service.name).into_iter().flatten();
+        let project: Vec<_> = bundles.filter_map(|bundle| self.descriptor(bundle)).collect();
+        let (mut found, mut callers) = (BTreeSet::new(), vec![service.clone()]);
+        while let Some(caller) = callers.pop() {
+            let releases = project.iter().filter(|it| it.system == caller);
+            for name in releases.flat_map(|it| &it.depends_on) {
+                let mut services = project.iter().map(|it| &it.system);
+                let called = services.find(|it| it.version.as_str() == name);
+                callers.extend(called.filter(|it| found.insert(*it)).cloned());
+            }
+        }
+        if found.contains(service) { BTreeSet::new() } else { found }
     }
 
     /// Whether a bundle is loaded, even if its record is unreadable.

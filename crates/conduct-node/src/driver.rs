@@ -366,7 +366,8 @@ pub enum Command {
     /// then [`Effect::End`].
     Leave,
     /// The machine shuts down: drain this node, keep its vote, and inform the others that it will
-    /// return. The reply `Done` comes when all its instances have ended, then the end.
+    /// return. Instances stop before those that they depend on, also without an owner or a quorum. The
+    /// reply `Done` comes when all have ended, then the end.
     Shutdown,
     /// The daemon stops, and will start again. Instances continue under their leases. The reply
     /// `Done` comes at once, then the end.

@@ -36,6 +36,9 @@ use crate::shared::Shared;
 /// one that reports nothing for this long counts as gone.
 const DRAIN_SPAN_MAX: Span = Span::secs(10);
 
+/// From SIGKILL until the runtime has removed an instance, on a busy machine.
+const KILL_SPAN_MAX: Span = Span::secs(15);
+
 /// How long fetching and unpacking may take.
 const PREPARE_SPAN_MAX: Span = Span::secs(300);
 
@@ -83,6 +86,9 @@ pub(crate) struct LocalInstances {
     /// Events of the runtime that wait until those assignments are known: at most a few per
     /// instance.
     delayed_events: Vec<RuntimeEvent>,
+    /// While the machine shuts down: the instances that owners have ordered to stop. They stop in
+    /// [`LocalInstances::continue_shutdown`].
+    shutdown: Option<BTreeSet<InstanceId>>,
 }
 
 /// The part of a system that is on this node.
@@ -170,6 +176,7 @@ impl LocalInstances {
             has_changed: true,
             unreadable,
             delayed_events: Vec::new(),
+            shutdown: None,
         }
     }
 
@@ -273,6 +280,34 @@ impl LocalInstances {
         if stamp.since(self.lease_renewed) >= LEASE_RENEWAL_SPAN {
             self.lease_renewed = stamp;
             order(shared, RuntimeOrder::Lease { stamp });
+        }
+    }
+
+    /// From now on, an instance serves until those on this node that depend on it have ended. Returns
+    /// how long all of them can take to stop, one after the other.
+    pub(crate) fn begin_shutdown(&mut self) -> Span {
+        self.shutdown = Some(BTreeSet::new());
+        let live = self.instances.values().filter(|local| !local.has_ended());
+        let graces = live.map(|local| local.record.requirements.stop_grace);
+        graces.fold(Span::ZERO, |sum, grace| sum + DRAIN_SPAN_MAX + grace + KILL_SPAN_MAX)
+    }
+
+    /// Stops the instances that no other instance on this node needs. Unless `is_final`, only those
+    /// that their owners have released, which start a replacement first where they can.
+    pub(crate) fn continue_shutdown(&mut self, shared: &mut Shared, is_final: bool) {
+        let Some(released) = self.shutdown.as_ref().filter(|_| !self.is_adopting) else {
+            return;
+        };
+        let live = || self.instances.iter().filter(|(_, local)| !local.has_ended());
+        let services: BTreeSet<_> = live().map(|(_, it)| &it.record.requirements.system).collect();
+        let needed: BTreeSet<_> =
+            services.into_iter().flat_map(|it| shared.cluster.dependencies(it)).collect();
+        let due = live().filter(|(id, local)| {
+            let is_needed = local.serves() && needed.contains(&local.record.requirements.system);
+            !is_needed && (is_final || released.contains(id))
+        });
+        for instance in due.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.stop_for(shared, instance, Cause::Shutdown);
         }
     }
 
@@ -734,8 +769,16 @@ impl LocalInstances {
         });
     }
 
-    /// Begins to end an instance: first it gets no new requests.
+    /// Its owner wants an instance to end.
     fn stop(&mut self, shared: &mut Shared, instance: InstanceId) {
+        match &mut self.shutdown {
+            Some(released) => released.extend([instance]),
+            None => self.stop_for(shared, instance, Cause::Stopped),
+        }
+    }
+
+    /// Begins to end an instance: first it gets no new requests.
+    fn stop_for(&mut self, shared: &mut Shared, instance: InstanceId, cause: Cause) {
         let Some(local) = self.instances.get_mut(&instance) else {
             return;
         };
@@ -745,11 +788,11 @@ impl LocalInstances {
             _ => local.record.requirements.stop_grace,
         };
         local.is_draining = local.serves();
-        local.stopped_for = Some(Cause::Stopped);
+        local.stopped_for = Some(cause.clone());
         local.prepared_at = None;
         local.record.instance.state = match local.is_handed_over {
             true => InstanceState::Stopping,
-            false => local.ended(shared.now.time, Cause::Stopped),
+            false => local.ended(shared.now.time, cause),
         };
         if local.is_draining {
             self.due.insert((shared.now.time + DRAIN_SPAN_MAX, instance));
@@ -1131,6 +1174,7 @@ fn cause(exit: &Exit) -> Cause {
     match exit.status {
         _ if exit.out_of_memory => Cause::OutOfMemory,
         _ if exit.out_of_disk => Cause::OutOfDisk,
+        _ if exit.by_shutdown => Cause::Shutdown,
         _ if exit.by_lease => Cause::LeaseEnded,
         ExitStatus::Code(code) => Cause::Exited(code),
         ExitStatus::Signal(signal) => Cause::Killed(signal),

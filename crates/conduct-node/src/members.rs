@@ -13,11 +13,13 @@ use crate::event::{EventKind, QuarantineReason};
 use crate::messages::Message;
 use crate::node::{Departure, DepartureStage, Node};
 use crate::persistence::{AfterWrite, Entry};
+use crate::shared::Shared;
 
 /// A client of a node in quarantine gets the addresses of at most this many other nodes.
 const OTHERS_NAMED_MAX: usize = 3;
 
-/// How long a drain may take before the node leaves anyway.
+/// How long owners may take to move instances. Then the node leaves anyway, or at a shutdown stops the
+/// rest by itself.
 const DRAIN_SPAN_MAX: Span = Span::secs(60);
 
 /// How often the node checks whether its drain is done.
@@ -292,11 +294,16 @@ impl Node {
         if only_stops {
             self.shared.step_membership(Input::Stop);
         }
+        let stops_span = match command {
+            Command::Shutdown => self.instances.begin_shutdown(),
+            _ => Span::ZERO,
+        };
         self.departure = Some(Departure {
             client,
             request,
             leaves: *command == Command::Leave,
             stage,
+            stops_span,
             next_look,
         });
         if !only_stops {
@@ -329,7 +336,9 @@ impl Node {
             return;
         };
         departure.next_look = now + LOOK_SPAN;
-        if self.instances.is_busy() && now < deadline {
+        let is_final = now >= deadline || !can_move_instances(&self.shared);
+        self.instances.continue_shutdown(&mut self.shared, is_final);
+        if self.instances.is_busy() && now < deadline + departure.stops_span {
             return;
         }
         let (stage, input) = match departure.leaves {
@@ -351,4 +360,13 @@ impl Node {
             self.end(end);
         }
     }
+}
+
+/// Whether another voter can decide where the instances of this node go. When all machines shut down
+/// together, none can.
+fn can_move_instances(shared: &Shared) -> bool {
+    let stays = |voter: &NodeKey| {
+        shared.report_of(*voter).is_some_and(|it| it.offer.closed != Some(Closed::Emptying))
+    };
+    !shared.is_quarantined() && shared.answering_voters().any(|it| *it != shared.me && stays(it))
 }

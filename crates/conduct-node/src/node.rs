@@ -28,7 +28,7 @@ use conduct_membership::{
     Boot, Delivery, DiskRecord, Input as MembershipInput, LinkChange, Member, Membership, Settings,
     Timing,
 };
-use conduct_model::{Digest, Generation, NodeKey, Now, RequestId, Time, Uid};
+use conduct_model::{Digest, Generation, NodeKey, Now, RequestId, Span, Time, Uid};
 use conduct_scheduler::{Closed, Scheduler, SchedulerInput, SchedulerMessage};
 use conduct_state::codec::{self, CodecError, DATAGRAM_BYTES_MAX};
 use conduct_state::{Pool, State, WriterId};
@@ -117,6 +117,8 @@ pub(crate) struct Departure {
     pub(crate) request: RequestId,
     pub(crate) leaves: bool,
     pub(crate) stage: DepartureStage,
+    /// How long the instances that are left after the drain may take to stop.
+    pub(crate) stops_span: Span,
     pub(crate) next_look: Time,
 }
 

@@ -201,6 +201,9 @@ pub struct Exit {
     pub while_away: bool,
     /// Its lease ended it.
     pub by_lease: bool,
+    /// Its supervisor ended it without an order of the daemon, because the machine shut down.
+    #[serde(default)]
+    pub by_shutdown: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -221,6 +224,7 @@ impl Exit {
             at,
             while_away: false,
             by_lease: false,
+            by_shutdown: false,
         }
     }
 }
@@ -230,6 +234,7 @@ impl fmt::Display for Exit {
         match self.status {
             _ if self.out_of_memory => write!(f, "out of memory")?,
             _ if self.out_of_disk => write!(f, "exceeded its disk-space")?,
+            _ if self.by_shutdown => write!(f, "its machine shut down")?,
             _ if self.by_lease => write!(f, "its lease ran out")?,
             ExitStatus::Code(code) => write!(f, "exited with {code}")?,
             ExitStatus::Signal(signal) => write!(f, "killed by signal {signal}")?,

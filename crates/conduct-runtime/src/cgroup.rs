@@ -1,25 +1,40 @@
 //! Control groups of instances, version 1 or 2: limits, counters, and killing all processes.
-//! [`CgroupMounts`] finds the hierarchies of the machine and creates groups, [`Cgroups`] are the
-//! groups of one instance.
+//! [`NodeGroups`] has the place for the groups of a node and creates them, [`Cgroups`] are the groups of
+//! one instance.
 //!
 //! An instance has one group in each hierarchy with a controller that we use. The limits are set on
 //! this group. Its processes are in groups below: `run` for those that the shim starts, and one per
-//! container. Without permission to create groups instances still run, and [`Cgroups::unenforced`]
-//! names the limits that do not hold.
+//! container. Where a machine lacks a controller or the permission, instances still run, and
+//! [`NodeGroups::gap`] names the limits that do not hold. Any other error fails the start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-/// Group of all nodes on this machine, relative to each hierarchy.
+use crate::delegation::{Delegation, Stopper};
+use crate::isolation::step;
+
+/// Group of all nodes on a machine whose service manager delegates nothing to them.
 const ROOT_GROUP: &str = "conduct";
+
+/// Takes the processes of a group that hands out controllers, since the kernel allows none in it.
+pub(crate) const LEAF_GROUP: &str = "init";
 
 /// Group of the processes that the shim starts itself, below the instance's group.
 const PROCESS_GROUP: &str = "run";
 
-const GROUP_ATTEMPTS_MAX: usize = 3;
+/// Other nodes can remove an empty parent group, and new processes can appear in a group.
+const GROUP_ATTEMPTS_MAX: usize = 5;
+
+/// The controllers that we use, and what they limit.
+const CONTROLLERS: [(&str, &str); 3] =
+    [(MEMORY, "memory"), (CPU, "processor shares, cpu-limit"), (PIDS, "processes")];
+const MEMORY: &str = "memory";
+const CPU: &str = "cpu";
+const PIDS: &str = "pids";
 
 /// Resource limits of one instance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -39,21 +54,63 @@ pub(crate) const CPU_PERIOD_MICROS: u64 = 100_000;
 
 impl Limits {
     pub(crate) fn cpu_quota_micros(&self) -> Option<u64> {
-        self.cpu_limit_millis.map(|millis| millis.saturating_mul(CPU_PERIOD_MICROS / 1000))
+        // The kernel refuses less than a millisecond.
+        self.cpu_limit_millis
+            .map(|millis| millis.saturating_mul(CPU_PERIOD_MICROS / 1000).max(1000))
     }
 }
 
 /// Mount points of the machine's cgroup hierarchies.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct CgroupMounts {
+#[derive(Debug, Default)]
+struct Mounts {
     /// Version 2. It can exist beside version 1.
     unified: Option<PathBuf>,
     /// Version 1 has one hierarchy per controller.
-    memory: Option<PathBuf>,
-    cpu: Option<PathBuf>,
-    pids: Option<PathBuf>,
+    separate: BTreeMap<&'static str, PathBuf>,
     /// All hierarchies, including those that only runc uses.
     all: BTreeSet<PathBuf>,
+}
+
+impl Mounts {
+    fn find() -> Mounts {
+        let mut mounts = Mounts::default();
+        for line in fs::read_to_string("/proc/self/mounts").unwrap_or_default().lines() {
+            let [_, path, kind @ ("cgroup" | "cgroup2"), options, ..] =
+                line.split(' ').collect::<Vec<_>>()[..]
+            else {
+                continue;
+            };
+            mounts.all.insert(path.into());
+            if kind == "cgroup2" {
+                mounts.unified = Some(path.into());
+            }
+            for (controller, _) in CONTROLLERS {
+                if options.split(',').any(|option| option == controller) {
+                    mounts.separate.insert(controller, path.into());
+                }
+            }
+        }
+        mounts
+    }
+}
+
+/// The group that holds the groups of a node's instances, in each hierarchy.
+#[derive(Debug)]
+pub(crate) struct NodeGroups {
+    mounts: Mounts,
+    delegation: Option<Delegation>,
+    /// The highest group that the node may change, relative to each hierarchy.
+    top: PathBuf,
+    /// The node's own group below it, relative to each hierarchy.
+    place: PathBuf,
+    /// The hierarchies in which the node has its group.
+    trees: BTreeSet<PathBuf>,
+    /// The hierarchy of each controller that works.
+    controllers: BTreeMap<&'static str, PathBuf>,
+    /// Why others do not work.
+    problem: Option<String>,
+    /// Two threads must not write sums of different age.
+    reserving: Mutex<()>,
 }
 
 /// The groups of one instance.
@@ -63,196 +120,304 @@ pub(crate) struct Cgroups {
     pub(crate) paths: Vec<PathBuf>,
     /// Groups in the other hierarchies. Only runc creates them.
     pub(crate) runc_paths: Vec<PathBuf>,
-    /// Limits that this machine does not enforce.
-    pub(crate) unenforced: Vec<&'static str>,
+    /// The same, relative to each hierarchy.
+    place: PathBuf,
+    /// The controllers that enforce its limits.
+    controllers: Vec<&'static str>,
 }
 
-impl CgroupMounts {
-    pub(crate) fn find() -> CgroupMounts {
-        CgroupMounts::read(&fs::read_to_string("/proc/self/mounts").unwrap_or_default())
+/// Creates and removes the groups of an instance. The error names the limits that this machine does not
+/// enforce, and why.
+pub fn test_limits() -> Result<(), String> {
+    let limits = Limits {
+        memory_bytes: Some(1 << 30),
+        memory_reserved_bytes: 0,
+        cpu_millis: 1000,
+        cpu_limit_millis: Some(1000),
+        processes: 1024,
+    };
+    let node = NodeGroups::open(&format!("test-{}", std::process::id()), None);
+    let created = node.create("once", &limits).map(|groups| groups.remove());
+    node.remove();
+    created.map_err(|error| format!("instances cannot start: {error}"))?;
+    node.gap().map_or(Ok(()), Err)
+}
+
+impl NodeGroups {
+    /// The groups that a node called `name` has without delegation. Changes nothing.
+    pub(crate) fn find(name: &str) -> NodeGroups {
+        NodeGroups {
+            mounts: Mounts::find(),
+            delegation: None,
+            top: PathBuf::new(),
+            place: Path::new(ROOT_GROUP).join(name),
+            trees: BTreeSet::new(),
+            controllers: BTreeMap::new(),
+            problem: None,
+            reserving: Mutex::new(()),
+        }
     }
 
-    fn read(text: &str) -> CgroupMounts {
-        let mut mounts = CgroupMounts::default();
-        for line in text.lines() {
-            let mut parts = line.split(' ');
-            let (Some(_), Some(path), Some(kind), Some(options)) =
-                (parts.next(), parts.next(), parts.next(), parts.next())
-            else {
-                continue;
-            };
-            let has = |controller| options.split(',').any(|option| option == controller);
-            let path = PathBuf::from(path);
-            if kind == "cgroup" || kind == "cgroup2" {
-                mounts.all.insert(path.clone());
-            }
-            match kind {
-                "cgroup2" => mounts.unified = Some(path),
-                "cgroup" if has("memory") => mounts.memory = Some(path),
-                "cgroup" if has("cpu") => mounts.cpu = Some(path),
-                "cgroup" if has("pids") => mounts.pids = Some(path),
-                _ => {}
+    /// Asks systemd for a subtree where it manages the groups, and creates the node's group.
+    pub(crate) fn open(name: &str, stopper: Option<Stopper<'_>>) -> NodeGroups {
+        let mut node = NodeGroups::find(name);
+        if let Some(tree) = node.mounts.unified.as_ref().filter(|_| node.mounts.all.len() == 1) {
+            match Delegation::request(tree, stopper, cpu_weight(machine_cpu_millis())) {
+                Ok(None) => {}
+                Ok(Some(delegation)) => {
+                    node.top = delegation.group().to_owned();
+                    node.place = node.top.join(name);
+                    node.delegation = Some(delegation);
+                }
+                Err(why) => {
+                    tracing::warn!(%why, "systemd has not delegated a control group");
+                    node.problem = Some(why.to_string());
+                }
             }
         }
-        mounts
+        let trees = node.mounts.unified.iter().chain(node.mounts.separate.values());
+        for tree in trees.cloned().collect::<BTreeSet<_>>() {
+            match node.create_own_group(&tree) {
+                Ok(()) => node.trees.extend([tree]),
+                Err(why) => _ = node.problem.get_or_insert(why.to_string()),
+            }
+        }
+        for (controller, _) in CONTROLLERS {
+            let tree = node.mounts.separate.get(controller).or(node.mounts.unified.as_ref());
+            let Some(tree) = tree.filter(|tree| node.trees.contains(*tree)).cloned() else {
+                continue;
+            };
+            match node.enable(controller, &tree) {
+                Ok(()) => node.controllers.extend([(controller, tree)]),
+                Err(why) => _ = node.problem.get_or_insert(why.to_string()),
+            }
+        }
+        node
+    }
+
+    /// Names the limits that do not hold on this machine, and why.
+    pub(crate) fn gap(&self) -> Option<String> {
+        let missing = CONTROLLERS.iter().filter(|(name, _)| !self.controllers.contains_key(name));
+        let missing = missing.map(|(_, limits)| *limits).collect::<Vec<_>>().join(", ");
+        let why = self.problem.as_deref().unwrap_or("no control groups are mounted for them");
+        (!missing.is_empty()).then(|| format!("instances are not limited in {missing}: {why}"))
+    }
+
+    fn create_own_group(&self, tree: &Path) -> io::Result<()> {
+        let group = tree.join(&self.place);
+        step(&format!("create {}", group.display()), retry(|| fs::create_dir_all(&group)))
+    }
+
+    /// The groups that the node has created above its instances, from the lowest to the highest.
+    fn own_groups(&self, tree: &Path) -> impl Iterator<Item = PathBuf> {
+        self.place.ancestors().take_while(|it| *it != self.top).map(move |it| tree.join(it))
+    }
+
+    /// Makes a controller available to the groups of instances.
+    fn enable(&self, controller: &str, tree: &Path) -> io::Result<()> {
+        if self.is_unified(tree) {
+            let top = tree.join(&self.top);
+            if !read(&top, "cgroup.controllers")?.split_whitespace().any(|it| it == controller) {
+                let why = format!("{} does not have the controller {controller}", top.display());
+                return Err(io::Error::other(why));
+            }
+            let groups: Vec<_> = self.own_groups(tree).chain([top]).collect();
+            for group in groups.iter().rev() {
+                retry(|| {
+                    move_processes_to_leaf(group)?;
+                    write(group, "cgroup.subtree_control", format_args!("+{controller}"))
+                })?;
+            }
+        }
+        if controller == CPU {
+            // By default all instances together would get what one process of the host gets.
+            for group in self.own_groups(tree) {
+                self.set_cpu_weight(&group, machine_cpu_millis())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn is_unified(&self, group: &Path) -> bool {
+        let is_below = |tree: &PathBuf| group.starts_with(tree);
+        self.mounts.unified.iter().any(is_below) && !self.mounts.separate.values().any(is_below)
+    }
+
+    fn set_cpu_weight(&self, group: &Path, cpu_millis: u64) -> io::Result<()> {
+        match self.is_unified(group) {
+            true => write(group, "cpu.weight", cpu_weight(cpu_millis)),
+            false => write(group, "cpu.shares", (cpu_millis.saturating_mul(1024) / 1000).max(2)),
+        }
     }
 
     /// Creates the groups of an instance and sets the limits that the machine supports.
-    pub(crate) fn create(&self, name: &str, instance: &str, limits: &Limits) -> Cgroups {
-        let mut groups = Cgroups::default();
-        let place = Path::new(ROOT_GROUP).join(name).join(instance);
-        let created: Vec<&PathBuf> = [&self.unified, &self.memory, &self.cpu, &self.pids]
-            .into_iter()
-            .flatten()
-            .filter(|tree| create_group(tree, &place).is_ok())
-            .collect();
-        for tree in &created {
-            set_cpu_weight(tree, name);
+    pub(crate) fn create(&self, instance: &str, limits: &Limits) -> io::Result<Cgroups> {
+        // An operator can stop the unit that holds the node's group.
+        if self.trees.iter().any(|tree| !tree.join(&self.place).exists()) {
+            self.delegation.iter().try_for_each(Delegation::renew)?;
+            self.trees.iter().try_for_each(|tree| self.create_own_group(tree))?;
+            self.controllers.iter().try_for_each(|(name, tree)| self.enable(name, tree))?;
         }
-        let in_tree = |tree: &Option<PathBuf>| {
-            let tree = tree.as_ref().filter(|tree| created.contains(tree))?;
-            Some(tree.join(&place))
+        let place = self.place.join(instance);
+        let groups = Cgroups {
+            paths: self.trees.iter().map(|tree| tree.join(&place)).collect(),
+            runc_paths: self.mounts.all.difference(&self.trees).map(|it| it.join(&place)).collect(),
+            controllers: self.controllers.keys().copied().collect(),
+            place,
         };
-        let unified = in_tree(&self.unified);
-        // Version 2 if it has the controller, else the controller's own hierarchy.
-        let set = |own: &Option<PathBuf>, new: (&str, String), old: (&str, String)| {
-            let write = |group: &Option<PathBuf>, (file, value): (&str, String)| {
-                let group = group.as_ref();
-                group.is_some_and(|group| fs::write(group.join(file), value).is_ok())
-            };
-            write(&unified, new) || write(&in_tree(own), old)
-        };
-        let memory = limits.memory_bytes.map(|bytes| bytes.to_string());
-        let new = memory.clone().unwrap_or_else(|| "max".to_owned());
-        let old = memory.unwrap_or_else(|| "-1".to_owned());
-        let limited =
-            set(&self.memory, ("memory.max", new), ("memory.limit_in_bytes", old.clone()));
-        if limited && limits.memory_bytes.is_some() {
-            // Without swap, an instance above its limit is killed at once. Machines without swap do
-            // not have these files.
-            set(
-                &self.memory,
-                ("memory.swap.max", "0".to_owned()),
-                ("memory.memsw.limit_in_bytes", old),
-            );
-        }
-        let reserved = limits.memory_reserved_bytes.to_string();
-        set(
-            &self.memory,
-            ("memory.low", reserved.clone()),
-            ("memory.soft_limit_in_bytes", reserved),
-        );
-        let throttled = limits.cpu_quota_micros().is_none_or(|quota| {
-            set(&self.cpu, ("cpu.max", quota.to_string()), ("cpu.cfs_quota_us", quota.to_string()))
-        });
-        let weight = (limits.cpu_millis / 10).clamp(1, 10_000);
-        let shares = (limits.cpu_millis.saturating_mul(1024) / 1000).max(2);
-        let shared =
-            set(&self.cpu, ("cpu.weight", weight.to_string()), ("cpu.shares", shares.to_string()));
-        let processes_max = limits.processes.to_string();
-        let counted =
-            set(&self.pids, ("pids.max", processes_max.clone()), ("pids.max", processes_max));
-        groups.unenforced = [
-            (limited, "memory"),
-            (shared, "processor shares"),
-            (throttled, "cpu-limit"),
-            (counted, "processes"),
-        ]
-        .into_iter()
-        .filter(|(is_set, _)| !is_set)
-        .map(|(_, what)| what)
-        .collect();
-        groups.paths = created.iter().map(|tree| tree.join(&place)).collect();
-        let others = self.all.iter().filter(|tree| !created.contains(tree));
-        groups.runc_paths = others.map(|tree| tree.join(&place)).collect();
-        groups
-    }
-
-    /// Removes the groups that all instances of a node share. Groups that are still in use stay.
-    pub(crate) fn remove(&self, name: &str) {
-        for tree in &self.all {
-            let ours = tree.join(ROOT_GROUP);
-            // Removing a group fails while it has processes or groups of other nodes, as it should.
-            let _ = fs::remove_dir(ours.join(name));
-            let _ = fs::remove_dir(&ours);
-        }
-    }
-}
-
-impl CgroupMounts {
-    /// The existing groups of a node's instances.
-    pub(crate) fn existing(&self, name: &str) -> BTreeMap<String, Cgroups> {
-        let mut found: BTreeMap<String, Cgroups> = BTreeMap::new();
-        for tree in &self.all {
-            let place = tree.join(ROOT_GROUP).join(name);
-            for entry in fs::read_dir(place).into_iter().flatten().flatten() {
-                if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                    let instance = entry.file_name().to_string_lossy().into_owned();
-                    found.entry(instance).or_default().paths.push(entry.path());
-                }
+        let create = || {
+            for group in &groups.paths {
+                let created = fs::create_dir_all(group.join(PROCESS_GROUP));
+                step(&format!("create {}", group.display()), created)?;
             }
+            let mut controllers = self.controllers.iter();
+            controllers
+                .try_for_each(|(name, tree)| self.limit(name, &tree.join(&groups.place), limits))
+        };
+        create().inspect_err(|_| groups.remove())?;
+        Ok(groups)
+    }
+
+    fn limit(&self, controller: &str, group: &Path, limits: &Limits) -> io::Result<()> {
+        let is_unified = self.is_unified(group);
+        let file = |new, old| if is_unified { new } else { old };
+        match controller {
+            MEMORY => {
+                if let Some(bytes) = limits.memory_bytes {
+                    write(group, file("memory.max", "memory.limit_in_bytes"), bytes)?;
+                    // Without swap, an instance above its limit is killed at once. A kernel that
+                    // does not count swap lacks the file.
+                    let swap = file("memory.swap.max", "memory.memsw.limit_in_bytes");
+                    if group.join(swap).exists() {
+                        write(group, swap, if is_unified { 0 } else { bytes })?;
+                    }
+                }
+                let bytes = limits.memory_reserved_bytes;
+                write(group, file("memory.low", "memory.soft_limit_in_bytes"), bytes)?;
+                if is_unified {
+                    write(group, "cgroup.subtree_control", "+memory")?;
+                    write(&group.join(PROCESS_GROUP), "memory.low", bytes)?;
+                }
+                Ok(())
+            }
+            CPU => {
+                if let Some(quota) = limits.cpu_quota_micros() {
+                    write(group, file("cpu.max", "cpu.cfs_quota_us"), quota)?;
+                }
+                self.set_cpu_weight(group, limits.cpu_millis)
+            }
+            _ => write(group, "pids.max", limits.processes),
+        }
+    }
+
+    /// Gives each group above the instances the sum of their reservations: the kernel protects a group
+    /// only as far as its parents are protected. Call it when an instance has started or ended. Blocks.
+    pub(crate) fn update_reservations(&self) {
+        let Some(tree) = self.controllers.get(MEMORY).filter(|tree| self.is_unified(tree)) else {
+            return;
+        };
+        let _only_one = self.reserving.lock().unwrap_or_else(PoisonError::into_inner);
+        let reserved = |group: &Path| read(group, "memory.low").ok()?.trim().parse::<u64>().ok();
+        let sum = |group: &Path| {
+            children(group).filter_map(|it| reserved(&it)).fold(0, u64::saturating_add)
+        };
+        let update = || {
+            for group in self.own_groups(tree) {
+                write(&group, "memory.low", sum(&group))?;
+            }
+            let top = tree.join(&self.top);
+            match (&self.delegation, sum(&top)) {
+                (Some(unit), bytes) if reserved(&top) != Some(bytes) => unit.reserve_memory(bytes),
+                _ => Ok(()),
+            }
+        };
+        // The group is gone when the unit that holds it has stopped.
+        if let Err(error) = update()
+            && tree.join(&self.place).exists()
+        {
+            tracing::warn!(%error, "could not reserve memory for instances");
+        }
+    }
+
+    /// Removes the groups that all instances of the node share. Groups that are still in use stay.
+    pub(crate) fn remove(&self) {
+        for group in self.mounts.all.iter().flat_map(|tree| self.own_groups(tree)) {
+            // Removing a group fails while it has processes or groups of other nodes, as it should.
+            let _ = fs::remove_dir(group);
+        }
+    }
+
+    /// The existing groups of the node's instances.
+    pub(crate) fn existing(&self) -> BTreeMap<String, Cgroups> {
+        let mut found: BTreeMap<String, Cgroups> = BTreeMap::new();
+        for group in self.mounts.all.iter().flat_map(|tree| children(&tree.join(&self.place))) {
+            let instance = group.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            found.entry(instance).or_default().paths.push(group);
         }
         found
     }
 }
 
-/// Creates a group and its process group, and enables the controllers on the way down.
-fn create_group(tree: &Path, place: &Path) -> io::Result<()> {
-    let group = tree.join(place).join(PROCESS_GROUP);
-    // Another node on this machine can remove an empty parent group at the same time.
-    let created = (0..GROUP_ATTEMPTS_MAX).any(|_| fs::create_dir_all(&group).is_ok());
-    if !created {
-        fs::create_dir_all(&group)?;
+/// Only the root of the machine may have both processes and controllers for the groups below. The root
+/// that a container sees is an ordinary group, and so is a delegated one.
+fn move_processes_to_leaf(group: &Path) -> io::Result<()> {
+    if !group.join("cgroup.type").exists() {
+        return Ok(());
     }
-    let mut above = tree.to_owned();
-    for part in place {
-        // The kernel refuses controllers that the hierarchy lacks. Setting the limits shows which
-        // ones.
-        for controller in ["+memory", "+pids", "+cpu"] {
-            let _ = fs::write(above.join("cgroup.subtree_control"), controller);
+    let leaf = group.join(LEAF_GROUP);
+    for pid in read(group, "cgroup.procs")?.lines() {
+        step(&format!("create {}", leaf.display()), fs::create_dir_all(&leaf))?;
+        match fs::write(leaf.join("cgroup.procs"), pid) {
+            Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {}
+            moved => step(&format!("move process {pid} to {}", leaf.display()), moved)?,
         }
-        above.push(part);
     }
     Ok(())
 }
 
-/// Gives all instances together a weight that matches the number of processors. By default they
-/// would share what one process of the host gets.
-fn set_cpu_weight(tree: &Path, name: &str) {
-    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get) as u64;
-    let top = tree.join(ROOT_GROUP);
-    for group in [top.clone(), top.join(name)] {
-        for (file, value) in [("cpu.shares", cpus * 1024), ("cpu.weight", (cpus * 100).min(10_000))]
-        {
-            // Version 1 has `cpu.shares`, version 2 has `cpu.weight`.
-            let path = group.join(file);
-            if path.exists()
-                && let Err(error) = fs::write(&path, value.to_string())
-            {
-                tracing::debug!(path = %path.display(), %error, "could not set the CPU weight of instances");
-            }
-        }
-    }
+fn retry(attempt: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    (1..GROUP_ATTEMPTS_MAX).fold(attempt(), |result, _| result.or_else(|_| attempt()))
+}
+
+fn read(group: &Path, file: &str) -> io::Result<String> {
+    let path = group.join(file);
+    step(&format!("read {}", path.display()), fs::read_to_string(&path))
+}
+
+fn write(group: &Path, file: &str, value: impl std::fmt::Display) -> io::Result<()> {
+    let (path, value) = (group.join(file), value.to_string());
+    step(&format!("write {value} to {}", path.display()), fs::write(&path, &value))
+}
+
+fn machine_cpu_millis() -> u64 {
+    std::thread::available_parallelism().map_or(1, std::num::NonZero::get) as u64 * 1000
+}
+
+/// One processor has the default weight, 100.
+fn cpu_weight(cpu_millis: u64) -> u64 {
+    (cpu_millis / 10).clamp(1, 10_000)
 }
 
 impl Cgroups {
     pub(crate) fn from_paths(paths: Vec<PathBuf>, runc_paths: Vec<PathBuf>) -> Cgroups {
-        Cgroups { paths, runc_paths, unenforced: Vec::new() }
+        Cgroups { paths, runc_paths, ..Cgroups::default() }
     }
 
     /// Removes the limits of memory and processor time that this machine does not enforce.
     pub(crate) fn enforced(&self, limits: Limits) -> Limits {
-        let holds = |limit| !self.unenforced.contains(&limit);
+        let has = |controller| self.controllers.contains(&controller);
         Limits {
-            memory_bytes: limits.memory_bytes.filter(|_| holds("memory")),
-            cpu_limit_millis: limits.cpu_limit_millis.filter(|_| holds("cpu-limit")),
+            memory_bytes: limits.memory_bytes.filter(|_| has(MEMORY)),
+            memory_reserved_bytes: if has(MEMORY) { limits.memory_reserved_bytes } else { 0 },
+            cpu_limit_millis: limits.cpu_limit_millis.filter(|_| has(CPU)),
             ..limits
         }
     }
 
-    /// The group that runc creates for a component, relative to each hierarchy.
-    pub(crate) fn container_path(name: &str, instance: &str, component: &str) -> String {
-        format!("/{ROOT_GROUP}/{name}/{instance}/{component}.container")
+    /// The group that runc creates for a component, relative to each hierarchy. `None` without groups.
+    pub(crate) fn container_path(&self, component: &str) -> Option<String> {
+        let place = self.place.display();
+        (!self.paths.is_empty()).then(|| format!("/{place}/{component}.container"))
     }
 
     /// Moves a process into all groups. This also runs between fork and exec, so it must not take
@@ -323,15 +488,17 @@ impl Cgroups {
     }
 }
 
+fn children(group: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(group).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|it| it.path())
+}
+
 /// A group and all groups below it, parents first.
 fn with_descendants(group: &Path) -> Vec<PathBuf> {
     let mut found = vec![group.to_owned()];
     let mut next = 0;
     while next < found.len() {
-        let entries = fs::read_dir(&found[next]).into_iter().flatten().flatten();
-        let inner = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        let inner: Vec<PathBuf> = inner.map(|entry| entry.path()).collect();
-        found.extend(inner);
+        found.extend(children(&found[next]));
         next += 1;
     }
     found
@@ -350,81 +517,14 @@ mod tests {
     };
 
     #[test]
-    fn processes_in_groups_can_be_killed_and_the_groups_removed() {
-        let mounts = CgroupMounts::find();
-        let name = format!("test-{}", std::process::id());
-        let groups = mounts.create(&name, "one", &LIMITS);
-        if groups.paths.is_empty() {
-            assert_eq!(groups.unenforced, ["memory", "processor shares", "processes"]);
-            return;
+    fn a_limit_that_the_kernel_refuses_is_an_error_and_leaves_no_group() {
+        let node = NodeGroups::open(&format!("refused-{}", std::process::id()), None);
+        let created = node.create("one", &Limits { processes: u64::MAX, ..LIMITS });
+        match node.gap().filter(|gap| gap.contains("processes")) {
+            Some(_) => created.unwrap().remove(),
+            None => assert!(created.unwrap_err().to_string().contains("one/pids.max")),
         }
-        let mut child = std::process::Command::new("sleep").arg("100").spawn().unwrap();
-        groups.add_process(child.id()).unwrap();
-        assert_eq!(groups.pids(), [child.id()]);
-        if !groups.kill() {
-            child.kill().unwrap();
-        }
-        child.wait().unwrap();
-        assert!(groups.pids().is_empty());
-        groups.remove();
-        assert!(groups.paths.iter().all(|group| !group.exists()));
-        for group in &groups.paths {
-            let _ = fs::remove_dir(group.parent().unwrap());
-        }
-    }
-
-    /// Fake hierarchies: plain folders, so that the test can read what was written.
-    fn fake(version_1: &[&str], version_2: bool) -> (tempfile::TempDir, CgroupMounts) {
-        let folder = tempfile::tempdir().unwrap();
-        let mut text = String::new();
-        for controller in version_1 {
-            let tree = folder.path().join(controller);
-            fs::create_dir(&tree).unwrap();
-            text += &format!("cgroup {} cgroup rw,{controller} 0 0\n", tree.display());
-        }
-        if version_2 {
-            let tree = folder.path().join("unified");
-            fs::create_dir(&tree).unwrap();
-            text += &format!("cgroup2 {} cgroup2 rw 0 0\n", tree.display());
-        }
-        let mounts = CgroupMounts::read(&text);
-        (folder, mounts)
-    }
-
-    fn written(folder: &tempfile::TempDir, path: &str) -> String {
-        fs::read_to_string(folder.path().join(path)).unwrap_or_default()
-    }
-
-    #[test]
-    fn limits_are_written_where_the_controllers_are() {
-        let (folder, mounts) = fake(&["memory", "cpu", "pids", "freezer"], false);
-        let groups = mounts.create("here", "one", &LIMITS);
-        assert_eq!(groups.unenforced, [""; 0]);
-        let place = "conduct/here/one";
-        assert_eq!(written(&folder, &format!("memory/{place}/memory.limit_in_bytes")), "67108864");
-        assert_eq!(written(&folder, &format!("cpu/{place}/cpu.shares")), "102");
-        assert_eq!(written(&folder, &format!("pids/{place}/pids.max")), "1024");
-        assert_eq!(groups.runc_paths, [folder.path().join("freezer").join(place)]);
-
-        let (folder, mounts) = fake(&[], true);
-        let groups =
-            mounts.create("here", "one", &Limits { cpu_limit_millis: Some(1500), ..LIMITS });
-        assert_eq!(written(&folder, "unified/conduct/here/one/cpu.max"), "150000");
-        assert_eq!(written(&folder, "unified/conduct/here/one/memory.low"), "1048576");
-        assert_eq!(groups.unenforced, [""; 0]);
-        assert_eq!(written(&folder, "unified/conduct/here/one/memory.max"), "67108864");
-        assert_eq!(written(&folder, "unified/conduct/here/one/cpu.weight"), "10");
-        assert_eq!(groups.paths.len(), 1);
-    }
-
-    #[test]
-    fn limits_without_a_controller_are_reported_as_unenforced() {
-        let (_folder, mounts) = fake(&["cpu", "pids"], false);
-        assert_eq!(mounts.create("here", "one", &LIMITS).unenforced, ["memory"]);
-        let (_folder, mounts) = fake(&[], false);
-        assert_eq!(
-            mounts.create("here", "one", &LIMITS).unenforced,
-            ["memory", "processor shares", "processes"]
-        );
+        assert!(node.existing().is_empty());
+        node.remove();
     }
 }

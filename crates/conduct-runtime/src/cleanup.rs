@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -13,14 +14,14 @@ use conduct_model::{BundleId, InstanceId};
 use nix::sys::signal::Signal;
 use tokio::task::spawn_blocking;
 
-use crate::cgroup::{CgroupMounts, Cgroups};
+use crate::cgroup::{Cgroups, NodeGroups};
 use crate::config::RuntimeConfig;
 use crate::container::ContainerRoot;
 use crate::disk::{mebibytes, tree_bytes};
 use crate::error::{RuntimeError, with_causes};
 use crate::folder::{Record, RunFolder, read_json};
 use crate::processes::{processes_of, reap_orphans, shims_of, signal};
-use crate::protocol::{ContainerSpec, ShimSpec, ToShim};
+use crate::protocol::{CONNECT_TIMEOUT, ContainerSpec, ShimSpec, ToShim};
 use crate::secrets::remove_secrets;
 use crate::socket;
 
@@ -251,6 +252,7 @@ fn bytes_on_disk(path: &Path) -> Result<u64, RuntimeError> {
 const SHIM_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Stops all instances below `runs`: SIGTERM, then SIGKILL after `grace`. Removes the control
 /// groups of the node called `name`. Blocks until it is done.
@@ -259,8 +261,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub fn stop_all(runs: &Path, name: &str, grace: Duration) -> Result<(), RuntimeError> {
     if runs.is_dir() {
         let all = RunFolder::all(runs)?;
-        let stopping: Vec<_> =
-            all.iter().filter(|(_, folder)| request_stop(folder, grace)).collect();
+        let stop = ToShim::Stop(grace.as_millis() as u64);
+        let stopping: Vec<_> = all.iter().filter(|(_, folder)| send(folder, &stop)).collect();
         let deadline = Instant::now() + grace + SHIM_TIMEOUT;
         for (_, folder) in stopping {
             while !shims_of(folder.path()).is_empty() && Instant::now() < deadline {
@@ -271,27 +273,44 @@ pub fn stop_all(runs: &Path, name: &str, grace: Duration) -> Result<(), RuntimeE
             kill_rest(folder, *instance);
         }
     }
-    let mounts = CgroupMounts::find();
+    let node = NodeGroups::find(name);
     // These groups have no run folder, because a daemon died before it wrote the record.
-    for (instance, groups) in mounts.existing(name) {
+    for (instance, groups) in node.existing() {
         kill_all(&groups, &instance, Vec::new);
         groups.remove();
     }
-    mounts.remove(name);
+    node.remove();
     Ok(())
 }
 
-/// Asks the shim to stop its instance. Returns `false` if no shim is running.
-fn request_stop(folder: &RunFolder, grace: Duration) -> bool {
+/// What systemd runs at a shutdown, for instances that no daemon has stopped. Each gets its own stop
+/// signal and grace period. Returns when all have ended; systemd limits the time.
+#[expect(clippy::print_stderr, reason = "standard error is the journal")]
+pub(crate) fn stop_instances_main(runs: &Path) -> ExitCode {
+    match RunFolder::all(runs) {
+        Ok(mut all) => {
+            all.retain(|(_, folder)| send(folder, &ToShim::Shutdown));
+            while all.iter().any(|(_, folder)| !shims_of(folder.path()).is_empty()) {
+                std::thread::sleep(SHUTDOWN_POLL_INTERVAL);
+            }
+            ExitCode::SUCCESS
+        }
+        Err(why) => {
+            eprintln!("could not stop the instances: {}", why.with_causes());
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Returns `false` if no shim is running.
+fn send(folder: &RunFolder, message: &ToShim) -> bool {
     let send = || -> std::io::Result<()> {
         let mut stream = socket::connect(&folder.socket())?;
-        stream.set_read_timeout(Some(SHIM_TIMEOUT))?;
+        stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
         stream.set_write_timeout(Some(SHIM_TIMEOUT))?;
         // The shim sends its status before it reads.
         BufReader::new(stream.try_clone()?).read_line(&mut String::new())?;
-        let mut message = serde_json::to_vec(&ToShim::Stop(grace.as_millis() as u64))?;
-        message.push(b'\n');
-        stream.write_all(&message)
+        stream.write_all(&message.line())
     };
     send().is_ok()
 }

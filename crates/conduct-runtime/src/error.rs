@@ -38,6 +38,8 @@ pub enum RuntimeError {
         "could not create the instance's own network: {0}; run conductd doctor on the node, or set network = host"
     )]
     Network(io::Error),
+    #[error("could not set the limits of the instance: {0}; run conductd doctor on the node")]
+    Limits(io::Error),
     #[error("could not use the volume {volume}")]
     Volume { volume: VolumeId, source: ImageFailure },
     #[error("the folder of the volume {} is missing on this node", .0.volume)]

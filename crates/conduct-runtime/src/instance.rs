@@ -1,7 +1,8 @@
 //! The task of one instance, [`InstanceTask`]: it prepares, starts and stops the instance, and
 //! reads the messages of its shim. [`adopt_instances`] finds the instances of an earlier daemon.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, PoisonError};
@@ -12,13 +13,13 @@ use conduct_node::Descriptor;
 use conduct_node::runtime::{Adopted, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
 use tokio::process::Child;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use crate::cgroup::CgroupMounts;
+use crate::cgroup::NodeGroups;
 use crate::cleanup::{Cleanup, kill_all, remove_leftovers};
 use crate::config::RuntimeConfig;
 use crate::disk::{DISK_CHECK_INTERVAL, DiskLimit, remove_tree};
@@ -26,17 +27,19 @@ use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, Stage, boot_id, read_json};
 use crate::launch::{Launched, Launcher, PortPool, Prepared, limit_disk, prepare, release_ports};
 use crate::processes::supervised;
-use crate::protocol::{ExitRecord, FromShim, ToShim};
+use crate::protocol::{CONNECT_TIMEOUT, ExitRecord, FromShim, ToShim};
 use crate::secrets::{Rotation, SecretValue, remove_secrets, rotate_secrets};
 use crate::socket;
 use crate::volumes::Volumes;
+
+/// Maximum number of waiting commands per instance. An instance gets only a handful in all.
+pub(crate) const COMMANDS_MAX: usize = 256;
 
 /// Commands to the task of an instance.
 pub(crate) enum Command {
     Prepare(BundleId, Arc<Descriptor>),
     Start(Box<StartInstance>),
     Stop { grace_millis: u64 },
-    Lease { millis: u64 },
     StartSignalled,
     Secrets(Vec<SecretValue>),
     Forget,
@@ -45,11 +48,16 @@ pub(crate) enum Command {
 pub(crate) struct Shared {
     pub(crate) config: Arc<RuntimeConfig>,
     pub(crate) pool: PortPool,
-    pub(crate) mounts: CgroupMounts,
+    pub(crate) groups: NodeGroups,
+    /// The last contact with a quorum, in milliseconds since boot.
+    pub(crate) lease: watch::Sender<u64>,
     pub(crate) cleanup: Arc<Cleanup>,
     pub(crate) volumes: Volumes,
     pub(crate) events: mpsc::Sender<RuntimeEvent>,
 }
+
+/// Time limit for a shim that has reported its start to accept a connection.
+const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time limit for sending a message to a shim.
 const SHIM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -74,12 +82,16 @@ pub(crate) struct InstanceTask {
     instance: InstanceId,
     folder: RunFolder,
     state: State,
+    lease: watch::Receiver<u64>,
+    /// Commands that came during the start.
+    delayed: VecDeque<Command>,
 }
 
 impl InstanceTask {
     pub(crate) fn new(shared: Arc<Shared>, instance: InstanceId, state: State) -> InstanceTask {
         let folder = RunFolder::for_instance(&shared.config.runs, instance);
-        InstanceTask { shared, instance, folder, state }
+        let lease = shared.lease.subscribe();
+        InstanceTask { shared, instance, folder, state, lease, delayed: VecDeque::new() }
     }
 
     /// Runs until the instance is forgotten.
@@ -87,8 +99,14 @@ impl InstanceTask {
         let mut disk_watch = pin!(watch_disk(self.folder.clone()));
         loop {
             let command = match &mut self.state {
+                _ if !self.delayed.is_empty() => self.delayed.pop_front(),
                 State::Running(running) => tokio::select! {
                     command = commands.recv() => command,
+                    Ok(()) = self.lease.changed() => {
+                        let millis = *self.lease.borrow();
+                        self.send(ToShim::Lease(millis)).await;
+                        continue;
+                    }
                     why = &mut disk_watch => {
                         disk_watch.set(watch_disk(self.folder.clone()));
                         self.send(ToShim::OutOfDisk(why)).await;
@@ -107,17 +125,16 @@ impl InstanceTask {
                     self.forget().await;
                     return;
                 }
-                Some(command) => self.handle(command).await,
+                Some(command) => self.handle(command, &mut commands).await,
             }
         }
     }
 
-    async fn handle(&mut self, command: Command) {
+    async fn handle(&mut self, command: Command, commands: &mut mpsc::Receiver<Command>) {
         match command {
             Command::Prepare(bundle, admitted) => self.prepare(bundle, admitted).await,
-            Command::Start(start) => self.start(*start).await,
+            Command::Start(start) => self.start(*start, commands).await,
             Command::Stop { grace_millis } => self.stop(grace_millis).await,
-            Command::Lease { millis } => self.send(ToShim::Lease(millis)).await,
             Command::StartSignalled => self.send(ToShim::Started).await,
             Command::Secrets(values) => self.update_secrets(&values).await,
             Command::Forget => {}
@@ -172,24 +189,31 @@ impl InstanceTask {
         done.map_err(|error| RuntimeError::Descriptor(error.to_string()))?
     }
 
-    async fn start(&mut self, start: StartInstance) {
+    async fn start(&mut self, start: StartInstance, commands: &mut mpsc::Receiver<Command>) {
         let prepared = match std::mem::replace(&mut self.state, State::New) {
-            State::New => self.unpack(start.bundle, Arc::clone(&start.descriptor)).await,
-            State::Prepared(prepared) => Ok(*prepared),
+            State::New => None,
+            State::Prepared(prepared) => Some(*prepared),
             started => return self.state = started,
         };
-        let launched = match prepared {
-            Ok(prepared) => self.launch(prepared, &start).await,
-            Err(why) => Err(why),
+        let pipe = pipe::pipe().and_then(|(ours, its)| Ok((ours, its.into_nonblocking_fd()?)));
+        let (to_shim, input) = match pipe {
+            Ok(ends) => ends,
+            Err(error) => return self.fail(&RuntimeError::Shim(error.to_string())).await,
         };
-        let launched = match launched {
+        let mut delayed = VecDeque::new();
+        let launched = tokio::select! {
+            launched = self.launch(prepared, &start, input) => launched,
+            never = feed_shim(to_shim, self.lease.clone(), commands, &mut delayed) => match never {},
+        };
+        self.delayed.append(&mut delayed);
+        let (launched, connection) = match launched {
             Ok(launched) => launched,
             Err(why) => return self.fail(&why).await,
         };
         let (instance, pid, ports) = (self.instance, launched.pid, launched.ports);
         let known_ports = ports.clone();
         self.report(RuntimeEvent::Launched { instance, pid, ports: known_ports }).await;
-        match connect_to_shim(&self.folder).await {
+        match connection {
             Some((status, reader, writer)) => {
                 if status.started {
                     self.report(RuntimeEvent::Started { instance }).await;
@@ -207,20 +231,33 @@ impl InstanceTask {
         self.shared.cleanup.remove_in_background(&self.shared.config, start.bundle);
     }
 
+    /// Returns no connection if the instance has ended already.
     async fn launch(
         &self,
-        prepared: Prepared,
+        prepared: Option<Prepared>,
         start: &StartInstance,
-    ) -> Result<Launched, RuntimeError> {
-        let Shared { config, pool, mounts, volumes, .. } = &*self.shared;
+        input: OwnedFd,
+    ) -> Result<(Launched, Option<ShimConnection>), RuntimeError> {
+        let prepared = match prepared {
+            Some(prepared) => prepared,
+            None => self.unpack(start.bundle, Arc::clone(&start.descriptor)).await?,
+        };
+        let Shared { config, pool, groups, volumes, .. } = &*self.shared;
         let (settings, folder, order) = (Arc::clone(config), self.folder.clone(), start.clone());
         let attached = spawn_blocking(move || prepared.with_volumes(&settings, &folder, &order));
         let prepared = attached.await.map_err(|error| RuntimeError::Shim(error.to_string()))?;
         if let Err(RuntimeError::VolumeMissing(copy)) = &prepared {
             volumes.report_missing(copy.clone()).await;
         }
-        let launcher = Launcher { config, pool, mounts };
-        launcher.launch(&self.folder, &prepared?, start).await
+        let launcher = Launcher { config, pool, groups, input };
+        let launched = launcher.launch(&self.folder, &prepared?, start).await?;
+        self.update_reservations();
+        Ok((launched, connect_to_shim(&self.folder, FIRST_CONNECT_TIMEOUT).await))
+    }
+
+    fn update_reservations(&self) {
+        let shared = Arc::clone(&self.shared);
+        spawn_blocking(move || shared.groups.update_reservations());
     }
 
     async fn stop(&mut self, grace_millis: u64) {
@@ -255,12 +292,8 @@ impl InstanceTask {
         let State::Running(running) = &mut self.state else {
             return;
         };
-        let Ok(mut line) = serde_json::to_vec(&message) else {
-            return;
-        };
-        line.push(b'\n');
         // If the shim has ended, the reader notices it.
-        let _ = timeout(SHIM_TIMEOUT, running.writer.write_all(&line)).await;
+        let _ = timeout(SHIM_TIMEOUT, running.writer.write_all(&message.line())).await;
     }
 
     /// Handles a message of the shim. `None` means that the shim has ended.
@@ -292,6 +325,7 @@ impl InstanceTask {
 
     async fn end(&mut self, exit: Exit) {
         self.state = State::Ended(exit);
+        self.update_reservations();
         self.report(RuntimeEvent::Ended { instance: self.instance, exit }).await;
     }
 
@@ -345,6 +379,31 @@ impl InstanceTask {
     }
 }
 
+/// A start can take minutes. Meanwhile the shim has to get the renewals of its lease, and a stop. All
+/// commands are also added to `delayed`.
+async fn feed_shim(
+    mut shim: pipe::Sender,
+    mut lease: watch::Receiver<u64>,
+    commands: &mut mpsc::Receiver<Command>,
+    delayed: &mut VecDeque<Command>,
+) -> std::convert::Infallible {
+    loop {
+        let message = tokio::select! {
+            Ok(()) = lease.changed() => ToShim::Lease(*lease.borrow()),
+            Some(command) = commands.recv(), if delayed.len() < COMMANDS_MAX => {
+                delayed.push_back(command);
+                match delayed.back() {
+                    Some(Command::Stop { grace_millis }) => ToShim::Stop(*grace_millis),
+                    _ => continue,
+                }
+            }
+            else => std::future::pending().await,
+        };
+        // Fails only if the shim has ended, which the launch notices.
+        let _ = shim.write_all(&message.line()).await;
+    }
+}
+
 /// Returns the reason when a running instance exceeds its `disk-space`. The daemon measures, because
 /// this can take seconds, and the shim must never be late for a lease.
 async fn watch_disk(folder: RunFolder) -> String {
@@ -378,6 +437,7 @@ pub(crate) fn exit_from(record: Option<ExitRecord>, while_away: bool) -> Exit {
             at: Wall::from_millis(record.at_millis),
             while_away,
             by_lease: record.by_lease,
+            by_shutdown: record.by_shutdown,
         },
         None => Exit { while_away, ..Exit::seen(ExitStatus::Unknown, wall_clock()) },
     }
@@ -395,9 +455,7 @@ pub(crate) fn split_connection(stream: UnixStream) -> (ShimReader, OwnedWriteHal
     (BufReader::new(read).lines(), write)
 }
 
-/// Time limit for a shim to send its status. The instance of a shim that misses it is killed. The start
-/// of the daemon waits so long, and the other instances must not lose their leases meanwhile.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
+pub(crate) type ShimConnection = (Status, ShimReader, OwnedWriteHalf);
 
 pub(crate) type FoundInstance = (InstanceId, Adopted, State);
 
@@ -442,7 +500,7 @@ async fn kill_strays(shared: &Arc<Shared>, found: &[FoundInstance]) {
         .filter(|(_, adopted, _)| matches!(adopted, Adopted::Alive { .. }))
         .map(|(instance, ..)| instance.to_string())
         .collect();
-    let mut groups = shared.mounts.existing(&shared.config.name);
+    let mut groups = shared.groups.existing();
     groups.retain(|instance, _| !alive.contains(instance));
     let cleared = spawn_blocking(move || {
         for (instance, groups) in groups {
@@ -470,7 +528,7 @@ async fn adopt_instance(
         return (instance, Adopted::Prepared, State::New);
     };
     if record.boot == boot_id()
-        && let Some((status, reader, writer)) = connect_to_shim(&folder).await
+        && let Some((status, reader, writer)) = connect_to_shim(&folder, CONNECT_TIMEOUT).await
     {
         for port in ports.values() {
             shared.pool.mark_used(port.host);
@@ -493,14 +551,14 @@ async fn adopt_instance(
 /// Renews the leases of all instances below `runs`, from a process that is not their daemon. `stamp` is
 /// the time of a contact with a quorum.
 pub async fn renew_leases(runs: &Path, stamp: Time) -> Result<(), RuntimeError> {
-    let mut line = serde_json::to_vec(&ToShim::Lease(stamp.as_millis())).expect("a number is JSON");
-    line.push(b'\n');
+    let line = ToShim::Lease(stamp.as_millis()).line();
     let mut renewals = JoinSet::new();
     for (_, folder) in RunFolder::all(runs)? {
         let line = line.clone();
         renewals.spawn(async move {
             // An instance that has ended needs no lease, and a slow shim gets the next stamp.
-            if let Some((_, _reader, mut writer)) = connect_to_shim(&folder).await {
+            if let Some((_, _reader, mut writer)) = connect_to_shim(&folder, CONNECT_TIMEOUT).await
+            {
                 let _ = timeout(SHIM_TIMEOUT, writer.write_all(&line)).await;
             }
         });
@@ -515,10 +573,8 @@ pub(crate) struct Status {
     pub(crate) started: bool,
 }
 
-/// Returns `None` if no shim listens.
-pub(crate) async fn connect_to_shim(
-    folder: &RunFolder,
-) -> Option<(Status, ShimReader, OwnedWriteHalf)> {
+/// Returns `None` if no shim listens, or if it does not answer within `limit`.
+pub(crate) async fn connect_to_shim(folder: &RunFolder, limit: Duration) -> Option<ShimConnection> {
     let asking = async {
         // Connecting to a Unix socket does not block.
         let stream = socket::connect(&folder.socket()).ok()?;
@@ -531,8 +587,9 @@ pub(crate) async fn connect_to_shim(
             _ => None,
         }
     };
-    timeout(CONNECT_TIMEOUT, asking).await.unwrap_or_else(|_| {
-        tracing::warn!(folder = %folder.path().display(), "the shim of an instance did not answer within {CONNECT_TIMEOUT:?}");
+    timeout(limit, asking).await.unwrap_or_else(|_| {
+        let (folder, limit_s) = (folder.path().display(), limit.as_secs());
+        tracing::warn!(%folder, limit_s, "the shim of an instance did not answer in time");
         None
     })
 }

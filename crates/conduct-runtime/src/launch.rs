@@ -6,6 +6,7 @@ use std::fs::{File, Permissions};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::RangeInclusive;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::cgroup::{CgroupMounts, Cgroups};
+use crate::cgroup::{Cgroups, NodeGroups};
 use crate::config::{RuntimeConfig, Service};
 use crate::container::{CREATE_MAX, ContainerRoot, plan_container, prepare_containers};
 use crate::disk::{DiskLimit, change_owner};
@@ -47,11 +48,12 @@ use crate::secrets::{
 };
 use crate::volumes::{Attached, attach};
 
-/// Time limit for a shim to start its components.
-const SHIM_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit for a shim to start its components. It is for a shim that hangs: one that works obeys the
+/// stop that the node orders at the bundle's `start-timeout`.
+const SHIM_START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Additional time for each container: its scripts, and two commands of runc.
-const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(30).saturating_add(CREATE_MAX);
+/// Additional time for each container: two commands of runc.
+const CONTAINER_START_TIMEOUT: Duration = CREATE_MAX.saturating_mul(2);
 
 /// Time limit for a shim to end after a failed start.
 const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -70,7 +72,9 @@ pub(crate) struct Launched {
 pub(crate) struct Launcher<'a> {
     pub(crate) config: &'a RuntimeConfig,
     pub(crate) pool: &'a PortPool,
-    pub(crate) mounts: &'a CgroupMounts,
+    pub(crate) groups: &'a NodeGroups,
+    /// Standard input of the shim.
+    pub(crate) input: OwnedFd,
 }
 
 impl Launcher<'_> {
@@ -111,7 +115,9 @@ impl Launcher<'_> {
             let user = prepared.user(self.config)?;
             write_secrets(folder, &values, user.map_or(Reader::Daemon, Reader::User))?;
         }
-        let groups = self.groups(start.instance, prepared);
+        let limits = self.config.limits.of(&prepared.descriptor);
+        let groups = self.groups.create(&start.instance.to_string(), &limits);
+        let groups = groups.map_err(RuntimeError::Limits)?;
         let spec = self
             .spec(folder, prepared, start, ports, network, &groups)
             .inspect_err(|_| groups.remove())?;
@@ -129,16 +135,6 @@ impl Launcher<'_> {
                 Err(why)
             }
         }
-    }
-
-    fn groups(&self, instance: InstanceId, prepared: &Prepared) -> Cgroups {
-        let limits = self.config.limits.of(&prepared.descriptor);
-        let groups = self.mounts.create(&self.config.name, &instance.to_string(), &limits);
-        if !groups.unenforced.is_empty() {
-            let missing = groups.unenforced.join(", ");
-            tracing::debug!(%missing, "limits are not enforced on this machine");
-        }
-        groups
     }
 
     fn spec(
@@ -343,6 +339,7 @@ impl Launcher<'_> {
     ) -> Result<(u32, Child), RuntimeError> {
         let log = File::create(folder.shim_log())
             .map_err(RuntimeError::file("write", folder.shim_log()))?;
+        let input = self.input.try_clone().map_err(|it| RuntimeError::Shim(it.to_string()))?;
         let mut command = std::process::Command::new(&self.config.program);
         command
             .arg("shim")
@@ -350,7 +347,7 @@ impl Launcher<'_> {
             .current_dir("/")
             // With this variable of systemd, runc waits for a container to report itself as ready.
             .env_remove("NOTIFY_SOCKET")
-            .stdin(Stdio::null())
+            .stdin(input)
             .stdout(Stdio::piped())
             .stderr(log);
         #[expect(unsafe_code, reason = "only setsid is called between fork and exec")]
@@ -374,7 +371,8 @@ impl Launcher<'_> {
             Err(_) => {
                 // The shim has reported nothing, so nothing relies on the instance yet.
                 let _ = child.start_kill();
-                Err(RuntimeError::Shim("the supervisor process did not report in time".to_owned()))
+                let why = format!("its supervisor process did not report within {limit:?}");
+                Err(RuntimeError::Shim(why))
             }
         }
     }

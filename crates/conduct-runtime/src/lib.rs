@@ -13,6 +13,7 @@ mod check;
 mod cleanup;
 mod config;
 mod container;
+mod delegation;
 mod disk;
 mod docker;
 mod error;
@@ -40,6 +41,7 @@ mod tool;
 mod usage;
 mod volumes;
 
+pub use cgroup::test_limits;
 pub use cleanup::stop_all;
 pub use config::{
     Hook, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig, Service, VolumeStream,

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use crate::folder::RunFolder;
 use crate::instance::{ShimReader, connect_to_shim};
 use crate::processes::signal;
-use crate::protocol::{FromShim, ToShim};
+use crate::protocol::{CONNECT_TIMEOUT, FromShim, ToShim};
 
 /// Time between two checks whether all processes have stopped.
 const CHECK_MILLIS: u64 = 5;
@@ -35,7 +35,8 @@ pub struct Pause {
 impl Pause {
     /// `None` if the instance has no processes.
     pub(crate) async fn begin(folder: &RunFolder, limit: Duration) -> io::Result<Option<Pause>> {
-        let Some((_, mut reader, mut writer)) = connect_to_shim(folder).await else {
+        let Some((_, mut reader, mut writer)) = connect_to_shim(folder, CONNECT_TIMEOUT).await
+        else {
             return Ok(None);
         };
         let request = serde_json::to_string(&ToShim::Pause(limit.as_millis() as u64))? + "\n";

@@ -1,10 +1,12 @@
 //! Messages between the daemon and a shim: one JSON document per line, over the shim's socket.
+//! Until the start is complete, the daemon writes to the shim's standard input instead.
 //!
 //! The shim can be older or newer than the daemon. So fields are only ever added, and unknown
 //! messages are ignored.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use conduct_model::ReloadSignal;
 use conduct_node::runtime::{ExitStatus, Health, StopStage};
@@ -20,6 +22,10 @@ use crate::volumes::VolumeLock;
 
 /// Maximum length of a message.
 pub(crate) const LINE_BYTES_MAX: usize = 64 * 1024;
+
+/// Time limit for a running shim to send its status. A new daemon renews no lease meanwhile, so a shim
+/// that hangs must not take all the time of the others.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of a shim, in `shim.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -128,6 +134,16 @@ pub(crate) enum ToShim {
     Reload(ReloadSignal),
     /// Stop all processes for at most this many milliseconds, or until a connection closes.
     Pause(u64),
+    /// The machine shuts down, and no daemon has stopped the instance. It gets its own grace period.
+    Shutdown,
+}
+
+impl ToShim {
+    pub(crate) fn line(&self) -> Vec<u8> {
+        let mut line = serde_json::to_vec(self).expect("a message is JSON");
+        line.push(b'\n');
+        line
+    }
 }
 
 /// Messages to the daemon.
@@ -165,6 +181,8 @@ pub(crate) struct ExitRecord {
     pub(crate) out_of_disk: bool,
     pub(crate) at_millis: u64,
     pub(crate) by_lease: bool,
+    #[serde(default)]
+    pub(crate) by_shutdown: bool,
     /// The instance became ready without a start signal. A short job ends before the daemon connects.
     #[serde(default)]
     pub(crate) was_ready: bool,

@@ -14,10 +14,11 @@ use conduct_node::runtime::{RuntimeEvent, RuntimeOrder};
 use conduct_tasks::{spawn_once, supervised};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
-use crate::cgroup::CgroupMounts;
+use crate::cgroup::NodeGroups;
 use crate::check::check_main;
+use crate::cleanup::stop_instances_main;
 use crate::config::RuntimeConfig;
 use crate::container::container_main;
 use crate::docker::docker_main;
@@ -25,7 +26,7 @@ use crate::error::RuntimeError;
 use crate::exec::{check_role, copy_main, enter_main};
 use crate::folder::RunFolder;
 use crate::health::probe_main;
-use crate::instance::{Command, InstanceTask, Shared, State, adopt_instances};
+use crate::instance::{COMMANDS_MAX, Command, InstanceTask, Shared, State, adopt_instances};
 use crate::isolation::test_isolation_main;
 use crate::launch::PortPool;
 use crate::network::{self, Origin, relay_main};
@@ -36,9 +37,6 @@ use crate::shim::shim_main;
 use crate::tool::tool_main;
 use crate::usage::{read_disk_use, read_usage};
 use crate::volumes::Volumes;
-
-/// Maximum number of waiting commands per instance. An instance gets only a handful in all.
-const COMMANDS_MAX: usize = 256;
 
 /// Clones share the same state. Instances keep running when it is dropped.
 #[derive(Clone)]
@@ -59,11 +57,16 @@ impl Runtime {
         if let Err(errno) = nix::sys::prctl::set_child_subreaper(true) {
             tracing::warn!(%errno, "could not become a subreaper; processes of killed shims may stay unnoticed");
         }
+        let groups = NodeGroups::open(&config.name, Some((&config.program, &config.runs)));
+        if let Some(gap) = groups.gap() {
+            tracing::warn!("{gap}");
+        }
         let config = Arc::new(config);
         let shared = Arc::new(Shared {
             volumes: Volumes::open(Arc::clone(&config), events.clone()).await?,
             pool: PortPool::new(config.host_ip, config.ports.clone()),
-            mounts: CgroupMounts::find(),
+            groups,
+            lease: watch::Sender::new(0),
             cleanup: Arc::default(),
             config,
             events,
@@ -95,10 +98,7 @@ impl Runtime {
                 self.send(instance, Command::Stop { grace_millis: grace.as_millis() });
             }
             RuntimeOrder::Lease { stamp } => {
-                for task in self.tasks().values() {
-                    // A task whose queue is full gets the next stamp.
-                    let _ = task.try_send(Command::Lease { millis: stamp.as_millis() });
-                }
+                self.shared.lease.send_replace(stamp.as_millis());
             }
             RuntimeOrder::Volume(order) => self.shared.volumes.order(order),
             RuntimeOrder::Forget { instance } => self.send(instance, Command::Forget),
@@ -223,7 +223,8 @@ impl Runtime {
 
 /// Runs a helper process of an instance if `args` ask for one: `check …` by the program's name,
 /// `shim FOLDER`, `relay FOLDER`, `container FOLDER COMPONENT`, `docker FOLDER COMPONENT`, `probe`,
-/// `enter FOLDER`, `copy`, `tool ARGUMENT…` or `test-isolation`. `args` include the program's name.
+/// `enter FOLDER`, `copy`, `tool ARGUMENT…`, `stop-instances RUNS` or `test-isolation`. `args` include
+/// the program's name.
 pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let (name, args) = args.split_first()?;
     if Path::new(name).file_name().is_some_and(|name| name == "check") {
@@ -237,6 +238,7 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         ("container", [folder, name]) => Some(container_main(folder.into(), name.to_str()?)),
         ("docker", [folder, name]) => Some(docker_main(folder.into(), name.to_str()?)),
         ("enter", [folder]) => Some(enter_main(folder.into())),
+        ("stop-instances", [runs]) => Some(stop_instances_main(runs.as_ref())),
         ("copy", []) => Some(copy_main()),
         ("tool", args) => Some(tool_main(args)),
         ("probe", []) => Some(probe_main()),

@@ -436,6 +436,8 @@ pub enum Cause {
     OutOfDisk,
     /// Its node was paused or slow between the order and the start, so the order may be out of date.
     OrderExpired,
+    /// Its machine shut down.
+    Shutdown,
 }
 
 /// What follows from a [`Termination`].
@@ -828,9 +830,11 @@ impl Cause {
 impl Termination {
     pub(crate) const fn outcome(&self, restart: Restart) -> Outcome {
         match self.cause {
-            Cause::Stopped | Cause::LeaseEnded | Cause::OrderExpired | Cause::Lost => {
-                Outcome::Interrupted
-            }
+            Cause::Stopped
+            | Cause::LeaseEnded
+            | Cause::OrderExpired
+            | Cause::Lost
+            | Cause::Shutdown => Outcome::Interrupted,
             Cause::ArchiveDamaged => Outcome::Failed,
             _ if self.daemon_away && !self.was_ready => Outcome::Interrupted,
             Cause::Exited(0 | 143) | Cause::Killed(15)

@@ -330,6 +330,7 @@ impl World {
             at,
             while_away,
             by_lease: instance.kill_at.is_some() || (is_stopping && is_expired),
+            by_shutdown: false,
         };
         instance.phase = Phase::Ended(exit);
         instance.ended = Some(now);

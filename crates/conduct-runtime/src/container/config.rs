@@ -48,14 +48,19 @@ pub(super) struct Process {
     pub(super) environment: BTreeMap<String, String>,
 }
 
-/// `rootfs` is the path of the root file system as runc sees it.
-pub(super) fn config(plan: &Plan, process: &Process, rootfs: &Path, host_name: &str) -> Value {
+/// `rootfs` and `sys` are the paths of the root file system and of `/sys` as runc sees them.
+pub(super) fn config(
+    plan: &Plan,
+    process: &Process,
+    (rootfs, sys): (&Path, &Path),
+    host_name: &str,
+) -> Value {
     let mut config = json!({
         "ociVersion": "1.0.2",
         "process": process_of(plan, process),
         "root": { "path": rootfs, "readonly": plan.options.is_read_only },
         "hostname": host_name,
-        "mounts": mounts(plan),
+        "mounts": mounts(plan, sys),
         "annotations": plan.root.labels,
         "linux": {
             "uidMappings": mapping(plan.ids, geteuid().as_raw()),
@@ -76,6 +81,10 @@ pub(super) fn config(plan: &Plan, process: &Process, rootfs: &Path, host_name: &
         // own group to size their heap and thread pools.
         if let Some(bytes) = options.limits.memory_bytes {
             linux["resources"]["memory"] = json!({ "limit": bytes });
+        }
+        // A reservation protects only processes whose own group has it too.
+        if let bytes @ 1.. = options.limits.memory_reserved_bytes {
+            linux["resources"]["memory"]["reservation"] = json!(bytes);
         }
         if let Some(quota) = options.limits.cpu_quota_micros() {
             linux["resources"]["cpu"] = json!({ "quota": quota, "period": CPU_PERIOD_MICROS });
@@ -126,7 +135,7 @@ fn mapping(ids: IdRange, own: u32) -> Value {
     json!([{ "containerID": 0, "hostID": first, "size": ids.count }])
 }
 
-fn mounts(plan: &Plan) -> Vec<Value> {
+fn mounts(plan: &Plan, sys: &Path) -> Vec<Value> {
     let shm_size = format!("size={}", plan.options.shm_bytes.unwrap_or(SHM_BYTES_DEFAULT));
     let mount = |target: &str, kind: &str, options: &[&str]| json!({ "destination": target, "type": kind, "source": kind, "options": options });
     let bind = |source: &Path, target: &str, options: &[&str]| json!({ "destination": target, "type": "bind", "source": source, "options": options });
@@ -140,8 +149,8 @@ fn mounts(plan: &Plan) -> Vec<Value> {
         ),
         mount("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm_size]),
         mount("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
-        // The kernel does not allow mounting a new /sys in the host's network namespace.
-        bind(Path::new("/sys"), "/sys", &["rbind", "nosuid", "noexec", "nodev", "ro"]),
+        // runc cannot mount a new one: the container's user namespace does not own its network.
+        bind(sys, "/sys", &["rbind", "nosuid", "noexec", "nodev", "ro"]),
         mount("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", "ro"]),
     ];
     let size = format!("size={TEMPORARY_BYTES_MAX}");
@@ -324,7 +333,7 @@ mod tests {
             args: vec!["/bin/web".to_owned()],
             environment: BTreeMap::from([("A".to_owned(), "1 2".to_owned())]),
         };
-        config(&plan(), &process, Path::new("/mnt"), "host")
+        config(&plan(), &process, (Path::new("/mnt"), Path::new("/run/sys")), "host")
     }
 
     #[test]

@@ -183,7 +183,6 @@ pub(crate) fn plan_container(
     let program = program(&config.runc)?;
     let runc = Runc { program: program.clone(), states: folder.container_states() };
     let instance = instance.to_string();
-    let group = Cgroups::container_path(&config.name, &instance, name.as_str());
     let ids = container_ids(&config.state, &descriptor.system.name)?;
     let container = &component.container;
     let refused = |why| RuntimeError::Component { component: name.to_string(), why };
@@ -226,7 +225,7 @@ pub(crate) fn plan_container(
         secrets,
         root,
         name_files: NAME_FILES.iter().map(|it| (it.to_string(), folder.name_file(it))).collect(),
-        group: (!groups.paths.is_empty()).then_some(group),
+        group: groups.container_path(name.as_str()),
         mark: (INSTANCE_VARIABLE.to_owned(), instance),
     };
     write_json(&folder.container_plan(name.as_str()), &plan)?;

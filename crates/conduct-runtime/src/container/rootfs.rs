@@ -3,12 +3,14 @@
 //! [`mount_rootfs`] works in a new mount namespace, which only runc inherits. So the node never sees
 //! these mounts, and they end with the container.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
+use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
@@ -61,6 +63,28 @@ pub(super) fn mount_rootfs(
     unlock_tree(&layer.join("work"))?;
     step("create /tmp", create_temporary_folder(target))?;
     Ok(target)
+}
+
+/// Mounts the container's `/sys` at `target`, after [`mount_rootfs`]. As with Docker, it is read-only
+/// and has none of the file systems that the node mounts below its own, such as debugfs.
+pub(super) fn mount_sys(target: &Path) -> io::Result<()> {
+    fs::create_dir(target)?;
+    let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    match mount(Some("sysfs"), target, Some("sysfs"), flags, NONE) {
+        Err(Errno::EPERM) => {}
+        mounted => return Ok(mounted?),
+    }
+    // Without root the kernel allows only a copy with all mounts below it. Empty folders cover them.
+    let mounts = fs::read_to_string("/proc/self/mounts")?;
+    let below = mounts.lines().filter_map(|line| line.split(' ').nth(1)?.strip_prefix("/sys/"));
+    mount(Some("/sys"), target, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
+    // Sorted, so a mount below another one has vanished when its turn comes.
+    for path in below.map(|path| target.join(path)).collect::<BTreeSet<_>>() {
+        if path.is_dir() {
+            mount(Some("tmpfs"), &path, Some("tmpfs"), flags, Some("mode=555"))?;
+        }
+    }
+    Ok(())
 }
 
 fn mount_overlay(image: &Path, layer: &Path, target: &Path, is_rootless: bool) -> io::Result<()> {

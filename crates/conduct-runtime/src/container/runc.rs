@@ -17,16 +17,15 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 use crate::RuntimeError;
-use crate::cgroup::{CgroupMounts, Limits};
 use crate::container::config::{Process, config};
 use crate::container::plan::{CONTAINER_INIT, Plan};
-use crate::container::rootfs::mount_rootfs;
+use crate::container::rootfs::{mount_rootfs, mount_sys};
 use crate::expansion::{Expansion, ExpansionError};
 use crate::folder::{RunFolder, read_json};
 use crate::secrets::{CONTAINER_SECRETS, SECRETS_VARIABLE};
 
-/// Time limit for creating and for starting a container.
-pub(crate) const CREATE_MAX: Duration = Duration::from_secs(10);
+/// Time limit for creating and for starting a container. Usually `start-timeout` ends a start earlier.
+pub(crate) const CREATE_MAX: Duration = Duration::from_secs(300);
 
 /// Time limit for removing a container.
 const DELETE_MAX: Duration = Duration::from_secs(10);
@@ -210,6 +209,8 @@ enum CreateError {
     WorkingFolder(String),
     #[error("could not mount the root file system for runc")]
     MountRootfs(#[source] io::Error),
+    #[error("could not mount /sys for runc")]
+    MountSys(#[source] io::Error),
     #[error("could not read the ulimits of the node")]
     Ulimits(#[source] nix::Error),
     #[error(transparent)]
@@ -242,7 +243,9 @@ fn create_container(folder: &RunFolder, component: &str) -> Result<(), CreateErr
     let bundle = folder.container_bundle(component);
     std::fs::create_dir_all(&bundle).map_err(RuntimeError::file("create", &bundle))?;
     let rootfs = mount_rootfs(&mut plan, folder, component).map_err(CreateError::MountRootfs)?;
-    let config = config(&plan, &process, rootfs, &host_name);
+    let sys = bundle.join("sys");
+    mount_sys(&sys).map_err(CreateError::MountSys)?;
+    let config = config(&plan, &process, (rootfs, &sys), &host_name);
     let path = bundle.join("config.json");
     write_config(&plan, &path, &config.to_string()).map_err(RuntimeError::file("write", &path))?;
 
@@ -359,20 +362,20 @@ const VERSION_MAX: Duration = Duration::from_secs(5);
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ComponentSupport {
     pub kinds: BTreeSet<FileSystemType>,
-    /// Missing programs, missing limits and known vulnerabilities, one sentence each.
+    /// Missing programs and known vulnerabilities, one sentence each.
     pub warnings: Vec<String>,
 }
 
-/// Asks `runc` and `docker` for their versions. This takes a few seconds at most. A program that
-/// does not respond counts as missing.
+/// Asks `runc` and `docker` for their versions. This takes a few seconds at most. A Docker engine
+/// that does not respond counts as missing.
 pub fn detect_component_support(runc: &Path, docker: &Path) -> ComponentSupport {
     let mut support = ComponentSupport::default();
     support.kinds.insert(FileSystemType::Universal);
     match detect_runc(runc) {
-        Ok(version) => {
+        Ok(warning) => {
             support.kinds.insert(FileSystemType::OciImage);
             support.kinds.insert(FileSystemType::OciBundle);
-            support.warnings.extend(version.warning());
+            support.warnings.extend(warning);
         }
         Err(why) => support
             .warnings
@@ -384,42 +387,20 @@ pub fn detect_component_support(runc: &Path, docker: &Path) -> ComponentSupport 
         }
         Err(why) => support.warnings.push(format!("cannot run components of type docker: {why}")),
     }
-    support.warnings.extend(unenforced_limits());
     support
 }
 
-/// Names the limits that this machine cannot enforce.
-fn unenforced_limits() -> Option<String> {
-    let limits = Limits {
-        memory_bytes: Some(1 << 30),
-        memory_reserved_bytes: 0,
-        cpu_millis: 1000,
-        cpu_limit_millis: Some(1000),
-        processes: 1024,
-    };
-    let name = format!("look-{}", std::process::id());
-    let groups = CgroupMounts::find().create(&name, "once", &limits);
-    groups.remove();
-    for group in groups.paths.iter().filter_map(|group| group.parent()) {
-        // The name is unique, so no other process uses this group.
-        let _ = std::fs::remove_dir(group);
-    }
-    if groups.unenforced.is_empty() {
-        return None;
-    }
-    let missing = groups.unenforced.join(", ");
-    let why = if groups.paths.is_empty() {
-        "conductd has no permission to create control groups; run it as root"
-    } else {
-        "the kernel has no controllers for them"
-    };
-    Some(format!("instances are not limited in {missing}: {why}"))
-}
-
-fn detect_runc(runc: &Path) -> Result<Version, String> {
+/// Returns a warning about a runc that can be used.
+fn detect_runc(runc: &Path) -> Result<Option<String>, String> {
     user_namespaces(Path::new("/proc"))?;
     let program = find_program(runc).ok_or_else(|| not_installed(runc))?;
-    let text = output_of(&program, &["--version"], VERSION_MAX).map_err(|why| why.to_string())?;
+    let text = match output_of(&program, &["--version"], VERSION_MAX) {
+        // A machine that is busy while it boots must still get its containers back.
+        Err(why @ RuncError::Slow { .. }) => {
+            return Ok(Some(format!("{why}; it is used unchecked")));
+        }
+        text => text.map_err(|why| why.to_string())?,
+    };
     let version = runc_version(&text)
         .ok_or_else(|| format!("{} does not print its version", program.display()))?;
     if version < VERSION_MIN {
@@ -428,7 +409,7 @@ fn detect_runc(runc: &Path) -> Result<Version, String> {
             program.display()
         ));
     }
-    Ok(version)
+    Ok(version.warning())
 }
 
 fn detect_docker(docker: &Path) -> Result<(), String> {

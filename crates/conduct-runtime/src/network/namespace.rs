@@ -35,7 +35,7 @@ use crate::processes::{INSTANCE_VARIABLE, signal};
 const OUTSIDE_IPS: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 0);
 const INTERFACE_ATTEMPTS_MAX: u16 = 32;
 
-const PASTA_START_MAX: Duration = Duration::from_secs(20);
+const PASTA_START_MAX: Duration = Duration::from_secs(60);
 const PASTA_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// `unrouted` has the interfaces between which the machine did not forward packets before.
@@ -126,7 +126,19 @@ fn test_veth() -> io::Result<()> {
         line.contains("firewalld")
             || (line.contains("hook forward") && line.contains("policy drop"))
     };
-    match run(nft()?, "list chains ip\nlist chains inet\n")?.lines().any(drops) {
+    // Rules of the old iptables are not in nftables.
+    let is_dropped_by_iptables = || {
+        let tables = fs::read_to_string("/proc/net/ip_tables_names").unwrap_or_default();
+        let iptables =
+            tool("iptables-legacy", "iptables").or_else(|_| tool("iptables", "iptables"));
+        tables.lines().any(|table| table == "filter")
+            && iptables.is_ok_and(|mut command| {
+                command.args(["--wait", "5", "--list-rules", "FORWARD"]);
+                run(command, "").is_ok_and(|rules| rules.contains("-P FORWARD DROP"))
+            })
+    };
+    let chains = run(nft()?, "list chains ip\nlist chains inet\n")?;
+    match chains.lines().any(drops) || is_dropped_by_iptables() {
         true => Err(io::Error::other("the firewall drops packets that a veth pair would forward")),
         false => Ok(()),
     }
@@ -253,7 +265,11 @@ impl OwnNetwork {
         self.pasta = Some(spawn(command, spec)?);
         let started_at = Instant::now();
         while !has_default_route(self.relay)? {
-            if !self.is_served() || started_at.elapsed() > PASTA_START_MAX {
+            if started_at.elapsed() > PASTA_START_MAX {
+                let why = format!("pasta did not start within {PASTA_START_MAX:?}");
+                return Err(io::Error::other(why));
+            }
+            if !self.is_served() {
                 let log = fs::read_to_string(folder.shim_log())?;
                 let why = log.lines().last().unwrap_or("it gave no reason");
                 return Err(io::Error::other(format!("pasta did not start: {why}")));

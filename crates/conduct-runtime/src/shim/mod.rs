@@ -2,6 +2,7 @@
 //! thread, no async runtime, and needs only its run folder.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::PermissionsExt;
@@ -101,6 +102,7 @@ struct Shim {
     /// Whether the result of the start was reported.
     start_is_reported: bool,
     by_lease: bool,
+    by_shutdown: bool,
     is_out_of_disk: bool,
     memory_limit_bytes: Option<u64>,
     /// Exit status of the component that ended the instance, and when.
@@ -161,6 +163,7 @@ impl Shim {
             started: false,
             start_is_reported: false,
             by_lease: false,
+            by_shutdown: false,
             is_out_of_disk: false,
             memory_limit_bytes: spec.memory_limit_bytes,
             first_exit: None,
@@ -226,7 +229,13 @@ impl Shim {
         // An interrupted call needs no special handling: all sources are read next.
         let _ = poll(&mut fds, timeout);
         drop(fds);
-        while matches!(self.signals.read_signal(), Ok(Some(_))) {}
+        while let Ok(Some(signal)) = self.signals.read_signal() {
+            // As its last step, systemd sends SIGTERM to all processes. An instance that exits now
+            // has not completed its work.
+            if signal.ssi_signo == Signal::SIGTERM as u32 && signal.ssi_pid == 1 {
+                self.handle(ToShim::Shutdown, boot_millis());
+            }
+        }
     }
 
     fn due(&self) -> u64 {
@@ -266,8 +275,17 @@ impl Shim {
 
     /// Reports a component that could not start, also in the log.
     fn report_failure(&mut self, ended: &Ended) {
-        let Some(why) = ended.failure.as_ref().map(RuntimeError::with_causes) else {
-            return;
+        let why = match &ended.failure {
+            None => return,
+            Some(_) if self.by_lease => format!(
+                "its lease ran out while its container was created: the daemon reported no contact \
+                 with a quorum for {} s",
+                TERM_MILLIS / 1000
+            ),
+            Some(_) if self.stopping.is_some() && self.first_exit.is_none() => {
+                "it was stopped while its container was created".to_owned()
+            }
+            Some(failure) => failure.with_causes(),
         };
         self.output.log(&why);
         self.is_ready_without_signal = false;
@@ -290,7 +308,12 @@ impl Shim {
             }
             ToShim::Started => self.started = true,
             // An instance that is ending anyway keeps its grace period and its reason.
-            ToShim::OutOfDisk(_) | ToShim::Pause(_) if self.stopping.is_some() => {}
+            ToShim::OutOfDisk(_) | ToShim::Pause(_) | ToShim::Shutdown
+                if self.stopping.is_some() => {}
+            ToShim::Shutdown => {
+                self.by_shutdown = true;
+                self.stop(self.grace_millis, now);
+            }
             ToShim::OutOfDisk(why) => {
                 self.output.log(&why);
                 self.is_out_of_disk = true;
@@ -452,6 +475,7 @@ impl Shim {
             out_of_disk: self.is_out_of_disk,
             at_millis,
             by_lease: self.by_lease,
+            by_shutdown: self.by_shutdown,
             was_ready: self.started && self.is_ready_without_signal,
             output_dropped_bytes: self.output.dropped_bytes(),
         };
@@ -491,8 +515,8 @@ fn wall_millis() -> u64 {
     since.unwrap_or_default().as_millis() as u64
 }
 
-/// Turns signals into a readable file. SIGTERM and the like are ignored, because the shim ends with
-/// its instance.
+/// Turns signals into a readable file. SIGTERM and the like do not end the shim, which ends with its
+/// instance.
 fn block_signals() -> std::io::Result<SignalFd> {
     let mut mask = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP] {
@@ -547,14 +571,17 @@ pub(super) fn boot_millis() -> u64 {
 /// Maximum number of connections: a daemon, its successor, and some reserve.
 const CONNECTIONS_MAX: usize = 4;
 
-struct Connection {
-    stream: UnixStream,
+struct Connection<S = UnixStream> {
+    stream: S,
     received: Vec<u8>,
 }
 
 pub(super) struct DaemonConnections {
     listener: UnixListener,
     connections: Vec<Connection>,
+    /// Standard input, a pipe that never blocks. It has the renewals of the lease from before the
+    /// daemon could connect.
+    input: Option<Connection<File>>,
 }
 
 impl DaemonConnections {
@@ -565,17 +592,21 @@ impl DaemonConnections {
         let listener = socket::listen(path).map_err(failed())?;
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).map_err(failed())?;
         listener.set_nonblocking(true).map_err(failed())?;
-        Ok(DaemonConnections { listener, connections: Vec::new() })
+        let stream = std::io::stdin().as_fd().try_clone_to_owned().map_err(failed())?.into();
+        let input = Some(Connection { stream, received: Vec::new() });
+        Ok(DaemonConnections { listener, connections: Vec::new(), input })
     }
 
     pub(super) fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         let connections = self.connections.iter().map(|connection| connection.stream.as_fd());
-        std::iter::once(self.listener.as_fd()).chain(connections)
+        let input = self.input.iter().map(|input| input.stream.as_fd());
+        std::iter::once(self.listener.as_fd()).chain(connections).chain(input)
     }
 
     /// Also returns whether a connection has closed.
     pub(super) fn receive(&mut self) -> (Vec<ToShim>, bool) {
         let (mut messages, before) = (Vec::new(), self.connections.len());
+        self.input.take_if(|input| !input.receive(&mut messages));
         self.connections.retain_mut(|connection| connection.receive(&mut messages));
         (messages, self.connections.len() < before)
     }
@@ -612,7 +643,9 @@ impl Connection {
         line.push(b'\n');
         self.stream.write_all(&line).is_ok()
     }
+}
 
+impl<S: Read> Connection<S> {
     /// Reads messages. Returns whether the connection is still open.
     fn receive<T: DeserializeOwned>(&mut self, messages: &mut Vec<T>) -> bool {
         let mut chunk = [0; 4096];

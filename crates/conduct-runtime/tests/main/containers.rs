@@ -441,6 +441,18 @@ async fn the_layer_counts_as_disk_space_with_its_deleted_open_files() {
 }
 
 #[tokio::test]
+async fn a_container_sees_no_file_system_that_the_node_has_below_sys() {
+    if !have_containers() || !nix::unistd::geteuid().is_root() {
+        return;
+    }
+    let mut host = Host::new().await;
+    // Control groups are mounted a second time if the node's are there too.
+    let script = r#"busybox awk '$2 ~ "^/sys" && (seen[$2]++ || $4 !~ "^ro" && $3 != "tmpfs")' /proc/mounts
+        busybox ls /sys/kernel/debug /sys/firmware | grep -v -e : -e '^$'; grep -c '^sysfs /sys ' /proc/mounts"#;
+    assert_eq!(host.run(image(&host, script, "")).await, ["1"]);
+}
+
+#[tokio::test]
 async fn the_settings_of_a_component_replace_those_of_its_image() {
     if !have_containers() || !have_groups() || !have("tini-static", "tini") {
         return;

@@ -4,12 +4,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use conduct_model::FileSystemType;
-use conduct_node::runtime::Adopted;
+use conduct_model::{FileSystemType, Span};
+use conduct_node::runtime::{Adopted, RuntimeOrder};
 use conduct_runtime::detect_component_support;
+use conduct_tests::runs_long_tests;
 
 use crate::containers::image;
 use crate::host::{Host, Setup, sigkill};
+use crate::stopping::boot_time;
 use crate::tools::{eventually, have_containers, until};
 
 /// A program in place of runc.
@@ -34,18 +36,38 @@ async fn host_with(runc: PathBuf) -> Host {
 }
 
 #[tokio::test]
-async fn a_start_fails_after_ten_seconds_if_runc_hangs() {
+async fn a_slow_creation_lasts_while_the_lease_is_renewed_and_ends_with_a_stop() {
     if !have_containers() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    let runc = instead_of(folder.path(), "create", "exec sleep 1000");
-    let mut host = host_with(runc).await;
-    let bundle = image(&host, "exit 0", "");
-    let started_at = Instant::now();
-    let why = host.start_error(bundle).await;
-    assert!(why.contains("runc create took longer than 10 s"), "{why}");
-    assert!(started_at.elapsed() < Duration::from_secs(15), "{:?}", started_at.elapsed());
+    let (entered, go) = (folder.path().join("entered"), folder.path().join("go"));
+    let what =
+        format!("touch {}; until [ -e {} ]; do sleep 0.1; done", entered.display(), go.display());
+    let mut host = host_with(instead_of(folder.path(), "create", &what)).await;
+    let bundle = image(&host, "exec sleep 1000", "");
+    let nearly_over = || Some(boot_time().before(Span::secs(11)));
+
+    let stopped = host.order_start(bundle, None, Vec::new());
+    eventually("runc runs", || entered.exists()).await;
+    host.stop(stopped, Span::ZERO);
+    let why = host.failed(stopped).await;
+    assert!(why.contains("it was stopped while its container was created"), "{why}");
+
+    let expired = host.order_start(bundle, nearly_over(), Vec::new());
+    let why = host.failed(expired).await;
+    assert!(why.contains("its lease ran out while its container was created"), "{why}");
+
+    let renewed = host.order_start(bundle, nearly_over(), Vec::new());
+    let until = Instant::now() + Duration::from_secs(if runs_long_tests() { 60 } else { 3 });
+    let renew = || host.runtime.order(RuntimeOrder::Lease { stamp: boot_time() });
+    while Instant::now() < until {
+        renew();
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    std::fs::write(go, "").unwrap();
+    host.launched(renewed).await;
+    assert!(!host.kill_and_wait(renewed).await.by_lease);
     host.wait_until_nothing_is_left().await;
 }
 
@@ -131,12 +153,14 @@ fn only_recent_responding_versions_of_runc_are_used_and_vulnerable_ones_reported
         ("echo runc version 1.0.3", "at least 1.1.0 is required"),
         ("echo crun version 1.8", "does not print its version"),
         ("exit 3", "runc --version failed"),
-        ("exec sleep 1000", "took longer"),
     ] {
         let found = of(text);
         assert!(!found.kinds.contains(&containers), "{text}: {found:?}");
         assert!(found.warnings[0].contains(told), "{text}: {found:?}");
     }
+    let found = of("exec sleep 1000");
+    assert!(found.kinds.contains(&containers), "{found:?}");
+    assert!(found.warnings[0].contains("took longer than 5 s"), "{found:?}");
     let found = of("echo runc version 1.3.0");
     assert!(found.kinds.contains(&containers), "{found:?}");
     assert!(

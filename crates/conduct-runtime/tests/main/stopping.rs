@@ -61,7 +61,7 @@ async fn an_instance_that_ignores_sigterm_is_killed_with_its_children_after_the_
     }
 }
 
-fn boot_time() -> Time {
+pub(crate) fn boot_time() -> Time {
     let uptime = std::fs::read_to_string("/proc/uptime").expect("an uptime");
     let seconds: f64 =
         uptime.split(' ').next().and_then(|text| text.parse().ok()).expect("seconds");

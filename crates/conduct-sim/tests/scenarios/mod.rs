@@ -12,4 +12,5 @@ mod pauses;
 pub(crate) mod policies;
 mod recovery;
 mod rollouts;
+mod shutdowns;
 mod volumes;

@@ -1,0 +1,51 @@
+//! Tells a shutdown of the machine from a stop of the service. systemd sends SIGTERM for both, but only
+//! the first one ends the instances.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::Command;
+
+use crate::admin::{self, AdminRequest};
+use crate::process::{Signals, notify_service_manager};
+use crate::state_dir::StateDir;
+
+/// The node limits a shutdown by the grace periods of its instances. systemd forces one after 30 minutes.
+const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(25 * 60);
+
+/// Returns when the daemon is to stop and leave its instances running. At a shutdown of the machine the
+/// node stops them and then ends by itself, so this returns only if that fails.
+pub(crate) async fn wait_for_stop(signals: &mut Signals, state_dir: &StateDir) {
+    signals.stop().await;
+    if !is_machine_stopping().await {
+        return;
+    }
+    tracing::info!("machine shuts down, instances stop");
+    let micros = SHUTDOWN_TIME_MAX.as_micros();
+    notify_service_manager(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={micros}"));
+    let state_dir = state_dir.path().to_owned();
+    let report = |left| {
+        notify_service_manager(&format!("STATUS=Instances that still run: {left}"));
+        Ok(())
+    };
+    let request =
+        move || admin::request(&state_dir, AdminRequest::Shutdown, SHUTDOWN_TIME_MAX, report);
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(request).await {
+        tracing::error!(error = format!("{error:#}"), "could not stop the instances in order");
+    }
+}
+
+async fn is_machine_stopping() -> bool {
+    if std::env::var_os("NOTIFY_SOCKET").is_none() {
+        return false;
+    }
+    let mut ask = Command::new("systemctl");
+    ask.arg("is-system-running").env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
+    match ask.output().await {
+        Ok(answer) => answer.stdout.trim_ascii() == b"stopping",
+        Err(error) => {
+            tracing::warn!(%error, "could not ask systemd whether the machine shuts down");
+            false
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! The package on a stock Debian server: `cargo soak --server [--hold] [NAME…]`.
+//!
+//! A boot takes minutes, so all cases share one server. Each finds a node without instances, and has to
+//! leave it so. A new case is a function and its line in [`CASES`].
+#![expect(clippy::print_stdout, reason = "the program prints its results")]
+#![expect(clippy::unwrap_used, reason = "all of it is a test")]
+
+mod server;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::process::ExitCode;
+use std::time::Instant;
+
+use server::{OUTSIDE, Server};
+
+macro_rules! cases {
+    ($($case:ident,)*) => { &[$((stringify!($case), $case)),*] };
+}
+
+type Case = (&'static str, fn(&Server));
+
+const CASES: &[Case] = cases![
+    the_kernel_enforces_limits_and_reservations,
+    a_reboot_stops_dependants_first_and_brings_everything_back,
+    systemd_stops_instances_cleanly_without_the_daemon,
+    containers_reach_the_outside_beside_docker_ufw_and_firewalld,
+    instances_are_isolated_and_see_in_sys_what_docker_shows,
+    a_node_inside_of_a_container_has_limits,
+    a_sandbox_without_root_has_limits,
+];
+
+fn main() -> ExitCode {
+    let (options, names): (Vec<String>, Vec<String>) =
+        std::env::args().skip(1).partition(|word| word.starts_with('-'));
+    let is_chosen = |name: &str| names.is_empty() || names.iter().any(|it| name.contains(it));
+    let chosen: Vec<&Case> = CASES.iter().filter(|(name, _)| is_chosen(name)).collect();
+    if chosen.is_empty() || options.iter().any(|it| it != "--hold") {
+        println!("usage: cargo soak --server [--hold] [NAME…]\ncases:");
+        CASES.iter().for_each(|(name, _)| println!("  {name}"));
+        return ExitCode::FAILURE;
+    }
+    let server = Server::boot();
+    let passes = |(name, case): &Case| {
+        let begin = Instant::now();
+        let has_passed = catch_unwind(AssertUnwindSafe(|| case(&server))).is_ok();
+        let result = if has_passed { "ok" } else { &format!("{}\nFAILED", server.logs()) };
+        println!("{result}  {name}, {:.0?}", begin.elapsed());
+        has_passed
+    };
+    // What a failed case leaves behind would fail later ones for no reason.
+    let is_good = passes(&("install", install)) && chosen.into_iter().all(passes);
+    if !options.is_empty() {
+        println!("The server runs until you press Enter. Log in with: {:?}", server.ssh("root"));
+        std::io::stdin().read_line(&mut String::new()).unwrap();
+    }
+    if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn install(server: &Server) {
+    server.run("apt-get install -y /opt/conduct.deb");
+    let doctor = server.run("conductd doctor");
+    assert!(doctor.contains("0 errors") && doctor.contains(ARE_LIMITED), "{doctor}");
+    // A thousand processes take an emulated processor minutes.
+    server.run("conductd init -Dconduct.limits.processes=100; conduct load /opt/hello-shell");
+}
+
+const ARE_LIMITED: &str = "instances are limited in memory, processors and processes";
+
+const LIMITED_BOX: &str = "
+services:
+  box: {image: busybox, command: sleep 100000, cpus: 0.5, mem_limit: 96m, mem_reservation: 48m}";
+
+const PLAIN_BOX: &str = "
+services:
+  box: {image: busybox, command: sleep 100000, stop_grace_period: 1s}";
+
+/// Whatever runs in a container of [`LIMITED_BOX`] is killed above its memory, and throttled.
+fn check_limits(server: &Server, user: &str, service: &str) {
+    let script = r#"cd /sys/fs/cgroup
+        busybox dd if=/dev/zero of=/dev/null bs=200M count=1; echo $?
+        grep oom_kill memory.events | head -1; cat cpu.max
+        usage() { grep usage_usec cpu.stat | cut -d" " -f2; }
+        begin=$(date +%s); before=$(usage)
+        for n in 1 2; do busybox timeout 20 sh -c "while :; do :; done" & done; wait
+        echo $(( ($(usage) - before) / ($(date +%s) - begin) / 10000 ))"#;
+    let ran = server.run_as(user, &format!("conduct exec {service} -- sh -c '{script}'"));
+    let (limits, percent) = ran.ok().trim().rsplit_once('\n').unwrap();
+    assert_eq!(limits, "137\noom_kill 1\n50000 100000", "{ran:?}");
+    assert!((1..=55).contains(&percent.parse().unwrap()), "{ran:?}");
+}
+
+fn the_kernel_enforces_limits_and_reservations(server: &Server) {
+    server.apply("root", "limits", LIMITED_BOX);
+    // systemd writes its own values to all groups that it has not delegated.
+    server.run("systemctl daemon-reload");
+    check_limits(server, "root", "limits-box");
+    let top = "cd /sys/fs/cgroup/conductd-instances.service";
+    let chain = "memory.low 10.*/memory.low 10.*/*/memory.low 10.*/*/*.container/memory.low";
+    assert_eq!(server.run(&format!("{top}; echo $(cat {chain})")), ["50331648"; 4].join(" "));
+    let forks = "conduct exec limits-box -- sh -c 'for n in $(busybox seq 150); do sleep 60 >&- 2>&- & done'";
+    let forks = server.run_as("root", forks);
+    assert!(forks.code != 0 && forks.stderr.contains("can't fork"), "{forks:?}");
+    server.run("conduct down limits");
+    server.wait_until("nothing is reserved", &format!("{top}; grep -x 0 memory.low"));
+}
+
+/// `app` needs 20 s to end, longer than a lease and than the last signals of systemd. Only then does it
+/// write to the database.
+const SHOP: &str = r#"
+services:
+  db:
+    image: postgres:15
+    environment: {POSTGRES_HOST_AUTH_METHOD: trust}
+    volumes: ["data:/var/lib/postgresql/data"]
+    healthcheck: {test: pg_isready -h 127.0.0.1, interval: 30s, timeout: 60s, start_period: 10m}
+    stop_grace_period: 2m
+  app:
+    image: postgres:15
+    depends_on: [db]
+    stop_signal: SIGUSR1
+    stop_grace_period: 3m
+    command:
+      - sh
+      - -c
+      - |
+        trap 'sleep 20; psql -h db -U postgres -c "CREATE TABLE farewell AS SELECT 42"; exit 0' USR1
+        while true; do sleep 1000 & wait; done
+volumes:
+  data: {driver_opts: {size: 256m}}"#;
+
+fn a_reboot_stops_dependants_first_and_brings_everything_back(server: &Server) {
+    server.apply("root", "shop", SHOP);
+    server.run("conduct run hello-shell");
+    let pids = "pgrep -f 'conductd shim'";
+    let before = server.run(pids);
+    assert_eq!(server.run(&format!("systemctl restart conductd; {pids}")), before);
+
+    server.reboot();
+    let query = "conduct exec shop-db -- psql -U postgres -Atc";
+    server.wait_until("the database is back", &format!("{query} 'SELECT 1'"));
+    assert_eq!(server.run(&format!("{query} 'TABLE farewell'")), "42");
+    let log = server.run("conduct logs shop-db -n 200");
+    assert!(log.contains("database system was shut down at"), "{log}");
+    assert!(!log.contains("was interrupted") && !log.contains("smart shutdown"), "{log}");
+    let all_ready = "[ $(conduct info -o table | grep -c '1 of 1  *ready') = 3 ]";
+    server.wait_until("everything runs again", all_ready);
+    let journal = server.run("journalctl -b -1 -o cat _PID=1");
+    let place = |text| journal.rfind(text).unwrap_or_else(|| panic!("no {text} in {journal}"));
+    assert!(place("Stopped conductd.service") < place("Unmounting var-lib-conduct"), "{journal}");
+    server.run("conduct stop hello-shell; conduct down shop");
+}
+
+fn systemd_stops_instances_cleanly_without_the_daemon(server: &Server) {
+    server.run("conduct run hello-shell; systemctl stop conductd conductd-instances");
+    assert_eq!(server.run("pgrep -c -f '[c]onductd shim' || true"), "0");
+    // The program exits with 0, as if it had completed its work.
+    server.run("grep -l 'Code\":0.*by_shutdown\":true' /var/lib/conduct/runs/*/exit.json");
+    server.run("systemctl start conductd");
+    server
+        .wait_until("it runs again", "conduct info -o table | grep 'hello-shell.*1 of 1  *ready'");
+    server.run("conduct stop hello-shell");
+}
+
+/// Starts Docker, with an image `host` whose programs are those of the server.
+const START_DOCKER: &str = "
+    systemctl start docker; mkdir -p /tmp/image/usr
+    tar -c -C / bin sbin lib lib64 -C /tmp/image usr | docker import - host";
+const DOCKER_RUN: &str = "docker run --rm -v /usr:/usr:ro";
+const STOP_DOCKER: &str =
+    "systemctl stop docker.socket docker containerd; iptables -P FORWARD ACCEPT";
+
+fn containers_reach_the_outside_beside_docker_ufw_and_firewalld(server: &Server) {
+    let fetch = format!("busybox wget -qO- http://{OUTSIDE}/v2/");
+    let check = |uplink: &str| {
+        let doctor = server.run("conductd doctor");
+        assert!(doctor.contains(&format!("the outside through {uplink}")), "{doctor}");
+        server.apply("root", "outside", PLAIN_BOX);
+        let inside = format!("{fetch}; busybox ip address | grep -o 10.254.254.2/");
+        let said = server.run(&format!("conduct exec outside-box -- sh -c '{inside}'"));
+        assert_eq!(said, "{}10.254.254.2/");
+        server.run("conduct down outside");
+    };
+    check("a veth pair");
+    // Docker drops forwarded packets only if it has switched forwarding on, as it does at a boot.
+    server.run(&format!("sysctl net.ipv4.ip_forward=0; {START_DOCKER}"));
+    server.run(
+        "iptables -S FORWARD | grep -- '-P FORWARD DROP'; ufw allow 22/tcp; ufw --force enable",
+    );
+    check("pasta");
+    assert_eq!(server.run(&format!("{DOCKER_RUN} host {fetch}")), "{}");
+    server.run(&format!("ufw disable; {STOP_DOCKER}; systemctl start firewalld"));
+    check("pasta");
+    server.run("systemctl stop firewalld");
+}
+
+/// Prints the file systems in `/sys` that are not an empty cover, and whether they can be written.
+const SYS_MOUNTS: &str = r#"busybox awk '$2 ~ "^/sys" && $3 != "tmpfs" { print $2, $3, substr($4, 1, 2) }' /proc/mounts"#;
+
+fn instances_are_isolated_and_see_in_sys_what_docker_shows(server: &Server) {
+    server.apply("root", "isolated", PLAIN_BOX);
+    server.run(&format!("conduct run hello-shell; {START_DOCKER}"));
+    for look in
+        [SYS_MOUNTS, "busybox ls /sys /sys/class/net /sys/firmware /sys/kernel/debug /sys/fs/bpf"]
+    {
+        let ours = server.run(&format!("conduct exec isolated-box -- {look}"));
+        assert_eq!(ours, server.run(&format!("{DOCKER_RUN} host {look}")));
+    }
+    let attacks = "grep -E \"^(Seccomp|NoNewPrivs):\" /proc/self/status | tr -d \"\\t\"
+        cat /var/lib/conduct/keys/* /etc/shadow 2> /dev/null | grep -c -e PRIVATE -e ^sshd
+        grep -c systemd /proc/1/comm
+        (echo max > /sys/fs/cgroup/pids.max) 2> /dev/null || echo refused";
+    for service in ["isolated-box", "hello-shell"] {
+        let said = server.run(&format!("conduct exec {service} -- sh -c '{attacks}'"));
+        assert_eq!(said, "NoNewPrivs:1\nSeccomp:2\n0\n0\nrefused", "{service}");
+    }
+    let users = server.run("ps -o uid= -p $(pgrep -d, -f '[s]leep 100000|hello/bin/[h]ello')");
+    assert!(users.lines().count() >= 2 && users.lines().all(|it| it.trim() != "0"), "{users}");
+    server.run(&format!("conduct stop hello-shell; conduct down isolated; {STOP_DOCKER}"));
+}
+
+fn a_node_inside_of_a_container_has_limits(server: &Server) {
+    server.run(START_DOCKER);
+    let script = "conductd -Dconduct.state-dir=/state init > /dev/null
+        conductd -Dconduct.state-dir=/state run >&2 &
+        export CONDUCT_STATE_DIR=/state
+        until conduct load /opt/hello-shell >&2; do sleep 3; done; conduct run hello-shell >&2
+        cd /sys/fs/cgroup/conduct/*/*/run/..; cat memory.max pids.max cgroup.type";
+    let mounts = "-v /opt:/opt:ro -v /etc/alternatives:/etc/alternatives:ro --tmpfs /tmp";
+    let said = server.run(&format!("{DOCKER_RUN} --privileged {mounts} host sh -ec '{script}'"));
+    assert_eq!(said, "33554432\n1024\ndomain");
+    server.run(STOP_DOCKER);
+}
+
+fn a_sandbox_without_root_has_limits(server: &Server) {
+    // The sandbox has to outlive the session that starts it.
+    server.run("systemctl stop conductd; loginctl enable-linger anna");
+    server.run_as("anna", "sandbox run -n 1").ok();
+    server.apply("anna", "limits", LIMITED_BOX);
+    check_limits(server, "anna", "limits-box");
+    let look = "busybox find /sys/kernel/debug /sys/kernel/tracing /sys/fs/bpf -mindepth 1";
+    assert_eq!(server.run_as("anna", &format!("conduct exec limits-box -- {look}")).ok(), "");
+    server.run_as("anna", "sandbox stop").ok();
+    server.wait_until(
+        "its groups are gone",
+        "! find /sys/fs/cgroup -name 'conduct-*.scope' | grep .",
+    );
+    server.run("loginctl disable-linger anna; systemctl start conductd");
+}
