@@ -1,11 +1,11 @@
-//! What `conduct backup` and `conduct restore` share: where a backup is, and its passphrase.
+//! What `conduct backup` and `conduct restore` share: where a backup is, and what decrypts it.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Seek as _};
 use std::path::{Path, PathBuf};
 
 use conduct_api::{SavedObject, SavedState};
-use conduct_backup::{Backup, BackupError, PASSPHRASE_VARIABLE, Passphrase};
+use conduct_backup::{Backup, BackupError, Passphrase};
 use conduct_client::{ByteCounter, S3Object, download, public_url, upload};
 use tempfile::NamedTempFile;
 
@@ -14,16 +14,13 @@ use crate::sources::{scheme, with_progress};
 use crate::{Exit, Failure, OrFail as _, Output, count, plain};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct PassphraseOption {
+pub(crate) struct DecryptOptions {
     /// File with the passphrase [env: CONDUCT_BACKUP_PASSPHRASE has the passphrase itself]
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
-}
-
-impl PassphraseOption {
-    pub(crate) fn find(&self) -> Result<Option<Passphrase>, BackupError> {
-        Passphrase::find(self.passphrase_file.as_deref())
-    }
+    /// File of age-keygen with the private key of a recipient; repeatable
+    #[arg(long, value_name = "FILE")]
+    identity: Vec<PathBuf>,
 }
 
 pub(crate) enum Place<'a> {
@@ -105,25 +102,25 @@ impl<'a> Place<'a> {
     /// Opens the backup and verifies all of it. Also returns the number of its audit entries.
     pub(crate) async fn read(
         &self,
-        passphrase: &PassphraseOption,
+        keys: &DecryptOptions,
         output: &mut Output,
     ) -> Result<(Backup, usize), Failure> {
         let (name, file) = (self.name(), self.fetch(output).await?);
-        let opened = Backup::open(file, || match passphrase.find()? {
+        let passphrase = || match Passphrase::find(keys.passphrase_file.as_deref())? {
             None if io::stdin().is_terminal() && io::stderr().is_terminal() => {
                 let typed = output.ask_secret("Passphrase: ");
-                Ok(Some(Passphrase(typed.map_err(|failure| io::Error::other(failure.message))?)))
+                Ok(Some(typed.map_err(|failure| io::Error::other(failure.message))?.into()))
             }
             found => Ok(found),
-        });
+        };
+        let opened = Backup::open(file, &keys.identity, passphrase);
         output.status(format_args!("verifying {name}"));
-        match opened.and_then(|backup| backup.verify().map(|entries| (backup, entries))) {
-            Err(BackupError::NoPassphrase) => {
-                Err(Failure::new(Exit::Usage, format!("{name} is encrypted"))
-                    .hint(format!("Add --passphrase-file FILE, or set {PASSPHRASE_VARIABLE}.")))
-            }
-            read => read.or_fail(Exit::Failed, format_args!("could not use {name}")),
-        }
+        let read = opened.and_then(|backup| backup.verify().map(|entries| (backup, entries)));
+        let exit = match read {
+            Err(BackupError::NoPassphrase | BackupError::NoIdentity) => Exit::Usage,
+            _ => Exit::Failed,
+        };
+        read.or_fail(exit, format_args!("could not use {name}"))
     }
 }
 

@@ -63,6 +63,9 @@ pub(crate) fn configure(
     for edit in &mut options.components.edits {
         edit.component = edit.component.take().or(component.map(str::to_owned));
     }
+    if let Some(conf) = &bundle.conf {
+        bndl::replace_endpoints_of(conf, &mut options.components);
+    }
     let (has_options, format) = (conf.make_a_configuration(), Some(Format::Configuration));
     match base {
         None => has_options.then(|| pack_source(&Source::nothing(), format, &options, output)),

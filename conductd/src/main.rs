@@ -36,6 +36,7 @@ mod shutdown;
 mod snapshots;
 mod state_dir;
 mod state_snapshots;
+mod suspicious_settings;
 mod trace;
 mod transfers;
 mod triggers;
@@ -104,6 +105,8 @@ fn main() -> ExitCode {
     if let Some(code) = conduct_runtime::run_helper(&words) {
         return code;
     }
+    // Containers have other users, and must read their control groups. What is private gets its own mode.
+    nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     let cli = Cli::parse_from(move_settings(words));
     let settings = &cli.settings;
     let outcome = match cli.command.unwrap_or(Command::Run(run::Args::default())) {

@@ -5,17 +5,21 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::thread::available_parallelism;
+use std::time::Duration;
 
 use anyhow::Context;
 use conduct_http::Signals;
 use conduct_listener::proxy_protocol::Ends;
 use conduct_model::{FileSystemType, InstanceId, NodeKey, Resources};
 use conduct_net::Net;
+use conduct_node::runtime::RuntimeEvent;
 use conduct_node::{ComponentKind, Duty};
 use conduct_runtime::{
-    IsolationPolicy, Runtime, RuntimeConfig, Service, connection_owner, detect_component_support,
-    test_isolation,
+    IsolationPolicy, Runtime, RuntimeConfig, Service, can_run, connection_owner,
+    detect_component_support, test_isolation,
 };
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 
 use crate::peers::{StreamRequest, open_stream};
 use crate::secrets::Secrets;
@@ -23,6 +27,14 @@ use crate::settings::{Capacity, IsolationMode, Settings};
 use crate::snapshots::Snapshots;
 use crate::state_dir::free_bytes;
 use crate::transfers::Transfers;
+
+const KINDS: [(FileSystemType, ComponentKind); 4] = [
+    (FileSystemType::Universal, ComponentKind::Universal),
+    (FileSystemType::OciImage, ComponentKind::OciImage),
+    (FileSystemType::OciBundle, ComponentKind::OciBundle),
+    (FileSystemType::Docker, ComponentKind::Docker),
+];
+const KINDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) fn config(
     settings: &Settings,
@@ -104,13 +116,29 @@ pub(crate) fn component_kinds(settings: &Settings) -> BTreeSet<ComponentKind> {
     for note in found.warnings {
         tracing::warn!("{note}");
     }
-    let kind = |kind| match kind {
-        FileSystemType::Universal => ComponentKind::Universal,
-        FileSystemType::OciImage => ComponentKind::OciImage,
-        FileSystemType::OciBundle => ComponentKind::OciBundle,
-        FileSystemType::Docker => ComponentKind::Docker,
-    };
-    found.kinds.into_iter().map(kind).collect()
+    KINDS.iter().filter(|(it, _)| found.kinds.contains(it)).map(|(_, kind)| *kind).collect()
+}
+
+/// Tells the node of programs that are installed or started later, such as a Docker engine after a
+/// boot. Ends when no kind is missing.
+pub(crate) async fn wait_for_missing_kinds(
+    settings: Settings,
+    mut known: BTreeSet<ComponentKind>,
+    events: mpsc::Sender<RuntimeEvent>,
+) {
+    while known.len() < KINDS.len() {
+        tokio::time::sleep(KINDS_CHECK_INTERVAL).await;
+        for (name, kind) in KINDS {
+            let (runc, docker) = (settings.runc.clone(), settings.docker.clone());
+            let check = move || can_run(name, &runc, &docker);
+            if !known.contains(&kind) && spawn_blocking(check).await.is_ok_and(|works| works) {
+                tracing::info!(kind = name.as_str(), "this node can run such components now");
+                known.insert(kind);
+                // Fails only when the daemon ends.
+                let _ = events.send(RuntimeEvent::KindAvailable(kind)).await;
+            }
+        }
+    }
 }
 
 /// What instances may use together. What the settings do not say is measured.

@@ -117,7 +117,7 @@ components.ready {{
         let random = std::fs::File::open("/dev/urandom").expect("Linux has this device");
         let mut file = std::fs::File::create(folder.join("ready/bytes")).expect("a file");
         std::io::copy(&mut random.take(bytes), &mut file).expect("there is room");
-        Bundle::ready(place, name, &format!("disk-space = {}", bytes + (1 << 20)))
+        Bundle::ready(place, name, "")
     }
 
     /// A release of a fast web server. It responds with the release and the id of its instance.

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Stdio;
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use conduct_tests::tools::have;
@@ -12,6 +13,9 @@ use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, run, runs_lon
 use serde_json::Value;
 
 const PASSPHRASE: (&str, &str) = ("CONDUCT_BACKUP_PASSPHRASE", "correct horse battery");
+/// A passphrase costs a second of scrypt each time, so most tests use this pair of keys.
+const RECIPIENT: &str = "age1hfycm3uy06ynjkesh0mxtzar0t3tlknsxczmv2j5nv2w558mu9xs4q907u";
+const IDENTITY: &str = "AGE-SECRET-KEY-1LPFG3T0G7759J0K2GDXG78NGHAAU5M4N9SCSYS8Z5K86GCHJ4KMSLADYEK";
 const SECRET: &str = "planted-4f1c9e";
 
 fn conduct(node: &Node, line: &str) -> Ran {
@@ -20,6 +24,13 @@ fn conduct(node: &Node, line: &str) -> Ran {
 
 fn with_passphrase(node: &Node, line: &str) -> Ran {
     run(node.conduct(&line.split(' ').collect::<Vec<_>>()).envs([PASSPHRASE]))
+}
+
+/// Writes the private key into the folder, and returns the path of the file.
+fn identity_file(folder: &Path) -> String {
+    let path = folder.join("identity.txt");
+    fs::write(&path, IDENTITY).unwrap();
+    path.display().to_string()
 }
 
 fn set_secret(node: &Node, name: &str, value: &str) {
@@ -69,7 +80,7 @@ fn all_bundles_come_back_on_three_new_nodes_within_a_minute() {
     let saved = bundles(node);
     assert!(saved["app1"]["claim"].is_u64() && saved["app2"]["affinity"].is_string());
     let file = old.folder().join("cluster.backup").display().to_string();
-    let made = with_passphrase(node, &format!("backup {file}"));
+    let made = conduct(node, &format!("backup {file} --recipient {RECIPIENT}"));
     assert!(made.ok().contains(" bundles, 1 token, 1 secret, the authority"), "{made:?}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let bytes = fs::read(&file).unwrap();
@@ -81,19 +92,20 @@ fn all_bundles_come_back_on_three_new_nodes_within_a_minute() {
     let file = new.folder().join("cluster.backup").display().to_string();
     fs::write(&file, bytes).unwrap();
     drop(old);
-    let (node, restore) = (&new[1], format!("restore {file}"));
-    conduct(node, &restore).failed(2, "is encrypted");
-    let plan = with_passphrase(node, &format!("{restore} --dry-run"));
+    let (node, identity) = (&new[1], identity_file(new.folder()));
+    conduct(node, &format!("restore {file}")).failed(2, "is encrypted: add --identity");
+    let restore = format!("restore {file} --identity {identity}");
+    let plan = conduct(node, &format!("{restore} --dry-run"));
     assert_eq!(plan.ok().matches("load, 0 → 1 instances").count(), count, "{plan:?}");
     assert_eq!(node.bundles().unwrap(), [] as [String; 0]);
 
     let begin = Instant::now();
-    let mut command = node.conduct(&["restore", &file]);
-    let mut interrupted = command.envs([PASSPHRASE]).stdout(Stdio::null()).spawn().unwrap();
+    let mut command = node.conduct(&["restore", &file, "--identity", &identity]);
+    let mut interrupted = command.stdout(Stdio::null()).spawn().unwrap();
     eventually("the restore has begun", || node.bundles().and_then(|it| holds(it.len() > 2, it)));
     interrupted.kill().unwrap();
     interrupted.wait().unwrap();
-    let restored = with_passphrase(node, &restore);
+    let restored = conduct(node, &restore);
     restored.ok();
     for id in node.bundles().unwrap() {
         new.wait_running(1, &id, 1);
@@ -105,7 +117,7 @@ fn all_bundles_come_back_on_three_new_nodes_within_a_minute() {
     assert_eq!(bundles(&new[2]), saved);
     assert!(has_secret(&new[2], "app0/password", SECRET));
     assert_eq!(token_names(node), ["anna"]);
-    assert!(with_passphrase(&new[0], &restore).ok().contains("has this state already"));
+    assert!(conduct(&new[0], &restore).ok().contains("has this state already"));
     let audit = conduct(&new[2], "audit");
     let created: Vec<&str> = audit.ok().lines().filter(|it| it.contains("create token")).collect();
     assert!(matches!(created[..], [line] if line.ends_with("(from a backup)")), "{created:?}");
@@ -167,17 +179,19 @@ fn a_backup_goes_through_pipes_and_urls_and_changes_a_used_cluster_only_on_reque
 
     let (url, heads) = file_server();
     let s3 = |node: &Node, words: &[&str]| {
-        let keys = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "key"), PASSPHRASE];
+        let keys = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "key")];
         let mut command = node.conduct(words);
         command.env_remove("AWS_PROFILE").envs(keys).env("AWS_ENDPOINT_URL_S3", &url);
         run(&mut command)
     };
-    s3(from, &["backup", "vault", "-o", "s3://bucket/vault"]).ok();
+    s3(from, &["backup", "vault", "-o", "s3://bucket/vault", "-r", RECIPIENT]).ok();
     let head = heads.recv().unwrap();
     assert!(head.starts_with("PUT /bucket/vault ") && head.contains("Credential=id/"), "{head}");
-    s3(to, &["restore", "s3://bucket/vault"]).failed(5, "the cluster has 2 bundles already");
+    let identity = identity_file(new.folder());
+    let restore = ["restore", "s3://bucket/vault", "--identity", &identity];
+    s3(to, &restore).failed(5, "the cluster has 2 bundles already");
     assert!(!has_secret(to, "vault/key", SECRET));
-    s3(to, &["restore", "s3://bucket/vault", "--merge"]).ok();
+    s3(to, &[&restore[..], &["--merge"]].concat()).ok();
     assert_eq!(bundles(to), bundles(from));
 
     conduct(from, &format!("backup {url}/all.zip")).ok();
@@ -189,10 +203,8 @@ fn a_backup_goes_through_pipes_and_urls_and_changes_a_used_cluster_only_on_reque
 
     let home = from.folder().join("home");
     conduct(from, "backup -o plain.zip").ok();
-    with_passphrase(from, "backup locked.backup").ok();
+    conduct(from, &format!("backup locked.backup -r {RECIPIENT}")).ok();
     assert!(conduct(from, "backup verify plain.zip").ok().contains("2 bundles, 1 token"));
-    let mut wrong = from.conduct(&["backup", "verify", "locked.backup"]);
-    run(wrong.env(PASSPHRASE.0, "another passphrase")).failed(1, "the passphrase is wrong");
     for name in ["plain.zip", "locked.backup"] {
         let mut bytes = fs::read(home.join(name)).unwrap();
         let middle = bytes.len() / 2;
@@ -200,12 +212,62 @@ fn a_backup_goes_through_pipes_and_urls_and_changes_a_used_cluster_only_on_reque
         bytes[middle] ^= 1;
         fs::write(home.join("flipped"), bytes).unwrap();
         for command in ["backup verify cut", "backup verify flipped", "restore flipped"] {
-            with_passphrase(from, command).failed(1, "damaged");
+            conduct(from, &format!("{command} --identity {identity}")).failed(1, "damaged");
         }
     }
     conduct(from, "backup nightly").failed(3, "If a file is meant, write ./nightly");
     conduct(from, "backup missing/a.zip").failed(1, "could not write missing/a.zip");
     assert!(conduct(from, "audit").ok().contains("back up the cluster with its secrets"));
+}
+
+#[test]
+fn the_program_age_opens_backups_and_what_it_encrypts_is_restored() {
+    if !have("age", "age") || !have("unzip", "unzip") || !have("script", "bsdutils") {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let (node, home) = (&cluster[0], cluster[0].folder().join("home"));
+    set_secret(node, "app/password", SECRET);
+    conduct(node, "backup plain.zip").ok();
+    let shell = |line: &str| run(Command::new("sh").args(["-ec", line]).current_dir(&home));
+    // The program reads a passphrase only from a terminal.
+    let typed = |times: usize, line: &str| {
+        let lines = format!("{}\n", PASSPHRASE.1).repeat(times);
+        shell(&format!("printf '{lines}' | script -qec '{line}' /dev/null")).ok().to_owned()
+    };
+    assert!(!shell("unzip -l plain.zip").ok().contains("secrets.json"));
+
+    shell("for name in anna ben eve; do age-keygen -o $name; done").ok();
+    shell("echo '# the team' > team; age-keygen -y anna >> team; touch nobody").ok();
+    let ben = shell("age-keygen -y ben").ok().trim().to_owned();
+    conduct(node, &format!("backup keys.age -R team -r {ben}")).ok();
+    shell("age -d -i anna keys.age > anna.zip; age -d -i ben keys.age | cmp - anna.zip").ok();
+    let secrets = shell("unzip -p anna.zip secrets.json");
+    let secrets: Value = serde_json::from_str(secrets.ok()).unwrap();
+    let value = secrets["secrets"][0]["value"].as_str().unwrap();
+    assert_eq!(shell(&format!("echo {value} | base64 -d")).ok(), SECRET);
+    conduct(node, "backup verify keys.age --identity eve").failed(1, "not that of a recipient");
+    conduct(node, "backup verify keys.age --identity team").failed(1, "team is no identity file");
+    conduct(node, "backup a.age -R nobody").failed(2, "nobody has no recipient");
+    let refused = conduct(node, "backup a.age -R anna");
+    refused.failed(2, "anna:3 is no public key");
+    assert!(!refused.stderr.contains("AGE-SECRET-KEY"), "{refused:?}");
+
+    with_passphrase(node, "backup words.age").ok();
+    assert!(shell("sed -n 2p words.age").ok().ends_with(" 18\n"), "the work factor of age");
+    typed(1, "age -d -o words.zip words.age");
+    conduct(node, "backup verify words.age").failed(2, "add --passphrase-file");
+    let mut wrong = node.conduct(&["backup", "verify", "words.age"]);
+    run(wrong.env(PASSPHRASE.0, "another passphrase")).failed(1, "the passphrase is wrong");
+
+    typed(2, "age -p -o again.age words.zip");
+    assert!(with_passphrase(node, "backup verify again.age").ok().contains("1 secret"));
+    shell("age -e -i eve anna.zip > eve.age").ok();
+    for backup in ["eve.age --identity anna --identity eve", "words.zip"] {
+        conduct(node, "secret remove app/password").ok();
+        conduct(node, &format!("restore {backup}")).ok();
+        assert!(has_secret(node, "app/password", SECRET), "{backup}");
+    }
 }
 
 #[test]
@@ -289,15 +351,15 @@ fn a_restored_bundle_starts_on_the_latest_snapshot_and_never_on_an_empty_volume(
     fs::create_dir(&snapshots).unwrap();
     conduct(from, &format!("volume destination {}", snapshots.display())).ok();
     conduct(from, "volume snapshot saved/data").ok();
-    with_passphrase(from, &format!("backup {}", file.display())).ok();
+    conduct(from, &format!("backup {} -r {RECIPIENT}", file.display())).ok();
     drop(old);
 
-    let restore = format!("restore {}", file.display());
-    let restored = with_passphrase(to, &restore);
+    let restore = format!("restore {} --identity {}", file.display(), identity_file(folder.path()));
+    let restored = conduct(to, &restore);
     restored.failed(4, "unsaved stays stopped: the volume unsaved/data has no data");
     restored.failed(4, "conduct volume create unsaved/data");
     eventually("it has its data", || to.output(&saved).and_then(|it| holds(it == ["marked"], it)));
-    with_passphrase(to, &restore).failed(4, "no snapshot of it was found");
+    conduct(to, &restore).failed(4, "no snapshot of it was found");
 
     to.scale(&unsaved, 1);
     eventually("it waits for its volume", || {

@@ -1,7 +1,7 @@
 //! Components that run in containers of `runc` or Docker, and machines that lack runc or control groups.
 
 use std::fs::{self, File};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -11,6 +11,7 @@ use conduct_tests::{
     variable_of, wait_ended,
 };
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::stat::{Mode, umask};
 
 /// Signals its start with busybox, and exits on SIGTERM.
 const SCRIPT: &str = r#"
@@ -19,6 +20,7 @@ status=${CONDUCTR_STATUS#http://}
 # The node would not respond if the client closed its side, so the input stays open for a second.
 { printf "PUT /bundles/$BUNDLE_ID?isStarted=true HTTP/1.1\r\nHost: $status\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"; busybox sleep 1; } |
     busybox nc ${status%:*} ${status#*:}
+busybox find /sys/fs/cgroup > /dev/null && echo "can read its limits"
 echo "ready as $(busybox id -u) on $(busybox uname -s)"
 while true; do busybox sleep 1 & wait; done
 "#;
@@ -39,7 +41,7 @@ fn load_image(cluster: &Cluster) -> Option<String> {
         umoci repack --image feed:1 scratch
         umoci config --image feed:1 --config.env PATH=/bin \
             --config.entrypoint /bin/sh --config.entrypoint -c --config.entrypoint \"$SCRIPT\"
-        \"$BNDL\" feed --name feed --memory 64MiB -o feed.zip \
+        \"$BNDL\" feed --name feed --memory 64MiB --disk-space 500KiB -o feed.zip \
             --no-default-endpoints --no-default-check";
     let mut shell = Command::new("sh");
     shell.args(["-c", build]).current_dir(cluster.folder());
@@ -85,7 +87,11 @@ fn a_container_gets_and_rotates_a_secret_that_is_on_no_disk() {
 }
 
 #[test]
-fn a_container_runs_survives_its_daemon_and_leaves_no_process() {
+fn a_container_runs_whatever_the_umask_survives_its_daemon_and_leaves_no_process() {
+    // What all tests share is built before this thread gets its own umask.
+    program("conductd");
+    unshare(CloneFlags::CLONE_FS).unwrap();
+    umask(Mode::from_bits_truncate(0o077));
     let mut cluster = Cluster::start(1);
     let Some(id) = load_image(&cluster) else {
         return;
@@ -94,7 +100,8 @@ fn a_container_runs_survives_its_daemon_and_leaves_no_process() {
     let before = cluster[0].instances(&id).unwrap();
     eventually("its output is in the log", || {
         let lines = cluster[0].json(&format!("/v2/bundles/{id}/logs"))?.to_string();
-        holds(lines.contains("ready as") && lines.contains("on Linux"), &lines)
+        let expected = ["can read its limits", "ready as", "on Linux"];
+        holds(expected.iter().all(|it| lines.contains(it)), &lines)
     });
     for _ in 0..2 {
         cluster[0].kill();
@@ -111,13 +118,14 @@ fn a_container_runs_survives_its_daemon_and_leaves_no_process() {
 }
 
 #[test]
-fn a_node_without_runc_runs_only_bundles_without_containers_and_shows_the_reason() {
+fn a_node_runs_containers_only_after_runc_is_installed_and_shows_the_reason() {
     let mut cluster = Cluster::start(1);
     let second = cluster.add();
-    cluster.start_node_with(second, &["conduct.runc=/nowhere/runc"]);
+    let runc = cluster.folder().join("late-runc");
+    cluster.start_node_with(second, &[&format!("conduct.runc={}", runc.display())]);
     cluster.settle();
     let log = cluster[second].log();
-    assert!(log.contains("/nowhere/runc"), "{log}");
+    assert!(log.contains("late-runc is not installed"), "{log}");
 
     let Some(id) = load_image(&cluster) else {
         return;
@@ -135,6 +143,9 @@ fn a_node_without_runc_runs_only_bundles_without_containers_and_shows_the_reason
     let plain = cluster.load(0, &Bundle::ready(cluster.folder(), "plain", ""));
     cluster.run(0, &plain, 2);
     assert_eq!(cluster[0].instances(&id).unwrap().len(), 1);
+
+    symlink(run(Command::new("sh").args(["-c", "command -v runc"])).ok().trim(), runc).unwrap();
+    cluster.wait_running(0, &id, 2);
 }
 
 /// Moves this thread, and everything that it starts, to its own network and mounts, and runs a shell
@@ -261,7 +272,10 @@ fn a_docker_component_is_built_survives_its_daemon_and_leaves_no_container() {
     let Some(engine) = Engine::start(&folder.path().join("engine")) else {
         return;
     };
-    let docker = format!("conduct.docker={}", engine.docker.display());
+    // For the daemon, the engine does not respond until the bundle waits for it.
+    let late = folder.path().join("late-docker");
+    symlink("/bin/false", &late).unwrap();
+    let docker = format!("conduct.docker={}", late.display());
     let mut cluster = Cluster::with(1, &[&docker]);
     let bundle = cluster.folder().join("paged");
     let web = bundle.join("web");
@@ -275,7 +289,14 @@ fn a_docker_component_is_built_survives_its_daemon_and_leaves_no_container() {
     run(bndl.arg(&bundle).arg("-o").arg(cluster.folder().join("paged.zip"))).ok();
     set_secret(&cluster, "paged/key", "for docker");
     let id = load_archive(&cluster, "paged.zip");
-    cluster.run(0, &id, 1);
+    cluster[0].scale(&id, 1);
+    eventually("the reason is shown", || {
+        let why = cluster[0].get(&format!("/v2/bundles/{id}/why"))?.text();
+        holds(why.contains("has no Docker engine"), &why)
+    });
+    fs::remove_file(&late).unwrap();
+    symlink(&engine.docker, &late).unwrap();
+    cluster.wait_running(0, &id, 1);
     let containers = engine.containers();
     assert_eq!(containers.len(), 1, "{containers:?}");
     let show = ": > $CONDUCT_VOLUME_DATA/file && /bin/busybox cat $CONDUCT_SECRETS/key; echo , $BUNDLE_NAME";

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use conduct_tests::http::{Event, Events};
-use conduct_tests::{Bundle, Cluster, eventually};
+use conduct_tests::{Bundle, Cluster, eventually, holds};
 
 /// Reads events up to the first one with this name.
 fn read_until(events: &mut Events, name: &str) -> Vec<Event> {
@@ -50,6 +50,42 @@ fn a_stream_contains_the_events_of_a_bundle_and_heartbeats() {
     cluster.run(0, &id, 1);
     read_until(&mut all, "bundleExecutionAdded");
     read_until(&mut all, "bundleExecutionChanged");
+}
+
+#[test]
+fn every_node_reports_an_error_mark_once_and_counts_only_the_copies_of_core_nodes() {
+    let mut cluster = Cluster::start(2);
+    let agent = cluster.add_agent();
+    cluster.start_node(agent);
+    eventually("the agent is ready", || cluster[agent].ready());
+    let path = "/v2/bundles/events?events=error";
+    let streams = cluster.nodes().iter().map(|it| Events::open(it.control(), path, &[]).unwrap());
+    let mut streams: Vec<Events> = streams.collect();
+    let mut expect = |name: &str, id: &str| {
+        for stream in &mut streams {
+            let event = stream.next_event().expect("an event");
+            assert_eq!((event.name.as_str(), event.data.as_str()), (name, id));
+        }
+    };
+    let failing = cluster.load(0, &Bundle::failing(cluster.folder(), "failing"));
+    cluster[0].scale(&failing, 1);
+    expect("bundleErrorOccurred", &failing);
+    cluster[0].scale(&failing, 0);
+    expect("bundleErrorCleared", &failing);
+
+    // Another number of missing instances is the same mark.
+    let app = cluster.load(0, &Bundle::ready(cluster.folder(), "app", ""));
+    for scale in [4, 5] {
+        cluster[0].scale(&app, scale);
+        let error = format!("no node can take {} more", scale - 3);
+        eventually(&error, || {
+            cluster[1].bundle(&app).and_then(|it| holds(it["error"] == error, it))
+        });
+    }
+    expect("bundleErrorOccurred", &app);
+    let bundle = cluster.run(0, &app, 3);
+    expect("bundleErrorCleared", &app);
+    assert_eq!(bundle["bundleInstallations"].as_array().map(Vec::len), Some(2), "{bundle}");
 }
 
 #[test]

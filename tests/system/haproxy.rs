@@ -190,9 +190,15 @@ fn has_pending_reload(pid: u64) -> bool {
     pending.expect("a mask") & (1 << (nix::libc::SIGUSR2 - 1)) != 0
 }
 
-/// Loads and starts the bundle with a configuration: these files, and these lines in its
-/// `runtime-config.sh`, in which `$here` is the folder of the files.
 fn run_configured(cluster: &Cluster, files: &[(&str, &str)], lines: &str) -> String {
+    let id = load_configured(cluster, files, lines);
+    cluster.run(0, &id, 1);
+    id
+}
+
+/// Loads the bundle with a configuration: these files, and these lines in its
+/// `runtime-config.sh`, in which `$here` is the folder of the files.
+fn load_configured(cluster: &Cluster, files: &[(&str, &str)], lines: &str) -> String {
     let folder = cluster.folder().join("configuration");
     fs::create_dir_all(&folder).expect("a folder");
     let script = format!("here=$(dirname \"${{BASH_SOURCE[0]}}\")\n{lines}\n");
@@ -204,9 +210,7 @@ fn run_configured(cluster: &Cluster, files: &[(&str, &str)], lines: &str) -> Str
     run(bndl.args(["-f", "configuration", "-o"]).arg(&archive).arg(&folder)).ok();
     let haproxy = Bundle::haproxy(cluster.folder());
     let mut conduct = cluster[0].conduct(&["load", "-q"]);
-    let id = run(conduct.arg(haproxy.archive()).arg(&archive)).ok().trim().to_owned();
-    cluster.run(0, &id, 1);
-    id
+    run(conduct.arg(haproxy.archive()).arg(&archive)).ok().trim().to_owned()
 }
 
 /// A template that is valid until the bundle `broken` is loaded.
@@ -367,9 +371,21 @@ fn an_external_haproxy_is_reloaded_by_a_script_of_its_owner() {
         config.display(),
         script.display(),
     );
-    run_configured(&cluster, &[], &lines);
+    let id = run_configured(&cluster, &[], &lines);
     run_service(&cluster, "web");
     eventually("the external HAProxy reaches the service", || reaches(node, "/web"));
     let reloads = fs::read_to_string(folder.join("reloads")).unwrap();
     assert!(reloads.lines().all(|line| Path::new(line) == config), "{reloads}");
+
+    cluster.run(0, &id, 0);
+    // Only the folder of `check` stays in the path.
+    let without_sudo = format!(
+        "{lines} CONDUCTR_HAPROXY_USE_SUDO=true HAPROXY_PROGRAM=$(command -v haproxy) PATH=${{PATH%%:*}}"
+    );
+    let id = load_configured(&cluster, &[], &without_sudo);
+    node.scale(&id, 1);
+    eventually("the log blames sudo, not the script", || {
+        let lines = node.output(&id)?;
+        holds(lines.iter().any(|it| it.contains("sudo is not installed")), &lines)
+    });
 }

@@ -1,7 +1,6 @@
 //! Instances that fail, exit, ignore signals, or signal their start wrongly.
 
 use std::fs;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use conduct_tests::tools::{have_root, have_that};
@@ -207,19 +206,7 @@ while True:
     os.write(1, line)
 "#;
 
-/// Five log files of 10 MiB, and the current one.
-const LOG_BYTES_MAX: u64 = 60 * 1024 * 1024;
-
-fn size(folder: &Path) -> u64 {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    entries
-        .map(|entry| match entry.metadata() {
-            Ok(it) if it.is_dir() => size(&entry.path()),
-            Ok(it) => it.len(),
-            Err(_) => 0,
-        })
-        .sum()
-}
+const LOG_FILE_BYTES_MAX: u64 = 10 << 20;
 
 #[test]
 fn endless_output_does_not_fill_the_disk_or_displace_the_logs_of_others() {
@@ -229,13 +216,18 @@ fn endless_output_does_not_fill_the_disk_or_displace_the_logs_of_others() {
     let web = cluster.load(0, &Bundle::web(cluster.folder(), "web"));
     cluster.run(0, &web, 1);
     let runs = cluster[0].folder().join("runs");
-    eventually("the first log files are full", || {
-        let now = size(&runs);
-        holds(now > LOG_BYTES_MAX / 4, now)
+    let logs = |name: &str| -> Vec<u64> {
+        let files =
+            fs::read_dir(&runs).unwrap().map(|it| it.unwrap().path().join("log").join(name));
+        files.filter_map(|it| Some(it.metadata().ok()?.len())).collect()
+    };
+    eventually("the log has been rotated", || {
+        let (current, full) = (logs("output.log"), logs("output.log.1"));
+        let is_bounded = current.iter().chain(&full).all(|it| *it <= LOG_FILE_BYTES_MAX);
+        assert!(is_bounded, "{current:?} {full:?}");
+        holds(matches!(full[..], [bytes] if bytes > LOG_FILE_BYTES_MAX / 2), &current)
     });
     for _ in 0..20 {
-        let now = size(&runs);
-        assert!(now <= LOG_BYTES_MAX, "{now} bytes of logs");
         let started_at = Instant::now();
         cluster[0].ready().unwrap();
         assert!(started_at.elapsed() < Duration::from_secs(2), "{:?}", started_at.elapsed());

@@ -176,9 +176,11 @@ fn where_isolation_is_impossible_the_daemon_says_why_and_starts_only_with_consen
     assert!(doctor.ok().contains("instances are not isolated"), "{doctor:?}");
 }
 
-/// Only all three files together exceed the 10 MiB of its bundle. The last one has no name.
+/// Only all three files together exceed the 10 MiB of its bundle. The last one has no name. Deleting
+/// a file of the bundle makes no room.
 const HOARDER: &str = r#"
 import os, tempfile, time
+os.remove("web/given")
 files = [open("here", "wb"), open(os.path.expanduser("~/there"), "wb"), tempfile.TemporaryFile()]
 for file in files:
     file.write(os.urandom(4 << 20))
@@ -186,13 +188,15 @@ time.sleep(1000)
 "#;
 
 #[test]
-fn an_instance_that_exceeds_its_disk_space_is_killed_with_that_reason() {
+fn an_instance_is_killed_when_what_it_writes_exceeds_its_disk_space() {
     let cluster = Cluster::start(1);
     let node = &cluster[0];
-    let modest = cluster.load(0, &Bundle::web(cluster.folder(), "modest"));
+    let modest = cluster.load(0, &Bundle::large(cluster.folder(), "modest", 3 << 20));
     cluster.run(0, &modest, 1);
     let before = node.instances(&modest).unwrap();
-    let id = start(node, &Bundle::python(cluster.folder(), "hoarder", HOARDER, ""));
+    let hoarder = Bundle::python(cluster.folder(), "hoarder", HOARDER, "");
+    fs::write(hoarder.folder().join("web/given"), vec![1; 11 << 20]).unwrap();
+    let id = start(node, &hoarder.with(""));
     eventually("the events contain the reason", || {
         let events = node.events(&id)?;
         holds(events.iter().any(|it| it.contains("exceeded its disk-space")), &events)

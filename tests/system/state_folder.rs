@@ -13,8 +13,15 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_daemon_that_cannot_start_exits_with_the_reason() {
-    let mut cluster = Cluster::start(1);
+fn a_daemon_warns_of_suspicious_settings_and_exits_with_the_reason_if_it_cannot_start() {
+    let mut cluster = Cluster::with(1, &["conduct.archives.replicas=1", "conduct.stop-grace=0s"]);
+    let doctor = run(&mut cluster[0].conductd(&["doctor"])).stdout;
+    for setting in ["conduct.archives.replicas", "conduct.stop-grace"] {
+        assert!(doctor.contains(&format!("warning  settings   {setting}: ")), "{doctor}");
+        let log = cluster[0].log();
+        assert!(log.lines().any(|it| it.contains("suspicious") && it.contains(setting)), "{log}");
+    }
+
     let other_ports =
         ["-Dconduct.control.port=0", "-Dconduct.status.port=0", "-Dconduct.locator.port=0"];
     let start =

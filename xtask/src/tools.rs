@@ -41,6 +41,8 @@ const TOOLS: &[Tool] = &[
     Tool { program: "dpkg-deb", package: "dpkg", serves: "the packages of a release" },
     Tool { program: "rpmbuild", package: "rpm", serves: "the packages of a release" },
     Tool { program: "mandoc", package: "mandoc", serves: "man pages" },
+    Tool { program: "age", package: "age", serves: "backups that open without conduct" },
+    Tool { program: "unzip", package: "unzip", serves: "backups that open without conduct" },
     Tool { program: "restic", package: "restic", serves: "snapshots of volumes" },
     Tool { program: "mmdebstrap", package: "mmdebstrap", serves: "fresh servers with systemd" },
     Tool { program: "ssh", package: "openssh-client", serves: "fresh servers with systemd" },

@@ -32,6 +32,8 @@ pub(crate) enum ProcessError {
     RefusedConfiguration { output: String },
     #[error("{script} failed: {output}")]
     Script { script: PathBuf, output: String },
+    #[error("sudo is not installed; install it, or set CONDUCTR_HAPROXY_USE_SUDO=false")]
+    NoSudo,
     #[error("could not write {path}")]
     Write { path: PathBuf, source: io::Error },
     #[error("HAProxy did not load its file within {} s", .0.as_secs())]
@@ -119,14 +121,20 @@ pub(crate) async fn run_reload_script(
     with_sudo: bool,
     config: &Path,
 ) -> Result<(), ProcessError> {
-    let mut command = Command::new(if with_sudo { Path::new("sudo") } else { script });
+    let program = if with_sudo { Path::new("sudo") } else { script };
+    let mut command = Command::new(program);
     if with_sudo {
         command.arg("-n").arg(script);
     }
     command.env("HAPROXY_CONFIG_FILE", config);
-    run(command, script, SCRIPT_TIME_MAX)
-        .await?
-        .map_err(|output| ProcessError::Script { script: script.to_owned(), output })
+    match run(command, script, SCRIPT_TIME_MAX).await {
+        Err(ProcessError::Run { source, .. })
+            if with_sudo && source.kind() == io::ErrorKind::NotFound =>
+        {
+            Err(ProcessError::NoSudo)
+        }
+        ran => ran?.map_err(|output| ProcessError::Script { script: script.to_owned(), output }),
+    }
 }
 
 /// The inner error is what a program that failed wrote.

@@ -79,6 +79,24 @@ pub(super) fn apply(conf: &mut Value, options: &ConfOptions) -> Result<(), Failu
     Ok(())
 }
 
+/// Makes `--endpoint` in a configuration replace the endpoints of this bundle too.
+pub(crate) fn replace_endpoints_of(bundle: &Value, options: &mut ComponentOptions) {
+    for component in components(bundle).into_iter().flat_map(Object::entries) {
+        let name = Some(component.key.to_owned());
+        let replaces = |it: &Edit| it.component == name && matches!(it.change, Change::Endpoint(_));
+        if !options.edits.iter().any(replaces) {
+            continue;
+        }
+        let endpoints = component.value.get("endpoints").and_then(|it| it.as_object().ok());
+        for endpoint in endpoints.into_iter().flat_map(Object::entries) {
+            let keys = endpoint.value.as_object().into_iter().flat_map(Object::keys);
+            let (endpoint, keys) = (endpoint.key.to_owned(), keys.map(str::to_owned).collect());
+            let change = Change::RemoveInherited { endpoint, keys };
+            options.edits.push(Edit { component: name.clone(), change });
+        }
+    }
+}
+
 /// The component that an option names, or the only one there is or will be, or a new one that is called
 /// like the bundle.
 fn component_of(conf: &Value, edit: &Edit, all: &ComponentOptions) -> Result<String, Failure> {
@@ -102,6 +120,7 @@ fn component_of(conf: &Value, edit: &Edit, all: &ComponentOptions) -> Result<Str
         Change::StartCommand(_) => "--start-command".to_owned(),
         Change::Volume { name, .. } => format!("--volume {name}"),
         Change::Endpoint(endpoint) => format!("--endpoint {}", endpoint.name),
+        Change::RemoveInherited { .. } => "--endpoint".to_owned(),
         Change::Setting { option, .. } => format!("--{option}"),
     };
     let failure = Failure::new(Exit::Usage, format_args!("{option}: {problem}"));
@@ -117,6 +136,16 @@ fn change(component: &mut Value, change: &Change) -> Result<(), Failure> {
         }
         Change::Volume { name, keys } => component.set(&["volumes", name], volume_value(keys)),
         Change::Endpoint(it) => component.set(&["endpoints", &it.name], endpoint_value(it)),
+        Change::RemoveInherited { endpoint, keys } => {
+            match component.get("endpoints").and_then(|all| all.get(endpoint)).cloned() {
+                None => component.set(&["endpoints", endpoint], Value::null()),
+                Some(own) => {
+                    for key in keys.iter().filter(|key| own.get(key).is_none()) {
+                        component.set(&["endpoints", endpoint, key], Value::null());
+                    }
+                }
+            }
+        }
         Change::Setting { option, value } => container::apply(component, option, value)
             .map_err(|why| Failure::new(Exit::Usage, format_args!("--{option} {value}: {why}")))?,
     }

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 
 use clap::{ArgAction, Parser, Subcommand};
 
-pub(crate) use conf::{component_names, is_image_with_own_system};
+pub(crate) use conf::{component_names, is_image_with_own_system, replace_endpoints_of};
 pub(crate) use options::{ConfOptions, secret, size, variable};
 pub(crate) use pack::{Style, Target, pack};
 pub(crate) use pack::{write, write_new};

@@ -310,6 +310,12 @@ pub(crate) enum Change {
     },
     /// The first one replaces all endpoints of its component.
     Endpoint(EndpointOptions),
+    /// A configuration is merged with its bundle. This removes what it would inherit of an endpoint
+    /// with these keys.
+    RemoveInherited {
+        endpoint: String,
+        keys: Vec<String>,
+    },
     /// One of [`container::OPTIONS`].
     Setting {
         option: String,

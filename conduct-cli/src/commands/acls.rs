@@ -1,14 +1,14 @@
 //! `conduct acls`
 
-use std::cmp::Reverse;
-
 use clap::ValueEnum;
 use conduct_api::{Acl, Bundle, HttpRequest};
+use conduct_model::HttpRule;
+use conduct_routing::Precedence;
 use serde_json::{Value, json};
 
 use crate::bundles::routes_table;
 use crate::errors::Error;
-use crate::session::Session;
+use crate::session::{Format, Session};
 use crate::{Exit, plain};
 
 /// List the paths and ports at which the ingress serves running bundles
@@ -50,6 +50,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         tables.push(http_table(session, &rules, false));
         documents.extend(rules.iter().map(|(request, bundle)| {
             let own = json!({
+                "host": request.host,
                 "method": request.method,
                 "path": request.path,
                 "pathBeg": request.path_beg,
@@ -105,23 +106,14 @@ fn acls<'b>(bundles: &[&'b Bundle]) -> impl Iterator<Item = (&'b Acl, &'b Bundle
     })
 }
 
-/// In the order in which the ingress matches them: regular expressions, prefixes, exact paths, and of
-/// each kind the most specific first.
+/// In the order in which the ingress matches them. Rules that only a node of ConductR accepts come last.
 pub(crate) fn http_rules<'b>(bundles: &[&'b Bundle]) -> Vec<(&'b HttpRequest, &'b Bundle)> {
     let rules = acls(bundles).flat_map(|(acl, bundle)| {
         acl.http.iter().flat_map(|http| &http.requests).map(move |request| (request, bundle))
     });
     let mut rules: Vec<_> = rules.collect();
-    let pieces = |path: &str| Reverse(path.split('/').count());
-    rules.sort_by_key(|(request, _)| {
-        match (&request.path_regex, &request.path_beg, &request.path) {
-            (Some(regex), _, _) => {
-                let runs = regex.split(['(', ')']).filter(|run| !run.is_empty());
-                (0, Reverse(runs.count()))
-            }
-            (_, Some(prefix), _) => (1, pieces(prefix)),
-            (_, _, path) => (2, pieces(path.as_deref().unwrap_or_default())),
-        }
+    rules.sort_by_cached_key(|(request, _)| {
+        HttpRule::try_from(*request).map(|rule| Precedence::of(&rule)).map_err(drop)
     });
     rules
 }
@@ -131,16 +123,19 @@ pub(crate) fn http_table(
     rules: &[(&HttpRequest, &Bundle)],
     is_single: bool,
 ) -> String {
+    // Scripts count the columns of ConductR, which had no hosts.
+    let has_hosts =
+        session.format() == Format::Table && rules.iter().any(|(it, _)| it.host.is_some());
+    let first = usize::from(!has_hosts);
     let rows = rules.iter().map(|(request, bundle)| {
         let prefix = request.path_beg.as_ref().map(|path| format!("^{path}"));
         let path = request.path.clone().or(prefix).or_else(|| request.path_regex.clone());
-        let method = request.method.clone().unwrap_or_else(|| "*".to_owned());
-        (
-            vec![method, path.unwrap_or_default(), request.rewrite.clone().unwrap_or_default()],
-            *bundle,
-        )
+        let [host, method] =
+            [&request.host, &request.method].map(|it| it.as_deref().unwrap_or("*").to_owned());
+        let rewrite = request.rewrite.clone().unwrap_or_default();
+        ([host, method, path.unwrap_or_default(), rewrite][first..].to_vec(), *bundle)
     });
-    routes_table(session, &["METHOD", "PATH", "REWRITE"], rows, is_single)
+    routes_table(session, &["HOST", "METHOD", "PATH", "REWRITE"][first..], rows, is_single)
 }
 
 pub(crate) fn tcp_ports<'b>(bundles: &[&'b Bundle]) -> Vec<(u16, &'b Bundle)> {
@@ -159,27 +154,4 @@ pub(crate) fn tcp_table(
 ) -> String {
     let rows = ports.iter().map(|(port, bundle)| (vec![port.to_string()], *bundle));
     routes_table(session, &["TCP/PORT"], rows, is_single)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn expressions_come_before_prefixes_and_these_before_paths() {
-        let requests = json!([
-            {"path": "/a"}, {"path": "/a/b"}, {"pathBeg": "/"}, {"pathBeg": "/x/y"},
-            {"pathRegex": "/one"}, {"pathRegex": "/(two)/(three)"}, {"pathRegex": "(/)(four)"},
-        ]);
-        let bundle: Bundle = serde_json::from_value(json!({
-            "bundleId": "0123456789",
-            "bundleConfig": {"endpoints": {"web": {"acls": [{"http": {"requests": requests}}]}}},
-        }))
-        .expect("a bundle");
-        let rules = http_rules(&[&bundle]);
-        let path =
-            |it: &HttpRequest| it.path_regex.clone().or(it.path_beg.clone()).or(it.path.clone());
-        let paths: Vec<String> = rules.iter().filter_map(|(request, _)| path(request)).collect();
-        assert_eq!(paths, ["/(two)/(three)", "(/)(four)", "/one", "/x/y", "/", "/a/b", "/a"]);
-    }
 }

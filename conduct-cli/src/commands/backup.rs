@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal as _, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::ValueEnum as _;
 use conduct_api::{AuditQuery, BackupRequest, BackupResponse, SavedBundle};
@@ -12,7 +12,7 @@ use conduct_backup::{BackupError, Contents, Encryption, Passphrase};
 use conduct_client::{ByteCounter, Client};
 use serde_json::json;
 
-use crate::backups::{PassphraseOption, Place, describe, temporary_file};
+use crate::backups::{DecryptOptions, Place, describe, temporary_file};
 use crate::errors::Error;
 use crate::session::{Format, Session};
 use crate::sources::with_progress;
@@ -20,7 +20,8 @@ use crate::{Exit, Failure, OrFail as _, Output, count, decimal_size, times};
 
 /// Save bundles, configurations, scales, tokens and the audit log in one file
 ///
-/// With a passphrase the backup is encrypted, and also has the secrets and the authority of the cluster.
+/// With a passphrase or a recipient the backup is encrypted with age, and also has the secrets and the
+/// authority of the cluster.
 /// The data of volumes is not in it: snapshots of volumes have that.
 #[derive(Debug, clap::Args)]
 #[command(
@@ -37,8 +38,16 @@ pub(crate) struct Args {
     /// File or URL to write to, - for stdout; also -o FILE
     #[arg(long, value_name = "FILE|URL")]
     file: Option<String>,
-    #[command(flatten)]
-    passphrase: PassphraseOption,
+    /// Encrypt for this public key of age-keygen; repeatable
+    #[arg(short, long, value_name = "KEY", conflicts_with_all = ["passphrase_file", "ask_passphrase"])]
+    recipient: Vec<String>,
+    /// Encrypt for the public keys in this file, one a line; repeatable
+    #[arg(short = 'R', long, value_name = "FILE",
+          conflicts_with_all = ["passphrase_file", "ask_passphrase"])]
+    recipients_file: Vec<PathBuf>,
+    /// Encrypt with the passphrase in this file [env: CONDUCT_BACKUP_PASSPHRASE has the passphrase itself]
+    #[arg(long, value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
     /// Ask for the passphrase on the terminal
     #[arg(long, conflicts_with = "passphrase_file")]
     ask_passphrase: bool,
@@ -52,7 +61,7 @@ enum Action {
         #[arg(value_name = "FILE|URL")]
         backup: String,
         #[command(flatten)]
-        passphrase: PassphraseOption,
+        keys: DecryptOptions,
     },
 }
 
@@ -83,8 +92,8 @@ fn is_place(text: &str) -> bool {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    if let Some(Action::Verify { backup, passphrase }) = &args.action {
-        return verify(backup, passphrase, session).await;
+    if let Some(Action::Verify { backup, keys }) = &args.action {
+        return verify(backup, keys, session).await;
     }
     let (place, bundle) = match (args.file.as_deref(), args.target.as_deref()) {
         (None, Some(target)) if is_place(target) => (target, None),
@@ -105,20 +114,27 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         let failure = Failure::new(Exit::Usage, "no file is given, and stdout is a terminal");
         return Err(failure.hint("Name one: conduct backup cluster.backup").into());
     }
-    let passphrase = match args.ask_passphrase {
-        true => Some(ask_passphrase(session.output)?),
-        false => args.passphrase.find().or_fail(Exit::Failed, "could not make a backup")?,
-    };
-    let encryption = passphrase.as_ref().map(Encryption::new).transpose();
-    let encryption = encryption.or_fail(Exit::Usage, "could not use the passphrase")?;
+    let encryption = choose_encryption(args, session.output)?;
     let bundle = bundle.map(|it| it.bundle_id);
     // Returning removes the temporary files.
     tokio::select! {
-        done = back_up(&place, bundle, encryption.as_ref(), session) => done,
+        done = back_up(&place, bundle, encryption, session) => done,
         _ = tokio::signal::ctrl_c() => {
             Err(Failure::new(Exit::Failed, "interrupted: no backup was written").into())
         }
     }
+}
+
+fn choose_encryption(args: &Args, output: &mut Output) -> Result<Option<Encryption>, Failure> {
+    let encryption = if !args.recipient.is_empty() || !args.recipients_file.is_empty() {
+        Encryption::to_recipients(&args.recipient, &args.recipients_file).map(Some)
+    } else if args.ask_passphrase {
+        Encryption::with_passphrase(ask_passphrase(output)?).map(Some)
+    } else {
+        let found = Passphrase::find(args.passphrase_file.as_deref());
+        found.and_then(|it| it.map(Encryption::with_passphrase).transpose())
+    };
+    encryption.or_fail(Exit::Usage, "could not encrypt the backup")
 }
 
 fn ask_passphrase(output: &mut Output) -> Result<Passphrase, Failure> {
@@ -128,7 +144,7 @@ fn ask_passphrase(output: &mut Output) -> Result<Passphrase, Failure> {
     }
     let typed = output.ask_secret("Passphrase: ")?;
     match typed == output.ask_secret("The same again: ")? {
-        true => Ok(Passphrase(typed)),
+        true => Ok(typed.into()),
         false => Err(Failure::new(Exit::Usage, "the two passphrases differ")),
     }
 }
@@ -136,12 +152,13 @@ fn ask_passphrase(output: &mut Output) -> Result<Passphrase, Failure> {
 async fn back_up(
     place: &Place<'_>,
     bundle: Option<String>,
-    encryption: Option<&Encryption>,
+    encryption: Option<Encryption>,
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
     let client = session.client()?;
-    let request = BackupRequest { bundle, key: encryption.map(|it| it.key.to_hex()) };
-    let BackupResponse { state, encrypted_secrets, has_authority, is_current } =
+    let is_encrypted = encryption.is_some();
+    let request = BackupRequest { bundle, with_secrets: is_encrypted };
+    let BackupResponse { state, secrets, has_authority, is_current } =
         client.backup(&request).await?;
     let mut listed = client.bundles().await?;
     listed.retain(|it| state.bundles.iter().any(|saved| saved.id.to_string() == it.bundle_id));
@@ -170,13 +187,13 @@ async fn back_up(
         None => (0, true),
     };
 
-    let contents = Contents { state, encrypted_secrets, archives, audit, documents };
+    let contents = Contents { state, secrets, archives, audit, documents };
     session.output.status("writing");
     let bytes = write(&contents, encryption, place, session.output).await?;
 
     let (state, name) = (&contents.state, place.name());
-    let what = describe(state, encryption.is_some(), has_authority, entries);
-    let size = decimal_size(bytes) + if encryption.is_some() { ", encrypted" } else { "" };
+    let what = describe(state, is_encrypted, has_authority, entries);
+    let size = decimal_size(bytes) + if is_encrypted { ", encrypted" } else { "" };
     if matches!(place, Place::Pipe) {
         session.output.note(format_args!("Saved {what} ({size})."));
     } else {
@@ -186,7 +203,7 @@ async fn back_up(
             "takenAt": state.taken_at,
             "bundles": state.bundles.len(),
             "sizeBytes": bytes,
-            "isEncrypted": encryption.is_some(),
+            "isEncrypted": is_encrypted,
             "hasAuthority": has_authority,
         });
         session.show(if session.output.quiet { "" } else { &text }, &document)?;
@@ -196,13 +213,13 @@ async fn back_up(
             .output
             .warning("the node has not caught up with a quorum: the latest changes may be missing");
     }
-    if encryption.is_none() && !state.secrets.is_empty() {
+    if !is_encrypted && !state.secrets.is_empty() {
         let secrets = count(state.secrets.len(), "secret is", "secrets are");
         session.output.warning(format_args!(
-            "{secrets} not in the backup, because it has no passphrase; add --passphrase-file FILE"
+            "{secrets} not in the backup, because it is not encrypted; add --passphrase-file FILE or --recipient KEY"
         ));
     }
-    if encryption.is_some() && is_whole && !has_authority {
+    if is_encrypted && is_whole && !has_authority {
         session.output.warning(
             "the authority is not in the backup, because this node does not have it; ask the first \
              node with --host",
@@ -229,7 +246,7 @@ async fn save_audit(client: &Client, path: &Path) -> Result<(usize, bool), Error
 
 async fn write(
     contents: &Contents,
-    encryption: Option<&Encryption>,
+    encryption: Option<Encryption>,
     place: &Place<'_>,
     output: &mut Output,
 ) -> Result<u64, Failure> {
@@ -274,11 +291,11 @@ fn write_file(
 
 async fn verify(
     backup: &str,
-    passphrase: &PassphraseOption,
+    keys: &DecryptOptions,
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
     let place = Place::parse(backup)?;
-    let (backup, entries) = place.read(passphrase, session.output).await?;
+    let (backup, entries) = place.read(keys, session.output).await?;
     let has_secrets = backup.secrets.is_some();
     let has_authority = backup.secrets.as_ref().is_some_and(|it| it.authority.is_some());
     let (name, state) = (place.name(), &backup.state);
@@ -288,14 +305,14 @@ async fn verify(
         "id": name,
         "takenAt": state.taken_at,
         "bundles": state.bundles.len(),
-        "isEncrypted": has_secrets,
+        "isEncrypted": backup.is_encrypted,
         "hasAuthority": has_authority,
     });
     let text = format!("{name} is intact and {age} old: {what}.\n");
     session.show(if session.output.quiet { "" } else { &text }, &document)?;
     if !has_secrets && !state.secrets.is_empty() {
         let secrets = count(state.secrets.len(), "secret is", "secrets are");
-        session.output.warning(format_args!("{secrets} not in it, because it has no passphrase"));
+        session.output.warning(format_args!("{secrets} not in it, because it is not encrypted"));
     }
     Ok(Exit::Done)
 }

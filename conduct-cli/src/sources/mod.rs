@@ -158,8 +158,13 @@ impl Sources {
             return stdin(kind);
         }
         let path = named.strip_prefix("file://").unwrap_or(named);
-        if Path::new(path).exists() {
-            return Ok(Fetched::file(path, path));
+        if let Ok(found) = fs::metadata(path) {
+            if found.is_file() || found.is_dir() {
+                return Ok(Fetched::file(path, path));
+            }
+            let pipe = fs::File::open(path);
+            let pipe = pipe.or_fail(Exit::Failed, format_args!("could not read {path}"))?;
+            return copy_pipe(pipe, path, || format!("{path} is empty"));
         }
         let no_file =
             Failure::new(Exit::NotFound, format_args!("there is no file or folder {named}"));
@@ -405,20 +410,28 @@ fn stdin(kind: Kind) -> Result<Fetched, Failure> {
         Kind::Configuration => ("CONFIGURATION", "conduct load shop.zip - < live.zip"),
         Kind::Compose => ("Compose file", "conduct apply - < compose.yaml"),
     };
-    let mut stdin = io::stdin().lock();
+    let stdin = io::stdin().lock();
     if stdin.is_terminal() {
         let failure =
             Failure::new(Exit::Usage, format!("no {what} is given, and stdin is a terminal"));
         return Err(failure.hint(format!("Name a file or folder, or pipe something in: {example}")));
     }
+    copy_pipe(stdin, "stdin", || format!("no {what} is given, and stdin is empty"))
+}
+
+/// A pipe, such as `<(bndl shop)`, can be read only once and only from its beginning.
+fn copy_pipe(
+    mut pipe: impl io::Read,
+    name: &str,
+    if_empty: impl FnOnce() -> String,
+) -> Result<Fetched, Failure> {
     let mut file = NamedTempFile::new().or_fail(Exit::Failed, "could not make a temporary file")?;
-    let bytes =
-        io::copy(&mut stdin, file.as_file_mut()).or_fail(Exit::Failed, "could not read stdin")?;
-    if bytes == 0 {
-        return Err(Failure::new(Exit::Usage, format!("no {what} is given, and stdin is empty")));
+    let copied = io::copy(&mut pipe, file.as_file_mut());
+    if copied.or_fail(Exit::Failed, format_args!("could not read {name}"))? == 0 {
+        return Err(Failure::new(Exit::Usage, if_empty()));
     }
     let path = file.path().to_owned();
-    Ok(Fetched { temporary: vec![Temporary::File(file)], ..Fetched::file(path, "stdin") })
+    Ok(Fetched { temporary: vec![Temporary::File(file)], ..Fetched::file(path, name) })
 }
 
 fn entries(folder: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {

@@ -157,6 +157,9 @@ fn check_machine(settings: &Settings) -> Vec<Finding> {
         check_network(settings),
     ];
     findings.extend(check_component_kinds(settings));
+    let suspicious = crate::suspicious_settings::find(settings).into_iter();
+    findings
+        .extend(suspicious.map(|it| warning("settings", format!("{}: {}", it.setting, it.why))));
     findings
 }
 

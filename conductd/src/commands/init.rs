@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use conduct_backup::{Backup, BackupError, PASSPHRASE_VARIABLE, Passphrase};
+use conduct_backup::{Backup, Passphrase};
 use conduct_net::Authority;
 
 use super::{doctor, token};
@@ -39,6 +39,9 @@ pub(crate) struct Args {
     /// File with the passphrase of the backup [env: CONDUCT_BACKUP_PASSPHRASE has the passphrase itself]
     #[arg(long, value_name = "FILE", requires = "from_backup")]
     passphrase_file: Option<PathBuf>,
+    /// File of age-keygen with the private key of a recipient of the backup; repeatable
+    #[arg(long, value_name = "FILE", requires = "from_backup")]
+    identity: Vec<PathBuf>,
 }
 
 pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
@@ -46,7 +49,7 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
     let settings = &setup.settings;
     let authority = match (&args.authority, &args.from_backup) {
         (Some(state_dir), _) => Keys::of(state_dir).require_authority()?,
-        (_, Some(backup)) => read_authority(backup, args.passphrase_file.as_deref())
+        (_, Some(backup)) => read_authority(backup, args)
             .with_context(|| format!("could not use the backup {}", backup.display()))?,
         (None, None) => Authority::create()?,
     };
@@ -111,15 +114,11 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
-fn read_authority(path: &Path, passphrase_file: Option<&Path>) -> anyhow::Result<Authority> {
-    let backup = match Backup::open(File::open(path)?, || Passphrase::find(passphrase_file)) {
-        Err(error @ BackupError::NoPassphrase) => {
-            anyhow::bail!("{error}\n  add --passphrase-file FILE, or set {PASSPHRASE_VARIABLE}")
-        }
-        opened => opened?,
-    };
+fn read_authority(path: &Path, args: &Args) -> anyhow::Result<Authority> {
+    let passphrase = || Passphrase::find(args.passphrase_file.as_deref());
+    let backup = Backup::open(File::open(path)?, &args.identity, passphrase)?;
     let saved = backup.secrets.and_then(|secrets| secrets.authority).context(
-        "it has no authority: it was made without a passphrase, or by a node without the authority\n  \
+        "it has no authority: it was made without encryption, or by a node without the authority\n  \
          leave out --from-backup: conduct restore works all the same, but people need new logins",
     )?;
     for node in backup.state.removed_nodes {

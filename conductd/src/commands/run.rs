@@ -106,6 +106,9 @@ fn run_daemon(
     if let Some(code) = handover.map(Handover::carry_out).transpose()?.flatten() {
         return Ok(code);
     }
+    for it in crate::suspicious_settings::find(settings) {
+        tracing::warn!(setting = it.setting, why = it.why, "suspicious setting");
+    }
     process::forbid_core_dumps().context("could not switch off core dumps")?;
     refuse_left(&settings.state_dir).map_err(Lasting)?;
     // Later the file may have been replaced, and the kernel would call it deleted.
@@ -190,6 +193,7 @@ async fn run_node(
     // The node, before anything has left this machine.
     let config = node_config(settings, own)?;
     let (may_bootstrap, has_seeds) = (config.may_bootstrap, !config.seeds.is_empty());
+    let kinds = config.kinds.clone();
     let Some(node) = StartedNode::start(config, state_dir.path(), restored) else {
         return Ok((Ended::Panicked, StopReason::Stop));
     };
@@ -289,6 +293,10 @@ async fn run_node(
         daemon: program.to_owned(),
         can_confine: !runtime.isolation.is_off,
     };
+    let state = (settings.clone(), kinds, runtime_events.clone());
+    supervise("component-kinds", state, |(it, kinds, events)| {
+        runtime::wait_for_missing_kinds(it, kinds, events)
+    });
     let runtime = Runtime::open(runtime, runtime_events).await?;
     open_runtime.get_or_init(|| runtime.clone());
     let snapshots = Snapshots::start(

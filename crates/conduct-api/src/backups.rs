@@ -83,8 +83,8 @@ impl SavedObject {
     pub const TOKEN_KIND: &str = "access-token";
 }
 
-/// What a backup has only with a passphrase.
-#[derive(Clone, Default, Serialize, Deserialize)]
+/// What only an encrypted backup has.
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct SavedSecrets {
     pub secrets: Vec<SavedSecret>,
     /// Missing if the node that made the backup does not have it.
@@ -101,7 +101,7 @@ pub struct SavedSecret {
     pub changed_by: String,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SavedAuthority {
     pub certificate_pem: String,
@@ -109,20 +109,19 @@ pub struct SavedAuthority {
 }
 
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 pub struct BackupRequest {
     /// Only this bundle and its secrets.
     pub bundle: Option<String>,
-    /// 64 hex digits. With it the response has the secrets and the authority, encrypted with this key.
-    pub key: Option<String>,
+    /// The response has the secrets and the authority. The caller must encrypt them.
+    pub with_secrets: bool,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BackupResponse {
     pub state: SavedState,
-    /// In Base64.
-    pub encrypted_secrets: Option<String>,
+    pub secrets: Option<SavedSecrets>,
     pub has_authority: bool,
     /// False if the node could not read a quorum: it may lack the latest changes.
     pub is_current: bool,

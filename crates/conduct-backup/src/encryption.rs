@@ -1,211 +1,134 @@
-//! Encryption with a passphrase: PBKDF2 for the key, ChaCha20-Poly1305 for the bytes.
-//!
-//! Encrypted bytes are a random salt and then chunks, each with its own tag. The nonce of a chunk has its
-//! number and says whether it is the last one, so that no chunk can be moved or cut off.
+//! Backups are encrypted with [age](https://age-encryption.org), so its program opens them too.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
-use std::num::NonZeroU32;
-use std::path::Path;
+use std::io::{self, BufReader, Read, Write};
+use std::path::{Path, PathBuf};
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use conduct_api::SavedSecrets;
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, Nonce, UnboundKey};
-use ring::rand::SystemRandom;
-use ring::{hmac, pbkdf2};
+use age::secrecy::{ExposeSecret as _, SecretString};
+use age::stream::{StreamReader, StreamWriter};
+use age::{DecryptError, Decryptor, Encryptor, IdentityFile, pq, scrypt, x25519};
 
 use crate::error::BackupError;
 
 pub const PASSPHRASE_VARIABLE: &str = "CONDUCT_BACKUP_PASSPHRASE";
 
+/// The beginning of each encrypted file.
+pub(crate) const AGE_START: &[u8] = b"age-encryption.org/";
+
 const PASSPHRASE_CHARS_MIN: usize = 12;
-const PASSPHRASE_BYTES_MAX: u64 = 4096;
-/// As OWASP recommends. Another number needs another first line of the file.
-const ITERATIONS: NonZeroU32 = NonZeroU32::new(600_000).expect("it is not 0");
-const CHUNK_BYTES: usize = 64 * 1024;
+const KEY_FILE_BYTES_MAX: u64 = 1 << 20;
 
-pub(crate) type Salt = [u8; 16];
+/// The cost of scrypt as a power of two, and the highest one that is accepted, both as in the program
+/// `age`. The library would measure the machine instead: a busy one would write weak backups, and
+/// refuse good ones.
+const WORK_FACTOR: u8 = 18;
+const WORK_FACTOR_MAX: u8 = 22;
 
-pub(crate) fn new_salt() -> Salt {
-    let salt = ring::rand::generate(&SystemRandom::new());
-    salt.expect("the kernel has randomness as soon as programs run").expose()
+pub struct Passphrase(SecretString);
+
+impl From<String> for Passphrase {
+    fn from(text: String) -> Passphrase {
+        Passphrase(text.into())
+    }
 }
-
-/// It has no `Debug`, so that no message can show it.
-#[derive(PartialEq, Eq)]
-pub struct Passphrase(pub String);
 
 impl Passphrase {
     /// The first line of the file, or else the value of [`PASSPHRASE_VARIABLE`].
     pub fn find(file: Option<&Path>) -> Result<Option<Passphrase>, BackupError> {
-        let Some(path) = file else {
-            let text = std::env::var_os(PASSPHRASE_VARIABLE);
-            return Ok(text.map(|text| Passphrase(text.to_string_lossy().into_owned())));
+        let text = match file {
+            Some(path) => Some(read_key_file(path)?.lines().next().unwrap_or_default().to_owned()),
+            None => std::env::var_os(PASSPHRASE_VARIABLE).map(|it| it.to_string_lossy().into()),
         };
-        let text = File::open(path)
-            .and_then(|file| io::read_to_string(file.take(PASSPHRASE_BYTES_MAX)))
-            .map_err(|source| BackupError::PassphraseFile { path: path.to_owned(), source })?;
-        Ok(Some(Passphrase(text.lines().next().unwrap_or_default().to_owned())))
-    }
-
-    pub(crate) fn check_length(&self) -> Result<(), BackupError> {
-        match self.0.chars().count() >= PASSPHRASE_CHARS_MIN {
-            true => Ok(()),
-            false => Err(BackupError::ShortPassphrase { chars_min: PASSPHRASE_CHARS_MIN }),
-        }
-    }
-
-    pub(crate) fn key(&self, salt: &Salt) -> Key {
-        let mut key = [0; 32];
-        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ITERATIONS, salt, self.0.as_bytes(), &mut key);
-        Key(key)
+        Ok(text.map(Passphrase::from))
     }
 }
 
-/// The key of one backup. A node gets it to encrypt the secrets, and never gets the passphrase, which
-/// also opens other backups.
-pub struct Key([u8; 32]);
+fn read_key_file(path: &Path) -> Result<String, BackupError> {
+    File::open(path)
+        .and_then(|file| io::read_to_string(file.take(KEY_FILE_BYTES_MAX)))
+        .map_err(|source| BackupError::KeyFile { path: path.to_owned(), source })
+}
 
-impl Key {
-    pub fn from_hex(text: &str) -> Option<Key> {
-        Some(Key(hex::decode(text).ok()?.try_into().ok()?))
+/// The key of one new backup, encrypted for those who may open it.
+pub struct Encryption(Encryptor);
+
+impl Encryption {
+    pub fn with_passphrase(Passphrase(text): Passphrase) -> Result<Encryption, BackupError> {
+        if text.expose_secret().chars().count() < PASSPHRASE_CHARS_MIN {
+            return Err(BackupError::ShortPassphrase { chars_min: PASSPHRASE_CHARS_MIN });
+        }
+        let mut recipient = scrypt::Recipient::new(text);
+        recipient.set_work_factor(WORK_FACTOR);
+        Encryption::new(&[Box::new(recipient)])
     }
 
-    pub fn to_hex(&self) -> String {
-        hex::encode(self.0)
-    }
-
-    /// In Base64.
-    pub fn encrypt_secrets(&self, secrets: &SavedSecrets) -> String {
-        let json = serde_json::to_vec(secrets).expect("texts are JSON");
-        let encrypt = || {
-            let mut encryptor = self.encrypt(Vec::new())?;
-            encryptor.write_all(&json)?;
-            encryptor.finish()
-        };
-        BASE64_STANDARD.encode(encrypt().expect("memory takes all writes"))
-    }
-
-    pub(crate) fn decrypt_secrets(&self, text: &[u8]) -> Result<SavedSecrets, BackupError> {
-        let damaged = || BackupError::Damaged("its secrets cannot be read".to_owned());
-        let (encrypted, mut json) = (BASE64_STANDARD.decode(text).map_err(|_| damaged())?, vec![]);
-        self.decrypt(&mut &encrypted[..], &mut json)?;
-        serde_json::from_slice(&json).map_err(|_| damaged())
-    }
-
-    fn cipher(&self, salt: &Salt) -> LessSafeKey {
-        let key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), salt);
-        LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, key.as_ref()).expect("32 bytes"))
-    }
-
-    pub(crate) fn encrypt<W: Write>(&self, mut out: W) -> io::Result<Encryptor<W>> {
-        let salt = new_salt();
-        out.write_all(&salt)?;
-        Ok(Encryptor { cipher: self.cipher(&salt), out, chunk: Vec::new(), number: 0 })
-    }
-
-    pub(crate) fn decrypt(
-        &self,
-        from: &mut impl Read,
-        to: &mut impl Write,
-    ) -> Result<(), BackupError> {
-        let cipher = self.cipher(&read_salt(from)?);
-        let (mut chunk, mut number) = (Vec::new(), 0);
-        loop {
-            chunk.clear();
-            from.take((CHUNK_BYTES + MAX_TAG_LEN) as u64).read_to_end(&mut chunk)?;
-            let is_last = chunk.len() < CHUNK_BYTES + MAX_TAG_LEN;
-            let opened = cipher.open_in_place(nonce(number, is_last), Aad::empty(), &mut chunk);
-            to.write_all(opened.map_err(|_| match number {
-                0 => BackupError::WrongPassphrase,
-                _ => BackupError::Damaged("it cannot be decrypted to its end".to_owned()),
-            })?)?;
-            if is_last {
-                return Ok(());
+    /// Each of `files` has one public key a line, and may have comments.
+    pub fn to_recipients(keys: &[String], files: &[PathBuf]) -> Result<Encryption, BackupError> {
+        let mut all = Vec::new();
+        for (number, key) in (1..).zip(keys) {
+            all.push(parse_recipient(key, format!("recipient {number}"))?);
+        }
+        for path in files {
+            let (text, count) = (read_key_file(path)?, all.len());
+            for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+                if !line.is_empty() && !line.starts_with('#') {
+                    all.push(parse_recipient(line, format!("{}:{number}", path.display()))?);
+                }
             }
-            number += 1;
-        }
-    }
-}
-
-pub(crate) fn read_salt(from: &mut impl Read) -> Result<Salt, BackupError> {
-    let mut bytes = Vec::new();
-    from.take(size_of::<Salt>() as u64).read_to_end(&mut bytes)?;
-    bytes.try_into().map_err(|_| BackupError::Damaged("it ends in its header".to_owned()))
-}
-
-fn nonce(number: u64, is_last: bool) -> Nonce {
-    let mut nonce = [0; 12];
-    nonce[3..11].copy_from_slice(&number.to_be_bytes());
-    nonce[11] = is_last.into();
-    Nonce::assume_unique_for_key(nonce)
-}
-
-pub(crate) struct Encryptor<W> {
-    cipher: LessSafeKey,
-    out: W,
-    chunk: Vec<u8>,
-    number: u64,
-}
-
-impl<W: Write> Encryptor<W> {
-    /// The last chunk is shorter than the others, and may be empty.
-    pub(crate) fn finish(mut self) -> io::Result<W> {
-        self.write_chunk()?;
-        Ok(self.out)
-    }
-
-    fn write_chunk(&mut self) -> io::Result<()> {
-        let nonce = nonce(self.number, self.chunk.len() < CHUNK_BYTES);
-        let sealed = self.cipher.seal_in_place_append_tag(nonce, Aad::empty(), &mut self.chunk);
-        sealed.expect("only chunks of many gigabytes fail");
-        self.number += 1;
-        let written = self.out.write_all(&self.chunk);
-        self.chunk.clear();
-        written
-    }
-}
-
-impl<W: Write> Write for Encryptor<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(CHUNK_BYTES - self.chunk.len());
-        self.chunk.extend_from_slice(&bytes[..taken]);
-        if self.chunk.len() == CHUNK_BYTES {
-            self.write_chunk()?;
-        }
-        Ok(taken)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_complete_and_unchanged_bytes_are_decrypted() {
-        let key = Key([1; 32]);
-        let decrypt = |key: &Key, mut bytes: &[u8]| {
-            let mut plain = Vec::new();
-            key.decrypt(&mut bytes, &mut plain).map(|()| plain)
-        };
-        for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, 2 * CHUNK_BYTES + 1] {
-            let plain = vec![7; length];
-            let mut encryptor = key.encrypt(Vec::new()).unwrap();
-            encryptor.write_all(&plain).unwrap();
-            let mut bytes = encryptor.finish().unwrap();
-            assert_eq!(decrypt(&key, &bytes).unwrap(), plain);
-            assert!(matches!(decrypt(&Key([2; 32]), &bytes), Err(BackupError::WrongPassphrase)));
-            let without_last_chunk = bytes.len() - length % CHUNK_BYTES - MAX_TAG_LEN;
-            for end in [0, without_last_chunk, bytes.len() - 1] {
-                assert!(decrypt(&key, &bytes[..end]).is_err(), "{end} of {length}");
+            if all.len() == count {
+                return Err(BackupError::NoRecipient { path: path.clone() });
             }
-            assert!(decrypt(&key, &[&bytes[..], &[0]].concat()).is_err());
-            bytes[size_of::<Salt>()] ^= 1;
-            assert!(decrypt(&key, &bytes).is_err());
+        }
+        Encryption::new(&all)
+    }
+
+    fn new(recipients: &[Box<dyn age::Recipient>]) -> Result<Encryption, BackupError> {
+        let encryptor = Encryptor::with_recipients(recipients.iter().map(Box::as_ref));
+        encryptor.map(Encryption).map_err(|error| BackupError::Recipients(error.to_string()))
+    }
+
+    pub(crate) fn encrypt<W: Write>(self, out: W) -> io::Result<StreamWriter<W>> {
+        self.0.wrap_output(out)
+    }
+}
+
+/// The error names only the `place`: the text may be a private key.
+#[expect(deprecated, reason = "the age-keygen of distributions makes only X25519 keys")]
+fn parse_recipient(text: &str, place: String) -> Result<Box<dyn age::Recipient>, BackupError> {
+    match (text.parse::<x25519::Recipient>(), text.parse::<pq::Recipient>()) {
+        (Ok(key), _) => Ok(Box::new(key)),
+        (_, Ok(key)) => Ok(Box::new(key)),
+        _ => Err(BackupError::BadRecipient { place }),
+    }
+}
+
+/// Decrypts while it is read, so nothing gets onto a disk unencrypted.
+pub(crate) fn decrypt(
+    file: File,
+    identity_files: &[PathBuf],
+    passphrase: impl FnOnce() -> Result<Option<Passphrase>, BackupError>,
+) -> Result<StreamReader<BufReader<File>>, BackupError> {
+    let damaged = |error: DecryptError| BackupError::Damaged(error.to_string());
+    let decryptor = Decryptor::new_buffered(BufReader::new(file)).map_err(damaged)?;
+    let has_passphrase = decryptor.is_scrypt();
+    let mut identities: Vec<Box<dyn age::Identity + Send + Sync>> = Vec::new();
+    if has_passphrase {
+        let mut identity = scrypt::Identity::new(passphrase()?.ok_or(BackupError::NoPassphrase)?.0);
+        identity.set_max_work_factor(WORK_FACTOR_MAX);
+        identities.push(Box::new(identity));
+    } else if identity_files.is_empty() {
+        return Err(BackupError::NoIdentity);
+    } else {
+        for path in identity_files {
+            let file = IdentityFile::from_buffer(read_key_file(path)?.as_bytes()).ok();
+            let found = file.and_then(|file| file.into_identities().ok());
+            identities
+                .extend(found.ok_or_else(|| BackupError::BadIdentity { path: path.clone() })?);
         }
     }
+    decryptor.decrypt(identities.iter().map(|it| it.as_ref() as _)).map_err(|error| match error {
+        DecryptError::DecryptionFailed if has_passphrase => BackupError::WrongPassphrase,
+        DecryptError::NoMatchingKeys => BackupError::WrongIdentity,
+        error => damaged(error),
+    })
 }

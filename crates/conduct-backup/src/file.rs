@@ -5,15 +5,15 @@
 //! | `state.json` | the desired state; ConductR's backups lack it |
 //! | `NAME-DIGEST.zip` | the archive of a bundle or configuration |
 //! | `audit.jsonl` | the audit log |
-//! | `secrets` | secrets and the authority, as a node has encrypted them |
+//! | `secrets.json` | secrets and the authority; only in encrypted backups |
 //! | `bundles.json`, `members.json`, `agents.json` | what ran where |
 //!
-//! With a passphrase the whole zip file is encrypted, because configurations have passwords too. It is
-//! decrypted into a temporary file, in which the secrets are still encrypted.
+//! An encrypted backup is this zip file as a whole in the format of age, because configurations have
+//! passwords too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::io::{self, BufRead as _, BufReader, Read, Seek, Write};
 use std::path::PathBuf;
 
 use conduct_api::{AuditEntry, Bundle, SavedBundle, SavedSecrets, SavedState, Timestamp};
@@ -24,14 +24,13 @@ use conduct_model::{BundleId, Digest, Wall};
 use serde::de::DeserializeOwned;
 use sha2::{Digest as _, Sha256};
 
-use crate::encryption::{Key, Passphrase, Salt, new_salt, read_salt};
+use crate::encryption::{AGE_START, Encryption, Passphrase, decrypt};
 use crate::error::BackupError;
 
-const ENCRYPTED: &[u8] = b"conduct-backup encrypted 1\n";
 const STATE: &str = "state.json";
 const BUNDLES: &str = "bundles.json";
 const AUDIT: &str = "audit.jsonl";
-const SECRETS: &str = "secrets";
+const SECRETS: &str = "secrets.json";
 
 /// Of an entry that is read into memory.
 const DOCUMENT_BYTES_MAX: u64 = 64 << 20;
@@ -39,25 +38,11 @@ const AUDIT_LINE_BYTES_MAX: u64 = 64 << 10;
 const TOTAL_BYTES_MAX: u64 = 1 << 40;
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// How one new backup is encrypted.
-pub struct Encryption {
-    salt: Salt,
-    pub key: Key,
-}
-
-impl Encryption {
-    pub fn new(passphrase: &Passphrase) -> Result<Encryption, BackupError> {
-        passphrase.check_length()?;
-        let salt = new_salt();
-        Ok(Encryption { salt, key: passphrase.key(&salt) })
-    }
-}
-
 /// Everything for a new backup.
 pub struct Contents {
     pub state: SavedState,
-    /// From [`Key::encrypt_secrets`].
-    pub encrypted_secrets: Option<String>,
+    /// Only for an encrypted backup.
+    pub secrets: Option<SavedSecrets>,
     /// A file for each archive that the state names.
     pub archives: BTreeMap<Digest, PathBuf>,
     /// A file with one entry a line.
@@ -70,15 +55,18 @@ impl Contents {
     /// `out` may be a pipe. Returns the size before the encryption.
     pub fn write(
         &self,
-        encryption: Option<&Encryption>,
+        encryption: Option<Encryption>,
         out: &mut dyn Write,
     ) -> Result<u64, BackupError> {
         let stamp = Stamp::from_unix_secs((self.state.taken_at.0.as_millis() / 1000) as i64);
         let mut packing = Packing::new("", stamp)?;
         let state = serde_json::to_string_pretty(&self.state).expect("the state is JSON");
         packing.bytes(STATE, Mode::FILE, state)?;
-        let secrets = self.encrypted_secrets.iter().map(|text| (SECRETS, text));
-        for (name, text) in self.documents.iter().map(|(name, it)| (*name, it)).chain(secrets) {
+        if let Some(secrets) = self.secrets.as_ref().filter(|_| encryption.is_some()) {
+            let json = serde_json::to_string_pretty(secrets).expect("texts are JSON");
+            packing.bytes(SECRETS, Mode::FILE, json)?;
+        }
+        for (name, text) in &self.documents {
             packing.bytes(name, Mode::FILE, text.as_str())?;
         }
         let mut files: Vec<_> = self.audit.iter().map(|path| (AUDIT.to_owned(), path)).collect();
@@ -90,58 +78,62 @@ impl Contents {
         for (name, path) in files {
             packing.file(&name, Mode::FILE, Box::new(FileContent(path.clone())))?;
         }
-        let Some(Encryption { salt, key }) = encryption else {
+        let Some(encryption) = encryption else {
             return Ok(packing.write_to(out, Trailer::Append)?.bytes);
         };
-        out.write_all(&[ENCRYPTED, salt].concat())?;
-        let mut encryptor = key.encrypt(out)?;
+        let mut encryptor = encryption.encrypt(out)?;
         let written = packing.write_to(&mut encryptor, Trailer::Append)?;
         encryptor.finish()?;
         Ok(written.bytes)
     }
 }
 
+trait Seekable: Read + Seek + Send {}
+
+impl<T: Read + Seek + Send> Seekable for T {}
+
+type Zip = Archive<Box<dyn Seekable>>;
+
 /// A backup that is open for reading.
 pub struct Backup {
     pub state: SavedState,
-    /// Only if it was made with a passphrase.
+    /// Only if it was encrypted when it was made.
     pub secrets: Option<SavedSecrets>,
-    zip: Archive<File>,
+    pub is_encrypted: bool,
+    zip: Zip,
 }
 
 impl Backup {
-    /// `passphrase` is called only if the backup is encrypted.
+    /// `passphrase` is called only if the backup is encrypted with one.
     pub fn open(
         mut file: File,
+        identity_files: &[PathBuf],
         passphrase: impl FnOnce() -> Result<Option<Passphrase>, BackupError>,
     ) -> Result<Backup, BackupError> {
         let mut start = Vec::new();
-        (&file).take(ENCRYPTED.len() as u64).read_to_end(&mut start)?;
-        let mut key = None;
-        if start == ENCRYPTED {
-            let passphrase = passphrase()?.ok_or(BackupError::NoPassphrase)?;
-            let mut decrypted = tempfile::tempfile()?;
-            key.insert(passphrase.key(&read_salt(&mut file)?))
-                .decrypt(&mut file, &mut decrypted)?;
-            file = decrypted;
-        } else if !start.starts_with(b"PK") {
+        (&file).take(AGE_START.len() as u64).read_to_end(&mut start)?;
+        let is_encrypted = start == AGE_START;
+        if !is_encrypted && !start.starts_with(b"PK") {
             return Err(BackupError::NoBackup);
-        } else if !file.metadata()?.is_file() {
+        }
+        if !file.metadata()?.is_file() {
             // A zip file is read from its end.
             let mut copy = tempfile::tempfile()?;
             io::copy(&mut start.as_slice().chain(file), &mut copy)?;
             file = copy;
         }
+        file.rewind()?;
+        let file: Box<dyn Seekable> = match is_encrypted {
+            true => Box::new(decrypt(file, identity_files, passphrase)?),
+            false => Box::new(file),
+        };
         let zip = Archive::open(file, Limits { total_bytes: TOTAL_BYTES_MAX, ..Limits::default() });
         let zip = zip.map_err(|error| BackupError::Damaged(error.to_string()))?;
         let state = match read_json(&zip, STATE)? {
             Some(state) => state,
             None => state_of_conductr(&zip)?,
         };
-        let secrets = key
-            .zip(find(&zip, SECRETS))
-            .map(|(key, entry)| key.decrypt_secrets(&zip.read(entry, DOCUMENT_BYTES_MAX)?));
-        Ok(Backup { state, secrets: secrets.transpose()?, zip })
+        Ok(Backup { state, secrets: read_json(&zip, SECRETS)?, is_encrypted, zip })
     }
 
     /// Reads all of the backup, and checks its digests. Returns the number of audit entries.
@@ -196,7 +188,7 @@ impl Backup {
     }
 }
 
-fn find<'z>(zip: &'z Archive<File>, name: &str) -> Option<&'z Entry> {
+fn find<'z>(zip: &'z Zip, name: &str) -> Option<&'z Entry> {
     zip.entries().iter().find(|entry| entry.path.name() == name)
 }
 
@@ -204,15 +196,12 @@ fn parse<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, BackupError
     serde_json::from_slice(bytes).map_err(|error| BackupError::Damaged(format!("{name}: {error}")))
 }
 
-fn read_json<T: DeserializeOwned>(
-    zip: &Archive<File>,
-    name: &str,
-) -> Result<Option<T>, BackupError> {
+fn read_json<T: DeserializeOwned>(zip: &Zip, name: &str) -> Result<Option<T>, BackupError> {
     find(zip, name).map(|entry| parse(name, &zip.read(entry, DOCUMENT_BYTES_MAX)?)).transpose()
 }
 
 /// ConductR's client saves the list of bundles of the control API.
-fn state_of_conductr(zip: &Archive<File>) -> Result<SavedState, BackupError> {
+fn state_of_conductr(zip: &Zip) -> Result<SavedState, BackupError> {
     let listed: Vec<Bundle> = read_json(zip, BUNDLES)?.ok_or(BackupError::NoBackup)?;
     let id_of = |bundle: &Bundle| {
         let configuration = bundle.configuration_digest.as_deref().map(str::parse);

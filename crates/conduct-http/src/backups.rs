@@ -14,7 +14,6 @@ use conduct_api::{
     SavedBundle, SavedObject, SavedSecret, SavedSecrets, SavedState, SavedVolume, StateSnapshot,
     Timestamp, paths, quoted,
 };
-use conduct_backup::Key;
 use conduct_model::{BundleId, Digest, Restart, SECRET_BYTES_MAX, SecretId, VolumeId, VolumeUse};
 use conduct_node::{
     AccessToken, BundleView, Claim, Command, Descriptor, Duty, Object, Objects, Schedule, Secret,
@@ -209,9 +208,7 @@ async fn backup(
         state.objects.clear();
     }
     let mut response = BackupResponse { is_current, ..BackupResponse::default() };
-    if let Some(key) = &request.key {
-        let key =
-            Key::from_hex(key).ok_or_else(|| ApiError::malformed("a key has 64 hex digits"))?;
+    if request.with_secrets {
         let secrets = view.objects.iter::<Secret>();
         let secrets = secrets.filter(|(name, _)| state.secrets.iter().any(|it| it == name));
         let secrets = secrets.map(|(name, secret)| decrypt(&app, name, secret));
@@ -220,7 +217,7 @@ async fn backup(
             authority: app.authority.clone().filter(|_| request.bundle.is_none()),
         };
         response.has_authority = secrets.authority.is_some();
-        response.encrypted_secrets = Some(key.encrypt_secrets(&secrets));
+        response.secrets = Some(secrets);
         subject += " with its secrets";
         subject += if response.has_authority { " and the authority" } else { "" };
     }

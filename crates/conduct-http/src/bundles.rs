@@ -17,7 +17,7 @@ use conduct_bundle::archive::{Archive, ArchiveName, Limits};
 use conduct_bundle::conf::{Conf, ConfTexts};
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Wall};
 use conduct_node::{
-    BundleView, Cause, Command, Descriptor, Endpoint, InstanceState, InstanceView, View,
+    BundleView, Cause, Command, Descriptor, Duty, Endpoint, InstanceState, InstanceView, View,
 };
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::io::AsyncReadExt as _;
@@ -398,17 +398,29 @@ async fn archives(app: &App, view: &View, bundle: BundleId) -> Result<Response, 
     Ok((headers, body).into_response())
 }
 
+pub(crate) fn error_of(bundle: &BundleView) -> Option<String> {
+    let unreadable = || "this node cannot read the bundle's record".to_owned();
+    bundle.error.clone().or_else(|| bundle.descriptor.is_none().then(unreadable))
+}
+
+/// The nodes that store a bundle. An agent has a copy only for its own instances.
+pub(crate) fn replicas<'v>(
+    view: &'v View,
+    bundle: &'v BundleView,
+) -> impl Iterator<Item = &'v NodeKey> {
+    let duty = |node| view.members.get(node).and_then(|it| it.duty);
+    bundle.installations.iter().filter(move |node| duty(*node).is_none_or(Duty::is_core))
+}
+
 pub(crate) fn bundle(view: &View, id: BundleId, bundle: &BundleView, folder: &FilePath) -> Bundle {
     let descriptor = bundle.descriptor.as_deref();
-    let unreadable = || "this node cannot read the bundle's record".to_owned();
-    let error = bundle.error.clone();
-    let error = error.or_else(|| descriptor.is_none().then(unreadable));
+    let error = error_of(bundle);
     // Only the node itself knows where its archives are.
     let file = |is_here: bool, digest: Digest| match is_here {
         true => format!("file://{}/{digest}.zip", folder.display()),
         false => format!("file:{digest}.zip"),
     };
-    let installations = bundle.installations.iter().map(|node| Installation {
+    let installations = replicas(view, bundle).map(|node| Installation {
         unique_address: unique_address(view, *node),
         bundle_file: file(*node == view.node, id.bundle),
         configuration_file: id.configuration.map(|it| file(*node == view.node, it)),

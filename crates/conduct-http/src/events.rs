@@ -17,10 +17,11 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::access::{Caller, Role};
 use crate::app::{App, host_of, name_of};
+use crate::bundles::error_of;
 use crate::daemon::SourceError;
 use crate::error::ApiError;
 use crate::event_store::{EventRequest, EventStore};
-use crate::feed::{Change, HEARTBEAT, event_stream, json_frame};
+use crate::feed::{Change, FindChanges, HEARTBEAT, compare, event_stream, json_frame};
 use crate::route::Route;
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -224,9 +225,7 @@ fn component(kind: &EventKind) -> &'static str {
         | K::InstallationRemoved { .. }
         | K::InstanceAdded { .. }
         | K::InstanceChanged { .. }
-        | K::InstanceRemoved { .. }
-        | K::ErrorRaised { .. }
-        | K::ErrorCleared => "state",
+        | K::InstanceRemoved { .. } => "state",
         K::MemberJoined { .. }
         | K::MemberReachable { .. }
         | K::MemberUnreachable { .. }
@@ -369,10 +368,13 @@ async fn bundle_stream(
         query_values(query.as_deref(), "events").map(|kind| kind.to_ascii_lowercase()).collect();
     let views = app.node.views();
     app.feed.follow(&headers, move |change| {
-        let Change::Event(event) = change else {
-            return Vec::new();
+        let (bundle, events) = match change {
+            Change::Event(event) => (event.bundle, bundle_events(&event.kind)),
+            Change::ErrorRaised(id) => (Some(*id), &[("error", "bundleErrorOccurred")][..]),
+            Change::ErrorCleared(id) => (Some(*id), &[("error", "bundleErrorCleared")][..]),
+            _ => return Vec::new(),
         };
-        let Some(bundle) = event.bundle else {
+        let Some(bundle) = bundle else {
             return Vec::new();
         };
         // A bundle that is not known yet or any more has no name. The stream tells only its id.
@@ -380,11 +382,19 @@ async fn bundle_stream(
         if view.bundles.get(&bundle).is_some_and(|it| !caller.sees(name_of(it))) {
             return Vec::new();
         }
-        let events = bundle_events(&event.kind).iter();
-        let events = events.filter(|(kind, _)| wanted.is_empty() || wanted.contains(*kind));
+        let events = events.iter().filter(|(kind, _)| wanted.is_empty() || wanted.contains(*kind));
         let frame = |(_, name): &(&str, &str)| Frame::event(*name, bundle.to_string());
         events.map(frame).collect()
     })
+}
+
+/// Each node reports `hasError` as its own view has it, whatever the cause is.
+pub(crate) fn error_changes() -> FindChanges {
+    let with_error = |view: &View| {
+        let failing = view.bundles.iter().filter(|(_, it)| error_of(it).is_some());
+        failing.map(|(id, _)| *id).collect()
+    };
+    compare(with_error, Change::ErrorRaised, Change::ErrorCleared)
 }
 
 /// All values of a name that may be repeated in a query.
@@ -406,8 +416,6 @@ fn bundle_events(kind: &EventKind) -> &'static [(&'static str, &'static str)] {
         K::InstanceAdded { .. } => &[("execution", "bundleExecutionAdded")],
         K::InstanceChanged { .. } => &[("execution", "bundleExecutionChanged")],
         K::InstanceRemoved { .. } => &[("execution", "bundleExecutionRemoved")],
-        K::ErrorRaised { .. } => &[("error", "bundleErrorOccurred")],
-        K::ErrorCleared => &[("error", "bundleErrorCleared")],
         _ => &[],
     }
 }

@@ -14,6 +14,7 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use conduct_api::{Frame, ServiceHost, UniqueAddress};
+use conduct_model::BundleId;
 use conduct_node::{Event, EventKind, View};
 use futures_util::stream::{self, Stream, StreamExt as _};
 use serde::Serialize;
@@ -39,6 +40,9 @@ pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Change {
     Event(Arc<Event>),
+    /// `hasError` of a bundle has become true.
+    ErrorRaised(BundleId),
+    ErrorCleared(BundleId),
     AgentAdded(UniqueAddress),
     AgentRemoved(UniqueAddress),
     /// An instance of the service is ready.

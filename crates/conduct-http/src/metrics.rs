@@ -228,7 +228,7 @@ fn missing_instances(bundle: &BundleView) -> usize {
 
 /// The number of copies of each bundle.
 fn copies(view: &View) -> impl Iterator<Item = usize> {
-    view.bundles.values().map(|bundle| bundle.installations.len())
+    view.bundles.values().map(|bundle| crate::bundles::replicas(view, bundle).count())
 }
 
 /// Seconds. Requests that take longer wait for a quorum or a body.
@@ -507,7 +507,7 @@ fn add_instances(
         |it| Some(it.network_bytes? as f64),
     );
     let disks = instances.iter().filter_map(|(labels, _, bytes)| Some((labels, *(*bytes)? as f64)));
-    page.add("conduct_instance_disk_bytes", "Files and images, without volumes.", disks);
+    page.add("conduct_instance_disk_bytes", "Files that it has written, without volumes.", disks);
 }
 
 /// Those on this node.

@@ -129,7 +129,13 @@ pub fn serve(
     let state = (feed, services.events, node.clone(), Arc::clone(&audit));
     tasks.spawn(supervised("event-feed", move || {
         let (feed, events, node, audit) = state.clone();
-        feed::fill(feed, events, node, audit, vec![agent_changes(), host_changes()])
+        feed::fill(
+            feed,
+            events,
+            node,
+            audit,
+            vec![agent_changes(), host_changes(), crate::events::error_changes()],
+        )
     }));
     let until_shutdown = |task: BoxFuture<'static, ()>| {
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(task));

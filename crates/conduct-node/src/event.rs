@@ -35,9 +35,6 @@ pub enum EventKind {
     // The instance gets requests if it is `active`.
     InstanceChanged { on: NodeKey, active: bool },
     InstanceRemoved { on: NodeKey },
-    // A bundle has a problem, until `ErrorCleared`.
-    ErrorRaised { why: String },
-    ErrorCleared,
     MemberJoined { member: NodeKey, uid: Uid },
     MemberReachable { member: NodeKey },
     MemberUnreachable { member: NodeKey },
@@ -156,8 +153,6 @@ impl EventKind {
             K::InstanceAdded { .. } => "bundleExecutionAdded",
             K::InstanceChanged { .. } => "bundleExecutionChanged",
             K::InstanceRemoved { .. } => "bundleExecutionRemoved",
-            K::ErrorRaised { .. } => "bundleErrorOccurred",
-            K::ErrorCleared => "bundleErrorCleared",
             K::MemberJoined { .. } => "memberUp",
             K::MemberReachable { .. } => "memberReachable",
             K::MemberUnreachable { .. } => "memberUnreachable",
@@ -224,8 +219,6 @@ impl EventKind {
                 format!("the instance on {} gets no requests", name(*on))
             }
             K::InstanceRemoved { on } => format!("the instance on {} is gone", name(*on)),
-            K::ErrorRaised { why } => format!("has a problem: {why}"),
-            K::ErrorCleared => "the problem is solved".to_owned(),
             K::MemberJoined { member, uid } => format!("{} joined as {uid}", name(*member)),
             K::MemberReachable { member } => format!("{} answers again", name(*member)),
             K::MemberUnreachable { member } => format!("{} does not answer", name(*member)),

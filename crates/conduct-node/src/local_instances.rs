@@ -627,6 +627,7 @@ impl LocalInstances {
             RuntimeEvent::Health { .. }
                 | RuntimeEvent::ChildOutOfMemory { .. }
                 | RuntimeEvent::Capacity(_)
+                | RuntimeEvent::KindAvailable(_)
                 | RuntimeEvent::Volume(_)
         );
         if !self.unreadable.is_empty() && is_quarantined && !is_repeated {
@@ -693,6 +694,9 @@ impl LocalInstances {
                 self.publish(shared, instance, EventKind::ChildOutOfMemory);
             }
             RuntimeEvent::Capacity(capacity) => self.set_capacity(capacity),
+            RuntimeEvent::KindAvailable(kind) => {
+                self.has_changed |= shared.config.kinds.insert(kind);
+            }
             RuntimeEvent::Volume(event) => {
                 self.has_changed |= self.volumes.handle_event(shared, event);
             }

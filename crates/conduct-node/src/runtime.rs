@@ -7,6 +7,7 @@ use std::sync::Arc;
 use conduct_model::{
     BundleId, InstanceId, Resources, Span, Time, VolumeCopy, VolumeEpoch, VolumeName, Wall,
 };
+use conduct_scheduler::ComponentKind;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Descriptor;
@@ -152,6 +153,8 @@ pub enum RuntimeEvent {
     },
     /// The resources for all instances together, used or not.
     Capacity(Resources),
+    /// The machine can run this kind now: its program was installed or started after the daemon.
+    KindAvailable(ComponentKind),
     Volume(VolumeEvent),
 }
 

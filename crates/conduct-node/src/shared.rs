@@ -8,7 +8,7 @@ use conduct_membership::{
     Delivery, Effect as MembershipEffect, Input as MembershipInput, Member, Membership, Status,
 };
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Now, RequestId, SystemName};
-use conduct_scheduler::{Decision, Scheduler, SchedulerEffect, SchedulerInput, SchedulerMessage};
+use conduct_scheduler::{Scheduler, SchedulerEffect, SchedulerInput, SchedulerMessage};
 use conduct_state::{OfNode, Record, RecordKey, State, WriteId};
 use serde::de::DeserializeOwned;
 
@@ -139,21 +139,8 @@ impl Shared {
 
     pub(crate) fn publish_decision(&mut self, event: conduct_scheduler::DecisionEvent) {
         let conduct_scheduler::DecisionEvent { bundle, instance, decision } = event;
-        let problem = match &decision {
-            Decision::Unplaced { missing, .. } => Some(format!("no node can take {missing} more")),
-            Decision::CrashLoop { failed_starts } => Some(format!("{failed_starts} starts failed")),
-            Decision::WaitsForVolume(wait) => Some(format!("waits for the volume {}", wait.volume)),
-            _ => None,
-        };
-        if let Some(why) = problem {
-            let about = About { bundle, ..About::default() };
-            self.publish_about(about, EventKind::ErrorRaised { why });
-        }
-        let kind = match decision {
-            Decision::AllPlaced | Decision::Recovered => EventKind::ErrorCleared,
-            decision => EventKind::Scheduling(decision),
-        };
-        self.publish_about(About { request: None, bundle, instance }, kind);
+        let about = About { request: None, bundle, instance };
+        self.publish_about(about, EventKind::Scheduling(decision));
     }
 
     // Membership and scheduler.

@@ -14,6 +14,6 @@ pub use balance::{Candidate, balance};
 pub use limits::Limiter;
 pub use router::{RouteMatch, Router};
 pub use table::{
-    Clash, EndpointId, ExposedEndpoint, HttpRoute, RequestPattern, RoutingTable, Share, TcpRoute,
-    shadows,
+    Clash, EndpointId, ExposedEndpoint, HttpRoute, Precedence, RequestPattern, RoutingTable, Share,
+    TcpRoute, shadows,
 };

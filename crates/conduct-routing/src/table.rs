@@ -254,7 +254,7 @@ impl RoutingTable {
 /// Sorts rules by the requests that they match, the most specific first. Two rules with equal
 /// precedence match the same requests.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Precedence {
+pub struct Precedence {
     /// One host, then hosts with the same ending, the longest ending first, then all hosts.
     host: (bool, bool, Reverse<usize>, Option<HostPattern>),
     path: PathPrecedence,
@@ -271,7 +271,7 @@ enum PathPrecedence {
 }
 
 impl Precedence {
-    fn of(rule: &HttpRule) -> Precedence {
+    pub fn of(rule: &HttpRule) -> Precedence {
         let (host, method) = (rule.host(), rule.method());
         let ending = host.and_then(HostPattern::suffix);
         Precedence {

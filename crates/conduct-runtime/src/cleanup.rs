@@ -86,12 +86,12 @@ impl Cleanup {
     }
 
     /// Notes that a prepared instance uses its images now, and makes room for them: the least recently
-    /// used ones that no instance needs are removed. Returns the size of the instance's images.
+    /// used ones that no instance needs are removed.
     pub(crate) fn admit_images(
         &self,
         config: &RuntimeConfig,
         folder: &RunFolder,
-    ) -> Result<u64, RuntimeError> {
+    ) -> Result<(), RuntimeError> {
         let mut own_bytes = 0;
         for image in images_of(folder)? {
             let touched = File::open(&image).and_then(|it| it.set_modified(SystemTime::now()));
@@ -101,11 +101,11 @@ impl Cleanup {
         let bytes_max = config.limits.image_bytes;
         let total = |images: &[(PathBuf, u64)]| images.iter().map(|(_, bytes)| bytes).sum::<u64>();
         if own_bytes == 0 {
-            return Ok(0);
+            return Ok(());
         }
         let shared = self.unpacking.read().unwrap_or_else(PoisonError::into_inner);
         if total(&self.images(config)?) <= bytes_max {
-            return Ok(own_bytes);
+            return Ok(());
         }
         drop(shared);
 
@@ -134,7 +134,7 @@ impl Cleanup {
                 mebibytes(bytes_max)
             )));
         }
-        Ok(own_bytes)
+        Ok(())
     }
 
     /// All unpacked images with their sizes, the least recently used first.

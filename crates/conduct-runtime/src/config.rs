@@ -82,11 +82,19 @@ impl IsolationPolicy {
     pub(crate) fn applies_to(&self, bundle: BundleId, trusted_name: Option<&str>) -> bool {
         let is_meant = |entry: &String| {
             // A bundle must not become exempt by taking the id of another one as its name.
-            let is_id = entry.len() >= Self::ID_BYTES_MIN
-                && entry.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
-            if is_id { *entry == bundle.to_string() } else { Some(entry.as_str()) == trusted_name }
+            if Self::is_id(entry) {
+                *entry == bundle.to_string()
+            } else {
+                Some(entry.as_str()) == trusted_name
+            }
         };
         !self.is_off && !self.exempt.iter().any(is_meant)
+    }
+
+    /// Whether an entry of `exempt` is an id, and not a name.
+    pub fn is_id(entry: &str) -> bool {
+        entry.len() >= Self::ID_BYTES_MIN
+            && entry.chars().all(|c| c.is_ascii_hexdigit() || c == '-')
     }
 }
 

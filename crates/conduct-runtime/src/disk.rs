@@ -1,4 +1,4 @@
-//! Folders whose content a bundle controls: [`DiskLimit`] compares their size with `disk-space`,
+//! Folders whose content a bundle controls: [`DiskLimit`] compares new files with `disk-space`,
 //! [`copy_tree`] copies and [`remove_tree`] removes them. Nothing here follows links or recurses,
 //! since such folders can be built to mislead.
 
@@ -14,6 +14,8 @@ use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
 use serde::{Deserialize, Serialize};
 
 use crate::config::LimitPolicy;
+use crate::error::RuntimeError;
+use crate::folder::{RunFolder, read_json, write_json};
 
 /// Time between two measurements of a running instance.
 pub(crate) const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -24,14 +26,11 @@ const BLOCK_BYTES: u64 = 512;
 /// Folders with longer paths are moved up before they are removed. The kernel's limit is 4,096.
 const PATH_BYTES_MAX: usize = 2048;
 
-/// What counts towards the `disk-space` of an instance. Logs have their own limit.
+/// What counts towards the `disk-space` of an instance: the files that it has created or changed. Logs
+/// and images have their own limits.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct DiskLimit {
     pub(crate) bytes_max: u64,
-    /// Root file systems of containers, which do not change.
-    pub(crate) image_bytes: u64,
-    /// Folders in which the instance can write.
-    pub(crate) folders: Vec<PathBuf>,
     #[serde(default)]
     pub(crate) volumes: Vec<MeasuredVolume>,
 }
@@ -44,11 +43,53 @@ pub(crate) struct MeasuredVolume {
     pub(crate) size_bytes: Option<u64>,
 }
 
+/// Device, inode, size, and time of the last write. `chmod` and `mv` change none of them. A forged time
+/// hides only bytes that take the place of as many others in the same file.
+type FileVersion = (u64, u64, u64, i64, i64);
+
+fn version(file: &Metadata) -> FileVersion {
+    (file.dev(), file.ino(), file.size(), file.mtime(), file.mtime_nsec())
+}
+
+/// Notes the files that an instance gets from its bundle or image, before it can change them. A sum of
+/// their sizes would not do: an instance could delete them and write as much instead.
+pub(crate) fn list_given_files(folders: &[PathBuf], list: &Path) -> Result<(), RuntimeError> {
+    let mut all = Vec::new();
+    for folder in folders {
+        let listed = walk(folder, |path, file| {
+            all.push(version(file));
+            Ok(path)
+        });
+        listed.map_err(RuntimeError::file("measure", folder))?;
+    }
+    write_json(list, &all)
+}
+
+fn measured_folders(run: &RunFolder) -> Vec<PathBuf> {
+    run.writable().into_iter().chain([run.layers()]).collect()
+}
+
+/// What an instance has written, without its volumes.
+pub(crate) fn written_bytes(run: &RunFolder) -> io::Result<u64> {
+    Ok(Usage::of_instance(run)?.bytes)
+}
+
 impl DiskLimit {
+    /// Stores the limit of an instance whose folder is complete.
+    pub(crate) fn begin(
+        limits: &LimitPolicy,
+        run: &RunFolder,
+        bundle: &Descriptor,
+    ) -> Result<(), RuntimeError> {
+        let Some(bytes_max) = bytes_max(limits, bundle) else { return Ok(()) };
+        list_given_files(&measured_folders(run), &run.given_files(None))?;
+        write_json(&run.disk_limit(), &DiskLimit { bytes_max, volumes: Vec::new() })
+    }
+
     /// Says why the instance must not run, if so. `pids` are its processes: files that they have
     /// deleted but keep open count too.
-    pub(crate) fn violation(&self, pids: &[u32]) -> io::Result<Option<String>> {
-        match self.measure(pids) {
+    pub(crate) fn violation(&self, run: &RunFolder, pids: &[u32]) -> io::Result<Option<String>> {
+        match self.measure(run, pids) {
             // Otherwise an instance could hide any amount of data.
             Err(error) if is_hidden(&error) => Ok(Some(format!(
                 "the instance has a folder whose size cannot be measured for its disk-space: {error}"
@@ -57,9 +98,8 @@ impl DiskLimit {
         }
     }
 
-    fn measure(&self, pids: &[u32]) -> io::Result<Option<String>> {
-        let mut usage = Usage::default();
-        self.folders.iter().try_for_each(|folder| usage.add_tree(folder))?;
+    fn measure(&self, run: &RunFolder, pids: &[u32]) -> io::Result<Option<String>> {
+        let mut usage = Usage::of_instance(run)?;
         for MeasuredVolume { name, data, size_bytes } in &self.volumes {
             let Some(size_bytes) = *size_bytes else {
                 usage.add_tree(data)?;
@@ -75,16 +115,20 @@ impl DiskLimit {
             }
         }
         pids.iter().for_each(|pid| usage.add_deleted_files(*pid));
-        let bytes = usage.bytes + self.image_bytes;
+        let bytes = usage.bytes;
         Ok((bytes > self.bytes_max).then(|| {
             format!(
-                "the instance's files, images and volumes take {}, but its disk-space is {}; raise \
+                "the instance's new files and volumes take {}, but its disk-space is {}; raise \
                  disk-space in bundle.conf",
                 mebibytes(bytes),
                 mebibytes(self.bytes_max)
             )
         }))
     }
+}
+
+fn bytes_max(limits: &LimitPolicy, bundle: &Descriptor) -> Option<u64> {
+    limits.is_disk_limited.then(|| bundle.disk_limit_bytes.unwrap_or(bundle.resources.disk_bytes))
 }
 
 fn is_hidden(error: &io::Error) -> bool {
@@ -109,12 +153,28 @@ struct Usage {
     devices: BTreeSet<u64>,
     /// Device and inode of files that can be found more than once.
     counted: BTreeSet<(u64, u64)>,
+    given: BTreeSet<FileVersion>,
 }
 
 impl Usage {
+    fn of_instance(run: &RunFolder) -> io::Result<Usage> {
+        let mut usage = Usage::default();
+        for list in run.given_file_lists() {
+            let given: Option<Vec<FileVersion>> = read_json(&list).map_err(io::Error::other)?;
+            usage.given.extend(given.into_iter().flatten());
+        }
+        measured_folders(run).iter().try_for_each(|folder| usage.add_tree(folder))?;
+        Ok(usage)
+    }
+
     fn add(&mut self, file: &Metadata) {
         if file.is_dir() || file.nlink() == 1 || self.counted.insert((file.dev(), file.ino())) {
-            self.bytes += file.blocks().max(1) * BLOCK_BYTES;
+            // `fallocate` can add blocks behind the end of a file, and leave its size as it is.
+            let given = match self.given.contains(&version(file)) {
+                true => file.size().max(1).next_multiple_of(file.blksize().max(BLOCK_BYTES)),
+                false => 0,
+            };
+            self.bytes += (file.blocks().max(1) * BLOCK_BYTES).saturating_sub(given);
         }
     }
 
@@ -201,8 +261,13 @@ pub(crate) struct CopyBudget(u64);
 
 impl CopyBudget {
     pub(crate) fn new(limits: &LimitPolicy, bundle: &Descriptor) -> CopyBudget {
-        let bytes = bundle.disk_limit_bytes.unwrap_or(bundle.resources.disk_bytes);
-        CopyBudget(if limits.is_disk_limited { bytes } else { u64::MAX })
+        CopyBudget(bytes_max(limits, bundle).unwrap_or(u64::MAX))
+    }
+
+    /// Makes room for one copy of a folder.
+    pub(crate) fn allow(&mut self, folder: &Path) -> io::Result<()> {
+        self.0 = self.0.saturating_add(tree_bytes(folder)?);
+        Ok(())
     }
 
     pub(crate) fn copy(&mut self, from: &Path, to: &Path) -> io::Result<()> {
@@ -286,36 +351,49 @@ pub(crate) fn remove_tree(top: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn limit(folder: &Path) -> DiskLimit {
-        DiskLimit {
-            bytes_max: 3 << 20,
-            image_bytes: 0,
-            folders: vec![folder.to_owned()],
-            volumes: Vec::new(),
+    const LIMIT: DiskLimit = DiskLimit { bytes_max: 3 << 20, volumes: Vec::new() };
+
+    fn run_folder() -> (tempfile::TempDir, RunFolder) {
+        let folder = tempfile::tempdir().unwrap();
+        let run = RunFolder::at(folder.path().to_owned());
+        fs::create_dir(run.bundle()).unwrap();
+        (folder, run)
+    }
+
+    #[test]
+    fn only_writes_count_and_the_files_of_the_bundle_hide_none() {
+        for (script, expected_mib) in [
+            ("true", 0),
+            ("chmod +x big && mv big moved && ln moved again && ln -s /usr system", 0),
+            ("head -c 2M big > new && ln new same", 2),
+            ("rm big && head -c 8M /dev/urandom > new", 8),
+            ("head -c 8M /dev/urandom > big", 8),
+            ("cp -p big new && mv new big", 8),
+            ("touch -r big time && rm other && head -c 4M big >> big && touch -r time big", 12),
+            ("touch -r big time && fallocate -n -l 12M big && touch -r time big", 4),
+        ] {
+            let (_folder, run) = run_folder();
+            let shell = |script: &str| {
+                let mut shell = std::process::Command::new("sh");
+                let status = shell.args(["-c", script]).current_dir(run.bundle()).status();
+                assert!(status.unwrap().success(), "{script}");
+            };
+            shell("head -c 8M /dev/urandom > big && cp big other && touch -d 1980-01-02 big");
+            list_given_files(&measured_folders(&run), &run.given_files(None)).unwrap();
+            shell(script);
+            assert_eq!(written_bytes(&run).unwrap() >> 20, expected_mib, "{script}");
+            assert_eq!(LIMIT.violation(&run, &[]).unwrap().is_some(), expected_mib > 3, "{script}");
         }
     }
 
     #[test]
-    fn linked_files_count_once_and_the_targets_of_symbolic_links_not_at_all() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name);
-        fs::write(path("data"), vec![1; 2 << 20]).unwrap();
-        fs::hard_link(path("data"), path("same")).unwrap();
-        symlink("/usr", path("system")).unwrap();
-        assert_eq!(limit(folder.path()).violation(&[]).unwrap(), None);
-        fs::write(path("more"), vec![1; 2 << 20]).unwrap();
-        let why = limit(folder.path()).violation(&[]).unwrap().unwrap();
-        assert!(why.contains("take 4.0 MiB, but its disk-space is 3.0 MiB"), "{why}");
-    }
-
-    #[test]
     fn a_volume_counts_towards_its_own_size_or_else_towards_disk_space() {
-        let (own, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let ((_folder, run), data) = (run_folder(), tempfile::tempdir().unwrap());
         fs::write(data.path().join("file"), vec![1; 4 << 20]).unwrap();
         let violation = |size_bytes| {
             let (name, data) = ("data".parse().unwrap(), data.path().to_owned());
             let volumes = vec![MeasuredVolume { name, data, size_bytes }];
-            DiskLimit { volumes, ..limit(own.path()) }.violation(&[]).unwrap()
+            DiskLimit { volumes, ..LIMIT }.violation(&run, &[]).unwrap()
         };
         assert!(violation(None).unwrap().contains("its disk-space is 3.0 MiB"));
         assert_eq!(violation(Some(5 << 20)), None);
@@ -326,15 +404,14 @@ mod tests {
 
     #[test]
     fn folders_too_deep_to_measure_are_a_violation_and_can_be_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let (top, next) = (folder.path().join("top"), folder.path().join("next"));
-        fs::create_dir(&top).unwrap();
+        let (_folder, run) = run_folder();
+        let (top, next) = (run.bundle(), run.path().join("next"));
         for _ in 0..100 {
             fs::create_dir(&next).unwrap();
             fs::rename(&top, next.join("d".repeat(100))).unwrap();
             fs::rename(&next, &top).unwrap();
         }
-        let why = limit(&top).violation(&[]).unwrap().unwrap();
+        let why = LIMIT.violation(&run, &[]).unwrap().unwrap();
         assert!(why.contains("cannot be measured"), "{why}");
         remove_tree(&top).unwrap();
         assert!(!top.exists());

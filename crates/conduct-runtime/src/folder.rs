@@ -8,6 +8,7 @@
 //!   bin/           the built-in command check, and the scripts of health checks
 //!   tmp/ home/     the instance's /tmp and $HOME
 //!   disk.json      what counts towards disk-space
+//!   given.json <component>.given.json  files of the bundle and of a copied image, which do not
 //!   <component>.sh start script
 //!   <component>.root.json      root file system of a container, and settings of its image
 //!   <component>.rootfs/        root file system of an oci-bundle component
@@ -24,7 +25,6 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
@@ -131,9 +131,20 @@ impl RunFolder {
     }
 
     pub(crate) fn container_roots(&self) -> Vec<PathBuf> {
+        self.files_ending_with(".root.json")
+    }
+
+    pub(crate) fn given_files(&self, component: Option<&str>) -> PathBuf {
+        self.0.join(component.map_or("given.json".to_owned(), |it| format!("{it}.given.json")))
+    }
+
+    pub(crate) fn given_file_lists(&self) -> Vec<PathBuf> {
+        self.files_ending_with("given.json")
+    }
+
+    fn files_ending_with(&self, ending: &str) -> Vec<PathBuf> {
         let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
-        let is_root = |name: &OsStr| name.to_string_lossy().ends_with(".root.json");
-        let found = entries.filter(|entry| is_root(&entry.file_name()));
+        let found = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(ending));
         found.map(|entry| entry.path()).collect()
     }
 

@@ -25,7 +25,7 @@ use crate::config::RuntimeConfig;
 use crate::disk::{DISK_CHECK_INTERVAL, DiskLimit, remove_tree};
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, Stage, boot_id, read_json};
-use crate::launch::{Launched, Launcher, PortPool, Prepared, limit_disk, prepare, release_ports};
+use crate::launch::{Launched, Launcher, PortPool, Prepared, prepare, release_ports};
 use crate::processes::supervised;
 use crate::protocol::{CONNECT_TIMEOUT, ExitRecord, FromShim, ToShim};
 use crate::secrets::{Rotation, SecretValue, remove_secrets, rotate_secrets};
@@ -176,10 +176,7 @@ impl InstanceTask {
             let unpacking = unpacking.unwrap_or_else(PoisonError::into_inner);
             let prepared = prepare(&shared.config, &folder, instance, bundle, &admitted)?;
             drop(unpacking);
-            let fits = shared
-                .cleanup
-                .admit_images(&shared.config, &folder)
-                .and_then(|bytes| limit_disk(&shared.config, &folder, &prepared.descriptor, bytes));
+            let fits = shared.cleanup.admit_images(&shared.config, &folder);
             if fits.is_err() {
                 folder.remove()?;
             }
@@ -415,7 +412,7 @@ async fn watch_disk(folder: RunFolder) -> String {
                 return Ok(None);
             };
             limit
-                .violation(&supervised(&folder))
+                .violation(&folder, &supervised(&folder))
                 .map_err(RuntimeError::file("measure", folder.path()))
         });
         match measured.await {

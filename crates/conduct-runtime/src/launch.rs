@@ -594,28 +594,13 @@ pub(crate) fn prepare(
             change_owner(&path, (user, user)).map_err(RuntimeError::file("give away", &path))?;
         }
     }
+    DiskLimit::begin(&config.limits, folder, &prepared.descriptor)?;
     Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared }.write(folder)?;
     Ok(prepared)
 }
 
-/// Stores what counts towards the `disk-space` of a prepared instance. Fails if that is too much
-/// already.
-pub(crate) fn limit_disk(
-    config: &RuntimeConfig,
-    folder: &RunFolder,
-    descriptor: &Descriptor,
-    image_bytes: u64,
-) -> Result<(), RuntimeError> {
-    if !config.limits.is_disk_limited {
-        return Ok(());
-    }
-    let folders = folder.writable().into_iter().chain([folder.layers()]).collect();
-    let bytes_max = descriptor.disk_limit_bytes.unwrap_or(descriptor.resources.disk_bytes);
-    store_disk_limit(folder, &DiskLimit { bytes_max, image_bytes, folders, volumes: Vec::new() })
-}
-
 fn store_disk_limit(folder: &RunFolder, limit: &DiskLimit) -> Result<(), RuntimeError> {
-    match limit.violation(&[]).map_err(RuntimeError::file("measure", folder.path()))? {
+    match limit.violation(folder, &[]).map_err(RuntimeError::file("measure", folder.path()))? {
         Some(why) => Err(RuntimeError::DiskSpace(why)),
         None => write_json(&folder.disk_limit(), limit),
     }

@@ -46,7 +46,7 @@ pub use cleanup::stop_all;
 pub use config::{
     Hook, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig, Service, VolumeStream,
 };
-pub use container::{ComponentSupport, detect_component_support};
+pub use container::{ComponentSupport, can_run, detect_component_support};
 pub use error::RuntimeError;
 pub use instance::renew_leases;
 pub use isolation::test_isolation;

@@ -8,7 +8,7 @@ use conduct_api::{InstanceUsage, NodeUsage, Usage, VolumeUsage};
 use conduct_model::InstanceId;
 use nix::sys::statvfs::statvfs;
 
-use crate::disk::{DiskLimit, tree_bytes};
+use crate::disk::written_bytes;
 use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json};
 use crate::processes::supervised;
@@ -41,9 +41,7 @@ pub(crate) fn read_usage(
 pub(crate) fn read_disk_use(runs: &Path) -> Result<BTreeMap<InstanceId, u64>, RuntimeError> {
     let running = RunFolder::all(runs)?.into_iter().filter(|(_, it)| it.record().exists());
     let measure = |(instance, folder): (InstanceId, RunFolder)| {
-        let limit: DiskLimit = read_json(&folder.disk_limit()).ok()??;
-        let written: Option<u64> = limit.folders.iter().map(|it| tree_bytes(it).ok()).sum();
-        Some((instance, limit.image_bytes + written?))
+        folder.disk_limit().exists().then(|| Some((instance, written_bytes(&folder).ok()?)))?
     };
     Ok(running.filter_map(measure).collect())
 }

@@ -588,7 +588,7 @@ impl ComponentKind {
         match self {
             ComponentKind::Universal => "processes of its own",
             ComponentKind::OciImage | ComponentKind::OciBundle => "runc",
-            ComponentKind::Docker => "a Docker engine",
+            ComponentKind::Docker => "Docker engine",
         }
     }
 }
@@ -622,13 +622,13 @@ impl fmt::Debug for ComponentKinds {
     }
 }
 
-/// The tools that these kinds need: `runc and a Docker engine`.
+/// The tools that these kinds need: `runc and no Docker engine`, after "has no".
 impl fmt::Display for ComponentKinds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kinds = ComponentKind::ALL.into_iter().filter(|kind| self.has(*kind));
         let mut tools: Vec<&str> = kinds.map(ComponentKind::tool).collect();
         tools.dedup();
-        f.write_str(&tools.join(" and "))
+        f.write_str(&tools.join(" and no "))
     }
 }
 

@@ -115,8 +115,6 @@ impl World {
                 | EventKind::InstanceChanged { .. }
                 | EventKind::InstanceRemoved { .. }
                 | EventKind::Requested { .. }
-                | EventKind::ErrorRaised { .. }
-                | EventKind::ErrorCleared
         );
         if is_mirror {
             return None;

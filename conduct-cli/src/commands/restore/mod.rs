@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use self::plan::{Mode, Step, plan};
 use crate::archive::{self, Archive};
-use crate::backups::{PassphraseOption, Place, temporary_file};
+use crate::backups::{DecryptOptions, Place, temporary_file};
 use crate::errors::Error;
 use crate::session::{Session, WaitOptions};
 use crate::sources::{Fetched, Temporary, with_progress};
@@ -45,7 +45,7 @@ pub(crate) struct Args {
     backup: Option<String>,
     /// Go back to the last state snapshot before this time: an age such as 2h, or a time as in RFC 3339
     #[arg(long, value_name = "TIME", value_parser = times::parse,
-          conflicts_with_all = ["backup", "merge", "without_tokens", "passphrase_file"])]
+          conflicts_with_all = ["backup", "merge", "without_tokens", "passphrase_file", "identity"])]
     undo: Option<Timestamp>,
     /// Restore although the cluster has other bundles, scales or secrets. Other bundles stay
     #[arg(long, alias = "force")]
@@ -60,7 +60,7 @@ pub(crate) struct Args {
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
-    passphrase: PassphraseOption,
+    keys: DecryptOptions,
     #[command(flatten)]
     wait: WaitOptions,
 }
@@ -87,7 +87,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         Some(time) => (Mode::Undo, None, read_snapshot(time, session).await?),
         None => {
             let place = Place::parse(args.backup.as_deref().unwrap_or("-"))?;
-            let (backup, _) = place.read(&args.passphrase, session.output).await?;
+            let (backup, _) = place.read(&args.keys, session.output).await?;
             let state = backup.state.clone();
             (Mode::Restore, Some(backup), state)
         }

@@ -12,7 +12,7 @@ mod prepare;
 mod rootfs;
 mod runc;
 
-pub use runc::{ComponentSupport, detect_component_support};
+pub use runc::{ComponentSupport, can_run, detect_component_support};
 
 pub(crate) use plan::{ContainerRoot, Plan};
 pub(crate) use prepare::{plan_container, prepare_containers};

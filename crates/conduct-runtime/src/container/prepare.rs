@@ -40,6 +40,9 @@ pub(crate) fn prepare_containers(
 ) -> Result<(), RuntimeError> {
     let descriptor = &prepared.descriptor;
     let mut budget = CopyBudget::new(&config.limits, descriptor);
+    if let Some(files) = &prepared.configuration {
+        budget.allow(files).map_err(RuntimeError::file("measure", files))?;
+    }
     for (name, component) in &descriptor.components {
         let component_folder = prepared.root.join(name.as_str());
         match component.file_system_type {

@@ -16,7 +16,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::container::plan::{MountSource, Plan};
-use crate::disk::{copy_attributes, copy_tree, unlock_tree};
+use crate::disk::{copy_attributes, copy_tree, list_given_files, unlock_tree};
 use crate::folder::RunFolder;
 use crate::isolation::{enter_user_namespace, step};
 
@@ -57,6 +57,8 @@ pub(super) fn mount_rootfs(
         );
         let copy = layer.join("copy");
         step("copy the image", copy_tree(image, &copy))?;
+        list_given_files(std::slice::from_ref(&copy), &folder.given_files(Some(component)))
+            .map_err(io::Error::other)?;
         mount(Some(&copy), target, NONE, MsFlags::MS_BIND, NONE)?;
     }
     // The kernel creates folders there that a daemon without root could not measure.

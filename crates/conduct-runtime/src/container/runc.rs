@@ -390,6 +390,15 @@ pub fn detect_component_support(runc: &Path, docker: &Path) -> ComponentSupport 
     support
 }
 
+/// Asks only the program that this kind needs.
+pub fn can_run(kind: FileSystemType, runc: &Path, docker: &Path) -> bool {
+    match kind {
+        FileSystemType::Universal => true,
+        FileSystemType::OciImage | FileSystemType::OciBundle => detect_runc(runc).is_ok(),
+        FileSystemType::Docker => detect_docker(docker).is_ok(),
+    }
+}
+
 /// Returns a warning about a runc that can be used.
 fn detect_runc(runc: &Path) -> Result<Option<String>, String> {
     user_namespaces(Path::new("/proc"))?;

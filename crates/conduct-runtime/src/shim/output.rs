@@ -242,3 +242,23 @@ impl Output {
 fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).read(true).append(true).open(path)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_lines_are_removed_when_all_files_are_full() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut output = Output::open(folder.path()).unwrap();
+        let line = vec![b'x'; WRITE_BYTES];
+        for _ in 0..(u64::from(FILES_MAX) + 2) * FILE_BYTES_MAX / WRITE_BYTES as u64 {
+            output.write(LogStream::Stdout, &line);
+        }
+        let files = std::fs::read_dir(folder.path()).unwrap();
+        let sizes: Vec<u64> = files.map(|it| it.unwrap().metadata().unwrap().len()).collect();
+        assert_eq!(sizes.len(), FILES_MAX as usize, "{sizes:?}");
+        assert!(sizes.iter().all(|it| (1..=FILE_BYTES_MAX).contains(it)), "{sizes:?}");
+        assert_eq!(Output::open(folder.path()).unwrap().number, output.number);
+    }
+}

@@ -270,7 +270,7 @@ async fn prepare_error(host: &mut Host, bundle: BundleId) -> String {
 }
 
 #[tokio::test]
-async fn images_count_as_disk_space_and_the_least_recently_used_one_makes_room() {
+async fn images_do_not_count_as_disk_space_and_the_least_recently_used_one_makes_room() {
     if !have_containers() {
         return;
     }
@@ -278,10 +278,12 @@ async fn images_count_as_disk_space_and_the_least_recently_used_one_makes_room()
     let mut setup = Setup::default();
     setup.limits.image_bytes = image_bytes * 5 / 2;
     let mut host = Host::with(setup).await;
-    // The archive alone would fit.
-    let tight = image(&host, "exit 0", &format!("disk-space = {}", image_bytes * 3 / 2));
-    let why = prepare_error(&mut host, tight).await;
-    assert!(why.contains("raise disk-space"), "{why}");
+    let script = "busybox head -c 1000000 /dev/zero > /new; echo written; exec sleep 1000";
+    let (instance, ..) = host.start(image(&host, script, "disk-space = 1100000")).await;
+    eventually("it has written", || host.output(instance) == ["written"]).await;
+    let written = host.runtime.disk_use().unwrap()[&instance];
+    assert!((1_000_000..1_100_000).contains(&written), "{written}");
+    host.kill_and_wait(instance).await;
     if !have_root() {
         return;
     }
