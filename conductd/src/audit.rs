@@ -15,9 +15,9 @@ use conduct_http::{
     AuditEntries, AuditLog, Author, ChangeError, NodeGone, NodeHandle, SourceError, host_of,
     random_id,
 };
-use conduct_model::{BundleId, NodeKey, RequestId, Voters};
+use conduct_model::{AccessRole, BundleId, NodeKey, RequestId, Voters};
 use conduct_net::Net;
-use conduct_node::{Command, Duty, Reply, Status, View};
+use conduct_node::{AccessToken, Command, Duty, Reply, Status, View};
 use conduct_tasks::{spawn_once, supervise};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
@@ -47,6 +47,15 @@ const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 const REFUSALS_PER_WINDOW_MAX: u32 = 120;
 const REFUSALS_PER_ADDRESS_MAX: u32 = 10;
 
+/// What one caller without the role admin can add on one node to the entries that are kept for 90 days:
+/// about 500 changes a day. Further entries push out only each other.
+const SHARE_BYTES_MAX: u64 = 512 * 1024;
+const SHARE_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// A use that is repeated within this time has one entry.
+const USE_WINDOW: Duration = Duration::from_secs(10 * 60);
+const USES_MAX: usize = 4_096;
+
 #[derive(Clone)]
 pub(crate) struct Audit(Arc<Shared>);
 
@@ -63,6 +72,10 @@ struct Shared {
     fetching: tokio::sync::Mutex<()>,
     authors: Mutex<VecDeque<Author>>,
     refusals: Mutex<RefusalLimit>,
+    /// The bytes that each caller has added.
+    shares: Mutex<Window<BTreeMap<String, u64>>>,
+    /// Who did what from where.
+    uses: Mutex<Window<BTreeSet<[String; 3]>>>,
     tasks: TaskTracker,
     runtime: Handle,
 }
@@ -109,6 +122,8 @@ impl Audit {
             fetching: tokio::sync::Mutex::default(),
             authors: Mutex::default(),
             refusals: Mutex::default(),
+            shares: Mutex::default(),
+            uses: Mutex::default(),
             tasks: TaskTracker::new(),
             runtime: Handle::current(),
         }))
@@ -181,6 +196,20 @@ impl Audit {
         }
     }
 
+    /// The files for the next change or use by a caller.
+    fn kind_for(&self, by: &str) -> Kind {
+        let token = self.view().objects.get::<AccessToken>(by);
+        let is_limited = token.is_some_and(|it| it.role < AccessRole::Admin)
+            || [Author::WEBHOOK, Author::TRIGGER].contains(&by);
+        let used = lock(&self.0.shares).current(SHARE_WINDOW).get(by).copied();
+        if is_limited && used >= Some(SHARE_BYTES_MAX) { Kind::Surplus } else { Kind::Changes }
+    }
+
+    fn charge(&self, by: &str, line: Position) {
+        let mut shares = lock(&self.0.shares);
+        *shares.current(SHARE_WINDOW).entry(by.to_owned()).or_default() += line.end - line.start;
+    }
+
     /// Records a change that is about to be made. After an error, the change must not be made.
     ///
     /// A quarantined node records only on its own disk: it refuses changes anyway, except those
@@ -194,9 +223,10 @@ impl Audit {
         let not_recorded = |error: anyhow::Error| ChangeError::NotRecorded(format!("{error:#}"));
         let bundle_id = bundle.map(|bundle| bundle.to_string());
         let entry = AuditEntry { change: Some(change), bundle_id, ..self.entry(author) };
-        let line = entry.clone();
-        let position = self.write_in_time(|files| files.append(Kind::Changes, line)).await;
+        let (line, kind) = (entry.clone(), self.kind_for(&entry.by));
+        let position = self.write_in_time(move |files| files.append(kind, line)).await;
         let position = position.map_err(not_recorded)?;
+        self.charge(&entry.by, position);
         let pending = PendingChange { entry, position, has_quorum: false };
         let sync = self.write_in_time(move |files| files.sync(position.file));
         match tokio::try_join!(sync, self.copy_to_quorum(position)) {
@@ -236,8 +266,10 @@ impl Audit {
         let AuditEntry { by, from, request, request_id, change, result, reason, .. } = &entry;
         let result = result.as_str();
         tracing::info!(target: "audit", by, from, request, request_id, change, reason, "{result}");
+        let by = entry.change.is_some().then(|| by.clone());
         match self.write_in_time(|files| write(files, entry)).await {
             Ok(position) => {
+                by.inspect(|by| self.charge(by, position));
                 for voter in alive_voters(&self.view()) {
                     self.start_copy(voter, position);
                 }
@@ -494,6 +526,28 @@ impl AuditLog for Audit {
         Box::pin(self.record(author, access))
     }
 
+    fn record_use(&self, author: Author, what: String) -> BoxFuture<'_, ()> {
+        let is_new = {
+            let mut uses = lock(&self.0.uses);
+            let uses = uses.current(USE_WINDOW);
+            if uses.len() >= USES_MAX {
+                uses.clear();
+            }
+            uses.insert([author.by.clone(), author.from.clone(), what.clone()])
+        };
+        Box::pin(async move {
+            if is_new {
+                let kind = self.kind_for(&author.by);
+                let entry = AuditEntry {
+                    change: Some(what),
+                    result: AuditResult::Done,
+                    ..self.entry(author)
+                };
+                self.write_and_copy(entry, move |files, entry| files.append(kind, entry)).await;
+            }
+        })
+    }
+
     fn import(&self, entries: Vec<AuditEntry>) -> BoxFuture<'_, Result<(), ChangeError>> {
         Box::pin(async move {
             let import = async {
@@ -549,6 +603,22 @@ impl AuditLog for Audit {
             let problems = problems.map_err(unreadable)?;
             Ok(AuditVerification { host: self.0.host.to_string(), compared_with, problems })
         })
+    }
+}
+
+/// A value that begins anew from time to time.
+#[derive(Default)]
+struct Window<T> {
+    begun: Option<Instant>,
+    value: T,
+}
+
+impl<T: Default> Window<T> {
+    fn current(&mut self, length: Duration) -> &mut T {
+        if self.begun.is_none_or(|at| at.elapsed() >= length) {
+            *self = Window { begun: Some(Instant::now()), value: T::default() };
+        }
+        &mut self.value
     }
 }
 

@@ -31,6 +31,8 @@ const RETENTION: Span = DAY.times(90);
 const LOG_BYTES_MAX: u64 = 1024 * MEBIBYTE;
 /// The part of the log that is for refusals. They never take the room of changes.
 const REFUSALS_BYTES_MAX: u64 = 64 * MEBIBYTE;
+/// The part for the entries of callers beyond their daily share.
+const SURPLUS_BYTES_MAX: u64 = 128 * MEBIBYTE;
 /// A smaller file counts as so large. That limits the number of files, whose list nodes exchange.
 const FILE_COST_BYTES_MIN: u64 = 64 * 1024;
 
@@ -51,22 +53,25 @@ const SUFFIX_BYTES: usize = DIGEST_FIELD.len() + 64 + LINE_END.len();
 pub(crate) enum Kind {
     Changes,
     Refusals,
+    Surplus,
 }
 
 impl Kind {
-    const ALL: [Kind; 2] = [Kind::Changes, Kind::Refusals];
+    const ALL: [Kind; 3] = [Kind::Changes, Kind::Refusals, Kind::Surplus];
 
     const fn name(self) -> &'static str {
         match self {
             Kind::Changes => "changes",
             Kind::Refusals => "refusals",
+            Kind::Surplus => "surplus",
         }
     }
 
     const fn bytes_max(self) -> u64 {
         match self {
-            Kind::Changes => LOG_BYTES_MAX - REFUSALS_BYTES_MAX,
+            Kind::Changes => LOG_BYTES_MAX - REFUSALS_BYTES_MAX - SURPLUS_BYTES_MAX,
             Kind::Refusals => REFUSALS_BYTES_MAX,
+            Kind::Surplus => SURPLUS_BYTES_MAX,
         }
     }
 }
@@ -142,7 +147,7 @@ pub(crate) type Listing = BTreeMap<FileName, Tail>;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Position {
     pub(crate) file: FileName,
-    start: u64,
+    pub(crate) start: u64,
     pub(crate) end: u64,
 }
 
@@ -328,7 +333,7 @@ impl AuditFiles {
         };
         match write() {
             // Operators must still be able to stop and unload what fills the disk.
-            Err(DiskError::Full(_)) if name.kind == Kind::Changes && self.reserve.is_full() => {
+            Err(DiskError::Full(_)) if name.kind != Kind::Refusals && self.reserve.is_full() => {
                 tracing::warn!("disk full, reserve released");
                 self.reserve.release();
                 write()
@@ -566,15 +571,20 @@ mod tests {
     }
 
     #[test]
-    fn a_full_log_loses_its_oldest_files_for_good_and_refusals_push_out_no_changes() {
+    fn a_full_log_loses_its_oldest_files_for_good_and_floods_push_out_no_changes() {
         let file = |at| {
-            let kind = if at < 1000 { Kind::Changes } else { Kind::Refusals };
+            let kind = match at {
+                ..1000 => Kind::Changes,
+                1000..3000 => Kind::Surplus,
+                _ => Kind::Refusals,
+            };
             let name = FileName { begun: Wall::from_millis(at), kind, writer: key(), random: 0 };
             (name, Tail { bytes: MEBIBYTE, digest: None })
         };
         let all: Listing = (0..5000).map(file).collect();
         let kept = retained(&all, hour(1));
-        assert_eq!(kept, (40..1000).chain(5000 - 64..5000).map(file).collect());
+        let expected = (168..1000).chain(3000 - 128..3000).chain(5000 - 64..5000);
+        assert_eq!(kept, expected.map(file).collect());
         assert_eq!(missing(&kept, &all, hour(1)), Listing::new());
         assert_eq!(missing(&Listing::new(), &all, hour(1)), kept);
     }

@@ -44,7 +44,11 @@ pub(crate) async fn for_each<T, F>(
 
 /// Makes a change, and waits until a quorum has it.
 pub(crate) async fn change(node: &NodeHandle, command: Command) -> anyhow::Result<()> {
-    match node.command(random_id(), command).await? {
+    outcome(node.command(random_id(), command).await?)
+}
+
+pub(crate) fn outcome(reply: Reply) -> anyhow::Result<()> {
+    match reply {
         Reply::Acknowledged { .. } | Reply::Done => Ok(()),
         Reply::Refused(refusal) => Err(refusal.into()),
         Reply::Quarantined(_) | Reply::Unknown { .. } => anyhow::bail!("no quorum answers"),

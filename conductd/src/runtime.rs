@@ -59,6 +59,7 @@ pub(crate) fn config(
         program,
         host_ip: settings.ip,
         ports: settings.endpoint_ports.clone(),
+        daemon_ports: settings.own_ports(),
         network: settings.network_mode,
         control: Service { ip: settings.control_address().ip(), port: settings.control_port },
         status: service(settings.status_port),

@@ -177,20 +177,8 @@ fn open_statsd(address: SocketAddr) -> Option<tokio::net::UdpSocket> {
 
 /// Ports of this node, which no bundle gets. Only an ingress opens ports for bundles.
 fn reserved_ports(settings: &Settings) -> BTreeSet<NonZeroU16> {
-    let Some(ingress) = &settings.ingress else {
-        return BTreeSet::new();
-    };
-    let own = [
-        ingress.port,
-        ingress.status_port,
-        ingress.https_port.unwrap_or(0),
-        settings.control_port,
-        settings.status_port,
-        settings.locator_port,
-        settings.cluster_port,
-        settings.dns_port,
-    ];
-    own.into_iter().filter_map(NonZeroU16::new).collect()
+    let own = settings.own_ports().into_iter().filter(|_| settings.ingress.is_some());
+    own.filter_map(NonZeroU16::new).collect()
 }
 
 /// Gives the ingress its routing table as soon as the node knows its instances, and after each change.

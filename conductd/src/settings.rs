@@ -113,6 +113,19 @@ impl Settings {
         SocketAddr::new(ip, self.control_port)
     }
 
+    /// The ports that the daemon listens on, which no bundle gets.
+    pub(crate) fn own_ports(&self) -> BTreeSet<u16> {
+        let ingress = self.ingress.iter();
+        let ingress =
+            ingress.flat_map(|it| [it.port, it.status_port].into_iter().chain(it.https_port));
+        [self.cluster_port, self.control_port, self.status_port, self.locator_port, self.dns_port]
+            .into_iter()
+            .chain(ingress)
+            .chain(self.statsd_address.map(|it| it.port()))
+            .filter(|port| *port != 0)
+            .collect()
+    }
+
     pub(crate) fn dns_address(&self) -> SocketAddr {
         SocketAddr::new(self.dns_ip.unwrap_or(self.local_ip()), self.dns_port)
     }

@@ -331,7 +331,6 @@ mod tests {
         status.port=9005 control.ip=0.0.0.0
         locator.port=9007
         locator.max-age=1h
-        locator.external={db="tcp://anna:secret@10.0.0.9:5432"}
         dns.ip=0.0.0.0
         dns.port=9008
         statsd="203.0.113.1:8125"

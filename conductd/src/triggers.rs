@@ -12,13 +12,15 @@ use conduct_api::RegistryLogin;
 use conduct_client::Credentials;
 use conduct_client::registry::{self, ImageName};
 use conduct_http::{
-    NodeHandle, TagPattern, Trigger, TriggerCall, TriggerStatus, WithSecret as _, new_token,
+    AuditLog as _, Author, NodeHandle, TagPattern, Trigger, TriggerCall, TriggerStatus,
+    WithSecret as _, new_token, random_id,
 };
 use conduct_model::{AccessRole, BundleId, Digest, Span};
 use conduct_node::{AccessToken, Command, Descriptor, View};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::audit::Audit;
 use crate::client_program::ClientProgram;
 use crate::clock;
 use crate::first_voter::{self, LOOK_INTERVAL, retry_delay};
@@ -37,14 +39,16 @@ struct Triggers {
     node: NodeHandle,
     key: SecretsKey,
     program: ClientProgram,
+    audit: Audit,
     deploys: Semaphore,
 }
 
-pub(crate) async fn run(node: NodeHandle, key: SecretsKey, program: ClientProgram) {
+pub(crate) async fn run(node: NodeHandle, key: SecretsKey, program: ClientProgram, audit: Audit) {
     let triggers = Arc::new(Triggers {
         node: node.clone(),
         key,
         program,
+        audit,
         deploys: Semaphore::new(DEPLOYS_MAX),
     });
     first_voter::for_each(node, move |name, trigger| Arc::clone(&triggers).follow(name, trigger))
@@ -168,6 +172,13 @@ impl Triggers {
         Ok(Some(format!("deployed {}", image.tag)))
     }
 
+    /// Makes a change with an entry in the audit log.
+    async fn change(&self, what: String, command: Command) -> anyhow::Result<()> {
+        let by = Author::TRIGGER.to_owned();
+        let author = Author { by, ..Author::anyone("local", "trigger", random_id()) };
+        first_voter::outcome(self.audit.change(author, what, None, command).await?)
+    }
+
     /// Returns when the cluster has accepted the rollout.
     async fn deploy(
         &self,
@@ -184,7 +195,7 @@ impl Triggers {
             &name,
             AccessRole::Deploy,
             vec![service.to_owned(), descriptor.system.name.to_string()],
-            "trigger",
+            Author::TRIGGER,
             DEPLOY_SPAN_MAX,
         );
         let source = format!("docker://{}:{}@sha256:{digest}", trigger.repository, image.tag);
@@ -192,9 +203,11 @@ impl Triggers {
             ["deploy", &source, "--replace", &old.to_string(), "--queue", "--no-wait", "--quiet"];
         let arguments = [&words.map(str::to_owned)[..], &trigger.options].concat();
         let files = vec![("config.json".into(), docker_config(&image.registry, login))];
-        first_voter::change(&self.node, Command::set(&name, &stored)).await?;
+        let created =
+            format!("create token {name} with the role deploy for {}", stored.scopes.join(","));
+        self.change(created, Command::set(&name, &stored)).await?;
         let output = self.program.run(arguments, files, token, DEPLOY_SPAN_MAX).await;
-        first_voter::change(&self.node, Command::delete::<AccessToken>(&name)).await?;
+        self.change(format!("revoke token {name}"), Command::delete::<AccessToken>(&name)).await?;
         let output = output?;
         let errors = String::from_utf8_lossy(&output.stderr);
         let error = errors.lines().find_map(|it| it.strip_prefix("error: "));

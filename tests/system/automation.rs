@@ -170,6 +170,8 @@ fn triggers_notifiers_and_schedules_go_on_when_their_node_dies() {
         (&Value::from("trigger-web"), Some(65)),
         "{last}"
     );
+    let audit = run(&mut cluster[0].conduct(&["audit", "--by", "trigger"]));
+    assert!(audit.ok().contains("create token trigger-web with the role deploy"), "{audit:?}");
     assert_eq!(set(&cluster[0], ""), secret);
 
     receiver.answer_with(503);

@@ -77,6 +77,7 @@ fn all_bundles_come_back_on_three_new_nodes_within_a_minute() {
         first = if number == 0 { id } else { first };
     }
     conduct(node, "token create anna --role deploy").ok();
+    conduct(node, "quota set shop-* --instances 7").ok();
     let saved = bundles(node);
     assert!(saved["app1"]["claim"].is_u64() && saved["app2"]["affinity"].is_string());
     let file = old.folder().join("cluster.backup").display().to_string();
@@ -117,6 +118,7 @@ fn all_bundles_come_back_on_three_new_nodes_within_a_minute() {
     assert_eq!(bundles(&new[2]), saved);
     assert!(has_secret(&new[2], "app0/password", SECRET));
     assert_eq!(token_names(node), ["anna"]);
+    assert!(conduct(node, "quota list").ok().contains("0 of 7"));
     assert!(conduct(&new[0], &restore).ok().contains("has this state already"));
     let audit = conduct(&new[2], "audit");
     let created: Vec<&str> = audit.ok().lines().filter(|it| it.contains("create token")).collect();

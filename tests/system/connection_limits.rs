@@ -53,8 +53,8 @@ fn thousands_of_idle_clients_need_little_memory_and_do_not_delay_others() {
 }
 
 #[test]
-fn with_too_many_connections_a_client_is_refused_until_others_have_left() {
-    const CONNECTIONS_MAX: usize = 10_000;
+fn an_address_with_half_of_all_connections_is_refused_and_others_are_served() {
+    const CONNECTIONS_MAX: usize = 5_001;
     let cluster = Cluster::start(1);
     let node = &cluster[0];
     let mut idle = Vec::new();
@@ -69,6 +69,9 @@ fn with_too_many_connections_a_client_is_refused_until_others_have_left() {
     });
     assert_eq!(refused.header("retry-after"), Some("1"), "{refused:?}");
     assert_eq!(refused.text(), "there are too many connections\n");
+    let url = format!("http://{}/v2/members", node.control());
+    let from = node.ip().to_string();
+    run(Command::new("curl").args(["-fsS", "--interface", &from, &url])).ok();
     drop(idle);
     eventually("requests are served again", || node.json("/v2/members").map(|_| ()));
 }

@@ -56,6 +56,7 @@ mod sessions;
 mod snapshots;
 mod speed;
 mod state_folder;
+mod teams;
 mod upgrades;
 mod uploads;
 mod volume_copies;

@@ -112,8 +112,7 @@ fn an_external_address_is_used_until_the_service_runs_in_the_cluster() {
         response.expect("a response").json()
     };
     let web = hosts("web");
-    assert_eq!(web[1]["authorization"], "basic", "{web}");
-    assert_eq!(web[1]["userInfo"], "me:secret", "{web}");
+    assert!(web[1]["userInfo"].is_null(), "passwords are only for instances: {web}");
     let mail = hosts("mail");
     assert_eq!((&mail[0]["hostName"], &mail[0]["port"]), (&"localhost".into(), &25.into()));
 

@@ -37,6 +37,7 @@ mod node;
 mod notify;
 mod port_forward;
 mod promote;
+mod quota;
 mod rate_limit;
 mod rebalance;
 mod restart;
@@ -149,6 +150,7 @@ commands! {
     LogoutRegistry => logout_registry,
     Context => context,
     Token => token needs Admin,
+    Quota => quota needs Admin,
     Version => version,
     Completions => completions,
     #[command(hide = true)]

@@ -118,7 +118,7 @@ pub(crate) async fn scale(
         End::Failed => {
             failed_start(session, outcome.bundle.as_ref().unwrap_or(before), &accepted).await?
         }
-        // No node is to blame, but a volume.
+        // No node is to blame, but a volume or a quota.
         End::NoRoom(why) if why.nodes.is_empty() && !why.waits.is_empty() => {
             let text = format!("{ready} of {scale} ready. {} cannot start:", why.unplaceable);
             let details = why.waits.last().into_iter().flat_map(|it| it.split(". ")).map(plain);

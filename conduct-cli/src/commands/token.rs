@@ -38,7 +38,8 @@ struct Create {
     /// view, logs, deploy or admin; each includes those before it
     #[arg(long)]
     role: AccessRole,
-    /// Only bundles with such names, as in shop-*; repeatable [default: all bundles]
+    /// Only bundles with such names, as in shop-*; also service:NAME, host:NAME, path:/PREFIX or
+    /// port:NUMBER for names that they may take; repeatable [default: all bundles]
     #[arg(long = "scope", value_name = "PATTERN")]
     scopes: Vec<String>,
     /// Days until it expires

@@ -383,8 +383,10 @@ async fn run_node(
     };
     let client = ClientProgram::beside(program, login);
     if let Some(key) = &secrets_key {
-        let state = (handle.clone(), key.clone(), client.clone());
-        supervise("triggers", state, |(node, key, client)| triggers::run(node, key, client));
+        let state = (handle.clone(), key.clone(), client.clone(), audit.clone());
+        supervise("triggers", state, |(node, key, client, audit)| {
+            triggers::run(node, key, client, audit)
+        });
         supervise("notifiers", (handle.clone(), key.clone()), |(it, key)| notifiers::run(it, key));
     }
     supervise("event-store", Arc::clone(&events), EventStore::keep_writing);

@@ -15,6 +15,7 @@ mod members;
 mod monitoring;
 pub mod paths;
 mod policies;
+mod quotas;
 mod recovery;
 mod resolve;
 mod rollouts;
@@ -60,6 +61,7 @@ pub use policies::{
     Autoscaling, AutoscalingPolicy, AutoscalingQuery, JobRun, JobRunState, Move, RateLimit,
     Schedule, ScheduleAction, ScheduleChange, SchedulePolicy,
 };
+pub use quotas::{Quota, QuotaAmounts};
 pub use recovery::{Knowledge, LateChange, Survey, SurveyedNode};
 pub use resolve::{Named, Unresolved, resolve};
 pub use rollouts::{

@@ -55,6 +55,9 @@ pub const ACCESS: &str = "/v2/access";
 pub const SECRETS: &str = "/v2/secrets";
 pub const SECRET: &str = "/v2/secrets/{*secret}";
 
+pub const QUOTAS: &str = "/v2/quotas";
+pub const QUOTA: &str = "/v2/quotas/{name}";
+
 pub const VOLUMES: &str = "/v2/volumes";
 pub const VOLUME: &str = "/v2/volumes/{*volume}";
 

@@ -23,7 +23,7 @@ use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_listener::proxy_protocol::Ends;
 use conduct_model::{Digest, RequestId};
-use conduct_node::{AccessToken, View};
+use conduct_node::{AccessToken, View, covers, matches};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -84,7 +84,7 @@ pub(crate) struct Person {
     /// That of the access token, if there is one.
     pub(crate) name: String,
     pub(crate) role: Role,
-    /// Patterns for the names of bundles. None means all bundles.
+    /// Patterns for the names of bundles, and grants such as `port:8080`. None means everything.
     pub(crate) scopes: Vec<String>,
     /// The digest of the access token.
     pub(crate) token: Option<Digest>,
@@ -120,9 +120,14 @@ impl Caller {
         self.person.scopes.is_empty()
     }
 
+    /// The scopes that name bundles and systems.
+    pub(crate) fn patterns(&self) -> impl Iterator<Item = &str> {
+        self.person.scopes.iter().map(String::as_str).filter(|it| is_pattern(it))
+    }
+
     /// Whether they may see a bundle with this name, and change it if their role allows that.
     pub(crate) fn sees(&self, bundle: &str) -> bool {
-        self.sees_all() || self.person.scopes.iter().any(|pattern| matches(pattern, bundle))
+        self.sees_all() || self.patterns().any(|pattern| matches(pattern, bundle))
     }
 
     /// Refuses to load or change a bundle that is not theirs.
@@ -136,8 +141,7 @@ impl Caller {
     /// Refuses a system that is not theirs: its name decides the user id, the volumes, the service
     /// names and the secrets of a bundle. The scope `shop-*` also covers the system `shop`.
     pub(crate) fn check_system(&self, system: &str) -> Result<(), ApiError> {
-        let is_stem = |pattern: &String| pattern.strip_suffix("-*") == Some(system);
-        match self.sees(system) || self.person.scopes.iter().any(is_stem) {
+        match self.sees_all() || self.patterns().any(|pattern| covers(pattern, system)) {
             true => Ok(()),
             false => Err(self.out_of_scope(&format!("the system {system}"))),
         }
@@ -162,7 +166,7 @@ impl Caller {
     }
 
     fn out_of_scope(&self, what: &str) -> ApiError {
-        let Person { name, scopes, .. } = &self.person;
+        let (name, scopes) = (&self.person.name, self.patterns().collect::<Vec<_>>());
         let text = format!(
             "{name} may use only bundles called {}, not {what}\nan administrator can create another \
              token: conduct token create",
@@ -191,17 +195,11 @@ fn invalid_token() -> ApiError {
     ApiError::new(StatusCode::UNAUTHORIZED, "token", text)
 }
 
-/// `*` stands for any characters. The first place of a part between two stars is as good as any later
-/// one, so the name is read only once.
-pub(crate) fn matches(pattern: &str, name: &str) -> bool {
-    let Some((begin, rest)) = pattern.split_once('*') else {
-        return pattern == name;
-    };
-    let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let between = name.strip_prefix(begin).and_then(|name| name.strip_suffix(end));
-    between.is_some_and(|between| {
-        middle.split('*').try_fold(between, |rest, part| Some(rest.split_once(part)?.1)).is_some()
-    })
+/// Whether a text can stand for projects in a scope or a quota.
+pub(crate) fn is_pattern(text: &str) -> bool {
+    const BYTES_MAX: usize = 64;
+    (1..=BYTES_MAX).contains(&text.len())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_*".contains(c))
 }
 
 /// Of the method and path of a request in the audit log.
@@ -217,10 +215,10 @@ pub(crate) async fn admit(
 ) -> Response {
     // Without the query, where careless clients put tokens.
     let line = format!("{} {}", request.method(), request.uri().path());
-    let id = request_id(request.headers());
-    let mut author = connection.author(&line[..line.floor_char_boundary(REQUEST_BYTES_MAX)], id);
     let is_change = needed.is_some() && !request.method().is_safe();
     let person = access.check(connection, request.uri(), request.headers(), needed).await;
+    let id = request_id(request.headers(), person.as_ref().ok().and_then(|it| it.token));
+    let mut author = connection.author(&line[..line.floor_char_boundary(REQUEST_BYTES_MAX)], id);
     let person = person.inspect(|person| author.by.clone_from(&person.name));
     let owner = person.as_ref().ok().filter(|person| person.token.is_some()).cloned();
     let is_console = request.headers().contains_key(KEY_HEADER);
@@ -268,12 +266,17 @@ fn is_event_stream(response: &Response) -> bool {
     kind.is_some_and(|kind| kind.as_bytes() == b"text/event-stream")
 }
 
-fn request_id(headers: &HeaderMap) -> RequestId {
+/// A name such as `deploy 7` is easy to guess, so it counts only for its token. Otherwise one team could
+/// use up the requests of another.
+fn request_id(headers: &HeaderMap, token: Option<Digest>) -> RequestId {
     let name = headers.get("idempotency-key").or_else(|| headers.get("x-request-id"));
     let name = name.map(|name| String::from_utf8_lossy(name.as_bytes()));
     match name.as_deref().map(|name| name.trim_matches('"')) {
         None | Some("") => random_id(),
-        Some(name) => name.parse().unwrap_or_else(|_| hashed(name)),
+        Some(name) => name.parse().unwrap_or_else(|_| match token {
+            Some(token) => hashed(&format!("{token} {name}")),
+            None => hashed(name),
+        }),
     }
 }
 
@@ -755,33 +758,13 @@ mod tests {
     }
 
     #[test]
-    fn a_star_in_a_scope_stands_for_any_characters() {
-        for (pattern, name, expected) in [
-            ("shop", "shop", true),
-            ("shop", "shop-1", false),
-            ("shop-*", "shop-web", true),
-            ("shop-*", "shop-", true),
-            ("shop-*", "shop", false),
-            ("*", "", true),
-            ("*-web", "shop-é-web", true),
-            ("a*b*c", "a-b-b-c", true),
-            ("a*b*c", "a-c-b", false),
-            ("ab*ba", "aba", false),
-            ("a**b", "ab", true),
-            ("*a*a*", "a", false),
-            // Trying every place for every star would take years.
-            (&format!("{}*b*", "*a".repeat(30)), &"a".repeat(200), false),
-        ] {
-            assert_eq!(matches(pattern, name), expected, "{pattern} {name}");
-        }
-    }
-
-    #[test]
-    fn the_same_name_is_the_same_request() {
-        let named = |name: &str| {
+    fn the_same_name_is_the_same_request_of_one_token() {
+        let of = |token: &[u8], name: &str| {
             let header = ("idempotency-key".parse().unwrap(), name.parse().unwrap());
-            request_id(&HeaderMap::from_iter([header]))
+            request_id(&HeaderMap::from_iter([header]), Some(Digest::of(token)))
         };
+        let named = |name: &str| of(b"anna", name);
+        assert_ne!(named("deploy 7"), of(b"bert", "deploy 7"));
         assert_eq!(named("deploy 7"), named("\"deploy 7\""));
         assert_ne!(named("deploy 7"), named("deploy 8"));
         assert_ne!(named(""), named(""));

@@ -30,6 +30,7 @@ use crate::daemon::{OpenArchive, random_id};
 use crate::error::{ApiError, with_causes};
 use crate::members::unique_address;
 use crate::proxies::{clashes_of, held_ports_of};
+use crate::quotas;
 use crate::route::Route;
 use crate::secrets::check_secrets_are_set;
 
@@ -81,7 +82,7 @@ pub(crate) fn routes() -> Vec<Route> {
         .query::<ScaleQuery>()
         .json::<Accepted>()
         .error(400, "Not exactly one of scale and scaleOffset, or not a number")
-        .error(409, "A service name, path or port belongs to another system"),
+        .error(409, "A service name, path or port belongs to another system, or a quota has no room"),
         Route::delete(
             Role::Deploy,
             paths::BUNDLE,
@@ -127,13 +128,26 @@ async fn list(
     Ok((json, Body::from(list)).into_response())
 }
 
+/// Finds a bundle, and records that the caller reads a `part` of it, which can contain passwords.
+async fn download(
+    app: &App,
+    caller: Caller,
+    name: &str,
+    part: &str,
+) -> Result<(std::sync::Arc<View>, BundleId), ApiError> {
+    let (view, id) = app.bundle(&caller, name).await?;
+    let what = format!("download the {part} of {} {}", name_of(&view.bundles[&id]), id.short());
+    app.audit.record_use(caller.author, what).await;
+    Ok((view, id))
+}
+
 async fn get(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let (view, bundle) = app.bundle(&caller, &name).await?;
+    let (view, bundle) = download(&app, caller, &name, "files").await?;
     let accepts = |kind: &str| {
         let accepted = headers.get_all(header::ACCEPT).iter();
         let mut accepted = accepted.filter_map(|value| value.to_str().ok());
@@ -157,7 +171,7 @@ async fn get_archive(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> Result<Response, ApiError> {
-    let (view, bundle) = app.bundle(&caller, &name).await?;
+    let (view, bundle) = download(&app, caller, &name, "archive").await?;
     Ok(zip(open(&app, &view, bundle, bundle.bundle).await?))
 }
 
@@ -166,7 +180,7 @@ async fn get_configuration(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> Result<Response, ApiError> {
-    let (view, bundle) = app.bundle(&caller, &name).await?;
+    let (view, bundle) = download(&app, caller, &name, "configuration").await?;
     let digest = bundle
         .configuration
         .ok_or_else(|| ApiError::not_found("the bundle has no configuration"))?;
@@ -206,6 +220,10 @@ async fn scale(
         _ => return Err(ApiError::malformed("give either scale or scaleOffset")),
     };
     if matches!(command, Command::Scale { scale: 1.., .. } | Command::Offset { by: 1.., .. }) {
+        // A request that is repeated has been counted already.
+        if app.audit.author(caller.request).is_none() {
+            quotas::check_scale(&view, bundle, &command)?;
+        }
         check_secrets_are_set(&app, bundle).await?;
         claims::acquire(&app, &view, &caller, bundle, query.take_over).await?;
     }

@@ -3,16 +3,20 @@
 //! Before the first run of a bundle, the node writes a pending [`Claim`], reads a quorum, and grants the
 //! claim only if it then knows no rival. Of two nodes that do this at once, at least one sees the claim
 //! of the other, so no clock decides. Proxies and the service locator follow [`Owners`].
+//!
+//! A token with a scope can claim only names that its scope covers, or that it has a [`Grant`] for.
+//! Otherwise it could take names before the team comes that they are meant for.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU16;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use conduct_model::{Acl, BundleId, HttpRule};
-use conduct_node::{Claim, Command, Descriptor, Endpoint, View};
-use conduct_routing::{RequestPattern, shadows};
+use conduct_model::{Acl, BundleId, HttpRule, PathMatch};
+use conduct_node::{Claim, Command, Descriptor, Endpoint, View, covers, matches};
+use conduct_routing::{RequestPattern, fixed_beginning, shadows};
 use tokio::time::{Instant, timeout_at};
 
 use crate::access::{Caller, Role};
@@ -53,6 +57,57 @@ impl fmt::Display for Name {
             Name::Port(port) => write!(f, "the port {port}"),
         }
     }
+}
+
+/// A scope that lets a token claim names beside those of its projects.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Grant<'a> {
+    /// `service:pay`, also with stars.
+    Service(&'a str),
+    /// `host:*.shop.example.com`, with all paths.
+    Host(&'a str),
+    /// `path:/api/shop`: paths with this beginning, in rules without a host.
+    Path(&'a str),
+    /// `port:8080` or `port:8000-8099`
+    Ports(RangeInclusive<u16>),
+}
+
+impl Grant<'_> {
+    pub(crate) fn parse(scope: &str) -> Option<Grant<'_>> {
+        const BYTES_MAX: usize = 255;
+        let (kind, value) = scope.split_once(':')?;
+        let is_valid = |c: char| c.is_ascii_alphanumeric() || ".-_~*/".contains(c);
+        match kind {
+            _ if !(1..=BYTES_MAX).contains(&value.len()) || !value.chars().all(is_valid) => None,
+            "service" => Some(Grant::Service(value)),
+            "host" => Some(Grant::Host(value)),
+            "path" if value.starts_with('/') && !value.contains('*') => Some(Grant::Path(value)),
+            "port" => {
+                let (first, last) = value.split_once('-').unwrap_or((value, value));
+                let ports = first.parse().ok()?..=last.parse().ok()?;
+                (!ports.is_empty()).then_some(Grant::Ports(ports))
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn has_service(&self, name: &str) -> bool {
+        matches!(self, Grant::Service(it) if matches_any_case(it, name))
+    }
+
+    fn has_rule(&self, rule: &HttpRule) -> bool {
+        match (self, rule.host()) {
+            (Grant::Host(pattern), Some(host)) => matches_any_case(pattern, &host.to_string()),
+            (Grant::Path(path), None) => {
+                *path == "/" || fixed_beginning(rule.matcher()).starts_with(path)
+            }
+            _ => false,
+        }
+    }
+}
+
+fn matches_any_case(pattern: &str, name: &str) -> bool {
+    matches(&pattern.to_ascii_lowercase(), &name.to_ascii_lowercase())
 }
 
 pub(crate) fn read_acls(endpoint: &Endpoint) -> Result<Vec<Acl>, Box<dyn std::error::Error>> {
@@ -174,36 +229,162 @@ pub(crate) fn check(
         }
         caller.check_system(owner.system.name.as_str())?;
     }
-    check_shadows(view, &owners, caller, bundle)
+    if caller.sees_all() {
+        return Ok(());
+    }
+    let scope = Scope::new(view, &owners, caller, bundle);
+    scope.check_shadows(view)?;
+    scope.check_names()
 }
 
-/// The most specific rule wins, so a new rule needs a scope that covers the systems that it shadows.
-fn check_shadows(
-    view: &View,
-    owners: &Owners<'_>,
-    caller: &Caller,
-    bundle: &Descriptor,
-) -> Result<(), ApiError> {
-    let rules = |bundle| acls_of(bundle).flat_map(|acl| acl.http);
-    let is_new = |rule: &HttpRule| !owners.0.contains_key(&Name::of_rule(rule));
-    let new: Vec<HttpRule> = rules(bundle).filter(is_new).collect();
-    for (_, other, _) in claims(view) {
-        let system = &other.system.name;
-        if *system == bundle.system.name || caller.check_system(system.as_str()).is_ok() {
-            continue;
-        }
-        for theirs in rules(other).filter(|rule| owners.allow(&Name::of_rule(rule), other)) {
-            if let Some(own) = new.iter().find(|own| shadows(own, &theirs)) {
-                let (own, theirs) = (Name::of_rule(own), Name::of_rule(&theirs));
-                let text = format!(
-                    "{own} would take requests from {theirs} of the system {system}\nchoose another \
-                     one, or let somebody whose token covers both systems load and run the bundle"
-                );
-                return Err(ApiError::new(StatusCode::CONFLICT, "name-taken", text));
-            }
+/// What a caller with a scope may claim for a bundle.
+struct Scope<'a> {
+    caller: &'a Caller,
+    bundle: &'a Descriptor,
+    owners: &'a Owners<'a>,
+    grants: Vec<Grant<'a>>,
+    /// The rules that the system of the bundle owns, and those of the bundle that nobody owns.
+    owned: Vec<HttpRule>,
+    new: Vec<HttpRule>,
+}
+
+fn rules_of(bundle: &Descriptor) -> impl Iterator<Item = HttpRule> {
+    acls_of(bundle).flat_map(|acl| acl.http)
+}
+
+/// The first segment of all paths that a rule matches, or its beginning if the rule is a prefix.
+fn first_segment(rule: &HttpRule) -> Option<&str> {
+    let path = fixed_beginning(rule.matcher()).strip_prefix('/')?;
+    match (path.split_once('/'), rule.matcher()) {
+        (Some((segment, _)), _) => Some(segment),
+        // `^/shop` would come before the prefix `/shopping`.
+        (None, PathMatch::Regex(_)) => None,
+        (None, _) => Some(path),
+    }
+    .filter(|it| !it.is_empty())
+}
+
+impl<'a> Scope<'a> {
+    fn new(
+        view: &View,
+        owners: &'a Owners<'a>,
+        caller: &'a Caller,
+        bundle: &'a Descriptor,
+    ) -> Scope<'a> {
+        let owner = |rule: &HttpRule| owners.0.get(&Name::of_rule(rule)).map(|it| &it.system.name);
+        let of_system = claims(view).filter(|(_, it, _)| it.system.name == bundle.system.name);
+        let of_system = of_system.flat_map(|(_, it, _)| rules_of(it));
+        Scope {
+            caller,
+            bundle,
+            owners,
+            grants: caller.person.scopes.iter().filter_map(|it| Grant::parse(it)).collect(),
+            owned: of_system.filter(|it| owner(it) == Some(&bundle.system.name)).collect(),
+            new: rules_of(bundle).filter(|it| owner(it).is_none()).collect(),
         }
     }
-    Ok(())
+
+    fn covers(&self, name: &str) -> bool {
+        self.caller.check_system(name).is_ok()
+    }
+
+    /// The owned prefixes that match all requests of a rule. The prefix for all hosts and paths only gets
+    /// the requests that are left, so it gives no right to any of them.
+    fn prefixes_of(&self, rule: &HttpRule) -> impl Iterator<Item = &HttpRule> {
+        self.owned.iter().filter(move |it| {
+            let PathMatch::Prefix(path) = it.matcher() else { return false };
+            it.host() == rule.host()
+                && (it.host().is_some() || path.as_str() != "/")
+                && it.method().is_none_or(|it| Some(it) == rule.method())
+                && fixed_beginning(rule.matcher()).starts_with(path.as_str())
+        })
+    }
+
+    /// Refuses free names that are not meant for the caller.
+    fn check_names(&self) -> Result<(), ApiError> {
+        let refuse = |name: &Name, grant: String| {
+            let text = format!(
+                "{name} is outside the scope of {}\nan administrator can load and run the bundle once, or \
+                 create a token that also has: --scope '{grant}'",
+                self.caller.person.name
+            );
+            Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text))
+        };
+        for name in names_of(self.bundle).iter().filter(|it| !self.owners.0.contains_key(it)) {
+            match name {
+                Name::Service(service)
+                    if !self
+                        .caller
+                        .patterns()
+                        .any(|it| covers(&it.to_ascii_lowercase(), service))
+                        && !self.grants.iter().any(|it| it.has_service(service)) =>
+                {
+                    return refuse(name, format!("service:{service}"));
+                }
+                Name::Port(port)
+                    if !self
+                        .grants
+                        .iter()
+                        .any(|it| matches!(it, Grant::Ports(it) if it.contains(&port.get()))) =>
+                {
+                    return refuse(name, format!("port:{port}"));
+                }
+                _ => {}
+            }
+        }
+        let foreign = self.new.iter().find(|rule| {
+            let is_named =
+                rule.host().is_none() && first_segment(rule).is_some_and(|it| self.covers(it));
+            !is_named
+                && !self.grants.iter().any(|it| it.has_rule(rule))
+                && self.prefixes_of(rule).next().is_none()
+        });
+        foreign.map_or(Ok(()), |rule| refuse(&Name::of_rule(rule), grant_for(rule)))
+    }
+
+    /// The most specific rule wins, so a new rule could take requests from a rule of another system.
+    fn check_shadows(&self, view: &View) -> Result<(), ApiError> {
+        for (_, other, _) in claims(view).filter(|(_, it, _)| !self.covers(it.system.name.as_str()))
+        {
+            for theirs in rules_of(other).filter(|it| self.owners.allow(&Name::of_rule(it), other))
+            {
+                let mut taking = self.new.iter().filter(|own| shadows(own, &theirs));
+                if let Some(own) = taking.find(|own| !self.may_shadow(own, &theirs)) {
+                    let grant = grant_for(own);
+                    let (own, theirs) = (Name::of_rule(own), Name::of_rule(&theirs));
+                    let text = format!(
+                        "{own} would take requests from {theirs} of the system {}\nchoose another \
+                         one, or let somebody whose token covers both systems load and run the bundle, or \
+                         ask for a token that also has: --scope '{grant}'",
+                        other.system.name
+                    );
+                    return Err(ApiError::new(StatusCode::CONFLICT, "name-taken", text));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether an administrator has given these requests to the caller, or the other rule gets them only
+    /// by accident, as the prefix `/shop` gets those for `/shopping`.
+    fn may_shadow(&self, own: &HttpRule, theirs: &HttpRule) -> bool {
+        let is_accident = own.host().is_none()
+            && first_segment(own).zip(first_segment(theirs)).is_some_and(|(own, theirs)| {
+                own != theirs && self.covers(own) && !self.covers(theirs)
+            });
+        is_accident
+            || self.grants.iter().any(|it| it.has_rule(own) && !it.has_rule(theirs))
+            || self.prefixes_of(own).any(|prefix| shadows(prefix, theirs))
+    }
+}
+
+/// The scope that a rule needs.
+fn grant_for(rule: &HttpRule) -> String {
+    match (rule.host(), fixed_beginning(rule.matcher())) {
+        (Some(host), _) => format!("host:{host}"),
+        (None, "") => "path:/".to_owned(),
+        (None, path) => format!("path:{path}"),
+    }
 }
 
 /// The first bundle of another system with a pending claim to a free name of this bundle, and the

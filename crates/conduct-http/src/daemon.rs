@@ -198,6 +198,8 @@ pub struct Author {
 impl Author {
     pub(crate) const ANYONE: &str = "anyone";
     pub(crate) const ROOT: &str = "root";
+    pub const WEBHOOK: &str = "webhook";
+    pub const TRIGGER: &str = "trigger";
 
     /// A caller without a valid token.
     pub fn anyone(from: impl Display, request: &str, request_id: RequestId) -> Author {
@@ -232,6 +234,10 @@ pub trait AuditLog: Send + Sync + 'static {
         author: Author,
         access: String,
     ) -> BoxFuture<'_, Result<(), ChangeError>>;
+
+    /// Records that a caller has logged in, has learned something confidential, or influences decisions.
+    /// It waits for no other node. Repetitions within some minutes have one entry.
+    fn record_use(&self, author: Author, what: String) -> BoxFuture<'_, ()>;
 
     /// Adds entries of a backup, oldest first.
     fn import(&self, entries: Vec<AuditEntry>) -> BoxFuture<'_, Result<(), ChangeError>>;
@@ -456,7 +462,7 @@ pub trait ComposeRunner: Send + Sync + 'static {
 
 /// Start signals of instances.
 pub trait Signals: Send + Sync + 'static {
-    /// Which of these instances of one bundle on this node opened a connection, as the kernel proves it.
+    /// Which of these instances on this node opened a connection, as the kernel proves it.
     fn sender(&self, connection: Ends, instances: &[InstanceId]) -> Option<InstanceId>;
 
     /// Remembers, also after a restart of the daemon, that the node has accepted the signal.

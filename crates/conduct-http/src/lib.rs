@@ -31,6 +31,7 @@ mod multipart;
 mod overview;
 mod policies;
 mod proxies;
+mod quotas;
 mod recovery;
 mod rollouts;
 mod route;

@@ -11,10 +11,10 @@ use conduct_api::{
     LogTargetSettings, paths, quoted,
 };
 use conduct_model::Wall;
-use conduct_node::{Command, Object, View};
+use conduct_node::{Command, Object, View, matches};
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Caller, Role, matches};
+use crate::access::{Caller, Role};
 use crate::app::{App, host_of};
 use crate::claims::LOG_STORE_SERVICE;
 use crate::clock::now;

@@ -22,6 +22,7 @@ use crate::app::{App, host_of, name_of};
 use crate::claims;
 use crate::clock::now;
 use crate::error::ApiError;
+use crate::quotas;
 use crate::route::Route;
 use crate::secrets::check_secrets_are_set;
 
@@ -48,7 +49,7 @@ pub(crate) fn routes() -> Vec<Route> {
         .body::<RolloutStart>("application/json")
         .json::<api::Rollout>()
         .error(300, "Several releases could be replaced")
-        .error(409, "Another rollout of the system runs, or the release runs already"),
+        .error(409, "Another rollout of the system runs, the release runs already, or a quota has no room"),
         Route::get(Role::View, paths::ROLLOUT, get, "Describes a rollout.")
             .json::<api::Rollout>()
             .error(404, "There is no such rollout"),
@@ -173,6 +174,10 @@ pub(crate) async fn start(
         by: caller.person.name.clone(),
         at: now(),
     };
+    // What a rollout in a queue needs is known only when it begins.
+    if open.is_empty() {
+        check_quota(&view, &request)?;
+    }
     check_secrets_are_set(app, new).await?;
     claims::acquire(app, &view, &caller, new, false).await?;
     let (id, subject) = (caller.request, format!("{service} {}", new.short()));
@@ -182,6 +187,32 @@ pub(crate) async fn start(
         tracing::warn!(service, "could not remove old rollouts and releases: {}", error.text);
     }
     Ok(id)
+}
+
+/// Refuses a rollout that a quota has no room for, at its end or while both releases run.
+fn check_quota(view: &View, request: &RolloutRequest) -> Result<(), ApiError> {
+    let new = descriptor_of(view, request.new)?;
+    let (old_cost, old_scale) = match request.old {
+        Some(old) => (descriptor_of(view, old)?.cost(), view.bundles[&old].scale()),
+        None => Default::default(),
+    };
+    let scale = request.scale.unwrap_or(old_scale).max(1);
+    let (before, after) = (old_cost.times(old_scale), new.cost().times(scale));
+    quotas::check(view, new, after.minus(before), None)?;
+    let surge = match &request.plan.strategy {
+        Strategy::Rolling => 0,
+        Strategy::BlueGreen => scale,
+        Strategy::Canary { steps, .. } => {
+            scale.saturating_mul(steps.last().copied().unwrap_or(0).into()).div_ceil(100)
+        }
+    };
+    let surge = surge.max(request.plan.max_surge).min(scale);
+    // The first new instances run beside all old ones, and the last old one beside all new ones.
+    let last_old = old_cost.times(surge.min(1));
+    let more = new.cost().times(surge).at_least(after.plus(last_old).minus(before));
+    let advice =
+        "old and new instances run side by side; to stop an old one first, add --max-surge 0";
+    quotas::check(view, new, more, Some(advice))
 }
 
 fn descriptor_of(view: &View, bundle: BundleId) -> Result<&Descriptor, ApiError> {
@@ -376,12 +407,19 @@ async fn report(
     Json(TrafficReport(counts)): Json<TrafficReport>,
 ) -> Result<StatusCode, ApiError> {
     let view = app.view().await?;
-    let seen = view.bundles.iter().filter(|(_, it)| caller.sees(name_of(it)));
+    let seen = view.bundles.iter().filter(|(_, it)| {
+        let system = it.descriptor.as_ref().map(|it| it.system.name.as_str());
+        caller.sees(name_of(it)) && system.is_some_and(|it| caller.check_system(it).is_ok())
+    });
     let counts = seen.filter_map(|(id, _)| {
         let RequestCount { requests, errors } = *counts.get(&id.to_string())?;
         Some((*id, Traffic { requests, errors, ..Traffic::default() }))
     });
     let counts: Vec<_> = counts.collect();
+    for (id, _) in &counts {
+        let what = format!("report the traffic of {} {}", name_of(&view.bundles[id]), id.short());
+        app.audit.record_use(caller.author.clone(), what).await;
+    }
     app.history.add_traffic(now(), &counts);
     app.send(Command::Traffic(counts)).await?;
     Ok(StatusCode::NO_CONTENT)

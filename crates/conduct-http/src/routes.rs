@@ -22,7 +22,7 @@ use crate::error::ApiError;
 use crate::route::Route;
 use crate::{
     alerts, audit, backups, bundles, console, deployments, events, instances, log_targets, logs,
-    members, metrics, overview, policies, proxies, recovery, rollouts, schedules, secrets,
+    members, metrics, overview, policies, proxies, quotas, recovery, rollouts, schedules, secrets,
     services, snapshots, status, support, tokens, upgrades, uploads, volumes, webhooks,
 };
 
@@ -61,6 +61,7 @@ fn sections() -> Vec<Section> {
         section("Versions and upgrades", Port::Control, upgrades::routes()),
         section("Events", Port::Control, events::routes()),
         section("Access", Port::Control, tokens::routes()),
+        section("Quotas", Port::Control, quotas::routes()),
         section("Audit log", Port::Control, audit::routes()),
         section("Secrets", Port::Control, secrets::routes()),
         section("Volumes", Port::Control, volumes::routes()),

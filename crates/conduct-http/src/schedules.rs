@@ -269,6 +269,7 @@ async fn set(
         )));
     }
     check_secrets_are_set(&app, job).await?;
+    crate::claims::acquire(&app, &view, &caller, job, false).await?;
     let subject = format!("{name} {} at {}", job.short(), schedule.cron);
     app.change(caller, "schedule", &subject, Command::set(&key(system, &name), &schedule)).await?;
     unload_jobs(&app, system, &name, Some(job)).await?;

@@ -15,6 +15,8 @@ use crate::app::{App, name_of, schedule_of};
 use crate::clock::now;
 use crate::error::ApiError;
 use crate::members::change;
+use crate::policies::current_view;
+use crate::quotas;
 use crate::route::Route;
 
 /// Every node has all secrets in memory, encrypted.
@@ -33,7 +35,7 @@ pub(crate) fn routes() -> Vec<Route> {
         )
         .json::<SecretInfo>()
         .error(400, "The name is not valid, or the body is empty")
-        .error(409, "The cluster has too many secrets"),
+        .error(409, "The cluster has too many secrets, or a quota has no room"),
         Route::post(
             Role::Deploy,
             paths::SECRET,
@@ -70,7 +72,15 @@ async fn set(
     if value.is_empty() {
         return Err(ApiError::malformed(format!("the value for {id} is empty")));
     }
-    let view = app.view().await?;
+    let mut view = app.view().await?;
+    let is_limited = quotas::limits_secrets(&view, &caller, &id.system);
+    if is_limited {
+        view = current_view(&app).await?;
+    }
+    let is_counted = is_limited && !exists(&view, &id);
+    if is_counted {
+        quotas::check_secrets(&view, &caller, &id.system, 1)?;
+    }
     if !exists(&view, &id) && view.objects.count::<Secret>() >= SECRETS_MAX {
         let text = format!("a cluster has at most {SECRETS_MAX} secrets: remove unused ones");
         return Err(ApiError::conflict(text));
@@ -81,7 +91,17 @@ async fn set(
         changed_at: now(),
         changed_by: caller.person.name.clone(),
     };
-    app.change(caller, "set secret", &name, Command::set(&name, &secret)).await?;
+    let command = Command::set(&name, &secret);
+    if is_counted {
+        // A caller that hangs up must not keep the secret out of the count.
+        let added = conduct_tasks::spawn_once(
+            "secret",
+            add_counted(App::clone(&app), caller, id.clone(), command),
+        );
+        added.await.map_err(ApiError::internal)??;
+    } else {
+        app.change(caller, "set secret", &name, command).await?;
+    }
     // A repeated request has no second effect, even if it has another value.
     let stored = app.view().await?.objects.get::<Secret>(&name);
     match stored.filter(|it| key.decrypt(&id, &it.encrypted).is_some_and(|it| it == value)) {
@@ -91,6 +111,24 @@ async fn set(
              the secret at the same time\nset it again with a new request"
         ))),
     }
+}
+
+/// Adds a secret, and takes it back if it is one too many. Of requests at the same time, through any
+/// nodes, the later one sees the earlier one.
+async fn add_counted(
+    app: App,
+    mut caller: Caller,
+    id: SecretId,
+    set: Command,
+) -> Result<(), ApiError> {
+    let name = id.to_string();
+    app.change(caller.clone(), "set secret", &name, set).await?;
+    let counted = quotas::check_secrets(&*current_view(&app).await?, &caller, &id.system, 0);
+    if counted.is_err() {
+        caller.author.request_id = crate::daemon::random_id();
+        app.change(caller, "take back secret", &name, Command::delete::<Secret>(&name)).await?;
+    }
+    counted
 }
 
 /// The caller could also run a bundle that prints the secret, so the answer gives away nothing more.
@@ -108,7 +146,12 @@ async fn compare(
         key.decrypt(&id, &secret.encrypted).is_some_and(|it| Digest::of(&it) == Digest::of(&value))
     };
     match view.objects.get::<Secret>(&name).filter(is_equal) {
-        Some(secret) => Ok(Json(describe(&view, &id, secret))),
+        Some(secret) => {
+            app.audit
+                .record_use(caller.author, format!("confirm the value of the secret {id}"))
+                .await;
+            Ok(Json(describe(&view, &id, secret)))
+        }
         None => Err(ApiError::new(
             StatusCode::CONFLICT,
             "other-value",

@@ -11,16 +11,16 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use conduct_api::{Frame, ServiceHost, quoted};
-use conduct_node::{BundleView, Endpoint, Status, View};
+use conduct_node::{AccessToken, BundleView, Endpoint, Status, View, covers};
 use conduct_routing::{Candidate, balance};
 use futures_util::future::{BoxFuture, FutureExt as _, Shared, join_all};
 use percent_encoding::percent_decode_str;
 use tokio::net::TcpStream;
 
-use crate::access::{ANYONE, Caller};
+use crate::access::{ANYONE, Caller, Role};
 use crate::app::{App, PerView};
-use crate::claims::{Name, Owners};
-use crate::daemon::random_id;
+use crate::claims::{Grant, Name, Owners};
+use crate::daemon::{Author, random_id};
 use crate::error::{ApiError, plain};
 use crate::events::query_values;
 use crate::external::{ExternalAddress, host_at};
@@ -174,7 +174,7 @@ pub(crate) async fn answer(
             Ok(redirect(&host, rest, &uri, app.settings.locator_max_age))
         }
         Lookup::List(version, service) => {
-            let hosts = locator.hosts(&view, &service).await;
+            let hosts = hosts_for(&app, &caller, &locator, &view, &service).await?;
             Ok(match version {
                 Version::One => {
                     let hosts: Vec<String> = hosts.iter().map(ServiceHost::authority).collect();
@@ -184,7 +184,7 @@ pub(crate) async fn answer(
             })
         }
         Lookup::OnHost(version, service, wanted) => {
-            let hosts = locator.hosts(&view, &service).await;
+            let hosts = hosts_for(&app, &caller, &locator, &view, &service).await?;
             let host = hosts.iter().find(|it| {
                 let mut names = [&it.ipv4_host, &it.ipv6_host, &it.host_name].into_iter();
                 names.any(|name| name.as_ref() == Some(&wanted))
@@ -212,6 +212,45 @@ pub(crate) async fn answer(
             })
         }
     }
+}
+
+/// The hosts of a service. The passwords of external ones are only for instances on this node, as the
+/// kernel proves it, and not for those of a team that was not given the service.
+async fn hosts_for(
+    app: &App,
+    caller: &Caller,
+    locator: &Locator,
+    view: &Arc<View>,
+    service: &str,
+) -> Result<Vec<ServiceHost>, ApiError> {
+    let mut hosts = locator.hosts(view, service).await;
+    if hosts.iter().all(|it| it.user_info.is_none()) {
+        return Ok(hosts);
+    }
+    // An instance can ask as soon as it has started.
+    let view = app.view().await?;
+    let tokens = view.objects.iter::<AccessToken>().map(|(_, it)| it);
+    // The token of a trigger only stands for the administrator who has set the trigger.
+    let teams = tokens.filter(|it| it.role == Role::Deploy && it.created_by != Author::TRIGGER);
+    let excluded = teams.map(|it| it.scopes).filter(|scopes| {
+        !scopes.iter().filter_map(|it| Grant::parse(it)).any(|it| it.has_service(service))
+    });
+    let excluded: Vec<String> = excluded.flatten().collect();
+    let entitled = view.bundles.values().filter(|bundle| {
+        bundle.descriptor.as_ref().is_some_and(|bundle| {
+            !excluded
+                .iter()
+                .any(|it| covers(it, bundle.system.name.as_str()) || covers(it, &bundle.name))
+        })
+    });
+    let here = entitled.flat_map(|it| &it.instances).filter(|(_, it)| it.node == view.node);
+    let here: Vec<_> = here.map(|(id, _)| *id).collect();
+    let (signals, connection) = (Arc::clone(&app.signals), caller.connection);
+    let sender = tokio::task::spawn_blocking(move || signals.sender(connection, &here)).await;
+    if sender.map_err(ApiError::internal)?.is_none() {
+        hosts.iter_mut().for_each(|it| (it.authorization, it.user_info) = (None, None));
+    }
+    Ok(hosts)
 }
 
 fn redirect(host: &ServiceHost, rest: &str, uri: &Uri, max_age: Duration) -> Response {

@@ -13,8 +13,9 @@ use conduct_model::{Digest, Span, Wall};
 use conduct_node::{AccessToken, Command};
 use tokio::task::spawn_blocking;
 
-use crate::access::{ANYONE, AccessRules, Caller, Connection, Person, Role, Transport};
+use crate::access::{ANYONE, AccessRules, Caller, Connection, Person, Role, Transport, is_pattern};
 use crate::app::App;
+use crate::claims::Grant;
 use crate::clock::now;
 use crate::daemon::{Author, random_id};
 use crate::error::ApiError;
@@ -112,11 +113,11 @@ async fn log_in(
             "a login needs an access token, and a random key of at least 16 bytes in the header Conduct-Console",
         ));
     };
+    app.audit.record_use(caller.author, "log in to the console".to_owned()).await;
     let name = caller.person.name.clone();
     let begun = spawn_blocking(move || app.sessions.begin(&name, token, key.as_bytes())).await;
     let cookie =
         set_cookie(connection, &headers, &begun.map_err(ApiError::internal)?, SESSION_LIFE);
-    tracing::info!(target: "audit", by = caller.person.name, from = caller.author.from, "logged in to the console");
     Ok((cookie, Json(LoginState { access: Some(describe(caller.person)) })).into_response())
 }
 
@@ -241,16 +242,15 @@ fn check(wanted: &TokenRequest) -> Result<(), ApiError> {
         );
         return Err(ApiError::malformed(text));
     }
-    if [Author::ROOT, Author::ANYONE].contains(&name.as_str()) {
+    if [Author::ROOT, Author::ANYONE, Author::WEBHOOK, Author::TRIGGER].contains(&name.as_str()) {
         let text = format!("{name} stands for callers without a token: choose another name");
         return Err(ApiError::malformed(text));
     }
-    let is_scope = |scope: &String| {
-        (1..=NAME_CHARS_MAX).contains(&scope.len())
-            && scope.chars().all(|c| is_valid(c) || c == '*')
-    };
+    let is_scope = |scope: &String| is_pattern(scope) || Grant::parse(scope).is_some();
     if scopes.len() > SCOPES_MAX || !scopes.iter().all(is_scope) {
-        let text = format!("a token has at most {SCOPES_MAX} scopes, each like shop or shop-*");
+        let text = format!(
+            "a token has at most {SCOPES_MAX} scopes, each like shop, shop-*, service:pay, host:shop.example.com, path:/api/shop, port:8080 or port:8000-8099"
+        );
         return Err(ApiError::malformed(text));
     }
     if *role == Role::Admin && !scopes.is_empty() {

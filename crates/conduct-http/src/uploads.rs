@@ -217,6 +217,13 @@ fn check_rights(
         };
         return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
     }
+    if !caller.sees_all()
+        && conf.components.values().any(|it| it.file_system_type == FileSystemType::Docker)
+    {
+        let text = "a component of type docker needs a token without a scope, because all projects share \
+                    the images, volumes and networks of the Docker engine\nload it as an image instead";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
+    }
     claims::check(view, caller, &descriptor(conf, &[]), query.take_over)
 }
 
@@ -424,6 +431,7 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         volumes: conf.volume_uses(),
         snapshots: conf.snapshot_policies(),
         can_overlap: conf.can_overlap(),
+        burst: crate::quotas::burst(conf),
         hostnames: conf.hostnames.iter().map(ToString::to_string).collect(),
         conf_digest: None,
         is_trusted: false,

@@ -16,13 +16,13 @@ use conduct_api::{
     SIGNATURE_HEADER, TIMESTAMP_HEADER, Timestamp, TriggerRequest, Webhook, paths, quoted,
 };
 use conduct_model::{Digest, RequestId, SecretId, Span, Wall};
-use conduct_node::{Command, Object, RunState, Schedule, Secret, View};
+use conduct_node::{Command, Object, RunState, Schedule, Secret, View, matches};
 use ring::hmac;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::access::{ANYONE, Caller, Role, hashed, matches};
+use crate::access::{ANYONE, Caller, Role, hashed};
 use crate::alert_log::AlertLog;
 use crate::app::App;
 use crate::clock::now;
@@ -369,7 +369,7 @@ async fn receive(
     {
         caller.author.request_id = hashed(&format!("{name} {delivery}"));
     }
-    "webhook".clone_into(&mut caller.author.by);
+    crate::daemon::Author::WEBHOOK.clone_into(&mut caller.author.by);
     let subject = format!("{name} {}", tag.as_deref().unwrap_or(&trigger.pattern.0));
     // There is room for one call. After two, the registry tells which version is the highest.
     let handled = view.objects.get::<TriggerStatus>(&name).and_then(|it| it.call);

@@ -1,8 +1,9 @@
 //! Listening sockets, and how many connections they have at a time.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use conduct_tasks::supervised;
@@ -59,8 +60,44 @@ pub struct Listener {
 pub enum WhenFull {
     /// They wait in the kernel's queue.
     Wait,
-    /// They get the HTTP status 503.
+    /// They get the HTTP status 503. So does an address that has more connections than are free: one
+    /// address gets half of all, and leaves the rest to others.
     Refuse,
+}
+
+/// The number of connections from each address.
+#[derive(Clone, Default)]
+struct Callers(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
+
+/// Counts as a connection of its address until it is dropped.
+struct Share(Callers, IpAddr);
+
+impl Callers {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<IpAddr, usize>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn admit(&self, caller: IpAddr, free: usize) -> Option<Share> {
+        // One machine can use all addresses of its IPv6 network.
+        let caller = match caller.to_canonical() {
+            IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
+            ip => ip,
+        };
+        let mut counts = self.lock();
+        (counts.get(&caller).copied().unwrap_or(0) <= free).then(|| {
+            *counts.entry(caller).or_default() += 1;
+            Share(self.clone(), caller)
+        })
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        let mut counts = self.0.lock();
+        if let Some(count @ 2..) = counts.remove(&self.1) {
+            counts.insert(self.1, count - 1);
+        }
+    }
 }
 
 impl Listener {
@@ -70,9 +107,10 @@ impl Listener {
         F: Future<Output = Result<(), ConnectionError>> + Send + 'static,
     {
         let refusals = Arc::new(Semaphore::new(REFUSALS_MAX));
+        let callers = Callers::default();
         let accept_all = || async {
             loop {
-                let (socket, caller, permit) = self.accept().await;
+                let (socket, caller, permit) = self.accept(&callers).await;
                 if let Err(error) = configure(&socket) {
                     tracing::debug!(%error, %caller, "connection ended before it was served");
                 } else if let Some(permit) = permit {
@@ -96,18 +134,24 @@ impl Listener {
     }
 
     /// The next connection, with a permit unless it is to be refused.
-    async fn accept(&self) -> (TcpStream, SocketAddr, Option<OwnedSemaphorePermit>) {
+    async fn accept(
+        &self,
+        callers: &Callers,
+    ) -> (TcpStream, SocketAddr, Option<(OwnedSemaphorePermit, Option<Share>)>) {
         let connections = Arc::clone(&self.connections);
         match self.when_full {
             WhenFull::Wait => {
                 let permit = connections.acquire_owned().await;
                 let permit = permit.expect("the semaphore of connections is never closed");
                 let (socket, caller) = accept(&self.socket).await;
-                (socket, caller, Some(permit))
+                (socket, caller, Some((permit, None)))
             }
             WhenFull::Refuse => {
                 let (socket, caller) = accept(&self.socket).await;
-                (socket, caller, connections.try_acquire_owned().ok())
+                let share = callers.admit(caller.ip(), connections.available_permits());
+                let permit =
+                    share.and_then(|it| Some((connections.try_acquire_owned().ok()?, Some(it))));
+                (socket, caller, permit)
             }
         }
     }

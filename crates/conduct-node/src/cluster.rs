@@ -110,6 +110,8 @@ pub struct Descriptor {
     /// The services of its project that it calls, by the version of their system. At a shutdown they
     /// stop after it.
     pub depends_on: Vec<String>,
+    /// What an instance may use beyond `needs`.
+    pub burst: Resources,
 }
 
 /// What happens to instances on a node without a quorum.
@@ -708,6 +710,7 @@ impl Descriptor {
             conf_digest: None,
             is_trusted: false,
             depends_on: Vec::new(),
+            burst: Resources::default(),
         }
     }
 

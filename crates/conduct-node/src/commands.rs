@@ -25,6 +25,7 @@ use crate::event::EventKind;
 use crate::messages::ConfirmationId;
 use crate::node::{Node, ReportIs};
 use crate::persistence::{Entry, RequestRecord};
+use crate::quorum_reads::Reader;
 use crate::shared::About;
 
 /// At most this many commands wait for their acknowledgement at a time.
@@ -112,9 +113,9 @@ impl Node {
                 let what = format!("{verb} {kind} {name}");
                 self.change(from, (what, None), |node| node.set_object(id, &kind, &name, value))
             }
-            Command::ReadQuorum => {
-                self.refuses_changes().or_else(|| self.reads.begin(&mut self.shared, from))
-            }
+            Command::ReadQuorum => self
+                .refuses_changes()
+                .or_else(|| self.reads.begin(&mut self.shared, Reader::Client(client, id))),
             Command::SignalStarted { instance } => {
                 Some(self.instances.handle_start_signal(shared, instance))
             }

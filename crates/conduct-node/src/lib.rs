@@ -25,6 +25,7 @@ mod messages;
 mod node;
 mod persistence;
 mod quorum_reads;
+mod quotas;
 mod records;
 mod recovery;
 pub mod runtime;
@@ -39,6 +40,7 @@ pub use cluster::{
     Secret, rollout_name,
 };
 pub use conduct_membership::Status;
+pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, covers, matches};
 pub use conduct_scheduler::{
     Autoscaled, Autoscaling, Cause, ComponentKind, CopyState, Decision, InstanceState, LoadQuery,
     LoadSample, Location, Move, Operation, OperationKind, RoleMatching, Rollout, RolloutAction,

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use conduct_membership::Delivery;
-use conduct_model::{NodeKey, RequestId, Span, Time};
+use conduct_model::{NodeKey, RequestId, Span, SystemName, Time};
+use conduct_scheduler::{SchedulerInput, Version};
 
 use crate::driver::{ClientHandle, Refusal, Reply};
 use crate::messages::Message;
@@ -19,10 +20,17 @@ const READS_MAX: usize = 1_024;
 #[derive(Debug, Default)]
 pub(crate) struct QuorumReads(BTreeMap<u64, Read>);
 
+/// Who waits for a read.
+#[derive(Debug)]
+pub(crate) enum Reader {
+    Client(ClientHandle, RequestId),
+    /// The owner of a system, for the claim to a quota in this decision.
+    Owner(SystemName, Version),
+}
+
 #[derive(Debug)]
 struct Read {
-    client: ClientHandle,
-    request: RequestId,
+    reader: Reader,
     answered: BTreeSet<NodeKey>,
     next_try: Time,
     deadline: Time,
@@ -30,16 +38,12 @@ struct Read {
 
 impl QuorumReads {
     /// Returns the reply, or `None` if it comes later.
-    pub(crate) fn begin(
-        &mut self,
-        shared: &mut Shared,
-        (client, request): (ClientHandle, RequestId),
-    ) -> Option<Reply> {
+    pub(crate) fn begin(&mut self, shared: &mut Shared, reader: Reader) -> Option<Reply> {
         if self.0.len() >= READS_MAX {
             return Some(Reply::Refused(Refusal::Busy { waiting: self.0.len() }));
         }
         let (now, answered) = (shared.now.time, BTreeSet::from([shared.me]));
-        let read = Read { client, request, answered, next_try: now, deadline: now + READ_SPAN_MAX };
+        let read = Read { reader, answered, next_try: now, deadline: now + READ_SPAN_MAX };
         self.0.insert(shared.random.bits(), read);
         None
     }
@@ -63,7 +67,14 @@ impl QuorumReads {
             if is_done || now >= read.deadline {
                 let reply =
                     if is_done { Reply::Done } else { Reply::Refused(Refusal::QuorumSilent) };
-                shared.reply(read.client, read.request, reply);
+                match &read.reader {
+                    Reader::Client(client, request) => shared.reply(*client, *request, reply),
+                    Reader::Owner(system, version) if is_done => {
+                        let (system, version) = (system.clone(), *version);
+                        shared.step_scheduler(SchedulerInput::QuorumRead { system, version });
+                    }
+                    Reader::Owner(..) => {}
+                }
                 return false;
             }
             if now >= read.next_try {

@@ -10,7 +10,8 @@ use conduct_membership::{Delivery, Input as MembershipInput, Status};
 use conduct_model::{BundleId, NodeKey, RateLimit, SecretId, SystemName, Wall};
 use conduct_scheduler::{
     Assignment, Autoscaling, Desired, DesiredState, NodeStatus, Participation, PromiseWrites,
-    RolloutCommand, RolloutRequest, Schedule, SchedulerEffect, SchedulerInput, VolumeRequest,
+    Quota, RolloutCommand, RolloutRequest, Schedule, SchedulerEffect, SchedulerInput,
+    VolumeRequest,
 };
 use conduct_state::{
     Applied, Change as Changed, Delta, Digest, Draft, OfBundle, OfNode, Rank, Record, RecordKey,
@@ -29,6 +30,7 @@ use crate::event::EventKind;
 use crate::messages::{Answer, ConfirmAnswer, ConfirmRequest, Message, Subject};
 use crate::node::{Node, OwnRecords, ReportIs};
 use crate::persistence::{AfterWrite, Entry};
+use crate::quorum_reads::Reader;
 use crate::shared::mix;
 use crate::sync::PART_BYTES;
 
@@ -244,6 +246,7 @@ impl Node {
         }
         self.shared.cluster = self.shared.cluster.emptied();
         self.update_scheduler_drains();
+        self.update_scheduler_quotas();
         self.revision += 1;
         self.own_records_changed();
         self.shared.publish(EventKind::StateBegunAnew);
@@ -355,6 +358,7 @@ impl Node {
                     self.shared.step_scheduler(SchedulerInput::Requests { system, requests });
                 }
             }
+            Change::Object { kind, .. } if *kind == *Quota::KIND => self.update_scheduler_quotas(),
             Change::Object { kind, .. } if *kind == *Recovery::KIND => {
                 self.update_scheduler_epoch_floor();
             }
@@ -511,6 +515,10 @@ impl Node {
                 shared.persistence.after_writes(AfterWrite::Scheduler(then));
             }
             SchedulerEffect::Propose { system, assignment } => self.propose(&system, &assignment),
+            SchedulerEffect::ReadQuorum { system, version } => {
+                // With too many reads under way, the owner asks again.
+                _ = self.reads.begin(shared, Reader::Owner(system, version));
+            }
             SchedulerEffect::Event(event) => shared.publish_decision(*event),
             SchedulerEffect::EndRollout { system, end } => self.end_rollout(&system, *end),
             SchedulerEffect::Refill => self.refill_scheduler(),
@@ -519,6 +527,7 @@ impl Node {
 
     /// This node is a voter now: its scheduler needs the reports of all nodes.
     pub(crate) fn refill_scheduler(&mut self) {
+        self.update_scheduler_quotas();
         let members = self.shared.membership.members();
         let members: Vec<_> = members.map(|it| (it.key, it.status())).collect();
         for (node, status) in members {
@@ -583,6 +592,7 @@ impl Node {
                 affinity: self.affinity(bundle),
                 request: request_number(scale.as_ref()),
                 secrets: secrets.fold(0, |all, version| mix(&[all, version.as_u128() as u64])),
+                burst: known.loaded.descriptor.burst,
             };
             Some((*bundle, desired))
         });
@@ -649,6 +659,7 @@ impl Node {
     /// Ends instances of this node without an assignment. A node that has not synced yet may lack
     /// assignments, and ends nothing.
     pub(crate) fn apply_assignment(&mut self, system: &SystemName) {
+        self.update_scheduler_reserved(system);
         let cluster = &self.shared.cluster;
         let rollout = cluster.assignments.get(system).and_then(|it| it.rollout.as_ref());
         self.watch.set_rollout(system, rollout);

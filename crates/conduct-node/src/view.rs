@@ -448,6 +448,8 @@ impl Node {
             }
             _ => None,
         });
+        let over_quota = assignment.and_then(|it| it.quota.as_ref()?.waiting.get(&bundle));
+        let error = error.or(over_quota.map(|(_, excess)| excess.to_string()));
         let loads = self.shared.state.loads(bundle).iter().filter_map(|record| {
             let load = self.shared.payload::<LoadedBundle>(record)?;
             Some((load.by, load.at))
@@ -509,10 +511,11 @@ impl Node {
         }
         // The new release of a rollout has no scale of its own yet.
         let rollout = assignment.rollout.as_ref().filter(|it| it.new == bundle && !it.has_ended());
-        if let (Some(_), Some(new), Some(assigned)) =
-            (rollout, desired.get_mut(&bundle), assignment.bundles.get(&bundle))
-        {
-            new.scale = new.scale.max(assigned.slots.len() as u32 + assigned.missing);
+        if let (Some(_), Some(new)) = (rollout, desired.get_mut(&bundle)) {
+            let assigned = assignment.bundles.get(&bundle);
+            let over_quota = assignment.quota.as_ref().and_then(|it| it.waiting.get(&bundle));
+            let wanted = assigned.map_or(0, |it| it.slots.len() as u32 + it.missing);
+            new.scale = new.scale.max(wanted + over_quota.map_or(0, |(missing, _)| *missing));
         }
         (desired, assignment)
     }

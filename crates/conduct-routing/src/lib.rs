@@ -15,5 +15,5 @@ pub use limits::Limiter;
 pub use router::{RouteMatch, Router};
 pub use table::{
     Clash, EndpointId, ExposedEndpoint, HttpRoute, Precedence, RequestPattern, RoutingTable, Share,
-    TcpRoute, shadows,
+    TcpRoute, fixed_beginning, shadows,
 };

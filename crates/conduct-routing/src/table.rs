@@ -298,11 +298,8 @@ impl Precedence {
     }
 }
 
-/// Whether `rule` may get requests that would go to `other` without it. A rule for all hosts and paths
-/// only asks for the requests that are left, so nothing shadows it.
+/// Whether `rule` may get requests that would go to `other` without it.
 pub fn shadows(rule: &HttpRule, other: &HttpRule) -> bool {
-    let takes_rest = other.host().is_none()
-        && matches!(other.matcher(), PathMatch::Prefix(path) if path.as_str() == "/");
     let hosts = rule.host().zip(other.host());
     let share_host = hosts.is_none_or(|(own, other)| other.matches(&own.to_string()));
     let share_method = rule.method().zip(other.method()).is_none_or(|(own, other)| own == other);
@@ -313,11 +310,11 @@ pub fn shadows(rule: &HttpRule, other: &HttpRule) -> bool {
     let share_path =
         includes(rule.matcher(), other.matcher()) || includes(other.matcher(), rule.matcher());
     let comes_first = Precedence::of(rule) < Precedence::of(other);
-    !takes_rest && share_host && share_method && share_path && comes_first
+    share_host && share_method && share_path && comes_first
 }
 
 /// A text that all matching paths begin with.
-fn fixed_beginning(matcher: &PathMatch) -> &str {
+pub fn fixed_beginning(matcher: &PathMatch) -> &str {
     let regex = match matcher {
         PathMatch::Exact(path) | PathMatch::Prefix(path) => return path.as_str(),
         PathMatch::Regex(regex) => regex.as_str(),

@@ -43,6 +43,7 @@ fn config(
         program: std::env::current_exe()?,
         host_ip: ip,
         ports: first_port..=first_port + 19,
+        daemon_ports: [9005].into(),
         network: conduct_runtime::NetworkMode::Own(conduct_runtime::Uplink::None),
         control: service(9005),
         status: service(9007),

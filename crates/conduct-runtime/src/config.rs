@@ -1,5 +1,6 @@
 //! Settings of the runtime: [`RuntimeConfig`], and the limits of instances, [`LimitPolicy`].
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -31,6 +32,8 @@ pub struct RuntimeConfig {
     pub host_ip: IpAddr,
     /// Ports that endpoints can get.
     pub ports: RangeInclusive<u16>,
+    /// No instance can bind these, at any address of the node.
+    pub daemon_ports: BTreeSet<u16>,
     pub network: NetworkMode,
     /// Control API of this node.
     pub control: Service,

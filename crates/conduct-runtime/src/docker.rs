@@ -4,7 +4,7 @@
 //! The component's process is `docker run`. It forwards signals and output, and ends with the
 //! container's exit code.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -91,6 +91,8 @@ pub(crate) struct DockerRun {
     pub(crate) environment: BTreeMap<String, String>,
     /// Whether options with access to the node are refused.
     pub(crate) is_isolated: bool,
+    /// The engine opens published ports itself, so the kernel does not guard these against it.
+    pub(crate) daemon_ports: BTreeSet<u16>,
     pub(crate) secrets: Option<PathBuf>,
 }
 
@@ -105,6 +107,8 @@ enum RunError {
          bundle to conduct.isolation.exempt"
     )]
     HostOption(String),
+    #[error("port {0} belongs to the daemon; publish another port")]
+    DaemonPort(u16),
     #[error("the variable {0} has several lines, which a docker component cannot get; use a file")]
     LineBreak(String),
     #[error("could not run docker")]
@@ -133,6 +137,9 @@ fn exec_docker(folder: &RunFolder, component: &str) -> Result<Infallible, RunErr
     {
         return Err(RunError::HostOption(option));
     }
+    if let Some(port) = run.daemon_ports.iter().find(|port| may_publish(options, **port)) {
+        return Err(RunError::DaemonPort(*port));
+    }
     // In the environment of `docker`, a variable such as LD_PRELOAD would act with the daemon's
     // rights. In its arguments, every user could read the values.
     let mut lines = String::new();
@@ -148,6 +155,30 @@ fn exec_docker(folder: &RunFolder, component: &str) -> Result<Infallible, RunErr
     // Docker opens the file again. With `--interactive`, the container must find no input.
     variables.seek(SeekFrom::End(0))?;
     Err(docker.arg(&run.image).args(command).stdin(variables).exec().into())
+}
+
+/// Whether options of `docker run` may open this port on the node, in any of their spellings.
+fn may_publish(options: &[String], port: u16) -> bool {
+    let has_port = |value: &str| {
+        // The last part is the port in the container, unless the value has named fields.
+        let is_short = !value.contains('=');
+        let of_node = if is_short { value.rsplit_once(':').unwrap_or_default().0 } else { value };
+        of_node.split([':', '=', ',', '/']).any(|part| {
+            let (first, last) = part.split_once('-').unwrap_or((part, part));
+            matches!((first.parse(), last.parse()), (Ok(first), Ok(last)) if (first..=last).contains(&port))
+        })
+    };
+    options.iter().enumerate().any(|(at, word)| {
+        let attached = match word.strip_prefix("--") {
+            Some(long) => long.strip_prefix("publish"),
+            None => word.strip_prefix('-').and_then(|it| Some(it.split_once('p')?.1)),
+        };
+        match attached {
+            Some("") => options.get(at + 1).is_some_and(|value| has_port(value)),
+            Some(value) => has_port(value.strip_prefix('=').unwrap_or(value)),
+            None => false,
+        }
+    })
 }
 
 impl DockerRun {
@@ -203,5 +234,24 @@ pub(crate) fn remove(docker: &PathBuf, container: &str) -> Result<(), RuntimeErr
             component: container.to_owned(),
             why: "docker rm took too long".to_owned(),
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_published_port_is_found_in_any_spelling() {
+        for (line, expected) in [
+            ("-p 9005:80", true),
+            ("-itp127.0.0.1:9005:80/udp", true),
+            ("--rm --publish=[::1]:9000-9010:9000-9010", true),
+            ("--publish published=9005,target=80", true),
+            ("-p 10000:9005 -p 9005 -e PORT=9005:1 --publish-all", false),
+        ] {
+            let options: Vec<_> = line.split(' ').map(str::to_owned).collect();
+            assert_eq!(may_publish(&options, 9005), expected, "{line}");
+        }
     }
 }

@@ -24,6 +24,10 @@ pub enum RuntimeError {
         "port {port} for endpoint {endpoint} is taken by another program; with network = own in bundle.conf, fixed ports never collide"
     )]
     PortTaken { port: u16, endpoint: String },
+    #[error(
+        "port {port} for endpoint {endpoint} belongs to the daemon; choose another port, or set network = own in bundle.conf"
+    )]
+    DaemonPort { port: u16, endpoint: String },
     #[error("could not open port {port} for endpoint {endpoint}")]
     PortClosed { port: u16, endpoint: String, source: io::Error },
     #[error("this node cannot run components of type {0}")]

@@ -40,6 +40,7 @@ use crate::isolation::{Access, IsolationSpec, USER_NAME};
 use crate::network::{
     INSTANCE_IP, NAME_FILES, NODE_IP, NetworkSpec, choose_uplink, is_private, write_name_files,
 };
+use crate::port_guard::guard_ports;
 use crate::processes::{INSTANCE_VARIABLE, signal_number};
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ProberSpec, ShimSpec, ShimStart};
 use crate::secrets::{
@@ -164,6 +165,9 @@ impl Launcher<'_> {
         environment.insert("PATH".to_owned(), format!("{}:{path}", folder.bin().display()));
         let is_isolated = prepared.is_isolated;
         let user = prepared.user(self.config)?;
+        if is_isolated && !has_own_network {
+            guard_ports(self.config, &groups.paths, ports)?;
+        }
         let isolation =
             is_isolated.then(|| self.isolation(folder, prepared, user, has_own_network));
         if let Some(isolation) = &isolation {
@@ -185,6 +189,7 @@ impl Launcher<'_> {
                     limits: self.config.limits.of(descriptor),
                     environment: prepared.variables(name),
                     is_isolated,
+                    daemon_ports: self.config.daemon_ports.clone(),
                     secrets: copy_secrets(folder, name.as_str(), Reader::Any)?,
                 };
                 write_json(&folder.container_plan(name.as_str()), &run)?;
@@ -396,6 +401,9 @@ impl Launcher<'_> {
                 _ if has_own_network => self.pool.allocate(),
                 // A Docker container has its own network, so it can bind any port.
                 (_, 0) | (FileSystemType::Docker, _) => self.pool.allocate(),
+                (_, port) if self.config.daemon_ports.contains(&port) => {
+                    Err(RuntimeError::DaemonPort { port, endpoint: name.to_string() })
+                }
                 // Endpoints of one instance may share a port: TCP and UDP, or the port of an image
                 // and an endpoint that an option adds for it.
                 (_, fixed) if ports.values().any(|it| (it.bind, it.host) == (fixed, fixed)) => {

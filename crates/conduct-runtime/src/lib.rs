@@ -28,6 +28,7 @@ mod launch;
 mod logs;
 mod network;
 mod pause;
+mod port_guard;
 mod processes;
 mod protocol;
 mod runtime;

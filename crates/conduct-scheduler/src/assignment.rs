@@ -14,6 +14,7 @@ use conduct_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::autoscaling::Autoscaled;
+use crate::quotas::{Excess, QuotaState};
 
 /// What one instance of a bundle needs and how it is treated. Fixed with the bundle.
 ///
@@ -72,6 +73,8 @@ pub struct Desired {
     pub request: u64,
     /// Differs whenever somebody sets one of its secrets: then failed starts are forgiven.
     pub secrets: u64,
+    /// What an instance may use beyond its reservation. Quotas count it.
+    pub burst: Resources,
 }
 
 /// The desired state of one system: an entry for each of its loaded bundles.
@@ -112,6 +115,8 @@ pub struct Assignment {
     pub rollout: Option<Rollout>,
     /// By the name of the schedule.
     pub schedules: BTreeMap<String, Runs>,
+    /// `None` unless a quota limits the system.
+    pub quota: Option<QuotaState>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -258,6 +263,7 @@ pub enum VolumeFailure {
     Cancelled,
     /// This volume has a copy that may be newer than the present one.
     UnknownCopy(VolumeName),
+    Quota(Excess),
 }
 
 /// What is decided for one bundle, and what went wrong with it lately.
@@ -750,6 +756,7 @@ impl Assignment {
             volumes: BTreeMap::new(),
             rollout: None,
             schedules: BTreeMap::new(),
+            quota: None,
         }
     }
 
@@ -770,12 +777,13 @@ impl Assignment {
         self.schedules.values().flat_map(Runs::active)
     }
 
-    /// Whether it has slots, volumes, or a rollout or run that has not ended. Then it needs an owner, and
-    /// must not be removed.
+    /// Whether it has slots, volumes, a share of a quota, or a rollout or run that has not ended. Then it
+    /// needs an owner, and must not be removed.
     pub fn is_in_use(&self) -> bool {
         self.rollout.as_ref().is_some_and(|it| !it.has_ended())
             || !self.volumes.is_empty()
             || self.active_runs().next().is_some()
+            || self.quota.as_ref().is_some_and(|it| *it != QuotaState::default())
             || self.bundles.values().any(|bundle| !bundle.slots.is_empty())
     }
 
@@ -786,6 +794,7 @@ impl Assignment {
         bundles
             .map(|bundle| BundleAssignment::OVERHEAD_SLOTS + bundle.slots.len())
             .chain(runs)
+            .chain(self.quota.as_ref().map(QuotaState::slots_taken))
             .sum()
     }
 

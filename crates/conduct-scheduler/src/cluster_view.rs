@@ -15,6 +15,7 @@ use crate::assignment::{
     ComponentKinds, Location, Requirements, Termination, Version, WHY_BYTES_MAX, hash_of_node,
     shortened,
 };
+use crate::quotas::Ledger;
 
 /// An instance, as its node reports it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -451,6 +452,7 @@ pub struct ClusterView {
     flapping: BTreeSet<(Time, NodeKey)>,
     /// Nodes that an operator drains. Their own reports say so only later.
     pub(crate) drain_requests: BTreeSet<NodeKey>,
+    pub(crate) ledger: Ledger,
     changes: u64,
     new_offers: u64,
 }
@@ -507,6 +509,7 @@ impl ClusterView {
             nodes: BTreeMap::new(),
             flapping: BTreeSet::new(),
             drain_requests: BTreeSet::new(),
+            ledger: Ledger { quotas: BTreeMap::new(), reserved: BTreeMap::new() },
             changes: 0,
             new_offers: 0,
         }
@@ -521,6 +524,10 @@ impl ClusterView {
     /// start again what failed, unlike room that comes and goes with the failing itself.
     pub(crate) const fn new_offers(&self) -> u64 {
         self.new_offers
+    }
+
+    pub const fn ledger(&self) -> &Ledger {
+        &self.ledger
     }
 
     pub(crate) const fn role_matching(&self) -> RoleMatching {

@@ -18,6 +18,7 @@ use crate::cluster_view::{
     VolumeWait,
 };
 use crate::placement::{NewInstance, place_volumes, rejections, stays};
+use crate::quotas::Excess;
 use crate::volume_access;
 use crate::volumes::VolumeDecision;
 
@@ -73,6 +74,7 @@ pub enum Decision {
     Autoscaled(Autoscaled),
     // A run of the schedule with this name began, or an attempt has ended.
     Run(String, Box<Run>),
+    WaitsForQuota(Excess),
 }
 
 impl Decision {
@@ -95,6 +97,7 @@ impl Decision {
             Decision::Volume(_, VolumeDecision::Failed(_)) => "volumeFailed",
             Decision::Volume(..) => "volumeChanged",
             Decision::WaitsForVolume(_) => "waitsForVolume",
+            Decision::WaitsForQuota(_) => "waitsForQuota",
             Decision::Rollout(rollout) => match &rollout.stage {
                 Stage::RollingBack(_) => "rolloutFailed",
                 Stage::Ended(RolloutResult::Succeeded) => "rolloutSucceeded",
@@ -153,6 +156,7 @@ impl Decision {
             Decision::Surplus => "is not assigned to this node and stops".to_owned(),
             Decision::Volume(volume, decision) => decision.sentence(volume, name),
             Decision::WaitsForVolume(wait) => wait.sentence(name),
+            Decision::WaitsForQuota(excess) => excess.to_string(),
             Decision::Rollout(it) => format!("rollout of {}: {}", it.service, it.sentence(name)),
             Decision::Autoscaled(it) => it.to_string(),
             Decision::Run(schedule, run) => format!("run {} of {schedule} {run}", run.number),
@@ -322,6 +326,7 @@ impl VolumeFailure {
             }
             VolumeFailure::NodeDown(node) => format!("{} is down", name(*node)),
             VolumeFailure::Node(node, why) => format!("{}: {why}", name(*node)),
+            VolumeFailure::Quota(excess) => excess.to_string(),
             VolumeFailure::Cancelled => "the operation was cancelled".to_owned(),
         };
         format!("the volume {volume} is unchanged: {why}")
@@ -493,7 +498,7 @@ fn write_roles(f: &mut fmt::Formatter<'_>, needed: &Roles, rule: RoleMatching) -
 }
 
 /// Thousandths of a processor, without needless zeros: `0.5 CPUs`.
-struct Cpus(u64);
+pub(crate) struct Cpus(pub(crate) u64);
 
 impl fmt::Display for Cpus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -506,7 +511,7 @@ impl fmt::Display for Cpus {
 }
 
 /// In the unit that people would choose, rounded down: `300 MiB`, `1.5 GiB`.
-struct Bytes(u64);
+pub(crate) struct Bytes(pub(crate) u64);
 
 impl fmt::Display for Bytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -597,6 +602,10 @@ pub enum Wait {
         missing: u32,
         wait: VolumeWait,
     },
+    Quota {
+        missing: u32,
+        excess: Excess,
+    },
 }
 
 /// Explains why fewer instances of a bundle run than desired. Any node can: it takes what every
@@ -642,6 +651,10 @@ pub fn why(
         }
     }
     let missing = desired.scale.saturating_sub(why.running + why.waits.len() as u32);
+    let over_quota = assignment.quota.as_ref().and_then(|it| it.waiting.get(&bundle));
+    let over_quota =
+        over_quota.filter(|_| missing > 0).map(|(count, it)| (missing.min(*count), it));
+    let missing = missing - over_quota.map_or(0, |(count, _)| count);
     let others = assignment.instances().map(|(id, it)| (id.bundle, it.is_stopping()));
     let volume_wait =
         volume_wait.or_else(|| volume_access::other_writer(desired_state, requirements, others));
@@ -671,6 +684,7 @@ pub fn why(
             };
         }
     }
+    why.waits.extend(over_quota.map(|(missing, it)| Wait::Quota { missing, excess: it.clone() }));
     why
 }
 
@@ -738,10 +752,10 @@ impl Why {
         self.running >= self.desired
     }
 
-    /// How many instances no node can take.
+    /// How many instances neither a node nor a quota has room for.
     pub fn unplaceable(&self) -> u32 {
         let waits = self.waits.iter().map(|wait| match wait {
-            Wait::NoNode { missing } => *missing,
+            Wait::NoNode { missing } | Wait::Quota { missing, .. } => *missing,
             Wait::Volume { missing, wait } if wait.problem.lasts() => *missing,
             _ => 0,
         });
@@ -782,6 +796,7 @@ impl Wait {
             Wait::NoNode { .. } => "no node can take another".to_owned(),
             Wait::Unplaced { .. } => "not placed yet".to_owned(),
             Wait::Volume { wait, .. } => wait.sentence(name),
+            Wait::Quota { excess, .. } => excess.to_string(),
         }
     }
 }

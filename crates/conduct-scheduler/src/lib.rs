@@ -7,8 +7,8 @@
 //! owner compares what users want with what it decided before and what nodes report, and changes the
 //! *assignment* of the system (`reconcile`): which instances are missing or too many and which nodes
 //! get them (`placement`), where volumes are (`volumes`), which release runs (`rollouts`), which scale
-//! the load needs (`autoscaling`), which jobs are due (`schedules`), and one start at a time. Every
-//! change is on the disks of a quorum before a node is ordered anything. The node has the last word: it
+//! the load needs (`autoscaling`), which jobs are due (`schedules`), what quotas leave room for
+//! (`quotas`), and one start at a time. Every change is on the disks of a quorum before a node is ordered anything. The node has the last word: it
 //! takes no instance for which it has no room, and obeys no owner that was replaced (`conduct-node`,
 //! `local_instances`).
 //!
@@ -26,6 +26,7 @@ mod cluster_view;
 mod explain;
 mod ownership;
 mod placement;
+mod quotas;
 mod reconcile;
 mod rollouts;
 mod scheduler;
@@ -50,6 +51,7 @@ pub use ownership::{
     Participation, Promise, PromiseWrites, PromisesStored, SchedulerMessage, StoredPromises,
 };
 pub use placement::{Move, Moves, NewInstance, place, rebalance, shortage};
+pub use quotas::{Amounts, Excess, Ledger, Measure, Quota, QuotaState, covers, matches, reserved};
 pub use reconcile::Requests;
 pub use rollouts::{RolloutAction, RolloutCommand, RolloutEnd, RolloutRequest, RolloutRequests};
 pub use scheduler::{Scheduler, SchedulerEffect, SchedulerInput};

@@ -514,7 +514,7 @@ impl SlotRoom {
 /// The slots of one bundle, sorted by what is in them.
 struct Tally {
     bundle: BundleId,
-    /// The scale, less what has completed.
+    /// The scale, less what has completed, and at most the share of a quota.
     wanted: usize,
     counted: Vec<(SlotId, Assigned)>,
     moving: Vec<(SlotId, Assigned)>,
@@ -565,6 +565,9 @@ impl Tally {
                 Content::Assigned(it) if it.moving => tally.moving.push((id, *it)),
                 Content::Assigned(it) => tally.counted.push((id, *it)),
             }
+        }
+        if let Some(quota) = &assignment.quota {
+            tally.wanted = tally.wanted.min(quota.granted.instances_of(&bundle) as usize);
         }
         tally
     }

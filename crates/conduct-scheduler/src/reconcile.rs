@@ -25,6 +25,7 @@ use crate::cluster_view::{
 };
 use crate::explain::{Decision, DecisionEvent};
 use crate::placement::{Holds, Moves, Plan, Shortage, Situation, plan};
+use crate::quotas::{QuotaOwner, QuotaState};
 use crate::rollouts::{RolloutEnd, RolloutOwner, RolloutRequests, is_ready, restart_stops};
 use crate::schedules::Schedules;
 use crate::volume_access::epochs;
@@ -129,6 +130,7 @@ pub(crate) struct Reconciler {
     autoscalers: BTreeMap<BundleId, Autoscaler>,
     schedules: Schedules,
     moves: Moves,
+    quotas: QuotaOwner,
     /// As they were published.
     volume_waits: BTreeMap<BundleId, VolumeWait>,
     /// Whether another plan could differ from the last one.
@@ -150,6 +152,8 @@ pub(crate) struct Decisions {
     pub(crate) orders: BTreeMap<NodeKey, Vec<Order>>,
     pub(crate) volume_orders: Vec<(NodeKey, Version, VolumeOrder)>,
     pub(crate) rollout_ends: Vec<RolloutEnd>,
+    /// A quorum has to be read for the claim in this decision.
+    pub(crate) quorum_read: Option<Version>,
     /// A node obeys an owner of this later epoch.
     pub(crate) later_epoch: Option<Epoch>,
     /// A node obeyed this epoch before this owner had it: it was forgotten and used again.
@@ -211,6 +215,7 @@ impl Reconciler {
         let seed = salt ^ mix(epoch.number) ^ hash_of_node(&epoch.owner);
         let mut reconciler = Reconciler {
             volumes: VolumeOwner::new(system.clone(), seed),
+            quotas: QuotaOwner::new(system.clone(), seed),
             last_volume_decision: 0,
             rollouts: RolloutOwner::default(),
             last_rollout_decision: 0,
@@ -258,6 +263,7 @@ impl Reconciler {
         self.autoscale(cluster);
         self.advance_runs();
         self.derive_scales(cluster);
+        self.share_quotas(cluster);
         self.change_volumes(cluster, &[]);
         self.retry_on_repaired_volumes(cluster);
         self.retry_crash_loop(cluster);
@@ -373,6 +379,11 @@ impl Reconciler {
         }
     }
 
+    /// A quorum was read after this decision had been confirmed.
+    pub(crate) fn handle_quorum_read(&mut self, version: Version) {
+        self.quotas.handle_read(version);
+    }
+
     /// The voters changed: the new ones have to confirm what the old ones did.
     pub(crate) const fn propose_again(&mut self) {
         self.has_changed = true;
@@ -380,7 +391,10 @@ impl Reconciler {
 
     /// Whether something is unplaced or crashing that a change of the cluster may help.
     pub(crate) fn waits_for_change(&self) -> bool {
-        self.last_shortage.is_some() || !self.crash_looping().is_empty()
+        self.last_shortage.is_some()
+            || !self.crash_looping().is_empty()
+            || !self.volumes.over_quota.is_empty()
+            || self.assignment.quota.as_ref().is_some_and(|it| !it.waiting.is_empty())
     }
 
     /// Whether a decision of this owner's epoch is none of its own.
@@ -996,6 +1010,29 @@ impl Reconciler {
         self.desired = desired;
     }
 
+    /// Takes a step of [`crate::quotas`].
+    fn share_quotas(&mut self, cluster: &ClusterView) {
+        let before = self.assignment.quota.clone();
+        let wanted = (&self.desired, self.volumes.requested_sizes(&self.desired, &self.assignment));
+        let time = (self.now, self.next_version);
+        self.volumes.over_quota =
+            self.quotas.step(time, &cluster.ledger, wanted, &mut self.assignment);
+        if self.assignment.quota == before {
+            return;
+        }
+        (self.has_changed, self.replan) = (true, true);
+        let waiting = |state: Option<QuotaState>| state.map(|it| it.waiting).unwrap_or_default();
+        let (before, now) = (waiting(before), waiting(self.assignment.quota.clone()));
+        for bundle in before.keys().filter(|it| !now.contains_key(it)) {
+            if !self.missing.contains_key(bundle) && !self.volume_waits.contains_key(bundle) {
+                self.publish_about_bundle(*bundle, Decision::AllPlaced);
+            }
+        }
+        for (bundle, (_, excess)) in now.into_iter().filter(|(it, _)| !before.contains_key(it)) {
+            self.publish_about_bundle(bundle, Decision::WaitsForQuota(excess));
+        }
+    }
+
     fn set_rollout(&mut self, rollout: Rollout) {
         let before = self.assignment.rollout.replace(rollout.clone());
         if before.as_ref() == Some(&rollout) {
@@ -1449,6 +1486,7 @@ impl Reconciler {
         let Some(confirmed) = self.confirmed else {
             return;
         };
+        self.decisions.quorum_read = self.quotas.next_read(self.now, confirmed);
         if self.last_volume_decision <= confirmed.sequence {
             let orders = self.volumes.orders(self.now, cluster, (&self.desired, &self.assignment));
             let orders = orders.into_iter().map(|(node, order)| (node, confirmed, order));
@@ -1562,6 +1600,7 @@ impl Reconciler {
         due.extend(self.ends_asked_at.map(|at| at + REPEAT_SPAN).filter(later));
         due.extend(self.preemptions(cluster).into_iter().map(|(_, at)| at).filter(later));
         due.extend(self.volumes.next_due().filter(later));
+        due.extend(self.quotas.next_due().filter(later));
         due.extend(self.autoscalers.values().map(Autoscaler::due));
         due.extend(self.rejections.values().flatten().map(|(.., until)| *until).filter(later));
         // From then on instances start although the address of a running one is not known.

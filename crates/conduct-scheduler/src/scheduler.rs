@@ -17,6 +17,7 @@ use crate::ownership::{
     ElectionEffect, Elections, Participation, PromiseWrites, PromisesStored, SchedulerMessage,
     StoredPromises,
 };
+use crate::quotas::{Amounts, Ledger};
 use crate::reconcile::{Decisions, Reconciler, Requests};
 use crate::rollouts::RolloutEnd;
 use crate::volumes::reservation;
@@ -56,6 +57,12 @@ pub enum SchedulerInput {
     Barred { system: SystemName, barred: bool },
     /// All nodes that an operator drains.
     Drains(BTreeSet<NodeKey>),
+    /// All quotas, whenever one changes. As for `Node`.
+    Quotas(Ledger),
+    /// What a system under a quota has now; `None` if it has no assignment. As for `Node`.
+    Reserved { system: SystemName, amounts: Option<Amounts> },
+    /// The node has read a quorum after [`SchedulerEffect::ReadQuorum`], and passed on what it got.
+    QuorumRead { system: SystemName, version: Version },
     /// After a recovery: owners need an epoch above this number, which the lost voters do not reach.
     EpochFloor(u64),
     Message {
@@ -85,6 +92,11 @@ pub enum SchedulerEffect {
     Propose {
         system: SystemName,
         assignment: Arc<Assignment>,
+    },
+    /// Get the records of a quorum, then [`SchedulerInput::QuorumRead`]. May come again.
+    ReadQuorum {
+        system: SystemName,
+        version: Version,
     },
     Event(Box<DecisionEvent>),
     /// Write these records. May come again until the request has a result.
@@ -239,6 +251,13 @@ impl Scheduler {
                 self.cluster.set_drain_requests(nodes);
                 return self.offer_room();
             }
+            SchedulerInput::Quotas(ledger) => return self.handle_quotas(ledger),
+            SchedulerInput::Reserved { system, amounts } => {
+                return self.handle_reserved(system, amounts);
+            }
+            SchedulerInput::QuorumRead { system, version } => {
+                return self.reconcile(&system, |owner, _| owner.handle_quorum_read(version));
+            }
             SchedulerInput::EpochFloor(floor) => self.elections.set_floor(now, floor),
             SchedulerInput::Barred { system, barred } => {
                 match barred {
@@ -297,6 +316,25 @@ impl Scheduler {
                 }
             }
             _ => {}
+        }
+    }
+
+    fn handle_quotas(&mut self, ledger: Ledger) {
+        if self.cluster.ledger != ledger {
+            self.cluster.ledger = ledger;
+            for system in self.owned.keys().cloned().collect::<Vec<_>>() {
+                self.reconcile(&system, |_, _| ());
+            }
+        }
+    }
+
+    fn handle_reserved(&mut self, system: SystemName, amounts: Option<Amounts>) {
+        let before = match amounts {
+            Some(amounts) => self.cluster.ledger.reserved.insert(system, amounts),
+            None => self.cluster.ledger.reserved.remove(&system),
+        };
+        if before != amounts {
+            self.offer_room();
         }
     }
 
@@ -504,6 +542,7 @@ impl Scheduler {
             orders,
             volume_orders,
             rollout_ends,
+            quorum_read,
             later_epoch,
             epoch_reused,
         } = decisions;
@@ -515,6 +554,9 @@ impl Scheduler {
                 assignment: Arc::clone(&assignment),
             });
             self.handle_assignment(system, Some(assignment));
+        }
+        if let Some(version) = quorum_read {
+            self.effects.push(SchedulerEffect::ReadQuorum { system: system.clone(), version });
         }
         for end in rollout_ends {
             self.effects

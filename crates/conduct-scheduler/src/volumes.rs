@@ -23,6 +23,7 @@ use crate::assignment::{
 };
 use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeOrder};
 use crate::placement::place_volumes;
+use crate::quotas::Excess;
 use crate::volume_access::{declared_size, uncreated, unknown_copy, users};
 
 /// What an operator asks for. The owner handles each request at most once.
@@ -86,6 +87,8 @@ fn group(desired: &DesiredState, name: &VolumeName) -> BTreeSet<VolumeName> {
 pub(crate) struct VolumeOwner {
     system: SystemName,
     pub(crate) requests: VolumeRequests,
+    /// The volumes that a quota has no room for.
+    pub(crate) over_quota: BTreeMap<VolumeName, Excess>,
     /// The source of nonces and revisions.
     random: u64,
     /// Sizes to which this owner has tried to grow volumes.
@@ -146,6 +149,9 @@ impl VolumeStep<'_> {
     fn create_for(&mut self, bundle: BundleId, node: NodeKey) {
         let requirements = &self.desired[&bundle].requirements;
         let sizes = uncreated(self.desired, self.assignment, requirements);
+        if !sizes.iter().all(|(name, size)| self.assignment.has_share_for(name, *size)) {
+            return;
+        }
         let target = self.begin(&OperationKind::Create, node, sizes);
         self.cluster.reserve(node, (reservation(target), bundle), requirements.resources);
     }
@@ -158,10 +164,19 @@ impl VolumeStep<'_> {
             if !is_known && self.assignment.volumes.len() >= Assignment::VOLUMES_MAX {
                 continue;
             }
+            let size = requested_size(self.desired, self.assignment, &name, &request.action);
+            let excess = match self.owner.over_quota.get(&name) {
+                _ if size.is_none() || self.assignment.has_share_for(&name, size) => None,
+                Some(excess) => Some(VolumeFailure::Quota(excess.clone())),
+                // The owner is claiming the share.
+                None => continue,
+            };
             let revision = self.owner.draw();
             let volume = self.volume(&name);
             (volume.revision, volume.request, volume.failure) = (revision, Some(id), None);
-            if let Err(failure) = self.handle_request(&name, request.action) {
+            if let Some(failure) =
+                excess.or_else(|| self.handle_request(&name, request.action).err())
+            {
                 self.fail(&name, failure);
             }
         }
@@ -289,6 +304,7 @@ impl VolumeStep<'_> {
                 && let (Some(present), Some(size)) = (volume.present, *size_bytes)
                 && volume.operation.is_none()
                 && volume.size_bytes < Some(size)
+                && self.assignment.has_share_for(name, Some(size))
                 && self.cluster.has_complete(present, &self.owner.system, name)
                 && unknown_copy(self.cluster, (&self.owner.system, name), Some(volume)).is_none()
                 && self.owner.tried_sizes.insert((name.clone(), size))
@@ -488,6 +504,27 @@ impl VolumeStep<'_> {
     }
 }
 
+/// The size that a request gives its volume, with 0 for none. `None` if it makes no new copy.
+fn requested_size(
+    desired: &DesiredState,
+    assignment: &Assignment,
+    name: &VolumeName,
+    action: &VolumeAction,
+) -> Option<u64> {
+    let present = assignment.volumes.get(name).and_then(|it| it.size_bytes);
+    let size = match *action {
+        VolumeAction::Move { size_bytes, .. } => return size_bytes,
+        VolumeAction::Create { size_bytes, .. } => size_bytes,
+        VolumeAction::Restore { size_bytes, .. } => size_bytes.or(present),
+        VolumeAction::UseCopy(_) => present,
+        VolumeAction::DeleteCopy(_)
+        | VolumeAction::Remove
+        | VolumeAction::Cancel
+        | VolumeAction::AwaitRestore => return None,
+    };
+    Some(size.or(declared_size(desired, name)).unwrap_or(0))
+}
+
 /// The instances that may write to a volume.
 fn instances_using<'a>(
     desired: &'a DesiredState,
@@ -510,8 +547,30 @@ impl VolumeOwner {
     /// No other owner may have the same `seed`.
     pub(crate) fn new(system: SystemName, seed: u64) -> VolumeOwner {
         let (requests, tried_sizes) = (VolumeRequests::new(), BTreeSet::new());
-        let observed = BTreeMap::new();
-        VolumeOwner { system, requests, random: seed, tried_sizes, observed, sent: None }
+        let (observed, over_quota) = (BTreeMap::new(), BTreeMap::new());
+        VolumeOwner {
+            system,
+            requests,
+            over_quota,
+            random: seed,
+            tried_sizes,
+            observed,
+            sent: None,
+        }
+    }
+
+    /// The sizes that the open requests ask for.
+    pub(crate) fn requested_sizes(
+        &self,
+        desired: &DesiredState,
+        assignment: &Assignment,
+    ) -> BTreeMap<VolumeName, u64> {
+        let revision = |name| assignment.volumes.get(name).map(|it| it.revision);
+        let open = self.requests.iter().filter(|(name, it)| it.1.based_on == revision(*name));
+        let sizes = open.filter_map(|(name, (_, it))| {
+            Some((name.clone(), requested_size(desired, assignment, name, &it.action)?))
+        });
+        sizes.collect()
     }
 
     /// The volumes that have got room or another copy since the last call.

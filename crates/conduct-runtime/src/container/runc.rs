@@ -387,6 +387,7 @@ pub fn detect_component_support(runc: &Path, docker: &Path) -> ComponentSupport 
         }
         Err(why) => support.warnings.push(format!("cannot run components of type docker: {why}")),
     }
+    support.warnings.extend(crate::port_guard::unguarded_ports());
     support
 }
 

@@ -157,6 +157,7 @@ pub(crate) fn config(folder: &Folder, setup: &Setup, first_port: u16) -> Runtime
         program: program("helper"),
         host_ip: ip,
         ports: first_port..=first_port + 19,
+        daemon_ports: [9005].into(),
         network: conduct_runtime::NetworkMode::Own(conduct_runtime::Uplink::None),
         control: Service { ip, port: 9005 },
         status: Service { ip, port: setup.status_port },

@@ -57,6 +57,7 @@ impl Bundle {
             affinity: None,
             request: 1,
             secrets: 0,
+            burst: Resources::default(),
         }
     }
 }

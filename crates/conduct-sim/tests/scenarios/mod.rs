@@ -10,6 +10,7 @@ mod packets;
 mod partitions;
 mod pauses;
 pub(crate) mod policies;
+mod quotas;
 mod recovery;
 mod rollouts;
 mod shutdowns;
