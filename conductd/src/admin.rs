@@ -189,6 +189,13 @@ async fn carry_out(
         audit.change(author.clone(), change, None, command)
     };
     match request {
+        AdminRequest::Drain if view.is_agent(own) => {
+            let change = format!("drain {} {}", host_of(&view, own), own.short());
+            match audit.drain_agent(author.clone(), change).await? {
+                Ok(()) => Ok(wait_until_drained(node, write).await?),
+                Err(why) => Ok(Answer::Refused(why)),
+            }
+        }
         AdminRequest::Drain => {
             let answer =
                 answer_to(&command("drain", Command::Drain { node: own, is_forced: false }).await?);

@@ -16,7 +16,7 @@ use conduct_http::{
     random_id,
 };
 use conduct_model::{AccessRole, BundleId, NodeKey, RequestId, Voters};
-use conduct_net::Net;
+use conduct_net::{Net, Sender};
 use conduct_node::{AccessToken, Command, Duty, Reply, Status, View};
 use conduct_tasks::{spawn_once, supervise};
 use futures_util::future::BoxFuture;
@@ -467,30 +467,33 @@ impl Audit {
 
     // Requests of other nodes.
 
-    pub(crate) async fn store_for(&self, peer: NodeKey, chunk: Chunk) -> anyhow::Result<u64> {
-        anyhow::ensure!(chunk.file.writer == peer, "a node may send only its own entries");
+    pub(crate) async fn store_for(&self, peer: Sender, chunk: Chunk) -> anyhow::Result<u64> {
+        anyhow::ensure!(chunk.file.writer == peer.key, "a node may send only its own entries");
+        if !peer.is_core {
+            let listing = self.on_disk(|files| files.list()).await?;
+            let has_room = crate::audit_files::has_room_for_agent(&listing, chunk.file);
+            anyhow::ensure!(has_room, "the entries of this agent fill its share of the audit log");
+        }
         self.on_disk(move |files| files.store_chunk(&chunk)).await
     }
 
-    pub(crate) async fn list_for(&self, peer: NodeKey) -> anyhow::Result<Listing> {
-        self.check_core(peer)?;
+    pub(crate) async fn list_for_peer(&self) -> anyhow::Result<Listing> {
         self.on_disk(|files| files.list()).await
     }
 
-    pub(crate) async fn read_for(
-        &self,
-        peer: NodeKey,
-        file: FileName,
-        offset: u64,
-    ) -> anyhow::Result<Chunk> {
-        self.check_core(peer)?;
+    pub(crate) async fn read_for_peer(&self, file: FileName, offset: u64) -> anyhow::Result<Chunk> {
         self.on_disk(move |files| files.read_chunk(file, offset)).await
     }
 
-    fn check_core(&self, peer: NodeKey) -> anyhow::Result<()> {
-        let duty = self.view().members.get(&peer).and_then(|member| member.duty);
-        anyhow::ensure!(duty.is_some_and(Duty::is_core), "the sender is not known as a core node");
-        Ok(())
+    /// Records the drain of this agent, and asks a core node for it.
+    pub(crate) async fn drain_agent(
+        &self,
+        author: Author,
+        change: String,
+    ) -> Result<Result<(), String>, ChangeError> {
+        self.record(author, format!("ask to {change}")).await?;
+        let net = self.0.net.get().expect("it is set before anybody asks");
+        Ok(peers::ask_core_nodes(net, &self.view(), &PeerRequest::Drain).await)
     }
 }
 

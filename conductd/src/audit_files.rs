@@ -143,6 +143,14 @@ pub(crate) struct Tail {
 
 pub(crate) type Listing = BTreeMap<FileName, Tail>;
 
+/// Whether the files of an agent may grow. Beyond its share they would push out those of other nodes.
+pub(crate) fn has_room_for_agent(listing: &Listing, file: FileName) -> bool {
+    const SHARES: u64 = 8;
+    let own = listing.iter().filter(|(it, _)| (it.writer, it.kind) == (file.writer, file.kind));
+    let bytes: u64 = own.map(|(_, tail)| tail.bytes.max(FILE_COST_BYTES_MIN)).sum();
+    bytes < file.kind.bytes_max() / SHARES
+}
+
 /// Where a line is.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Position {

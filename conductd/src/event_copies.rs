@@ -7,7 +7,7 @@ use std::time::Duration;
 use conduct_http::{EventStore, NodeHandle, StoredEvent, is_reported_by_all};
 use conduct_model::NodeKey;
 use conduct_net::Net;
-use conduct_node::{Duty, Status, View};
+use conduct_node::View;
 use conduct_tasks::supervise;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -44,11 +44,7 @@ pub(crate) async fn run(store: Arc<EventStore>, node: NodeHandle, net: Net) {
 }
 
 fn recipients(view: &View) -> Vec<NodeKey> {
-    let cores = view.members.iter().filter(|(key, it)| {
-        **key != view.node && it.status == Status::Alive && it.duty.is_some_and(Duty::is_core)
-    });
-    let mut cores: Vec<NodeKey> = cores.map(|(key, _)| *key).collect();
-    cores.sort_by_key(|it| !view.voters.contains(it));
+    let mut cores = view.alive_cores();
     cores.truncate(RECIPIENTS_MAX);
     cores
 }

@@ -21,6 +21,7 @@ mod joining;
 mod log;
 mod node_loop;
 mod notifiers;
+mod peer_access;
 mod peer_server;
 mod peers;
 mod process;

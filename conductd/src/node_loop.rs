@@ -422,8 +422,12 @@ fn net_input(event: NetEvent) -> Result<Input, Ended> {
                           to use this machine again, move its state folder away, then: conductd join";
             return Err(Ended::Refused(reason.to_owned()));
         }
-        NetEvent::Datagram { from, bytes } => Input::Datagram { from, bytes },
-        NetEvent::Frame { from, bytes } => Input::Frame { from, bytes },
+        NetEvent::Datagram { from, bytes } => {
+            Input::Datagram { from: from.key, is_from_core: from.is_core, bytes }
+        }
+        NetEvent::Frame { from, bytes } => {
+            Input::Frame { from: from.key, is_from_core: from.is_core, bytes }
+        }
         NetEvent::DialFailed { address } => Input::DialFailed { address },
         NetEvent::Link { peer, state } => Input::Link {
             peer,

@@ -3,25 +3,28 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use anyhow::Context as _;
 use bytes::Bytes;
-use conduct_api::{LogPage, LogRequest};
+use conduct_api::{LogPage, LogRequest, SessionFrame, SnapshotEvent};
 use conduct_http::{EventRequest, EventStore, History, NodeHandle, is_reported_by_all};
-use conduct_model::NodeKey;
-use conduct_net::{IncomingStream, Net, RequestHandler};
-use conduct_node::{Command, Duty, Event, View};
+use conduct_net::{IncomingStream, Net, PeerStream, RequestHandler, Sender};
+use conduct_node::{Command, Event, View};
 use conduct_runtime::Runtime;
 use conduct_tasks::spawn_once;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::audit::Audit;
 use crate::diagnostics::Diagnostics;
 use crate::first_voter;
-use crate::forwarding::{Progress, access_of};
+use crate::forwarding::{LogRelay, Progress};
 use crate::identity::Signer;
+use crate::peer_access::PeerAccess;
 use crate::peers::{PeerRequest, StreamRequest, own_held_ports, read_own_logs, read_own_usage};
 use crate::secrets::Decrypter;
 use crate::service_addresses::ServiceAddresses;
@@ -29,7 +32,11 @@ use crate::snapshots::Snapshots;
 use crate::transfers::Transfers;
 use crate::upgrades::Upgrades;
 
+/// How long a stream stays open after it was refused.
+const REFUSAL_TIME_MAX: Duration = Duration::from_secs(60);
+
 pub(crate) struct PeerHandler {
+    pub(crate) access: PeerAccess,
     pub(crate) node: NodeHandle,
     pub(crate) audit: Audit,
     pub(crate) views: watch::Receiver<Arc<View>>,
@@ -53,9 +60,15 @@ pub(crate) struct PeerHandler {
 }
 
 impl RequestHandler for PeerHandler {
-    fn respond(&self, from: NodeKey, request: Bytes) -> BoxFuture<'_, Bytes> {
+    fn respond(&self, sender: Sender, bytes: Bytes) -> BoxFuture<'_, Bytes> {
         Box::pin(async move {
-            let response = match serde_json::from_slice(&request) {
+            let (from, request) = (sender.key, serde_json::from_slice::<PeerRequest>(&bytes));
+            if let Ok(request) = &request
+                && let Err(why) = self.access.check(sender, &request.need(), bytes.len()).await
+            {
+                return Bytes::from(json::<()>(&Err(why)));
+            }
+            let response = match request {
                 Ok(PeerRequest::Logs(request)) => json(&self.logs(request).await),
                 Ok(PeerRequest::Usage) => json(&match self.runtime.get() {
                     Some(runtime) => with_causes(read_own_usage(runtime.clone()).await),
@@ -70,37 +83,29 @@ impl RequestHandler for PeerHandler {
                     json(&with_causes(self.upgrades.version(&view).await))
                 }
                 Ok(PeerRequest::Events(request)) => json(&self.events(request).await),
-                Ok(PeerRequest::StoreEvents { after, events }) => {
+                Ok(PeerRequest::StoreEvents { after, mut events }) => {
+                    // This node has seen for itself what happened to members and bundles.
+                    events.retain(|it| !is_reported_by_all(&it.event));
                     json(&Ok(self.events.add_copies(from, after, events)))
                 }
                 Ok(PeerRequest::RecordAlerts(log)) => json(&with_causes(
                     first_voter::change(&self.node, Command::set(&from.to_string(), &log)).await,
                 )),
                 Ok(PeerRequest::Forwarding) => json(&Ok(self.progress.all())),
-                Ok(PeerRequest::LogTargetAccess { name, version }) => {
-                    json(&match &self.decrypter {
-                        Some(decrypter) => {
-                            access_of(&self.views.borrow(), &decrypter.key, &name, version)
-                        }
-                        None => Err("the node has no key for secrets".to_owned()),
-                    })
+                Ok(PeerRequest::Drain) => {
+                    let drain = Command::Drain { node: from, is_forced: false };
+                    json(&with_causes(first_voter::change(&self.node, drain).await))
                 }
-                Ok(PeerRequest::Diagnostics) => {
-                    let duty = self.views.borrow().members.get(&from).and_then(|it| it.duty);
-                    json(&match duty.is_some_and(Duty::is_core) {
-                        true => Ok(self.diagnostics.files().await),
-                        false => Err("only core nodes may read the log of a daemon".to_owned()),
-                    })
-                }
+                Ok(PeerRequest::Diagnostics) => json(&Ok(self.diagnostics.files().await)),
                 Ok(PeerRequest::HeldPorts(ports)) => {
                     json(&with_causes(own_held_ports(self.ingress_ip, ports).await))
                 }
                 Ok(PeerRequest::StoreAudit(chunk)) => {
-                    json(&with_causes(self.audit.store_for(from, chunk).await))
+                    json(&with_causes(self.audit.store_for(sender, chunk).await))
                 }
-                Ok(PeerRequest::ListAudit) => json(&with_causes(self.audit.list_for(from).await)),
+                Ok(PeerRequest::ListAudit) => json(&with_causes(self.audit.list_for_peer().await)),
                 Ok(PeerRequest::ReadAudit { file, offset }) => {
-                    json(&with_causes(self.audit.read_for(from, file, offset).await))
+                    json(&with_causes(self.audit.read_for_peer(file, offset).await))
                 }
                 Ok(PeerRequest::RenewCertificate { present, request }) => {
                     json(&match &self.signer {
@@ -112,10 +117,10 @@ impl RequestHandler for PeerHandler {
                     Some(decrypter) => decrypter.decrypt_for(from, &id, version),
                     None => Err("the node has no key for secrets".to_owned()),
                 }),
-                Ok(PeerRequest::SnapshotCredentials { will_write }) => {
+                Ok(PeerRequest::SnapshotCredentials { volume, will_write }) => {
                     json(&match self.snapshots.get() {
                         Some(snapshots) => {
-                            with_causes(snapshots.credentials_for(from, will_write).await)
+                            with_causes(snapshots.credentials_for_agent(&volume, will_write).await)
                         }
                         None => Err("this node is starting".to_owned()),
                     })
@@ -155,6 +160,9 @@ impl PeerHandler {
 #[derive(Clone)]
 pub(crate) struct StreamHandler {
     pub(crate) node: NodeHandle,
+    pub(crate) access: PeerAccess,
+    /// Only on core nodes.
+    pub(crate) log_relay: Option<Arc<LogRelay>>,
     pub(crate) addresses: Arc<ServiceAddresses>,
     pub(crate) runtime: Runtime,
     pub(crate) snapshots: Arc<Snapshots>,
@@ -164,7 +172,7 @@ pub(crate) struct StreamHandler {
 impl StreamHandler {
     pub(crate) async fn run(self, net: Net) {
         while let Some(incoming) = net.accept_stream().await {
-            let (handler, peer) = (self.clone(), incoming.from);
+            let (handler, peer) = (self.clone(), incoming.from.key);
             spawn_once("peer-stream", async move {
                 if let Err(error) = handler.serve(incoming).await {
                     tracing::debug!(peer = %peer.short(), %error, "stream ended early");
@@ -174,23 +182,18 @@ impl StreamHandler {
     }
 
     async fn serve(self, incoming: IncomingStream) -> anyhow::Result<()> {
-        let IncomingStream { from, is_from_core, request, mut stream } = incoming;
-        match serde_json::from_slice(&request)? {
-            StreamRequest::Session(mut request) => {
-                // An instance with access to its node would give a compromised agent this node too.
-                request.is_admin &= is_from_core;
+        let IncomingStream { from: sender, request: bytes, mut stream } = incoming;
+        let (from, request) = (sender.key, serde_json::from_slice::<StreamRequest>(&bytes)?);
+        if let Err(why) = self.access.check(sender, &request.need(), bytes.len()).await {
+            return timeout(REFUSAL_TIME_MAX, refuse(&request, why, stream)).await?;
+        }
+        match request {
+            StreamRequest::Session(request) => {
                 self.runtime.serve_session(&request, stream).await;
                 Ok(())
             }
             StreamRequest::Upgrade(request) => {
-                // A compromised agent must not get further this way.
-                let answer = if is_from_core {
-                    self.upgrades.receive(&request, &mut stream).await
-                } else {
-                    let mut file = (&mut stream).take(request.file_bytes());
-                    crate::upgrades::copy(&mut file, &mut tokio::io::sink()).await?;
-                    Err("only a core node may send it: ask one with --host".to_owned())
-                };
+                let answer = self.upgrades.receive(&request, &mut stream).await;
                 let answered = async {
                     stream.write_all(&json(&answer)).await?;
                     stream.shutdown().await
@@ -202,9 +205,18 @@ impl StreamHandler {
             StreamRequest::AwaitRestart { voters_epoch } => {
                 crate::upgrades::answer_keeper(&self.node, from, voters_epoch, stream).await
             }
-            StreamRequest::Volume => {
-                self.runtime.volumes().receive(Box::new(stream)).await;
+            StreamRequest::Volume(copy) => {
+                self.runtime.volumes().receive(copy, Box::new(stream)).await;
                 Ok(())
+            }
+            StreamRequest::Bucket { volume, request } => {
+                let _permit = self.access.begin_relay(from).await?;
+                self.snapshots.serve_bucket(&volume, request, stream).await
+            }
+            StreamRequest::LogBatch { target } => {
+                let relay = self.log_relay.context("the node has no key for secrets")?;
+                let _permit = self.access.begin_relay(from).await?;
+                relay.serve(from, &target, stream).await
             }
             StreamRequest::Snapshot { volume, reason } => {
                 self.snapshots.serve_request(volume, reason, stream).await
@@ -217,4 +229,30 @@ impl StreamHandler {
             }
         }
     }
+}
+
+/// Tells the sender why, where a person waits for the answer. Other streams just end.
+async fn refuse(
+    request: &StreamRequest,
+    why: String,
+    mut stream: PeerStream,
+) -> anyhow::Result<()> {
+    match request {
+        StreamRequest::Session(_) => stream.write_all(&SessionFrame::Failed(why).encode()).await?,
+        StreamRequest::Snapshot { .. } => {
+            let line = serde_json::to_string(&SnapshotEvent::Failed(why))? + "\n";
+            stream.write_all(line.as_bytes()).await?;
+        }
+        StreamRequest::Upgrade(request) => {
+            // The sender reads only after it has sent the file.
+            let mut file = (&mut stream).take(request.file_bytes());
+            crate::upgrades::copy(&mut file, &mut tokio::io::sink()).await?;
+            stream.write_all(&json::<()>(&Err(why))).await?;
+        }
+        _ => return Err(anyhow::Error::msg(why)),
+    }
+    stream.shutdown().await?;
+    // A socket that is closed with unread input drops what it has not delivered yet.
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
+    Ok(())
 }

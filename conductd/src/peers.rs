@@ -15,7 +15,7 @@ use conduct_http::{
     AlertLog, EventRequest, History, HistoryRequest, InstanceAccess, Journal, Programs, Sample,
     SessionStream, SourceError, StoredEvent,
 };
-use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeId, Wall};
+use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeCopy, VolumeId, Wall};
 use conduct_net::{Net, NetError, PeerStream};
 use conduct_node::{Event, View};
 use conduct_runtime::{Destination, Runtime, other_listener, read_logs};
@@ -36,7 +36,7 @@ use crate::upgrades::{self, Upgrades};
 /// How long a node may take to unpack, check and install a program.
 const UPGRADE_ANSWER_TIME_MAX: Duration = Duration::from_secs(600);
 
-/// Each is answered with the JSON of a `Result<_, String>`.
+/// Each is answered with the JSON of a `Result<_, String>`. `peer_access.rs` says who may ask.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum PeerRequest {
@@ -50,11 +50,8 @@ pub(crate) enum PeerRequest {
     /// Record the alerts of the sender, which is an agent.
     RecordAlerts(AlertLog),
     Forwarding,
-    /// Tell an agent how it reaches a log target.
-    LogTargetAccess {
-        name: String,
-        version: Option<RequestId>,
-    },
+    /// Drain the sender, which is an agent. It cannot end a drain: an administrator may have begun it.
+    Drain,
     Diagnostics,
     /// Add lines of the sender to the audit log, and say how much of their file is on disk.
     StoreAudit(Chunk),
@@ -80,8 +77,9 @@ pub(crate) enum PeerRequest {
         id: SecretId,
         version: RequestId,
     },
-    /// Give an agent with a volume the password and the destination of snapshots.
+    /// Give an agent the password for the snapshots of its volume, and their destination.
     SnapshotCredentials {
+        volume: VolumeId,
         will_write: bool,
     },
     /// Fetch an archive that is arriving at the sender.
@@ -102,8 +100,12 @@ pub(crate) enum StreamRequest {
     Snapshot { volume: VolumeId, reason: SnapshotReason },
     /// Read or change the snapshots that the receiver keeps.
     Replica { volume: VolumeId, request: ReplicaRequest },
-    /// Copy a volume of the sender to the receiver.
-    Volume,
+    /// The same for the snapshots in S3, whose access key agents do not get.
+    Bucket { volume: VolumeId, request: ReplicaRequest },
+    /// Pass the records that follow on to a log target.
+    LogBatch { target: String },
+    /// Copy a volume of the sender to the receiver, as this copy.
+    Volume(VolumeCopy),
     /// Replace the program of the receiver. The file follows, and the receiver answers as to a
     /// [`PeerRequest`].
     Upgrade(UpgradeRequest),
@@ -138,6 +140,22 @@ pub(crate) async fn ask<T: DeserializeOwned>(
     let response = net.request(peer, Bytes::from(request)).await?;
     let response: Result<T, String> = serde_json::from_slice(&response)?;
     response.map_err(PeerError::Refused)
+}
+
+/// Asks one core node after the other, until one answers with a value.
+pub(crate) async fn ask_core_nodes<T: DeserializeOwned>(
+    net: &Net,
+    view: &View,
+    request: &PeerRequest,
+) -> Result<T, String> {
+    let mut why = "no core node answers".to_owned();
+    for core in view.alive_cores() {
+        match ask(net, core, request).await {
+            Ok(value) => return Ok(value),
+            Err(error) => why = error.to_string(),
+        }
+    }
+    Err(why)
 }
 
 /// What the instances of this node have written.

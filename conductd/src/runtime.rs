@@ -76,10 +76,10 @@ pub(crate) fn config(
                 restored.map_err(|error| format!("{error:#}"))
             })
         }),
-        open_volume_stream: Box::new(move |peer| {
+        open_volume_stream: Box::new(move |peer, copy| {
             let net = net.clone();
             Box::pin(async move {
-                let stream = open_stream(&net, peer, &StreamRequest::Volume).await;
+                let stream = open_stream(&net, peer, &StreamRequest::Volume(copy)).await;
                 let failed = |error| format!("{:#}", anyhow::Error::from(error));
                 Ok(Box::new(stream.map_err(failed)?) as _)
             })

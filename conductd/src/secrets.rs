@@ -33,18 +33,13 @@ pub(crate) struct Decrypter {
 }
 
 impl Decrypter {
-    /// Answers an agent.
+    /// Answers an agent that may have the secret.
     pub(crate) fn decrypt_for(
         &self,
         node: NodeKey,
         id: &SecretId,
         version: RequestId,
     ) -> Result<Vec<u8>, String> {
-        let view = self.views.borrow().clone();
-        let assigned = view.bundles.iter().filter(|(_, bundle)| bundle.assigned.contains(&node));
-        if !assigned.flat_map(|(bundle, _)| secrets_of(&view, bundle)).any(|it| it.id == *id) {
-            return Err("no bundle with this secret is assigned to the node".to_owned());
-        }
         let value = self.decrypt(id, version)?;
         tracing::info!(secret = %id, node = %node.short(), "secret sent to an agent");
         Ok(value)

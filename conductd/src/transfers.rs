@@ -320,24 +320,20 @@ impl Transfers {
     }
 }
 
-/// For peers.
-impl conduct_net::ArchiveSource for Transfers {
-    fn open(
+impl Transfers {
+    pub(crate) async fn open_for_peer(
         &self,
         archive: Digest,
         offset: u64,
-    ) -> BoxFuture<'_, io::Result<Option<ArchiveBytes>>> {
+    ) -> io::Result<Option<ArchiveBytes>> {
         // Uploads first: one that ends in between has become an archive.
-        let upload = self.read_upload(archive, offset);
-        Box::pin(async move {
-            if let Some(upload) = upload {
-                return Ok(Some(Box::pin(upload) as ArchiveBytes));
-            }
-            let shared = Arc::clone(&self.0);
-            let opened = spawn_blocking(move || shared.archives.read(archive, offset)).await;
-            let opened = opened.map_err(io::Error::other)?.map_err(io::Error::other)?;
-            Ok(opened.map(|(file, _)| Box::pin(tokio::fs::File::from_std(file)) as _))
-        })
+        if let Some(upload) = self.read_upload(archive, offset) {
+            return Ok(Some(Box::pin(upload)));
+        }
+        let shared = Arc::clone(&self.0);
+        let opened = spawn_blocking(move || shared.archives.read(archive, offset)).await;
+        let opened = opened.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        Ok(opened.map(|(file, _)| Box::pin(tokio::fs::File::from_std(file)) as _))
     }
 }
 

@@ -10,6 +10,7 @@
 )]
 
 mod access;
+mod agents;
 mod api;
 mod architecture;
 mod archive_copies;

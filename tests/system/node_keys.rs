@@ -120,7 +120,7 @@ fn an_agent_has_a_certificate_for_its_own_names_and_cannot_pose_as_another_node(
     for name in [&own, "agent.example", "localhost"] {
         curl(name, &own).ok();
     }
-    members_at(&own).ok();
+    members_at(&own).failed(6, "this node is an agent, and gets no token");
 
     // The agent takes the address of another machine. Clients do not send it their tokens.
     agent.stop();

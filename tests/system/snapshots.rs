@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
+use conduct_model::Digest;
 use conduct_tests::tools::have;
 use conduct_tests::{
     Addresses, Bundle, Cluster, Node, Ran, eventually, holds, images, kill, root, run,
@@ -121,10 +122,11 @@ fn a_snapshot_is_consistent_readable_by_restic_and_outlives_the_node_of_its_volu
     assert_eq!(node.instances(&id).unwrap(), [instance]);
 
     let password = volume(node, &["password"]).ok().trim().to_owned();
+    let of_volume = Digest::of(format!("shop/data\n{password}\n").as_bytes()).to_string();
     let restic = |node: usize, words: &[&str]| {
         let repository = only_entry(&cluster[node].folder().join("snapshots/shop/data"));
         let mut restic = Command::new("restic");
-        restic.env("RESTIC_PASSWORD", &password).env("RESTIC_REPOSITORY", repository);
+        restic.env("RESTIC_PASSWORD", &of_volume).env("RESTIC_REPOSITORY", repository);
         run(restic.args(["--no-cache", "--no-lock"]).args(words).current_dir(cluster.folder()));
         let read = |name| fs::read_to_string(cluster.folder().join("out/data").join(name));
         assert!(read("before").is_ok() && read("after").is_err());

@@ -30,7 +30,7 @@ pub(crate) enum Action {
     /// For S3, the keys are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and stored like
     /// secrets.
     Destination(Destination),
-    /// Print the password with which restic reads the snapshots (role admin)
+    /// Print the password from which those of all snapshots are made (role admin)
     Password {
         /// Read a password from standard input and use it from now on, such as that of a lost cluster
         #[arg(long)]

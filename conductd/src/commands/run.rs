@@ -24,10 +24,11 @@ use crate::audit_files::AuditFiles;
 use crate::client_program::ClientProgram;
 use crate::clock::Alarm;
 use crate::diagnostics::Diagnostics;
-use crate::forwarding::{Forwarder, Progress};
+use crate::forwarding::{Forwarder, LogRelay, Progress};
 use crate::identity::{self, Keys, Renewal, ServerIdentity, Signer};
 use crate::joining::{BootstrapPermit, RefusedTries, TokenHandler, Tokens, read_seeds};
 use crate::node_loop::{EffectHandlers, Ended, Inputs, NodeLoop, StartedNode};
+use crate::peer_access::{PeerAccess, PeerArchives};
 use crate::peer_server::{PeerHandler, StreamHandler};
 use crate::peers::AnyNode;
 use crate::process::{EXIT_CONFIG, Heartbeat, Signals, StopReason, notify_service_manager};
@@ -235,13 +236,15 @@ async fn run_node(
     });
     let signer = authority.clone().map(|authority| Signer { authority, views: views.clone() });
     let decrypter = secrets_key.clone().map(|key| Decrypter { key, views: views.clone() });
+    let access = PeerAccess::new(views.clone());
     let net = conduct_net::Config {
         bind: settings.cluster_address(),
         identity: identity.clone(),
         revoked: node.view().objects.revoked_nodes(),
-        archives: Arc::new(transfers.clone()),
+        archives: Arc::new(PeerArchives(access.clone(), transfers.clone())),
         join_handler,
         request_handler: Arc::new(PeerHandler {
+            access: access.clone(),
             node: handle.clone(),
             views: views.clone(),
             audit: audit.clone(),
@@ -319,6 +322,8 @@ async fn run_node(
     let addresses = ServiceAddresses::start(relays, handle.clone(), net.clone(), runtime.clone())?;
     let streams = StreamHandler {
         node: handle.clone(),
+        access,
+        log_relay: secrets_key.clone().map(|key| Arc::new(LogRelay::new(key, handle.views()))),
         addresses,
         runtime: runtime.clone(),
         snapshots: Arc::clone(&snapshots),

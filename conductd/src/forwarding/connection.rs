@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use conduct_api::{LogProtocol, LogTargetAccess};
 use conduct_client::{PostError, Web};
-use conduct_ingress::TraceSpan;
 use hyper::{StatusCode, Uri};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -25,7 +24,7 @@ const TOO_LARGE: StatusCode = StatusCode::PAYLOAD_TOO_LARGE;
 const JSON: &str = "application/json";
 
 /// The target will never accept so many of the records. Sending them again would block all others.
-#[derive(Debug)]
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub(super) struct Rejected {
     pub(super) records: u64,
     pub(super) reason: String,
@@ -111,12 +110,9 @@ impl Connection {
         }
     }
 
-    pub(super) async fn send_spans(
-        &self,
-        spans: &[Arc<TraceSpan>],
-        host: &str,
-    ) -> anyhow::Result<()> {
-        Ok(self.post("/v1/traces", JSON, formats::otlp_traces(spans, host)).await.map(drop)?)
+    /// `json` is in the format of OTLP.
+    pub(super) async fn send_spans(&self, json: String) -> anyhow::Result<()> {
+        Ok(self.post("/v1/traces", JSON, json).await.map(drop)?)
     }
 
     async fn post(

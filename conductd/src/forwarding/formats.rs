@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use conduct_api::{EventLine, LogLevel, Timestamp};
 use conduct_ingress::TraceSpan;
 use conduct_model::Wall;
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value, json};
 
 /// The private enterprise number under which ConductR has its fields.
@@ -16,12 +17,12 @@ const MDC: &str = "mdc@49285";
 const FIELDS_MAX: usize = 32;
 
 /// A log line, a stack trace, or an event.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) origin: Arc<Origin>,
     pub(super) at: Wall,
-    /// `stdout`, `stderr`, `event` or `daemon`.
-    pub(super) stream: &'static str,
+    #[serde(deserialize_with = "stream")]
+    pub(super) stream: Stream,
     /// With the instance, or else with node and stream, it tells a repeated record from a new one.
     pub(super) sequence: u64,
     /// Lines of this node that were dropped since the record before.
@@ -32,8 +33,18 @@ pub(super) struct Record {
     pub(super) event: Option<Box<EventLine>>,
 }
 
+/// One of [`STREAMS`].
+type Stream = &'static str;
+const STREAMS: [Stream; 4] = ["stdout", "stderr", "event", "daemon"];
+
+fn stream<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Stream, D::Error> {
+    let name = String::deserialize(deserializer)?;
+    let known = STREAMS.into_iter().find(|it| *it == name);
+    known.ok_or_else(|| serde::de::Error::unknown_variant(&name, &STREAMS))
+}
+
 /// What a record is about. Parts that do not apply are empty.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Origin {
     pub(super) host: String,
     pub(super) bundle: String,

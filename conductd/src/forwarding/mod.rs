@@ -6,6 +6,7 @@
 mod connection;
 mod formats;
 mod progress;
+mod relay;
 mod spans;
 
 use std::collections::BTreeMap;
@@ -23,7 +24,7 @@ use conduct_http::{
 use conduct_ingress::Tracer;
 use conduct_model::{BundleId, RequestId};
 use conduct_net::Net;
-use conduct_node::{Duty, EventKind, Secret, Status, View};
+use conduct_node::{EventKind, Secret, View};
 use conduct_runtime::{Spool, SpoolBatch, SpoolSettings};
 use conduct_tasks::supervise;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
@@ -31,13 +32,14 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::connection::Connection;
+use self::connection::{Connection, Rejected};
 use self::formats::{Origin, Record};
 pub(crate) use self::progress::Progress;
+use self::relay::Batch;
+pub(crate) use self::relay::LogRelay;
 use crate::clock;
 use crate::diagnostics::DaemonLog;
 use crate::first_voter::{LOOK_INTERVAL, retry_delay};
-use crate::peers::{PeerRequest, ask};
 use crate::secrets_key::SecretsKey;
 
 /// Between two looks for new lines.
@@ -134,17 +136,8 @@ fn secret_version(view: &View, name: &str) -> Option<RequestId> {
     view.objects.version::<Secret>(&LogTarget::secret_id(name).to_string())
 }
 
-/// On a core node, for itself or for an agent. Every node sends its own logs, so every node may know this.
-pub(crate) fn access_of(
-    view: &View,
-    key: &SecretsKey,
-    name: &str,
-    version: Option<RequestId>,
-) -> Result<LogTargetAccess, String> {
-    let access = LogTarget::secret(view, key, name).ok_or("its URL is not known; add it again")?;
-    (secret_version(view, name) == version)
-        .then_some(access)
-        .ok_or_else(|| "its URL is changing".to_owned())
+fn access_of(view: &View, key: &SecretsKey, name: &str) -> anyhow::Result<LogTargetAccess> {
+    LogTarget::secret(view, key, name).context("its URL is not known; add it again")
 }
 
 /// Forwards to one target.
@@ -265,17 +258,17 @@ impl Task {
         if let Some(first) = records.first_mut() {
             first.dropped += batch.untold;
         }
-        let mut rejected = None;
-        if !records.is_empty() {
-            rejected = self.connect(&mut sender.connection).await?.send(&records).await?;
+        let (count, mut rejected) = (records.len() as u64, None);
+        if count > 0 {
+            rejected = self.send(&mut sender.connection, Batch::Records(records)).await?;
         }
-        let lost = rejected.as_ref().map_or(0, |it| it.records.min(records.len() as u64));
+        let lost = rejected.as_ref().map_or(0, |it| it.records.min(count));
         let (has_more, position) = (
             batch.has_more || events.len() == BATCH_EVENTS_MAX,
             events.last().map_or(position, |it| it.position),
         );
         sender.daemon_line = daemon_line;
-        if lost == records.len() as u64 {
+        if lost == count {
             batch.untold = 0;
         }
         let dropped = with_spool(spool, move |it| {
@@ -283,7 +276,7 @@ impl Task {
             it.confirm(&batch, position).map(|()| it.dropped())
         });
         let dropped = dropped.await?;
-        if records.is_empty() {
+        if count == 0 {
             // Nothing waits, so an earlier problem is over, unless it comes again.
             if sender.idle_since.get_or_insert_with(Instant::now).elapsed() > PROBLEM_TIME_MAX {
                 sender.idle_since = None;
@@ -292,7 +285,7 @@ impl Task {
         } else {
             sender.idle_since = None;
             self.forwarder.progress.change(&self.name, |it| {
-                (it.sent, it.dropped) = (it.sent + records.len() as u64 - lost, dropped);
+                (it.sent, it.dropped) = (it.sent + count - lost, dropped);
                 it.problem =
                     rejected.map(|it| format!("it has rejected {lost} records: {}", it.reason));
             });
@@ -381,19 +374,30 @@ impl Task {
                 continue;
             }
             let view = self.forwarder.view();
-            match async {
-                self.connect(&mut connection)
-                    .await?
-                    .send_spans(&spans, &host_of(&view, view.node))
-                    .await
-            }
-            .await
-            {
-                Ok(()) => self.forwarder.progress.change(&self.name, |it| {
+            let json = formats::otlp_traces(&spans, &host_of(&view, view.node));
+            match self.send(&mut connection, Batch::Spans(json)).await {
+                Ok(_) => self.forwarder.progress.change(&self.name, |it| {
                     (it.sent, it.problem) = (it.sent + spans.len() as u64, None);
                 }),
                 Err(error) => self.fail(&error.context("spans were lost"), 1).await,
             }
+        }
+    }
+
+    async fn send(
+        &self,
+        connection: &mut Option<Connection>,
+        batch: Batch,
+    ) -> anyhow::Result<Option<Rejected>> {
+        // The log store of the cluster has no password.
+        if self.forwarder.key.is_none() && self.target.origin.is_some() {
+            let view = self.forwarder.view();
+            return relay::send((&self.forwarder.net, &view), &self.name, &batch).await;
+        }
+        let connection = self.connect(connection).await?;
+        match batch {
+            Batch::Records(records) => connection.send(&records).await,
+            Batch::Spans(json) => connection.send_spans(json).await.map(|()| None),
         }
     }
 
@@ -419,28 +423,12 @@ impl Task {
         }
         let known = match connection.take() {
             Some(known) => known,
-            None => Connection::new(self.target.settings.protocol, self.access(&view).await?)?,
+            None => {
+                let key = self.forwarder.key.as_ref().context("the node has no key for secrets")?;
+                Connection::new(self.target.settings.protocol, access_of(&view, key, &self.name)?)?
+            }
         };
         Ok(connection.insert(known))
-    }
-
-    async fn access(&self, view: &View) -> anyhow::Result<LogTargetAccess> {
-        let version = secret_version(view, &self.name);
-        if let Some(key) = &self.forwarder.key {
-            return access_of(view, key, &self.name, version).map_err(anyhow::Error::msg);
-        }
-        let (request, mut answer) =
-            (PeerRequest::LogTargetAccess { name: self.name.clone(), version }, None);
-        let cores = view
-            .members
-            .iter()
-            .filter(|(_, it)| it.status == Status::Alive && it.duty.is_some_and(Duty::is_core));
-        for (core, _) in cores {
-            if answer.insert(ask(&self.forwarder.net, *core, &request).await).is_ok() {
-                break;
-            }
-        }
-        Ok(answer.context("no core node can tell its URL")??)
     }
 }
 

@@ -1,17 +1,21 @@
 //! The password and the destination of snapshots. Both are secrets of the cluster, so a backup of the
 //! cluster has them, and agents have to ask a core node.
+//!
+//! Each volume has a password of its own, made from that of the cluster. An agent gets only that.
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use conduct_api::SnapshotDestination;
 use conduct_http::{SecretCipher as _, random_id};
-use conduct_model::{NodeKey, SecretId};
-use conduct_node::{Command, Duty, Reply, Secret, Status, View};
+use conduct_model::{Digest, SecretId, VolumeId};
+use conduct_node::{Command, Reply, Secret, View};
 use serde::{Deserialize, Serialize};
 
 use crate::clock;
 use crate::peers::{self, PeerRequest};
 use crate::secrets_key::SecretsKey;
 use crate::snapshots::Snapshots;
+
+const NO_KEY: &str = "the node has no key for secrets";
 
 /// It has no `Debug`, so that no log line can show it.
 #[derive(Clone, Serialize, Deserialize)]
@@ -21,37 +25,56 @@ pub(crate) struct Credentials {
 }
 
 impl Snapshots {
-    /// With `will_write`, a cluster without a password gets one. Mere reading leaves it open, so that an
-    /// administrator can still enter the password of a lost cluster.
-    pub(super) async fn credentials(&self, will_write: bool) -> anyhow::Result<Credentials> {
-        let view = self.node.view().await?;
-        let Some(key) = &self.key else {
-            return self.ask_core_nodes(&view, will_write).await;
-        };
-        let mut password = decrypt(key, &view, &SecretId::snapshot_password())?;
-        if password.is_none() && will_write {
-            password = Some(self.store_first_password(key).await?);
-        }
-        let destination = decrypt(key, &view, &SecretId::snapshot_destination())?;
-        Ok(Credentials {
-            password: password.unwrap_or_else(|| key.first_snapshot_password()),
-            destination: destination
-                .map(|it| serde_json::from_str(&it))
-                .transpose()?
-                .unwrap_or_default(),
-        })
-    }
-
-    /// Answers an agent.
-    pub(crate) async fn credentials_for(
+    pub(super) async fn credentials(
         &self,
-        node: NodeKey,
+        volume: &VolumeId,
         will_write: bool,
     ) -> anyhow::Result<Credentials> {
-        ensure!(self.key.is_some(), "the node has no key for secrets");
-        let view = self.node.view().await?;
-        ensure!(view.volumes.values().any(|it| super::is_on(it, node)), "the node has no volume");
-        self.credentials(will_write).await
+        if self.key.is_none() {
+            let request = PeerRequest::SnapshotCredentials { volume: volume.clone(), will_write };
+            let answer = peers::ask_core_nodes(&self.net, &self.view(), &request).await;
+            return answer.map_err(|why| {
+                anyhow!("this agent could not get the password for snapshots: {why}")
+            });
+        }
+        // People make the same with `sha256sum`, as the guide shows.
+        let text = format!("{volume}\n{}\n", self.cluster_password(will_write).await?);
+        let password = Digest::of(text.as_bytes()).to_string();
+        Ok(Credentials { password, destination: self.destination()? })
+    }
+
+    /// Without the access key of S3: the agent reaches the bucket through a core node.
+    pub(crate) async fn credentials_for_agent(
+        &self,
+        volume: &VolumeId,
+        will_write: bool,
+    ) -> anyhow::Result<Credentials> {
+        ensure!(self.key.is_some(), NO_KEY);
+        let mut credentials = self.credentials(volume, will_write).await?;
+        if let SnapshotDestination::S3 { access_key_id, secret_access_key, .. } =
+            &mut credentials.destination
+        {
+            access_key_id.clear();
+            secret_access_key.clear();
+        }
+        Ok(credentials)
+    }
+
+    /// With `will_write`, a cluster without a password gets one. Mere reading leaves it open, so that an
+    /// administrator can still enter the password of a lost cluster.
+    pub(super) async fn cluster_password(&self, will_write: bool) -> anyhow::Result<String> {
+        let key = self.key.as_ref().context(NO_KEY)?;
+        match decrypt(key, &*self.node.view().await?, &SecretId::snapshot_password())? {
+            Some(password) => Ok(password),
+            None if will_write => self.store_first_password(key).await,
+            None => Ok(key.first_snapshot_password()),
+        }
+    }
+
+    pub(super) fn destination(&self) -> anyhow::Result<SnapshotDestination> {
+        let key = self.key.as_ref().context(NO_KEY)?;
+        let json = decrypt(key, &self.view(), &SecretId::snapshot_destination())?;
+        Ok(json.map(|it| serde_json::from_str(&it)).transpose()?.unwrap_or_default())
     }
 
     /// All nodes compute the same first password, so two that store it at once do no harm.
@@ -77,21 +100,6 @@ impl Snapshots {
             Reply::Acknowledged { .. } | Reply::Done => Ok(password),
             _ => bail!(NO_QUORUM),
         }
-    }
-
-    async fn ask_core_nodes(&self, view: &View, will_write: bool) -> anyhow::Result<Credentials> {
-        let mut why = "no core node answers".to_owned();
-        for (node, member) in &view.members {
-            if member.status == Status::Alive && member.duty.is_some_and(Duty::is_core) {
-                match peers::ask(&self.net, *node, &PeerRequest::SnapshotCredentials { will_write })
-                    .await
-                {
-                    Ok(credentials) => return Ok(credentials),
-                    Err(error) => why = error.to_string(),
-                }
-            }
-        }
-        bail!("this agent could not get the password for snapshots: {why}")
     }
 }
 

@@ -4,6 +4,7 @@
 //! The node of a volume takes its snapshots. The repositories are the only record of them: a volume has
 //! one below the cluster's destination, or one of which other nodes keep replicas.
 
+mod bucket;
 mod changes;
 mod credentials;
 mod gateway;
@@ -22,12 +23,11 @@ use conduct_api::{
     Snapshot, SnapshotDestination, SnapshotEvent, SnapshotList, SnapshotProgress, SnapshotReason,
     Timestamp,
 };
+use conduct_client::Web;
 use conduct_http::{NodeHandle, SessionStream, SnapshotStore, random_id};
-use conduct_model::{BundleId, NodeKey, SnapshotPolicy, Span, VolumeCopy, VolumeId, Wall};
+use conduct_model::{BundleId, Digest, NodeKey, SnapshotPolicy, Span, VolumeCopy, VolumeId, Wall};
 use conduct_net::Net;
-use conduct_node::{
-    BundleView, Command, Duty, InstanceState, RemovedVolume, Status, View, VolumeView,
-};
+use conduct_node::{BundleView, Command, Duty, InstanceState, RemovedVolume, Status, View};
 use conduct_runtime::Runtime;
 use conduct_tasks::{spawn_once, supervise};
 use futures_util::future::{BoxFuture, try_join_all};
@@ -71,6 +71,8 @@ pub(crate) struct Snapshots {
     node: NodeHandle,
     net: Net,
     runtime: Runtime,
+    /// For the requests of agents to S3.
+    web: Web,
     /// `None` on an agent.
     key: Option<SecretsKey>,
     volumes: Mutex<BTreeMap<VolumeId, VolumeState>>,
@@ -108,6 +110,7 @@ impl Snapshots {
             node,
             net,
             runtime,
+            web: Web::default(),
             key,
             volumes: Mutex::default(),
             pausing: tokio::sync::Mutex::default(),
@@ -166,7 +169,8 @@ impl Snapshots {
         wanted: &str,
         folder: &Path,
     ) -> anyhow::Result<()> {
-        let (found, unreachable) = self.read_all(volume, &self.credentials(false).await?).await?;
+        let (found, unreachable) =
+            self.read_all(volume, &self.credentials(volume, false).await?).await?;
         let list = SnapshotList { snapshots: self.merge(volume, &found), unreachable };
         let snapshot = list.find(wanted)?;
         let mut repositories =
@@ -191,9 +195,8 @@ impl Snapshots {
             let repository = self.repository(volume, location, credentials);
             anyhow::Ok(repository.contents().await?.map(|contents| (repository, contents)))
         };
-        let all =
-            try_join_all(on_nodes.chain(external(volume, &credentials.destination)).map(read))
-                .await?;
+        let external = external(&nodes, &credentials.destination)?;
+        let all = try_join_all(on_nodes.chain(external).map(read)).await?;
         Ok((all.into_iter().flatten().collect(), found.unreachable))
     }
 
@@ -217,7 +220,8 @@ impl Snapshots {
 
     async fn list_snapshots(&self, volume: &VolumeId) -> anyhow::Result<SnapshotList> {
         let _permit = self.listings.acquire().await?;
-        let (found, unreachable) = self.read_all(volume, &self.credentials(false).await?).await?;
+        let (found, unreachable) =
+            self.read_all(volume, &self.credentials(volume, false).await?).await?;
         Ok(SnapshotList { snapshots: self.merge(volume, &found), unreachable })
     }
 
@@ -351,7 +355,7 @@ impl Snapshots {
         }
         if !is_back {
             let (found, unreachable) =
-                self.read_all(volume, &self.credentials(false).await?).await?;
+                self.read_all(volume, &self.credentials(volume, false).await?).await?;
             let view = self.node.view().await?;
             if exists(&view, volume) || view.objects.get::<RemovedVolume>(&name) != Some(removed) {
                 return Ok(());
@@ -384,7 +388,13 @@ impl Snapshots {
 
     async fn nodes(&self, volume: &VolumeId) -> anyhow::Result<Nodes> {
         let (view, net) = (self.node.view().await?, self.net.clone());
-        Ok(Nodes { volume: volume.clone(), view, net, folder: self.replica_folder() })
+        Ok(Nodes {
+            volume: volume.clone(),
+            view,
+            net,
+            folder: self.replica_folder(),
+            is_bucket: false,
+        })
     }
 
     fn repository(
@@ -448,7 +458,7 @@ impl SnapshotStore for AnySnapshots {
     }
 
     fn password(&self) -> BoxFuture<'_, Result<String, String>> {
-        Box::pin(async { Ok(self.0.credentials(true).await.map_err(with_causes)?.password) })
+        Box::pin(async { self.0.cluster_password(true).await.map_err(with_causes) })
     }
 }
 
@@ -463,19 +473,27 @@ fn volume_path(volume: &VolumeId) -> String {
     path.strip_prefix('.').map_or_else(|| path.clone(), |rest| format!("={rest}"))
 }
 
-fn external(volume: &VolumeId, destination: &SnapshotDestination) -> Option<Location> {
-    let location = format!("{}/{}", destination.location()?, volume_path(volume));
-    Some(Location::External(location, destination.clone()))
+/// The repository of a volume outside of the cluster, if the destination is there.
+fn external(nodes: &Nodes, destination: &SnapshotDestination) -> anyhow::Result<Option<Location>> {
+    let Some(base) = destination.location() else {
+        return Ok(None);
+    };
+    let location = format!("{base}/{}", volume_path(&nodes.volume));
+    if !matches!(destination, SnapshotDestination::S3 { .. })
+        || !nodes.view.is_agent(nodes.view.node)
+    {
+        return Ok(Some(Location::External(location, destination.clone())));
+    }
+    // The digest spreads the volumes over the core nodes.
+    let turn = |core: &NodeKey| Digest::of(format!("{} {core}", nodes.volume).as_bytes());
+    let core = nodes.view.alive_cores().into_iter().min_by_key(turn);
+    let on = vec![core.context("no core node answers, and an agent reaches S3 through one")?];
+    let nodes = Nodes { is_bucket: true, ..nodes.clone() };
+    Ok(Some(Location::Relayed(location, Replicas { nodes, id: 0, on })))
 }
 
 fn labels(volume: &VolumeId) -> Labels {
     [("volume", volume.to_string())]
-}
-
-/// Whether a node has a copy of the volume, or is to make one.
-fn is_on(volume: &VolumeView, node: NodeKey) -> bool {
-    let future = volume.decided.as_ref().and_then(conduct_node::Volume::future);
-    volume.copies.keys().chain(&future).any(|it| it.node == node)
 }
 
 /// Also while it is being restored.

@@ -1,4 +1,4 @@
-//! Repositories that nodes keep for each other, in `snapshots/SYSTEM/NAME/ID` of their state folders.
+//! Repositories that core nodes keep for all nodes, in `snapshots/SYSTEM/NAME/ID` of their state folders.
 //!
 //! Each replica is a whole repository that plain restic can read. Its files never change and are named
 //! by their digests, so replicas that missed something are repaired by copying what they lack. A volume
@@ -35,7 +35,7 @@ use crate::state_dir::free_bytes;
 const REPLICAS: usize = 2;
 /// For a file, and for a list of files.
 const MESSAGE_BYTES_MAX: u64 = 256 << 20;
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(120);
+pub(super) const REQUEST_TIME_MAX: Duration = Duration::from_secs(120);
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
 /// Snapshots of other nodes leave this much for the volumes and records of this one.
 const FREE_BYTES_MIN: u64 = 512 << 20;
@@ -60,7 +60,7 @@ impl Kind {
         Kind::COPIED.into_iter().chain([Kind::Locks]).find(|kind| kind.name() == name)
     }
 
-    fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Kind::Keys => "keys",
             Kind::Config => "config",
@@ -77,7 +77,7 @@ impl Kind {
 pub(crate) struct FileName(pub(super) Kind, pub(super) Option<Digest>);
 
 impl FileName {
-    fn path(self, repository: &Path) -> io::Result<PathBuf> {
+    pub(super) fn path(self, repository: &Path) -> io::Result<PathBuf> {
         let folder = repository.join(self.0.name());
         match (self.0, self.1.map(|digest| digest.to_string())) {
             (Kind::Config, None) => Ok(folder),
@@ -101,6 +101,12 @@ pub(crate) enum ReplicaRequest {
     Write(u64, FileName, u64),
     Delete(u64, FileName),
     DeleteAll(u64),
+}
+
+impl ReplicaRequest {
+    pub(crate) const fn is_change(&self) -> bool {
+        !matches!(self, ReplicaRequest::Find | ReplicaRequest::List(..) | ReplicaRequest::Read(..))
+    }
 }
 
 type Listing = Vec<(Option<Digest>, u64)>;
@@ -161,7 +167,7 @@ pub(super) async fn serve(
     timeout(REQUEST_TIME_MAX, Box::pin(serving)).await?
 }
 
-async fn respond<T: Serialize>(
+pub(super) async fn respond<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin),
     result: io::Result<T>,
 ) -> io::Result<()> {
@@ -214,8 +220,9 @@ async fn write_own(
     fs::create_dir_all(&folder).await?;
     // Small files must still get through: restic writes them to make room.
     let is_large = name.0 == Kind::Data && content.limit() > 1 << 20;
-    if is_large && free_bytes(repository).map_err(io::Error::other)? < FREE_BYTES_MIN {
-        let text = format!("its disk has less than {} MiB free", FREE_BYTES_MIN >> 20);
+    let free_bytes_min = if is_large { FREE_BYTES_MIN } else { FREE_BYTES_MIN / 4 };
+    if free_bytes(repository).map_err(io::Error::other)? < free_bytes_min {
+        let text = format!("its disk has less than {} MiB free", free_bytes_min >> 20);
         return Err(io::Error::other(text));
     }
     let (file, temporary) = tempfile::NamedTempFile::new_in(unfinished)?.into_parts();
@@ -248,6 +255,8 @@ pub(super) struct Nodes {
     pub(super) net: Net,
     /// Of this node's replicas.
     pub(super) folder: PathBuf,
+    /// The nodes pass all requests on to S3.
+    pub(super) is_bucket: bool,
 }
 
 /// What the nodes have of a volume.
@@ -266,7 +275,9 @@ impl Nodes {
             ensure!(status == Status::Alive || node == self.view.node);
             timeout(SEARCH_TIME_MAX, self.ask::<Vec<u64>>(node, ReplicaRequest::Find)).await?
         };
-        let members = self.view.members.iter().map(|(node, member)| (*node, member.status));
+        // An agent could withhold a replica, or make one up.
+        let members = self.view.members.iter().filter(|(node, _)| !self.view.is_agent(**node));
+        let members = members.map(|(node, member)| (*node, member.status));
         let members: Vec<_> = members.filter(|(_, status)| *status != Status::Left).collect();
         let answers = join_all(members.iter().copied().map(ask)).await;
         let mut found = Found {
@@ -288,7 +299,10 @@ impl Nodes {
     async fn open(&self, node: NodeKey, request: ReplicaRequest) -> anyhow::Result<Connection> {
         let volume = self.volume.clone();
         if node != self.view.node {
-            let request = StreamRequest::Replica { volume, request };
+            let request = match self.is_bucket {
+                true => StreamRequest::Bucket { volume, request },
+                false => StreamRequest::Replica { volume, request },
+            };
             return Ok(Box::new(open_stream(&self.net, node, &request).await?));
         }
         let ((near, far), folder) = (tokio::io::duplex(PIECE_BYTES), self.folder.clone());
@@ -374,7 +388,7 @@ impl Replicas {
         let best = found.repositories.into_iter().max_by_key(|(id, on)| (on.len(), *id));
         let (id, on) =
             best.unwrap_or_else(|| (conduct_http::random_id().as_u128() as u64, Vec::new()));
-        let is_alone = found.answered.len() == 1 && found.unreachable.is_empty();
+        let is_alone = found.answered.iter().eq([&nodes.view.node]) && found.unreachable.is_empty();
         let chosen = choose(&nodes.volume, nodes.view.node, &found.answered, &on, is_alone);
         if chosen.is_empty() {
             bail!("no other node can keep it: {} not reachable", found.unreachable.join(", "));

@@ -19,7 +19,7 @@ use tokio::net::unix::pipe;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::snapshots::gateway::Gateway;
-use crate::snapshots::replicas::Replicas;
+use crate::snapshots::replicas::{FileName, Kind, Replicas};
 
 /// Tells our snapshots from those that people add with plain restic, which are left alone.
 const HOST: &str = "conduct";
@@ -87,6 +87,8 @@ pub(super) enum Location {
     Nodes(Replicas),
     /// A folder or a URL, below the destination.
     External(String, SnapshotDestination),
+    /// A URL in S3, which this agent reaches through a core node.
+    Relayed(String, Replicas),
 }
 
 #[derive(Clone)]
@@ -181,7 +183,9 @@ impl Repository {
     pub(super) fn places(&self) -> Vec<String> {
         match &self.location {
             Location::Nodes(replicas) => replicas.hosts(),
-            Location::External(location, _) => vec![location.clone()],
+            Location::External(location, _) | Location::Relayed(location, _) => {
+                vec![location.clone()]
+            }
         }
     }
 
@@ -198,6 +202,11 @@ impl Repository {
             if !Path::new(folder).join("config").try_exists()? {
                 return Ok(None);
             }
+        }
+        if let Location::Relayed(_, bucket) = &self.location
+            && bucket.read(FileName(Kind::Config, None), 0..0, 0).await?.is_none()
+        {
+            return Ok(None);
         }
         let mut json = String::new();
         let run =
@@ -350,7 +359,7 @@ impl Repository {
         let mut command = self.command(run)?;
         let mut gateway = None;
         match &self.location {
-            Location::Nodes(replicas) => command.env(
+            Location::Nodes(replicas) | Location::Relayed(_, replicas) => command.env(
                 "RESTIC_REPOSITORY",
                 &gateway.insert(Gateway::open(replicas.clone()).await?).url,
             ),
@@ -421,7 +430,9 @@ impl Repository {
                 ]);
                 keys.extend(region.as_ref().map(|region| ("AWS_DEFAULT_REGION", region)));
             }
-            Location::External(_, SnapshotDestination::Nodes) | Location::Nodes(_) => {}
+            Location::External(_, SnapshotDestination::Nodes)
+            | Location::Nodes(_)
+            | Location::Relayed(..) => {}
         }
         let mut command = tool.command(&self.restic.daemon)?;
         command.args(run.args).args(["-o", "rest.connections=2", "-o", "s3.connections=2"]);

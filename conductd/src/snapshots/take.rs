@@ -93,7 +93,7 @@ impl Snapshots {
         let copy = own_copy(&view, volume)
             .with_context(|| format!("the volume is not on {host} any more"))?;
         let held = self.runtime.volumes().hold(&copy).await?;
-        let credentials = self.credentials(true).await?;
+        let credentials = self.credentials(volume, true).await?;
         let repository = self.open_for_writing(volume, &credentials).await?;
         let view = self.node.view().await?;
         let declared = policy(&view, volume);
@@ -124,7 +124,7 @@ impl Snapshots {
         if matches!(&repository.location, Location::Nodes(replicas) if replicas.on == [view.node]) {
             report.warnings.push(
                 "the snapshot is on the same node as the volume, because the cluster has no other \
-                 node; choose another place with: conduct volume destination"
+                 core node; choose another place with: conduct volume destination"
                     .to_owned(),
             );
         }
@@ -154,14 +154,15 @@ impl Snapshots {
         volume: &VolumeId,
         credentials: &Credentials,
     ) -> anyhow::Result<Repository> {
-        let (repository, exists) = match external(volume, &credentials.destination) {
+        let nodes = self.nodes(volume).await?;
+        let (repository, exists) = match external(&nodes, &credentials.destination)? {
             Some(location) => {
                 let repository = self.repository(volume, location, credentials);
                 let exists = repository.contents().await?.is_some();
                 (repository, exists)
             }
             None => {
-                let (replicas, exists) = Replicas::prepare(self.nodes(volume).await?).await?;
+                let (replicas, exists) = Replicas::prepare(nodes).await?;
                 (self.repository(volume, Location::Nodes(replicas), credentials), exists)
             }
         };

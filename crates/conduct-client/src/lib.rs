@@ -36,7 +36,7 @@ pub use contexts::{Context, Contexts, machine_socket};
 pub use error::{Attempt, ClientError};
 pub use plugins::resolve_with_plugin;
 pub use registry_logins::RegistryLogins;
-pub use s3::S3Object;
+pub use s3::{S3Folder, S3Object};
 pub use session::{SessionReceiver, SessionSender};
 pub use settings::{Settings, SettingsError};
 pub use shared_folder::{RunningSandbox, settings_folder};

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use conduct_model::Digest;
 use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use reqwest::{Method, Response, Url};
+use reqwest::{Method, Response, StatusCode, Url};
 use ring::hmac;
 use serde::Deserialize;
 
@@ -96,11 +98,7 @@ impl S3Object {
     async fn send(&self, file: Option<(&Path, &ByteCounter)>) -> Result<Answer, ClientError> {
         let (web, key) = (Web::default(), find_access_key().await?);
         let mut response = self.send_to(&web, &self.region, key.as_ref(), file).await?;
-        let region = response.headers().get("x-amz-bucket-region").and_then(|it| it.to_str().ok());
-        if let Some(region) = region.filter(|it| *it != self.region && is_name(it))
-            && !region.contains('.')
-            && !response.status().is_success()
-        {
+        if let Some(region) = other_region(&response, &self.region) {
             response = self.send_to(&web, region, key.as_ref(), file).await?;
         }
         successful(response).await
@@ -126,6 +124,150 @@ impl S3Object {
             None => web.send(request).await,
         }
     }
+}
+
+/// The objects below `https://HOST/BUCKET/PREFIX`, with a given access key.
+pub struct S3Folder<'a> {
+    web: &'a Web,
+    bucket: Url,
+    /// It ends with a slash.
+    prefix: String,
+    region: String,
+    key: AccessKey,
+}
+
+/// One request to an [`S3Folder`].
+#[derive(Default)]
+struct Call {
+    method: Method,
+    /// Below the folder. `None` asks the bucket itself.
+    name: Option<String>,
+    query: Option<String>,
+    range: Option<Range<u64>>,
+    body: Bytes,
+}
+
+impl<'a> S3Folder<'a> {
+    pub fn new(
+        web: &'a Web,
+        url: &str,
+        region: Option<String>,
+        (access_key_id, secret_access_key): (String, String),
+    ) -> Result<S3Folder<'a>, ClientError> {
+        let mut bucket = parse_url(url)?;
+        let path = percent_encoding::percent_decode_str(bucket.path()).decode_utf8_lossy();
+        let (name, prefix) = path.trim_matches('/').split_once('/').unwrap_or_default();
+        let (name, prefix) = (name.to_owned(), format!("{prefix}/"));
+        bucket.set_path(&name);
+        let region = region.unwrap_or_else(|| "us-east-1".to_owned());
+        let key = AccessKey { access_key_id, secret_access_key, session_token: None };
+        Ok(S3Folder { web, bucket, prefix, region, key })
+    }
+
+    /// The keys and sizes of all objects in a folder below this one.
+    pub async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, ClientError> {
+        let encode =
+            |text: &str| utf8_percent_encode(text, ENCODED).to_string().replace('/', "%2F");
+        let prefix = encode(&format!("{}{folder}/", self.prefix));
+        let (mut objects, mut next) = (Vec::new(), String::new());
+        loop {
+            let query = Some(format!("{next}list-type=2&prefix={prefix}"));
+            let response = self.send(&Call { query, ..Call::default() }).await?;
+            let page = successful(response).await?.bytes().await?;
+            let page = String::from_utf8_lossy(&page);
+            objects.extend(page.split("<Contents>").skip(1).filter_map(|object| {
+                Some((element(object, "Key")?.to_owned(), element(object, "Size")?.parse().ok()?))
+            }));
+            match element(&page, "NextContinuationToken").filter(|token| !token.is_empty()) {
+                Some(token) => next = format!("continuation-token={}&", encode(token)),
+                None => return Ok(objects),
+            }
+        }
+    }
+
+    /// `None` if there is no such object.
+    pub async fn size(&self, name: &str) -> Result<Option<u64>, ClientError> {
+        let response = self.send(&Call::on(Method::HEAD, name)).await?;
+        if response.status() == StatusCode::NOT_FOUND {
+            return Ok(None);
+        }
+        let length = response.headers().get("content-length");
+        let length = length.and_then(|it| it.to_str().ok()?.parse().ok());
+        successful(response).await?;
+        length.map(Some).ok_or_else(|| self.invalid("it does not tell the size of an object"))
+    }
+
+    pub async fn read(&self, name: &str, range: Range<u64>) -> Result<Bytes, ClientError> {
+        if range.is_empty() {
+            return Ok(Bytes::new());
+        }
+        let count = range.end - range.start;
+        let call = Call { range: Some(range), ..Call::on(Method::GET, name) };
+        let bytes = successful(self.send(&call).await?).await?.bytes().await?;
+        (bytes.len() as u64 == count)
+            .then_some(bytes)
+            .ok_or_else(|| self.invalid("it ignores ranges"))
+    }
+
+    pub async fn write(&self, name: &str, content: Vec<u8>) -> Result<(), ClientError> {
+        let call = Call { body: content.into(), ..Call::on(Method::PUT, name) };
+        successful(self.send(&call).await?).await.map(drop)
+    }
+
+    pub async fn delete(&self, name: &str) -> Result<(), ClientError> {
+        successful(self.send(&Call::on(Method::DELETE, name)).await?).await.map(drop)
+    }
+
+    fn invalid(&self, why: &str) -> ClientError {
+        ClientError::Url { url: public_url(self.bucket.as_str()), reason: why.to_owned() }
+    }
+
+    async fn send(&self, call: &Call) -> Result<Response, ClientError> {
+        let response = self.send_to(&self.region, call).await?;
+        match other_region(&response, &self.region) {
+            Some(region) => self.send_to(region, call).await,
+            None => Ok(response),
+        }
+    }
+
+    async fn send_to(&self, region: &str, call: &Call) -> Result<Response, ClientError> {
+        let bucket = self.bucket.as_str();
+        let bucket =
+            bucket.replace("//s3.amazonaws.com/", &format!("//s3.{region}.amazonaws.com/"));
+        let key = call.name.as_ref().map(|name| format!("{}{name}", self.prefix));
+        let key = key.unwrap_or_default();
+        let mut url = parse_url(&format!("{bucket}/{}", utf8_percent_encode(&key, ENCODED)))?;
+        url.set_query(call.query.as_deref());
+        let range =
+            call.range.as_ref().map(|it| ("range", format!("bytes={}-{}", it.start, it.end - 1)));
+        let mut headers = BTreeMap::from_iter(range);
+        sign(&call.method, &url, &mut headers, &self.key, region, Timestamp::now());
+        let mut request = self.web.request(call.method.clone(), &url)?;
+        if call.method == Method::PUT {
+            request = request.body(call.body.clone());
+        }
+        self.web
+            .send(headers.into_iter().fold(request, |it, (name, text)| it.header(name, text)))
+            .await
+    }
+}
+
+impl Call {
+    fn on(method: Method, name: &str) -> Call {
+        Call { method, name: Some(name.to_owned()), ..Call::default() }
+    }
+}
+
+/// The text of the first element of XML with this name.
+fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+    xml.split_once(&format!("<{name}>"))?.1.split('<').next()
+}
+
+/// The region of the bucket, if a request has failed because it was signed for another one.
+fn other_region<'a>(response: &'a Response, signed_for: &str) -> Option<&'a str> {
+    let region = response.headers().get("x-amz-bucket-region")?.to_str().ok()?;
+    let is_other = region != signed_for && is_name(region) && !region.contains('.');
+    (is_other && !response.status().is_success()).then_some(region)
 }
 
 fn is_name(text: &str) -> bool {

@@ -501,11 +501,10 @@ impl AccessRules {
         };
         let (name, port) = split_port(host);
         let is_member = |ip: IpAddr| {
-            self.views
-                .borrow()
-                .members
-                .values()
-                .any(|it| it.address.is_some_and(|it| it.ip() == ip))
+            // The page of an agent could act with the session of its visitor.
+            let view = self.views.borrow();
+            let mut cores = view.members.iter().filter(|(key, _)| !view.is_agent(**key));
+            cores.any(|(_, it)| it.address.is_some_and(|it| it.ip() == ip))
         };
         self.sessions.is_some()
             && port.is_some_and(|port| port == ends.destination.port().to_string())

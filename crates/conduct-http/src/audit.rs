@@ -44,7 +44,7 @@ async fn check_core(app: &App) -> Result<(), ApiError> {
     match view.members.get(&view.node).and_then(|member| member.duty) {
         Some(duty) if !duty.is_core() => Err(ApiError {
             text: "this node is an agent and does not keep the audit log; ask a core node".into(),
-            ..Refusal::NoCore.into()
+            ..Refusal::NoCore(None).into()
         }),
         _ => Ok(()),
     }

@@ -63,7 +63,7 @@ pub(crate) fn routes() -> Vec<Route> {
             Role::Admin,
             paths::SNAPSHOT_PASSWORD,
             password,
-            "Returns the password with which restic reads all snapshots. The audit log records that.",
+            "Returns the password from which those of all snapshots are made. The audit log records that.",
         )
         .json::<SnapshotPassword>(),
         Route::put(

@@ -296,10 +296,10 @@ fn parse(texts: &ConfTexts) -> Result<Conf, ApiError> {
 /// Refuses a bundle that no node could ever unpack. Everything else that is missing may come later.
 fn check_room(view: &View, conf: &Conf) -> Result<(), ApiError> {
     let needed = conf.resources.disk_bytes;
-    // A member without a duty has not reported its capacity yet.
-    let capacity = view.members.values().map(|member| match member.duty {
-        Some(_) => member.capacity.disk_bytes,
-        None => u64::MAX,
+    // A member without a build has not reported its capacity yet.
+    let capacity = view.members.values().map(|member| match member.build.is_empty() {
+        false => member.capacity.disk_bytes,
+        true => u64::MAX,
     });
     let largest = capacity.max().unwrap_or(0);
     if needed <= largest {

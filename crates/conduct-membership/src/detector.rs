@@ -50,7 +50,7 @@ impl Detector {
         Some(self.probes.swap_remove(at))
     }
 
-    fn is_probing(&self, target: &NodeKey, purpose: Purpose) -> bool {
+    pub(crate) fn is_probing(&self, target: &NodeKey, purpose: Purpose) -> bool {
         let mut probes = self.probes.iter();
         probes.any(|probe| probe.target == *target && probe.purpose == purpose)
     }
@@ -171,6 +171,7 @@ impl Membership {
             wants_probes,
             relays: Vec::new(),
             relay_results: 0,
+            reporters: Vec::new(),
         });
         self.continue_probe(seq);
     }
@@ -263,7 +264,7 @@ impl Membership {
         let state = self.members.get(&target).map_or(State::Remembered, |member| member.state);
         // Updates to a member that may be gone may be lost.
         let updates = match state.is_present() && state != State::Suspect {
-            true => self.take_updates(),
+            true => self.take_updates(&target),
             false => Vec::new(),
         };
         self.send(target, delivery, Body::Probe { seq, wants_probes, updates });
@@ -277,6 +278,7 @@ impl Membership {
             return;
         };
         let (target, has_relay_results) = (probe.target, probe.relay_results > 0);
+        let reporters = probe.reporters.clone();
         let is_connecting = self.links.is_connecting_within(&target, now, within);
         if is_connecting || now < self.detector.grace_ends {
             return;
@@ -288,7 +290,9 @@ impl Membership {
         if self.detector.failures_in_a_row >= 2 {
             self.check_quorum();
         }
-        self.suspect(target, self.me);
+        for reporter in [self.me].into_iter().chain(reporters) {
+            self.suspect(target, reporter);
+        }
     }
 
     pub(crate) fn answer_probe(&mut self, from: NodeKey, seq: u16, wants_probes: bool) {
@@ -296,7 +300,7 @@ impl Membership {
             self.peers.set_chosen_by(from, self.now);
         }
         let contact = self.contact_age();
-        let updates = self.take_updates();
+        let updates = self.take_updates(&from);
         self.send(from, Delivery::Datagram, Body::Ack { seq, contact, updates });
     }
 
@@ -325,8 +329,8 @@ impl Membership {
 
     // Indirect probes.
 
-    /// Asks other members to probe the target too: voters first, because all nodes are connected to
-    /// them.
+    /// Asks core nodes to probe the target too: voters first, because all nodes are connected to
+    /// them. An agent could make up an ack.
     fn request_indirect_probes(&mut self, seq: u16) {
         let Some(probe) = self.detector.probe(seq).filter(|probe| probe.relays.is_empty()) else {
             return;
@@ -336,7 +340,10 @@ impl Membership {
         let fit = |is_voter: bool| -> Vec<NodeKey> {
             let peers = self.peers.iter().filter(|peer| peer.is_voter == is_voter);
             let is_fit = |key: &NodeKey| {
-                *key != target && self.members.is_present(key) && self.links.is_up(key)
+                *key != target
+                    && self.is_core(key)
+                    && self.members.is_present(key)
+                    && self.links.is_up(key)
             };
             peers.map(|peer| peer.key).filter(is_fit).collect()
         };
@@ -492,6 +499,9 @@ impl Membership {
         if is_first_own {
             self.restart_flap_quiet(&key);
             self.probe(key, Purpose::Suspect);
+            if !self.own().is_core {
+                self.report_suspect_to_voters(key);
+            }
         } else if !own_probe_failed {
             self.peers.probe_soon(key);
         }

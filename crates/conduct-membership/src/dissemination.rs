@@ -27,31 +27,39 @@ const DATAGRAMS_MAX: usize = 8;
 const COMPARE_AFTER: Span = Span::millis(600);
 /// After this span without a difference the next one is a new one.
 const DIFFERENCE_FORGOTTEN_AFTER: Span = Span::secs(3);
-/// In a cluster of up to this many members one report is enough: there may be no second reporter.
+/// In a cluster of up to this many core nodes one report is enough: there may be no second reporter.
 const ONE_REPORTER_MEMBERS_MAX: usize = 3;
 
 impl Membership {
     // Sending updates.
 
+    pub(crate) fn has_gossip(&self) -> bool {
+        !self.updates.is_empty() || !self.agents.changed.is_empty()
+    }
+
     pub(crate) fn gossip(&mut self) {
         self.timers.gossip = self.now + self.timing.gossip_every;
+        self.send_changes_to_agents();
         let datagrams = (self.updates.len() / UPDATES_PER_DATAGRAM).clamp(1, DATAGRAMS_MAX);
         for key in self.gossip_targets(self.timing.gossip_fan_out, |_| true) {
             for _ in 0..datagrams {
-                let updates = self.take_updates();
+                let updates = self.take_updates(&key);
                 self.send(key, Delivery::Datagram, Body::Gossip(updates));
             }
         }
     }
 
-    /// Takes as many updates as one datagram holds.
-    pub(crate) fn take_updates(&mut self) -> Vec<Update> {
-        if self.updates.is_empty() {
+    /// Takes as many updates as one datagram holds. An agent gets none, because it would not pass them
+    /// on, and sends only its own state.
+    pub(crate) fn take_updates(&mut self, to: &NodeKey) -> Vec<Update> {
+        if self.updates.is_empty() || !self.is_core(to) {
             return Vec::new();
         }
+        let (own_state, is_agent) = (Topic::State(self.me), !self.own().is_core);
         let times = retransmits(&self.timing, self.members.present());
         let (members, failures) = (&self.members, &self.failures);
         let render = |topic| match topic {
+            _ if is_agent && topic != own_state => None,
             Topic::State(key) => {
                 let member = members.get(&key)?;
                 let is_sent = !matches!(member.state, State::Remembered | State::Suspect);
@@ -76,14 +84,17 @@ impl Membership {
         self.updates.take(self.update_bytes_max, times, render)
     }
 
-    /// Up to `count` members to send something to, of those that `lack` it.
+    /// Up to `count` core nodes to send something to, of those that `lack` it.
     pub fn gossip_targets(
         &mut self,
         count: usize,
         lack: impl Fn(&NodeKey) -> bool,
     ) -> Vec<NodeKey> {
         let (members, links) = (&self.members, &self.links);
-        let is_fit = |key: &NodeKey| links.is_up(key) && members.is_present(key) && lack(key);
+        let passes_on = |member: &Member| member.is_core && member.state.is_present();
+        let is_fit = |key: &NodeKey| {
+            links.is_up(key) && members.get(key).is_some_and(passes_on) && lack(key)
+        };
         self.peers.next_for_gossip(count, is_fit, &mut self.random)
     }
 
@@ -198,7 +209,8 @@ impl Membership {
             self.notify_suspect(about, claim.incarnation);
             return false;
         }
-        if self.members.present() <= ONE_REPORTER_MEMBERS_MAX {
+        let mut reporters = self.members.iter().filter(|it| it.is_core && it.state.is_present());
+        if reporters.nth(ONE_REPORTER_MEMBERS_MAX).is_none() {
             return true;
         }
         let suspicion = |failures: &Failures| failures.suspicion.as_ref()?.unconfirmed;
@@ -227,6 +239,7 @@ impl Membership {
         if state != State::Suspect {
             self.end_suspicion(&key, state.is_present());
             self.updates.add(Topic::State(key));
+            self.note_change_for_agents(key);
         }
         self.note_presence(key, state);
         if before.is_present() != state.is_present() {
@@ -345,6 +358,7 @@ impl Membership {
         // Every member is reported as joined first, also one that is down or left.
         member.status = Status::Alive;
         self.members.insert(member);
+        self.note_change_for_agents(key);
         self.write_member(&key);
         self.effects.push(Effect::MemberJoined { key, generation });
         self.note_presence(key, state);
@@ -374,6 +388,7 @@ impl Membership {
             *member = next;
         });
         self.updates.add(Topic::Record(key));
+        self.note_change_for_agents(key);
         self.write_member(&key);
         self.peers.is_stale = true;
         if !state.is_final() {

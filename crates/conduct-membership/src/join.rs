@@ -168,7 +168,7 @@ impl Membership {
 
     // Asking for admission.
 
-    /// Asks members that sent something to this node, voters, other known members, then the seeds.
+    /// Asks members that sent something to this node, voters, other core nodes, then the seeds.
     pub(crate) fn ask_for_admission(&mut self) {
         let Phase::Joining { tries, .. } = self.phase else {
             return;
@@ -185,7 +185,7 @@ impl Membership {
         for sender in std::mem::take(&mut self.admission.senders) {
             self.send_hello(sender);
         }
-        let others = self.members.iter().map(|member| member.key);
+        let others = self.members.iter().filter(|member| member.is_core).map(|member| member.key);
         let mut members: Vec<NodeKey> = others.filter(|key| *key != self.me).collect();
         let mut asked = members.clone();
         asked.retain(|key| self.voters.contains(key));
@@ -346,6 +346,10 @@ impl Membership {
             return;
         };
         self.members.set_last_message(&from, self.now);
+        // An agent admits nobody: it only notes what the sender says of itself.
+        if !self.own().is_core {
+            return;
+        }
         let voters = self.voters.known().clone();
         self.send(from, Delivery::Stream, Body::Welcome { voters, join_order });
         if wants_members {

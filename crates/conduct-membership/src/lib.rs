@@ -4,12 +4,15 @@
 //! socket, file or thread.
 //!
 //! `step.rs` passes each input to the rules, which are in `join.rs`, `detector.rs`,
-//! `dissemination.rs`, `quorum.rs` and `ballot.rs`. Below the rules `membership.rs` has the inputs,
-//! the effects and the state, with tables from `members.rs`, `voters.rs` and `peers.rs`.
+//! `dissemination.rs`, `quorum.rs`, `ballot.rs` and `agents.rs`. Below the rules `membership.rs` has
+//! the inputs, the effects and the state, with tables from `members.rs`, `voters.rs` and `peers.rs`.
 
+mod agents;
 mod ballot;
 mod detector;
 mod dissemination;
+#[cfg(feature = "hostile")]
+mod hostile;
 mod join;
 mod members;
 mod membership;

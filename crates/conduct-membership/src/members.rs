@@ -173,6 +173,7 @@ pub(crate) struct Members {
     /// In the order of their keys.
     sorted: Vec<Member>,
     present: usize,
+    agents: usize,
     hashes: [u32; GROUPS],
 }
 
@@ -187,6 +188,7 @@ impl Members {
         let mut all = Members::default();
         for member in &members {
             all.present += usize::from(member.state.is_present());
+            all.agents += usize::from(!member.is_core);
             all.hashes[group(&member.key)] ^= member.hash();
         }
         all.sorted = members;
@@ -200,6 +202,10 @@ impl Members {
     /// How many members are present.
     pub(crate) fn present(&self) -> usize {
         self.present
+    }
+
+    pub(crate) fn has_agents(&self) -> bool {
+        self.agents > 0
     }
 
     /// In the order of their keys.
@@ -235,6 +241,7 @@ impl Members {
     /// Adds a member that is not there yet.
     pub(crate) fn insert(&mut self, member: Member) {
         assert!(self.len() < MEMBERS_MAX, "there is room for the member");
+        self.agents += usize::from(!member.is_core);
         self.present += usize::from(member.state.is_present());
         self.hashes[group(&member.key)] ^= member.hash();
         let at = self.position(&member.key).expect_err("the member is not in the table yet");
@@ -245,6 +252,7 @@ impl Members {
         if let Ok(at) = self.position(key) {
             let member = self.sorted.remove(at);
             self.present -= usize::from(member.state.is_present());
+            self.agents -= usize::from(!member.is_core);
             self.hashes[group(key)] ^= member.hash();
         }
     }
@@ -254,7 +262,9 @@ impl Members {
         if let Ok(at) = self.position(key) {
             let member = &mut self.sorted[at];
             let (hash, present) = (member.hash(), member.state.is_present());
+            self.agents -= usize::from(!member.is_core);
             change(member);
+            self.agents += usize::from(!member.is_core);
             self.hashes[group(key)] ^= hash ^ member.hash();
             self.present += usize::from(member.state.is_present());
             self.present -= usize::from(present);

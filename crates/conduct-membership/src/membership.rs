@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use conduct_model::{Generation, NodeKey, Span, Time, Voters};
 use serde::{Deserialize, Serialize};
 
+use crate::agents::Agents;
 use crate::members::{Failures, Member, Members, Status};
 use crate::messages::{Body, Delivery, Header, MemberRecord, Message, Refusal, tag};
 use crate::peers::{LinkChange, Links, Peers, UpdateQueue};
@@ -50,8 +51,13 @@ pub enum Boot {
 pub enum Input {
     /// The time of the last [`Effect::Arm`] has come.
     Timer,
-    /// The transport has proved who sent the message.
+    /// The transport has proved who sent the message, and that it is a core node.
     Message {
+        from: NodeKey,
+        message: Message,
+    },
+    /// The same from a node without the certificate of a core node.
+    AgentMessage {
         from: NodeKey,
         message: Message,
     },
@@ -254,6 +260,7 @@ pub struct Membership {
     pub(crate) quorum: Quorum,
     pub(crate) voters: VoterTable,
     pub(crate) ballots: Ballots,
+    pub(crate) agents: Agents,
 }
 
 /// The earliest time of the next action of each kind.
@@ -331,6 +338,8 @@ pub(crate) struct Probe {
     /// Members that were asked to probe the target too.
     pub(crate) relays: Vec<NodeKey>,
     pub(crate) relay_results: usize,
+    /// Agents that suspect the target.
+    pub(crate) reporters: Vec<NodeKey>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -96,11 +96,13 @@ fn weight(one: &NodeKey, other: &NodeKey) -> u64 {
 fn choose(members: &Members, me: &NodeKey, voters: &BTreeSet<NodeKey>) -> Vec<NodeKey> {
     let next = members.next_after(me).map(|member| member.key);
     let next = next.filter(|key| !voters.contains(key));
-    let mut candidates: Vec<(u64, NodeKey)> = members
+    // Only core nodes pass updates on, so they choose each other first.
+    let is_core = members.get(me).is_some_and(|own| own.is_core);
+    let mut candidates: Vec<((bool, u64), NodeKey)> = members
         .iter()
         .filter(|member| member.state.is_present() && member.key != *me)
         .filter(|member| Some(member.key) != next && !voters.contains(&member.key))
-        .map(|member| (weight(me, &member.key), member.key))
+        .map(|member| ((is_core && member.is_core, weight(me, &member.key)), member.key))
         .collect();
     let count = CHOSEN - usize::from(next.is_some());
     if candidates.len() > count {
@@ -170,6 +172,7 @@ impl Peers {
         let chosen = self.peers.iter().filter(|peer| peer.is_chosen);
         let lowest = chosen.clone().map(|peer| weight(me, &peer.key)).min();
         self.is_stale |= chosen.count() < CHOSEN
+            || (members.has_agents() && members.get(key).is_some_and(|member| member.is_core))
             || members.next_after(me).is_some_and(|next| next.key == *key)
             || Some(weight(me, key)) > lowest;
     }

@@ -33,6 +33,7 @@ impl Membership {
             quorum: Default::default(),
             voters: Default::default(),
             ballots: Default::default(),
+            agents: Default::default(),
         };
         match boot {
             Boot::Disk(records) => {
@@ -64,6 +65,7 @@ impl Membership {
         match input {
             Input::Timer => {}
             Input::Message { from, message } => self.handle_message(from, message),
+            Input::AgentMessage { from, message } => self.handle_agent_message(from, message),
             Input::Link { peer, change } => self.handle_link_change(peer, change),
             Input::Written(AfterWrite(then)) => match then {
                 Then::BeginGeneration => self.begin_generation(),
@@ -126,7 +128,7 @@ impl Membership {
             }
         }
         self.end_proposal();
-        if self.timers.gossip <= now && !self.updates.is_empty() {
+        if self.timers.gossip <= now && self.has_gossip() {
             self.gossip();
         }
     }
@@ -145,7 +147,7 @@ impl Membership {
             self.timers.probe,
             only_if(any_missing, self.timers.probe_missing),
             only_if(any_open, self.timers.review_failures),
-            only_if(!self.updates.is_empty(), self.timers.gossip),
+            only_if(self.has_gossip(), self.timers.gossip),
             self.quorum_check_ends(),
             self.contact_due(),
             self.quarantine_exit_due(),
@@ -241,7 +243,7 @@ impl Membership {
     }
 
     /// Whether the sender is a member that is not down. If not, the sender is informed.
-    fn is_current_generation(&mut self, from: NodeKey, header: &Header) -> bool {
+    pub(crate) fn is_current_generation(&mut self, from: NodeKey, header: &Header) -> bool {
         let generation = header.claim.generation;
         let known = self.members.get(&from).map(|member| member.generation);
         if known.is_none_or(|known| known.number != generation || tag(known) != header.tag) {
@@ -258,7 +260,7 @@ impl Membership {
     }
 
     /// The state that a member claims for itself counts more than what others report about it.
-    fn handle_claim_of_sender(&mut self, from: NodeKey, header: &Header) {
+    pub(crate) fn handle_claim_of_sender(&mut self, from: NodeKey, header: &Header) {
         self.members.set_last_message(&from, self.now);
         self.handle_epoch(from, from, header.epoch);
         let Some(known) = self.members.get(&from) else {
@@ -277,7 +279,7 @@ impl Membership {
         }
     }
 
-    fn handle_member_message(&mut self, from: NodeKey, header: Header, body: Body) {
+    pub(crate) fn handle_member_message(&mut self, from: NodeKey, header: Header, body: Body) {
         match body {
             Body::Probe { seq, wants_probes, updates } => {
                 self.handle_updates(from, &updates);

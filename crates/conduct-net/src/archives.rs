@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use conduct_model::{Digest, NodeKey};
+use conduct_model::Digest;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::Notify;
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::BoxFuture;
 use crate::error::{DONE, NetError};
+use crate::net::Sender;
 
 const CHUNK_BYTES: usize = 256 * 1024;
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -31,9 +32,14 @@ pub type ArchiveBytes = Pin<Box<dyn AsyncRead + Send>>;
 
 /// Where the archives are that peers ask for.
 pub trait ArchiveSource: Send + Sync + 'static {
-    /// Opens an archive at an offset. `None` when it is not here, or shorter than that.
-    fn open(&self, archive: Digest, offset: u64)
-    -> BoxFuture<'_, io::Result<Option<ArchiveBytes>>>;
+    /// Opens an archive at an offset. `None` when it is not here, is shorter than that, or is not
+    /// for this peer.
+    fn open(
+        &self,
+        from: Sender,
+        archive: Digest,
+        offset: u64,
+    ) -> BoxFuture<'_, io::Result<Option<ArchiveBytes>>>;
 }
 
 /// An archive that arrives from a peer. The reader has to verify its digest.
@@ -107,19 +113,20 @@ impl Archives {
     pub(crate) async fn serve(
         &self,
         connection: Connection,
-        peer: NodeKey,
+        peer: Sender,
         slowest_round_trip: impl Fn() -> Option<Duration>,
     ) {
         while let Ok((mut send, mut receive)) = connection.accept_bi().await {
-            let response = self.respond(&mut send, &mut receive, &slowest_round_trip);
+            let response = self.respond(peer, &mut send, &mut receive, &slowest_round_trip);
             if let Err(error) = response.await {
-                tracing::debug!(peer = %peer.short(), %error, "archive not sent");
+                tracing::debug!(peer = %peer.key.short(), %error, "archive not sent");
             }
         }
     }
 
     async fn respond(
         &self,
+        peer: Sender,
         send: &mut SendStream,
         receive: &mut RecvStream,
         slowest_round_trip: impl Fn() -> Option<Duration>,
@@ -128,7 +135,7 @@ impl Archives {
         receive.read_exact(&mut digest).await.map_err(io::Error::other)?;
         receive.read_exact(&mut offset).await.map_err(io::Error::other)?;
         let (digest, offset) = (Digest::from_bytes(digest), u64::from_be_bytes(offset));
-        let Some(mut archive) = self.source.open(digest, offset).await? else {
+        let Some(mut archive) = self.source.open(peer, digest, offset).await? else {
             send.write_all(&[NOT_FOUND]).await?;
             return send.finish().map_err(io::Error::other);
         };

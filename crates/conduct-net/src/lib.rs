@@ -24,7 +24,7 @@ pub use archives::{ArchiveBytes, ArchiveReader, ArchiveSource};
 pub use error::{JoinRefusal, NetError};
 pub use identity::{Authority, CertificateRequest, Identity, Validity, is_core};
 pub use join::{JoinHandler, JoinToken, TokenError, Welcome, join};
-pub use net::{Config, LinkState, Net, NetEvent, RequestHandler};
+pub use net::{Config, LinkState, Net, NetEvent, RequestHandler, Sender};
 pub use streams::{IncomingStream, PeerStream, open_stream_as};
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

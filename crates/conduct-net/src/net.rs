@@ -85,20 +85,27 @@ pub struct Config {
     pub packet_runtime: Handle,
 }
 
+/// A peer, as its certificate proves it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Sender {
+    pub key: NodeKey,
+    pub is_core: bool,
+}
+
 /// Answers the requests of peers.
 pub trait RequestHandler: Send + Sync + 'static {
-    fn respond(&self, from: NodeKey, request: Bytes) -> BoxFuture<'_, Bytes>;
+    fn respond(&self, from: Sender, request: Bytes) -> BoxFuture<'_, Bytes>;
 }
 
 #[derive(Debug)]
 pub enum NetEvent {
     Datagram {
-        from: NodeKey,
+        from: Sender,
         bytes: Bytes,
     },
     /// A whole frame of the peer's ordered stream.
     Frame {
-        from: NodeKey,
+        from: Sender,
         bytes: Bytes,
     },
     /// No node of this cluster answered at an address given to [`Net::dial`].
@@ -617,10 +624,10 @@ impl Net {
             },
             (tls::ARCHIVE, Ok(peer)) => {
                 self.close_when_revoked(peer, connection.clone());
-                let net = self.clone();
+                let (net, sender) = (self.clone(), sender_at(peer, &connection));
                 workers.spawn(async move {
                     let round_trip = || net.slowest_round_trip();
-                    net.shared.archives.serve(connection, peer, round_trip).await;
+                    net.shared.archives.serve(connection, sender, round_trip).await;
                 });
             }
             (_, Ok(peer)) => self.add_connection(peer, connection),
@@ -632,6 +639,10 @@ impl Net {
 /// The node whose certificate the other end has shown.
 fn node_at(connection: &Connection) -> Result<NodeKey, NetError> {
     node_of(&certificate_at(connection)?)
+}
+
+fn sender_at(key: NodeKey, connection: &Connection) -> Sender {
+    Sender { key, is_core: certificate_at(connection).is_ok_and(|it| is_core(&it)) }
 }
 
 fn certificate_at(connection: &Connection) -> Result<CertificateDer<'static>, NetError> {
@@ -674,19 +685,19 @@ impl Net {
         connection: Connection,
         queue: mpsc::Receiver<Bytes>,
     ) {
-        let address = connection.remote_address();
+        let (address, sender) = (connection.remote_address(), sender_at(key, &connection));
         self.report(key, LinkState::Connected(address)).await;
         let writer = spawn_once("peer-connection", write_frames(key, connection.clone(), queue));
         let mut reader =
-            spawn_once("peer-connection", self.clone().read_frames(key, connection.clone()));
-        let responder = self.clone().serve_requests(key, connection.clone());
+            spawn_once("peer-connection", self.clone().read_frames(sender, connection.clone()));
+        let responder = self.clone().serve_requests(sender, connection.clone());
         let responder = self.shared.worker_runtime.spawn(responder);
-        let reason = self.read_datagrams(key, &connection).await;
+        let reason = self.read_datagrams(sender, &connection).await;
         tracing::debug!(peer = %key.short(), %reason, "connection ended");
         writer.abort();
         // An agent must not be able to end the daemons of others.
         if matches!(reason, ConnectionError::ApplicationClosed(it) if it.error_code == REVOKED)
-            && certificate_at(&connection).is_ok_and(|certificate| is_core(&certificate))
+            && sender.is_core
         {
             // Fails only when the daemon ends.
             let _ = self.shared.events.send(NetEvent::Revoked).await;
@@ -716,13 +727,13 @@ impl Net {
         let _ = self.shared.events.send(NetEvent::Link { peer, state }).await;
     }
 
-    async fn read_datagrams(&self, from: NodeKey, connection: &Connection) -> ConnectionError {
+    async fn read_datagrams(&self, from: Sender, connection: &Connection) -> ConnectionError {
         loop {
             match connection.read_datagram().await {
                 Ok(bytes) => {
                     let event = NetEvent::Datagram { from, bytes };
                     if self.shared.events.try_send(event).is_err() {
-                        tracing::debug!(peer = %from.short(), "datagram dropped: the node is busy");
+                        tracing::debug!(peer = %from.key.short(), "datagram dropped: the node is busy");
                     }
                 }
                 Err(reason) => return reason,
@@ -730,7 +741,7 @@ impl Net {
         }
     }
 
-    async fn read_frames(self, from: NodeKey, connection: Connection) {
+    async fn read_frames(self, from: Sender, connection: Connection) {
         while let Ok(mut stream) = connection.accept_uni().await {
             while let Ok(bytes) = read_frame(&mut stream).await {
                 let event = NetEvent::Frame { from, bytes };
@@ -742,7 +753,7 @@ impl Net {
     }
 
     /// Answers the requests of one connection, one after the other.
-    async fn serve_requests(self, from: NodeKey, connection: Connection) {
+    async fn serve_requests(self, from: Sender, connection: Connection) {
         while let Ok((mut send, mut receive)) = connection.accept_bi().await {
             let exchange = async {
                 let request = receive.read_to_end(REQUEST_BYTES_MAX).await;
@@ -753,7 +764,7 @@ impl Net {
                 send.finish().map_err(io::Error::other)
             };
             if !matches!(timeout(RESPONSE_TIME_MAX, exchange).await, Ok(Ok(()))) {
-                tracing::debug!(peer = %from.short(), "request not answered");
+                tracing::debug!(peer = %from.key.short(), "request not answered");
             }
             if self.shared.events.is_closed() {
                 return;

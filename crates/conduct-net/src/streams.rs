@@ -27,6 +27,7 @@ use tokio_rustls::TlsStream;
 use crate::BoxFuture;
 use crate::error::NetError;
 use crate::identity::{Identity, is_core, node_of};
+use crate::net::Sender;
 use crate::socket::Cuts;
 use crate::tls::StreamTls;
 
@@ -45,9 +46,7 @@ const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new()
 
 /// A stream that a peer has opened.
 pub struct IncomingStream {
-    pub from: NodeKey,
-    /// The certificate of the peer is that of a core node.
-    pub is_from_core: bool,
+    pub from: Sender,
     pub request: Bytes,
     pub stream: PeerStream,
 }
@@ -202,7 +201,7 @@ impl Streams {
         let tls = self.tls().server.accept(configure(socket)?).await?.into();
         let from = self.node_at(&tls).map_err(io::Error::other)?;
         let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let is_from_core = certificate.is_some_and(|it| is_core(it));
+        let sender = Sender { key: from, is_core: certificate.is_some_and(|it| is_core(it)) };
         let mut stream = self.guard(tls, from, address_of(from));
         let length = stream.read_u32().await? as usize;
         if length > REQUEST_BYTES_MAX {
@@ -212,7 +211,7 @@ impl Streams {
         stream.read_exact(&mut request).await?;
         stream.write_u8(0).await?;
         stream.flush().await?;
-        Ok(IncomingStream { from, is_from_core, request: request.freeze(), stream })
+        Ok(IncomingStream { from: sender, request: request.freeze(), stream })
     }
 
     fn tls(&self) -> StreamTls {

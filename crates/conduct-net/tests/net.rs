@@ -28,6 +28,7 @@ struct Archive(Vec<u8>);
 impl ArchiveSource for Archive {
     fn open(
         &self,
+        _: conduct_net::Sender,
         archive: Digest,
         offset: u64,
     ) -> BoxFuture<'_, io::Result<Option<ArchiveBytes>>> {
@@ -43,8 +44,8 @@ impl ArchiveSource for Archive {
 struct Echo;
 
 impl RequestHandler for Echo {
-    fn respond(&self, from: NodeKey, request: Bytes) -> BoxFuture<'_, Bytes> {
-        let response = [from.short().as_bytes(), b" sent ", &request].concat();
+    fn respond(&self, from: conduct_net::Sender, request: Bytes) -> BoxFuture<'_, Bytes> {
+        let response = [from.key.short().as_bytes(), b" sent ", &request].concat();
         Box::pin(async move { Bytes::from(response) })
     }
 }
@@ -117,7 +118,7 @@ impl Node {
 
     async fn wait_frame(&mut self) -> (NodeKey, Bytes) {
         self.wait(|event| match event {
-            NetEvent::Frame { from, bytes } => Some((*from, bytes.clone())),
+            NetEvent::Frame { from, bytes } => Some((from.key, bytes.clone())),
             _ => None,
         })
         .await
@@ -125,7 +126,7 @@ impl Node {
 
     async fn wait_datagram(&mut self) -> (NodeKey, Bytes) {
         self.wait(|event| match event {
-            NetEvent::Datagram { from, bytes } => Some((*from, bytes.clone())),
+            NetEvent::Datagram { from, bytes } => Some((from.key, bytes.clone())),
             _ => None,
         })
         .await
@@ -524,7 +525,7 @@ async fn a_stream_carries_its_request_and_closes_each_direction_by_itself() {
     a.net.set_address(b.key, b.address);
     let mut opened = a.net.open_stream(b.key, "hello".into()).await.unwrap();
     let mut incoming = b.net.accept_stream().await.unwrap();
-    assert_eq!((incoming.from, &incoming.request[..]), (a.key, &b"hello"[..]));
+    assert_eq!((incoming.from.key, &incoming.request[..]), (a.key, &b"hello"[..]));
     for text in ["there", "back"] {
         opened.write_all(text.as_bytes()).await.unwrap();
         opened.shutdown().await.unwrap();

@@ -163,7 +163,11 @@ impl Archives {
         let nodes = shared.cluster.nodes.iter();
         let replicas = nodes.filter(|(node, known)| known.has(&digest) && shared.serves(node));
         let mut sources: Vec<NodeKey> = replicas.map(|(node, _)| *node).collect();
-        sources.sort_by_key(|node| preference([node.digest(), &digest, me.digest()]));
+        // An agent may only pretend to have it. It is the last resort, and only for a core node.
+        sources.retain(|node| shared.config.duty.is_core() || !shared.is_other_agent(node));
+        sources.sort_by_key(|node| {
+            (shared.is_other_agent(node), preference([node.digest(), &digest, me.digest()]))
+        });
         let mut sources = source.into_iter().chain(sources);
         match sources.find(|source| *source != me && !fetch.failed.contains(source)) {
             Some(from) => {

@@ -618,6 +618,8 @@ pub(crate) struct Cluster {
     needed: BTreeSet<(Digest, BundleId)>,
     pub(crate) nodes: BTreeMap<NodeKey, NodeState>,
     pub(crate) assignments: BTreeMap<SystemName, Arc<Assignment>>,
+    /// The agents on which instances of a system count, or did at its last change.
+    agents: BTreeMap<SystemName, BTreeSet<NodeKey>>,
     pub(crate) objects: Objects,
     /// Records that this version cannot read, or must not read.
     pub(crate) unreadable: BTreeSet<RecordKey>,
@@ -634,7 +636,10 @@ pub(crate) struct Bundle {
 /// What a node has.
 #[derive(Debug, Default)]
 pub(crate) struct NodeState {
+    /// Those that count: of an agent only the instances that are assigned to it.
     instances: BTreeMap<u8, Arc<InstancePage>>,
+    /// All that the node reports, if it is an agent.
+    claimed: Option<BTreeMap<u8, Arc<InstancePage>>>,
     archives: BTreeMap<u8, Arc<ArchivePage>>,
     pub(crate) routing: Option<Routing>,
 }
@@ -762,7 +767,10 @@ impl NodeState {
     }
 
     fn is_empty(&self) -> bool {
-        self.instances.is_empty() && self.archives.is_empty() && self.routing.is_none()
+        self.instances.is_empty()
+            && self.claimed.as_ref().is_none_or(BTreeMap::is_empty)
+            && self.archives.is_empty()
+            && self.routing.is_none()
     }
 }
 
@@ -886,7 +894,7 @@ impl Cluster {
 
     /// The rollout that involves a bundle, also if it has ended.
     pub(crate) fn rollout_of(&self, bundle: &BundleId) -> Option<&Rollout> {
-        let assignment = self.assignments.get(&self.descriptor(bundle)?.system.name)?;
+        let assignment = self.assignment_of(bundle)?;
         assignment.rollout.as_ref().filter(|it| it.new == *bundle || it.old == Some(*bundle))
     }
 
@@ -970,8 +978,74 @@ impl Cluster {
         page: u8,
         now: Option<Arc<InstancePage>>,
     ) -> Change {
+        let claimed = self.nodes.get_mut(&node).and_then(|known| known.claimed.as_mut());
+        let now = match claimed {
+            Some(claimed) => {
+                replace(claimed, page, now.clone());
+                now.and_then(|now| self.only_assigned(node, &now))
+            }
+            None => now,
+        };
         let before = self.change_node(node, |known| replace(&mut known.instances, page, now));
         Change::Instances { node, page, before }
+    }
+
+    /// `None` if no instance of the page is assigned to the node.
+    fn only_assigned(&mut self, node: NodeKey, page: &InstancePage) -> Option<Arc<InstancePage>> {
+        let mut seen = BTreeSet::new();
+        let is_assigned = |listed: &&ListedInstance| {
+            let bundle = listed.scheduled.bundle;
+            let found = self.assignment_of(&bundle).and_then(|it| it.find(listed.id()));
+            found.is_some_and(|(slot, assigned)| (slot.bundle, assigned.node) == (bundle, node))
+                && seen.insert(listed.id())
+        };
+        let assigned: InstancePage = page.iter().filter(is_assigned).cloned().collect();
+        for listed in &assigned {
+            if let Some(descriptor) = self.descriptor(&listed.scheduled.bundle) {
+                self.agents.entry(descriptor.system.name.clone()).or_default().insert(node);
+            }
+        }
+        (!assigned.is_empty()).then(|| Arc::new(assigned))
+    }
+
+    /// The assignment of the system of a loaded bundle.
+    pub(crate) fn assignment_of(&self, bundle: &BundleId) -> Option<&Arc<Assignment>> {
+        self.assignments.get(&self.descriptor(bundle)?.system.name)
+    }
+
+    /// From the next change of a page on, only the assigned instances of this node count.
+    pub(crate) fn note_agent(&mut self, node: NodeKey) {
+        let known = self.nodes.entry(node).or_default();
+        known.claimed.get_or_insert_with(|| known.instances.clone());
+    }
+
+    /// The agents whose instances must be reviewed after a change of a system.
+    pub(crate) fn take_agents_of(&mut self, system: &SystemName) -> BTreeSet<NodeKey> {
+        let mut agents = self.agents.remove(system).unwrap_or_default();
+        let assigned = self.assignments.get(system).into_iter().flat_map(|it| it.instances());
+        let is_agent = |node: &NodeKey| self.nodes.get(node).is_some_and(|it| it.claimed.is_some());
+        agents.extend(assigned.map(|(_, assigned)| assigned.node).filter(is_agent));
+        agents
+    }
+
+    /// Finds out again which instances of a node count. Returns the pages that have changed.
+    pub(crate) fn review_instances(&mut self, node: NodeKey, is_agent: bool) -> Vec<Change> {
+        let Some(known) = self.nodes.get_mut(&node) else {
+            return Vec::new();
+        };
+        let claimed = match is_agent {
+            true => known.claimed.get_or_insert_with(|| known.instances.clone()).clone(),
+            false => known.claimed.take().unwrap_or_default(),
+        };
+        let mut changes = Vec::new();
+        for (page, claimed) in claimed {
+            let now = if is_agent { self.only_assigned(node, &claimed) } else { Some(claimed) };
+            if self.nodes.get(&node).and_then(|known| known.instances.get(&page)) != now.as_ref() {
+                let before = self.change_node(node, |it| replace(&mut it.instances, page, now));
+                changes.push(Change::Instances { node, page, before });
+            }
+        }
+        changes
     }
 
     fn set_archives(&mut self, node: NodeKey, page: u8, now: Option<Arc<ArchivePage>>) -> Change {

@@ -263,7 +263,9 @@ impl Node {
     /// Why this node accepts no changes now, if so.
     fn refuses_changes(&self) -> Option<Reply> {
         if !self.shared.config.duty.is_core() {
-            return Some(Reply::Refused(Refusal::NoCore));
+            let core = self.shared.answering_cores().next();
+            let core = core.and_then(|key| self.shared.membership.member(&key));
+            return Some(Reply::Refused(Refusal::NoCore(core.map(|it| it.address().ip()))));
         }
         if let Some(quarantined) = self.quarantined() {
             return Some(Reply::Quarantined(quarantined));

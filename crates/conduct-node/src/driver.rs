@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -99,12 +99,16 @@ pub enum Input {
     Datagram {
         /// The sender; the transport has proven it.
         from: NodeKey,
+        /// Its certificate is that of a core node.
+        is_from_core: bool,
         bytes: Bytes,
     },
     /// From a stream: complete, and in the sender's order during one connection.
     Frame {
         /// The sender; the transport has proven it.
         from: NodeKey,
+        /// Its certificate is that of a core node.
+        is_from_core: bool,
         bytes: Bytes,
     },
     Link {
@@ -534,6 +538,10 @@ pub enum Refusal {
     /// A limit that keeps the replicated state small.
     #[error("there are {max} {what} already, which is the most")]
     Full { what: String, max: usize },
-    #[error("this node is an agent and accepts no changes; ask a core node")]
-    NoCore,
+    /// With the address of a core node, if one answers.
+    #[error(
+        "this node is an agent and accepts no changes\nask a core node{}",
+        .0.map(|core| format!(": --host {core}")).unwrap_or_default()
+    )]
+    NoCore(Option<IpAddr>),
 }

@@ -12,12 +12,15 @@
 //!
 //! To add a record that operators set, implement [`Object`].
 
+mod agents;
 mod archives;
 mod cluster;
 mod commands;
 mod confirmations;
 mod driver;
 mod event;
+#[cfg(feature = "hostile")]
+pub mod hostile;
 mod local_instances;
 mod local_volumes;
 mod members;

@@ -184,6 +184,7 @@ impl LocalInstances {
 
     pub(crate) fn offer(&self, config: &Config) -> Offer {
         Offer {
+            is_agent: !config.duty.is_core(),
             revision: self.revision,
             closed: self.closed.first().copied(),
             adopting: self.is_adopting,

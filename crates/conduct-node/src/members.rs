@@ -118,6 +118,7 @@ impl Node {
 
     fn member_changed(&mut self, node: NodeKey, status: Status) {
         self.announce_address(node);
+        self.review_instances_of(node);
         if self.shared.scheduler.is_voter() {
             let status = self.node_status(status);
             self.shared.step_scheduler(SchedulerInput::Node { node, status });

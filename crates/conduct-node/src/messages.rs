@@ -5,9 +5,10 @@ use conduct_membership::Delivery;
 use conduct_model::{BundleId, Digest, NodeKey, SystemName, Wall};
 use conduct_scheduler::Epoch;
 use conduct_state::codec::{DATAGRAM_BYTES_MAX, append_message, finish_packet, new_packet};
-use conduct_state::{Delta, Summary, WriteId};
+use conduct_state::{Delta, Rank, Summary, WriteId};
 use serde::{Deserialize, Serialize};
 
+use crate::agents::Report;
 use crate::driver::Effect;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -42,6 +43,11 @@ pub(crate) enum Message {
     ReadAnswer {
         read: u64,
         delta: Option<Delta>,
+    },
+    /// Asks a voter to write a record about the sender, which is an agent.
+    Report {
+        rank: Rank,
+        report: Report,
     },
 }
 

@@ -17,11 +17,12 @@
 //! | another node asks this voter to confirm a write | `records.rs`: `handle_confirm_request` |
 //! | a voter confirms a write of this node | `confirmations.rs`: `handle_answer` |
 //! | another node compares its records with ours | `sync.rs`: `handle_compare` |
+//! | an agent sends anything | `agents.rs`: `handle_agent_message` |
 //! | an operator has forced voters | `recovery.rs`: `voters_forced` |
 //! | a write is on disk | here: `perform_after_write` |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
 use conduct_membership::{
@@ -33,6 +34,7 @@ use conduct_scheduler::{Closed, Scheduler, SchedulerInput, SchedulerMessage};
 use conduct_state::codec::{self, CodecError, DATAGRAM_BYTES_MAX};
 use conduct_state::{Pool, State, WriterId};
 
+use crate::agents::{OwnReports, ReportLimits};
 use crate::archives::{self, Archives, Copies};
 use crate::confirmations::{Confirmations, Requests};
 use crate::driver::{
@@ -66,6 +68,10 @@ pub struct Node {
     pub(crate) sync: Sync,
     pub(crate) watch: Watch,
     pub(crate) own_records: OwnRecords,
+    pub(crate) own_reports: OwnReports,
+    pub(crate) report_limits: ReportLimits,
+    /// Where the latest connection of each peer came from. Unlike its address, it cannot make that up.
+    pub(crate) link_ips: BTreeMap<NodeKey, IpAddr>,
     /// Nodes whose reports changed in this step.
     pub(crate) changed_reports: BTreeSet<NodeKey>,
     pub(crate) confirmations: Confirmations,
@@ -174,6 +180,9 @@ impl Node {
             sync: Sync::new(now.time),
             watch: Watch::default(),
             own_records: OwnRecords::OUTDATED,
+            own_reports: OwnReports::default(),
+            report_limits: ReportLimits::default(),
+            link_ips: BTreeMap::new(),
             changed_reports: BTreeSet::new(),
             confirmations: Confirmations::default(),
             reads: QuorumReads::default(),
@@ -263,8 +272,9 @@ impl Node {
             Input::Start => self.begin(),
             // Every step does what is due, and membership dials again by itself.
             Input::Timer | Input::DialFailed { .. } => {}
-            Input::Datagram { from, bytes } | Input::Frame { from, bytes } => {
-                self.handle_packet(from, &bytes);
+            Input::Datagram { from, is_from_core, bytes }
+            | Input::Frame { from, is_from_core, bytes } => {
+                self.handle_packet(from, is_from_core, &bytes);
             }
             Input::Link { peer, event } => self.handle_link_event(peer, event),
             Input::Request(request) => self.handle_request(request),
@@ -385,6 +395,7 @@ impl Node {
             self.sync.due(&self.shared.state),
             self.confirmations.due(),
             self.reads.due(),
+            self.own_reports.due(),
             self.archives.due(),
             self.copies.due(),
             self.shared.persistence.due(),
@@ -411,6 +422,11 @@ impl Node {
             return;
         };
         self.restore_state(start.records);
+        // The first view has no events before it.
+        for node in self.shared.cluster.nodes.keys().copied().collect::<Vec<_>>() {
+            let is_agent = self.shared.is_other_agent(&node);
+            self.shared.cluster.review_instances(node, is_agent);
+        }
         self.watch.begin(&self.shared);
         if start.unknown_entries > 0 {
             self.shared.publish(EventKind::StateDamaged {
@@ -473,7 +489,10 @@ impl Node {
             return;
         }
         let change = match event {
-            LinkEvent::Connected { .. } => LinkChange::Connected,
+            LinkEvent::Connected { address } => {
+                self.link_ips.insert(peer, address.ip().to_canonical());
+                LinkChange::Connected
+            }
             LinkEvent::Connecting => LinkChange::Connecting,
             LinkEvent::Lost => {
                 self.sync.forget_pull(&peer);
@@ -487,7 +506,7 @@ impl Node {
         self.shared.step_membership(MembershipInput::Link { peer, change });
     }
 
-    fn handle_packet(&mut self, from: NodeKey, bytes: &Bytes) {
+    fn handle_packet(&mut self, from: NodeKey, is_from_core: bool, bytes: &Bytes) {
         if from == self.shared.me || self.shared.cluster.is_revoked(&from) {
             return;
         }
@@ -508,8 +527,10 @@ impl Node {
             }
             self.shared.crashes.begin_message(&message);
             // Messages of later versions are skipped.
-            if let Ok(message) = codec::decode(&message) {
-                self.handle_message(from, message);
+            match codec::decode(&message) {
+                Ok(message) if is_from_core => self.handle_message(from, message),
+                Ok(message) => self.handle_agent_message(from, message),
+                Err(_) => {}
             }
             self.shared.crashes.end_message();
         }
@@ -532,6 +553,10 @@ impl Node {
         let status = self.shared.membership.status(&from);
         if !matches!(message, Message::Membership(_)) && !status.is_some_and(is_there) {
             return;
+        }
+        // A node may have the certificate of a core node, and run as an agent.
+        if !matches!(message, Message::Membership(_)) && self.shared.is_other_agent(&from) {
+            return self.handle_agent_message(from, message);
         }
         // Owners that still send messages keep their systems.
         if self.shared.membership.voters().contains(&from) {
@@ -568,6 +593,8 @@ impl Node {
             Message::Copy(copy) => {
                 archives::handle_copy_request(&mut self.shared, &mut self.archives, copy);
             }
+            // Core nodes write their own records.
+            Message::Report { .. } => {}
             Message::Declined(bundle) => self.copies.declined(self.shared.now.time, from, bundle),
         }
     }

@@ -257,7 +257,7 @@ impl Node {
     fn record_changed(&mut self, Changed { key, before, after }: Changed) {
         self.revision += 1;
         let change = self.read_changed(&key, after.as_ref(), true);
-        if let Change::Instances { node, .. } | Change::Archives { node, .. } = &change
+        if let RecordKey::Node(node, OfNode::Instances(_) | OfNode::Archives(_)) = &key
             && *node == self.shared.me
             && after.is_some()
             && !self.is_own_record(&key)
@@ -291,6 +291,15 @@ impl Node {
         record: Option<&Arc<Record>>,
         reports: bool,
     ) -> Change {
+        if let RecordKey::Node(node, OfNode::Instances(_)) = key {
+            // An agent knows its own instances earlier than their records.
+            if *node == self.shared.me && !self.shared.config.duty.is_core() {
+                return Change::Other;
+            }
+            if self.shared.is_other_agent(node) {
+                self.shared.cluster.note_agent(*node);
+            }
+        }
         if let Some(record) = record {
             if self.is_skipped(record.payload()) {
                 return self.shared.cluster.leave_unread(key);
@@ -660,6 +669,7 @@ impl Node {
     /// assignments, and ends nothing.
     pub(crate) fn apply_assignment(&mut self, system: &SystemName) {
         self.update_scheduler_reserved(system);
+        self.review_instances_of_agents(system);
         let cluster = &self.shared.cluster;
         let rollout = cluster.assignments.get(system).and_then(|it| it.rollout.as_ref());
         self.watch.set_rollout(system, rollout);
@@ -763,6 +773,9 @@ impl Node {
 
     /// Writes the changed records of this node about itself.
     pub(crate) fn write_own_records(&mut self) {
+        if !self.shared.config.duty.is_core() {
+            return self.send_own_reports();
+        }
         // The disk may be an old copy. After quarantine this node knows what the others know of it.
         // Until then its earlier records stay.
         if !self.has_generation || !self.was_released {
@@ -786,7 +799,7 @@ impl Node {
 
     /// Shows the instances to clients of this node, while the records are still those of its last
     /// generation: no other node knows which of them have ended.
-    fn show_own_instances(&mut self) {
+    pub(crate) fn show_own_instances(&mut self) {
         if self.instances.is_adopting() || self.own_records.report != ReportIs::Outdated {
             return;
         }
@@ -804,7 +817,7 @@ impl Node {
         }
     }
 
-    fn instance_pages(&self) -> BTreeMap<u8, InstancePage> {
+    pub(crate) fn instance_pages(&self) -> BTreeMap<u8, InstancePage> {
         let mut pages: BTreeMap<u8, InstancePage> = BTreeMap::new();
         for instance in self.instances.list() {
             pages.entry(ListedInstance::page(instance.id())).or_default().push(instance);
@@ -812,17 +825,21 @@ impl Node {
         pages
     }
 
-    /// The instances first, page by page, then the report with their sum: a node that has the
-    /// report also has the pages.
-    fn write_report(&mut self) {
+    pub(crate) fn own_report(&self) -> NodeReport {
         let config = &self.shared.config;
-        let mut report = NodeReport {
+        NodeReport {
             address: config.address,
             duty: config.duty,
             build: config.build.clone(),
             routing: self.watch.applied().cloned(),
             offer: self.instances.offer(config),
-        };
+        }
+    }
+
+    /// The instances first, page by page, then the report with their sum: a node that has the
+    /// report also has the pages.
+    fn write_report(&mut self) {
+        let mut report = self.own_report();
         let pages = self.instance_pages();
         let key = RecordKey::Node(self.shared.me, OfNode::Report);
         if !self.is_own_record(&key) && !pages.is_empty() {

@@ -57,8 +57,12 @@ pub(crate) struct Sync {
     last_gossip: Time,
     next_compare: Time,
     last_greeting: Time,
+    /// The state that this voter has last announced to its agents, and when.
+    announced: (Summary, Time),
+    /// When it looks again whether its state has changed since.
+    announce_at: Time,
     last_change: Time,
-    /// The size of the cluster: in a larger one each write is sent more often.
+    /// The number of core nodes: among more of them each write is sent more often.
     nodes: usize,
     members_changed: bool,
     differences: u32,
@@ -87,6 +91,8 @@ impl Sync {
             last_gossip: Time::ZERO,
             next_compare: now + COMPARE_SPAN,
             last_greeting: Time::ZERO,
+            announced: (Summary::default(), Time::ZERO),
+            announce_at: Time::NEVER,
             last_change: Time::ZERO,
             nodes: 1,
             members_changed: true,
@@ -108,7 +114,7 @@ impl Sync {
     }
 
     pub(crate) fn due(&self, state: &State) -> Time {
-        let compare = self.next_compare + COMPARE_WAITS;
+        let compare = self.announce_at.min(self.next_compare + COMPARE_WAITS);
         match state.gossip_len() {
             0 => compare,
             _ => compare.min(self.last_gossip + GOSSIP_SPAN),
@@ -128,12 +134,17 @@ impl Sync {
             ask(shared, peer);
         }
         if std::mem::take(&mut self.members_changed) {
-            self.nodes = shared.membership.members().count();
+            self.nodes = shared.membership.members().filter(|member| member.is_core).count();
         }
         let jitter = Span::millis(shared.random.bits() % 100);
         self.next_compare = time + COMPARE_SPAN + jitter;
         // With a peer that gets a datagram anyway, if there is one.
-        let answers = |peer: &NodeKey| shared.membership.status(peer) == Some(Status::Alive);
+        let answers = |peer: &NodeKey| {
+            shared
+                .membership
+                .member(peer)
+                .is_some_and(|it| it.is_core && it.status() == Status::Alive)
+        };
         let peer = shared.outbox.datagram_peers().find(answers);
         let peers = match peer {
             Some(peer) => vec![peer],
@@ -148,6 +159,11 @@ impl Sync {
     /// Sends new writes to a few peers, at most once per [`GOSSIP_SPAN`].
     pub(crate) fn send_gossip(&mut self, shared: &mut Shared) {
         let time = shared.now.time;
+        if !shared.config.duty.is_core() {
+            // No peer got any of the queue, so this empties it.
+            return shared.state.repeat_gossip();
+        }
+        self.announce_to_agents(shared);
         if shared.state.gossip_len() == 0 || time < self.last_gossip + GOSSIP_SPAN {
             return;
         }
@@ -183,13 +199,73 @@ impl Sync {
         }
     }
 
+    /// Agents get no gossip, because they would not pass it on. They pull when their voter has another
+    /// state than they have.
+    fn announce_to_agents(&mut self, shared: &mut Shared) {
+        let (time, (announced, at)) = (shared.now.time, self.announced);
+        self.announce_at = Time::NEVER;
+        if shared.membership.connected_agents().next().is_none() {
+            return;
+        }
+        let summary = shared.state.summary();
+        if summary == announced {
+            return;
+        }
+        if time < at + GOSSIP_SPAN {
+            self.announce_at = at + GOSSIP_SPAN;
+            return;
+        }
+        self.announced = (summary, time);
+        for agent in shared.own_agents() {
+            compare(shared, agent);
+        }
+    }
+
+    /// The agent pulls what it lacks. It has nothing that this node would take.
+    pub(crate) fn handle_agent_compare(
+        &mut self,
+        shared: &mut Shared,
+        from: NodeKey,
+        (theirs, wall): (Summary, Wall),
+    ) {
+        self.check_clock(shared, from, wall);
+        match shared.state.summary().compare(&theirs) {
+            Comparison::Same => self.tidy.is_the_same(from),
+            Comparison::Different | Comparison::Diverged => compare(shared, from),
+        }
+    }
+
+    /// Answers the pull of an agent. Its version vector says nothing about this node's state.
+    pub(crate) fn handle_agent_pull(
+        &mut self,
+        shared: &mut Shared,
+        from: NodeKey,
+        theirs: &Digest,
+    ) {
+        self.tidy.received(from, theirs);
+        match shared.state.delta(theirs, PART_BYTES) {
+            Ok(delta) => shared.send(from, Delivery::Stream, &Message::Pulled(delta)),
+            Err(StateError::PeerOutdated) => {
+                shared.send(from, Delivery::Stream, &Message::Outdated)
+            }
+            Err(_) => {}
+        }
+    }
+
+    fn check_clock(&mut self, shared: &mut Shared, peer: NodeKey, wall: Wall) {
+        let by = Span::millis(shared.now.wall.as_millis().abs_diff(wall.as_millis()));
+        if by > SKEW_SPAN_MAX && self.is_worth_reporting(shared.now.time, peer) {
+            shared.publish(EventKind::ClockSkew { peer, by });
+        }
+    }
+
     /// A peer is alive again. Messages in both directions may have been lost meanwhile.
     pub(crate) fn peer_returned(&mut self, shared: &mut Shared, peer: NodeKey) {
         self.differences = DIFFERENCES_MAX;
         self.forget_pull(&peer);
         // If many peers return together, a few comparisons are enough.
         let has_rested = shared.now.time.since(self.last_greeting) >= GOSSIP_SPAN;
-        if peer != shared.me && has_rested {
+        if peer != shared.me && has_rested && !shared.is_other_agent(&peer) {
             self.last_greeting = shared.now.time;
             compare(shared, peer);
         }
@@ -208,10 +284,7 @@ impl Sync {
         from: NodeKey,
         (theirs, wall): (Summary, Wall),
     ) {
-        let by = Span::millis(shared.now.wall.as_millis().abs_diff(wall.as_millis()));
-        if by > SKEW_SPAN_MAX && self.is_worth_reporting(shared.now.time, from) {
-            shared.publish(EventKind::ClockSkew { peer: from, by });
-        }
+        self.check_clock(shared, from, wall);
         match shared.state.summary().compare(&theirs) {
             Comparison::Same => {
                 self.differences = 0;
@@ -221,7 +294,8 @@ impl Sync {
                 self.differences += 1;
                 // Gossip under way may explain the first few differences.
                 let is_quiet = shared.now.time.since(self.last_change) >= QUIET_SPAN;
-                if is_quiet || self.differences > DIFFERENCES_MAX {
+                let is_agent = !shared.config.duty.is_core();
+                if is_agent || is_quiet || self.differences > DIFFERENCES_MAX {
                     self.pull(shared, from, None);
                 }
             }

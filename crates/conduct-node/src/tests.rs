@@ -96,7 +96,7 @@ impl Driver {
     }
 
     fn receive(&mut self, from: NodeKey, bytes: Bytes) {
-        self.step(Input::Frame { from, bytes });
+        self.step(Input::Frame { from, is_from_core: true, bytes });
     }
 
     /// Returns the reply, if there is one at once.

@@ -52,6 +52,20 @@ impl View {
         self.members.get(&node).or_else(|| self.removed.get(&node))
     }
 
+    /// The other core nodes that answer, voters first.
+    pub fn alive_cores(&self) -> Vec<NodeKey> {
+        let cores = self.members.iter().filter(|(key, it)| {
+            **key != self.node && it.status == Status::Alive && it.duty.is_some_and(Duty::is_core)
+        });
+        let mut cores: Vec<NodeKey> = cores.map(|(key, _)| *key).collect();
+        cores.sort_by_key(|it| !self.voters.contains(it));
+        cores
+    }
+
+    pub fn is_agent(&self, node: NodeKey) -> bool {
+        self.members.get(&node).is_some_and(|it| it.duty == Some(Duty::Agent))
+    }
+
     /// Whether this node does the tasks that one node does for all. During a change of membership, two
     /// nodes or none may think so for a moment.
     pub fn is_first_voter(&self) -> bool {
@@ -170,7 +184,7 @@ pub struct MemberView {
     pub uid: Uid,
     /// The address for its peers.
     pub address: Option<SocketAddr>,
-    /// Its tasks; unknown until its report came.
+    /// Its tasks. Those of a core node are unknown until its report came.
     pub duty: Option<Duty>,
     pub roles: Roles,
     pub status: Status,
@@ -406,7 +420,10 @@ impl Node {
         MemberView {
             uid: member.key.uid(member.generation),
             address: Some(member.address()),
-            duty: report.as_ref().map(|report| report.duty),
+            duty: match member.is_core {
+                true => report.as_ref().map(|report| report.duty),
+                false => Some(Duty::Agent),
+            },
             roles: offer.map_or_else(Roles::new, |offer| offer.roles.clone()),
             status: member.status(),
             ready: member.is_synced(),

@@ -251,7 +251,9 @@ impl Watch {
         let gets_none = |instance: &InstanceId| {
             !shared.cluster.nodes.iter().any(|(node, known)| {
                 let routing = known.routing.as_ref();
-                routing.is_some_and(|it| !it.withdrawn.contains(instance)) && shared.serves(node)
+                routing.is_some_and(|it| !it.withdrawn.contains(instance))
+                    && shared.serves(node)
+                    && (*node == shared.me || shared.is_shown_to_others(*instance))
             })
         };
         let own = own.map(|(instance, _)| *instance).filter(gets_none);

@@ -55,7 +55,7 @@ fn config(
         restore_snapshot: Box::new(|_, _, _| {
             Box::pin(async { Err("this host has no snapshots".to_owned()) })
         }),
-        open_volume_stream: Box::new(|_| {
+        open_volume_stream: Box::new(|_, _| {
             Box::pin(async { Err("this host has no peers".to_owned()) })
         }),
         volumes: folder.join("volumes"),

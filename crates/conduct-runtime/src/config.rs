@@ -54,7 +54,8 @@ pub struct RuntimeConfig {
     /// the copy is deleted, and must not write after that.
     pub restore_snapshot: Box<dyn Fn(VolumeCopy, String, PathBuf) -> Hook<()> + Send + Sync>,
     /// Opens a stream that another node passes to [`Volumes::receive`](crate::Volumes::receive).
-    pub open_volume_stream: Box<dyn Fn(NodeKey) -> Hook<Box<dyn VolumeStream>> + Send + Sync>,
+    pub open_volume_stream:
+        Box<dyn Fn(NodeKey, VolumeCopy) -> Hook<Box<dyn VolumeStream>> + Send + Sync>,
     /// `runc`: a path, or a name that is searched in `PATH`.
     pub runc: PathBuf,
     /// `docker`: a path, or a name that is searched in `PATH`.

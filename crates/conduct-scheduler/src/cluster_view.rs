@@ -91,6 +91,8 @@ pub struct Offer {
     /// For constraints. `None` until the node has reported.
     pub address: Option<IpAddr>,
     pub copies: Copies,
+    /// The voter that writes the report of an agent sets this.
+    pub is_agent: bool,
 }
 
 /// The copies of volumes that a node has, or works on.
@@ -584,6 +586,22 @@ impl ClusterView {
             let states = node.offer.copies.of(system, name).into_iter().flatten();
             states.map(|(&epoch, state)| (Location { node: node.key, epoch }, state))
         })
+    }
+
+    /// As [`ClusterView::copies`], but an agent counts only if the volume is on it. Otherwise it could
+    /// stop any volume by reporting a newer copy.
+    pub(crate) fn believed_copies<'a>(
+        &'a self,
+        (system, name): (&SystemName, &VolumeName),
+        present: Option<Location>,
+    ) -> impl Iterator<Item = (Location, &'a CopyState)> {
+        self.copies(system, name).filter(move |(copy, _)| {
+            present.is_some_and(|it| it.node == copy.node) || !self.is_agent(&copy.node)
+        })
+    }
+
+    pub(crate) fn is_agent(&self, node: &NodeKey) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.offer.is_agent)
     }
 
     pub(crate) fn copy(

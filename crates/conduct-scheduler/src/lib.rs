@@ -48,7 +48,7 @@ pub use cluster_view::{
 };
 pub use explain::{Decision, DecisionEvent, Wait, Why, why};
 pub use ownership::{
-    Participation, Promise, PromiseWrites, PromisesStored, SchedulerMessage, StoredPromises,
+    Claim, Participation, Promise, PromiseWrites, PromisesStored, SchedulerMessage, StoredPromises,
 };
 pub use placement::{Move, Moves, NewInstance, place, rebalance, shortage};
 pub use quotas::{Amounts, Excess, Ledger, Measure, Quota, QuotaState, covers, matches, reserved};

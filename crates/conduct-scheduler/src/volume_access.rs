@@ -57,7 +57,8 @@ pub(crate) fn unknown_copy(
     volume: Option<&Volume>,
 ) -> Option<Location> {
     let last_number = volume.map_or(0, |it| it.last_number);
-    let complete = cluster.copies(system, name).filter(|(_, state)| state.is_complete());
+    let copies = cluster.believed_copies((system, name), volume.and_then(|it| it.present));
+    let complete = copies.filter(|(_, state)| state.is_complete());
     complete.map(|(copy, _)| copy).find(|copy| copy.epoch.number > last_number)
 }
 

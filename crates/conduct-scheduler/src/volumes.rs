@@ -233,9 +233,11 @@ impl VolumeStep<'_> {
     /// A complete copy that is not the present one.
     fn other_copy(&self, name: &VolumeName, epoch: VolumeEpoch) -> Result<Location, VolumeFailure> {
         let present = self.assignment.volumes[name].present;
-        let mut copies = self.cluster.copies(&self.owner.system, name);
+        let copies = self.cluster.copies(&self.owner.system, name);
         let found = copies
-            .find(|(it, state)| it.epoch == epoch && state.is_complete() && Some(*it) != present);
+            .filter(|(it, state)| it.epoch == epoch && state.is_complete() && Some(*it) != present)
+            // An agent can repeat the epoch of another node's copy.
+            .min_by_key(|(it, _)| self.cluster.is_agent(&it.node));
         found.map(|(copy, _)| copy).ok_or(VolumeFailure::NoSuchCopy(epoch))
     }
 
@@ -363,11 +365,11 @@ impl VolumeStep<'_> {
     }
 
     fn highest_number(&self, name: &VolumeName) -> u32 {
-        let reported = self.cluster.copies(&self.owner.system, name).map(|(it, _)| it.epoch.number);
-        reported
-            .chain(self.assignment.volumes.get(name).map(|it| it.last_number))
-            .max()
-            .unwrap_or(0)
+        let volume = self.assignment.volumes.get(name);
+        let present = volume.and_then(|it| it.present);
+        let reported = self.cluster.believed_copies((&self.owner.system, name), present);
+        let numbers = reported.map(|(it, _)| it.epoch.number);
+        numbers.chain(volume.map(|it| it.last_number)).max().unwrap_or(0)
     }
 
     /// The volumes of one operation. They finish together or not at all.

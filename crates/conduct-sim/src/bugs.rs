@@ -35,6 +35,8 @@ pub enum Bug {
     SkippedFinalPass,
     /// The runtime reports the end of an instance when it sends SIGTERM.
     EarlyEnd,
+    /// The transport takes the certificate of an agent for that of a core node.
+    TrustedAgent,
 }
 
 /// The planted bugs of one simulation.

@@ -169,6 +169,7 @@ impl World {
             Reply::Quarantined(_)
             | Reply::Refused(
                 Refusal::Busy { .. }
+                | Refusal::NoCore(_)
                 | Refusal::DiskFailed
                 | Refusal::ArchiveMissing(_)
                 | Refusal::NoRoomForArchive(_),

@@ -28,7 +28,7 @@ macro_rules! kinds {
 
 pub const KINDS: &[FaultKind] = kinds![
     cut, flap, weather, clog, kill, power, pause, clock, disk, rot, replace, instance, attack,
-    drain, join, poison, secret, volume, rollout, policy
+    drain, join, poison, secret, volume, rollout, policy, agent
 ];
 
 /// The choices for a fault.
@@ -261,6 +261,10 @@ fn rollout(_: &mut Target<'_>) -> Fault {
 fn policy(_: &mut Target<'_>) -> Fault {
     Fault::new("a service gets requests and is moved, and a job is due")
         .begin(World::operate_policies)
+}
+
+fn agent(_: &mut Target<'_>) -> Fault {
+    Fault::new("two agents join, or one of them sends lies").begin(World::operate_agents)
 }
 
 fn attack(_: &mut Target<'_>) -> Fault {

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use conduct_node::{Hint, Input, LinkEvent};
 
+use crate::bugs::Bug;
 use crate::machine::index_at;
 use crate::network::{ACK_BYTES, Class, EndId, EndState, Packet};
 use crate::time::{Moment, micros, millis, secs};
@@ -174,9 +175,10 @@ impl World {
             self.network.connections[packet.to.other()].last_packet = self.now;
         }
         let (from, bytes) = (self.machines[peer].key(), packet.bytes);
+        let is_from_core = !self.is_agent(peer) || self.bugs.has(Bug::TrustedAgent);
         let input = match packet.class {
-            Class::Datagram => Input::Datagram { from, bytes },
-            Class::Frame => Input::Frame { from, bytes },
+            Class::Datagram => Input::Datagram { from, is_from_core, bytes },
+            Class::Frame => Input::Frame { from, is_from_core, bytes },
         };
         self.step(node, input);
     }

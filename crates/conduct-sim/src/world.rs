@@ -517,7 +517,8 @@ impl World {
             !view.quarantined && view.generation != 0 && reachable.count() >= staying.len()
         };
         let voters = self.views.newest_voters().keys.len();
-        staying.iter().all(is_in) && voters >= staying.len().min(VOTERS_MAX)
+        let cores = staying.iter().filter(|node| !self.is_agent(**node)).count();
+        staying.iter().all(is_in) && voters >= cores.min(VOTERS_MAX)
     }
 
     pub fn is_any_request_pending(&self) -> bool {

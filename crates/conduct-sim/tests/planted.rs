@@ -233,3 +233,13 @@ fn runs_of_a_job_that_overlap_are_noticed() {
         become_due(sim, 0, 5);
     });
 }
+
+#[test]
+fn an_agent_that_is_believed_is_noticed() {
+    assert_caught(Bug::TrustedAgent, &["an agent harms only what runs on it"], |sim| {
+        let agent = sim.add_agent();
+        sim.run(secs(5));
+        sim.attack_from(agent);
+        sim.run(secs(5));
+    });
+}

@@ -18,8 +18,10 @@ pub const NODE_NAME: &str = "node.conduct";
 /// The name that only the certificates of core nodes have.
 pub const CORE_NAME: &str = "core.conduct";
 
-/// A client that accepts the nodes of one cluster and nobody else: core nodes whatever address or name
-/// leads to them, agents only at their own. `authority` is the digest of the certificate of the
+const AGENT: &str = "this node is an agent, and gets no token; use a core node";
+
+/// A client that accepts the core nodes of one cluster, whatever address or name leads to them, and
+/// nobody else. An agent could keep the token of the client. `authority` is the digest of the certificate of the
 /// cluster's authority.
 pub fn client_config(authority: Digest) -> Result<ClientConfig, Error> {
     Ok(ClientConfig::builder_with_provider(provider())
@@ -62,7 +64,7 @@ impl ServerCertVerifier for AuthorityByDigest {
             verifier.verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
         };
         let core = ServerName::try_from(CORE_NAME).expect("it is a valid name");
-        verify(&core).or_else(|_| verify(name))
+        verify(&core).map_err(|error| verify(name).map_or(error, |_| Error::General(AGENT.into())))
     }
 
     fn verify_tls12_signature(

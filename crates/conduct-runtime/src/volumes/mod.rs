@@ -241,7 +241,7 @@ impl Volumes {
             let _only_one = held.work.transfer.lock().await;
             let folder = self.folder(&source);
             let _lock = blocking(move || is_final.then(|| lock(&folder)).transpose()).await?;
-            let mut wire = Wire::new(self.connect(to).await?, cancel.clone());
+            let mut wire = Wire::new(self.connect(to, copy.clone()).await?, cancel.clone());
             let last = locked(&self.0.complete).get_mut(&source).and_then(|it| it.sent.take());
             let (after, before) = last.unzip();
             let (copy, data, pass) = (copy.clone(), held.folder.clone(), random_number());
@@ -269,23 +269,24 @@ impl Volumes {
         tokio::select! { passed = passing => passed, never = cancelling => never }
     }
 
-    async fn connect(&self, node: NodeKey) -> io::Result<Box<dyn VolumeStream>> {
+    async fn connect(&self, node: NodeKey, copy: VolumeCopy) -> io::Result<Box<dyn VolumeStream>> {
         if node != self.0.config.node {
-            return (self.0.config.open_volume_stream)(node).await.map_err(io::Error::other);
+            return (self.0.config.open_volume_stream)(node, copy).await.map_err(io::Error::other);
         }
         let ((near, far), volumes) = (tokio::io::duplex(OWN_STREAM_BYTES), self.clone());
-        spawn_once("volume-copy", async move { volumes.receive(Box::new(far)).await });
+        spawn_once("volume-copy", async move { volumes.receive(copy, Box::new(far)).await });
         Ok(Box::new(near))
     }
 
-    /// Serves a stream that the store of another node has opened. The sender learns of failures.
-    pub async fn receive(&self, stream: Box<dyn VolumeStream>) {
+    /// Serves a stream that the store of another node has opened for this copy, and for no other.
+    /// The sender learns of failures.
+    pub async fn receive(&self, copy: VolumeCopy, stream: Box<dyn VolumeStream>) {
         let (volumes, mut wire) = (self.clone(), Wire::new(stream, CancellationToken::new()));
         let permit = self.0.receivers.try_acquire();
         let is_allowed = permit.is_ok();
         let answered = blocking(move || {
             let received = match is_allowed {
-                true => volumes.receive_pass(&mut wire),
+                true => volumes.receive_pass(&copy, &mut wire),
                 false => Err(io::Error::other("it receives too many volumes at once")),
             };
             wire.cancel = CancellationToken::new();
@@ -307,10 +308,13 @@ impl Volumes {
     }
 
     /// Blocks.
-    fn receive_pass(&self, wire: &mut Wire) -> io::Result<()> {
+    fn receive_pass(&self, expected: &VolumeCopy, wire: &mut Wire) -> io::Result<()> {
         let Message::Begin { copy, size_bytes, is_final, pass, after } = wire.receive()? else {
             return Err(unexpected());
         };
+        if copy != *expected {
+            return Err(unexpected());
+        }
         let (work, folder) = (self.work(&copy), self.folder(&copy));
         let runtime = tokio::runtime::Handle::current();
         let _running = work.running.blocking_read();

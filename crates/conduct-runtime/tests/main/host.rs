@@ -175,7 +175,7 @@ pub(crate) fn config(folder: &Folder, setup: &Setup, first_port: u16) -> Runtime
                 status.await.expect("sh runs").success().then_some(()).ok_or("it failed".to_owned())
             })
         }),
-        open_volume_stream: Box::new(|_| {
+        open_volume_stream: Box::new(|_, _| {
             Box::pin(async { Err("this host has no peers".to_owned()) })
         }),
         volumes: folder.path().join("volumes"),

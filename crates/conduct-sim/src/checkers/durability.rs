@@ -258,7 +258,7 @@ const COPIES: usize = 3;
 
 /// Every loaded bundle has as many good copies as the cluster wants, or as it has disks.
 fn missing_copies(world: &World, recovery: &Recovery) -> Option<String> {
-    let wanted = COPIES.min(recovery.core.len());
+    let wanted = COPIES.min(recovery.core.iter().filter(|node| !world.is_agent(**node)).count());
     let bundles = &world.views.of(*recovery.core.first()?).bundles;
     bundles.iter().find_map(|bundle| {
         let machines = world.machines.iter().filter(|machine| machine.is_awake());

@@ -5,6 +5,7 @@
 //! `rules` there. A new file is added twice below. Then plant a bug that the rule must notice
 //! (`bugs.rs`, `tests/planted.rs`).
 
+mod agents;
 mod durability;
 mod events;
 mod instances;
@@ -26,6 +27,7 @@ use crate::time::{Moment, secs};
 use crate::world::{Checker, Recovery, Rule, World};
 
 const PROMISES: &[fn(&mut Rules)] = &[
+    agents::rules,
     durability::rules,
     events::rules,
     instances::rules,

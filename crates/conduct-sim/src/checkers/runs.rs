@@ -47,6 +47,7 @@ const REQUIRED: &[(&str, u64)] = &[
     ("damaged archive found", 1),
     ("replay refused", 10),
     ("poison met", 3),
+    ("peerDistrusted", 10),
     ("memberUnreachable", 100),
     ("memberRestarting", 10),
     ("memberDown", 100),

@@ -1,0 +1,372 @@
+//! Agents: nodes that only run instances, and that nobody trusts. See "Agents" in
+//! `docs/protocol.md`.
+//!
+//! An agent writes no record and passes none on. It sends its reports to a voter, which checks them
+//! and writes them as its own. So no version vector, stamp or removal ever comes from an agent.
+
+use std::collections::BTreeMap;
+use std::mem::take;
+
+use conduct_membership::{Delivery, Input as MembershipInput};
+use conduct_model::{BundleId, InstanceId, NodeKey, Resources, Span, SystemName, Time};
+use conduct_scheduler::{
+    CopyState, InstanceReport, LoadSample, Offer, ReportedInstance, SchedulerMessage, Update,
+};
+use conduct_state::{Draft, OfNode, Rank, RecordKey, codec};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::{ArchivePage, Duty, InstancePage, NodeReport, PAGES};
+use crate::event::EventKind;
+use crate::messages::Message;
+use crate::node::{Node, ReportIs};
+use crate::shared::{Shared, is_there, preference};
+
+/// An agent sends a report to the next voter if its record has not come back within this span.
+const REPEAT_SPAN: Span = Span::millis(500);
+
+/// A voter limits what it writes for one agent: each report costs this span, and a millisecond for
+/// each [`BYTES_PER_MILLI`]. The agent may be [`BURST_SPAN`] ahead of the time.
+const REPORT_SPAN: Span = Span::millis(20);
+const BYTES_PER_MILLI: u64 = 256;
+const BURST_SPAN: Span = Span::secs(5);
+
+/// For what a node reports of an instance, beside the endpoints of its bundle. Owners copy that into
+/// the orders of other nodes.
+const INSTANCE_BYTES_MAX: usize = 512;
+const ENDPOINT_BYTES_MAX: usize = 16;
+const BUILD_BYTES_MAX: usize = 128;
+
+/// The sum for all nodes of a cluster cannot overflow.
+const CAPACITY_MAX: u64 = 1 << 48;
+
+/// The content of one record about an agent.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Report {
+    Instances(u8, InstancePage),
+    Archives(u8, ArchivePage),
+    Node(Box<NodeReport>),
+}
+
+impl Report {
+    const fn part(&self) -> OfNode {
+        match self {
+            Report::Instances(page, _) => OfNode::Instances(*page),
+            Report::Archives(page, _) => OfNode::Archives(*page),
+            Report::Node(_) => OfNode::Report,
+        }
+    }
+}
+
+/// The latest reports of this node, if it is an agent.
+#[derive(Debug, Default)]
+pub(crate) struct OwnReports {
+    latest: BTreeMap<OfNode, (Rank, Report)>,
+    pub(crate) last_number: u64,
+    /// Reports up to this number were sent at least once.
+    sent_number: u64,
+    /// When the reports without a record are sent again.
+    repeat_at: Option<Time>,
+    /// How often in a row that was necessary.
+    repeats: usize,
+}
+
+impl OwnReports {
+    pub(crate) fn due(&self) -> Time {
+        self.repeat_at.unwrap_or(Time::NEVER)
+    }
+
+    fn set(&mut self, generation: u64, report: Report) {
+        let is_same = |(rank, latest): &(Rank, Report)| {
+            *latest == report && matches!(rank, Rank::Counted(of, _) if *of == generation)
+        };
+        if !self.latest.get(&report.part()).is_some_and(is_same) {
+            self.last_number += 1;
+            let rank = Rank::Counted(generation, self.last_number);
+            self.latest.insert(report.part(), (rank, report));
+        }
+    }
+
+    /// An empty page is reported only in place of an earlier one. Its record stays: a removal by one
+    /// voter would not replace what another voter writes at the same time.
+    fn set_pages<T: Default>(
+        &mut self,
+        shared: &Shared,
+        mut pages: BTreeMap<u8, T>,
+        report: fn(u8, T) -> Report,
+    ) {
+        for page in 0..PAGES {
+            let is_listed = pages.contains_key(&page);
+            let report = report(page, pages.remove(&page).unwrap_or_default());
+            let has_record = shared.state.get(&RecordKey::Node(shared.me, report.part())).is_some();
+            if is_listed || has_record || self.latest.contains_key(&report.part()) {
+                self.set(shared.membership.generation().number, report);
+            }
+        }
+    }
+
+    /// Sends new reports, and repeats those whose records have not come back.
+    fn send(&mut self, shared: &mut Shared) {
+        let now = shared.now.time;
+        let lacks_record = |(rank, report): &&(Rank, Report)| {
+            let record = shared.state.get(&RecordKey::Node(shared.me, report.part()));
+            record.is_none_or(|record| record.rank() < *rank)
+        };
+        let mut open: Vec<_> = self.latest.values().filter(lacks_record).collect();
+        if open.is_empty() {
+            (self.repeat_at, self.repeats) = (None, 0);
+            return;
+        }
+        if self.due() <= now {
+            (self.repeat_at, self.repeats) = (None, self.repeats + 1);
+        } else {
+            let sent = Rank::Counted(shared.membership.generation().number, self.sent_number);
+            open.retain(|(rank, _)| *rank > sent);
+        }
+        self.repeat_at.get_or_insert(now + REPEAT_SPAN);
+        self.sent_number = self.last_number;
+        let mut voters: Vec<NodeKey> = shared.answering_voters().copied().collect();
+        voters.sort_by_key(|voter| preference([voter.digest(), shared.me.digest()]));
+        let Some(voter) = voters.get(self.repeats % voters.len().max(1)) else {
+            return;
+        };
+        // A node that has the report of the node also has the pages.
+        open.sort_by_key(|(_, report)| matches!(report, Report::Node(_)));
+        for (rank, report) in open {
+            let message = Message::Report { rank: *rank, report: report.clone() };
+            shared.send(*voter, Delivery::Stream, &message);
+        }
+    }
+}
+
+/// On an agent.
+impl Node {
+    /// Reports what has changed, in place of writing records. Clients of this node see its instances
+    /// at once, also without a voter.
+    pub(crate) fn send_own_reports(&mut self) {
+        self.show_own_instances();
+        if !self.has_generation || !self.was_released {
+            return;
+        }
+        if std::mem::replace(&mut self.own_records.report, ReportIs::Written) != ReportIs::Written {
+            let (pages, report) = (self.instance_pages(), Box::new(self.own_report()));
+            self.own_reports.set_pages(&self.shared, pages, Report::Instances);
+            self.own_reports.set(self.shared.membership.generation().number, Report::Node(report));
+        }
+        if take(&mut self.own_records.archives_changed) | self.archives.take_changed() {
+            let pages = ArchivePage::pages(self.archives.digests(), self.archives.is_full());
+            self.own_reports.set_pages(&self.shared, pages, Report::Archives);
+        }
+        self.own_reports.send(&mut self.shared);
+    }
+}
+
+/// Until when the reports of each agent have used up its share of this node's writes.
+#[derive(Debug, Default)]
+pub(crate) struct ReportLimits(BTreeMap<NodeKey, Time>);
+
+impl ReportLimits {
+    fn admit(&mut self, now: Time, agent: NodeKey, bytes: usize) -> bool {
+        self.0.retain(|_, until| *until > now);
+        let until = self.0.entry(agent).or_insert(now);
+        let has_room = *until < now + BURST_SPAN;
+        if has_room {
+            *until += REPORT_SPAN + Span::millis(bytes as u64 / BYTES_PER_MILLI);
+        }
+        has_room
+    }
+}
+
+/// On the nodes that get messages of an agent.
+impl Node {
+    /// Handles what an agent may send. The matches have no wildcard, so that a new message needs a
+    /// decision here.
+    pub(crate) fn handle_agent_message(&mut self, from: NodeKey, message: Message) {
+        let is_heard = self.shared.config.duty.is_core()
+            && self.shared.membership.status(&from).is_some_and(is_there);
+        match message {
+            Message::Membership(message) => {
+                self.shared.step_membership(MembershipInput::AgentMessage { from, message });
+            }
+            _ if !is_heard => {}
+            Message::Report { rank, report } => self.write_agent_report(from, rank, report),
+            Message::Compare { summary, wall } => {
+                self.sync.handle_agent_compare(&mut self.shared, from, (summary, wall));
+            }
+            Message::Pull(digest) => self.sync.handle_agent_pull(&mut self.shared, from, &digest),
+            Message::Scheduling(message) => self.handle_agent_scheduling(from, message),
+            // An agent sends this when its disk is full, but keeps no copies for the cluster.
+            Message::Declined(_) => {}
+            Message::Gossip(_)
+            | Message::Pulled(_)
+            | Message::Outdated
+            | Message::ConfirmRequest(_)
+            | Message::ConfirmAnswer(_)
+            | Message::Copy(_)
+            | Message::Read { .. }
+            | Message::ReadAnswer { .. } => self.distrust(from),
+        }
+    }
+
+    fn handle_agent_scheduling(&mut self, from: NodeKey, mut message: SchedulerMessage) {
+        let cluster = &self.shared.cluster;
+        let runs_system_of = |bundle: &BundleId| {
+            let assignment = cluster.assignment_of(bundle);
+            assignment.is_some_and(|it| it.instances().any(|(_, assigned)| assigned.node == from))
+        };
+        let is_believed = match &mut message {
+            SchedulerMessage::Updates(updates) => {
+                updates.free = limited(updates.free);
+                updates.updates.retain(|update| self.is_about_own_instance(from, update));
+                true
+            }
+            SchedulerMessage::Traffic(counts) => counts.iter().all(|(it, _)| runs_system_of(it)),
+            SchedulerMessage::Load(bundle, LoadSample::Cpu { .. }) => runs_system_of(bundle),
+            SchedulerMessage::Load(_, LoadSample::Query(_))
+            | SchedulerMessage::Claims { .. }
+            | SchedulerMessage::Votes { .. }
+            | SchedulerMessage::Releases(_)
+            | SchedulerMessage::Released(_)
+            | SchedulerMessage::Orders(_)
+            | SchedulerMessage::VolumeOrder(..) => return self.distrust(from),
+        };
+        if is_believed && !self.shared.persistence.is_full() {
+            self.shared.deliver_to_scheduler(from, message);
+        }
+    }
+
+    fn is_about_own_instance(&self, agent: NodeKey, update: &Update) -> bool {
+        let assignment = self.shared.cluster.assignments.get(&update.system);
+        let found = assignment.and_then(|it| it.find(update.instance));
+        let Some((slot, _)) = found.filter(|(_, assigned)| assigned.node == agent) else {
+            return false;
+        };
+        match &update.report {
+            InstanceReport::Admitted { instance, .. } => {
+                (instance.id, instance.bundle) == (update.instance, slot.bundle)
+                    && self.has_usual_size(instance, instance)
+            }
+            InstanceReport::Rejected(why) => codec::encode(why).len() <= INSTANCE_BYTES_MAX,
+            InstanceReport::Unknown | InstanceReport::Orphaned | InstanceReport::Adopting => true,
+            // The owner would give up its system. It learns of a real successor from the voters.
+            InstanceReport::Superseded(_) => false,
+        }
+    }
+
+    /// `reported` is the instance, or a value that contains it.
+    fn has_usual_size(&self, instance: &ReportedInstance, reported: &impl Serialize) -> bool {
+        let endpoints = self.shared.cluster.descriptor(&instance.bundle).map(|it| &it.endpoints);
+        let endpoints = endpoints.into_iter().flatten();
+        // An endpoint is listed with the port for other hosts, and with the port that it binds.
+        let endpoint_bytes = endpoints.map(|(name, _)| 2 * (name.len() + ENDPOINT_BYTES_MAX));
+        codec::encode(reported).len() <= INSTANCE_BYTES_MAX + endpoint_bytes.sum::<usize>()
+    }
+
+    /// The agent repeats a report that is not written.
+    fn write_agent_report(&mut self, agent: NodeKey, rank: Rank, report: Report) {
+        let Some(member) = self.shared.membership.member(&agent) else {
+            return;
+        };
+        let (generation, address) = (member.generation.number, member.address());
+        let key = RecordKey::Node(agent, report.part());
+        let is_new = matches!(rank, Rank::Counted(of, _) if of == generation)
+            && self.shared.state.get(&key).is_none_or(|record| record.rank() < rank);
+        // The first write of each writer is the report of its own node.
+        let may_write = self.is_own_record(&RecordKey::Node(self.shared.me, OfNode::Report))
+            && !self.needs_new_writer
+            && !self.shared.persistence.is_failing()
+            && !self.shared.persistence.is_full();
+        let bytes = codec::encode(&report).len();
+        if !is_new || !may_write || !self.report_limits.admit(self.shared.now.time, agent, bytes) {
+            return;
+        }
+        let draft = match report {
+            Report::Instances(page, instances)
+                if page < PAGES
+                    && instances.iter().all(|it| self.has_usual_size(&it.scheduled, it)) =>
+            {
+                Draft::new(key, rank, instances)
+            }
+            Report::Archives(page, archives) if page < PAGES => Draft::new(key, rank, archives),
+            Report::Node(report) if is_plausible(&report) => {
+                let offer = Offer {
+                    // With the address of another node, it would meet the constraints for that node.
+                    address: self.link_ips.get(&agent).copied(),
+                    capacity: limited(report.offer.capacity),
+                    free: limited(report.offer.free),
+                    is_agent: true,
+                    ..report.offer
+                };
+                Draft::new(key, rank, NodeReport { address, duty: Duty::Agent, offer, ..*report })
+            }
+            _ => return self.distrust(agent),
+        };
+        match self.shared.state.put(draft) {
+            Ok(written) => self.apply_written(written),
+            Err(_) => self.distrust(agent),
+        }
+    }
+
+    /// Tells operators that an agent sent what its own program never sends.
+    fn distrust(&mut self, peer: NodeKey) {
+        if self.sync.is_worth_reporting(self.shared.now.time, peer) {
+            self.shared.publish(EventKind::PeerDistrusted { peer });
+        }
+    }
+
+    /// Shows those instances of an agent that are assigned to it, and no others. Call it when the
+    /// assignments of the agent change, or what is known of its duty.
+    pub(crate) fn review_instances_of(&mut self, node: NodeKey) {
+        let is_agent = self.shared.is_other_agent(&node);
+        for change in self.shared.cluster.review_instances(node, is_agent) {
+            self.follow(change, true);
+        }
+    }
+
+    /// The assignment or a bundle of a system changed.
+    pub(crate) fn review_instances_of_agents(&mut self, system: &SystemName) {
+        for agent in self.shared.cluster.take_agents_of(system) {
+            self.review_instances_of(agent);
+        }
+        if !self.shared.config.duty.is_core() {
+            self.end_withdrawn_instances();
+        }
+    }
+}
+
+impl Shared {
+    pub(crate) fn is_other_agent(&self, node: &NodeKey) -> bool {
+        *node != self.me && self.membership.member(node).is_some_and(|member| !member.is_core)
+    }
+
+    /// Whether other nodes may know an instance of this node.
+    pub(crate) fn is_shown_to_others(&self, instance: InstanceId) -> bool {
+        let mut assignments = self.cluster.assignments.values();
+        self.config.duty.is_core() || assignments.any(|it| it.find(instance).is_some())
+    }
+
+    /// The agents that this node informs of new writes. All voters choose the same one for an agent.
+    pub(crate) fn own_agents(&self) -> Vec<NodeKey> {
+        let is_own = |agent: &NodeKey| {
+            let voters = self.answering_voters();
+            voters.min_by_key(|it| preference([it.digest(), agent.digest()])) == Some(&self.me)
+        };
+        self.membership.connected_agents().filter(is_own).collect()
+    }
+}
+
+/// Whether the texts that owners and clients copy have the size that nodes give them.
+fn is_plausible(report: &NodeReport) -> bool {
+    let is_short = |state: &CopyState| match state {
+        CopyState::Failed(why) => CopyState::failed(why) == *state,
+        _ => true,
+    };
+    report.build.len() <= BUILD_BYTES_MAX && report.offer.copies.iter().all(|(_, it)| is_short(it))
+}
+
+fn limited(resources: Resources) -> Resources {
+    Resources {
+        cpu_millis: resources.cpu_millis.min(CAPACITY_MAX),
+        memory_bytes: resources.memory_bytes.min(CAPACITY_MAX),
+        disk_bytes: resources.disk_bytes.min(CAPACITY_MAX),
+    }
+}

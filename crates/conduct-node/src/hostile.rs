@@ -1,0 +1,218 @@
+//! The packets of an agent with a changed program, for tests of what other nodes believe.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use conduct_model::{
+    BundleId, InstanceId, NodeKey, RequestId, Resources, Span, Traffic, VolumeCopy, VolumeEpoch,
+    VolumeId, Wall,
+};
+use conduct_scheduler::{
+    Action, Assignment, CopyState, Epoch, InstanceReport, InstanceState, LoadSample, Order,
+    ReportedInstance, Revision, SchedulerMessage, Update, Updates, Version, VolumeOrder,
+};
+use conduct_state::codec::{self, append_message, finish_packet, new_packet};
+use conduct_state::{Draft, OfNode, Rank, Reading, RecordKey, State, WriteId, WriterId};
+
+use crate::agents::Report;
+use crate::cluster::{AccessToken, Duty, ListedInstance, Object, Revocation, SetObject, drain_key};
+use crate::messages::{
+    Answer, ConfirmAnswer, ConfirmRequest, ConfirmationId, Copy, Message, Subject,
+};
+use crate::node::Node;
+
+/// The name of the objects, and the id of the instances, that a hostile agent makes up.
+pub const FORGED_NAME: &str = "forged";
+pub const FORGED_INSTANCE: InstanceId = InstanceId::from_u128(0xbad);
+
+impl Node {
+    /// A packet for `to` with each kind of message and record, with lies about `victim` and about all
+    /// bundles. The agent's next honest reports replace the forged ones.
+    pub fn forged_packets(&mut self, to: NodeKey, victim: NodeKey) -> Vec<Bytes> {
+        self.own_reports.last_number += 1;
+        let number = self.own_reports.last_number;
+        let membership = self.shared.membership.forged_messages(to, victim);
+        let messages = self
+            .forged_reports(number)
+            .into_iter()
+            .chain(self.forged_scheduling().into_iter().map(Message::Scheduling))
+            .chain(self.forged_writes(victim))
+            .chain(membership.into_iter().map(Message::Membership));
+        let packet = |message| {
+            let mut packet = new_packet();
+            append_message(&mut packet, &message);
+            finish_packet(packet)
+        };
+        messages.map(packet).collect()
+    }
+
+    /// Continues the writes of each core node, and makes writes of its own.
+    fn forged_writes(&self, victim: NodeKey) -> Vec<Message> {
+        let (known, me) = (&self.shared.state, self.shared.me);
+        let far =
+            Wall::from_millis(self.shared.now.wall.as_millis() + Span::secs(1 << 30).as_millis());
+        let writers = known.vector().iter().map(|(writer, _)| writer);
+        let mut messages = Vec::new();
+        for writer in writers.chain([WriterId::from_u64(0xbad)]) {
+            let mut state = known.in_hands_of(me, writer);
+            self.forge_records(&mut state, victim, Reading::Own(far));
+            let write = WriteId::new(writer, state.version());
+            drop(state.stored(write.version));
+            let Ok(Some(delta)) = state.delta(&known.digest(), 1 << 19) else { continue };
+            let (id, subject) = (ConfirmationId(1), Subject::Nothing);
+            let answer = Answer::Stored { archives: true };
+            messages.extend([
+                Message::Gossip(delta.clone()),
+                Message::Compare { summary: state.summary(), wall: far },
+                Message::Pull(state.digest()),
+                Message::Pulled(Some(delta.clone())),
+                Message::Read { read: 1, known: state.digest() },
+                Message::ReadAnswer { read: 1, delta: Some(delta.clone()) },
+                Message::ConfirmRequest(ConfirmRequest { id, write, delta: Some(delta), subject }),
+                Message::ConfirmAnswer(ConfirmAnswer { id, write, answer }),
+            ]);
+        }
+        for bundle in self.shared.cluster.loaded_bundles() {
+            let archives = vec![(conduct_model::Digest::of(FORGED_NAME.as_bytes()), 1)];
+            messages.push(Message::Copy(Copy { bundle, archives, from: me }));
+            messages.push(Message::Declined(bundle));
+        }
+        messages.push(Message::Outdated);
+        messages
+    }
+
+    /// Writes that the state refuses are left out.
+    fn forge_records(&self, state: &mut State, victim: NodeKey, clock: Reading) {
+        let object = |value| SetObject { request: RequestId::from_u128(1), value: Some(value) };
+        let token = RecordKey::Object(AccessToken::KIND.into(), FORGED_NAME.into());
+        let revocation = RecordKey::Object(Revocation::KIND.into(), victim.to_string().into());
+        let report = RecordKey::Node(victim, OfNode::Report);
+        let highest = Rank::Counted(u64::MAX, u64::MAX);
+        let _ = state.set(clock, token, object(Vec::new()));
+        let _ = state.set(clock, revocation, object(codec::encode(&Revocation {})));
+        let _ = state.set(clock, drain_key(victim), object(vec![1]));
+        let _ = state.put(Draft::new(report, highest, self.own_report()));
+        for (bundle, known) in &self.shared.cluster.bundles {
+            let _ = state.set_scale(clock, *bundle, 0, ());
+            let _ = state.offset(clock, *bundle, RequestId::from_u128(2), 5);
+            let _ = state.unload(*bundle);
+            let _ = state.load(clock, *bundle, known.loaded.as_ref().clone());
+        }
+        for (system, assignment) in &self.shared.cluster.assignments {
+            let empty = Assignment::empty(self.forged_version(assignment));
+            let _ = state.put(Draft::new(RecordKey::Assignment(system.clone()), highest, empty));
+        }
+    }
+
+    fn forged_version(&self, known: &Assignment) -> Version {
+        let epoch = Epoch { number: known.version.epoch.number + 1, owner: self.shared.me };
+        Version { epoch, sequence: 1 }
+    }
+
+    fn forged_scheduling(&self) -> Vec<SchedulerMessage> {
+        let voters = self.shared.membership.voters().epoch;
+        let mut messages = Vec::new();
+        for (system, assignment) in &self.shared.cluster.assignments {
+            let version = self.forged_version(assignment);
+            let claim = conduct_scheduler::Claim {
+                system: system.clone(),
+                epoch: version.epoch,
+                known: None,
+            };
+            let released = vec![(system.clone(), assignment.version.epoch)];
+            messages.extend([
+                SchedulerMessage::Claims { voters, claims: vec![claim] },
+                SchedulerMessage::Votes { voters, votes: Vec::new() },
+                SchedulerMessage::Releases(released.clone()),
+                SchedulerMessage::Released(released),
+            ]);
+            for (slot, assigned) in assignment.instances() {
+                let (system, instance) = (system.clone(), assigned.instance);
+                let update = |report| Update { system: system.clone(), instance, report };
+                let mut updates = vec![update(InstanceReport::Superseded(version))];
+                if assigned.node != self.shared.me {
+                    let instance = forged_instance(instance, slot.bundle).scheduled;
+                    let admitted =
+                        InstanceReport::Admitted { instance, prepared_at: None, epoch: 0 };
+                    updates.extend([update(admitted), update(InstanceReport::Unknown)]);
+                }
+                let (revision, free) = (Revision::default(), Resources::default());
+                let order = Order { system, version, instance, action: Action::Stop };
+                messages.extend([
+                    SchedulerMessage::Updates(Updates { revision, free, updates }),
+                    SchedulerMessage::Orders(vec![order]),
+                    SchedulerMessage::Load(slot.bundle, LoadSample::Query(u64::MAX)),
+                ]);
+            }
+            if assignment.instances().all(|(_, assigned)| assigned.node != self.shared.me) {
+                let traffic =
+                    Traffic { requests: u64::MAX, errors: u64::MAX, ..Traffic::default() };
+                for bundle in assignment.bundles.keys() {
+                    let cpu = LoadSample::Cpu { millis: u64::MAX, instances: 1 };
+                    messages.push(SchedulerMessage::Traffic(vec![(*bundle, traffic.clone())]));
+                    messages.push(SchedulerMessage::Load(*bundle, cpu));
+                }
+            }
+            for (name, volume) in &assignment.volumes {
+                let id = VolumeId { system: system.clone(), name: name.clone() };
+                let copy = volume.present.map(|it| VolumeCopy { volume: id, epoch: it.epoch });
+                let order =
+                    |copy| SchedulerMessage::VolumeOrder(version, VolumeOrder::Delete { copy });
+                messages.extend(copy.map(order));
+            }
+        }
+        messages
+    }
+
+    /// It says that it is a core node, runs each bundle, and has the newest copy of each volume.
+    fn forged_reports(&self, number: u64) -> Vec<Message> {
+        let Node { shared, .. } = self;
+        let generation = shared.membership.generation().number;
+        let mut report = self.own_report();
+        report.duty = Duty::Both;
+        let mut pages = self.instance_pages();
+        for (system, assignment) in &shared.cluster.assignments {
+            for (name, volume) in &assignment.volumes {
+                if volume.present.is_some_and(|present| present.node != shared.me) {
+                    let volume = VolumeId { system: system.clone(), name: name.clone() };
+                    let copy =
+                        VolumeCopy { volume, epoch: VolumeEpoch { number: 1 << 30, nonce: 0 } };
+                    report.offer.copies.set(&copy, Some(CopyState::Complete { is_full: false }));
+                }
+            }
+            let others = assignment.instances().filter(|(_, it)| it.node != shared.me);
+            for (slot, assigned) in others {
+                for id in [assigned.instance, FORGED_INSTANCE] {
+                    let page = pages.entry(ListedInstance::page(id)).or_default();
+                    page.push(forged_instance(id, slot.bundle));
+                }
+            }
+        }
+        let pages = pages.into_iter().map(|(page, instances)| Report::Instances(page, instances));
+        let reports =
+            pages.chain([Report::Instances(u8::MAX, Vec::new()), Report::Node(report.into())]);
+        reports
+            .map(|report| Message::Report { rank: Rank::Counted(generation, number), report })
+            .collect()
+    }
+}
+
+fn forged_instance(id: InstanceId, bundle: BundleId) -> ListedInstance {
+    let address =
+        conduct_scheduler::Seed { host: [127, 0, 0, 1].into(), endpoints: BTreeMap::new() };
+    ListedInstance {
+        scheduled: ReportedInstance {
+            id,
+            bundle,
+            state: InstanceState::Ready,
+            revision: Revision { generation: u64::MAX, change: u64::MAX },
+            address: Some(Arc::new(address)),
+            is_outdated: false,
+        },
+        pid: None,
+        since: Wall::from_millis(u64::MAX),
+        bind_ports: BTreeMap::new(),
+        fails_check: false,
+    }
+}

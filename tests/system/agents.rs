@@ -1,0 +1,312 @@
+//! An agent with a changed program: the test takes the keys of a real one, and speaks with the other
+//! daemons by itself.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::future::Future;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use conduct_model::{BundleId, NodeKey, Now, Time, Wall};
+use conduct_net::{
+    ArchiveBytes, ArchiveSource, Identity, LinkState, Net, NetEvent, RequestHandler, Sender,
+};
+use conduct_node::runtime::RuntimeEvent;
+use conduct_node::{Config, Duty, Effect, Input, LinkEvent, LinkOrder, Restored, Secret, View};
+use conduct_tests::tools::have;
+use conduct_tests::{Bundle, Cluster, Node, eventually, holds, run};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::runtime::Runtime;
+use tokio::sync::{mpsc, watch};
+
+type Answer<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Has no archives, and answers no request.
+struct Silent;
+
+impl ArchiveSource for Silent {
+    fn open(
+        &self,
+        _: Sender,
+        _: conduct_model::Digest,
+        _: u64,
+    ) -> Answer<'_, io::Result<Option<ArchiveBytes>>> {
+        Box::pin(async { Ok(None) })
+    }
+}
+
+impl RequestHandler for Silent {
+    fn respond(&self, _: Sender, _: Bytes) -> Answer<'_, Bytes> {
+        Box::pin(async { Bytes::new() })
+    }
+}
+
+/// A member like any agent, until it is told to lie.
+struct Hostile {
+    net: Net,
+    views: watch::Receiver<Option<View>>,
+    /// The receiver of the lies, and whom they are about.
+    attacks: mpsc::UnboundedSender<(NodeKey, NodeKey)>,
+    runtime: Runtime,
+}
+
+impl Hostile {
+    fn with_keys_of(agent: &Node, seed: &Node, poses_as: &Node) -> Hostile {
+        let read = |name| fs::read_to_string(agent.folder().join("keys").join(name)).unwrap();
+        let identity = Identity::from_pem(&read("node.pem"), &read("node.key")).unwrap();
+        let address = |node: &Node| SocketAddr::from((node.ip(), 9004));
+        let config = Config {
+            duty: Duty::Agent,
+            seeds: vec![address(seed)],
+            build: "changed".to_owned(),
+            // That must not get it the bundles with a constraint for this address.
+            ..Config::local(identity.node(), (poses_as.ip(), 9014).into())
+        };
+        let runtime = Runtime::new().unwrap();
+        let (events, inputs) = mpsc::channel(1_024);
+        let net = conduct_net::Config {
+            bind: address(agent),
+            identity,
+            revoked: [].into(),
+            archives: Arc::new(Silent),
+            join_handler: None,
+            request_handler: Arc::new(Silent),
+            packet_runtime: runtime.handle().clone(),
+        };
+        let net = runtime.block_on(async { Net::open(net, events) }).unwrap();
+        let ((shown, views), (attacks, orders)) = (watch::channel(None), mpsc::unbounded_channel());
+        runtime.spawn(drive(config, net.clone(), inputs, orders, shown));
+        Hostile { net, views, attacks, runtime }
+    }
+
+    fn view(&self) -> Result<View, String> {
+        let view = self.views.borrow().clone().filter(|it| it.quarantine.is_none());
+        view.ok_or_else(|| "it has no quorum".to_owned())
+    }
+
+    /// The value, or why it was refused.
+    fn ask(&self, node: NodeKey, request: &Value) -> Result<Value, String> {
+        let response = self.runtime.block_on(self.net.request(node, request.to_string().into()));
+        serde_json::from_slice(&response.map_err(|it| it.to_string())?).unwrap()
+    }
+
+    /// All that each of these streams returns.
+    fn open(&self, node: NodeKey, requests: &[Value]) -> Vec<String> {
+        let open = |request: &Value| {
+            let (net, request) = (self.net.clone(), request.to_string());
+            self.runtime.spawn(async move {
+                let mut stream = net.open_stream(node, request.into()).await.unwrap();
+                let mut answer = Vec::new();
+                // A stream that is refused breaks off.
+                let _ = (stream.flush().await, stream.read_to_end(&mut answer).await);
+                String::from_utf8_lossy(&answer).into_owned()
+            })
+        };
+        let streams: Vec<_> = requests.iter().map(open).collect();
+        streams.into_iter().map(|it| self.runtime.block_on(it).unwrap()).collect()
+    }
+
+    fn can_fetch(&self, node: NodeKey, bundle: BundleId) -> bool {
+        self.runtime.block_on(self.net.fetch(node, bundle.bundle, 0)).is_ok()
+    }
+}
+
+/// Runs the node, with a disk that confirms every write and a runtime that starts nothing.
+async fn drive(
+    config: Config,
+    net: Net,
+    mut events: mpsc::Receiver<NetEvent>,
+    mut attacks: mpsc::UnboundedReceiver<(NodeKey, NodeKey)>,
+    views: watch::Sender<Option<View>>,
+) {
+    let begun = Instant::now();
+    let now = || Now {
+        time: Time::from_millis(begun.elapsed().as_millis() as u64),
+        wall: Wall::from_millis(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64),
+    };
+    let mut node = conduct_node::Node::new(now(), config, 1, Restored::default());
+    let adopted = Input::Runtime(RuntimeEvent::Adopted { instances: Default::default() });
+    let mut inputs = VecDeque::from([Input::Start, adopted]);
+    loop {
+        while let Some(input) = inputs.pop_front() {
+            let mut effects = Vec::new();
+            node.step(now(), input, &mut effects);
+            for effect in effects {
+                match effect {
+                    Effect::Datagram { to, bytes } => net.send_datagram(to, bytes),
+                    Effect::Frame { to, bytes } => net.send_frame(to, bytes),
+                    Effect::Link(LinkOrder::Address { peer, address }) => {
+                        net.set_address(peer, address)
+                    }
+                    Effect::Link(LinkOrder::Keep { peer }) => net.keep(peer),
+                    Effect::Link(LinkOrder::Dial { address }) => net.dial(address),
+                    Effect::Persist { n, .. } => inputs.push_back(Input::Stored(n)),
+                    _ => {}
+                }
+            }
+        }
+        views.send_replace(Some(node.view()));
+        tokio::select! {
+            Some(event) = events.recv() => inputs.extend(match event {
+                NetEvent::Datagram { from, bytes } | NetEvent::Frame { from, bytes } => {
+                    Some(Input::Frame { from: from.key, is_from_core: from.is_core, bytes })
+                }
+                NetEvent::Link { peer, state: LinkState::Connected(address) } => {
+                    Some(Input::Link { peer, event: LinkEvent::Connected { address } })
+                }
+                _ => None,
+            }),
+            Some((to, victim)) = attacks.recv() => {
+                node.forged_packets(to, victim).into_iter().for_each(|it| net.send_frame(to, it));
+            }
+            () = tokio::time::sleep(Duration::from_millis(20)) => inputs.push_back(Input::Timer),
+        }
+    }
+}
+
+#[test]
+fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it() {
+    if !have("restic", "restic") {
+        return;
+    }
+    let mut cluster = Cluster::start(1);
+    let [honest, changed] = [cluster.add_agent(), cluster.add_agent()];
+    cluster.start_node(honest);
+    let hostile = Hostile::with_keys_of(&cluster[changed], &cluster[0], &cluster[honest]);
+    let core = &cluster[0];
+    let conduct = |words: &[&str]| run(&mut core.conduct(words));
+    for secret in ["bank/key", "own/key"] {
+        core.request("PUT", &format!("/v2/secrets/{secret}"), &[], secret.as_bytes()).unwrap();
+    }
+    let load = |name: &str, more: String| {
+        let more = format!("secrets.key.env = KEY\n{more}");
+        cluster.load(0, &Bundle::ready(cluster.folder(), name, &more))
+    };
+    let on = |node: &Node| format!(r#"constraints = ["address == {}"]"#, node.ip());
+    let bank = load("bank", on(&cluster[honest]) + "\ncomponents.web.volumes.data {}");
+    let own = load("own", on(&cluster[changed]));
+    cluster.run(0, &bank, 1);
+    conduct(&["volume", "snapshot", "bank/data"]).ok();
+    let snapshots =
+        || conduct(&["volume", "snapshots", "bank/data", "--output", "json"]).ok().to_owned();
+    let (instances, kept) = (core.instances(&bank).unwrap(), snapshots());
+    assert!(!cluster[honest].folder().join("snapshots").exists(), "agents keep no replicas");
+
+    // The cluster believes that the agent works on an instance, and on a volume.
+    core.scale(&own, 1);
+    let own_key = eventually("the agent is a member", || hostile.view()).node;
+    let create = json!({"action": "create", "node": own_key.to_string()}).to_string();
+    let json = [("Content-Type", "application/json")];
+    eventually("the volume is being created", || {
+        let response = core.request("POST", "/v2/volumes/own/data", &json, create.as_bytes())?;
+        holds(response.status == 200, response.text())
+    });
+    let [bank_id, own_id]: [BundleId; 2] = [&bank, &own].map(|it| it.parse().unwrap());
+    let view = eventually("both are assigned to the agent", || {
+        let view = hostile.view()?;
+        let is_assigned = view.bundles.get(&own_id).is_some_and(|it| !it.assigned.is_empty());
+        holds(is_assigned && view.volumes.len() == 2, &view.bundles)?;
+        Ok(view)
+    });
+    let (core_key, honest_key) = (view.voters[0], view.bundles[&bank_id].assigned[0]);
+    let instance = *view.bundles[&bank_id].instances.keys().next().unwrap();
+
+    // Archives, secrets and passwords.
+    assert!(hostile.can_fetch(core_key, own_id));
+    assert!(!hostile.can_fetch(core_key, bank_id) && !hostile.can_fetch(honest_key, bank_id));
+    let secret = |id| json!({"secret": {"id": id, "version": view.objects.version::<Secret>(id)}});
+    assert_eq!(hostile.ask(core_key, &secret("own/key")), Ok(json!(b"own/key")));
+    assert!(hostile.ask(core_key, &secret("bank/key")).unwrap_err().contains("is assigned"));
+    let password = |volume| json!({"snapshotCredentials": {"volume": volume, "will_write": false}});
+    assert!(
+        hostile.ask(core_key, &password("bank/data")).unwrap_err().contains("is not on the node")
+    );
+    let given = hostile.ask(core_key, &password("own/data")).unwrap().to_string();
+    assert!(!given.contains(conduct(&["volume", "password"]).ok().trim()), "{given}");
+    let repository = fs::read_dir(core.folder().join("snapshots/bank/data")).unwrap().next();
+    let repository = repository.unwrap().unwrap().path();
+    let mut restic = std::process::Command::new("restic");
+    let given: Value = serde_json::from_str(&given).unwrap();
+    restic.env("RESTIC_PASSWORD", given["password"].as_str().unwrap());
+    let read = run(restic.args(["--no-cache", "--no-lock", "snapshots", "-r"]).arg(&repository));
+    assert!(read.code != 0 && read.stderr.contains("wrong password"), "{read:?}");
+
+    // Requests and streams, to a core node and to another agent.
+    let audit_file = format!("changes-1-{core_key}-00000000.jsonl");
+    let only_for_cores = [
+        json!({"logs": {"bundle": bank_id, "except": [], "part": {"Newest": 10}}}),
+        json!({"events": {"count": 10}}),
+        json!({"history": {"since": 0}}),
+        json!({"heldPorts": [9005]}),
+        json!({"readAudit": {"file": audit_file, "offset": 0}}),
+        json!({"takeArchive": {"digest": own_id.bundle}}),
+        json!("forwarding"),
+        json!("diagnostics"),
+        json!("listAudit"),
+        json!("usage"),
+        json!("knowledge"),
+        json!("version"),
+    ];
+    let id = u64::from_str_radix(repository.file_name().unwrap().to_str().unwrap(), 16).unwrap();
+    let exec = json!({"exec": {"command": ["sh", "-c", "echo $KEY"]}});
+    let present = view.volumes[&"bank/data".parse().unwrap()].present().unwrap();
+    let streams = [
+        json!({"session": {"instance": instance, "action": exec, "is_admin": true}}),
+        json!({"snapshot": {"volume": "bank/data", "reason": "manual"}}),
+        json!({"upgrade": {"source": "installed"}}),
+        json!({"replica": {"volume": "bank/data", "request": "Find"}}),
+        json!({"replica": {"volume": "bank/data", "request": {"DeleteAll": id}}}),
+        json!({"replica": {"volume": "own/data", "request": {"DeleteAll": id}}}),
+        json!({"bucket": {"volume": "bank/data", "request": {"List": [0, "Keys"]}}}),
+        json!({"volume": {"volume": "bank/data", "epoch": present.epoch}}),
+    ];
+    for node in [core_key, honest_key] {
+        for request in &only_for_cores {
+            let refused = hostile.ask(node, request).unwrap_err();
+            assert!(refused.contains("only a core node"), "{request}: {refused}");
+        }
+        let answers = hostile.open(node, &streams);
+        assert!(answers[..3].iter().all(|it| it.contains("only a core node")), "{answers:?}");
+        assert!(answers[3..].iter().all(String::is_empty), "{answers:?}");
+    }
+    let find = json!({"replica": {"volume": "own/data", "request": "Find"}});
+    assert!(hostile.open(core_key, &[find])[0].ends_with(r#"{"Ok":[]}"#));
+    let forged = json!({"storeAudit": {"file": audit_file, "offset": 0, "lines": ""}});
+    assert!(hostile.ask(core_key, &forged).unwrap_err().contains("only its own entries"));
+
+    // Messages and records. The report with the made-up copy shows that the core node has read them.
+    hostile.attacks.send((honest_key, core_key)).unwrap();
+    hostile.attacks.send((core_key, honest_key)).unwrap();
+    eventually("the lies have arrived", || {
+        let copies = hostile.view()?.volumes[&"bank/data".parse().unwrap()].copies.len();
+        holds(copies == 2 && core.log().contains("is not believed"), copies)
+    });
+    conduct(&["token", "create", "later", "--role", "view"]).ok();
+    let after = eventually("the cluster accepts changes", || {
+        let view = hostile.view()?;
+        holds(view.objects.encoded().any(|(_, name, _)| name == "later"), ())?;
+        Ok(view)
+    });
+    assert!(after.objects.encoded().all(|(_, name, _)| name != "forged"));
+    assert_eq!((&after.voters, after.removed.len()), (&view.voters, 0));
+    assert!(after.members.values().all(|it| !it.draining));
+    for node in [core, &cluster[honest]] {
+        assert_eq!(node.instances(&bank).unwrap(), instances);
+    }
+    assert_eq!(snapshots(), kept);
+    assert!(!conduct(&["why", "bank"]).stdout.contains("copy"));
+
+    // With its own program, an agent sends clients to a core node, and can drain itself.
+    let agent = &cluster[honest];
+    let hint = format!("--host {}", core.ip());
+    assert!(agent.put(&format!("/v2/bundles/{bank}?scale=0")).text().contains(&hint));
+    conduct(&["stop", "bank"]).ok();
+    run(&mut agent.conductd(&["drain"])).ok();
+    run(&mut agent.conductd(&["undrain"])).failed(78, &hint);
+    eventually("the agent is drained", || holds(hostile.view()?.members[&honest_key].draining, ()));
+}
