@@ -1,6 +1,6 @@
 #cloud-config
 # Makes a new machine a node at its first boot. Replace RELEASE_URL by the https URL of a release, and
-# JOIN_TOKEN by the output of this command on the first node:
+# JOIN_TOKEN by the output of this command on any core node; add --duty agent for agents:
 #   conductd token --quiet --nodes NUMBER --minutes 15
 # Programs on the machine can read user data, so make the token for exactly the machines that you create.
 write_files:

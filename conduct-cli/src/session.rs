@@ -223,6 +223,28 @@ impl<'o> Session<'o> {
         Ok(self.cluster()?.client)
     }
 
+    /// After a rotation of the cluster's keys, stores the new fingerprint. Until then the owner of the
+    /// old keys could pose as the cluster.
+    pub(crate) async fn follow_new_authority(&mut self) {
+        let Some(cluster) = &self.cluster else { return };
+        let Some((old, new)) = cluster.client.replaced_authority().await else { return };
+        let folder = self.folder();
+        let stored = Contexts::read(&folder).and_then(|mut contexts| {
+            if contexts.replace_authority(old, new) { contexts.write(&folder) } else { Ok(()) }
+        });
+        if let Err(error) = stored {
+            self.output.warning(format_args!(
+                "could not store the new fingerprint of the cluster in {}: {error}",
+                folder.display()
+            ));
+        }
+        if variable("CONDUCT_TOKEN").is_some_and(|it| it.contains(&old.to_string())) {
+            self.output.warning(format_args!(
+                "the cluster has new keys; in CONDUCT_TOKEN, replace the part after # by {new}"
+            ));
+        }
+    }
+
     /// Waits for an answer. `--verbose` prints it.
     pub(crate) async fn answer<T: Serialize>(
         &mut self,

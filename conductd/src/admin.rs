@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use conduct_http::{AuditLog as _, Author, ChangeError, NodeGone, NodeHandle, host_of, random_id};
-use conduct_model::Digest;
 use conduct_node::{Command, Reply, Status, View};
 use conduct_runtime::socket;
 use conduct_tasks::supervised;
@@ -43,8 +42,6 @@ pub(crate) enum AdminRequest {
     Leave,
     /// Drain and stop. The node is expected back.
     Shutdown,
-    /// Record in the audit log that a join token was made, whose secret has this digest.
-    RecordJoinToken(Digest),
 }
 
 impl AdminRequest {
@@ -54,7 +51,6 @@ impl AdminRequest {
             AdminRequest::Undrain => "conductd undrain",
             AdminRequest::Leave => "conductd leave",
             AdminRequest::Shutdown => "conductd drain --stop",
-            AdminRequest::RecordJoinToken(_) => "conductd token",
         }
     }
 }
@@ -221,10 +217,6 @@ async fn carry_out(
                 }
             };
             report_until(node, write, stopped).await
-        }
-        AdminRequest::RecordJoinToken(digest) => {
-            audit.record(author, format!("create join token {}", digest.short())).await?;
-            Ok(Answer::Done)
         }
     }
 }

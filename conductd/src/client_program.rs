@@ -6,6 +6,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -15,6 +16,8 @@ use conduct_model::Span;
 use futures_util::future::BoxFuture;
 use nix::unistd::geteuid;
 
+use crate::identity::Keyring;
+
 /// The user and group of the program. No account and no instance has this id.
 const UNPRIVILEGED_ID: u32 = 65_533;
 
@@ -23,11 +26,12 @@ pub(crate) struct ClientProgram {
     path: PathBuf,
     /// How it reaches this node. The token is missing.
     login: Login,
+    keyring: Arc<Keyring>,
 }
 
 impl ClientProgram {
-    pub(crate) fn beside(daemon: &Path, login: Login) -> ClientProgram {
-        ClientProgram { path: daemon.with_file_name("conduct"), login }
+    pub(crate) fn beside(daemon: &Path, login: Login, keyring: Arc<Keyring>) -> ClientProgram {
+        ClientProgram { path: daemon.with_file_name("conduct"), login, keyring }
     }
 
     /// Runs it in a new home folder with these files, each at the top or in one folder.
@@ -68,7 +72,9 @@ impl ClientProgram {
         );
         // With this PATH it finds no program that builds images.
         command.envs(["HOME", "TMPDIR", "DOCKER_CONFIG", "PATH"].map(|name| (name, home.path())));
-        command.env("CONDUCT_TOKEN", Login { token, ..self.login.clone() }.to_string());
+        // The keys may have been rotated since the start.
+        let authority = self.login.authority.map(|_| self.keyring.identity().cluster());
+        command.env("CONDUCT_TOKEN", Login { token, authority, ..self.login.clone() }.to_string());
         command.current_dir(home.path()).stdin(Stdio::null()).kill_on_drop(true);
         if is_root {
             // The home comes last, so that the other user cannot replace a file by a link before.

@@ -1,29 +1,35 @@
-//! Who this node is: its key and certificate on disk, the cluster's authority, and the renewal of
-//! certificates.
+//! Who this node is: its key and certificate, the keys of the cluster, and the renewal of certificates.
 //!
-//! `conductd init` creates the authority and the first node; it stays on that node's disk. Other nodes
-//! get their certificate when they join. A certificate is renewed by the node itself where it has the
-//! authority, otherwise by a member that has. The key stays for life. The certificate of an agent keeps
-//! the names that the agent has joined with.
+//! `conductd init` creates the authority and the first node. Every core node gets the authority when it
+//! joins, and signs its own certificates. An agent asks any core node, and keeps the names that it has
+//! joined with. The key of a node stays for life.
 
 use std::fs;
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use conduct_model::{NodeKey, Span, Wall};
+use anyhow::Context as _;
+use conduct_api::SavedAuthority;
+use conduct_http::{KeyStore, NodeKeys};
+use conduct_model::{Digest, NodeKey, Span, Wall};
 use conduct_net::{Authority, Identity, Net, NetError};
-use conduct_node::{Duty, MemberView, Status, View};
-use conduct_tls::{CORE_NAME, ServerConfig, Tls};
+use conduct_node::{Duty, Status, View};
+use conduct_tls::{ServerConfig, Tls};
+use futures_util::future::BoxFuture;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::clock;
+use crate::joining::{read_seeds, request_renewal};
 use crate::peers::{self, PeerRequest};
-use crate::secrets_key::SecretsKey;
+use crate::secrets_key::{KeyBytes, SecretsKey, key_of};
+use crate::settings::Settings;
 use crate::state_dir::{DiskError, create_folder, replace_file};
 
 /// Dates are checked so often, because clocks are set and machines are suspended.
@@ -33,17 +39,15 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10 * 60);
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// Before a certificate with other names is requested.
-const NAMES_PAUSE: Duration = Duration::from_secs(2);
-
-/// Members that are asked in one try.
+/// Core nodes that are asked in one try.
 const SIGNERS_ASKED_MAX: usize = 9;
+
+/// Keys for secrets that are kept after their rotation, for values that a returning node brings.
+const RETIRED_KEYS_MAX: usize = 4;
 
 const NODE_KEY: &str = "node.key";
 const NODE_CERTIFICATES: &str = "node.pem";
-const AUTHORITY_KEY: &str = "authority.key";
-const AUTHORITY_CERTIFICATE: &str = "authority.pem";
-const SECRETS_KEY: &str = "secrets.key";
+const CLUSTER_KEYS: &str = "authority.key";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum KeysError {
@@ -58,16 +62,60 @@ pub(crate) enum KeysError {
          a node keeps them for life; for a new node use another state folder"
     )]
     Exists(PathBuf),
-    #[error("{0} has no authority: run this command on a node that has it, such as the first one")]
+    #[error("{0} has no authority: only core nodes have it")]
     NoAuthority(PathBuf),
     #[error("{path} can be read by others (mode {mode:o}); run: chmod 600 {path}")]
     ReadableByOthers { path: PathBuf, mode: u32 },
     #[error("the keys in {folder} cannot be used")]
     Unusable { folder: PathBuf, source: NetError },
-    #[error("{0} is damaged: copy it from another core node, or remove it")]
+    #[error("{0} is damaged: copy it from another core node")]
     Damaged(PathBuf),
     #[error(transparent)]
     Disk(#[from] DiskError),
+}
+
+/// What only core nodes have. It is one file, so a crash leaves all of a change or nothing.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ClusterKeys {
+    /// The one that has signed the node's certificate, and during a rotation the other one.
+    authorities: Vec<SavedAuthority>,
+    /// The keys for secrets of replaced authorities, the oldest first.
+    retired: Vec<KeyBytes>,
+}
+
+impl ClusterKeys {
+    fn of(authority: &Authority) -> ClusterKeys {
+        ClusterKeys { authorities: vec![save(authority)], retired: Vec::new() }
+    }
+
+    fn authorities(&self) -> impl Iterator<Item = Authority> {
+        let read = |it: &SavedAuthority| Authority::from_pem(&it.certificate_pem, &it.key_pem).ok();
+        self.authorities.iter().filter_map(read)
+    }
+
+    pub(crate) fn find(&self, digest: Digest) -> Option<Authority> {
+        self.authorities().find(|it| it.digest() == digest)
+    }
+
+    fn add(&mut self, other: &ClusterKeys) {
+        for authority in other.authorities() {
+            if self.find(authority.digest()).is_none() {
+                self.authorities.push(save(&authority));
+            }
+        }
+        other.retired.iter().for_each(|key| self.retire(*key));
+    }
+
+    fn retire(&mut self, key: KeyBytes) {
+        if !self.retired.contains(&key) {
+            self.retired.push(key);
+            self.retired.drain(..self.retired.len().saturating_sub(RETIRED_KEYS_MAX));
+        }
+    }
+}
+
+fn save(authority: &Authority) -> SavedAuthority {
+    SavedAuthority { certificate_pem: authority.certificate_pem(), key_pem: authority.key_pem() }
 }
 
 /// The folder `keys` below the state folder.
@@ -90,37 +138,33 @@ impl Keys {
         Identity::from_pem(&certificates, &key).map_err(self.unusable())
     }
 
-    /// `None` where this node does not have it.
-    pub(crate) fn authority(&self) -> Result<Option<Authority>, KeysError> {
-        let Some(key) = self.read(AUTHORITY_KEY)? else {
-            return Ok(None);
-        };
-        let certificate = self.read(AUTHORITY_CERTIFICATE)?.unwrap_or_default();
-        let authority = Authority::from_pem(&certificate, &key);
-        authority.map(Some).map_err(self.unusable())
+    /// Empty on an agent.
+    fn cluster_keys(&self) -> Result<ClusterKeys, KeysError> {
+        let keys = self.read(CLUSTER_KEYS)?.map(|text| serde_json::from_str(&text)).transpose();
+        Ok(keys.map_err(|_| KeysError::Damaged(self.0.join(CLUSTER_KEYS)))?.unwrap_or_default())
     }
 
-    /// `None` on an agent.
-    pub(crate) fn secrets_key(&self) -> Result<Option<SecretsKey>, KeysError> {
-        if let Some(authority) = self.authority()? {
-            return Ok(Some(SecretsKey::of(&authority)));
-        }
-        let key = self.read(SECRETS_KEY)?.map(|text| serde_json::from_str(&text)).transpose();
-        key.map_err(|_| KeysError::Damaged(self.0.join(SECRETS_KEY)))
+    fn store_cluster_keys(&self, keys: &ClusterKeys) -> Result<(), DiskError> {
+        self.write(CLUSTER_KEYS, &serde_json::to_string(keys).expect("keys are JSON"))
     }
 
-    pub(crate) fn store_secrets_key(&self, key: &SecretsKey) -> Result<(), DiskError> {
-        self.write(SECRETS_KEY, &serde_json::to_string(key).expect("bytes are JSON"))
+    pub(crate) fn add_cluster_keys(&self, more: &ClusterKeys) -> Result<(), KeysError> {
+        let mut keys = self.cluster_keys()?;
+        keys.add(more);
+        Ok(self.store_cluster_keys(&keys)?)
     }
 
-    /// For commands that cannot do without.
-    pub(crate) fn require_authority(&self) -> Result<Authority, KeysError> {
-        let authority = self.authority()?;
-        authority.ok_or_else(|| KeysError::NoAuthority(self.0.clone()))
+    /// The authority that has signed the certificate of this core node.
+    pub(crate) fn authority(&self) -> Result<Authority, KeysError> {
+        let identity = self.identity()?;
+        self.cluster_keys()?.find(identity.cluster()).ok_or_else(|| match identity.is_core() {
+            true => KeysError::Damaged(self.0.join(CLUSTER_KEYS)),
+            false => KeysError::NoAuthority(self.0.clone()),
+        })
     }
 
     pub(crate) fn refuse_existing(&self) -> Result<(), KeysError> {
-        match self.read(NODE_KEY)?.is_some() || self.read(AUTHORITY_KEY)?.is_some() {
+        match self.read(NODE_KEY)?.is_some() || self.read(CLUSTER_KEYS)?.is_some() {
             true => Err(KeysError::Exists(self.0.clone())),
             false => Ok(()),
         }
@@ -135,8 +179,7 @@ impl Keys {
         self.refuse_existing()?;
         let identity = authority.create_node_named(names).map_err(self.unusable())?;
         if identity.is_core() {
-            self.write(AUTHORITY_CERTIFICATE, &authority.certificate_pem())?;
-            self.write(AUTHORITY_KEY, &authority.key_pem())?;
+            self.store_cluster_keys(&ClusterKeys::of(authority))?;
         }
         self.store(&identity)?;
         Ok(identity)
@@ -188,192 +231,288 @@ impl Keys {
     }
 }
 
-/// The keys as a daemon starts with them. A certificate that should have been renewed while the daemon
-/// did not run, or that lacks one of the `names` of the control API, is renewed before the first
-/// handshake, if the authority is here.
-pub(crate) fn load(
-    keys: &Keys,
+/// Fails if the setting `conduct.duty` asks for another duty than the certificate has.
+pub(crate) fn check_duty(identity: &Identity, duty: Duty) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        identity.is_core() || !duty.is_core(),
+        "this node has joined as an agent, so conduct.duty must be agent\n  \
+         to make it a core node, run on a core node: conductd token, and here: conductd join"
+    );
+    anyhow::ensure!(
+        !identity.is_core() || duty.is_core(),
+        "this node has joined as a core node and has the keys of the cluster, so conduct.duty must \
+         be both or core\n  \
+         to make it an agent, remove it, move its state folder away, and let it join again"
+    );
+    Ok(())
+}
+
+/// The keys of a running daemon. Each change goes to the disk, then to the servers.
+pub(crate) struct Keyring {
+    files: Keys,
+    state_dir: PathBuf,
     certificate_life: Span,
-    names: &[String],
-) -> anyhow::Result<(Identity, Option<Arc<Authority>>)> {
-    let identity = keys.identity()?;
-    let authority = keys.authority()?;
-    let authority = authority.map(|it| Arc::new(it.with_node_life(certificate_life)));
-    if clock::wall() < identity.validity().renewal() && identity.is_valid_for(names) {
-        return Ok((identity, authority));
-    }
-    if let Some(authority) = &authority {
-        let renewed = renew_here(keys, &identity, authority, names)?;
-        return Ok((renewed, Some(Arc::clone(authority))));
-    }
-    if !identity.is_core() && !identity.is_valid_for(names) {
-        const HINT: &str =
-            "make a token on a core node with: conductd token, and give it to: conductd join";
-        anyhow::ensure!(
-            !names.iter().any(|name| name == CORE_NAME),
-            "this node has joined as an agent, so conduct.duty must be agent\n  to change that, {HINT}"
-        );
-        tracing::warn!(?names, "certificate of this agent lacks some of its names; {HINT}");
-    }
-    if clock::wall() >= identity.validity().end() {
-        tracing::error!(
-            "certificate expired: peers refuse this node until it joins again; make a token on a \
-             member with: conductd token, and give it to: conductd join"
-        );
-    }
-    Ok((identity, authority))
+    /// Of the control API.
+    names: Vec<String>,
+    /// Locked for the whole of a change, also on an agent.
+    cluster: Mutex<ClusterKeys>,
+    identity: watch::Sender<Identity>,
+    server: watch::Sender<Arc<ServerConfig>>,
+    secrets_key: Option<SecretsKey>,
+    /// The network needs the keys to answer requests, so it comes later.
+    net: OnceLock<Net>,
+    end: Gauge,
 }
 
-fn renew_here(
-    keys: &Keys,
-    identity: &Identity,
-    authority: &Authority,
-    names: &[String],
-) -> anyhow::Result<Identity> {
-    let request = identity.request_renewal(names)?;
-    let certificate = authority.renew(identity.node(), request.der())?;
-    let renewed = identity.with_certificate(certificate)?;
-    keys.store(&renewed)?;
-    Ok(renewed)
-}
-
-/// Signs new certificates for members.
-pub(crate) struct Signer {
-    pub(crate) authority: Arc<Authority>,
-    pub(crate) views: watch::Receiver<Arc<View>>,
-}
-
-impl Signer {
-    pub(crate) fn renew(
-        &self,
-        from: NodeKey,
-        present: &[u8],
-        request: &[u8],
-    ) -> Result<Vec<u8>, String> {
-        // A node that has left, or was removed, keeps its certificate to the end and no longer.
-        let renewed = match self.views.borrow().members.contains_key(&from) {
-            true => self.authority.renew_peer(from, present, request),
-            false => Err(NetError::Protocol("the node is no member")),
+impl Keyring {
+    /// A core node renews a certificate that is due, or that lacks one of its names, before the first
+    /// handshake.
+    pub(crate) fn load(settings: &Settings) -> anyhow::Result<Arc<Keyring>> {
+        let files = Keys::of(&settings.state_dir);
+        let identity = files.identity()?;
+        check_duty(&identity, settings.duty)?;
+        let authority = identity.is_core().then(|| files.authority()).transpose()?;
+        let keyring = Keyring {
+            state_dir: settings.state_dir.clone(),
+            certificate_life: settings.certificate_life,
+            names: settings.certificate_names(),
+            cluster: Mutex::new(files.cluster_keys()?),
+            identity: watch::Sender::new(identity.clone()),
+            server: watch::Sender::new(identity.server_config()?),
+            secrets_key: authority.as_ref().map(SecretsKey::of),
+            net: OnceLock::new(),
+            end: Gauge::default(),
+            files,
         };
-        match &renewed {
-            Ok(_) => tracing::info!(target: "audit", node = %from.short(), "certificate renewed"),
-            Err(error) => {
-                tracing::warn!(target: "audit", node = %from.short(), %error, "certificate refused");
+        keyring.publish(&keyring.lock());
+        let is_due = clock::wall() >= identity.validity().renewal();
+        if identity.is_core() && (is_due || !identity.is_valid_for(&keyring.names)) {
+            keyring.sign_own(None)?;
+        }
+        if let Some(advice) = advise_on_names(&keyring.identity(), settings) {
+            tracing::warn!("{advice}");
+        }
+        Ok(Arc::new(keyring))
+    }
+
+    pub(crate) fn connect(&self, net: Net, registry: &mut Registry) {
+        assert!(self.net.set(net).is_ok(), "the keys are connected once");
+        let help = "When this node's certificate ends, since 1970";
+        let registry = registry.sub_registry_with_prefix("conduct");
+        registry.register_with_unit("certificate_end", help, Unit::Seconds, self.end.clone());
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
+        self.identity.borrow().clone()
+    }
+
+    pub(crate) fn identities(&self) -> watch::Receiver<Identity> {
+        self.identity.subscribe()
+    }
+
+    /// For the control API.
+    pub(crate) fn tls(&self) -> Tls {
+        Tls(self.server.subscribe())
+    }
+
+    /// `None` on an agent.
+    pub(crate) fn secrets_key(&self) -> Option<SecretsKey> {
+        self.secrets_key.clone()
+    }
+
+    /// The authority that this core node signs with, and all keys that another core node needs.
+    pub(crate) fn authority(&self) -> anyhow::Result<(Authority, ClusterKeys)> {
+        let keys = self.lock();
+        let authority = keys.find(self.identity().cluster()).context("this is no core node")?;
+        Ok((authority.with_node_life(self.certificate_life), keys.clone()))
+    }
+
+    pub(crate) fn report(&self) -> NodeKeys {
+        let keys = self.lock();
+        let held = keys.authorities().map(|it| it.digest()).collect();
+        NodeKeys { authority: self.identity().cluster(), held }
+    }
+
+    /// Stores keys that the node does not use yet.
+    pub(crate) fn add(&self, more: &ClusterKeys) -> anyhow::Result<()> {
+        self.change_cluster_keys(|keys| keys.add(more))
+    }
+
+    /// Creates the next authority and stores it. Returns its digest.
+    pub(crate) fn create_successor(&self) -> anyhow::Result<Digest> {
+        let successor = self.authority()?.0.create_successor()?;
+        self.add(&ClusterKeys::of(&successor)).map(|()| successor.digest())
+    }
+
+    /// Whether the node has the key of an authority that [`Keyring::retire_others`] deletes.
+    pub(crate) fn has_replaced_keys(&self) -> bool {
+        let own = self.identity().cluster();
+        self.lock().authorities().any(|it| !it.descends_from(own))
+    }
+
+    /// Deletes all authorities but the present one and its successors.
+    pub(crate) fn retire_others(&self) -> anyhow::Result<()> {
+        let own = self.identity().cluster();
+        self.change_cluster_keys(|keys| {
+            let (kept, replaced): (Vec<_>, Vec<_>) =
+                keys.authorities().partition(|it| it.descends_from(own));
+            keys.authorities = kept.iter().map(save).collect();
+            replaced.iter().for_each(|it| keys.retire(key_of(it)));
+        })
+    }
+
+    fn change_cluster_keys(&self, change: impl FnOnce(&mut ClusterKeys)) -> anyhow::Result<()> {
+        let mut keys = self.lock();
+        let mut changed = keys.clone();
+        change(&mut changed);
+        self.files.store_cluster_keys(&changed)?;
+        *keys = changed;
+        self.publish(&keys);
+        Ok(())
+    }
+
+    /// Gets a new certificate: of this authority, or of the one that is in use.
+    pub(crate) async fn renew(&self, view: &View, authority: Option<Digest>) -> anyhow::Result<()> {
+        let identity = self.identity();
+        if identity.is_core() {
+            return self.sign_own(authority);
+        }
+        let net = self.net.get().context("this node is starting")?;
+        let mut last_error = anyhow::anyhow!("no core node is known");
+        // A node that has never run knows only the members of its welcome.
+        let signers = possible_signers(view).into_iter().chain(read_seeds(&self.state_dir)?);
+        for address in signers.take(SIGNERS_ASKED_MAX) {
+            let renewed = request_renewal(net, address, &identity).await;
+            let installed = renewed.and_then(|renewed| {
+                let is_wanted = authority.is_none_or(|it| renewed.descends_from(it));
+                anyhow::ensure!(is_wanted, "it does not use the new authority yet");
+                self.install(&self.lock(), renewed)
+            });
+            match installed {
+                Ok(()) => return Ok(()),
+                Err(error) => last_error = error.context(format!("{address} signs no certificate")),
             }
         }
-        renewed.map_err(|error| error.to_string())
+        Err(last_error)
     }
-}
 
-/// By what clients of the control API recognise this node.
-pub(crate) struct ServerIdentity {
-    pub(crate) tls: Tls,
-    pub(crate) authority: conduct_http::Authority,
-}
-
-impl ServerIdentity {
-    /// The certificate can be replaced through the sender.
-    pub(crate) fn new(
-        identity: &Identity,
-    ) -> Result<(ServerIdentity, watch::Sender<Arc<ServerConfig>>), NetError> {
-        let (server, receiver) = watch::channel(identity.server_config()?);
-        let authority = conduct_http::Authority {
-            digest: identity.cluster(),
-            certificate_pem: identity.authority_pem(),
-        };
-        Ok((ServerIdentity { tls: Tls(receiver), authority }, server))
+    fn sign_own(&self, authority: Option<Digest>) -> anyhow::Result<()> {
+        let (keys, identity) = (self.lock(), self.identity());
+        let authority = keys.find(authority.unwrap_or(identity.cluster()));
+        let authority = authority.context("this node does not have the new authority yet")?;
+        let renewed = authority.with_node_life(self.certificate_life).renew(&identity, &self.names);
+        self.install(&keys, renewed?)
     }
-}
 
-/// Renews the certificate of this node as long as the daemon runs.
-#[derive(Clone)]
-pub(crate) struct Renewal {
-    pub(crate) keys: Keys,
-    /// Of the control API.
-    pub(crate) names: Vec<String>,
-    pub(crate) server: watch::Sender<Arc<ServerConfig>>,
-    pub(crate) net: Net,
-    pub(crate) authority: Option<Arc<Authority>>,
-    pub(crate) views: watch::Receiver<Arc<View>>,
-}
+    fn install(&self, keys: &MutexGuard<'_, ClusterKeys>, new: Identity) -> anyhow::Result<()> {
+        let old = self.identity();
+        anyhow::ensure!(
+            new.cluster() == old.cluster() || !old.descends_from(new.cluster()),
+            "the certificate is of a replaced authority"
+        );
+        // `conductd join` may have made this agent a core node, which counts from the next start on.
+        if self.files.identity().is_ok_and(|stored| stored.is_core() != old.is_core())
+            || new.is_core() != old.is_core()
+        {
+            anyhow::bail!("the duty of this node has changed; restart the daemon");
+        }
+        self.files.store(&new)?;
+        if let Some(net) = self.net.get() {
+            net.use_certificate(&new)?;
+        }
+        self.server.send_replace(new.server_config()?);
+        tracing::info!(authority = %new.cluster().short(), "certificate of this node renewed");
+        self.identity.send_replace(new);
+        self.publish(keys);
+        Ok(())
+    }
 
-impl Renewal {
-    pub(crate) async fn run(self, mut identity: Identity, end: Gauge) {
+    fn publish(&self, keys: &ClusterKeys) {
+        let identity = self.identity();
+        self.end.set((identity.validity().end().as_millis() / 1000) as i64);
+        if let Some((key, present)) = self.secrets_key.as_ref().zip(keys.find(identity.cluster())) {
+            let others = keys.authorities().map(|it| key_of(&it));
+            key.replace(key_of(&present), others.chain(keys.retired.iter().copied()));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ClusterKeys> {
+        self.cluster.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Renews the certificate of this node as long as the daemon runs.
+    pub(crate) async fn keep_valid(self: Arc<Keyring>, views: watch::Receiver<Arc<View>>) {
         loop {
-            end.set((identity.validity().end().as_millis() / 1000) as i64);
-            // The settings may have other names than at the last start.
-            let has_names = !identity.is_core() || identity.is_valid_for(&self.names);
-            let pause = pause(&identity, clock::wall());
-            tokio::time::sleep(if has_names { pause } else { pause.min(NAMES_PAUSE) }).await;
-            if has_names && clock::wall() < identity.validity().renewal() {
-                continue;
-            }
-            match self.renew(&identity).await {
-                Ok(renewed) => {
-                    tracing::info!("certificate of this node renewed");
-                    identity = renewed;
-                }
-                Err(error) => tracing::warn!(
+            let view = Arc::clone(&views.borrow());
+            if let Err(error) = self.renew_if_due(&view).await {
+                tracing::warn!(
                     error = format!("{error:#}"),
                     "certificate of this node not renewed; conductd doctor shows when it ends"
-                ),
+                );
             }
+            tokio::time::sleep(pause(&self.identity(), clock::wall())).await;
         }
     }
 
-    async fn renew(&self, identity: &Identity) -> anyhow::Result<Identity> {
-        let renewed = match (self.newer_on_disk(identity), &self.authority) {
-            (Some(newer), _) => newer,
-            (None, Some(authority)) => renew_here(&self.keys, identity, authority, &self.names)?,
-            (None, None) => {
-                let renewed = self.ask_members(identity).await?;
-                self.keys.store(&renewed)?;
-                renewed
-            }
-        };
-        self.net.use_certificate(&renewed)?;
-        self.server.send_replace(renewed.server_config()?);
-        Ok(renewed)
-    }
-
-    /// What `conductd join` has stored while the daemon ran.
-    fn newer_on_disk(&self, identity: &Identity) -> Option<Identity> {
-        let stored = self.keys.identity().ok()?;
-        let is_newer = stored.validity().end() > identity.validity().end();
-        (stored.node() == identity.node() && is_newer).then_some(stored)
-    }
-
-    async fn ask_members(&self, identity: &Identity) -> anyhow::Result<Identity> {
-        let names = if identity.is_core() { self.names.clone() } else { identity.names() };
-        let request = PeerRequest::RenewCertificate {
-            present: identity.certificate_der().to_vec(),
-            request: identity.request_renewal(&names)?.der().to_vec(),
-        };
-        for peer in self.possible_signers() {
-            match peers::ask::<Vec<u8>>(&self.net, peer, &request).await {
-                Ok(certificate) => return Ok(identity.with_certificate(certificate)?),
-                Err(error) => {
-                    tracing::debug!(peer = %peer.short(), %error, "certificate not signed");
-                }
-            }
+    async fn renew_if_due(&self, view: &View) -> anyhow::Result<()> {
+        let validity = self.identity().validity();
+        if clock::wall() < validity.renewal() {
+            return Ok(());
         }
-        anyhow::bail!("no member with the authority can be reached")
+        match self.files.identity() {
+            // `conductd join` has stored it while the daemon ran.
+            Ok(stored) if !stored.is_core() && stored.validity().end() > validity.end() => {
+                self.install(&self.lock(), stored)
+            }
+            _ => self.renew(view, None).await,
+        }
+    }
+}
+
+impl KeyStore for Keyring {
+    fn authorities(&self) -> Vec<conduct_http::Authority> {
+        let named = |(digest, certificate_pem)| conduct_http::Authority { digest, certificate_pem };
+        self.identity.borrow().authorities().map(named).collect()
     }
 
-    /// Members that may have the authority, in an order that differs from try to try.
-    fn possible_signers(&self) -> Vec<NodeKey> {
-        let may_sign = |member: &MemberView| {
-            member.status == Status::Alive && member.duty.is_none_or(Duty::is_core)
-        };
-        let view = self.views.borrow();
-        let others = view.members.iter().filter(|(key, _)| **key != view.node);
-        let signers = others.filter(|(_, member)| may_sign(member));
-        let mut signers: Vec<NodeKey> = signers.map(|(key, _)| *key).collect();
-        let first = clock::time().as_millis() as usize % signers.len().max(1);
-        signers.rotate_left(first);
-        signers.truncate(SIGNERS_ASKED_MAX);
-        signers
+    fn export_authority(&self) -> Option<SavedAuthority> {
+        self.authority().ok().map(|(authority, _)| save(&authority))
     }
+
+    fn keys_of(&self, node: NodeKey) -> BoxFuture<'_, Option<NodeKeys>> {
+        Box::pin(async move {
+            match node == self.identity().node() {
+                true => Some(self.report()),
+                false => peers::ask(self.net.get()?, node, &PeerRequest::KeyReport).await.ok(),
+            }
+        })
+    }
+}
+
+/// What to do if clients cannot call an agent by a name in its settings.
+pub(crate) fn advise_on_names(identity: &Identity, settings: &Settings) -> Option<String> {
+    let mut missing = settings.control_names.clone();
+    missing.push(settings.control_address().ip().to_string());
+    let names = identity.names();
+    missing.retain(|name| !identity.is_core() && !names.contains(&name.to_ascii_lowercase()));
+    (!missing.is_empty()).then(|| {
+        format!(
+            "clients refuse this agent as {}; to change that, join again with a token from: \
+             conductd token --duty agent --name {}",
+            missing.join(" and "),
+            missing.join(" --name ")
+        )
+    })
+}
+
+/// The addresses of core nodes, those that answer first, in an order that differs from try to try.
+fn possible_signers(view: &View) -> Vec<SocketAddr> {
+    let others = view.members.iter().filter(|(key, _)| **key != view.node).map(|(_, it)| it);
+    let mut signers: Vec<_> = others.filter(|it| it.duty.is_none_or(Duty::is_core)).collect();
+    let first = clock::time().as_millis() as usize % signers.len().max(1);
+    signers.rotate_left(first);
+    signers.sort_by_key(|it| it.status != Status::Alive);
+    signers.iter().filter_map(|it| it.address).collect()
 }
 
 /// How long to wait before the certificate is checked again.
@@ -387,17 +526,10 @@ fn pause(identity: &Identity, now: Wall) -> Duration {
     (until(validity.end()) / 10).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)
 }
 
-/// Shows when the certificate of this node ends.
-pub(crate) fn end_gauge(registry: &mut Registry) -> Gauge {
-    let gauge = Gauge::default();
-    let help = "When this node's certificate ends, since 1970";
-    let registry = registry.sub_registry_with_prefix("conduct");
-    registry.register_with_unit("certificate_end", help, Unit::Seconds, gauge.clone());
-    gauge
-}
-
 #[cfg(test)]
 mod tests {
+    use conduct_tls::CORE_NAME;
+
     use super::*;
 
     #[test]
@@ -408,14 +540,15 @@ mod tests {
         let authority = Authority::create().unwrap().with_node_life(Span::secs(60));
         let created = keys.create_node(&authority, &[CORE_NAME.to_owned()]).unwrap();
         assert_eq!(keys.identity().unwrap().node(), created.node());
-        let stored = keys.require_authority().unwrap();
+        let stored = keys.authority().unwrap();
         assert_eq!(stored.digest(), created.cluster());
         let again = keys.create_node(&authority, &[CORE_NAME.to_owned()]);
         assert!(matches!(again, Err(KeysError::Exists(_))));
         let other = keys.store(&authority.create_node().unwrap());
         assert!(matches!(other, Err(KeysError::Exists(_))));
 
-        let renewed = renew_here(&keys, &created, &stored, &[]).unwrap();
+        let renewed = stored.renew(&created, &[]).unwrap();
+        keys.store(&renewed).unwrap();
         assert!(renewed.validity().end() > created.validity().end());
         let read = keys.identity().unwrap();
         assert_eq!(read.node(), created.node());

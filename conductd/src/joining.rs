@@ -1,32 +1,37 @@
-//! How machines join: the tokens that this node has made, and who is accepted by them.
+//! How a machine gets a certificate from a core node: with a join token, or as an agent that is admitted
+//! already. The token decides the duty and the names, whatever the machine asks for.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use conduct_api::AuditResult;
-use conduct_http::{AuditLog as _, Author, random_id};
-use conduct_model::{Digest, Span, Time, Wall};
-use conduct_net::{Authority, JoinHandler, JoinRefusal, JoinToken, Welcome, is_core};
-use conduct_node::View;
-use rand::TryRng as _;
+use anyhow::{Context as _, anyhow, bail, ensure};
+use conduct_api::{AuditResult, JoinDuty};
+use conduct_http::{
+    Admission, AuditLog as _, Author, JoinTokenUse, KnownJoinToken, NodeHandle, Rotations,
+    random_id,
+};
+use conduct_model::{Digest, NodeKey, Span, Time};
+use conduct_net::{BoxFuture, Identity, JoinHandler, Net, requesting_node};
+use conduct_node::{Command, Duty, Status, View};
+use conduct_tls::CORE_NAME;
 use serde::{Deserialize, Serialize};
-use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use crate::audit::Audit;
 use crate::clock;
-use crate::secrets_key::SecretsKey;
-use crate::state_dir::{DiskError, create_folder, open_file, replace_file, sync_folder};
+use crate::first_voter::change;
+use crate::identity::{ClusterKeys, Keyring};
+use crate::state_dir::{DiskError, replace_file};
 
-pub(crate) const TOKEN_LIFE_MAX: Span = Span::secs(60 * 60);
-/// How many nodes can join with one token.
-pub(crate) const TOKEN_NODES_MAX: u8 = 100;
-/// Tokens are kept so much longer, so that a second use is refused with the true reason.
-const TOKEN_MEMORY: Span = Span::secs(24 * 60 * 60);
+/// They lead to no other machine, so every agent may have them.
+const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// Joins that are handled at a time. Each begins with a quorum read, and anybody can ask for one.
+const JOINS_MAX: usize = 8;
 
 /// Refused tries of one address within a span of time.
 const TRIES_MAX: usize = 5;
@@ -34,188 +39,227 @@ const TRIES_SPAN: Span = Span::secs(60);
 /// Above this, the address whose last try is the oldest is forgotten.
 const ADDRESSES_MAX: usize = 1024;
 
-/// The folder `tokens` below the state folder: a file for each token, named by the digest of its
-/// secret, with the time of its expiry. `conductd token` writes it, a running daemon reads it.
-///
-/// A token for several nodes has a file for each. A used file is renamed, and of two joiners only one
-/// can rename it.
-#[derive(Debug, Clone)]
-pub(crate) struct Tokens(PathBuf);
-
-impl Tokens {
-    pub(crate) fn of(state_dir: &Path) -> Tokens {
-        Tokens(state_dir.join("tokens"))
-    }
-
-    pub(crate) fn create(
-        &self,
-        cluster: Digest,
-        life: Span,
-        nodes: u8,
-        now: Wall,
-    ) -> Result<JoinToken, DiskError> {
-        create_folder(&self.0)?;
-        self.remove_expired(now)?;
-        let mut secret = [0; 32];
-        let filled = rand::rngs::SysRng.try_fill_bytes(&mut secret);
-        filled.expect("the kernel has randomness as soon as processes run");
-        let token = JoinToken {
-            cluster,
-            secret,
-            expires: Wall::from_millis(now.as_millis() + life.as_millis()),
-        };
-        for path in self.paths(&secret).take(nodes.into()) {
-            let mut file = open_file(&path)?;
-            write!(file, "{}", token.expires.as_millis())
-                .and_then(|()| file.sync_all())
-                .map_err(DiskError::at("write", &path))?;
-        }
-        sync_folder(&self.0)?;
-        Ok(token)
-    }
-
-    /// Whether a node could join with this secret now.
-    fn check(&self, secret: &[u8; 32], now: Wall) -> Result<(), JoinRefusal> {
-        match self.paths(secret).find_map(|path| expiry(&path)) {
-            Some(expires) if expires < now => Err(JoinRefusal::Expired),
-            Some(_) => Ok(()),
-            None if self.paths(secret).any(|path| used(&path).exists()) => Err(JoinRefusal::Used),
-            None => Err(JoinRefusal::Unknown),
-        }
-    }
-
-    /// Uses a token up. That is on disk before anybody is accepted by it.
-    fn redeem(&self, secret: &[u8; 32], now: Wall) -> Result<(), JoinRefusal> {
-        self.check(secret, now)?;
-        if !self.paths(secret).any(|path| fs::rename(&path, used(&path)).is_ok()) {
-            return Err(JoinRefusal::Used);
-        }
-        sync_folder(&self.0).map_err(|error| {
-            tracing::error!(%error, "join token not marked as used");
-            JoinRefusal::Used
-        })
-    }
-
-    /// All files that a token can have.
-    fn paths(&self, secret: &[u8; 32]) -> impl Iterator<Item = PathBuf> {
-        let digest = Digest::of(secret);
-        (1..=TOKEN_NODES_MAX).map(move |number| match number {
-            1 => self.0.join(digest.to_string()),
-            number => self.0.join(format!("{digest}-{number}")),
-        })
-    }
-
-    fn remove_expired(&self, now: Wall) -> Result<(), DiskError> {
-        let failed = DiskError::at("clean up", &self.0);
-        for entry in fs::read_dir(&self.0).map_err(&failed)? {
-            let path = entry.map_err(&failed)?.path();
-            let is_kept = expiry(&path)
-                .is_some_and(|it| it.as_millis() + TOKEN_MEMORY.as_millis() >= now.as_millis());
-            if !is_kept {
-                fs::remove_file(&path).map_err(&failed)?;
-            }
-        }
-        Ok(())
-    }
-}
-
-fn used(path: &Path) -> PathBuf {
-    path.with_extension("used")
-}
-
-fn expiry(path: &Path) -> Option<Wall> {
-    let text = fs::read_to_string(path).ok()?;
-    Some(Wall::from_millis(text.parse().ok()?))
-}
-
-/// What a member tells a node that it accepts.
+/// Each is answered with the JSON of a `Result<Welcome, String>`. `request` is a certificate request.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct WelcomeMessage {
-    /// Not for agents.
-    pub(crate) secrets_key: Option<SecretsKey>,
+#[serde(rename_all = "camelCase")]
+pub(crate) enum JoinRequest {
+    /// With [`CORE_NAME`] among the names, the machine asks to be a core node.
+    Join { secret: Digest, request: Vec<u8>, names: Vec<String> },
+    /// The answer is public: only the owner of the key can use it.
+    Renew { request: Vec<u8>, present: Vec<u8> },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Welcome {
+    pub(crate) certificates: String,
+    /// Only for core nodes.
+    pub(crate) keys: Option<ClusterKeys>,
     pub(crate) members: Vec<SocketAddr>,
 }
 
-/// Accepts nodes that have a token of this node.
-pub(crate) struct TokenHandler {
-    pub(crate) audit: Audit,
-    pub(crate) tokens: Tokens,
-    pub(crate) authority: Arc<Authority>,
-    pub(crate) own: SocketAddr,
-    pub(crate) views: watch::Receiver<Arc<View>>,
-    pub(crate) tries: RefusedTries,
-}
-
-impl JoinHandler for TokenHandler {
-    fn redeem(
-        &self,
-        from: SocketAddr,
-        secret: [u8; 32],
-        request: &[u8],
-    ) -> Result<Welcome, JoinRefusal> {
-        let now = clock::time();
-        if self.tries.are_too_many(from.ip(), now) {
-            return Err(JoinRefusal::TooManyTries);
-        }
-        let author = Author::anyone(from.ip().to_canonical(), "conductd join", random_id());
-        let outcome = self.accept(&secret, request, &author);
-        if let Err(reason) = &outcome {
-            self.audit.record_refusal(author, "join", reason.to_string());
-            self.tries.add(from.ip(), now);
-        }
-        outcome
+impl JoinRequest {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("requests are JSON")
     }
 }
 
-impl TokenHandler {
-    async fn use_token(
-        &self,
-        secret: &[u8; 32],
-        now: Wall,
-        author: Author,
-    ) -> Result<(), JoinRefusal> {
-        let change = format!("join with the join token {}", Digest::of(secret).short());
-        let pending = self.audit.begin(author, change, None).await.map_err(|error| {
-            tracing::error!(%error, "join refused");
-            JoinRefusal::Quarantined
-        })?;
-        let redeemed = self.tokens.redeem(secret, now);
-        let result = if redeemed.is_ok() { AuditResult::Done } else { AuditResult::Refused };
-        self.audit.finish(pending, result, redeemed.as_ref().err().map(ToString::to_string)).await;
-        redeemed
+impl Welcome {
+    pub(crate) fn decode(response: &[u8]) -> anyhow::Result<Welcome> {
+        let response: Result<Welcome, String> =
+            serde_json::from_slice(response).context("the answer is not understood")?;
+        response.map_err(|reason| anyhow!("the cluster refused: {reason}"))
     }
+}
 
-    fn accept(
-        &self,
-        secret: &[u8; 32],
-        request: &[u8],
-        author: &Author,
-    ) -> Result<Welcome, JoinRefusal> {
-        let members = {
-            let view = self.views.borrow();
-            if view.quarantine.is_some() {
-                return Err(JoinRefusal::Quarantined);
-            }
-            let others = view.members.iter().filter(|(key, _)| **key != view.node);
-            let others = others.filter_map(|(_, member)| member.address);
-            std::iter::once(self.own).chain(others).collect()
-        };
-        let now = clock::wall();
-        self.tokens.check(secret, now)?;
-        // Signed before the token is used up: a request that cannot be signed costs no token.
-        let certificate = self.authority.sign(request).map_err(|error| {
-            tracing::warn!(%error, "certificate request of a joiner not signed");
-            JoinRefusal::BadRequest
-        })?;
-        Handle::current().block_on(self.use_token(secret, now, author.clone()))?;
-        let secrets_key = is_core(&certificate).then(|| SecretsKey::of(&self.authority));
-        let message = WelcomeMessage { members, secrets_key };
-        Ok(Welcome {
-            certificate,
-            authority: self.authority.certificate_der().to_vec(),
-            message: serde_json::to_vec(&message).expect("addresses are JSON"),
+/// Asks a core node for a new certificate for this agent.
+pub(crate) async fn request_renewal(
+    net: &Net,
+    address: SocketAddr,
+    identity: &Identity,
+) -> anyhow::Result<Identity> {
+    let (request, present) = (identity.request_renewal()?, identity.certificate_der().to_vec());
+    let message = JoinRequest::Renew { request: request.der().to_vec(), present };
+    let response = net.request_certificate(address, &message.encode()).await?;
+    Ok(request.complete(&Welcome::decode(&response)?.certificates)?)
+}
+
+/// Signs the certificates of other machines, on a core node.
+pub(crate) struct Signer {
+    audit: Audit,
+    keyring: Arc<Keyring>,
+    node: NodeHandle,
+    tries: RefusedTries,
+    joins: Semaphore,
+    /// Of several machines that want the last place of a token at this node, one gets it.
+    redeeming: tokio::sync::Mutex<()>,
+}
+
+impl JoinHandler for Signer {
+    fn respond(&self, from: SocketAddr, request: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+        Box::pin(async move {
+            let from = from.ip().to_canonical();
+            let response = match serde_json::from_slice(&request) {
+                Ok(JoinRequest::Join { secret, request, names }) => {
+                    self.join(from, secret, &request, names).await
+                }
+                Ok(JoinRequest::Renew { request, present }) => self.renew(&request, &present),
+                Err(_) => Err(anyhow!("the request is not understood")),
+            };
+            let response = response.map_err(|error| format!("{error:#}"));
+            serde_json::to_vec(&response).expect("responses are JSON")
         })
     }
+}
+
+impl Signer {
+    pub(crate) fn new(audit: Audit, keyring: Arc<Keyring>, node: NodeHandle) -> Signer {
+        let (tries, redeeming) = Default::default();
+        Signer { audit, keyring, node, tries, joins: Semaphore::new(JOINS_MAX), redeeming }
+    }
+
+    fn renew(&self, request: &[u8], present: &[u8]) -> anyhow::Result<Welcome> {
+        let (node, view) = (requesting_node(request)?, Arc::clone(&self.node.views().borrow()));
+        let (authority, _) = self.keyring.authority()?;
+        ensure!(!view.objects.revoked_nodes().contains(&node), "an administrator has removed it");
+        let names = match view.objects.get::<Admission>(&node.to_string()) {
+            Some(admission) => admission.names,
+            // `conductd init --authority` asks no cluster.
+            None if view.members.get(&node).is_some_and(|it| it.status != Status::Left)
+                && !Rotations::of(&view.objects).is_closed() =>
+            {
+                authority.names_signed_for(node, present)?
+            }
+            None => bail!("the node is not admitted; join again with: conductd join"),
+        };
+        ensure!(!names.iter().any(|it| it == CORE_NAME), "a core node signs its own certificate");
+        let certificates = authority.sign(request, &names)?;
+        tracing::info!(target: "audit", node = %node.short(), "certificate renewed");
+        Ok(Welcome { certificates, keys: None, members: Vec::new() })
+    }
+
+    async fn join(
+        &self,
+        from: IpAddr,
+        secret: Digest,
+        request: &[u8],
+        names: Vec<String>,
+    ) -> anyhow::Result<Welcome> {
+        let _permit = self.joins.acquire().await?;
+        let now = clock::time();
+        ensure!(
+            !self.tries.are_too_many(from, now),
+            "too many tries from this address; wait a minute"
+        );
+        // Another node may just have made the token, or revoked it.
+        let view = self.read_quorum().await?;
+        let author = Author::anyone(from, "conductd join", random_id());
+        let (node, token, admission) = check_join(&view, from, secret, request, &names)
+            .inspect_err(|reason| {
+                self.audit.record_refusal(author.clone(), "join", reason.to_string());
+                self.tries.add(from, now);
+            })?;
+        // Signed before the token is used up: a request that cannot be signed costs no token.
+        let (authority, keys) = self.keyring.authority()?;
+        let keys = admission.is_core().then_some(keys);
+        let names = if admission.is_core() { &names } else { &admission.names };
+        let certificates = authority.sign(request, names)?;
+
+        let (id, duty) = (token.id(), admission.duty.as_str());
+        let what = format!("join with the join token {id} as {duty} node {}", node.short());
+        let pending = self.audit.begin(author, what, None).await?;
+        let admitted = self.admit(node, secret, &token, &admission).await;
+        let result = if admitted.is_ok() { AuditResult::Done } else { AuditResult::Refused };
+        self.audit.finish(pending, result, admitted.as_ref().err().map(ToString::to_string)).await;
+        admitted?;
+        let mut members: Vec<_> = view.members.iter().collect();
+        members.sort_by_key(|(key, it)| (**key != view.node, !it.duty.is_some_and(Duty::is_core)));
+        let members = members.iter().filter_map(|(_, it)| it.address).collect();
+        Ok(Welcome { certificates, keys, members })
+    }
+
+    /// Takes a place of the token, and then counts on a quorum. Of two nodes that do this at once, at
+    /// least one sees the use of the other.
+    async fn admit(
+        &self,
+        node: NodeKey,
+        secret: Digest,
+        token: &KnownJoinToken,
+        admission: &Admission,
+    ) -> anyhow::Result<()> {
+        let _redeeming = self.redeeming.lock().await;
+        change(&self.node, Command::set(&token.use_by(node), &JoinTokenUse {})).await?;
+        if let Err(reason) = find_token(&*self.read_quorum().await?, secret, node) {
+            change(&self.node, Command::delete::<JoinTokenUse>(&token.use_by(node))).await?;
+            return Err(reason);
+        }
+        change(&self.node, Command::set(&node.to_string(), admission)).await
+    }
+
+    async fn read_quorum(&self) -> anyhow::Result<Arc<View>> {
+        let read = change(&self.node, Command::ReadQuorum).await;
+        read.context("this node accepts no new nodes now; ask another one")?;
+        Ok(self.node.view().await?)
+    }
+}
+
+fn find_token(view: &View, secret: Digest, node: NodeKey) -> anyhow::Result<KnownJoinToken> {
+    KnownJoinToken::find(&view.objects, secret, clock::wall())
+        .and_then(|token| match token.nodes_left(&view.objects, Some(node)) {
+            0 => Err("the join token was used already"),
+            _ => Ok(token),
+        })
+        .map_err(|reason| anyhow!("{reason}; make a new one with: conductd token"))
+}
+
+/// Who joins by which token, and as what.
+fn check_join(
+    view: &View,
+    from: IpAddr,
+    secret: Digest,
+    request: &[u8],
+    wanted: &[String],
+) -> anyhow::Result<(NodeKey, KnownJoinToken, Admission)> {
+    let node = requesting_node(request)?;
+    let token = find_token(view, secret, node)?;
+    ensure!(
+        !view.objects.revoked_nodes().contains(&node),
+        "an administrator has removed this node"
+    );
+    if wanted.iter().any(|name| name == CORE_NAME) {
+        ensure!(token.duty == JoinDuty::Core, "the join token is only for agents");
+        let admission = Admission { duty: JoinDuty::Core, address: from, names: Vec::new() };
+        return Ok((node, token, admission));
+    }
+    let admitted = Admission::all(&view.objects);
+    // Its removal would not count as that of a node with the keys.
+    let was_core = admitted.get(&node).is_some_and(Admission::is_core)
+        || view.members.get(&node).and_then(|it| it.duty).is_some_and(Duty::is_core);
+    ensure!(!was_core, "a core node cannot become an agent");
+    let mut names: Vec<String> = wanted.iter().map(|it| it.to_ascii_lowercase()).collect();
+    names.retain(|name| !name.trim_end_matches('.').ends_with(".conduct"));
+    // The owner of a token for core nodes could sign any names.
+    if token.duty == JoinDuty::Agent {
+        let own = from.to_string();
+        names
+            .retain(|it| *it == own || token.names.contains(it) || LOOPBACK_NAMES.contains(&&**it));
+        let members = view.members.iter().filter(|(_, it)| match it.status {
+            Status::Left => false,
+            Status::Down => it.duty.is_some_and(Duty::is_core),
+            _ => true,
+        });
+        let members = members.filter_map(|(key, it)| Some((*key, it.address?.ip())));
+        let away =
+            admitted.iter().filter(|(key, it)| it.is_core() && !view.members.contains_key(key));
+        let mut taken = members.chain(away.map(|(key, it)| (*key, it.address)));
+        let is_wanted = |ip: IpAddr| ip == from || token.names.contains(&ip.to_string());
+        if let Some((other, ip)) = taken.find(|(key, ip)| *key != node && is_wanted(*ip)) {
+            bail!(
+                "{ip} is the address of another node; if that is gone for good: conduct node \
+                 remove {other}"
+            );
+        }
+    }
+    Ok((node, token, Admission { duty: JoinDuty::Agent, address: from, names }))
 }
 
 /// Refused tries to join, by address.
@@ -289,47 +333,6 @@ impl BootstrapPermit {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const NOW: Wall = Wall::from_millis(1_700_000_000_000);
-
-    fn later(seconds: u64) -> Wall {
-        Wall::from_millis(NOW.as_millis() + seconds * 1000)
-    }
-
-    #[test]
-    fn a_token_is_good_for_one_node_and_an_hour() {
-        let folder = tempfile::tempdir().unwrap();
-        let tokens = Tokens::of(folder.path());
-        let create = |now| {
-            let token = tokens.create(Digest::of(b"cluster"), TOKEN_LIFE_MAX, 1, now);
-            token.unwrap().secret
-        };
-        let secret = create(NOW);
-        assert_eq!(tokens.redeem(&[1; 32], NOW), Err(JoinRefusal::Unknown));
-        let expired = tokens.redeem(&secret, later(3601));
-        assert_eq!(expired, Err(JoinRefusal::Expired));
-        assert_eq!(tokens.redeem(&secret, later(3599)), Ok(()));
-        assert_eq!(tokens.redeem(&secret, later(3599)), Err(JoinRefusal::Used));
-
-        let younger = create(later(3600));
-        create(later(25 * 3600 + 1));
-        let forgotten = tokens.check(&secret, later(3600));
-        assert_eq!(forgotten, Err(JoinRefusal::Unknown));
-        assert_eq!(tokens.check(&younger, later(3600)), Ok(()));
-    }
-
-    #[test]
-    fn a_token_for_three_nodes_admits_three_of_those_that_come_at_once() {
-        let folder = tempfile::tempdir().unwrap();
-        let tokens = Tokens::of(folder.path());
-        let secret = tokens.create(Digest::of(b"cluster"), TOKEN_LIFE_MAX, 3, NOW).unwrap().secret;
-        let admitted = std::thread::scope(|scope| {
-            let joiners = [(); 8].map(|()| scope.spawn(|| tokens.redeem(&secret, NOW)));
-            joiners.into_iter().filter_map(|it| it.join().unwrap().ok()).count()
-        });
-        assert_eq!(admitted, 3);
-        assert_eq!(tokens.check(&secret, NOW), Err(JoinRefusal::Used));
-    }
 
     #[test]
     fn an_address_that_guesses_has_to_wait_and_others_do_not() {

@@ -18,6 +18,7 @@ mod first_voter;
 mod forwarding;
 mod identity;
 mod joining;
+mod key_rotation;
 mod log;
 mod node_loop;
 mod notifiers;

@@ -65,8 +65,9 @@ impl PeerRequest {
             | PeerRequest::Knowledge
             | PeerRequest::Version
             | PeerRequest::HeldPorts(_)
+            | PeerRequest::KeyReport
+            | PeerRequest::ClusterKeys
             | PeerRequest::TakeArchive { .. } => Need::CoreDuty,
-            PeerRequest::RenewCertificate { .. } => Need::Membership,
             PeerRequest::StoreEvents { .. }
             | PeerRequest::StoreAudit(_)
             | PeerRequest::RecordAlerts(_)

@@ -23,7 +23,8 @@ use crate::audit::Audit;
 use crate::diagnostics::Diagnostics;
 use crate::first_voter;
 use crate::forwarding::{LogRelay, Progress};
-use crate::identity::Signer;
+use crate::identity::Keyring;
+use crate::key_rotation::keys_for;
 use crate::peer_access::PeerAccess;
 use crate::peers::{PeerRequest, StreamRequest, own_held_ports, read_own_logs, read_own_usage};
 use crate::secrets::Decrypter;
@@ -49,8 +50,7 @@ pub(crate) struct PeerHandler {
     pub(crate) history: Arc<History>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) diagnostics: Diagnostics,
-    /// Only where this node has the cluster's authority.
-    pub(crate) signer: Option<Signer>,
+    pub(crate) keyring: Arc<Keyring>,
     /// Only on core nodes.
     pub(crate) decrypter: Option<Decrypter>,
     pub(crate) transfers: Transfers,
@@ -76,7 +76,7 @@ impl RequestHandler for PeerHandler {
                 }),
                 Ok(PeerRequest::History(request)) => json(&Ok(self.history.read(request))),
                 Ok(PeerRequest::Knowledge) => {
-                    json(&Ok(conduct_http::knowledge(&self.views.borrow(), self.signer.is_some())))
+                    json(&Ok(conduct_http::knowledge(&self.views.borrow())))
                 }
                 Ok(PeerRequest::Version) => {
                     let view = Arc::clone(&self.views.borrow());
@@ -107,11 +107,10 @@ impl RequestHandler for PeerHandler {
                 Ok(PeerRequest::ReadAudit { file, offset }) => {
                     json(&with_causes(self.audit.read_for_peer(file, offset).await))
                 }
-                Ok(PeerRequest::RenewCertificate { present, request }) => {
-                    json(&match &self.signer {
-                        Some(signer) => signer.renew(from, &present, &request),
-                        None => Err("this node does not have the authority".to_owned()),
-                    })
+                Ok(PeerRequest::KeyReport) => json(&Ok(self.keyring.report())),
+                Ok(PeerRequest::ClusterKeys) => {
+                    let view = Arc::clone(&self.views.borrow());
+                    json(&with_causes(keys_for(&view, &self.keyring, from)))
                 }
                 Ok(PeerRequest::Secret { id, version }) => json(&match &self.decrypter {
                     Some(decrypter) => decrypter.decrypt_for(from, &id, version),

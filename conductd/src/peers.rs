@@ -66,12 +66,10 @@ pub(crate) enum PeerRequest {
         file: FileName,
         offset: u64,
     },
-    /// Sign a new certificate for the key of the sender.
-    RenewCertificate {
-        /// The certificate that the sender has now.
-        present: Vec<u8>,
-        request: Vec<u8>,
-    },
+    /// Say which authorities the receiver has and uses.
+    KeyReport,
+    /// Give an admitted core node the keys of the cluster.
+    ClusterKeys,
     /// Decrypt a secret for an instance of the sender.
     Secret {
         id: SecretId,

@@ -27,7 +27,6 @@ use tokio_util::task::TaskTracker;
 use crate::admin::{self, AdminServer};
 use crate::audit::Audit;
 use crate::clock;
-use crate::identity::ServerIdentity;
 use crate::process::{store_socket, take_stored_sockets};
 use crate::settings::Settings;
 
@@ -35,7 +34,7 @@ use crate::settings::Settings;
 const ANSWERS_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The socket through which `conduct` reaches the daemon on the same machine.
-const CONTROL_SOCKET: &str = "control.sock";
+pub(crate) const CONTROL_SOCKET: &str = "control.sock";
 
 /// How long systemd may take to close its copy of a socket that the new settings replace.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(3);
@@ -53,7 +52,7 @@ impl Servers {
         settings: &Settings,
         sockets: &Sockets,
         mut services: Services,
-        identity: ServerIdentity,
+        node_tls: conduct_tls::Tls,
         audit: Audit,
     ) -> anyhow::Result<Servers> {
         let stop = CancellationToken::new();
@@ -73,12 +72,12 @@ impl Servers {
             }
             _ => None,
         };
-        let (tls, authority) = match settings.control_tls.as_slice() {
-            [] => (identity.tls, Some(identity.authority)),
+        let tls = match settings.control_tls.as_slice() {
+            [] => node_tls,
             files => {
                 // It ends with the daemon, and nobody has to wait for it.
                 let tasks = TaskTracker::new();
-                (conduct_tls::watch(files, &[], &tasks, stop.clone())?, None)
+                conduct_tls::watch(files, &[], &tasks, stop.clone())?
             }
         };
         let control_socket = settings.state_dir.join(CONTROL_SOCKET);
@@ -88,7 +87,7 @@ impl Servers {
             names: settings.control_names.clone(),
             is_anonymous: settings.is_anonymous,
             login_host: settings.control_address().to_string(),
-            authority,
+            has_own_certificate: !settings.control_tls.is_empty(),
             annotation_paths: settings.annotations.clone(),
             external: settings.external_services.clone(),
             locator_max_age: settings.locator_max_age,

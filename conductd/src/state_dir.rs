@@ -2,13 +2,13 @@
 //!
 //! | path | contents | code |
 //! |---|---|---|
-//! | `keys/` | the node's key and certificate, and the authority's where this node has them | `identity` |
+//! | `keys/` | the node's key and certificate, and on core nodes the keys of the cluster | `identity` |
 //! | `records.redb` | the cluster's state as far as this node has it, and what the node has promised | `records` |
 //! | `archives/`, `incoming/` | archives by digest, and those that are not complete yet | `archives` |
 //! | `state-snapshots/`, `kept-archives/` | earlier desired states, and their archives | `state_snapshots` |
 //! | `runs/`, `volumes/`, `images/` | instances, their data, their unpacked images | `conduct-runtime` |
 //! | `ids/` | which system has which user ids, and so owns which files | `conduct-runtime` |
-//! | `tokens/`, `seeds` | join tokens, and the members that this node joined by | `joining` |
+//! | `seeds` | the members that this node joined by | `joining` |
 //! | `audit/` | who changed what, and who was refused | `audit_files` |
 //! | `bootstrap` | exists from `conductd init` until the new cluster is in the records | `joining` |
 //! | `programs/` | the previous program, and how the last upgrade ended | `upgrades` |

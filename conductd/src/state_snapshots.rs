@@ -12,14 +12,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use conduct_api::{SavedBundle, SavedState, StateSnapshot, Timestamp};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use conduct_api::{SavedBundle, SavedObject, SavedState, StateSnapshot, Timestamp};
 use conduct_http::{NodeHandle, SourceError, saved_state};
 use conduct_model::{Digest, Span, Wall};
+use conduct_node::{Object as _, Objects, Secret};
 use futures_util::future::BoxFuture;
 use tokio::task::spawn_blocking;
 
 use crate::archives::{KEPT_FOLDER, archive_path, list, remove};
 use crate::clock;
+use crate::secrets_key::SecretsKey;
 use crate::state_dir::{create_folder, free_bytes, replace_file, sync_folder};
 
 const INTERVAL: Span = Span::secs(60 * 60);
@@ -65,6 +68,28 @@ impl StateSnapshots {
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
+    }
+
+    /// Gives the secrets in all snapshots the present key.
+    pub(crate) async fn reencrypt(&self, key: SecretsKey) -> Result<(), SourceError> {
+        let reencrypt = move |object: &SavedObject| {
+            let secret: Secret = Objects::decode(&BASE64_STANDARD.decode(&object.value).ok()?)?;
+            let encrypted = key.reencrypt(&object.name.parse().ok()?, &secret.encrypted)?;
+            Some(BASE64_STANDARD.encode(Objects::encode(&Secret { encrypted, ..secret })))
+        };
+        self.on_disk(move |files| {
+            for snapshot in files.list()? {
+                let mut state = files.read(&snapshot)?;
+                for object in state.objects.iter_mut().filter(|it| it.kind == Secret::KIND) {
+                    if let Some(value) = reencrypt(object) {
+                        object.value = value;
+                    }
+                }
+                replace_file(&files.path(&snapshot), &serde_json::to_string(&state)?)?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     async fn on_disk<T: Send + 'static>(

@@ -88,8 +88,7 @@ impl Cluster {
         number
     }
 
-    /// Like [`Cluster::add`], but the node joins with a token and does not have the authority of
-    /// the cluster.
+    /// Like [`Cluster::add`], but the node joins with a token.
     pub fn add_by_token(&mut self) -> usize {
         self.add_joining(&self.settings.clone())
     }
@@ -103,8 +102,11 @@ impl Cluster {
         let number = self.nodes.len();
         let ip = self.addresses.ip(number as u8 + 1);
         let folder = self.folder.path().join(format!("n{}", number + 1));
-        let node = Node::new(ip, &folder, settings);
+        let mut node = Node::new(ip, &folder, settings);
         self.join(&node).ok();
+        if let Some(login) = self.nodes[0].login() {
+            node.log_in(login);
+        }
         self.nodes.push(node);
         number
     }

@@ -82,7 +82,19 @@ fn all_bundles_come_back_on_three_new_nodes_within_a_minute() {
     assert!(saved["app1"]["claim"].is_u64() && saved["app2"]["affinity"].is_string());
     let file = old.folder().join("cluster.backup").display().to_string();
     let made = conduct(node, &format!("backup {file} --recipient {RECIPIENT}"));
-    assert!(made.ok().contains(" bundles, 1 token, 1 secret, the authority"), "{made:?}");
+    assert!(made.ok().contains(" bundles, 1 token, 1 secret, "), "{made:?}");
+    // Only the socket of a node gives out the authority.
+    let from_backup = |name: &str| {
+        let new = Node::new(node.ip(), &old.folder().join(name), &[]);
+        run(new
+            .conductd(&["init", "--from-backup", &file, "--identity"])
+            .arg(identity_file(old.folder())))
+    };
+    from_backup("remote").failed(78, "it has no authority");
+    let mut local = node.conduct(&["backup", &file, "--recipient", RECIPIENT]);
+    local.env_remove("CONDUCTR_HOST").env("CONDUCT_STATE_DIR", node.folder());
+    assert!(run(&mut local).ok().contains("1 secret, the authority"));
+    from_backup("local").ok();
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let bytes = fs::read(&file).unwrap();
     for text in [SECRET, "PRIVATE KEY", "bundle.conf"] {

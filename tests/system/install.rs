@@ -145,7 +145,6 @@ fn check_refusals(machines: &Machines) {
         ("add root@10.0.0.4 --from http://10.0.0.254", 2, "has no key to check it"),
         ("add nobody@10.0.0.4", 6, "Permission denied"),
         ("add root@10.0.0.2 --new", 5, "is a node of another cluster"),
-        ("remove root@10.0.0.1 --yes", 5, "has the authority"),
         ("remove root@10.0.0.2", 2, "add --yes"),
     ] {
         machines.on_laptop(&format!("conduct machine {command}")).failed(code, text);
@@ -381,8 +380,7 @@ fn the_recipes_for_ansible_cloud_init_and_firewalls_work() {
 
     // This login did not come from `conduct machine add`.
     let add = "conduct machine add root@10.0.0.4 --from http://10.0.0.254/release";
-    machines.on_laptop(add).failed(2, "--via USER@HOST");
-    machines.on_laptop(&format!("{WITH_KEY}; {add} --via root@10.0.0.1")).ok();
+    machines.on_laptop(&format!("{WITH_KEY}; {add}")).ok();
     wait_for_members(&machines, 4, 4);
 }
 

@@ -47,7 +47,7 @@ fn a_node_that_leaves_hands_over_its_instances_and_cannot_start_again() {
     let moved = all.iter().find(|it| cluster.number_of(it) != 0).unwrap().clone();
     let leaving = cluster.number_of(&moved);
 
-    let ran = run(&mut cluster[leaving].conductd(&["leave", "--yes"]));
+    let ran = run(&mut cluster[leaving].conductd(&["leave"]));
     assert!(ran.ok().contains("has left its cluster"), "{ran:?}");
     assert_eq!(cluster[leaving].wait_exit(), 0);
     assert!(!is_alive(moved.pid), "its instance is still running");
@@ -86,9 +86,8 @@ fn a_machine_that_is_shut_down_hands_over_its_instances_and_returns_as_the_same_
 #[test]
 fn the_only_node_of_a_cluster_cannot_be_drained_or_leave() {
     let cluster = Cluster::start(1);
-    for command in [&["drain"][..], &["leave", "--yes"]] {
-        run(&mut cluster[0].conductd(command)).failed(78, "no other node");
+    for command in ["drain", "leave"] {
+        run(&mut cluster[0].conductd(&[command])).failed(78, "no other node");
     }
-    run(&mut cluster[0].conductd(&["leave"])).failed(78, "has the authority");
     cluster[0].ready().unwrap();
 }

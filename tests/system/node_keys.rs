@@ -107,11 +107,18 @@ fn an_agent_has_a_certificate_for_its_own_names_and_cannot_pose_as_another_node(
         run(node.conductd(&["run"]).arg("-Dconduct.duty=both")).failed(78, "joined as an agent");
     }
 
+    let mut core = Node::new(addresses.ip(4), &cluster.folder().join("core"), &[]);
+    core.init(Some(cluster[0].folder()));
+    core.start(&["conduct.duty=agent".to_owned()]);
+    wait_refused(&mut core, "joined as a core node");
+
+    let authority = cluster.folder().join("ca.pem");
+    fs::write(&authority, cluster[0].get("/v2/authority").unwrap().body).unwrap();
     let (own, other) = (agent.ip().to_string(), addresses.ip(2).to_string());
     let curl = |name: &str, ip: &str| {
         let mut curl = Command::new("curl");
         curl.args(["-fsS", "--noproxy", "*", "--connect-to", &format!("::{ip}:"), "--cacert"]);
-        curl.arg(cluster[0].folder().join("keys/authority.pem"));
+        curl.arg(&authority);
         run(curl.arg(format!("https://{name}:9005/readyz")))
     };
     let members_at = |ip: &str| run(&mut cluster[0].conduct(&["members", "--host", ip]));

@@ -25,8 +25,7 @@ fn an_instance_waits_for_its_node_and_never_starts_on_an_empty_folder() {
     conduct(&cluster, 0, "volume resize db/data 500TiB").failed(1, "db/data is unchanged");
     conduct(&cluster, 0, "volume remove db/data").failed(2, "--yes");
     cluster.run(0, &id, 1);
-    run(&mut cluster[2].conductd(&["leave", "--yes"]))
-        .failed(78, "the volume db/data is on this node");
+    run(&mut cluster[2].conductd(&["leave"])).failed(78, "the volume db/data is on this node");
 
     // The machine is shut down, and its volumes are lost meanwhile.
     run(&mut cluster[2].conductd(&["drain", "--stop"])).ok();

@@ -20,8 +20,8 @@ use crate::{Exit, Failure, OrFail as _, Output, count, decimal_size, times};
 
 /// Save bundles, configurations, scales, tokens and the audit log in one file
 ///
-/// With a passphrase or a recipient the backup is encrypted with age, and also has the secrets and the
-/// authority of the cluster.
+/// With a passphrase or a recipient the backup is encrypted with age, and also has the secrets. On a
+/// core node, without a login, it also has the authority of the cluster.
 /// The data of volumes is not in it: snapshots of volumes have that.
 #[derive(Debug, clap::Args)]
 #[command(
@@ -220,9 +220,9 @@ async fn back_up(
         ));
     }
     if is_encrypted && is_whole && !has_authority {
-        session.output.warning(
-            "the authority is not in the backup, because this node does not have it; ask the first \
-             node with --host",
+        session.hint(
+            "After a restore onto new machines, people need new logins. To keep them, make the \
+             backup as root on a core node: only that one has the authority.",
         );
     }
     if !state.volumes.is_empty() {

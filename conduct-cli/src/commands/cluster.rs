@@ -2,12 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use conduct_api::{AuditEntry, AuditQuery, AuditResult, Survey, SurveyedNode, Voters};
+use conduct_api::{
+    AuditEntry, AuditQuery, AuditResult, KeyStatus, RotationPhase, Survey, SurveyedNode, Voters,
+};
 use conduct_client::Client;
 use serde_json::json;
 
 use crate::errors::Error;
-use crate::session::Session;
+use crate::session::{Session, WaitOptions};
 use crate::{Exit, Failure, Table, count, plain, times};
 
 /// As many voters as a cluster has.
@@ -15,7 +17,7 @@ const VOTERS_MAX: usize = 9;
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Recover from a lost majority, and manage state snapshots
+/// Replace keys, recover from a lost majority, and manage state snapshots
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct cluster recover")]
 pub(crate) struct Args {
@@ -25,6 +27,17 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
+    /// Replace the authority and the key for secrets
+    ///
+    /// Do this after you have removed a core node. Requests, instances and logins go on; join tokens
+    /// end. The cluster finishes it by itself, and nodes that are down catch up when they return.
+    RotateKeys {
+        /// Do not ask
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        wait: WaitOptions,
+    },
     /// Make the core nodes that answer the only voters, after most voters were lost for good
     ///
     /// Shows what these nodes know and what may be missing, and asks first. Never do this while the
@@ -48,6 +61,7 @@ enum Action {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let client = session.client()?;
     match args.action {
+        Action::RotateKeys { yes, ref wait } => rotate_keys(yes, wait, session).await?,
         Action::Recover { yes, dry_run } => recover(yes, dry_run, session).await?,
         Action::LateChanges => list_late_changes(session).await?,
         Action::Snapshot => {
@@ -70,6 +84,69 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
     }
     Ok(Exit::Done)
+}
+
+async fn rotate_keys(
+    yes: bool,
+    wait: &WaitOptions,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let client = session.client()?;
+    let mut keys = client.keys().await?;
+    if keys.phase == RotationPhase::Done {
+        if !yes {
+            let mut table = Table::new(&["NODE", "DUTY", "STATE", "KEY"]);
+            for node in &keys.nodes {
+                let state = if node.is_down { "down" } else { "alive" };
+                table.row([node.host.as_str(), node.duty.as_str(), state, &node.key]);
+            }
+            session.output.note(table.text().trim_end());
+        }
+        session
+            .confirm(yes, "These nodes stay trusted: remove those first that you do not know.")?;
+        keys = client.rotate_keys().await?;
+    }
+    let (begin, number) = (Instant::now(), keys.rotation);
+    let is_done = |it: &KeyStatus| it.phase == RotationPhase::Done && it.rotation >= number;
+    while !is_done(&keys) && !wait.no_wait {
+        let doing = describe_rotation(&keys);
+        if begin.elapsed() >= wait.limit() {
+            let again = session.command("cluster rotate-keys");
+            let failure =
+                Failure::unfinished("The cluster goes on with the rotation:").detail(doing);
+            return Err(failure.hint(format_args!("To wait for it again: {again}")).into());
+        }
+        session.output.status(&doing);
+        tokio::time::sleep(RETRY_PAUSE * 3).await;
+        keys = client.keys().await?;
+    }
+    let text = match is_done(&keys) {
+        true => {
+            format!("The cluster has new keys. Its fingerprint is {}.\n", plain(&keys.authority))
+        }
+        false => "The cluster replaces its keys.\n".to_owned(),
+    };
+    session.show(if session.output.quiet { "" } else { &text }, &json!(keys))?;
+    for node in keys.nodes.iter().filter(|it| it.is_down) {
+        session
+            .hint(format_args!("{} is down, and catches up when it returns.", plain(&node.host)));
+    }
+    session.hint("Stored logins follow by themselves. Secrets keep their values: change those that a removed node must not know.");
+    Ok(())
+}
+
+fn describe_rotation(keys: &KeyStatus) -> String {
+    let doing = match keys.phase {
+        RotationPhase::Requested => "creating new keys",
+        RotationPhase::Distributing => "giving the new keys to the core nodes",
+        RotationPhase::Switching => "renewing certificates",
+        RotationPhase::Encrypting | RotationPhase::Done => "encrypting secrets",
+    };
+    let awaited = keys.nodes.iter().filter(|it| it.is_awaited).map(|it| it.host.as_str());
+    match awaited.collect::<Vec<_>>().as_slice() {
+        [] => doing.to_owned(),
+        hosts => plain(&format!("{doing}; waiting for {}", hosts.join(", "))),
+    }
 }
 
 async fn recover(yes: bool, dry_run: bool, session: &mut Session<'_>) -> Result<(), Error> {
@@ -189,10 +266,6 @@ fn describe_losses(survey: &Survey, last_change: Option<AuditEntry>) -> String {
     lines.extend(archives.map(|it| format!("the archive of {it}: load it again")));
     let volumes = survey.unreachable_volumes.iter();
     lines.extend(volumes.map(|it| format!("the volume {it}: restore it from a snapshot")));
-    if !survey.nodes.iter().flat_map(|it| &it.knowledge).any(|it| it.has_authority) {
-        lines
-            .push("the authority: without it no node can join or renew its certificate".to_owned());
-    }
     lines.iter().fold("May be missing:\n".to_owned(), |text, it| format!("{text}  {}\n", plain(it)))
 }
 

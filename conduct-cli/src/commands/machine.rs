@@ -13,7 +13,7 @@ use conduct_client::Context;
 use serde_json::{Value, json};
 
 use crate::errors::Error;
-use crate::session::{Session, variable};
+use crate::session::{Session, unknown_context, variable};
 use crate::{Exit, Failure, OrFail as _, count, plain, seconds};
 
 /// A jump host with OpenSSH's defaults refuses more than ten logins at a time.
@@ -21,15 +21,15 @@ const PARALLEL_MAX: usize = 8;
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// Lines of a failed step that are shown.
 const LAST_LINES: usize = 8;
+/// Core nodes that are tried for join tokens. ssh waits up to 20 s for each.
+const CORES_TRIED_MAX: usize = 3;
 const CONTROL_PORT: u16 = 9005;
-
-/// For each context, the ssh destination of the machine that makes join tokens.
-const FIRST_MACHINES_FILE: &str = "first-machines.json";
 
 /// Begins each script. `root` runs a command as root; `sudo` may have another `PATH`.
 const PRELUDE: &str = r#"set -eu; PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin; root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n env PATH="$PATH" "$@"; fi; }; "#;
 
-/// Prints a line `name value` for each fact about a machine.
+/// Prints a line `name value` for each fact about a machine. `cluster` has the digests of its
+/// authorities.
 const INSPECT: &str = r#"
 root true || { echo "log in as root, or as a user whose sudo needs no password" >&2; exit 1; }
 [ -d /run/systemd/system ] || { echo "the machine does not run systemd" >&2; exit 1; }
@@ -42,8 +42,8 @@ get() { echo "$settings" | sed -n "s/^conduct.$1 = \"\(.*\)\"  #.*/\1/p"; }
 dir=$(get state-dir)
 echo "folder $dir"; echo "address $(get ip)"; echo "duty $(get duty)"
 root test -f "$dir/keys/node.key" || exit 0
-echo "cluster $(root sed '1,/END CERTIFICATE/d' "$dir/keys/node.pem" | cksum)"
-if root test -f "$dir/keys/authority.key"; then echo "authority yes"; fi
+echo "cluster $(root awk '/BEGIN/ { n++; next } /END/ { if (n > 1) print text; text = ""; next } { text = text $0 }' "$dir/keys/node.pem" | while read -r it; do echo "$it" | base64 -d | sha256sum | cut -c1-64; done | xargs)"
+if root test -f "$dir/keys/authority.key"; then echo "core yes"; fi
 if root test -f "$dir/left"; then echo "left yes"; fi
 systemctl is-active --quiet conductd || echo "stopped yes"
 "#;
@@ -84,20 +84,18 @@ enum Action {
 
 #[derive(Debug, clap::Args)]
 struct AddArgs {
-    /// The machines, as ssh takes them. Those that are nodes already stay as they are
+    /// The machines, as ssh takes them. Those that are nodes already stay as they are; a core node among
+    /// them makes the join tokens [default: one of the cluster that you are logged in to]
     #[arg(value_name = "[USER@]HOST", required = true)]
     machines: Vec<String>,
     /// The release for machines without conductd: a folder on this machine, or a URL
     #[arg(long, value_name = "FOLDER|URL")]
     from: Option<String>,
-    /// The first node of the cluster to join [default: that of the cluster that you are logged in to]
-    #[arg(long, value_name = "[USER@]HOST")]
-    via: Option<String>,
     /// Create another cluster although you are logged in to one
-    #[arg(long, conflicts_with = "via")]
+    #[arg(long)]
     new: bool,
     /// The address of the first node of a new cluster [default: the one that ssh reaches]
-    #[arg(long, value_name = "IP", conflicts_with = "via")]
+    #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
     /// A setting of the new nodes, for example conduct.duty=agent
     #[arg(short = 'D', value_name = "SETTING=VALUE")]
@@ -106,7 +104,7 @@ struct AddArgs {
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     match &args.action {
-        Action::Add(args) => add(args, session)?,
+        Action::Add(args) => add(args, session).await?,
         Action::Remove { machine, yes } => remove(machine, *yes, session)?,
     }
     Ok(Exit::Done)
@@ -135,6 +133,22 @@ impl Machine {
         self.facts.get(fact).map_or("", String::as_str)
     }
 
+    /// Whether it can make join tokens.
+    fn is_running_core(&self) -> bool {
+        self.has("core") && !self.has("stopped") && !self.has("left")
+    }
+
+    fn has_authority(&self, digest: &str) -> bool {
+        self.fact("cluster").split(' ').any(|it| it == digest)
+    }
+
+    fn is_node_of(&self, context: &Context) -> bool {
+        match context.authority {
+            Some(authority) => self.has_authority(&authority.to_string()),
+            None => context.hosts.contains(&format!("{}:{CONTROL_PORT}", self.fact("address"))),
+        }
+    }
+
     /// The machine's own end of the SSH connection, unless that is a tunnel's.
     fn reached_at(&self) -> Option<IpAddr> {
         let ip = self.fact("reached").split(' ').nth(2)?.parse::<IpAddr>().ok()?;
@@ -142,10 +156,10 @@ impl Machine {
     }
 }
 
-fn add(args: &AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
+async fn add(args: &AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let begin = Instant::now();
     let mut destinations: Vec<&String> = Vec::new();
-    for destination in args.machines.iter().chain(&args.via) {
+    for destination in &args.machines {
         if !destinations.contains(&destination) {
             destinations.push(destination);
         }
@@ -154,13 +168,13 @@ fn add(args: &AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     let parallel = if io::stdin().is_terminal() { 1 } else { PARALLEL_MAX };
     let inspected = for_each(session, &destinations, parallel, |it, _| Machine::inspect(it));
     let machines = all_or_first_failure(session, inspected)?;
-    let first = find_first(args, session, &machines)?;
+    let first = find_core(args, session, &machines).await?;
     if let Some(failure) = machines.iter().find_map(|it| refusal(it, first.as_ref())) {
         return Err(failure);
     }
     let (nodes, new): (Vec<&Machine>, Vec<&Machine>) =
         machines.iter().partition(|it| it.has("cluster"));
-    for node in nodes.iter().filter(|it| args.machines.contains(&it.destination)) {
+    for node in nodes {
         let problem = if node.has("stopped") {
             ", but its service does not run: systemctl start conductd"
         } else {
@@ -180,16 +194,19 @@ fn add(args: &AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     }
 
     let options: String = args.settings.iter().map(|it| format!(" -D {}", quote(it))).collect();
-    let (first, joiners) = match &first {
+    let is_agent =
+        args.settings.iter().any(|it| it.replace([' ', '"'], "") == "conduct.duty=agent");
+    let duty = if is_agent { "agent" } else { "core" };
+    let (first, joiners) = match first {
         Some(first) => (first, new.as_slice()),
         None => {
             create_cluster(session, new[0], args.address, &options)?;
-            (new[0], &new[1..])
+            (Machine::inspect(&new[0].destination)?, &new[1..])
         }
     };
     let joined = for_each(session, joiners, PARALLEL_MAX, |machine, say| {
-        let script = "root conductd token --quiet --minutes 10";
-        let token = ssh(&first.destination, "make a token on", script, |_| Ok(()), &|_| {})?;
+        let script = format!("root conductd token --quiet --minutes 10 --duty {duty}");
+        let token = ssh(&first.destination, "make a token on", &script, |_| Ok(()), &|_| {})?;
         // What a login script prints comes before it.
         let token = token.lines().last().unwrap_or_default();
         let script = format!("root conductd join --token-file -{options}");
@@ -202,7 +219,7 @@ fn add(args: &AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
         say(&machine.destination, "joined");
         Ok(output.lines().find_map(|line| Some(line.strip_prefix("control ")?.trim().to_owned())))
     });
-    add_hosts(session, first, joined.iter().flatten().flatten())?;
+    add_hosts(session, &first, joined.iter().flatten().flatten())?;
     all_or_first_failure(session, joined).map_err(|failure| {
         failure.hint("Run this command again when that is fixed. It skips machines that are nodes.")
     })?;
@@ -214,39 +231,52 @@ fn add(args: &AddArgs, session: &mut Session<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The node that makes tokens. `None` if a cluster has to be created.
-fn find_first(
+/// The core node that makes the join tokens. `None` if a cluster has to be created.
+///
+/// An access token cannot admit a core node, so this needs ssh: to a machine of the command, or to the
+/// address of a core node with the user of the new machines.
+async fn find_core(
     args: &AddArgs,
-    session: &Session<'_>,
+    session: &mut Session<'_>,
     machines: &[Machine],
 ) -> Result<Option<Machine>, Failure> {
-    let named = match &args.via {
-        Some(via) => machines.iter().find(|it| it.destination == *via),
-        None => machines.iter().find(|it| it.has("authority")),
-    };
-    let contexts = session.contexts()?;
-    let context = session.options.cluster.context.clone().or_else(|| variable("CONDUCT_CONTEXT"));
-    let context = context.or_else(|| contexts.current().map(|(name, _)| name.to_owned()));
-    let first = match (named, context.filter(|_| !args.new)) {
-        (Some(named), _) => named.clone(),
-        (None, None) => return Ok(None),
-        (None, Some(context)) => match read_first_machines(session)?.get(&context) {
-            Some(destination) => Machine::inspect(destination)?,
-            None => {
-                let text =
-                    format!("the first node of the cluster {} is not known", plain(&context));
-                return Err(Failure::new(Exit::Usage, text)
-                    .hint("Name it: --via USER@HOST")
-                    .hint("Or create another cluster: --new"));
-            }
-        },
-    };
-    if !first.has("authority") {
-        let text = format!("{} does not have the authority of a cluster", first.destination);
-        return Err(Failure::new(Exit::Refused, plain(&text))
-            .hint("Name the machine on which the cluster was created: --via USER@HOST"));
+    if args.new {
+        return Ok(None);
     }
-    Ok(Some(first))
+    if let Some(named) = machines.iter().find(|it| it.is_running_core()) {
+        return Ok(Some(named.clone()));
+    }
+    let contexts = session.contexts()?;
+    let name = session.options.cluster.context.clone().or_else(|| variable("CONDUCT_CONTEXT"));
+    let Some(name) = name.or_else(|| contexts.current().map(|(name, _)| name.to_owned())) else {
+        return Ok(None);
+    };
+    let context = contexts.get(&name).ok_or_else(|| unknown_context(&name))?;
+    session.switch_to(&name)?;
+    let advise = |failure: Failure| {
+        failure
+            .hint("Name any core node too: conduct machine add USER@CORE USER@NEW")
+            .hint("Or create another cluster: --new")
+    };
+    let members = session.client()?.members().await.map_err(|it| advise(session.explain(it)))?;
+    let cores = members.members.iter().filter(|it| members.is_reachable(it));
+    let user = machines[0].destination.rsplit_once('@').map(|(user, _)| format!("{user}@"));
+    let mut users = vec![user.unwrap_or_default(), "root@".to_owned()];
+    users.dedup();
+    let text = format!("no core node of the cluster {} answers over ssh", plain(&name));
+    let mut failure = Failure::new(Exit::Unreachable, text);
+    for core in cores.take(CORES_TRIED_MAX) {
+        for user in &users {
+            let destination = format!("{user}{}", core.node.host().trim_matches(['[', ']']));
+            failure = failure.detail(match Machine::inspect(&destination) {
+                // In another network, another machine may have this address.
+                Ok(it) if it.is_running_core() && it.is_node_of(context) => return Ok(Some(it)),
+                Ok(_) => plain(&format!("{destination} is no running core node of this cluster")),
+                Err(why) => format!("{}: {}", why.message, why.details.join(" ")),
+            });
+        }
+    }
+    Err(advise(failure))
 }
 
 /// Why a machine cannot be added to the cluster of `first`.
@@ -257,10 +287,11 @@ fn refusal(machine: &Machine, first: Option<&Machine>) -> Option<Failure> {
         let hint = format!("Move the data away: ssh {name} sudo mv {folder} {folder}.old");
         return Some(Failure::new(Exit::Refused, text).hint(hint));
     }
-    let is_foreign = first.is_none_or(|it| it.fact("cluster") != machine.fact("cluster"));
+    let is_foreign =
+        !first.is_some_and(|it| it.fact("cluster").split(' ').any(|it| machine.has_authority(it)));
     (machine.has("cluster") && is_foreign).then(|| {
         Failure::new(Exit::Refused, format_args!("{name} is a node of another cluster"))
-            .hint("To add machines to that one, name its first node: --via USER@HOST")
+            .hint("To add machines to that one, log in to it, or name one of its core nodes first.")
     })
 }
 
@@ -367,17 +398,15 @@ fn create_cluster(
     let host = host.unwrap_or_else(|| format!("{}:{CONTROL_PORT}", machine.fact("address")));
     let context = Context { hosts: vec![host.clone()], authority, token };
     let mut name = context.target(&host).or_fail(Exit::Failed, "could not log in")?.host;
-    let (mut contexts, mut firsts) = (session.contexts()?, read_first_machines(session)?);
+    let mut contexts = session.contexts()?;
     // A cluster in another network can have the same address, and its login must stay.
     while contexts.get(&name).is_some() {
         name += "-new";
     }
     contexts.add(&name, context);
-    firsts.insert(name.clone(), machine.destination.clone());
     let folder = session.folder();
     contexts
         .write(&folder)
-        .and_then(|()| std::fs::write(folder.join(FIRST_MACHINES_FILE), json!(firsts).to_string()))
         .or_fail(Exit::Failed, format_args!("could not store the login in {}", folder.display()))?;
     session.output.note(format_args!("Logged in to {} as admin.", plain(&name)));
     Ok(())
@@ -389,9 +418,8 @@ fn add_hosts<'h>(
     first: &Machine,
     hosts: impl Iterator<Item = &'h String>,
 ) -> Result<(), Failure> {
-    let (mut contexts, firsts) = (session.contexts()?, read_first_machines(session)?);
-    let is_first = |name: &&str| firsts.get(*name) == Some(&first.destination);
-    let Some((name, context)) = contexts.current().filter(|(name, _)| is_first(name)) else {
+    let mut contexts = session.contexts()?;
+    let Some((name, context)) = contexts.current().filter(|(_, it)| first.is_node_of(it)) else {
         return Ok(());
     };
     let (name, mut context) = (name.to_owned(), context.clone());
@@ -404,27 +432,11 @@ fn add_hosts<'h>(
         .or_fail(Exit::Failed, format_args!("could not store the login in {}", folder.display()))
 }
 
-fn read_first_machines(session: &Session<'_>) -> Result<BTreeMap<String, String>, Failure> {
-    let path = session.folder().join(FIRST_MACHINES_FILE);
-    match std::fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
-        read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
-    }
-    .or_fail(Exit::Failed, format_args!("could not read {}", path.display()))
-}
-
 fn remove(destination: &str, yes: bool, session: &mut Session<'_>) -> Result<(), Failure> {
     let machine = Machine::inspect(destination)?;
     let (name, folder) = (plain(destination), machine.fact("folder"));
     if !machine.has("cluster") || machine.has("left") {
         return Err(Failure::new(Exit::NotFound, format_args!("{name} is no node of a cluster")));
-    }
-    if machine.has("authority") {
-        let text = format!("{name} has the authority of the cluster: without it no node can join");
-        return Err(Failure::new(Exit::Refused, text).hint(format_args!(
-            "Move authority.pem and authority.key from {}/keys to a node that stays.",
-            plain(folder)
-        )));
     }
     session
         .confirm(yes, &format!("{name} leaves its cluster, and can return only as a new node."))?;
@@ -447,6 +459,9 @@ fn remove(destination: &str, yes: bool, session: &mut Session<'_>) -> Result<(),
     })?;
     session.done(destination, format_args!("{name} has left the cluster."))?;
     session.hint(format_args!("Its programs and {} are still there.", plain(folder)));
+    if machine.has("core") {
+        session.hint("It has the keys of the cluster. Erase it, or replace them: conduct cluster rotate-keys");
+    }
     Ok(())
 }
 

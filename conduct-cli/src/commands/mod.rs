@@ -22,6 +22,7 @@ mod export;
 mod history;
 mod info;
 mod init;
+mod join_token;
 mod load;
 mod load_license;
 mod log_target;
@@ -138,6 +139,7 @@ commands! {
     Rebalance => rebalance needs Admin,
     Machine => machine,
     Node => node needs Admin,
+    JoinToken => join_token needs Admin,
     Upgrade => upgrade needs Admin,
     Cluster => cluster needs Admin,
     Backup => backup needs Admin,
@@ -205,6 +207,7 @@ pub fn main(output: &mut Output) -> Result<Exit, Failure> {
         .or_fail(Exit::Failed, "could not set up the network")?;
     let mut session = Session::new(cli.options, output);
     let done = runtime.block_on(cli.command.run(&mut session));
+    runtime.block_on(session.follow_new_authority());
     // A thread may still wait for standard input.
     runtime.shutdown_background();
     done.map_err(|error| session.explain(error))

@@ -44,6 +44,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let text = format!("Removed {name}. All nodes refuse its key from now on.\n");
     let document = json!({"id": node, "requestId": done.request_id});
     session.show(if session.output.quiet { "" } else { &text }, &document)?;
-    session.hint("If it has the file keys/authority.key, erase its disk: that key can add nodes.");
+    // The node is removed, so a lost answer must not fail the command.
+    if client.keys().await.map_or(true, |keys| keys.is_exposed) {
+        let rotate = session.command("cluster rotate-keys");
+        session
+            .hint(format_args!("A core node has the keys of the cluster. Replace them: {rotate}"));
+    }
     Ok(Exit::Done)
 }

@@ -24,7 +24,7 @@ use serde::Serialize;
 
 use crate::addresses::missing_address;
 use crate::clock;
-use crate::identity::{Keys, KeysError};
+use crate::identity::{Keys, check_duty};
 use crate::joining::read_seeds;
 use crate::process::stdout;
 use crate::runtime::isolation_gap;
@@ -196,22 +196,26 @@ fn check(settings: &Settings, is_service: bool) -> Vec<Finding> {
 
 fn check_keys(settings: &Settings) -> Vec<Finding> {
     let keys = Keys::of(&settings.state_dir);
-    let unusable = |reason: KeysError| {
+    let unusable = |reason: anyhow::Error| {
         let reason = reason.to_string();
         let words: Vec<&str> = reason.split_whitespace().collect();
         vec![error("keys", words.join(" "))]
     };
-    let (own, authority) = match (keys.identity(), keys.authority()) {
-        (Err(KeysError::NoNode(_)), _) => {
+    let own = match keys.identity() {
+        Ok(own) => own,
+        Err(KeysError::NoNode(_)) => {
             return vec![ok("keys", "none yet; next: conductd init, or conductd join TOKEN")];
         }
-        (Err(reason), _) | (_, Err(reason)) => return unusable(reason),
-        (Ok(own), Ok(authority)) => (own, authority),
+        Err(reason) => return unusable(reason.into()),
     };
+    if let Err(reason) = check_duty(&own, settings.duty) {
+        return unusable(reason);
+    }
     let node = own.node().short();
-    let found = match authority {
-        Some(_) => format!("node {node}, with the cluster's authority: others can join through it"),
-        None => format!("node {node}, without the cluster's authority"),
+    let found = match own.is_core().then(|| keys.authority()) {
+        Some(Err(reason)) => return unusable(reason.into()),
+        Some(Ok(_)) => format!("core node {node}, with the authority: others can join through it"),
+        None => format!("agent {node}"),
     };
     let validity = match own.authority_validity() {
         Ok(authority) => check_validity(own.validity(), authority, clock::wall()),
@@ -225,20 +229,20 @@ fn check_validity(own: Validity, authority: Validity, now: Wall) -> Finding {
     let end = date(own.end());
     if now >= authority.overdue() {
         let end = date(authority.end());
-        let text = format!("the cluster's authority expires on {end}: plan a new cluster");
+        let text = format!("the cluster's authority expires on {end}: conduct cluster rotate-keys");
         return warning(SUBJECT, text);
     }
     if now >= own.end() {
         let text = format!(
-            "the certificate expired on {end} and peers refuse it: make a token on a member with \
-             conductd token, and join again with it"
+            "the certificate expired on {end} and peers refuse it: start the daemon, which renews \
+             it; its log says why if that fails"
         );
         return error(SUBJECT, text);
     }
     if now >= own.overdue() {
         let text = format!(
-            "the certificate expires on {end} and was not renewed: this node has to reach one with \
-             the cluster's authority before"
+            "the certificate expires on {end} and was not renewed: the daemon has to run, and on \
+             an agent to reach a core node"
         );
         return warning(SUBJECT, text);
     }

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use conduct_api::{JoinDuty, JoinTokenRequest};
 use conduct_backup::{Backup, Passphrase};
 use conduct_net::Authority;
 
@@ -11,7 +12,7 @@ use super::{doctor, token};
 use crate::addresses::choose_address;
 use crate::first_login;
 use crate::identity::Keys;
-use crate::joining::{BootstrapPermit, TOKEN_LIFE_MAX, TOKEN_NODES_MAX};
+use crate::joining::BootstrapPermit;
 use crate::process::stdout;
 use crate::service::{Setup, SetupArgs};
 use crate::settings::SettingsArgs;
@@ -27,7 +28,7 @@ pub(crate) struct Args {
     setup: SetupArgs,
     /// How many machines can join with the printed token. With 0, no token is made
     #[arg(long, value_name = "NUMBER", default_value_t = 4,
-          value_parser = clap::value_parser!(u8).range(..=i64::from(TOKEN_NODES_MAX)))]
+          value_parser = clap::value_parser!(u8).range(..=i64::from(JoinTokenRequest::NODES_MAX)))]
     nodes: u8,
     /// Join the cluster of another state folder on this machine instead, without a token
     #[arg(long, value_name = "FOLDER")]
@@ -48,7 +49,7 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
     let setup = Setup::plan(&args.setup, settings, choose_address)?;
     let settings = &setup.settings;
     let authority = match (&args.authority, &args.from_backup) {
-        (Some(state_dir), _) => Keys::of(state_dir).require_authority()?,
+        (Some(state_dir), _) => Keys::of(state_dir).authority()?,
         (_, Some(backup)) => read_authority(backup, args)
             .with_context(|| format!("could not use the backup {}", backup.display()))?,
         (None, None) => Authority::create()?,
@@ -107,7 +108,9 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
         )?;
     }
     if args.nodes > 0 {
-        let token = token::create(settings, TOKEN_LIFE_MAX, args.nodes)?;
+        let (nodes, minutes) = (args.nodes, JoinTokenRequest::MINUTES_MAX);
+        let wanted = JoinTokenRequest { duty: JoinDuty::Core, nodes, minutes, names: Vec::new() };
+        let token = token::create(settings, &wanted)?;
         writeln!(err, "{} can join within an hour. Run there:\n", token::machines(args.nodes))?;
         writeln!(out, "sudo conductd join {token}")?;
     }
@@ -118,7 +121,7 @@ fn read_authority(path: &Path, args: &Args) -> anyhow::Result<Authority> {
     let passphrase = || Passphrase::find(args.passphrase_file.as_deref());
     let backup = Backup::open(File::open(path)?, &args.identity, passphrase)?;
     let saved = backup.secrets.and_then(|secrets| secrets.authority).context(
-        "it has no authority: it was made without encryption, or by a node without the authority\n  \
+        "it has no authority: it was made without encryption, or not on a core node\n  \
          leave out --from-backup: conduct restore works all the same, but people need new logins",
     )?;
     for node in backup.state.removed_nodes {

@@ -4,31 +4,31 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use conduct_net::{CertificateRequest, JoinToken, NetError};
+use conduct_api::{JoinDuty, JoinToken};
+use conduct_net::{CertificateRequest, NetError};
 
 use super::doctor;
 use crate::addresses::address_towards;
-use crate::identity::{Keys, KeysError};
-use crate::joining::{WelcomeMessage, write_seeds};
+use crate::identity::{Keys, KeysError, advise_on_names, check_duty};
+use crate::joining::{JoinRequest, Welcome, write_seeds};
 use crate::process::stdout;
 use crate::service::{Setup, SetupArgs};
-use crate::settings::SettingsArgs;
+use crate::settings::{Settings, SettingsArgs};
 use crate::state_dir::as_owner;
 
 const CLUSTER_PORT: u16 = 9004;
 const TOKEN_BYTES_MAX: u64 = 4096;
 
-/// Join a cluster with a token of one of its nodes
+/// Join a cluster with a join token
 ///
 /// Finds the address, writes /etc/conduct.conf with the settings of -D, and starts the service. With
 /// another --config or conduct.state-dir, it only gets the keys.
 ///
-/// Also used by a node whose certificate has expired, and by an agent with other names or another duty
-/// than it has joined with: it is the same node afterwards.
+/// An agent runs it again to get other names, or to become a core node: it is the same node afterwards.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The token, as conductd init and conductd token print it. With --token-file, you can name the
-    /// address of the token's node here instead
+    /// address of any core node here instead
     #[arg(value_name = "TOKEN|NODE")]
     argument: Option<String>,
     #[command(flatten)]
@@ -42,15 +42,26 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
-    let (token, node) = match args.argument.as_deref() {
+    let token = match args.argument.as_deref() {
         Some(text) if text.starts_with("conduct-") => parse_token(text, None)?,
         node => parse_token(&read_token(args)?, node)?,
     };
+    let node = token.nodes[0];
     let detect = || {
         address_towards(node.ip()).with_context(|| format!("this machine has no route to {node}"))
     };
-    let setup = Setup::plan(&args.setup, settings, detect)?;
+    let mut given =
+        SettingsArgs { config: settings.config.clone(), overrides: settings.overrides.clone() };
+    if token.duty == JoinDuty::Agent && given.means_this_machine() {
+        given.overrides.insert(0, "conduct.duty=agent".to_owned());
+    }
+    let setup = Setup::plan(&args.setup, &given, detect)?;
     let settings = &setup.settings;
+    anyhow::ensure!(
+        token.duty == JoinDuty::Core || !settings.duty.is_core(),
+        "the join token is only for agents, so conduct.duty must be agent\n  \
+         for a core node, make a token on any core node with: conductd token"
+    );
     let keys = Keys::of(&settings.state_dir);
     let names = settings.certificate_names();
     // A token works once, so everything that can fail here is checked before it is used.
@@ -60,36 +71,33 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
                 doctor::check_before_setup(settings)?;
             }
             setup.create_state_dir()?;
-            CertificateRequest::new(&names)?
+            CertificateRequest::new()?
         }
-        Ok(outdated) if !outdated.is_valid_for(&names) => outdated.request_renewal(&names)?,
+        Ok(known) if !known.is_valid_for(&names) => {
+            if known.is_core() {
+                check_duty(&known, settings.duty)?;
+            }
+            known.request_renewal()?
+        }
         Ok(_) => return Err(KeysError::Exists(keys.folder().to_owned()).into()),
         Err(error) => return Err(error.into()),
     };
     as_owner(&settings.state_dir, || Ok(keys.check_writable()?))?;
-    let runtime = tokio::runtime::Runtime::new()?;
-    let join = conduct_net::join(settings.cluster_address(), node, &token, request.der());
-    let welcome = match runtime.block_on(join) {
-        Err(error @ NetError::Unreachable { .. }) => anyhow::bail!(
-            "{:#}\n  \
-             check that the daemon runs there, and that its firewall allows UDP to port {} from {}",
-            anyhow::Error::from(error),
-            node.port(),
-            settings.ip
-        ),
-        welcome => welcome.with_context(|| format!("{node} did not accept this node"))?,
-    };
-    let message: WelcomeMessage =
-        serde_json::from_slice(&welcome.message).context("the answer is not understood")?;
-    let identity = request.complete(welcome.certificate, welcome.authority)?;
+    let message =
+        JoinRequest::Join { secret: token.secret, request: request.der().to_vec(), names };
+    let welcome = ask(&token, settings, &message)?;
+    let identity = request.complete(&welcome.certificates)?;
     setup.write_settings()?;
     as_owner(&settings.state_dir, || {
-        write_seeds(&settings.state_dir, &message.members)?;
-        if let Some(key) = &message.secrets_key {
-            keys.store_secrets_key(key)?;
+        write_seeds(&settings.state_dir, &welcome.members)?;
+        if let Some(cluster_keys) = &welcome.keys {
+            keys.add_cluster_keys(cluster_keys)?;
         }
         Ok(keys.store(&identity)?)
     })?;
+    if let Some(advice) = advise_on_names(&identity, settings) {
+        writeln!(std::io::stderr(), "warning: {advice}")?;
+    }
     let mut out = stdout();
     writeln!(out, "node     {}", identity.node())?;
     writeln!(out, "cluster  {}", identity.cluster())?;
@@ -103,13 +111,42 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads `TOKEN@NODE`. `node` replaces the second part.
-fn parse_token(text: &str, node: Option<&str>) -> anyhow::Result<(JoinToken, SocketAddr)> {
-    let text = text.trim();
-    let (token, named) = text.split_once('@').map_or((text, None), |(it, at)| (it, Some(at)));
-    let token = token.parse()?;
-    let node = node.or(named).context("the token ends without @ADDRESS; was all of it copied?")?;
-    Ok((token, parse_address(node)?))
+/// Asks the nodes of the token in turn, until one answers.
+fn ask(token: &JoinToken, settings: &Settings, message: &JoinRequest) -> anyhow::Result<Welcome> {
+    let (runtime, message) = (tokio::runtime::Runtime::new()?, message.encode());
+    let mut silent = Vec::new();
+    for node in &token.nodes {
+        let join = conduct_net::join(settings.cluster_address(), *node, token.cluster, &message);
+        let welcome = match runtime.block_on(join) {
+            Err(error @ NetError::Unreachable { .. }) => {
+                silent.push(error.to_string());
+                continue;
+            }
+            response => response.map_err(Into::into).and_then(|it| Welcome::decode(&it)),
+        };
+        return welcome.with_context(|| format!("{node} did not accept this node"));
+    }
+    anyhow::bail!(
+        "{}\n  \
+         check that the daemon runs there, and that its firewall allows UDP to port {} from {}\n  \
+         or name another core node: conductd join NODE --token-file -",
+        silent.join("\n  "),
+        token.nodes[0].port(),
+        settings.ip
+    )
+}
+
+/// Returns a token with at least one node. `node` replaces those that the token names.
+fn parse_token(text: &str, node: Option<&str>) -> anyhow::Result<JoinToken> {
+    let mut token: JoinToken = text.parse()?;
+    if let Some(node) = node {
+        token.nodes = vec![parse_address(node)?];
+    }
+    anyhow::ensure!(
+        !token.nodes.is_empty(),
+        "the token ends without @ADDRESS; was all of it copied?"
+    );
+    Ok(token)
 }
 
 fn parse_address(text: &str) -> anyhow::Result<SocketAddr> {
@@ -126,7 +163,7 @@ fn read_token(args: &Args) -> anyhow::Result<String> {
     match (&args.token_file, &args.token) {
         (None, Some(token)) => text.push_str(token),
         (None, None) => {
-            anyhow::bail!("no token: make one on the first node with: conductd token")
+            anyhow::bail!("no token: make one on any core node with: conductd token")
         }
         (Some(path), _) if path.as_os_str() == "-" => {
             BufReader::new(std::io::stdin().take(TOKEN_BYTES_MAX))
@@ -148,9 +185,9 @@ mod tests {
 
     #[test]
     fn a_token_names_its_node_unless_the_operator_names_another() {
-        let (cluster, expires) = (conduct_model::Digest::of(b"cluster"), Default::default());
-        let token = JoinToken { cluster, secret: [7; 32], expires };
-        let node = |text: &str, node| parse_token(text, node).map(|it| it.1.to_string());
+        let cluster = conduct_model::Digest::of(b"cluster");
+        let token = JoinToken { cluster, secret: cluster, duty: JoinDuty::Core, nodes: Vec::new() };
+        let node = |text: &str, node| parse_token(text, node).map(|it| it.nodes[0].to_string());
         let whole = format!("{token}@10.0.0.1:9004\n");
         assert_eq!(node(&whole, None).unwrap(), "10.0.0.1:9004");
         assert_eq!(node(&whole, Some("10.0.0.2")).unwrap(), "10.0.0.2:9004");

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
-use conduct_api::{Login, SavedAuthority};
+use conduct_api::Login;
 use conduct_http::{EventStore, History, NodeHandle, Services};
 use conduct_net::{JoinHandler, Net};
 use conduct_node::{ArchiveEvent, Config};
@@ -25,8 +25,9 @@ use crate::client_program::ClientProgram;
 use crate::clock::Alarm;
 use crate::diagnostics::Diagnostics;
 use crate::forwarding::{Forwarder, LogRelay, Progress};
-use crate::identity::{self, Keys, Renewal, ServerIdentity, Signer};
-use crate::joining::{BootstrapPermit, RefusedTries, TokenHandler, Tokens, read_seeds};
+use crate::identity::Keyring;
+use crate::joining::{BootstrapPermit, Signer, read_seeds};
+use crate::key_rotation::{self, KeyRotation};
 use crate::node_loop::{EffectHandlers, Ended, Inputs, NodeLoop, StartedNode};
 use crate::peer_access::{PeerAccess, PeerArchives};
 use crate::peer_server::{PeerHandler, StreamHandler};
@@ -165,12 +166,8 @@ async fn run_node(
     // What is on disk.
     let state_dir = StateDir::lock(&settings.state_dir)?;
     upgrades.tidy();
-    let keys = Keys::of(state_dir.path());
-    let (identity, authority) =
-        identity::load(&keys, settings.certificate_life, &settings.certificate_names())
-            .map_err(Lasting)?;
-    let secrets_key =
-        keys.secrets_key().map_err(|it| Lasting(it.into()))?.filter(|_| settings.duty.is_core());
+    let keyring = Keyring::load(settings).map_err(Lasting)?;
+    let (identity, secrets_key) = (keyring.identity(), keyring.secrets_key());
     let own = identity.node();
     let trace = trace.map(|file| Trace::open(file, own)).transpose()?;
     let archives = Archives::open(&state_dir, settings.archive_bytes_max)?;
@@ -224,21 +221,13 @@ async fn run_node(
     let (runs, open_runtime) = (state_dir.path().join("runs"), Arc::new(OnceLock::new()));
     let started_snapshots = Arc::new(OnceLock::new());
     let ingress_ip = settings.ingress.as_ref().map(|ingress| ingress.ip);
-    let join_handler = authority.clone().map(|authority| {
-        Arc::new(TokenHandler {
-            audit: audit.clone(),
-            tokens: Tokens::of(state_dir.path()),
-            authority,
-            own: settings.cluster_address(),
-            views: views.clone(),
-            tries: RefusedTries::default(),
-        }) as Arc<dyn JoinHandler>
-    });
-    let signer = authority.clone().map(|authority| Signer { authority, views: views.clone() });
+    let signer = Signer::new(audit.clone(), Arc::clone(&keyring), handle.clone());
+    let join_handler = identity.is_core().then(|| Arc::new(signer) as Arc<dyn JoinHandler>);
     let decrypter = secrets_key.clone().map(|key| Decrypter { key, views: views.clone() });
     let access = PeerAccess::new(views.clone());
     let net = conduct_net::Config {
         bind: settings.cluster_address(),
+        admitted: key_rotation::admitted(&node.view(), &identity),
         identity: identity.clone(),
         revoked: node.view().objects.revoked_nodes(),
         archives: Arc::new(PeerArchives(access.clone(), transfers.clone())),
@@ -255,7 +244,7 @@ async fn run_node(
             history: Arc::clone(&history),
             progress: Arc::clone(&progress),
             diagnostics: diagnostics.clone(),
-            signer,
+            keyring: Arc::clone(&keyring),
             decrypter: decrypter.clone(),
             transfers: transfers.clone(),
             snapshots: Arc::clone(&started_snapshots),
@@ -271,15 +260,10 @@ async fn run_node(
     audit.connect(net.clone());
     let mut registry = Registry::default();
     log::register(&mut registry);
-    let (server_identity, server) = ServerIdentity::new(&identity)?;
-    let names = settings.certificate_names();
-    let saved_authority = authority.as_ref().map(|authority| SavedAuthority {
-        certificate_pem: authority.certificate_pem(),
-        key_pem: authority.key_pem(),
+    keyring.connect(net.clone(), &mut registry);
+    supervise("certificate-renewal", (Arc::clone(&keyring), views), |(it, views)| {
+        it.keep_valid(views)
     });
-    let renewal = Renewal { keys, names, server, net: net.clone(), authority, views };
-    let state = (renewal, identity, identity::end_gauge(&mut registry));
-    supervise("certificate-renewal", state, |(it, identity, end)| it.run(identity, end));
 
     // Instances.
     let (runtime_events, runtime_inputs) = mpsc::channel(EVENTS_MAX);
@@ -374,6 +358,13 @@ async fn run_node(
         let state = (state_snapshots.clone(), handle.clone());
         supervise("state-snapshots", state, |(it, node)| it.run(node));
     }
+    let rotation = KeyRotation {
+        node: handle.clone(),
+        net: net.clone(),
+        keyring: Arc::clone(&keyring),
+        state_snapshots: state_snapshots.clone(),
+    };
+    supervise("key-rotation", rotation, KeyRotation::run);
     let state = (handle.clone(), runtime.clone());
     supervise("autoscaling", state, |(node, runtime)| autoscaling::report_load(node, runtime));
     // A certificate from files is for a name, and of an authority that the machine trusts.
@@ -384,9 +375,9 @@ async fn run_node(
             || settings.control_address().to_string(),
             |it| format!("{it}:{}", settings.control_port),
         )),
-        authority: settings.control_tls.is_empty().then_some(server_identity.authority.digest),
+        authority: settings.control_tls.is_empty().then_some(identity.cluster()),
     };
-    let client = ClientProgram::beside(program, login);
+    let client = ClientProgram::beside(program, login, Arc::clone(&keyring));
     if let Some(key) = &secrets_key {
         let state = (handle.clone(), key.clone(), client.clone(), audit.clone());
         supervise("triggers", state, |(node, key, client, audit)| {
@@ -403,7 +394,7 @@ async fn run_node(
         events: Arc::clone(&events),
         audit: Arc::new(audit.clone()),
         secrets_key: secrets_key.clone().map(|key| Arc::new(key) as _),
-        authority: saved_authority,
+        keys: Arc::clone(&keyring) as _,
         state_snapshots: Arc::new(state_snapshots),
         uploads: Arc::clone(&uploads) as _,
         archives: uploads,
@@ -417,7 +408,7 @@ async fn run_node(
         registry,
     };
     first_login::store(&settings.state_dir, &services.node, &audit)?;
-    let servers = Servers::start(settings, sockets, services, server_identity, audit.clone())?;
+    let servers = Servers::start(settings, sockets, services, keyring.tls(), audit.clone())?;
     http.send_replace(Some(servers.http()));
     let forwarder = Forwarder {
         node: handle.clone(),

@@ -1,29 +1,40 @@
+use std::fs::File;
 use std::io::Write;
+use std::os::fd::AsRawFd as _;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use conduct_model::{Digest, Span};
+use anyhow::Context as _;
+use conduct_api::{JoinDuty, JoinTokenRequest};
+use conduct_client::{Client, ClientError, Limits, Target};
 
-use crate::admin::{self, AdminRequest, Outcome};
-use crate::clock;
-use crate::identity::Keys;
-use crate::joining::{TOKEN_LIFE_MAX, TOKEN_NODES_MAX, Tokens};
 use crate::process::stdout;
+use crate::servers::CONTROL_SOCKET;
 use crate::settings::{Settings, SettingsArgs};
-use crate::state_dir::as_owner;
+use crate::state_dir::daemon_pid;
 
+/// A daemon that has just started gets so long to find its quorum.
 const TIME_MAX: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Make a token with which more nodes can join through this node
+/// Make a token with which more machines can join. Run it on any core node
+///
+/// All core nodes accept it. `conduct join-token` lists and revokes tokens.
 #[derive(clap::Args)]
 pub(crate) struct Args {
+    /// core, or agent for machines that must not get the keys of the cluster
+    #[arg(long, default_value = "core")]
+    duty: JoinDuty,
+    /// A host name or address for the certificate of an agent, besides its own address; repeatable
+    #[arg(long = "name", value_name = "NAME")]
+    names: Vec<String>,
     /// How many minutes it is valid, 60 at most
-    #[arg(long, value_name = "MINUTES", default_value_t = TOKEN_LIFE_MAX.as_millis() / 60_000,
-          value_parser = clap::value_parser!(u64).range(1..=60))]
-    minutes: u64,
+    #[arg(long, value_name = "MINUTES", default_value_t = JoinTokenRequest::MINUTES_MAX,
+          value_parser = clap::value_parser!(u8).range(1..=i64::from(JoinTokenRequest::MINUTES_MAX)))]
+    minutes: u8,
     /// How many nodes can join with it
     #[arg(long, value_name = "NUMBER", default_value_t = 1,
-          value_parser = clap::value_parser!(u8).range(1..=i64::from(TOKEN_NODES_MAX)))]
+          value_parser = clap::value_parser!(u8).range(1..=i64::from(JoinTokenRequest::NODES_MAX)))]
     nodes: u8,
     /// Print only the token
     #[arg(short, long)]
@@ -31,7 +42,9 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
-    let token = create(&settings.read()?, Span::secs(args.minutes * 60), args.nodes)?;
+    let Args { duty, nodes, minutes, .. } = *args;
+    let wanted = JoinTokenRequest { duty, nodes, minutes, names: args.names.clone() };
+    let token = create(&settings.read()?, &wanted)?;
     writeln!(stdout(), "{token}")?;
     if !args.quiet {
         writeln!(
@@ -52,16 +65,28 @@ pub(super) fn machines(count: u8) -> String {
     }
 }
 
-/// A token with the address of this node, as `conductd join` takes it.
-pub(super) fn create(settings: &Settings, life: Span, nodes: u8) -> anyhow::Result<String> {
+/// Asks the daemon of this node for a token, as `conductd join` takes it.
+pub(super) fn create(settings: &Settings, wanted: &JoinTokenRequest) -> anyhow::Result<String> {
     let folder = &settings.state_dir;
-    let authority = Keys::of(folder).require_authority()?;
-    let create =
-        || Ok(Tokens::of(folder).create(authority.digest(), life, nodes, clock::wall())?);
-    let token = as_owner(folder, create)?;
-    // Nobody can use the token before it is printed.
-    let record = AdminRequest::RecordJoinToken(Digest::of(&token.secret));
-    let recorded = admin::request(folder, record, TIME_MAX, |_| Ok(()))?;
-    anyhow::ensure!(recorded == Outcome::Done, "the daemon does not answer; see its log");
-    Ok(format!("{token}@{}", settings.cluster_address()))
+    anyhow::ensure!(settings.duty.is_core(), "an agent makes no join tokens; use any core node");
+    daemon_pid(folder)?.with_context(|| {
+        format!("no daemon runs on {}; start it with: conductd run", folder.display())
+    })?;
+    // The path of the folder may be too long for a socket.
+    let open =
+        File::open(folder).with_context(|| format!("could not open {}", folder.display()))?;
+    let socket = format!("/proc/self/fd/{}/{CONTROL_SOCKET}", open.as_raw_fd());
+    let client = Client::new([Target::socket(socket.into())], Limits::default());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let is_passing = |error: &ClientError| error.status().is_none_or(|status| status >= 503);
+    let deadline = Instant::now() + TIME_MAX;
+    loop {
+        match runtime.block_on(client.create_join_token(wanted)) {
+            Err(error) if is_passing(&error) && Instant::now() < deadline => {
+                std::thread::sleep(RETRY_PAUSE);
+            }
+            Err(ClientError::Status { body, .. }) => anyhow::bail!(body),
+            made => return Ok(made.context("the daemon does not answer; see its log")?.token),
+        }
+    }
 }

@@ -87,7 +87,7 @@ impl SavedObject {
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct SavedSecrets {
     pub secrets: Vec<SavedSecret>,
-    /// Missing if the node that made the backup does not have it.
+    /// Only in a backup that was made through the socket of a core node.
     pub authority: Option<SavedAuthority>,
 }
 
@@ -113,7 +113,8 @@ pub struct SavedAuthority {
 pub struct BackupRequest {
     /// Only this bundle and its secrets.
     pub bundle: Option<String>,
-    /// The response has the secrets and the authority. The caller must encrypt them.
+    /// The response has the secrets, and on the socket of a core node also the authority. The caller
+    /// must encrypt them.
     pub with_secrets: bool,
 }
 

@@ -10,6 +10,7 @@ mod backups;
 mod bundles;
 mod console;
 mod instances;
+mod keys;
 mod logs;
 mod members;
 mod monitoring;
@@ -44,6 +45,10 @@ pub use console::{
 pub use instances::{
     InstanceUsage, NodeUsage, SESSION_PROTOCOL, SessionAction, SessionFrame, SessionFrameError,
     SessionQuery, SessionRequest, TerminalSize, Usage, VolumeUsage,
+};
+pub use keys::{
+    AUTHORITIES_HEADER, JoinDuty, JoinToken, JoinTokenError, JoinTokenInfo, JoinTokenRequest,
+    KeyStatus, KeyedNode, NewJoinToken, RotationPhase,
 };
 pub use logs::{
     EventLine, EventQuery, LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPosition,

@@ -49,6 +49,10 @@ pub const SNAPSHOT_PASSWORD: &str = "/v2/snapshot-password";
 
 pub const TOKENS: &str = "/v2/tokens";
 pub const TOKEN: &str = "/v2/tokens/{token}";
+pub const JOIN_TOKENS: &str = "/v2/join-tokens";
+pub const JOIN_TOKEN: &str = "/v2/join-tokens/{name}";
+pub const KEYS: &str = "/v2/keys";
+pub const KEY_ROTATION: &str = "/v2/keys/rotation";
 /// What the caller may do.
 pub const ACCESS: &str = "/v2/access";
 

@@ -38,8 +38,6 @@ pub struct Knowledge {
     /// Desired instances of all bundles.
     pub instances: u32,
     pub secrets: u32,
-    /// It can let new nodes join.
-    pub has_authority: bool,
 }
 
 /// A change that a node brought back after a recovery, and that the survivors did not have.

@@ -15,6 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Attempt, ClientError, no_answer_within, reason};
+use crate::keys::successor;
 use crate::target::{Scheme, Target};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,6 +107,8 @@ pub struct Client {
     /// The node that answered last is asked first.
     preferred: AtomicUsize,
     pub(crate) limits: Limits,
+    /// A node has said that the cluster has replaced the authority of this target.
+    pub(crate) outdated: OnceLock<Target>,
 }
 
 #[derive(Debug)]
@@ -129,7 +132,7 @@ impl Client {
         let nodes = nodes.into_iter().map(|target| Node { target, http: OnceLock::new() });
         let nodes: Vec<Node> = nodes.collect();
         assert!(!nodes.is_empty(), "a cluster has nodes");
-        Client { nodes, preferred: AtomicUsize::new(0), limits }
+        Client { nodes, preferred: AtomicUsize::new(0), limits, outdated: OnceLock::new() }
     }
 
     /// The node that will be asked first.
@@ -208,6 +211,9 @@ impl Client {
                     continue;
                 }
             };
+            if successor(&node.target, &response).is_some() {
+                self.outdated.get_or_init(|| node.target.clone());
+            }
             match Answer::new(url, response, self.limits).await {
                 Err(error) if error.status() == Some(503) => {
                     unable.get_or_insert(error);

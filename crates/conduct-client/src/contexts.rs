@@ -96,6 +96,15 @@ impl Contexts {
         exists
     }
 
+    /// Gives all contexts of a cluster its new fingerprint. Returns whether there was one.
+    pub fn replace_authority(&mut self, old: Digest, new: Digest) -> bool {
+        let mut has_found = false;
+        for context in self.contexts.values_mut().filter(|it| it.authority == Some(old)) {
+            (context.authority, has_found) = (Some(new), true);
+        }
+        has_found
+    }
+
     /// Returns whether the context existed.
     pub fn remove(&mut self, name: &str) -> bool {
         if self.current.as_deref() == Some(name) {

@@ -57,6 +57,11 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    /// Whether the caller is an administrator of this machine, who can read the state folder anyway.
+    pub(crate) fn is_socket(self) -> bool {
+        matches!(self.transport, Transport::Socket { .. })
+    }
+
     /// What is known of a caller before its token is checked.
     pub(crate) fn author(self, request: &str, id: RequestId) -> Author {
         match self.transport {

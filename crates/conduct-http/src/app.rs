@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use conduct_api::{Named, SavedAuthority, resolve};
+use conduct_api::{Named, resolve};
 use conduct_model::{BundleId, NodeKey, RequestId, Wall};
 use conduct_node::{BundleView, Command, Quarantined, Reply, Schedule, View};
 use tokio::sync::Semaphore;
@@ -12,8 +12,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::access::Caller;
 use crate::daemon::{
-    ArchiveSource, AuditLog, ComposeRunner, InstanceAccess, Journal, NodeHandle, Programs,
-    SecretCipher, Settings, Signals, SnapshotStore, StateSnapshots, UploadStore, random_id,
+    ArchiveSource, AuditLog, ComposeRunner, InstanceAccess, Journal, KeyStore, NodeHandle,
+    Programs, SecretCipher, Settings, Signals, SnapshotStore, StateSnapshots, UploadStore,
+    random_id,
 };
 use crate::error::ApiError;
 use crate::event_store::EventStore;
@@ -34,7 +35,7 @@ pub(crate) struct Shared {
     pub(crate) node: NodeHandle,
     pub(crate) audit: Arc<dyn AuditLog>,
     pub(crate) secrets_key: Option<Arc<dyn SecretCipher>>,
-    pub(crate) authority: Option<SavedAuthority>,
+    pub(crate) keys: Arc<dyn KeyStore>,
     pub(crate) state_snapshots: Arc<dyn StateSnapshots>,
     pub(crate) uploads: Arc<dyn UploadStore>,
     pub(crate) archives: Arc<dyn ArchiveSource>,

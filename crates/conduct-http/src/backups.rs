@@ -22,7 +22,7 @@ use conduct_node::{
 use serde::de::DeserializeOwned;
 use tokio_util::io::ReaderStream;
 
-use crate::access::{Caller, Role};
+use crate::access::{Caller, Connection, Role};
 use crate::app::{App, loaded_at, name_of};
 use crate::clock::now;
 use crate::daemon::{SourceError, random_id};
@@ -36,6 +36,10 @@ use crate::{bundles, claims};
 const UNSAVED_KINDS: &[&str] = &[
     "drain",
     "revocation",
+    "admission",
+    "join-token",
+    "join-token-use",
+    "key-rotation",
     "recovery",
     "late-changes",
     "volume-request",
@@ -191,6 +195,7 @@ async fn state(State(app): State<App>) -> Result<Json<SavedState>, ApiError> {
 async fn backup(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
+    Extension(connection): Extension<Connection>,
     Json(request): Json<BackupRequest>,
 ) -> Result<Json<BackupResponse>, ApiError> {
     let is_current = app.send(Command::ReadQuorum).await.is_ok();
@@ -212,9 +217,11 @@ async fn backup(
         let secrets = view.objects.iter::<Secret>();
         let secrets = secrets.filter(|(name, _)| state.secrets.iter().any(|it| it == name));
         let secrets = secrets.map(|(name, secret)| decrypt(&app, name, secret));
+        // The key would outlast the revocation of an access token.
+        let has_authority = connection.is_socket() && request.bundle.is_none();
         let secrets = SavedSecrets {
             secrets: secrets.collect::<Result<_, _>>()?,
-            authority: app.authority.clone().filter(|_| request.bundle.is_none()),
+            authority: app.keys.export_authority().filter(|_| has_authority),
         };
         response.has_authority = secrets.authority.is_some();
         response.secrets = Some(secrets);

@@ -32,6 +32,7 @@ use crate::alert_log::AlertLog;
 use crate::event_store::{EventRequest, EventStore};
 use crate::external::ExternalAddress;
 use crate::history::{History, HistoryRequest, Sample};
+use crate::keys::NodeKeys;
 
 /// Requests that wait for the node. It answers within microseconds; when the queue is full, callers
 /// wait.
@@ -167,8 +168,7 @@ pub struct Services {
     pub audit: Arc<dyn AuditLog>,
     /// Only core nodes have it.
     pub secrets_key: Option<Arc<dyn SecretCipher>>,
-    /// For backups. Only some core nodes have it.
-    pub authority: Option<SavedAuthority>,
+    pub keys: Arc<dyn KeyStore>,
     pub state_snapshots: Arc<dyn StateSnapshots>,
     pub uploads: Arc<dyn UploadStore>,
     pub archives: Arc<dyn ArchiveSource>,
@@ -273,6 +273,18 @@ pub trait SecretCipher: Send + Sync + 'static {
 
     /// `None` if the bytes were changed, or belong to another secret or cluster.
     fn decrypt(&self, id: &SecretId, encrypted: &[u8]) -> Option<Vec<u8>>;
+}
+
+/// The keys and certificates of each node, also of this one.
+pub trait KeyStore: Send + Sync + 'static {
+    /// The authority that has signed the certificate of this node, then those that it has replaced.
+    fn authorities(&self) -> Vec<Authority>;
+
+    /// The first of them with its private key. `None` on an agent.
+    fn export_authority(&self) -> Option<SavedAuthority>;
+
+    /// `None` if the node does not answer.
+    fn keys_of(&self, node: NodeKey) -> BoxFuture<'_, Option<NodeKeys>>;
 }
 
 /// Earlier desired states, on the disk of this node.
@@ -485,8 +497,8 @@ pub struct Settings {
     pub is_anonymous: bool,
     /// `HOST:PORT` of the control API, for people who log in.
     pub login_host: String,
-    /// The cluster's authority, unless the server has a certificate of another one.
-    pub authority: Option<Authority>,
+    /// The certificate of the control API is from files, and not from the cluster's authority.
+    pub has_own_certificate: bool,
     pub conf_bytes_max: usize,
     pub archive_bytes_max: u64,
     /// Paths of the annotations that the cluster keeps.
@@ -510,7 +522,7 @@ impl Default for Settings {
             names: Vec::new(),
             is_anonymous: false,
             login_host: "127.0.0.1:9005".to_owned(),
-            authority: None,
+            has_own_certificate: false,
             conf_bytes_max: 32 * 1024,
             archive_bytes_max: 1024 * 1024 * 1024,
             annotation_paths: vec!["com.lightbend.conductr.application-ids".to_owned()],

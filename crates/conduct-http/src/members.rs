@@ -252,6 +252,7 @@ async fn remove(
         );
         return Err(ApiError::new(StatusCode::CONFLICT, "has-volume", text));
     }
+    crate::keys::admit_members(&app).await?;
     change(&app, caller, "remove node", &node.to_string(), Command::RemoveNode { node }).await
 }
 

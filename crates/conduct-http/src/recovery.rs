@@ -37,14 +37,13 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 /// What this node answers in a survey.
-pub fn knowledge(view: &View, has_authority: bool) -> Knowledge {
+pub fn knowledge(view: &View) -> Knowledge {
     Knowledge {
         has_quorum: view.quarantine.is_none(),
         voters_epoch: view.voters_epoch,
         bundles: view.bundles.len() as u32,
         instances: view.bundles.values().filter_map(|it| it.desired).map(|it| it.scale).sum(),
         secrets: view.objects.count::<Secret>() as u32,
-        has_authority,
     }
 }
 
@@ -60,7 +59,7 @@ async fn survey(State(app): State<App>) -> Result<Json<Survey>, ApiError> {
         let answer = tokio::time::timeout(ANSWER_TIME_MAX, app.journal.knowledge(*node)).await;
         (*node, answer.ok().and_then(Result::ok))
     }));
-    let mut nodes = vec![(view.node, Some(knowledge(&view, app.authority.is_some())))];
+    let mut nodes = vec![(view.node, Some(knowledge(&view)))];
     nodes.extend(others.await);
     nodes[1..].sort_by_key(|(node, _)| view.members[node].address);
     let answers = |node| match nodes.iter().find(|(asked, _)| *asked == node) {

@@ -21,9 +21,10 @@ use crate::app::App;
 use crate::error::ApiError;
 use crate::route::Route;
 use crate::{
-    alerts, audit, backups, bundles, console, deployments, events, instances, log_targets, logs,
-    members, metrics, overview, policies, proxies, quotas, recovery, rollouts, schedules, secrets,
-    services, snapshots, status, support, tokens, upgrades, uploads, volumes, webhooks,
+    alerts, audit, backups, bundles, console, deployments, events, instances, join_tokens, keys,
+    log_targets, logs, members, metrics, overview, policies, proxies, quotas, recovery, rollouts,
+    schedules, secrets, services, snapshots, status, support, tokens, upgrades, uploads, volumes,
+    webhooks,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,6 +63,11 @@ fn sections() -> Vec<Section> {
         section("Events", Port::Control, events::routes()),
         section("Access", Port::Control, tokens::routes()),
         section("Quotas", Port::Control, quotas::routes()),
+        section(
+            "Join tokens and keys",
+            Port::Control,
+            [join_tokens::routes(), keys::routes()].concat(),
+        ),
         section("Audit log", Port::Control, audit::routes()),
         section("Secrets", Port::Control, secrets::routes()),
         section("Volumes", Port::Control, volumes::routes()),

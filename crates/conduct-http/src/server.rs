@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::middleware::{from_fn_with_state, map_response};
+use axum::middleware::{from_fn_with_state, map_response, map_response_with_state};
 use axum::{Extension, Router};
 use conduct_api::SESSION_PROTOCOL;
 use conduct_listener::proxy_protocol::Ends;
@@ -33,6 +33,7 @@ use crate::daemon::{AuditLog, Author, Services, Settings, random_id};
 use crate::error::complete_error;
 use crate::feed::{self, Feed};
 use crate::instances::record_usage;
+use crate::keys::name_authorities;
 use crate::members::agent_changes;
 use crate::metrics::{Metrics, count_events, measure};
 use crate::overview::OverviewSlots;
@@ -104,7 +105,7 @@ pub fn serve(
         node: node.clone(),
         audit: Arc::clone(&audit),
         secrets_key: services.secrets_key,
-        authority: services.authority,
+        keys: services.keys,
         state_snapshots: services.state_snapshots,
         uploads: services.uploads,
         archives: services.archives,
@@ -183,7 +184,8 @@ pub fn serve(
             .layer(from_fn_with_state(Arc::clone(&metrics), measure))
             .with_state(Arc::clone(&app))
     };
-    let control = make_router(Port::Control);
+    let control = make_router(Port::Control)
+        .layer(map_response_with_state(Arc::clone(&app), name_authorities));
     let admins = serve_admins(
         listeners.admin,
         control.clone(),

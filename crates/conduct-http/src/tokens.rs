@@ -19,6 +19,7 @@ use crate::claims::Grant;
 use crate::clock::now;
 use crate::daemon::{Author, random_id};
 use crate::error::ApiError;
+use crate::keys::published_authority;
 use crate::members::change;
 use crate::route::Route;
 use crate::sessions::{KEY_HEADER, SESSION_LIFE, cookie_name};
@@ -155,10 +156,12 @@ fn set_cookie(
 }
 
 async fn authority(State(app): State<App>) -> Result<Response, ApiError> {
-    let text = "the certificate of this node is not from the cluster's authority";
-    let authority = app.settings.authority.as_ref().ok_or_else(|| ApiError::not_found(text))?;
+    if app.settings.has_own_certificate {
+        let text = "the certificate of this node is not from the cluster's authority";
+        return Err(ApiError::not_found(text));
+    }
     let pem = [(header::CONTENT_TYPE, "application/x-pem-file")];
-    Ok((pem, authority.certificate_pem.clone()).into_response())
+    Ok((pem, published_authority(&app).certificate_pem).into_response())
 }
 
 async fn list(State(app): State<App>) -> Result<Json<Vec<Token>>, ApiError> {
@@ -226,7 +229,7 @@ async fn create(
     let login = Login {
         token: secret,
         host: Some(app.settings.login_host.clone()),
-        authority: app.settings.authority.as_ref().map(|authority| authority.digest),
+        authority: (!app.settings.has_own_certificate).then(|| published_authority(&app).digest),
     };
     Ok(Json(NewToken { login: login.to_string(), expires_at: Timestamp(token.expires_at) }))
 }

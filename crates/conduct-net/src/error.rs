@@ -27,8 +27,8 @@ pub enum NetError {
     UnknownAddress(NodeKey),
     #[error("{0:?} was removed from the cluster")]
     Revoked(NodeKey),
-    #[error("the cluster refused")]
-    Refused(#[from] JoinRefusal),
+    #[error("{0:?} was not admitted to the cluster")]
+    NotAdmitted(NodeKey),
     /// The peer has no such archive, or a shorter one.
     #[error("the peer does not have this archive")]
     NoArchive,
@@ -42,23 +42,6 @@ impl NetError {
     }
 }
 
-/// Why the cluster does not accept a node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum JoinRefusal {
-    #[error("the join token is not known to this cluster")]
-    Unknown,
-    #[error("the join token has expired; make a new one with: conductd token")]
-    Expired,
-    #[error("the join token was used already; make a new one with: conductd token")]
-    Used,
-    #[error("too many tries from this address; wait a minute")]
-    TooManyTries,
-    #[error("this node is quarantined and accepts no new nodes; ask another one")]
-    Quarantined,
-    #[error("the certificate request is not acceptable")]
-    BadRequest,
-}
-
 /// Reasons for closing a connection that the peer can read.
 pub(crate) const DONE: VarInt = VarInt::from_u32(0);
 pub(crate) const NO_CERTIFICATE: VarInt = VarInt::from_u32(1);
@@ -66,3 +49,4 @@ pub(crate) const WRONG_NODE: VarInt = VarInt::from_u32(2);
 pub(crate) const REPLACED: VarInt = VarInt::from_u32(3);
 pub(crate) const STUCK: VarInt = VarInt::from_u32(4);
 pub(crate) const REVOKED: VarInt = VarInt::from_u32(5);
+pub(crate) const NOT_ADMITTED: VarInt = VarInt::from_u32(6);

@@ -10,7 +10,7 @@ use pem::{EncodeConfig, LineEnding, Pem};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
-    PublicKeyData, SanType, SignatureAlgorithm,
+    PublicKeyData, SignatureAlgorithm,
 };
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
@@ -38,33 +38,92 @@ fn failed(action: &'static str) -> impl Fn(rcgen::Error) -> NetError {
     move |source| NetError::Certificate { action, source }
 }
 
-/// The cluster's certificate authority. A node is a member if its certificate was signed by it.
+/// A cluster remembers so many of the authorities that it has replaced. Older logins need a new
+/// fingerprint.
+const PREDECESSORS_MAX: usize = 4;
+
+/// The certificate of an authority, and the way to it from those that it has replaced.
+#[derive(Clone)]
+struct Lineage {
+    /// Self-signed, the newest first. There is at least one.
+    roots: Vec<CertificateDer<'static>>,
+    /// For each root but the oldest: its key, signed by its predecessor.
+    links: Vec<CertificateDer<'static>>,
+}
+
+impl Lineage {
+    /// The links come first: OpenSSL follows the first issuer that it finds, and a root that it does
+    /// not trust would end its search.
+    fn certificates(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
+        self.links.iter().chain(&self.roots)
+    }
+
+    fn read(mut certificates: Vec<CertificateDer<'static>>) -> Result<Lineage, NetError> {
+        if certificates.len().is_multiple_of(2) {
+            return Err(NetError::Pem { subject: "the authority's certificate" });
+        }
+        let roots = certificates.split_off(certificates.len() / 2);
+        Ok(Lineage { roots, links: certificates })
+    }
+
+    fn pem(&self) -> String {
+        self.certificates().map(|it| pem("CERTIFICATE", it)).collect()
+    }
+
+    fn contains(&self, authority: Digest) -> bool {
+        self.roots.iter().any(|root| Digest::of(root) == authority)
+    }
+}
+
+/// The cluster's certificate authority.
 pub struct Authority {
-    certificate: CertificateDer<'static>,
+    lineage: Lineage,
     issuer: Issuer<'static, KeyPair>,
     node_life: Span,
 }
 
 impl Authority {
     pub fn create() -> Result<Authority, NetError> {
+        Authority::create_after(None)
+    }
+
+    /// A new authority. Clients and nodes that know only this one accept its certificates, too.
+    pub fn create_successor(&self) -> Result<Authority, NetError> {
+        Authority::create_after(Some(self))
+    }
+
+    fn create_after(predecessor: Option<&Authority>) -> Result<Authority, NetError> {
         let failed = failed("create an authority");
         let key = KeyPair::generate_for(KEY_KIND).map_err(&failed)?;
         let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, "conduct cluster authority");
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        // Verifiers find an issuer by its name, so each has another.
+        let id = Digest::of(&key.subject_public_key_info()).short();
+        let name = format!("conduct cluster authority {id}");
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         (params.not_before, params.not_after) = from_now(AUTHORITY_LIFE);
-        let certificate = params.self_signed(&key).map_err(&failed)?.der().clone();
-        Ok(Authority { certificate, issuer: Issuer::new(params, key), node_life: NODE_LIFE })
+        let root = params.self_signed(&key).map_err(&failed)?.der().clone();
+        let mut lineage = Lineage { roots: vec![root], links: Vec::new() };
+        if let Some(Authority { lineage: older, issuer, .. }) = predecessor {
+            lineage.links.push(params.signed_by(&key, issuer).map_err(&failed)?.der().clone());
+            lineage.links.extend(older.links.iter().take(PREDECESSORS_MAX - 1).cloned());
+            lineage.roots.extend(older.roots.iter().take(PREDECESSORS_MAX).cloned());
+        }
+        Ok(Authority { lineage, issuer: Issuer::new(params, key), node_life: NODE_LIFE })
     }
 
-    pub fn from_pem(certificate: &str, key: &str) -> Result<Authority, NetError> {
+    pub fn from_pem(certificates: &str, key: &str) -> Result<Authority, NetError> {
         let failed = failed("read the authority");
-        let certificate = certificate_from_pem(certificate, "the authority's certificate")?;
+        let lineage = Lineage::read(certificates_from_pem(certificates)?)?;
         let key = KeyPair::from_pem(key).map_err(&failed)?;
+        let (_, root) = X509Certificate::from_der(&lineage.roots[0]).map_err(unusable)?;
+        if root.public_key().raw != key.subject_public_key_info() {
+            return Err(NetError::Protocol("a certificate is for another key"));
+        }
         Ok(Authority {
-            issuer: Issuer::from_ca_cert_der(&certificate, key).map_err(&failed)?,
-            certificate,
+            issuer: Issuer::from_ca_cert_der(&lineage.roots[0], key).map_err(&failed)?,
+            lineage,
             node_life: NODE_LIFE,
         })
     }
@@ -76,8 +135,9 @@ impl Authority {
         self
     }
 
+    /// With the certificates of its predecessors.
     pub fn certificate_pem(&self) -> String {
-        pem("CERTIFICATE", &self.certificate)
+        self.lineage.pem()
     }
 
     /// Whoever has this key can let others into the cluster.
@@ -85,58 +145,49 @@ impl Authority {
         self.issuer.key().serialize_pem()
     }
 
-    pub fn certificate_der(&self) -> &[u8] {
-        &self.certificate
-    }
-
-    /// Names the cluster in join tokens.
+    /// The fingerprint in logins and join tokens.
     pub fn digest(&self) -> Digest {
-        Digest::of(&self.certificate)
+        Digest::of(&self.lineage.roots[0])
     }
 
-    /// Signs a [`CertificateRequest`] for its key and its names. All else is always the same.
-    pub fn sign(&self, request: &[u8]) -> Result<Vec<u8>, NetError> {
+    /// Whether it is this authority, or one of its successors.
+    pub fn descends_from(&self, authority: Digest) -> bool {
+        self.lineage.contains(authority)
+    }
+
+    /// Signs the key of a [`CertificateRequest`] for these names; nothing else of the request counts.
+    /// With [`CORE_NAME`] among them the node is a core node. Returns [`Identity::certificates_pem`].
+    pub fn sign(&self, request: &[u8], names: &[String]) -> Result<String, NetError> {
         let failed = failed("sign a node's certificate");
-        let request = CertificateSigningRequestDer::from(request);
-        let mut request = CertificateSigningRequestParams::from_der(&request).map_err(&failed)?;
-        let names = std::mem::take(&mut request.params.subject_alt_names);
+        let mut request = read_request(request)?;
         request.params = node_params(self.node_life, names).map_err(&failed)?;
         let certificate = request.signed_by(&self.issuer).map_err(&failed)?;
-        Ok(certificate.der().to_vec())
+        Ok(pem("CERTIFICATE", certificate.der()) + &self.lineage.pem())
     }
 
-    /// Signs the request of a node that has a certificate, and only for the key that it has.
-    pub fn renew(&self, node: NodeKey, request: &[u8]) -> Result<Vec<u8>, NetError> {
-        let certificate = self.sign(request)?;
-        if node_of(&CertificateDer::from(certificate.as_slice()))? != node {
-            return Err(NetError::Protocol("a certificate is for another key"));
-        }
-        Ok(certificate)
+    /// The same node with a new certificate.
+    pub fn renew(&self, node: &Identity, names: &[String]) -> Result<Identity, NetError> {
+        let request = node.request_renewal()?;
+        let certificates = self.sign(request.der(), names)?;
+        request.complete(&certificates)
     }
 
-    /// As [`Authority::renew`], for another node, which shows its `present` certificate. An agent
-    /// gets no names beyond those that it has, or it could pose as another node.
-    pub fn renew_peer(
+    /// The names in a certificate that this authority has signed for this node. It may have expired.
+    pub fn names_signed_for(
         &self,
         node: NodeKey,
-        present: &[u8],
-        request: &[u8],
-    ) -> Result<Vec<u8>, NetError> {
-        let present = CertificateDer::from(present);
-        // It may have expired while the connection stayed open.
-        let signed = Validity::of(&present)?.signed.as_millis();
+        certificate: &[u8],
+    ) -> Result<Vec<String>, NetError> {
+        let certificate = CertificateDer::from(certificate);
+        let signed = Validity::of(&certificate)?.signed.as_millis();
         let signed = UnixTime::since_unix_epoch(std::time::Duration::from_millis(signed));
         let name = ServerName::try_from(NODE_NAME).map_err(unusable)?;
-        verifier(&self.certificate)?.verify_server_cert(&present, &[], &name, &[], signed)?;
-        if node_of(&present)? != node {
+        let verifier = verifier(&self.lineage.roots[0])?;
+        verifier.verify_server_cert(&certificate, &[], &name, &[], signed)?;
+        if node_of(&certificate)? != node {
             return Err(NetError::Protocol("a certificate is for another key"));
         }
-        let renewed = self.renew(node, request)?;
-        let known = names_of(&present);
-        match is_core(&present) || names_of(&renewed).iter().all(|name| known.contains(name)) {
-            true => Ok(renewed),
-            false => Err(NetError::Protocol("an agent asks for names that it did not join with")),
-        }
+        Ok(names_of(&certificate))
     }
 
     /// Creates a core node of this cluster.
@@ -145,18 +196,31 @@ impl Authority {
     }
 
     pub fn create_node_named(&self, names: &[String]) -> Result<Identity, NetError> {
-        let request = CertificateRequest::new(names)?;
-        let certificate = self.sign(request.der())?;
-        request.complete(certificate, self.certificate.to_vec())
+        let request = CertificateRequest::new()?;
+        let certificates = self.sign(request.der(), names)?;
+        request.complete(&certificates)
     }
 }
 
-/// `names` are those of the node's control API.
-fn node_params(life: Span, names: Vec<SanType>) -> Result<CertificateParams, rcgen::Error> {
-    let mut params = CertificateParams::new(vec![NODE_NAME.to_owned()])?;
-    let others = names.into_iter().filter(|name| !params.subject_alt_names.contains(name));
-    let others: Vec<SanType> = others.collect();
-    params.subject_alt_names.extend(others);
+fn read_request(request: &[u8]) -> Result<CertificateSigningRequestParams, NetError> {
+    CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))
+        .map_err(failed("read a certificate request"))
+}
+
+/// The node that has signed a [`CertificateRequest`].
+pub fn requesting_node(request: &[u8]) -> Result<NodeKey, NetError> {
+    let key = read_request(request)?.public_key.subject_public_key_info();
+    Ok(NodeKey::from_digest(Digest::of(&key)))
+}
+
+/// `names` are those of the node's control API. What cannot be in a certificate is left out, and so
+/// are wildcards.
+fn node_params(life: Span, names: &[String]) -> Result<CertificateParams, rcgen::Error> {
+    let is_usable =
+        |name: &&String| *name != NODE_NAME && ServerName::try_from(name.as_str()).is_ok();
+    let names = names.iter().filter(is_usable).cloned();
+    let names: Vec<String> = std::iter::once(NODE_NAME.to_owned()).chain(names).collect();
+    let mut params = CertificateParams::new(names)?;
     params.distinguished_name.push(DnType::CommonName, "conduct node");
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages =
@@ -177,28 +241,20 @@ pub struct CertificateRequest {
     key: KeyPair,
     der: Vec<u8>,
     /// Of the cluster that the node belongs to already.
-    authority: Option<CertificateDer<'static>>,
+    lineage: Option<Lineage>,
 }
 
 impl CertificateRequest {
-    /// Creates the key of a new node. With [`CORE_NAME`] among its `names` it is a core node.
-    pub fn new(names: &[String]) -> Result<CertificateRequest, NetError> {
+    /// Creates the key of a new node.
+    pub fn new() -> Result<CertificateRequest, NetError> {
         let key = KeyPair::generate_for(KEY_KIND).map_err(failed("create a node key"))?;
-        CertificateRequest::for_key(key, None, names)
+        CertificateRequest::for_key(key, None)
     }
 
-    fn for_key(
-        key: KeyPair,
-        authority: Option<CertificateDer<'static>>,
-        names: &[String],
-    ) -> Result<CertificateRequest, NetError> {
-        let failed = failed("request a certificate");
-        let names = names.iter().filter(|name| ServerName::try_from(name.as_str()).is_ok());
-        let names = CertificateParams::new(names.cloned().collect::<Vec<_>>()).map_err(&failed)?;
-        // How long the certificate holds is decided by the authority.
-        let params = node_params(NODE_LIFE, names.subject_alt_names).map_err(&failed)?;
-        let der = params.serialize_request(&key).map_err(&failed)?;
-        Ok(CertificateRequest { der: der.der().to_vec(), key, authority })
+    fn for_key(key: KeyPair, lineage: Option<Lineage>) -> Result<CertificateRequest, NetError> {
+        let der = CertificateParams::default().serialize_request(&key);
+        let der = der.map_err(failed("request a certificate"))?;
+        Ok(CertificateRequest { der: der.der().to_vec(), key, lineage })
     }
 
     /// What [`Authority::sign`] takes: the public key, and a proof that its owner has the secret one.
@@ -208,58 +264,52 @@ impl CertificateRequest {
 
     /// Refuses a certificate that is for another key, of another cluster, or that peers would not
     /// accept.
-    pub fn complete(self, certificate: Vec<u8>, authority: Vec<u8>) -> Result<Identity, NetError> {
-        let certificate = CertificateDer::from(certificate);
-        let authority = CertificateDer::from(authority);
-        let node = NodeKey::from_digest(Digest::of(&self.key.subject_public_key_info()));
-        if node_of(&certificate)? != node {
+    pub fn complete(&self, certificates: &str) -> Result<Identity, NetError> {
+        let identity = Identity::from_pem(certificates, &self.key.serialize_pem())?;
+        if *identity.node.digest() != Digest::of(&self.key.subject_public_key_info()) {
             return Err(NetError::Protocol("a certificate is for another key"));
         }
-        if self.authority.is_some_and(|known| known != authority) {
+        let is_related =
+            |known: &Lineage| known.roots.iter().any(|it| identity.roots().contains(it));
+        if !self.lineage.as_ref().is_none_or(is_related) {
             return Err(NetError::Protocol("a certificate is of another cluster"));
         }
         let name = ServerName::try_from(NODE_NAME).map_err(unusable)?;
-        verify(&certificate, &authority, &name)?;
-        Ok(Identity {
-            node,
-            validity: Validity::of(&certificate)?,
-            certificate,
-            authority,
-            key: Arc::new(PrivatePkcs8KeyDer::from(self.key.serialize_der())),
-        })
+        verify(&identity.certificate, &[], identity.authority(), &name)?;
+        Ok(identity)
     }
 }
 
-/// Who a node is: its key, the certificate for it, and the certificate of the authority.
+/// Who a node is: its key, the certificate for it, and the certificates of the authority.
 #[derive(Clone)]
 pub struct Identity {
     node: NodeKey,
     validity: Validity,
     certificate: CertificateDer<'static>,
-    authority: CertificateDer<'static>,
+    lineage: Lineage,
     key: Arc<PrivatePkcs8KeyDer<'static>>,
 }
 
 impl Identity {
     /// Reads [`Identity::certificates_pem`] and [`Identity::key_pem`].
     pub fn from_pem(certificates: &str, key: &str) -> Result<Identity, NetError> {
-        let own_end = certificates.find(PEM_END).map_or(0, |at| at + PEM_END.len());
-        let (own, authority) = certificates.split_at(own_end);
-        let certificate = certificate_from_pem(own, "the node's certificate")?;
+        let mut certificates = certificates_from_pem(certificates)?.into_iter();
+        let certificate =
+            certificates.next().ok_or(NetError::Pem { subject: "the node's certificate" })?;
         let key = PrivatePkcs8KeyDer::from_pem_slice(key.as_bytes())
             .map_err(|_| NetError::Pem { subject: "the node's key" })?;
         Ok(Identity {
             node: node_of(&certificate)?,
             validity: Validity::of(&certificate)?,
             certificate,
-            authority: certificate_from_pem(authority, "the authority's certificate")?,
+            lineage: Lineage::read(certificates.collect())?,
             key: Arc::new(key),
         })
     }
 
-    /// The node's certificate, then the authority's.
+    /// The node's certificate, then those of the authority.
     pub fn certificates_pem(&self) -> String {
-        pem("CERTIFICATE", &self.certificate) + &pem("CERTIFICATE", &self.authority)
+        pem("CERTIFICATE", &self.certificate) + &self.lineage.pem()
     }
 
     /// Whoever has this key is this node.
@@ -271,9 +321,14 @@ impl Identity {
         self.node
     }
 
-    /// Names the cluster that the node belongs to, as [`Authority::digest`] does.
+    /// The [`Authority::digest`] of the authority that has signed the certificate.
     pub fn cluster(&self) -> Digest {
-        Digest::of(&self.authority)
+        Digest::of(self.authority())
+    }
+
+    /// Whether the certificate is of this authority, or of one of its successors.
+    pub fn descends_from(&self, authority: Digest) -> bool {
+        self.lineage.contains(authority)
     }
 
     pub fn certificate_der(&self) -> &[u8] {
@@ -294,27 +349,20 @@ impl Identity {
     }
 
     pub fn authority_validity(&self) -> Result<Validity, NetError> {
-        Validity::of(&self.authority)
+        Validity::of(self.authority())
     }
 
-    /// `names` are the host names and addresses by which clients reach the node's control API.
-    pub fn request_renewal(&self, names: &[String]) -> Result<CertificateRequest, NetError> {
+    pub fn request_renewal(&self) -> Result<CertificateRequest, NetError> {
         let key = KeyPair::from_der_and_sign_algo(&self.private_key(), KEY_KIND);
         let key = key.map_err(failed("read the node's key"))?;
-        CertificateRequest::for_key(key, Some(self.authority.clone()), names)
-    }
-
-    /// The same node with another certificate of its authority.
-    pub fn with_certificate(&self, certificate: Vec<u8>) -> Result<Identity, NetError> {
-        let request = self.request_renewal(&[])?;
-        request.complete(certificate, self.authority.to_vec())
+        CertificateRequest::for_key(key, Some(self.lineage.clone()))
     }
 
     /// Whether clients that use these host names and addresses accept the certificate now. What cannot
     /// be in a certificate does not count.
     pub fn is_valid_for(&self, names: &[String]) -> bool {
         let mut names = names.iter().filter_map(|name| ServerName::try_from(name.as_str()).ok());
-        names.all(|name| verify(&self.certificate, &self.authority, &name).is_ok())
+        names.all(|name| verify(&self.certificate, &[], self.authority(), &name).is_ok())
     }
 
     /// For an HTTPS server on this node.
@@ -326,16 +374,21 @@ impl Identity {
         Ok(Arc::new(config))
     }
 
-    pub fn authority_pem(&self) -> String {
-        pem("CERTIFICATE", &self.authority)
+    /// The digest and the PEM of the authority, then of those that it has replaced.
+    pub fn authorities(&self) -> impl Iterator<Item = (Digest, String)> {
+        self.roots().iter().map(|root| (Digest::of(root), pem("CERTIFICATE", root)))
     }
 
     pub(crate) fn authority(&self) -> &CertificateDer<'static> {
-        &self.authority
+        &self.lineage.roots[0]
+    }
+
+    pub(crate) fn roots(&self) -> &[CertificateDer<'static>] {
+        &self.lineage.roots
     }
 
     pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
-        vec![self.certificate.clone(), self.authority.clone()]
+        std::iter::once(&self.certificate).chain(self.lineage.certificates()).cloned().collect()
     }
 
     pub(crate) fn private_key(&self) -> PrivateKeyDer<'static> {
@@ -381,23 +434,19 @@ pub(crate) fn unusable(error: impl Display) -> rustls::Error {
 
 /// Whether clients of the server with this name would accept the certificate now. Peers use
 /// [`NODE_NAME`] for all nodes.
-fn verify(
+pub(crate) fn verify(
     certificate: &CertificateDer<'_>,
+    links: &[CertificateDer<'_>],
     authority: &CertificateDer<'_>,
     name: &ServerName<'_>,
 ) -> Result<(), rustls::Error> {
-    let now = UnixTime::now();
-    verifier(authority)?.verify_server_cert(certificate, &[], name, &[], now)?;
+    verifier(authority)?.verify_server_cert(certificate, links, name, &[], UnixTime::now())?;
     Ok(())
 }
 
-const PEM_END: &str = "-----END CERTIFICATE-----";
-
-fn certificate_from_pem(
-    text: &str,
-    subject: &'static str,
-) -> Result<CertificateDer<'static>, NetError> {
-    CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| NetError::Pem { subject })
+fn certificates_from_pem(text: &str) -> Result<Vec<CertificateDer<'static>>, NetError> {
+    let certificates = CertificateDer::pem_slice_iter(text.as_bytes());
+    certificates.collect::<Result<_, _>>().map_err(|_| NetError::Pem { subject: "a certificate" })
 }
 
 fn pem(label: &str, der: &[u8]) -> String {
@@ -466,55 +515,43 @@ mod tests {
 
     #[test]
     fn a_certificate_is_renewed_only_for_the_key_and_the_cluster_that_it_had() {
-        let authority = Authority::create().unwrap();
-        let node = authority.create_node().unwrap();
-        let other = authority.create_node().unwrap();
-        let request = node.request_renewal(&[]).unwrap();
-        assert!(authority.renew(other.node(), request.der()).is_err());
-        let others = authority.sign(other.request_renewal(&[]).unwrap().der());
-        assert!(node.with_certificate(others.unwrap()).is_err());
-        let foreign = Authority::create().unwrap().sign(request.der()).unwrap();
-        assert!(node.with_certificate(foreign).is_err());
+        let (authority, foreign) = (Authority::create().unwrap(), Authority::create().unwrap());
+        let (node, other) = (authority.create_node().unwrap(), authority.create_node().unwrap());
+        let request = node.request_renewal().unwrap();
+        assert_eq!(requesting_node(request.der()).unwrap(), node.node());
+        assert!(request.complete(&other.certificates_pem()).is_err());
+        assert!(foreign.renew(&node, &[]).is_err());
+        assert!(authority.names_signed_for(node.node(), node.certificate_der()).is_ok());
+        assert!(authority.names_signed_for(node.node(), other.certificate_der()).is_err());
+        assert!(foreign.names_signed_for(node.node(), node.certificate_der()).is_err());
 
         let longer = authority.with_node_life(NODE_LIFE.times(2));
-        let renewed = longer.renew(node.node(), request.der()).unwrap();
-        let renewed = node.with_certificate(renewed).unwrap();
+        let names = ["10.0.0.1", "::1", "node1.example", "no name"].map(str::to_owned);
+        let renewed = longer.renew(&node, &names).unwrap();
         assert_eq!(renewed.node(), node.node());
         assert!(renewed.validity().end() > node.validity().end());
-        assert!(longer.sign(b"no request").is_err());
-    }
-
-    #[test]
-    fn a_certificate_has_the_names_and_addresses_that_its_node_asks_for() {
-        let authority = Authority::create().unwrap();
-        let node = authority.create_node().unwrap();
-        let names = ["10.0.0.1", "::1", "node1.example", "no name"].map(str::to_owned);
-        assert!(!node.is_valid_for(&names));
-        let request = node.request_renewal(&names).unwrap();
-        let renewed = authority.renew(node.node(), request.der()).unwrap();
-        let renewed = node.with_certificate(renewed).unwrap();
-        assert!(renewed.is_valid_for(&names));
+        assert!(renewed.is_valid_for(&names) && !node.is_valid_for(&names));
         assert!(!renewed.is_valid_for(&["10.0.0.2".to_owned()]));
+        assert!(longer.sign(b"no request", &[]).is_err());
     }
 
     #[test]
-    fn an_agent_gets_no_certificate_of_a_core_node_or_for_another_address() {
-        let authority = Authority::create().unwrap();
-        let agent = authority.create_node_named(&["10.0.0.2".to_owned()]).unwrap();
-        let core = authority.create_node().unwrap();
-        let request =
-            |node: &Identity, name: &str| node.request_renewal(&[name.to_owned()]).unwrap();
-        let gets = |node: &Identity, shown: &[u8], name: &str| {
-            authority.renew_peer(node.node(), shown, request(node, name).der()).is_ok()
-        };
-        assert!(gets(&core, core.certificate_der(), "10.0.0.1"));
-        assert!(gets(&agent, agent.certificate_der(), "10.0.0.2"));
-        let forged = Authority::create().unwrap().sign(request(&agent, CORE_NAME).der()).unwrap();
-        for shown in [agent.certificate_der(), core.certificate_der(), &forged] {
-            for name in [CORE_NAME, "10.0.0.1", "::2", "node1.example"] {
-                assert!(!gets(&agent, shown, name), "{name}");
-            }
+    fn the_last_predecessors_accept_the_nodes_of_an_authority_and_it_accepts_none_of_theirs() {
+        let mut all = vec![Authority::create().unwrap()];
+        for number in 0..=PREDECESSORS_MAX {
+            let next = all[number].create_successor().unwrap();
+            all.push(Authority::from_pem(&next.certificate_pem(), &next.key_pem()).unwrap());
         }
+        let accepts = |known: usize, signer: usize| {
+            let chain = all[signer].create_node().unwrap().chain();
+            let name = ServerName::try_from(CORE_NAME).unwrap();
+            verify(&chain[0], &chain[1..], &all[known].lineage.roots[0], &name).is_ok()
+        };
+        let newest = all.len() - 1;
+        assert!((1..=newest).all(|known| accepts(known, newest)));
+        assert!((0..newest).all(|signer| !accepts(newest, signer)));
+        assert!(!accepts(0, newest));
+        assert!(Authority::from_pem(&all[1].certificate_pem(), &all[0].key_pem()).is_err());
     }
 
     #[test]

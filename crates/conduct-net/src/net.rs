@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use conduct_model::{Digest, NodeKey};
 use conduct_tasks::{spawn_once, supervise, supervised};
-use conduct_tls::NODE_NAME;
+use conduct_tls::{CORE_NAME, NODE_NAME};
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{
     ClientConfig, Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream,
@@ -22,8 +22,11 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::timeout;
 
 use crate::BoxFuture;
+use crate::admission::{Admitted, Gate, Proof};
 use crate::archives::{self, ArchiveReader, ArchiveSource, Archives, Pace};
-use crate::error::{DONE, NO_CERTIFICATE, NetError, REPLACED, REVOKED, STUCK, WRONG_NODE};
+use crate::error::{
+    DONE, NO_CERTIFICATE, NOT_ADMITTED, NetError, REPLACED, REVOKED, STUCK, WRONG_NODE,
+};
 use crate::identity::{Identity, is_core, node_of};
 use crate::join::{self, JoinHandler};
 use crate::socket::{self, Cuts};
@@ -76,6 +79,8 @@ pub struct Config {
     pub identity: Identity,
     /// See [`Net::set_revoked`].
     pub revoked: BTreeSet<NodeKey>,
+    /// See [`Net::set_admitted`].
+    pub admitted: Admitted,
     pub archives: Arc<dyn ArchiveSource>,
     /// Without one, nobody joins through this node.
     pub join_handler: Option<Arc<dyn JoinHandler>>,
@@ -140,7 +145,7 @@ struct Shared {
     endpoint: Endpoint,
     own: NodeKey,
     clients: RwLock<Clients>,
-    revoked: watch::Sender<BTreeSet<NodeKey>>,
+    gate: watch::Sender<Gate>,
     events: mpsc::Sender<NetEvent>,
     peers: Mutex<BTreeMap<NodeKey, Peer>>,
     archives: Archives,
@@ -161,6 +166,8 @@ struct Peer {
     /// Whether the connection stays open even when there is nothing to send.
     is_kept: bool,
     is_connecting: bool,
+    /// The log says once that the peer has refused this node.
+    has_refused: bool,
     connections: Vec<(Connection, mpsc::Sender<Bytes>)>,
     frames_waiting: VecDeque<Bytes>,
 }
@@ -196,9 +203,13 @@ impl Net {
         let cuts = Cuts::default();
         let server = tls::server(&config.identity)?;
         let endpoint = socket::open_endpoint(udp, server, &cuts);
-        let revoked = watch::Sender::new(config.revoked);
+        let gate = watch::Sender::new(Gate {
+            authority: config.identity.authority().clone(),
+            revoked: config.revoked,
+            admitted: config.admitted,
+        });
         let tls = RwLock::new(StreamTls::new(&config.identity)?);
-        let streams = Arc::new(Streams { tls, revoked: revoked.clone(), cuts: cuts.clone() });
+        let streams = Arc::new(Streams { tls, gate: gate.clone(), cuts: cuts.clone() });
         let (accepted, incoming_streams) = mpsc::channel(STREAMS_WAITING_MAX);
         let shared = Arc::new(Shared {
             endpoint: endpoint.map_err(|source| NetError::Bind {
@@ -208,7 +219,7 @@ impl Net {
             })?,
             own: config.identity.node(),
             clients: RwLock::new(Clients::new(&config.identity)?),
-            revoked,
+            gate,
             events,
             peers: Mutex::default(),
             archives: Archives { source: config.archives, pace: Pace::default() },
@@ -241,14 +252,35 @@ impl Net {
         let mut current = self.shared.clients.write().unwrap_or_else(PoisonError::into_inner);
         *current = clients;
         self.shared.endpoint.set_server_config(Some(server));
+        self.shared.gate.send_modify(|gate| gate.authority = identity.authority().clone());
         Ok(())
     }
 
     /// Closes the connections with these nodes, and refuses them in every handshake.
     pub fn set_revoked(&self, nodes: BTreeSet<NodeKey>) {
-        if *self.shared.revoked.borrow() != nodes {
-            self.shared.revoked.send_replace(nodes);
+        if self.shared.gate.borrow().revoked != nodes {
+            self.shared.gate.send_modify(|gate| gate.revoked = nodes);
         }
+    }
+
+    /// Closes the connections with all other nodes, and refuses them in every handshake.
+    pub fn set_admitted(&self, admitted: Admitted) {
+        if self.shared.gate.borrow().admitted != admitted {
+            self.shared.gate.send_modify(|gate| gate.admitted = admitted);
+        }
+    }
+
+    /// Sends a request to the [`JoinHandler`] of a core node. This works with an expired certificate.
+    pub async fn request_certificate(
+        &self,
+        address: SocketAddr,
+        request: &[u8],
+    ) -> Result<Vec<u8>, NetError> {
+        let client = self.clients().renewal.clone();
+        let connecting = self.shared.endpoint.connect_with(client, address, CORE_NAME);
+        let connection = join::connect(connecting, address).await?;
+        self.admit(&connection)?;
+        join::ask(&connection, request).await
     }
 
     pub fn set_address(&self, peer: NodeKey, address: SocketAddr) {
@@ -371,7 +403,7 @@ impl Net {
         let client = self.clients().archive.clone();
         let connection = self.connect_to(client, peer, self.address_of(peer)?).await?;
         let reader = archives::request(connection.clone(), archive, offset).await?;
-        self.close_when_revoked(peer, connection);
+        self.close_when_refused(connection);
         Ok(reader)
     }
 
@@ -420,23 +452,32 @@ impl Net {
     }
 
     fn is_revoked(&self, peer: NodeKey) -> bool {
-        self.shared.revoked.borrow().contains(&peer)
+        self.shared.gate.borrow().revoked.contains(&peer)
     }
 
-    fn refuse_revoked(&self, peer: NodeKey, connection: &Connection) -> Result<(), NetError> {
-        if !self.is_revoked(peer) {
-            return Ok(());
-        }
-        close_revoked(connection);
-        Err(NetError::Revoked(peer))
+    fn proof_at(&self, connection: &Connection) -> Result<Proof, NetError> {
+        self.shared.gate.borrow().examine(&chain_at(connection))
     }
 
-    fn close_when_revoked(&self, peer: NodeKey, connection: Connection) {
-        let mut revoked = self.shared.revoked.subscribe();
+    /// The node at the other end. If it is refused, the connection is closed.
+    fn admit(&self, connection: &Connection) -> Result<NodeKey, NetError> {
+        let proof = self.proof_at(connection)?;
+        let checked = self.shared.gate.borrow().check(proof);
+        checked.inspect_err(|error| close_refused(connection, error))
+    }
+
+    fn close_when_refused(&self, connection: Connection) {
+        let (proof, gate) = (self.proof_at(&connection), self.shared.gate.subscribe());
         spawn_once("peer-connection", async move {
+            let refused = async {
+                match proof {
+                    Ok(proof) => Gate::wait_for_refusal(gate, proof).await,
+                    Err(error) => error,
+                }
+            };
             tokio::select! {
                 _ = connection.closed() => {}
-                Ok(_) = revoked.wait_for(|all| all.contains(&peer)) => close_revoked(&connection),
+                error = refused => close_refused(&connection, &error),
             }
         });
     }
@@ -535,8 +576,7 @@ impl Net {
             .await
             .map_err(|_| NetError::unreachable(address)("no answer"))?
             .map_err(NetError::unreachable(address))?;
-        let node = node_at(&connection)?;
-        self.refuse_revoked(node, &connection)?;
+        let node = self.admit(&connection)?;
         Ok((connection, node))
     }
 
@@ -607,7 +647,7 @@ impl Net {
                 connection.close(WRONG_NODE, b"this is the node itself");
                 Err(NetError::Protocol("the node connected to itself"))
             }
-            Ok(node) => self.refuse_revoked(node, &connection).map(|()| (connection, protocol)),
+            Ok(_) => self.admit(&connection).map(|_| (connection, protocol)),
             Err(_) => Ok((connection, protocol)),
         }
     }
@@ -623,7 +663,7 @@ impl Net {
                 None => connection.close(NO_CERTIFICATE, b"nobody joins through this node"),
             },
             (tls::ARCHIVE, Ok(peer)) => {
-                self.close_when_revoked(peer, connection.clone());
+                self.close_when_refused(connection.clone());
                 let (net, sender) = (self.clone(), sender_at(peer, &connection));
                 workers.spawn(async move {
                     let round_trip = || net.slowest_round_trip();
@@ -646,14 +686,21 @@ fn sender_at(key: NodeKey, connection: &Connection) -> Sender {
 }
 
 fn certificate_at(connection: &Connection) -> Result<CertificateDer<'static>, NetError> {
-    let identity = connection.peer_identity();
-    let chain = identity.and_then(|it| it.downcast::<Vec<CertificateDer<'static>>>().ok());
-    let first = chain.and_then(|chain| chain.into_iter().next());
-    first.ok_or(NetError::Protocol("no certificate was shown"))
+    chain_at(connection).into_iter().next().ok_or(NetError::Protocol("no certificate was shown"))
 }
 
-fn close_revoked(connection: &Connection) {
-    connection.close(REVOKED, b"this node was removed from the cluster");
+fn chain_at(connection: &Connection) -> Vec<CertificateDer<'static>> {
+    let chain = connection.peer_identity().and_then(|it| it.downcast().ok());
+    chain.map_or_else(Vec::new, |chain| *chain)
+}
+
+fn close_refused(connection: &Connection, why: &NetError) {
+    match why {
+        NetError::Revoked(_) => {
+            connection.close(REVOKED, b"this node was removed from the cluster");
+        }
+        _ => connection.close(NOT_ADMITTED, b"the key of this node is not known"),
+    }
 }
 
 /// Using connections.
@@ -675,7 +722,7 @@ impl Net {
                 oldest.close(REPLACED, b"newer connections are open");
             }
         }
-        self.close_when_revoked(key, connection.clone());
+        self.close_when_refused(connection.clone());
         spawn_once("peer-connection", self.clone().run_connection(key, connection, queue));
     }
 
@@ -695,10 +742,9 @@ impl Net {
         let reason = self.read_datagrams(sender, &connection).await;
         tracing::debug!(peer = %key.short(), %reason, "connection ended");
         writer.abort();
+        let was_closed_with = |code| matches!(&reason, ConnectionError::ApplicationClosed(it) if it.error_code == code);
         // An agent must not be able to end the daemons of others.
-        if matches!(reason, ConnectionError::ApplicationClosed(it) if it.error_code == REVOKED)
-            && sender.is_core
-        {
+        if was_closed_with(REVOKED) && sender.is_core {
             // Fails only when the daemon ends.
             let _ = self.shared.events.send(NetEvent::Revoked).await;
         }
@@ -716,6 +762,13 @@ impl Net {
         };
         if is_last {
             self.report(key, LinkState::Lost).await;
+        }
+        if was_closed_with(NOT_ADMITTED) {
+            if !std::mem::replace(&mut self.peers().entry(key).or_default().has_refused, true) {
+                tracing::warn!(%address, "peer does not know the key of this node; if this lasts, join as a new node");
+            }
+            // The handshake has succeeded, so the next one would follow at once.
+            tokio::time::sleep(RECONNECT_PAUSE_MAX).await;
         }
         if reconnects {
             spawn_once("peer-connection", self.connect(key));

@@ -4,7 +4,7 @@
 //! After the handshake the client sends a request with its length, and the server confirms it with one
 //! byte. All that follows belongs to the callers.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -25,8 +25,9 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsStream;
 
 use crate::BoxFuture;
+use crate::admission::{Admitted, Gate, Proof};
 use crate::error::NetError;
-use crate::identity::{Identity, is_core, node_of};
+use crate::identity::Identity;
 use crate::net::Sender;
 use crate::socket::Cuts;
 use crate::tls::StreamTls;
@@ -60,7 +61,7 @@ pub struct PeerStream {
     writing: Permission,
 }
 
-/// Ends when the peer is revoked or cut off.
+/// Ends when the peer is refused or cut off.
 struct Permission(Option<BoxFuture<'static, ()>>);
 
 impl Permission {
@@ -105,7 +106,7 @@ impl AsyncWrite for PeerStream {
     }
 }
 
-/// Opens a stream for a process that has the identity of a node, but not its ports.
+/// Opens a stream to a core node, for a process that has the identity of a node, but not its ports.
 pub async fn open_stream_as(
     identity: &Identity,
     peer: NodeKey,
@@ -113,7 +114,10 @@ pub async fn open_stream_as(
     request: &[u8],
 ) -> Result<PeerStream, NetError> {
     let tls = RwLock::new(StreamTls::new(identity)?);
-    let streams = Streams { tls, revoked: watch::Sender::default(), cuts: Cuts::default() };
+    // `open` checks the key, and the caller has it from the records of its node.
+    let admitted = Admitted { nodes: [(peer, true)].into(), is_closed: true };
+    let gate = Gate { authority: identity.authority().clone(), revoked: [].into(), admitted };
+    let streams = Streams { tls, gate: watch::Sender::new(gate), cuts: Cuts::default() };
     let mut stream = streams.open(peer, address, request).await?;
     // Nothing in such a process revokes or cuts off a peer.
     stream.reading = Permission(Some(Box::pin(std::future::pending())));
@@ -123,7 +127,7 @@ pub async fn open_stream_as(
 
 pub(crate) struct Streams {
     pub(crate) tls: RwLock<StreamTls>,
-    pub(crate) revoked: watch::Sender<BTreeSet<NodeKey>>,
+    pub(crate) gate: watch::Sender<Gate>,
     pub(crate) cuts: Cuts,
 }
 
@@ -142,11 +146,12 @@ impl Streams {
             let socket = TcpStream::connect(address).await.and_then(configure).map_err(&failed)?;
             let name = NODE_NAME.try_into().expect("it is a host name");
             let tls = self.tls().client.connect(name, socket).await.map_err(&failed)?.into();
-            let actual = self.node_at(&tls)?;
+            let proof = self.admit(&tls)?;
+            let actual = proof.node;
             if actual != peer {
                 return Err(NetError::WrongNode { address, expected: peer, actual });
             }
-            let mut stream = self.guard(tls, peer, Some(address));
+            let mut stream = self.guard(tls, proof, Some(address));
             let message = [&(request.len() as u32).to_be_bytes(), request].concat();
             stream.write_all(&message).await.map_err(&failed)?;
             stream.flush().await.map_err(&failed)?;
@@ -199,10 +204,9 @@ impl Streams {
         address_of: impl Fn(NodeKey) -> Option<SocketAddr>,
     ) -> io::Result<IncomingStream> {
         let tls = self.tls().server.accept(configure(socket)?).await?.into();
-        let from = self.node_at(&tls).map_err(io::Error::other)?;
-        let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let sender = Sender { key: from, is_core: certificate.is_some_and(|it| is_core(it)) };
-        let mut stream = self.guard(tls, from, address_of(from));
+        let proof = self.admit(&tls).map_err(io::Error::other)?;
+        let sender = Sender { key: proof.node, is_core: proof.is_core };
+        let mut stream = self.guard(tls, proof, address_of(sender.key));
         let length = stream.read_u32().await? as usize;
         if length > REQUEST_BYTES_MAX {
             return Err(io::Error::other("the request is too long"));
@@ -218,23 +222,23 @@ impl Streams {
         self.tls.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn node_at(&self, tls: &TlsStream<TcpStream>) -> Result<NodeKey, NetError> {
-        let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let node = node_of(certificate.ok_or(NetError::Protocol("no certificate was shown"))?)?;
-        if self.revoked.borrow().contains(&node) { Err(NetError::Revoked(node)) } else { Ok(node) }
+    fn admit(&self, tls: &TlsStream<TcpStream>) -> Result<Proof, NetError> {
+        let gate = self.gate.borrow();
+        let proof = gate.examine(tls.get_ref().1.peer_certificates().unwrap_or_default())?;
+        gate.check(proof).map(|_| proof)
     }
 
     fn guard(
         &self,
         tls: TlsStream<TcpStream>,
-        peer: NodeKey,
+        peer: Proof,
         address: Option<SocketAddr>,
     ) -> PeerStream {
         let permission = || {
-            let (mut revoked, mut cuts) = (self.revoked.subscribe(), self.cuts.subscribe());
+            let (gate, mut cuts) = (self.gate.subscribe(), self.cuts.subscribe());
             Permission(Some(Box::pin(async move {
                 tokio::select! {
-                    _ = revoked.wait_for(|all| all.contains(&peer)) => {}
+                    _ = Gate::wait_for_refusal(gate, peer) => {}
                     _ = cuts.wait_for(|all| address.is_some_and(|it| all.contains(&it))) => {}
                 }
             })))

@@ -81,8 +81,7 @@ fn member_server(
     identity: &Identity,
     adapt: fn(ClientCertVerifierBuilder) -> ClientCertVerifierBuilder,
 ) -> Result<rustls::ServerConfig, NetError> {
-    let clients =
-        WebPkiClientVerifier::builder_with_provider(roots(identity.authority())?, provider());
+    let clients = WebPkiClientVerifier::builder_with_provider(roots(identity.roots())?, provider());
     Ok(rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(adapt(clients).build().map_err(unusable)?)
@@ -92,7 +91,7 @@ fn member_server(
 fn member_client(identity: &Identity) -> Result<rustls::ClientConfig, NetError> {
     Ok(rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_root_certificates(roots(identity.authority())?)
+        .with_root_certificates(roots(identity.roots())?)
         .with_client_auth_cert(identity.chain(), identity.private_key())?)
 }
 
@@ -121,13 +120,20 @@ pub(crate) struct Clients {
     /// For connections that stay open without traffic.
     pub(crate) kept: ClientConfig,
     pub(crate) archive: ClientConfig,
+    /// Shows no certificate, because it may have expired.
+    pub(crate) renewal: ClientConfig,
 }
 
 impl Clients {
     pub(crate) fn new(identity: &Identity) -> Result<Clients, NetError> {
         let client =
             |protocol, keep_alive| quic_client(member_client(identity)?, protocol, keep_alive);
+        let anonymous = rustls::ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&rustls::version::TLS13])?
+            .with_root_certificates(roots(identity.roots())?)
+            .with_no_client_auth();
         Ok(Clients {
+            renewal: quic_client(anonymous, JOIN, None)?,
             node: client(NODE, None)?,
             kept: client(NODE, Some(KEEP_ALIVE_INTERVAL))?,
             archive: client(ARCHIVE, None)?,

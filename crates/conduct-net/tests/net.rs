@@ -3,15 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, mpsc as blocking};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use conduct_model::{Digest, NodeKey, Span, Wall};
+use conduct_model::{Digest, NodeKey, Span};
 use conduct_net::{
-    ArchiveBytes, ArchiveSource, Authority, BoxFuture, CertificateRequest, Config, Identity,
-    JoinHandler, JoinRefusal, JoinToken, LinkState, Net, NetError, NetEvent, RequestHandler,
-    Welcome, join,
+    Admitted, ArchiveBytes, ArchiveSource, Authority, BoxFuture, Config, Identity, JoinHandler,
+    LinkState, Net, NetError, NetEvent, RequestHandler, join,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
@@ -66,6 +65,7 @@ fn config(identity: Identity) -> Config {
         bind: localhost(),
         identity,
         revoked: BTreeSet::new(),
+        admitted: Admitted::default(),
         archives: Arc::new(Archive(Vec::new())),
         join_handler: None,
         request_handler: Arc::new(Echo),
@@ -227,7 +227,8 @@ async fn unfinished_handshakes_keep_no_node_out() {
     let address = collector.local_addr().unwrap();
     let mut joiners = JoinSet::new();
     for _ in 0..100 {
-        joiners.spawn(async move { join(localhost(), address, &token(b"any"), b"").await.err() });
+        joiners
+            .spawn(async move { join(localhost(), address, Digest::of(b"any"), b"").await.err() });
     }
     let mut packets = BTreeMap::new();
     while packets.len() < 100 {
@@ -350,109 +351,53 @@ async fn the_port_of_a_daemon_that_has_ended_is_closed() {
     wait_until(async || one.net.is_port_closed(key).await).await;
 }
 
-fn token(cluster: &[u8]) -> JoinToken {
-    JoinToken { cluster: Digest::of(cluster), secret: [9; 32], expires: Wall::default() }
-}
-
-/// Accepts one secret, once.
-struct OneToken {
-    authority: Authority,
-    secret: Mutex<Option<[u8; 32]>>,
-}
-
-impl JoinHandler for OneToken {
-    fn redeem(
-        &self,
-        _from: SocketAddr,
-        secret: [u8; 32],
-        request: &[u8],
-    ) -> Result<Welcome, JoinRefusal> {
-        let mut open = self.secret.lock().expect("no test panics in here");
-        match *open {
-            None => Err(JoinRefusal::Used),
-            Some(expected) if expected != secret => Err(JoinRefusal::Unknown),
-            Some(_) => {
-                *open = None;
-                Ok(Welcome {
-                    certificate: self.authority.sign(request).expect("a sound request"),
-                    authority: self.authority.certificate_der().to_vec(),
-                    message: b"hello".to_vec(),
-                })
-            }
-        }
+impl JoinHandler for Echo {
+    fn respond(&self, _: SocketAddr, request: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+        Box::pin(async { request })
     }
 }
 
 #[tokio::test]
-async fn a_token_lets_one_node_into_one_cluster() {
+async fn a_joiner_talks_only_to_a_core_node_of_its_cluster() {
     let authority = Authority::create().unwrap();
-    let same = Authority::from_pem(&authority.certificate_pem(), &authority.key_pem());
-    let mut member = start_with(Config {
-        join_handler: Some(Arc::new(OneToken {
-            authority: same.unwrap(),
-            secret: Mutex::new(Some([9; 32])),
-        })),
-        ..config(authority.create_node().unwrap())
-    });
-    let request = CertificateRequest::new(&[]).unwrap();
-    let join_with = |token: JoinToken| {
-        let (address, request) = (member.address, request.der());
-        async move { join(localhost(), address, &token, request).await }
-    };
-    let token = token(authority.certificate_der());
-    let foreign = JoinToken { cluster: Digest::of(b"another cluster"), ..token.clone() };
-    let refused = join_with(foreign).await;
+    let handling = |identity| Config { join_handler: Some(Arc::new(Echo)), ..config(identity) };
+    let core = start_with(handling(authority.create_node().unwrap()));
+    let agent = start_with(handling(authority.create_node_named(&[]).unwrap()));
+    let ask = |node: &Node, cluster| join(localhost(), node.address, cluster, b"secret");
+    assert_eq!(ask(&core, authority.digest()).await.unwrap(), b"secret");
+    let refused = ask(&core, Digest::of(b"another cluster")).await;
     assert!(matches!(refused, Err(NetError::OtherCluster { .. })));
-    let guessed = JoinToken { secret: [8; 32], ..token.clone() };
-    let refused = join_with(guessed).await;
-    assert!(matches!(refused, Err(NetError::Refused(JoinRefusal::Unknown))));
-    let welcome = join_with(token.clone()).await.unwrap();
-    assert_eq!(welcome.message, b"hello");
-    let refused = join_with(token).await;
-    assert!(matches!(refused, Err(NetError::Refused(JoinRefusal::Used))));
-
-    let identity = request.complete(welcome.certificate, welcome.authority);
-    let joined = start_with(config(identity.unwrap()));
-    joined.net.set_address(member.key, member.address);
-    joined.net.send_frame(member.key, Bytes::from_static(b"joined"));
-    assert_eq!(member.wait_frame().await.0, joined.key);
-}
-
-/// Waits for a signal, as for a disk.
-struct SlowDisk {
-    began: mpsc::UnboundedSender<()>,
-    is_done: Mutex<blocking::Receiver<()>>,
-}
-
-impl JoinHandler for SlowDisk {
-    fn redeem(&self, _: SocketAddr, _: [u8; 32], _: &[u8]) -> Result<Welcome, JoinRefusal> {
-        self.began.send(()).expect("the test waits");
-        let is_done = self.is_done.lock().expect("no test panics in here");
-        match is_done.recv_timeout(Duration::from_secs(2)) {
-            Ok(()) => Err(JoinRefusal::Expired),
-            Err(_) => Err(JoinRefusal::Unknown),
-        }
-    }
+    assert!(ask(&agent, authority.digest()).await.is_err());
 }
 
 #[tokio::test]
-async fn a_disk_that_holds_up_a_joiner_holds_up_nobody_else() {
-    let authority = Authority::create().unwrap();
-    let (began, mut beginnings) = mpsc::unbounded_channel();
-    let (done, is_done) = blocking::channel();
-    let member = start_with(Config {
-        join_handler: Some(Arc::new(SlowDisk { began, is_done: Mutex::new(is_done) })),
-        ..config(authority.create_node().unwrap())
-    });
-    let token = token(authority.certificate_der());
-    let joining = join(localhost(), member.address, &token, b"request");
-    // This task and the endpoint share one thread.
-    let other_task = async {
-        beginnings.recv().await.expect("a joiner comes");
-        done.send(()).expect("the handler waits");
+async fn a_certificate_of_an_exposed_or_replaced_authority_counts_only_for_an_admitted_key() {
+    let old = Authority::create().unwrap();
+    let (own, agent) = (old.create_node().unwrap(), old.create_node_named(&[]).unwrap());
+    let (member, known, mut minted) = (start_with(config(own.clone())), start(&old), start(&old));
+    let promoted = old.renew(&agent, &own.names()).unwrap();
+    let promoted = start_with(config(promoted));
+    let is_served = async |client: &Node| {
+        client.net.set_address(member.key, member.address);
+        let answer = client.net.request(member.key, Bytes::new()).await;
+        let stream = client.net.open_stream(member.key, Bytes::new()).await;
+        assert_eq!(answer.is_ok(), stream.is_ok());
+        answer.is_ok()
     };
-    let (refused, ()) = tokio::join!(joining, other_task);
-    assert!(matches!(refused, Err(NetError::Refused(JoinRefusal::Expired))));
+    minted.keep(&member);
+    minted.wait_connected(member.key).await;
+    assert!(is_served(&minted).await);
+
+    let nodes = BTreeMap::from([(known.key, true), (agent.node(), false)]);
+    member.net.set_admitted(Admitted { nodes: nodes.clone(), is_closed: true });
+    minted.wait_link(member.key, |state| *state == LinkState::Lost).await;
+    assert!(is_served(&known).await && !is_served(&minted).await && !is_served(&promoted).await);
+
+    let new = old.create_successor().unwrap();
+    member.net.use_certificate(&new.renew(&own, &own.names()).unwrap()).unwrap();
+    member.net.set_admitted(Admitted { nodes, is_closed: false });
+    assert!(is_served(&known).await && is_served(&start(&new)).await);
+    assert!(!is_served(&minted).await && !is_served(&promoted).await);
 }
 
 async fn wait_for_end(identity: &Identity) {
@@ -475,9 +420,7 @@ async fn a_certificate_that_has_ended_is_replaced_without_closing_connections() 
     let mut late = start(&authority);
     late.net.dial(one.address);
     late.wait(|event| matches!(event, NetEvent::DialFailed { .. }).then_some(())).await;
-    let request = short.request_renewal(&[]).unwrap();
-    let signed = authority.renew(short.node(), request.der()).unwrap();
-    let renewed = short.with_certificate(signed).unwrap();
+    let renewed = authority.renew(&short, &short.names()).unwrap();
     one.net.use_certificate(&renewed).unwrap();
     late.net.dial(one.address);
     late.wait_connected(one.key).await;

@@ -16,8 +16,8 @@ use conduct_state::{
 
 use crate::cluster::{
     Claim, DesiredScale, Drain, EndedRollout, LoadedBundle, NodeState, Object, OnQuarantine,
-    REPLACED_MAX, Revocation, SCALE_MAX, SetObject, UNLOADS_MAX, Unloaded, Unloads, digests,
-    rollout_name, scale_key,
+    REPLACED_MAX, Revocation, SCALE_MAX, Secret, SetObject, UNLOADS_MAX, Unloaded, Unloads,
+    digests, rollout_name, scale_key,
 };
 use crate::confirmations::{Objection, Purpose, Stage};
 use crate::driver::{ClientHandle, Command, Load, Refusal, Reply, Request};
@@ -112,6 +112,12 @@ impl Node {
                 let verb = if value.is_some() { "set" } else { "delete" };
                 let what = format!("{verb} {kind} {name}");
                 self.change(from, (what, None), |node| node.set_object(id, &kind, &name, value))
+            }
+            Command::Reencrypt { name, version, encrypted } => {
+                self.refuses_changes().or_else(|| {
+                    let written = self.reencrypt(&name, version, encrypted);
+                    Some(written.map_or_else(Reply::Refused, |()| Reply::Done))
+                })
             }
             Command::ReadQuorum => self
                 .refuses_changes()
@@ -576,6 +582,24 @@ impl Node {
         }
         let clock = Reading::Own(self.shared.now.wall);
         Ok(self.shared.state.set(clock, key, SetObject { request, value })?.into())
+    }
+
+    fn reencrypt(
+        &mut self,
+        name: &str,
+        version: RequestId,
+        encrypted: Vec<u8>,
+    ) -> Result<(), Refusal> {
+        let objects = &self.shared.cluster.objects;
+        let is_unchanged = objects.version::<Secret>(name) == Some(version);
+        let Some(secret) = objects.get::<Secret>(name).filter(|_| is_unchanged) else {
+            return Ok(());
+        };
+        let value = Some(codec::encode(&Secret { encrypted, ..secret }));
+        let key = RecordKey::Object(Secret::KIND.into(), name.into());
+        let written = self.shared.state.recode(key, SetObject { request: version, value })?;
+        written.into_iter().for_each(|written| self.apply_written(written));
+        Ok(())
     }
 
     /// Writes the scales and the result of a rollout, as the owner of its system. No client waits: if

@@ -363,6 +363,10 @@ pub enum Command {
     RemoveNode { node: NodeKey },
     /// Set an [`Object`], or delete it: see [`Command::set`] and [`Command::delete`].
     Set { kind: String, name: String, value: Option<Vec<u8>> },
+    /// Give a secret the same value in another encryption, if it still has this version. The version
+    /// stays, so no instance restarts. The reply `Done` comes at once: the write is confirmed with the
+    /// next change through this node.
+    Reencrypt { name: String, version: RequestId, encrypted: Vec<u8> },
     /// Get the records of a quorum. After the reply `Done`, the view has every change that any node
     /// acknowledged before this command.
     ReadQuorum,

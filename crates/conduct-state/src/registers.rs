@@ -222,6 +222,17 @@ impl State {
         self.put(Draft::new(key, rank, value))
     }
 
+    /// Replaces the record that counts for a key by one with the same meaning. It keeps its stamp, so
+    /// a value that another node sets at the same moment wins. `None` if the key has no record.
+    pub fn recode<T: Serialize + Send + Sync + 'static>(
+        &mut self,
+        key: RecordKey,
+        value: T,
+    ) -> Result<Option<Written>, StateError> {
+        let rank = self.get(&key).map(|record| record.rank());
+        rank.map(|rank| self.put(Draft::new(key, rank, value))).transpose()
+    }
+
     /// Removes a request that a concurrent one replaced. Otherwise it could return when a node with
     /// a slow clock replaces the winner. A request that may outlive the winner, because of a load
     /// that only the request applies to, stays.

@@ -139,6 +139,26 @@ fn of_two_scales_at_once_the_later_wins_everywhere_and_the_other_is_reported_as_
 }
 
 #[test]
+fn a_value_that_is_set_wins_against_a_later_recoding_of_the_one_before() {
+    let name = RecordKey::Object("secret".into(), "shop/db".into());
+    let value = |state: &State| *state.get(&name).unwrap().read::<u8>().unwrap();
+    let mut states = nodes::<3>();
+    let written = states[0].set(at(10), name.clone(), 1_u8).unwrap();
+    let _ = done(&mut states[0], written);
+    meet(&mut states);
+    // The clock of this node is behind.
+    let written = states[0].set(at(5), name.clone(), 2_u8).unwrap();
+    let _ = done(&mut states[0], written);
+    for state in &mut states[1..] {
+        let written = state.recode(name.clone(), 101_u8).unwrap().unwrap();
+        let _ = done(state, written);
+        assert_eq!(value(state), 101);
+    }
+    meet(&mut states);
+    assert!(states.iter().all(|state| value(state) == 2));
+}
+
+#[test]
 fn an_unload_ends_a_scale_that_it_did_not_know_and_leaves_a_load_that_it_did_not_know() {
     let mut states = nodes::<3>();
     load(&mut states[0], 1, 7);

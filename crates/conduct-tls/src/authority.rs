@@ -21,32 +21,37 @@ pub const CORE_NAME: &str = "core.conduct";
 const AGENT: &str = "this node is an agent, and gets no token; use a core node";
 
 /// A client that accepts the core nodes of one cluster, whatever address or name leads to them, and
-/// nobody else. An agent could keep the token of the client. `authority` is the digest of the certificate of the
-/// cluster's authority.
+/// nobody else: an agent could keep the token of the client. `authority` is the digest of the
+/// certificate of the cluster's authority.
 pub fn client_config(authority: Digest) -> Result<ClientConfig, Error> {
     Ok(ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AuthorityByDigest(authority)))
+        .with_custom_certificate_verifier(Arc::new(AuthorityByDigest { authority }))
         .with_no_client_auth())
 }
 
-pub fn roots(authority: &CertificateDer<'_>) -> Result<Arc<RootCertStore>, Error> {
+pub fn roots(authorities: &[CertificateDer<'_>]) -> Result<Arc<RootCertStore>, Error> {
     let mut roots = RootCertStore::empty();
-    roots.add(authority.clone().into_owned())?;
+    for authority in authorities {
+        roots.add(authority.clone().into_owned())?;
+    }
     Ok(Arc::new(roots))
 }
 
 /// Accepts servers that have a certificate of this authority.
 pub fn verifier(authority: &CertificateDer<'_>) -> Result<Arc<WebPkiServerVerifier>, Error> {
-    WebPkiServerVerifier::builder_with_provider(roots(authority)?, provider())
+    WebPkiServerVerifier::builder_with_provider(roots(std::slice::from_ref(authority))?, provider())
         .build()
         .map_err(|error| Error::General(error.to_string()))
 }
 
-/// Accepts nodes whose chain contains the authority with this digest.
+/// Accepts nodes whose chain contains the authority with this digest, and leads to it. After a
+/// rotation it leads there through the new authority, which the old one has signed.
 #[derive(Debug)]
-struct AuthorityByDigest(Digest);
+struct AuthorityByDigest {
+    authority: Digest,
+}
 
 impl ServerCertVerifier for AuthorityByDigest {
     fn verify_server_cert(
@@ -57,7 +62,7 @@ impl ServerCertVerifier for AuthorityByDigest {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let authority = intermediates.iter().find(|it| Digest::of(it) == self.0);
+        let authority = intermediates.iter().find(|it| Digest::of(it) == self.authority);
         let authority = authority.ok_or(CertificateError::UnknownIssuer)?;
         let verifier = verifier(authority)?;
         let verify = |name: &ServerName<'_>| {

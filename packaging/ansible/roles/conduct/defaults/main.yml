@@ -1,8 +1,8 @@
 # The release: a URL with https that you trust, or a folder on the machine that runs Ansible.
 conduct_release: ""
 
-# The machine that creates the cluster and makes join tokens. It must stay the same in later runs.
-# The default is the first host of the inventory, also with --limit.
+# The machine that creates the cluster, if no host is a node yet. Later any core node makes the join
+# tokens, so include one when you use --limit. The default is the first host of the inventory.
 conduct_first: "{{ groups['all'] | first }}"
 
 # The address at which the other nodes reach a machine. Empty: conductd detects it.

@@ -30,14 +30,27 @@
     get_checksum: false
   register: conduct_key
 
+- name: Ask whether this host is a running core node
+  ansible.builtin.shell: test -f /var/lib/conduct/keys/authority.key && systemctl is-active --quiet conductd
+  register: conduct_core
+  changed_when: false
+  failed_when: false
+  check_mode: false
+
+- name: Choose the core node that makes join tokens
+  ansible.builtin.set_fact:
+    conduct_signer: >-
+      {{ ansible_play_hosts | map('extract', hostvars) | selectattr('conduct_core.rc', 'eq', 0)
+         | map(attribute='inventory_hostname') | first | default(conduct_first) }}
+
 - name: Create the cluster
-  when: inventory_hostname == conduct_first and not conduct_key.stat.exists
+  when: inventory_hostname == conduct_signer and not conduct_key.stat.exists
   any_errors_fatal: true
   block:
     - name: Check that no other host is a node already
       ansible.builtin.assert:
         that: ansible_play_hosts | map('extract', hostvars, ['conduct_key', 'stat', 'exists']) | select | list == []
-        fail_msg: Other hosts are nodes already. Set conduct_first to the one that has created their cluster.
+        fail_msg: Other hosts are nodes already, but none is a running core node. Start one, or add one to the hosts.
         quiet: true
 
     - name: Run conductd init
@@ -65,11 +78,13 @@
       when: conduct_init.rc != 0
 
 - name: Join the cluster
-  when: inventory_hostname != conduct_first and not conduct_key.stat.exists
+  when: inventory_hostname != conduct_signer and not conduct_key.stat.exists
   block:
     - name: Make a join token
-      ansible.builtin.shell: PATH=$PATH:/usr/local/bin conductd token --quiet --minutes 10
-      delegate_to: "{{ conduct_first }}"
+      ansible.builtin.shell: >-
+        PATH=$PATH:/usr/local/bin conductd token --quiet --minutes 10
+        --duty {{ conduct_settings.get('conduct.duty', 'core') | quote }}
+      delegate_to: "{{ conduct_signer }}"
       register: conduct_token
       changed_when: true
       no_log: true

@@ -1,0 +1,59 @@
+//! Join tokens, the rotation of keys, and how a client learns the new fingerprint of its cluster.
+
+use conduct_api::{
+    AUTHORITIES_HEADER, Done, JoinTokenInfo, JoinTokenRequest, KeyStatus, NewJoinToken, paths,
+};
+use conduct_model::Digest;
+use reqwest::{Method, Response};
+
+use crate::client::{Client, Request, http_builder};
+use crate::error::ClientError;
+use crate::target::Target;
+
+impl Client {
+    pub async fn join_tokens(&self) -> Result<Vec<JoinTokenInfo>, ClientError> {
+        self.call(Request::get(paths::JOIN_TOKENS), "a list of join tokens").await
+    }
+
+    pub async fn create_join_token(
+        &self,
+        wanted: &JoinTokenRequest,
+    ) -> Result<NewJoinToken, ClientError> {
+        self.call(Request::new(Method::POST, paths::JOIN_TOKENS).json(wanted), "a join token").await
+    }
+
+    pub async fn revoke_join_token(&self, id: &str) -> Result<Done, ClientError> {
+        let request = Request::new(Method::DELETE, self.path(paths::JOIN_TOKEN, id)?);
+        self.call(request, "an acceptance").await
+    }
+
+    pub async fn keys(&self) -> Result<KeyStatus, ClientError> {
+        self.call(Request::get(paths::KEYS), "the state of the keys").await
+    }
+
+    pub async fn rotate_keys(&self) -> Result<KeyStatus, ClientError> {
+        self.call(Request::new(Method::POST, paths::KEY_ROTATION), "the state of the keys").await
+    }
+
+    /// The fingerprint that this client has and the one that replaces it, if a response has named
+    /// one and a core node confirms it. An agent could name an authority of its own.
+    pub async fn replaced_authority(&self) -> Option<(Digest, Digest)> {
+        let target = self.outdated.get()?;
+        let old = target.authority?;
+        let http = http_builder(target.is_loopback(), self.limits.connect)
+            .tls_backend_preconfigured(conduct_tls::client_config(old).ok()?)
+            .redirect(reqwest::redirect::Policy::none())
+            .timeout(self.limits.answer);
+        // After a failure the old fingerprint still works, and the next command tries again.
+        let response = http.build().ok()?.get(target.url(paths::AUTHORITY)).send().await.ok()?;
+        Some((old, successor(target, &response)?))
+    }
+}
+
+/// The authority that replaces that of the target, as a response says.
+pub(crate) fn successor(target: &Target, response: &Response) -> Option<Digest> {
+    let names = response.headers().get(AUTHORITIES_HEADER)?.to_str().ok()?;
+    let (new, replaced) = names.split_once(' ')?;
+    let old = target.authority?.to_string();
+    new.parse().ok().filter(|_| replaced.split(' ').any(|it| it == old))
+}
