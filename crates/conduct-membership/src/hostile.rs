@@ -13,6 +13,7 @@ use crate::voters::{Ballot, BallotMessage, BallotStep, FORCED_EPOCHS, KnownVoter
 
 impl Membership {
     /// A message of each kind for `to`, with lies about the receiver, the voters and `victim`.
+    /// The first one says that the agent is a core node now.
     pub fn forged_messages(&self, to: NodeKey, victim: NodeKey) -> Vec<Message> {
         let (Some(receiver), Some(target)) = (self.members.get(&to), self.members.get(&victim))
         else {
@@ -69,6 +70,7 @@ impl Membership {
         let next = Generation { number: own.generation.number + 1, ..own.generation };
         let seq = self.detector.last_seq;
         let bodies = [
+            hello(MemberRecord { is_core: true, generation: next, ..own.record() }),
             Body::Probe { seq, wants_probes: true, updates: updates.clone() },
             Body::Ack { seq, contact: Some(0), updates: updates.clone() },
             Body::ProbeRequest { seq, target: member },
@@ -95,7 +97,6 @@ impl Membership {
             ballot(BallotStep::Accepted),
             ballot(BallotStep::Declined(None)),
             hello(MemberRecord { join_order: JOIN_ORDER_MAX, ..own.record() }),
-            hello(MemberRecord { is_core: true, generation: next, ..own.record() }),
             hello(target.record()),
             Body::Welcome { voters: as_voter(1), join_order: 1 },
             Body::Voters(as_voter(FORCED_EPOCHS)),

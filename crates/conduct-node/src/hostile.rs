@@ -33,12 +33,14 @@ impl Node {
         self.own_reports.last_number += 1;
         let number = self.own_reports.last_number;
         let membership = self.shared.membership.forged_messages(to, victim);
+        let mut membership = membership.into_iter().map(Message::Membership);
         let messages = self
             .forged_reports(number)
             .into_iter()
             .chain(self.forged_scheduling().into_iter().map(Message::Scheduling))
+            .chain(membership.next())
             .chain(self.forged_writes(victim))
-            .chain(membership.into_iter().map(Message::Membership));
+            .chain(membership);
         let packet = |message| {
             let mut packet = new_packet();
             append_message(&mut packet, &message);

@@ -1,7 +1,7 @@
 //! Agents: they work without being believed, and a hostile one harms nothing else.
 
 use conduct_model::BundleId;
-use conduct_node::{Command, Refusal, Reply, Status};
+use conduct_node::{Command, Refusal, Reply};
 use conduct_sim::{Moment, Request, Sim, bundle, millis, secs};
 
 fn add_agents(sim: &mut Sim, count: usize) -> Vec<usize> {
@@ -109,5 +109,5 @@ fn an_agent_names_a_core_node_for_changes_and_can_leave() {
     sim.ok(agent, web, Request::Leave);
     sim.until_ready(web, 4, secs(5));
     sim.run(secs(1));
-    assert_eq!(sim.verdict(0, agent), Some(Status::Left));
+    assert!((0..3).all(|core| sim.events("memberLeft").contains(&core)));
 }
