@@ -112,7 +112,7 @@ impl Need<'_> {
         let is_on_agent = |place: Option<Location>| place.is_some_and(|it| it.node == agent);
         match *self {
             Need::CoreDuty => false,
-            // A node that was away needs a certificate to return, and tells why it was away.
+            // A node that was away tells why.
             Need::Membership | Need::Room => view.members.contains_key(&agent),
             _ if !view.members.get(&agent).is_some_and(|it| is_member(it.status)) => false,
             Need::Archive(digest) => {

@@ -73,6 +73,7 @@ impl Hostile {
             bind: address(agent),
             identity,
             revoked: [].into(),
+            admitted: Default::default(),
             archives: Arc::new(Silent),
             join_handler: None,
             request_handler: Arc::new(Silent),
@@ -251,6 +252,8 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
         json!("usage"),
         json!("knowledge"),
         json!("version"),
+        json!("keyReport"),
+        json!("clusterKeys"),
     ];
     let id = u64::from_str_radix(repository.file_name().unwrap().to_str().unwrap(), 16).unwrap();
     let exec = json!({"exec": {"command": ["sh", "-c", "echo $KEY"]}});
