@@ -225,9 +225,9 @@ impl<'o> Session<'o> {
 
     /// After a rotation of the cluster's keys, stores the new fingerprint. Until then the owner of the
     /// old keys could pose as the cluster.
-    pub(crate) async fn follow_new_authority(&mut self) {
+    pub(crate) fn follow_new_authority(&mut self) {
         let Some(cluster) = &self.cluster else { return };
-        let Some((old, new)) = cluster.client.replaced_authority().await else { return };
+        let Some((old, new)) = cluster.client.replaced_authority() else { return };
         let folder = self.folder();
         let stored = Contexts::read(&folder).and_then(|mut contexts| {
             if contexts.replace_authority(old, new) { contexts.write(&folder) } else { Ok(()) }

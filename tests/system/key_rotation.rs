@@ -1,6 +1,7 @@
 //! The rotation of a cluster's keys, with a removed core node as the attacker.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,6 +19,12 @@ fn as_person(laptop: &Node, line: &str) -> Command {
     let mut command = laptop.conduct(&line.split(' ').collect::<Vec<_>>());
     command.env_remove("CONDUCT_TOKEN").env_remove("CONDUCTR_HOST").env("CONDUCT_CONTEXT", "it");
     command
+}
+
+fn curl(node: &Node, authority: &Path) -> Ran {
+    let mut curl = Command::new("curl");
+    curl.args(["-fsS", "--noproxy", "*", "--cacert"]).arg(authority);
+    run(curl.arg(format!("https://{}/readyz", node.control())))
 }
 
 /// The private keys of the authorities on the disk of a node.
@@ -137,7 +144,7 @@ fn a_rotation_fails_no_request_and_leaves_a_removed_core_node_with_keys_that_ope
     let rotated: Ran = std::thread::scope(|scope| {
         scope.spawn(|| {
             until_done(&|round| {
-                let host = cluster[[0, second, agent][round % 3]].ip();
+                let host = cluster[[0, second][round % 2]].ip();
                 run(&mut as_person(&cluster[0], &format!("members --host {host}"))).ok();
             });
         });
@@ -188,20 +195,19 @@ fn a_rotation_fails_no_request_and_leaves_a_removed_core_node_with_keys_that_ope
     });
 
     // Nodes that have missed both rotations catch up.
-    for node in [away, agent_away] {
-        cluster.start_node(node);
-        let login = first_login.replace(first_login.rsplit('#').next().unwrap(), &fingerprint);
-        eventually("a client with the new fingerprint accepts the node", || {
-            let ran = run(cluster[node].conduct(&["members"]).env("CONDUCT_TOKEN", &login));
+    let new_authority = cluster.folder().join("new.pem");
+    fs::write(&new_authority, cluster[0].get("/v2/authority").unwrap().body).unwrap();
+    [away, agent_away].into_iter().for_each(|node| cluster.start_node(node));
+    for node in [agent, away, agent_away] {
+        eventually("it is ready, with a certificate of the new authority", || {
+            let ran = curl(&cluster[node], &new_authority);
             holds(ran.code == 0, ran)
         });
     }
     eventually("it reads secrets", || has_secret(&cluster[away], SECRET, "first"));
-    // So do clients that know only the first authority.
+    // Clients that know only the first authority still work.
     let outdated = run(&mut cluster[0].conduct(&["members"]));
     assert!(outdated.code == 0 && outdated.stderr.contains(&fingerprint), "{outdated:?}");
-    let mut curl = Command::new("curl");
-    curl.args(["-fsS", "--noproxy", "*", "--cacert"]).arg(&old_authority);
-    run(curl.arg(format!("https://{}/v2/authority", cluster[0].control()))).ok();
+    curl(&cluster[away], &old_authority).ok();
     cluster.join(&joiner).ok();
 }

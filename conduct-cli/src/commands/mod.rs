@@ -207,7 +207,7 @@ pub fn main(output: &mut Output) -> Result<Exit, Failure> {
         .or_fail(Exit::Failed, "could not set up the network")?;
     let mut session = Session::new(cli.options, output);
     let done = runtime.block_on(cli.command.run(&mut session));
-    runtime.block_on(session.follow_new_authority());
+    session.follow_new_authority();
     // A thread may still wait for standard input.
     runtime.shutdown_background();
     done.map_err(|error| session.explain(error))

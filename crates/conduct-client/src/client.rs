@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use conduct_api::ERROR_CODE_HEADER;
+use conduct_model::Digest;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rand::TryRng as _;
 use reqwest::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE};
@@ -15,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Attempt, ClientError, no_answer_within, reason};
-use crate::keys::successor;
+use crate::keys::replacement;
 use crate::target::{Scheme, Target};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,8 +108,7 @@ pub struct Client {
     /// The node that answered last is asked first.
     preferred: AtomicUsize,
     pub(crate) limits: Limits,
-    /// A node has said that the cluster has replaced the authority of this target.
-    pub(crate) outdated: OnceLock<Target>,
+    pub(crate) replaced_authority: OnceLock<(Digest, Digest)>,
 }
 
 #[derive(Debug)]
@@ -132,7 +132,12 @@ impl Client {
         let nodes = nodes.into_iter().map(|target| Node { target, http: OnceLock::new() });
         let nodes: Vec<Node> = nodes.collect();
         assert!(!nodes.is_empty(), "a cluster has nodes");
-        Client { nodes, preferred: AtomicUsize::new(0), limits, outdated: OnceLock::new() }
+        Client {
+            nodes,
+            preferred: AtomicUsize::new(0),
+            limits,
+            replaced_authority: OnceLock::new(),
+        }
     }
 
     /// The node that will be asked first.
@@ -211,8 +216,8 @@ impl Client {
                     continue;
                 }
             };
-            if successor(&node.target, &response).is_some() {
-                self.outdated.get_or_init(|| node.target.clone());
+            if let Some(authorities) = replacement(&node.target, &response) {
+                self.replaced_authority.get_or_init(|| authorities);
             }
             match Answer::new(url, response, self.limits).await {
                 Err(error) if error.status() == Some(503) => {

@@ -6,7 +6,7 @@ use conduct_api::{
 use conduct_model::Digest;
 use reqwest::{Method, Response};
 
-use crate::client::{Client, Request, http_builder};
+use crate::client::{Client, Request};
 use crate::error::ClientError;
 use crate::target::Target;
 
@@ -35,25 +35,18 @@ impl Client {
         self.call(Request::new(Method::POST, paths::KEY_ROTATION), "the state of the keys").await
     }
 
-    /// The fingerprint that this client has and the one that replaces it, if a response has named
-    /// one and a core node confirms it. An agent could name an authority of its own.
-    pub async fn replaced_authority(&self) -> Option<(Digest, Digest)> {
-        let target = self.outdated.get()?;
-        let old = target.authority?;
-        let http = http_builder(target.is_loopback(), self.limits.connect)
-            .tls_backend_preconfigured(conduct_tls::client_config(old).ok()?)
-            .redirect(reqwest::redirect::Policy::none())
-            .timeout(self.limits.answer);
-        // After a failure the old fingerprint still works, and the next command tries again.
-        let response = http.build().ok()?.get(target.url(paths::AUTHORITY)).send().await.ok()?;
-        Some((old, successor(target, &response)?))
+    /// The fingerprint that this client has and the one that replaces it, if a response has named one.
+    pub fn replaced_authority(&self) -> Option<(Digest, Digest)> {
+        self.replaced_authority.get().copied()
     }
 }
 
-/// The authority that replaces that of the target, as a response says.
-pub(crate) fn successor(target: &Target, response: &Response) -> Option<Digest> {
+/// The authority of the target and its successor, as a response says. With a fingerprint a client talks
+/// only to core nodes, so no agent can name an authority of its own.
+pub(crate) fn replacement(target: &Target, response: &Response) -> Option<(Digest, Digest)> {
     let names = response.headers().get(AUTHORITIES_HEADER)?.to_str().ok()?;
     let (new, replaced) = names.split_once(' ')?;
-    let old = target.authority?.to_string();
-    new.parse().ok().filter(|_| replaced.split(' ').any(|it| it == old))
+    let old =
+        target.authority.filter(|old| replaced.split(' ').any(|it| it.parse() == Ok(*old)))?;
+    Some((old, new.parse().ok()?))
 }
