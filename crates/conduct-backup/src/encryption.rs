@@ -8,9 +8,7 @@ use age::secrecy::{ExposeSecret as _, SecretString};
 use age::stream::{StreamReader, StreamWriter};
 use age::{DecryptError, Decryptor, Encryptor, IdentityFile, pq, scrypt, x25519};
 
-use crate::error::BackupError;
-
-pub const PASSPHRASE_VARIABLE: &str = "CONDUCT_BACKUP_PASSPHRASE";
+use crate::error::{BackupError, PASSPHRASE_VARIABLE};
 
 /// The beginning of each encrypted file.
 pub(crate) const AGE_START: &[u8] = b"age-encryption.org/";
@@ -33,7 +31,7 @@ impl From<String> for Passphrase {
 }
 
 impl Passphrase {
-    /// The first line of the file, or else the value of [`PASSPHRASE_VARIABLE`].
+    /// The first line of the file, or else the value of `CONDUCT_BACKUP_PASSPHRASE`.
     pub fn find(file: Option<&Path>) -> Result<Option<Passphrase>, BackupError> {
         let text = match file {
             Some(path) => Some(read_key_file(path)?.lines().next().unwrap_or_default().to_owned()),

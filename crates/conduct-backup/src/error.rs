@@ -3,7 +3,7 @@ use std::path::PathBuf;
 
 use conduct_bundle::archive::ArchiveError;
 
-use crate::encryption::PASSPHRASE_VARIABLE;
+pub(crate) const PASSPHRASE_VARIABLE: &str = "CONDUCT_BACKUP_PASSPHRASE";
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {

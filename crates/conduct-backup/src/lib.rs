@@ -4,6 +4,6 @@ mod encryption;
 mod error;
 mod file;
 
-pub use encryption::{Encryption, PASSPHRASE_VARIABLE, Passphrase};
+pub use encryption::{Encryption, Passphrase};
 pub use error::BackupError;
 pub use file::{Backup, Contents};

@@ -96,7 +96,7 @@ impl IsolationPolicy {
     }
 
     /// Whether an entry of `exempt` is an id, and not a name.
-    pub fn is_id(entry: &str) -> bool {
+    fn is_id(entry: &str) -> bool {
         entry.len() >= Self::ID_BYTES_MIN
             && entry.chars().all(|c| c.is_ascii_hexdigit() || c == '-')
     }

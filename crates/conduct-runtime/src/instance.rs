@@ -22,7 +22,8 @@ use tokio::time::{sleep, timeout};
 use crate::cgroup::NodeGroups;
 use crate::cleanup::{Cleanup, kill_all, remove_leftovers};
 use crate::config::RuntimeConfig;
-use crate::disk::{DISK_CHECK_INTERVAL, DiskLimit, remove_tree};
+use crate::disk::remove_tree;
+use crate::disk_limit::{DISK_CHECK_INTERVAL, DiskLimit};
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, Stage, boot_id, read_json};
 use crate::launch::{Launched, Launcher, PortPool, Prepared, prepare, release_ports};
@@ -125,7 +126,7 @@ impl InstanceTask {
                     self.forget().await;
                     return;
                 }
-                Some(command) => self.handle(command, &mut commands).await,
+                Some(command) => self.handle(command, commands).await,
             }
         }
     }

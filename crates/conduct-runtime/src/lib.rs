@@ -15,6 +15,7 @@ mod config;
 mod container;
 mod delegation;
 mod disk;
+mod disk_limit;
 mod docker;
 mod error;
 mod exec;

@@ -8,7 +8,7 @@ use conduct_api::{InstanceUsage, NodeUsage, Usage, VolumeUsage};
 use conduct_model::InstanceId;
 use nix::sys::statvfs::statvfs;
 
-use crate::disk::written_bytes;
+use crate::disk_limit::written_bytes;
 use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json};
 use crate::processes::supervised;

@@ -242,7 +242,7 @@ impl World {
         if ends && self.bugs.has(Bug::StaleEndpoint) {
             // The number is correct although the event is missing, as with a cache in front of the
             // stream.
-            event.kind = EventKind::ErrorCleared;
+            event.kind = EventKind::Noted { what: String::new() };
         }
         self.fact(node, &Fact::Published(&event));
         self.notify_clients(node, &event);

@@ -16,7 +16,8 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::container::plan::{MountSource, Plan};
-use crate::disk::{copy_attributes, copy_tree, list_given_files, unlock_tree};
+use crate::disk::{copy_attributes, copy_tree, unlock_tree};
+use crate::disk_limit::list_given_files;
 use crate::folder::RunFolder;
 use crate::isolation::{enter_user_namespace, step};
 

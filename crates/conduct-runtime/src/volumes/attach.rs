@@ -19,9 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::RuntimeConfig;
 use crate::container::ContainerRoot;
-use crate::disk::{
-    CopyBudget, MeasuredVolume, change_owner, copy_attributes, remove_tree, sync_tree,
-};
+use crate::disk::{change_owner, copy_attributes, remove_tree, sync_tree};
+use crate::disk_limit::{CopyBudget, MeasuredVolume};
 use crate::error::{ImageFailure, RuntimeError};
 use crate::folder::{RunFolder, read_json};
 use crate::ids::{CONTAINER_IDS, container_ids};
