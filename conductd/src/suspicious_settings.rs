@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use conduct_model::Span;
 use conduct_node::RoleMatching;
-use conduct_runtime::{IsolationPolicy, MemoryLimit, NetworkMode};
+use conduct_runtime::{MemoryLimit, NetworkMode};
 
 use crate::settings::{RemoteUpgrades, Settings};
 
@@ -137,8 +137,6 @@ impl Suspicions {
                 let why = format!("{other} is {port} too; change one of them");
                 self.add_if(overlaps && port == other_port, setting, why);
             }
-            let why = format!("{port} is one of the ports for instances; change conduct.endpoints");
-            self.add_if(range.contains(&port), setting, why);
         }
         self.add_if(
             *range.start() < 1024,
@@ -172,9 +170,9 @@ impl Suspicions {
             self.add_if(span > HOUR, setting, why);
         }
         self.add_if(
-            settings.upgrade_start_timeout < Duration::from_secs(2),
+            settings.upgrade_start_timeout < Duration::from_secs(10),
             "conduct.upgrade.start-timeout",
-            "below 2 s, good upgrades are rolled back; raise it",
+            "below 10 s, a busy node rolls good upgrades back; use 2 m",
         );
         self.add_if(
             settings.certificate_life < DAY,
@@ -268,12 +266,6 @@ impl Suspicions {
             "the node drops the packets of the peers in this file; use it only in a sandbox",
         );
         let isolation = &settings.isolation;
-        for name in &isolation.exempt {
-            let why = format!(
-                "each administrator can run any program on this node as the bundle {name}; use its whole id"
-            );
-            self.add_if(!IsolationPolicy::is_id(name), "conduct.isolation.exempt", why);
-        }
         self.check_shared("conduct.isolation.read-only-paths", &isolation.read_only_paths, &[]);
         let writable = &isolation.writable_paths;
         self.check_shared("conduct.isolation.writable-paths", writable, &SYSTEM_FOLDERS);
@@ -324,7 +316,6 @@ mod tests {
         seeds=["127.0.0.1:9004"] ip=10.0.0.1
         state-dir=/tmp/conduct ip=10.0.0.1
         roles=[] match-roles=all
-        cluster.port=10000
         control.port=9004
         control.names=[] control.tls.certificate=a.pem
         control.anonymous=on
@@ -363,7 +354,6 @@ mod tests {
         limits.disk=none
         limits.images=20
         limits.log-target=256
-        isolation.exempt=[shop]
         isolation.read-only-paths=[/run]
         isolation.read-only-paths=[/nowhere]
         isolation.writable-paths=[/etc]
@@ -371,10 +361,10 @@ mod tests {
         log.level=trace"#;
 
     /// These have no suspicious value of their own, or `conductd doctor` tries them on the machine.
-    const NEVER_SUSPICIOUS: &str = "duty match-roles profile control.ip control.tls.certificate \
+    const NEVER_SUSPICIOUS: &str = "duty match-roles profile cluster.port control.ip control.tls.certificate \
         control.tls.key annotations ingress.enabled ingress.ip ingress.tls.certificate \
         ingress.tls.key ingress.send-proxy ingress.access-log release-key runc docker restic \
-        isolation.mode log.format";
+        isolation.mode isolation.exempt locator.external upgrade.min-version log.format";
 
     fn reported(line: &str) -> Vec<&'static str> {
         let overrides = line.split_whitespace().map(|it| format!("conduct.{it}")).collect();
@@ -397,12 +387,9 @@ mod tests {
 
     #[test]
     fn the_defaults_and_a_usual_server_are_not_suspicious() {
-        let server = format!(
-            "ip=10.0.0.1 control.ip=0.0.0.0 roles=[web,proxy] ingress.port=80 dns.ip=10.0.0.1 \
-             ingress.trust-forwarded=on isolation.read-only-paths=[/usr] isolation.exempt=[{}]",
-            "ab".repeat(16)
-        );
-        for line in ["", "ip=203.0.113.1", &server] {
+        let server = "ip=10.0.0.1 control.ip=0.0.0.0 roles=[web,proxy] ingress.port=80 \
+                      dns.ip=10.0.0.1 ingress.trust-forwarded=on isolation.read-only-paths=[/usr]";
+        for line in ["", "ip=203.0.113.1", server] {
             assert_eq!(reported(line), [""; 0], "{line}");
         }
     }
