@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-use crate::admin::{self, AdminRequest};
+use crate::admin::{self, AdminRequest, Outcome};
 use crate::process::{Signals, notify_service_manager};
 use crate::state_dir::StateDir;
 
@@ -30,9 +30,13 @@ pub(crate) async fn wait_for_stop(signals: &mut Signals, state_dir: &StateDir) {
     };
     let request =
         move || admin::request(&state_dir, AdminRequest::Shutdown, SHUTDOWN_TIME_MAX, report);
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(request).await {
-        tracing::error!(error = format!("{error:#}"), "could not stop the instances in order");
-    }
+    let error = match tokio::task::spawn_blocking(request).await {
+        Ok(Ok(Outcome::Done)) => return std::future::pending().await,
+        Ok(Ok(Outcome::TimedOut(left))) => format!("{left} are left after {SHUTDOWN_TIME_MAX:?}"),
+        Ok(Err(error)) => format!("{error:#}"),
+        Err(error) => error.to_string(),
+    };
+    tracing::error!(error, "could not stop the instances in order");
 }
 
 async fn is_machine_stopping() -> bool {

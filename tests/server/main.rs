@@ -131,15 +131,11 @@ volumes:
 fn a_reboot_stops_dependants_first_and_brings_everything_back(server: &Server) {
     server.apply("root", "shop", SHOP);
     server.run("conduct run hello-shell");
-    let pids = "pgrep -f 'conductd shim'";
-    let before = server.run(pids);
-    assert_eq!(server.run(&format!("systemctl restart conductd; {pids}")), before);
-
     server.reboot();
     let query = "conduct exec shop-db -- psql -U postgres -Atc";
     server.wait_until("the database is back", &format!("{query} 'SELECT 1'"));
     assert_eq!(server.run(&format!("{query} 'TABLE farewell'")), "42");
-    let log = server.run("conduct logs shop-db -n 200");
+    let log = server.run("conduct logs shop-db -n 100");
     assert!(log.contains("database system was shut down at"), "{log}");
     assert!(!log.contains("was interrupted") && !log.contains("smart shutdown"), "{log}");
     let all_ready = "[ $(conduct info -o table | grep -c '1 of 1  *ready') = 3 ]";

@@ -62,7 +62,9 @@ impl Server {
         qemu.args(["-drive", "file=files,format=raw,if=virtio,readonly=on"]);
         let qemu = qemu.spawn().expect("QEMU starts");
         let server = Server { qemu, image, ssh_port, folder, _registry: registry };
-        server.wait_until("the server has booted", "tar -xf /dev/vdb -C /opt");
+        // Otherwise each login would start root's own systemd.
+        let prepare = "tar -xf /dev/vdb -C /opt; loginctl enable-linger";
+        server.wait_until("the server has booted", prepare);
         server
     }
 
@@ -107,7 +109,7 @@ impl Server {
     pub(crate) fn apply(&self, user: &str, project: &str, compose: &str) {
         let write =
             format!("mkdir -p {project}; cat > {project}/compose.yaml <<'END'\n{compose}\nEND");
-        self.run_as(user, &format!("{write}\nconduct apply {project}")).ok();
+        self.run_as(user, &format!("{write}\nconduct apply --wait-timeout 800 {project}")).ok();
     }
 
     pub(crate) fn reboot(&self) {
@@ -123,7 +125,10 @@ impl Server {
         let console = run(Command::new("tail").arg(self.folder.path().join("console"))).stdout;
         console
             + &self
-                .run_as("root", "journalctl -u 'conductd*' -o cat | grep -v access | tail -30")
+                .run_as(
+                    "root",
+                    "journalctl -u 'conductd*' -o cat | grep -v access | cut -c-200 | tail -30",
+                )
                 .stdout
     }
 }

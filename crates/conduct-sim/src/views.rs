@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use conduct_model::{BundleId, InstanceId, NodeKey, Uid, Voters};
+use conduct_node::QuarantineReason::Leaving;
 use conduct_node::{Event, EventKind, Status, View};
 
 use crate::machine::index_of;
@@ -126,7 +127,8 @@ impl Views {
 impl NodeView {
     pub(crate) fn new(view: &View) -> NodeView {
         let mut seen = NodeView {
-            quarantined: view.quarantine.is_some(),
+            // A node that departs refuses changes although it has a quorum. Its event is `Draining`.
+            quarantined: view.quarantine.as_ref().is_some_and(|it| it.reason != Leaving),
             voters: Voters {
                 epoch: view.voters_epoch,
                 keys: view.voters.iter().copied().collect(),
