@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use conduct_tests::tools::{have, have_root};
 use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, http, run};
-use nix::unistd::geteuid;
 
 const SHARED: &[&str] = &["conduct.ingress.enabled=on", "conduct.control.anonymous=off"];
 
@@ -43,6 +43,7 @@ impl<'a> Person<'a> {
         let headers = [
             ("Authorization", token.as_str()),
             ("Content-Type", "application/json"),
+            ("Accept", "application/hocon, application/json"),
             ("Conduct-Console", "a key of sixteen bytes"),
         ];
         http::request(node.control(), method, path, &headers, body.as_bytes()).unwrap()
@@ -86,8 +87,8 @@ time.sleep(1000)
 
 #[test]
 fn an_instance_cannot_take_the_ports_of_a_daemon_that_was_killed() {
-    if !geteuid().is_root() {
-        return eprintln!("skipped: only root can guard ports");
+    if !have_root() {
+        return;
     }
     let mut cluster = Cluster::with(1, SHARED);
     let eve = Person::team(&cluster[0], "eve", &["eve-*"]);
@@ -111,6 +112,20 @@ fn an_instance_cannot_take_the_ports_of_a_daemon_that_was_killed() {
     cluster.start_node(0);
     // Other ports are free for all, as bundles for ConductR expect.
     assert_eq!(printed(&cluster[0], &id, "taken:"), "[9100]");
+}
+
+#[test]
+fn a_container_on_the_network_of_the_node_cannot_listen_on_a_port_of_the_daemon() {
+    if !(have_root() && have("runc", "runc") && have("busybox", "busybox-static")) {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let free = cluster[0].ip().to_string().rsplit_once('.').unwrap().0.to_owned() + ".200";
+    let command = format!(r#"["/bin/busybox", "httpd", "-f", "-p", "{free}:9005"]"#);
+    let more = format!("network = host, components.hello.start-command = {command}");
+    let id = cluster.load(0, &Bundle::sample(cluster.folder(), "hello-image").with(&more));
+    cluster[0].scale(&id, 1);
+    assert_eq!(printed(&cluster[0], &id, "httpd: bind:"), "Operation not permitted");
 }
 
 /// A web server in a system of its own, with this service name and these requests.
@@ -155,6 +170,8 @@ fn a_team_takes_no_names_or_requests_of_others_before_or_after_them() {
         .failed(5, "--scope 'service:db'");
     // Names like those of its projects need no administrator, unless another system gets their requests.
     eve.start(&serving(place, "eve-web", "eve-web", "path-beg = /eve-web"));
+    let blog = Person::team(node, "blog", &["blog"]);
+    blog.load(&serving(place, "blog", "blog-tcp-80", "path-beg = /blog")).ok();
     admin.start(&serving(place, "site", "site", "path-beg = /"));
     attack();
     let late = serving(place, "eve-late", "eve-late", "path-beg = /eve-late");
@@ -162,6 +179,7 @@ fn a_team_takes_no_names_or_requests_of_others_before_or_after_them() {
     let docker = "components.ready.file-system-type = docker";
     eve.load(&Bundle::ready(place, "eve-docker", docker)).failed(5, "a token without a scope");
 
+    blog.load(&serving(place, "blog", "blog", "path-beg = /eve-web/x")).failed(5, "/eve-web");
     let grants = ["shop-*", "service:db", "path:/api/shop", "host:*.shop.example", "port:7079"];
     let shop = Person::team(node, "shop", &grants);
     shop.start(&serving(place, "shop-api", "db", "path-beg = /api/shop/v1"));

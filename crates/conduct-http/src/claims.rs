@@ -288,6 +288,15 @@ impl<'a> Scope<'a> {
         self.caller.check_system(name).is_ok()
     }
 
+    /// The ports of an image get service names such as `shop-tcp-80`, which belong to `shop`.
+    fn has_service(&self, name: &str) -> bool {
+        let stem = name.trim_end_matches(|c: char| c.is_ascii_digit());
+        let stem = stem.strip_suffix("-tcp-").or(stem.strip_suffix("-udp-")).unwrap_or(name);
+        let mut patterns = self.caller.patterns().map(str::to_ascii_lowercase);
+        patterns.any(|it| covers(&it, name) || covers(&it, stem))
+            || self.grants.iter().any(|it| it.has_service(name))
+    }
+
     /// The owned prefixes that match all requests of a rule. The prefix for all hosts and paths only gets
     /// the requests that are left, so it gives no right to any of them.
     fn prefixes_of(&self, rule: &HttpRule) -> impl Iterator<Item = &HttpRule> {
@@ -312,13 +321,7 @@ impl<'a> Scope<'a> {
         };
         for name in names_of(self.bundle).iter().filter(|it| !self.owners.0.contains_key(it)) {
             match name {
-                Name::Service(service)
-                    if !self
-                        .caller
-                        .patterns()
-                        .any(|it| covers(&it.to_ascii_lowercase(), service))
-                        && !self.grants.iter().any(|it| it.has_service(service)) =>
-                {
+                Name::Service(service) if !self.has_service(service) => {
                     return refuse(name, format!("service:{service}"));
                 }
                 Name::Port(port)

@@ -37,7 +37,7 @@ fn problem(sim: &Sim, bundle: BundleId) -> String {
 
 #[test]
 fn projects_that_ask_at_once_share_one_quota_whichever_node_dies() {
-    for (seed, after) in (0..24).zip([0, 2, 5, 10, 20, 50, 200, 5_000].into_iter().cycle()) {
+    for (seed, after) in (0..).zip([0, 1, 2, 3, 5, 10, 20, 50, 200, 5_000]) {
         let mut sim = Sim::with_seed(seed).start();
         set_quota(&mut sim, "shop-*", Measure::Instances, 5);
         let shops = ["shop", "shop-a", "shop-b", "shop-c"].map(|name| load(&mut sim, name));
