@@ -1,11 +1,13 @@
 //! Measures the HTTP interfaces under load.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use conduct_tests::http::{Connection, Events};
 use conduct_tests::{Bundle, Cluster, bundle, eventually, figures, holds, http, run, tools};
+use socket2::{Domain, Socket, Type};
 
 use crate::{MEBIBYTE, report, wrk};
 
@@ -132,7 +134,14 @@ pub(crate) fn connections() {
     const IDLE: usize = 10_000;
     let cluster = Cluster::start(1);
     let node = &cluster[0];
-    let idle: Vec<_> = (0..IDLE).map(|_| Connection::open(node.control())).collect();
+    // One address gets only half of them.
+    let open = |number: usize| {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        let from = [127, 255, (number / 250) as u8, (number % 250) as u8];
+        socket.bind(&SocketAddr::from((from, 0)).into())?;
+        socket.connect(&node.control().into()).map(|()| socket)
+    };
+    let idle: Vec<_> = (0..IDLE).map(open).collect();
     let refused = idle.iter().filter(|it| it.is_err()).count();
     let started_at = Instant::now();
     let status = node.get("/v2/members").map(|it| it.status);
