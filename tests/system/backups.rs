@@ -86,9 +86,8 @@ fn all_bundles_come_back_on_three_new_nodes_within_a_minute() {
     // Only the socket of a node gives out the authority.
     let from_backup = |name: &str| {
         let new = Node::new(node.ip(), &old.folder().join(name), &[]);
-        run(new
-            .conductd(&["init", "--from-backup", &file, "--identity"])
-            .arg(identity_file(old.folder())))
+        let identity = identity_file(old.folder());
+        run(&mut new.conductd(&["init", "--from-backup", &file, "--identity", &identity]))
     };
     from_backup("remote").failed(78, "it has no authority");
     let mut local = node.conduct(&["backup", &file, "--recipient", RECIPIENT]);

@@ -135,6 +135,7 @@ fn a_rotation_fails_no_request_and_leaves_a_removed_core_node_with_keys_that_ope
     cluster.run(0, &id, 3);
     let (instances, before) = (cluster[0].instances(&id).unwrap(), take_snapshot(&cluster[0]));
     assert!(opens(&stolen, &cluster[0], &before));
+    let snapshot_password = cluster[0].json("/v2/snapshot-password").unwrap();
 
     run(&mut as_person(&cluster[0], "cluster rotate-keys")).failed(2, "add --yes");
     let is_done = AtomicBool::new(false);
@@ -205,6 +206,7 @@ fn a_rotation_fails_no_request_and_leaves_a_removed_core_node_with_keys_that_ope
         });
     }
     eventually("it reads secrets", || has_secret(&cluster[away], SECRET, "first"));
+    assert_eq!(cluster[away].json("/v2/snapshot-password").unwrap(), snapshot_password);
     // Clients that know only the first authority still work.
     let outdated = run(&mut cluster[0].conduct(&["members"]));
     assert!(outdated.code == 0 && outdated.stderr.contains(&fingerprint), "{outdated:?}");

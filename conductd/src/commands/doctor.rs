@@ -24,7 +24,7 @@ use serde::Serialize;
 
 use crate::addresses::missing_address;
 use crate::clock;
-use crate::identity::{Keys, check_duty};
+use crate::identity::{Keys, KeysError, check_duty};
 use crate::joining::read_seeds;
 use crate::process::stdout;
 use crate::runtime::isolation_gap;
