@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use conduct_model::{BundleId, NodeKey, Now, Time, Wall};
+use conduct_model::{BundleId, NodeKey, Now, SecretId, Time, VolumeId, Wall};
 use conduct_net::{
     ArchiveBytes, ArchiveSource, Identity, LinkState, Net, NetEvent, RequestHandler, Sender,
 };
@@ -186,10 +186,10 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
     }
     let load = |name: &str, more: String| {
         let more = format!("secrets.key.env = KEY\n{more}");
-        cluster.load(0, &Bundle::ready(cluster.folder(), name, &more))
+        core.load(&Bundle::ready(cluster.folder(), name, &more))
     };
     let on = |node: &Node| format!(r#"constraints = ["address == {}"]"#, node.ip());
-    let bank = load("bank", on(&cluster[honest]) + "\ncomponents.web.volumes.data {}");
+    let bank = load("bank", on(&cluster[honest]) + "\ncomponents.ready.volumes.data {}");
     let own = load("own", on(&cluster[changed]));
     cluster.run(0, &bank, 1);
     conduct(&["volume", "snapshot", "bank/data"]).ok();
@@ -207,12 +207,16 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
         let response = core.request("POST", "/v2/volumes/own/data", &json, create.as_bytes())?;
         holds(response.status == 200, response.text())
     });
-    let [bank_id, own_id]: [BundleId; 2] = [&bank, &own].map(|it| it.parse().unwrap());
-    let view = eventually("both are assigned to the agent", || {
+    let (view, bank_id, own_id) = eventually("both are assigned to the agent", || {
         let view = hostile.view()?;
-        let is_assigned = view.bundles.get(&own_id).is_some_and(|it| !it.assigned.is_empty());
-        holds(is_assigned && view.volumes.len() == 2, &view.bundles)?;
-        Ok(view)
+        let on_agent = |is_own| {
+            let mut all = view.bundles.iter();
+            let found = all.find(|(_, it)| it.assigned.iter().any(|it| (*it == own_key) == is_own));
+            found.map(|(id, _)| *id).ok_or_else(|| format!("{:?}", view.bundles))
+        };
+        let (bank_id, own_id) = (on_agent(false)?, on_agent(true)?);
+        holds(view.volumes.len() == 2, &view.volumes)?;
+        Ok((view, bank_id, own_id))
     });
     let (core_key, honest_key) = (view.voters[0], view.bundles[&bank_id].assigned[0]);
     let instance = *view.bundles[&bank_id].instances.keys().next().unwrap();
@@ -220,14 +224,20 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
     // Archives, secrets and passwords.
     assert!(hostile.can_fetch(core_key, own_id));
     assert!(!hostile.can_fetch(core_key, bank_id) && !hostile.can_fetch(honest_key, bank_id));
-    let secret = |id| json!({"secret": {"id": id, "version": view.objects.version::<Secret>(id)}});
+    let [bank_data, own_data]: [VolumeId; 2] =
+        ["bank/data", "own/data"].map(|it| it.parse().unwrap());
+    let secret = |name: &str| {
+        let id: SecretId = name.parse().unwrap();
+        json!({"secret": {"id": id, "version": view.objects.version::<Secret>(name)}})
+    };
     assert_eq!(hostile.ask(core_key, &secret("own/key")), Ok(json!(b"own/key")));
     assert!(hostile.ask(core_key, &secret("bank/key")).unwrap_err().contains("is assigned"));
-    let password = |volume| json!({"snapshotCredentials": {"volume": volume, "will_write": false}});
+    let password =
+        |volume: &VolumeId| json!({"snapshotCredentials": {"volume": volume, "will_write": false}});
     assert!(
-        hostile.ask(core_key, &password("bank/data")).unwrap_err().contains("is not on the node")
+        hostile.ask(core_key, &password(&bank_data)).unwrap_err().contains("is not on the node")
     );
-    let given = hostile.ask(core_key, &password("own/data")).unwrap().to_string();
+    let given = hostile.ask(core_key, &password(&own_data)).unwrap().to_string();
     assert!(!given.contains(conduct(&["volume", "password"]).ok().trim()), "{given}");
     let repository = fs::read_dir(core.folder().join("snapshots/bank/data")).unwrap().next();
     let repository = repository.unwrap().unwrap().path();
@@ -257,16 +267,16 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
     ];
     let id = u64::from_str_radix(repository.file_name().unwrap().to_str().unwrap(), 16).unwrap();
     let exec = json!({"exec": {"command": ["sh", "-c", "echo $KEY"]}});
-    let present = view.volumes[&"bank/data".parse().unwrap()].present().unwrap();
+    let present = view.volumes[&bank_data].present().unwrap();
     let streams = [
         json!({"session": {"instance": instance, "action": exec, "is_admin": true}}),
-        json!({"snapshot": {"volume": "bank/data", "reason": "manual"}}),
+        json!({"snapshot": {"volume": bank_data, "reason": "manual"}}),
         json!({"upgrade": {"source": "installed"}}),
-        json!({"replica": {"volume": "bank/data", "request": "Find"}}),
-        json!({"replica": {"volume": "bank/data", "request": {"DeleteAll": id}}}),
-        json!({"replica": {"volume": "own/data", "request": {"DeleteAll": id}}}),
-        json!({"bucket": {"volume": "bank/data", "request": {"List": [0, "Keys"]}}}),
-        json!({"volume": {"volume": "bank/data", "epoch": present.epoch}}),
+        json!({"replica": {"volume": bank_data, "request": "Find"}}),
+        json!({"replica": {"volume": bank_data, "request": {"DeleteAll": id}}}),
+        json!({"replica": {"volume": own_data, "request": {"DeleteAll": id}}}),
+        json!({"bucket": {"volume": bank_data, "request": {"List": [0, "Keys"]}}}),
+        json!({"volume": {"volume": bank_data, "epoch": present.epoch}}),
     ];
     for node in [core_key, honest_key] {
         for request in &only_for_cores {
@@ -277,7 +287,7 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
         assert!(answers[..3].iter().all(|it| it.contains("only a core node")), "{answers:?}");
         assert!(answers[3..].iter().all(String::is_empty), "{answers:?}");
     }
-    let find = json!({"replica": {"volume": "own/data", "request": "Find"}});
+    let find = json!({"replica": {"volume": own_data, "request": "Find"}});
     assert!(hostile.open(core_key, &[find])[0].ends_with(r#"{"Ok":[]}"#));
     let forged = json!({"storeAudit": {"file": audit_file, "offset": 0, "lines": ""}});
     assert!(hostile.ask(core_key, &forged).unwrap_err().contains("only its own entries"));
@@ -286,7 +296,7 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
     hostile.attacks.send((honest_key, core_key)).unwrap();
     hostile.attacks.send((core_key, honest_key)).unwrap();
     eventually("the lies have arrived", || {
-        let copies = hostile.view()?.volumes[&"bank/data".parse().unwrap()].copies.len();
+        let copies = hostile.view()?.volumes[&bank_data].copies.len();
         holds(copies == 2 && core.log().contains("is not believed"), copies)
     });
     conduct(&["token", "create", "later", "--role", "view"]).ok();
