@@ -208,8 +208,8 @@ impl Node {
     /// Why this node accepts no changes, if so, and which nodes may accept them.
     pub(crate) fn quarantined(&self) -> Option<Quarantined> {
         let reason = match (self.shared.is_quarantined(), self.needs_new_writer) {
-            _ if self.departure.is_some() => QuarantineReason::Leaving,
             (true, _) => self.quarantine.unwrap_or(QuarantineReason::Starting),
+            _ if self.departure.is_some() => QuarantineReason::Leaving,
             // Other nodes would ignore its writes, because they know later ones of the same writer.
             (false, true) => QuarantineReason::Joining,
             (false, false) => return None,
