@@ -127,8 +127,10 @@ fn a_rotation_fails_no_request_and_leaves_a_removed_core_node_with_keys_that_ope
     call_intruder(&cluster[0]).ok();
 
     wait_listed(&cluster[away], 3, 5);
-    [away, agent_away].into_iter().for_each(|node| cluster[node].kill());
+    // A closed port would count as a restart, for which the others wait much longer.
+    [away, agent_away].into_iter().for_each(|node| cluster[node].signal("STOP"));
     wait_listed(&cluster[0], 3, 3);
+    [away, agent_away].into_iter().for_each(|node| cluster[node].kill());
     set_secret(&cluster[0], SECRET, "first");
     let bundle = Bundle::ready(cluster.folder(), "app", "secrets.password {}");
     let id = run(cluster[0].conduct(&["load", "-q"]).arg(bundle.archive())).ok().trim().to_owned();
