@@ -251,10 +251,11 @@ mod tests {
     fn the_oldest_lines_are_removed_when_all_files_are_full() {
         let folder = tempfile::tempdir().unwrap();
         let mut output = Output::open(folder.path()).unwrap();
-        let line = vec![b'x'; WRITE_BYTES];
-        for _ in 0..(u64::from(FILES_MAX) + 2) * FILE_BYTES_MAX / WRITE_BYTES as u64 {
+        let line = vec![b'x'; LINE_BYTES_MAX];
+        for _ in 0..(u64::from(FILES_MAX) + 2) * FILE_BYTES_MAX / LINE_BYTES_MAX as u64 {
             output.write(LogStream::Stdout, &line);
         }
+        output.flush();
         let files = std::fs::read_dir(folder.path()).unwrap();
         let sizes: Vec<u64> = files.map(|it| it.unwrap().metadata().unwrap().len()).collect();
         assert_eq!(sizes.len(), FILES_MAX as usize, "{sizes:?}");

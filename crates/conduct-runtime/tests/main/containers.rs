@@ -437,7 +437,7 @@ async fn the_layer_counts_as_disk_space_with_its_deleted_open_files() {
     let mut host = Host::new().await;
     let script = "exec 3> /hidden; rm /hidden; head -c 8000000 /dev/zero >&3
         head -c 8000000 /dev/zero > /plain; exec sleep 1000";
-    let (instance, ..) = host.start(image(&host, script, "")).await;
+    let (instance, ..) = host.start(image(&host, script, "disk-space = 12 MB")).await;
     assert!(host.ended(instance).await.out_of_disk);
     assert!(!host.folder.of(instance, "layers").exists());
 }
