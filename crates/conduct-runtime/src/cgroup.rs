@@ -14,14 +14,11 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::delegation::{Delegation, Stopper};
+use crate::delegation::{Delegation, LEAF_GROUP, Stopper};
 use crate::isolation::step;
 
 /// Group of all nodes on a machine whose service manager delegates nothing to them.
 const ROOT_GROUP: &str = "conduct";
-
-/// Takes the processes of a group that hands out controllers, since the kernel allows none in it.
-pub(crate) const LEAF_GROUP: &str = "init";
 
 /// Group of the processes that the shim starts itself, below the instance's group.
 const PROCESS_GROUP: &str = "run";

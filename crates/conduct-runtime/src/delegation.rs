@@ -10,8 +10,10 @@ use std::{fs, io};
 
 use nix::unistd::geteuid;
 
-use crate::cgroup::LEAF_GROUP;
 use crate::isolation::step;
+
+/// Takes the processes of a group that hands out controllers, since the kernel allows none in it.
+pub(crate) const LEAF_GROUP: &str = "init";
 
 /// How long systemd may take to move this process into a new scope.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(5);
