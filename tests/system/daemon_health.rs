@@ -61,7 +61,7 @@ fn a_daemon_whose_log_nobody_reads_starts_a_panicked_task_again_and_tells_of_bot
     });
     let has_line = |words: [&str; 2]| log.lines().any(|it| words.iter().all(|w| it.contains(w)));
     assert!(has_line(["task panicked", "the cut file asks for a panic"]));
-    assert!(has_line(["\"audit\"", "scale=1"]), "an audit line is lost");
+    assert!(has_line(["\"audit\"", "from 0 to 1"]), "an audit line is lost");
 
     // The reader stalls again.
     let mut filler = std::process::Command::new("head");

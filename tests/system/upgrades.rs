@@ -272,8 +272,8 @@ fn a_node_keeps_its_instances_through_a_slow_upgrade_only_while_a_quorum_waits_f
         assert!(is_alive(instance.pid), "the instance has ended: {}", node.log());
         holds(away_since.elapsed() > Duration::from_secs(17), "")
     });
-    let down = format!("conduct_member_down{{member=\"{}\"}} 0", node.ip());
-    assert!(other.get("/metrics").unwrap().text().contains(&down));
+    let metrics = other.get("/metrics").unwrap().text();
+    assert!(metrics.contains("conduct_members{state=\"restarting\"} 1"), "{}", other.log());
 
     fs::write(&cuts, format!("{}:9004", node.ip())).unwrap();
     within(Duration::from_secs(17), "the lease ends the instance", || {
