@@ -186,7 +186,7 @@ fn containers_reach_the_outside_beside_docker_ufw_and_firewalld(server: &Server)
     assert_eq!(server.run(&format!("{DOCKER_RUN} host {fetch}")), "{}");
     server.run(&format!("ufw disable; {STOP_DOCKER}; systemctl start firewalld"));
     check("pasta");
-    server.run("systemctl stop firewalld");
+    server.run("nft list table inet firewalld > /dev/null; systemctl stop firewalld");
 }
 
 /// Prints the file systems in `/sys` that are not an empty cover, and whether they can be written.
@@ -203,7 +203,7 @@ fn instances_are_isolated_and_see_in_sys_what_docker_shows(server: &Server) {
     }
     let attacks = "grep -E \"^(Seccomp|NoNewPrivs):\" /proc/self/status | tr -d \"\\t\"
         cat /var/lib/conduct/keys/* /etc/shadow 2> /dev/null | grep -c -e PRIVATE -e ^sshd
-        grep -c systemd /proc/1/comm
+        cat /proc/*/comm 2> /dev/null | grep -c systemd
         (echo max > /sys/fs/cgroup/pids.max) 2> /dev/null || echo refused";
     for service in ["isolated-box", "hello-shell"] {
         let said = server.run(&format!("conduct exec {service} -- sh -c '{attacks}'"));

@@ -137,8 +137,16 @@ fn test_veth() -> io::Result<()> {
                 run(command, "").is_ok_and(|rules| rules.contains("-P FORWARD DROP"))
             })
     };
+    // At a boot, firewalld loads its rules some seconds after it has started.
+    let has_firewalld = || {
+        Path::new("/etc/firewalld").exists()
+            && tool("systemctl", "systemd").is_ok_and(|mut command| {
+                command.args(["is-active", "firewalld.service"]);
+                run(command, "").is_ok()
+            })
+    };
     let chains = run(nft()?, "list chains ip\nlist chains inet\n")?;
-    match chains.lines().any(drops) || is_dropped_by_iptables() {
+    match chains.lines().any(drops) || is_dropped_by_iptables() || has_firewalld() {
         true => Err(io::Error::other("the firewall drops packets that a veth pair would forward")),
         false => Ok(()),
     }
@@ -221,6 +229,7 @@ impl OwnNetwork {
         let (connection, of_relay) = UnixStream::pair()?;
         let mut command = Command::new("/proc/self/exe");
         command.arg0("conductd").arg("relay").arg(folder.path()).stdin(OwnedFd::from(of_relay));
+        command.stdout(Stdio::null());
         let mut network = OwnNetwork { relay: spawn(command, spec)?, connection, pasta: None };
         let mut line = String::new();
         BufReader::new(&network.connection).read_line(&mut line)?;
@@ -249,12 +258,13 @@ impl OwnNetwork {
         );
         let mut command = tool("pasta", "passt")?;
         command.args(options.split(' '));
+        // Pasta may not look into other processes: it gives up that right, and AppArmor denies it.
+        let namespace = |kind| File::open(format!("/proc/{}/ns/{kind}", self.relay));
+        command.args(["--netns", "/proc/self/fd/0"]).stdin(namespace("net")?);
         if geteuid().is_root() {
-            // Pasta gives up the right to look into other processes before it opens the namespace.
-            command.args(["--runas", "0", "--netns-only", "--netns", "/proc/self/fd/0"]);
-            command.stdin(File::open(format!("/proc/{}/ns/net", self.relay))?);
+            command.args(["--runas", "0", "--netns-only"]).stdout(Stdio::null());
         } else {
-            command.arg(self.relay.to_string());
+            command.args(["--userns", "/proc/self/fd/1"]).stdout(namespace("user")?);
         }
         // Otherwise pasta would run forever if the shim and the daemon are both killed.
         #[expect(unsafe_code, reason = "the signal is requested between fork and exec")]
@@ -308,7 +318,7 @@ fn is_running_child(pid: u32) -> bool {
 
 /// The variable lets the daemon find the process if the shim is killed.
 fn spawn(mut command: Command, spec: &NetworkSpec) -> io::Result<u32> {
-    command.env_clear().env(INSTANCE_VARIABLE, spec.instance.to_string()).stdout(Stdio::null());
+    command.env_clear().env(INSTANCE_VARIABLE, spec.instance.to_string());
     Ok(command.spawn()?.id())
 }
 
