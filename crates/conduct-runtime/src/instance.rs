@@ -102,12 +102,13 @@ impl InstanceTask {
             let command = match &mut self.state {
                 _ if !self.delayed.is_empty() => self.delayed.pop_front(),
                 State::Running(running) => tokio::select! {
-                    command = commands.recv() => command,
+                    biased;
                     Ok(()) = self.lease.changed() => {
                         let millis = *self.lease.borrow();
                         self.send(ToShim::Lease(millis)).await;
                         continue;
                     }
+                    command = commands.recv() => command,
                     why = &mut disk_watch => {
                         disk_watch.set(watch_disk(self.folder.clone()));
                         self.send(ToShim::OutOfDisk(why)).await;
