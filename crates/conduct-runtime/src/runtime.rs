@@ -206,8 +206,9 @@ impl Runtime {
         let (sender, commands) = mpsc::channel(COMMANDS_MAX);
         self.tasks().insert(instance, sender.clone());
         let runtime = self.clone();
+        // From here on the task misses no renewal of the lease.
+        let task = InstanceTask::new(Arc::clone(&runtime.shared), instance, state);
         spawn_once("instance", async move {
-            let task = InstanceTask::new(Arc::clone(&runtime.shared), instance, state);
             // After a panic the task goes on with its state, or the instance would lose its lease.
             let task = tokio::sync::Mutex::new((task, commands));
             let run = || async {
