@@ -267,8 +267,11 @@ impl Membership {
             return;
         };
         let (known, claim) = (known.claim(), header.claim);
-        if !matches!(claim.state, State::Joining | State::Alive | State::Leaving) {
-            return self.report_invalid(from);
+        match claim.state {
+            State::Joining | State::Alive | State::Leaving => {}
+            // The last message of a node that leaves. Its body says the same.
+            State::Left => return,
+            _ => return self.report_invalid(from),
         }
         let refutes = claim.incarnation > known.incarnation || known.state == State::Remembered;
         if !refutes && known.state >= State::Suspect {
