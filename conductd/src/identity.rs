@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use conduct_api::SavedAuthority;
 use conduct_http::{KeyStore, NodeKeys};
 use conduct_model::{Digest, NodeKey, Span, Wall};
@@ -26,11 +26,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::clock;
-use crate::joining::{read_seeds, request_renewal};
 use crate::peers::{self, PeerRequest};
 use crate::secrets_key::{KeyBytes, SecretsKey, key_of};
 use crate::settings::Settings;
-use crate::state_dir::{DiskError, create_folder, replace_file};
+use crate::state_dir::{DiskError, create_folder, read_seeds, replace_file};
 
 /// Dates are checked so often, because clocks are set and machines are suspended.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10 * 60);
@@ -487,6 +486,50 @@ impl KeyStore for Keyring {
             }
         })
     }
+}
+
+/// Each is answered with the JSON of a `Result<Welcome, String>`. `request` is a certificate request.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum JoinRequest {
+    /// With [`conduct_tls::CORE_NAME`] among the names, the machine asks to be a core node.
+    Join { secret: Digest, request: Vec<u8>, names: Vec<String> },
+    /// The answer is public: only the owner of the key can use it.
+    Renew { request: Vec<u8>, present: Vec<u8> },
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Welcome {
+    pub(crate) certificates: String,
+    /// Only for core nodes.
+    pub(crate) keys: Option<ClusterKeys>,
+    pub(crate) members: Vec<SocketAddr>,
+}
+
+impl JoinRequest {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("requests are JSON")
+    }
+}
+
+impl Welcome {
+    pub(crate) fn decode(response: &[u8]) -> anyhow::Result<Welcome> {
+        let response: Result<Welcome, String> =
+            serde_json::from_slice(response).context("the answer is not understood")?;
+        response.map_err(|reason| anyhow!("the cluster refused: {reason}"))
+    }
+}
+
+/// Asks a core node for a new certificate for this agent.
+async fn request_renewal(
+    net: &Net,
+    address: SocketAddr,
+    identity: &Identity,
+) -> anyhow::Result<Identity> {
+    let (request, present) = (identity.request_renewal()?, identity.certificate_der().to_vec());
+    let message = JoinRequest::Renew { request: request.der().to_vec(), present };
+    let response = net.request_certificate(address, &message.encode()).await?;
+    Ok(request.complete(&Welcome::decode(&response)?.certificates)?)
 }
 
 /// What to do if clients cannot call an agent by a name in its settings.

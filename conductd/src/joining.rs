@@ -2,8 +2,7 @@
 //! already. The token decides the duty and the names, whatever the machine asks for.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,16 +14,15 @@ use conduct_http::{
     random_id,
 };
 use conduct_model::{Digest, NodeKey, Span, Time};
-use conduct_net::{BoxFuture, Identity, JoinHandler, Net, requesting_node};
+use conduct_net::{BoxFuture, JoinHandler, requesting_node};
 use conduct_node::{Command, Duty, Status, View};
 use conduct_tls::CORE_NAME;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 
 use crate::audit::Audit;
 use crate::clock;
 use crate::first_voter::change;
-use crate::identity::{ClusterKeys, Keyring};
+use crate::identity::{JoinRequest, Keyring, Welcome};
 use crate::state_dir::{DiskError, replace_file};
 
 /// They lead to no other machine, so every agent may have them.
@@ -38,50 +36,6 @@ const TRIES_MAX: usize = 5;
 const TRIES_SPAN: Span = Span::secs(60);
 /// Above this, the address whose last try is the oldest is forgotten.
 const ADDRESSES_MAX: usize = 1024;
-
-/// Each is answered with the JSON of a `Result<Welcome, String>`. `request` is a certificate request.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) enum JoinRequest {
-    /// With [`CORE_NAME`] among the names, the machine asks to be a core node.
-    Join { secret: Digest, request: Vec<u8>, names: Vec<String> },
-    /// The answer is public: only the owner of the key can use it.
-    Renew { request: Vec<u8>, present: Vec<u8> },
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Welcome {
-    pub(crate) certificates: String,
-    /// Only for core nodes.
-    pub(crate) keys: Option<ClusterKeys>,
-    pub(crate) members: Vec<SocketAddr>,
-}
-
-impl JoinRequest {
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("requests are JSON")
-    }
-}
-
-impl Welcome {
-    pub(crate) fn decode(response: &[u8]) -> anyhow::Result<Welcome> {
-        let response: Result<Welcome, String> =
-            serde_json::from_slice(response).context("the answer is not understood")?;
-        response.map_err(|reason| anyhow!("the cluster refused: {reason}"))
-    }
-}
-
-/// Asks a core node for a new certificate for this agent.
-pub(crate) async fn request_renewal(
-    net: &Net,
-    address: SocketAddr,
-    identity: &Identity,
-) -> anyhow::Result<Identity> {
-    let (request, present) = (identity.request_renewal()?, identity.certificate_der().to_vec());
-    let message = JoinRequest::Renew { request: request.der().to_vec(), present };
-    let response = net.request_certificate(address, &message.encode()).await?;
-    Ok(request.complete(&Welcome::decode(&response)?.certificates)?)
-}
 
 /// Signs the certificates of other machines, on a core node.
 pub(crate) struct Signer {
@@ -284,22 +238,6 @@ impl RefusedTries {
             let oldest = oldest.map(|(address, _)| *address);
             oldest.and_then(|address| tries.remove(&address));
         }
-    }
-}
-
-/// Writes down the members that a new node was told of. After its first start it knows them from its
-/// records.
-pub(crate) fn write_seeds(state_dir: &Path, members: &[SocketAddr]) -> Result<(), DiskError> {
-    let lines = members.iter().map(|member| format!("{member}\n"));
-    replace_file(&state_dir.join("seeds"), &lines.collect::<String>())
-}
-
-pub(crate) fn read_seeds(state_dir: &Path) -> Result<Vec<SocketAddr>, DiskError> {
-    let path = state_dir.join("seeds");
-    match File::open(&path).and_then(std::io::read_to_string) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(DiskError::at("read", &path)(error)),
-        Ok(text) => Ok(text.lines().filter_map(|line| line.parse().ok()).collect()),
     }
 }
 

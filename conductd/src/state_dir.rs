@@ -8,7 +8,7 @@
 //! | `state-snapshots/`, `kept-archives/` | earlier desired states, and their archives | `state_snapshots` |
 //! | `runs/`, `volumes/`, `images/` | instances, their data, their unpacked images | `conduct-runtime` |
 //! | `ids/` | which system has which user ids, and so owns which files | `conduct-runtime` |
-//! | `seeds` | the members that this node joined by | `joining` |
+//! | `seeds` | the members that this node joined by | here |
 //! | `audit/` | who changed what, and who was refused | `audit_files` |
 //! | `bootstrap` | exists from `conductd init` until the new cluster is in the records | `joining` |
 //! | `programs/` | the previous program, and how the last upgrade ended | `upgrades` |
@@ -21,6 +21,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
+use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -243,6 +244,22 @@ pub(crate) fn refuse_left(path: &Path) -> anyhow::Result<()> {
         // The next file that is opened gives the better error.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
         Err(error) => Err(error).with_context(|| format!("could not read {}", path.display())),
+    }
+}
+
+/// Writes down the members that a new node was told of. After its first start it knows them from its
+/// records.
+pub(crate) fn write_seeds(state_dir: &Path, members: &[SocketAddr]) -> Result<(), DiskError> {
+    let lines = members.iter().map(|member| format!("{member}\n"));
+    replace_file(&state_dir.join("seeds"), &lines.collect::<String>())
+}
+
+pub(crate) fn read_seeds(state_dir: &Path) -> Result<Vec<SocketAddr>, DiskError> {
+    let path = state_dir.join("seeds");
+    match File::open(&path).and_then(io::read_to_string) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(DiskError::at("read", &path)(error)),
+        Ok(text) => Ok(text.lines().filter_map(|line| line.parse().ok()).collect()),
     }
 }
 

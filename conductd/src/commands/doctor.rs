@@ -25,7 +25,6 @@ use serde::Serialize;
 use crate::addresses::missing_address;
 use crate::clock;
 use crate::identity::{Keys, KeysError, check_duty};
-use crate::joining::read_seeds;
 use crate::process::stdout;
 use crate::runtime::isolation_gap;
 use crate::servers::get_from_daemon;
@@ -33,7 +32,7 @@ use crate::service;
 use crate::settings::Settings;
 use crate::settings::SettingsArgs;
 use crate::snapshots::find_restic;
-use crate::state_dir::{daemon_pid, free_bytes};
+use crate::state_dir::{daemon_pid, free_bytes, read_seeds};
 
 const GIB: u64 = 1 << 30;
 const DISK_BYTES_MIN: u64 = GIB;

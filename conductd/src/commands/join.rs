@@ -9,12 +9,11 @@ use conduct_net::{CertificateRequest, NetError};
 
 use super::doctor;
 use crate::addresses::address_towards;
-use crate::identity::{Keys, KeysError, advise_on_names, check_duty};
-use crate::joining::{JoinRequest, Welcome, write_seeds};
-use crate::process::stdout;
+use crate::identity::{JoinRequest, Keys, KeysError, Welcome, advise_on_names, check_duty};
 use crate::service::{Setup, SetupArgs};
 use crate::settings::{Settings, SettingsArgs};
-use crate::state_dir::as_owner;
+use crate::state_dir::write_seeds;
+use crate::state_dir::{as_owner, write_seeds};
 
 const CLUSTER_PORT: u16 = 9004;
 const TOKEN_BYTES_MAX: u64 = 4096;

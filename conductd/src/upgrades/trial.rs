@@ -91,13 +91,9 @@ impl Handover {
     pub(crate) fn received() -> Option<Handover> {
         let handover: Handover =
             serde_json::from_str(&std::env::var(HANDOVER_VARIABLE).ok()?).ok()?;
-        let daemon = match handover.stage {
-            Stage::StartChild | Stage::KeepLeases(_) => std::os::unix::process::parent_id(),
-            Stage::Supervise | Stage::Fallback => std::process::id(),
-        };
-        // A keeper whose daemon has ended already must not become a daemon.
-        (handover.pid == daemon || matches!(handover.stage, Stage::KeepLeases(_)))
-            .then_some(handover)
+        // A child whose parent has ended already must not become a daemon.
+        let is_child = matches!(handover.stage, Stage::StartChild | Stage::KeepLeases(_));
+        (is_child || handover.pid == std::process::id()).then_some(handover)
     }
 
     /// The settings that have worked.
@@ -123,7 +119,7 @@ impl Handover {
                 Ok(Some(ExitCode::SUCCESS))
             }
             Stage::Supervise => self.trial.supervise().map(Some),
-            Stage::StartChild => match self.trial.start_child()? {},
+            Stage::StartChild => match self.trial.start_child(self.pid)? {},
             Stage::Fallback => Ok(None),
         }
     }
@@ -228,9 +224,11 @@ impl Trial {
         command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).spawn().map(drop)
     }
 
-    fn start_child(&self) -> anyhow::Result<Infallible> {
+    fn start_child(&self, supervisor: u32) -> anyhow::Result<Infallible> {
         // A daemon that outlives a killed supervisor would keep the next daemon from starting.
         nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
+        let parent = std::os::unix::process::parent_id();
+        anyhow::ensure!(parent == supervisor, "the supervisor of the upgrade has ended");
         let sockets = std::env::var(SOCKETS_VARIABLE)?;
         let sockets = sockets.split_once(':').map_or("", |(_, sockets)| sockets);
         let sockets = format!("{}:{sockets}", std::process::id());

@@ -16,7 +16,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Attempt, ClientError, no_answer_within, reason};
-use crate::keys::replacement;
 use crate::target::{Scheme, Target};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,6 +122,16 @@ pub(crate) enum Failed {
     Node(String),
     /// No other node would change it.
     Request(ClientError),
+}
+
+/// The authority of the target and its successor, as a response says. With a fingerprint a client talks
+/// only to core nodes, so no agent can name an authority of its own.
+fn replacement(target: &Target, response: &Response) -> Option<(Digest, Digest)> {
+    let names = response.headers().get(conduct_api::AUTHORITIES_HEADER)?.to_str().ok()?;
+    let (new, replaced) = names.split_once(' ')?;
+    let old =
+        target.authority.filter(|old| replaced.split(' ').any(|it| it.parse() == Ok(*old)))?;
+    Some((old, new.parse().ok()?))
 }
 
 impl Client {

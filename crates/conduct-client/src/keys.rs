@@ -1,14 +1,11 @@
 //! Join tokens, the rotation of keys, and how a client learns the new fingerprint of its cluster.
 
-use conduct_api::{
-    AUTHORITIES_HEADER, Done, JoinTokenInfo, JoinTokenRequest, KeyStatus, NewJoinToken, paths,
-};
+use conduct_api::{Done, JoinTokenInfo, JoinTokenRequest, KeyStatus, NewJoinToken, paths};
 use conduct_model::Digest;
-use reqwest::{Method, Response};
+use reqwest::Method;
 
 use crate::client::{Client, Request};
 use crate::error::ClientError;
-use crate::target::Target;
 
 impl Client {
     pub async fn join_tokens(&self) -> Result<Vec<JoinTokenInfo>, ClientError> {
@@ -39,14 +36,4 @@ impl Client {
     pub fn replaced_authority(&self) -> Option<(Digest, Digest)> {
         self.replaced_authority.get().copied()
     }
-}
-
-/// The authority of the target and its successor, as a response says. With a fingerprint a client talks
-/// only to core nodes, so no agent can name an authority of its own.
-pub(crate) fn replacement(target: &Target, response: &Response) -> Option<(Digest, Digest)> {
-    let names = response.headers().get(AUTHORITIES_HEADER)?.to_str().ok()?;
-    let (new, replaced) = names.split_once(' ')?;
-    let old =
-        target.authority.filter(|old| replaced.split(' ').any(|it| it.parse() == Ok(*old)))?;
-    Some((old, new.parse().ok()?))
 }

@@ -32,7 +32,6 @@ use crate::alert_log::AlertLog;
 use crate::event_store::{EventRequest, EventStore};
 use crate::external::ExternalAddress;
 use crate::history::{History, HistoryRequest, Sample};
-use crate::keys::NodeKeys;
 
 /// Requests that wait for the node. It answers within microseconds; when the queue is full, callers
 /// wait.
@@ -273,6 +272,15 @@ pub trait SecretCipher: Send + Sync + 'static {
 
     /// `None` if the bytes were changed, or belong to another secret or cluster.
     fn decrypt(&self, id: &SecretId, encrypted: &[u8]) -> Option<Vec<u8>>;
+}
+
+/// What a node says of its keys.
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+pub struct NodeKeys {
+    /// It has signed the node's certificate. A core node encrypts with its key for secrets.
+    pub authority: Digest,
+    /// The authorities whose keys are on the node's disk.
+    pub held: BTreeSet<Digest>,
 }
 
 /// The keys and certificates of each node, also of this one.

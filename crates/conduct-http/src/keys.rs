@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::{Caller, Role};
 use crate::app::{App, host_of};
-use crate::daemon::{Authority, KeyStore};
+use crate::daemon::{Authority, KeyStore, NodeKeys};
 use crate::error::ApiError;
 use crate::route::Route;
 
@@ -155,15 +155,6 @@ pub enum RotationStep {
     Write(Rotation),
     /// Encrypt all secrets with the new key, then write this.
     EncryptAndWrite(Rotation),
-}
-
-/// What a node says of its keys.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct NodeKeys {
-    /// It has signed the node's certificate. A core node encrypts with its key for secrets.
-    pub authority: Digest,
-    /// The authorities whose keys are on the node's disk.
-    pub held: BTreeSet<Digest>,
 }
 
 /// An admitted node that is not down.

@@ -61,16 +61,16 @@ pub use backups::saved_state;
 pub use claims::LOG_STORE_SERVICE;
 pub use daemon::{
     ArchiveSource, AuditEntries, AuditLog, Author, Authority, ChangeError, ComposeRunner,
-    InstanceAccess, Journal, KeyStore, LoopEnds, LoopRequest, NodeGone, NodeHandle, OpenArchive,
-    Programs, ReadSeek, SecretCipher, Services, SessionStream, Settings, Signals, SnapshotStore,
-    SourceError, StateSnapshots, Upload, UploadError, UploadStore, random_id,
+    InstanceAccess, Journal, KeyStore, LoopEnds, LoopRequest, NodeGone, NodeHandle, NodeKeys,
+    OpenArchive, Programs, ReadSeek, SecretCipher, Services, SessionStream, Settings, Signals,
+    SnapshotStore, SourceError, StateSnapshots, Upload, UploadError, UploadStore, random_id,
 };
 pub use event_store::{EventRequest, EventStore, StoredEvent};
 pub use events::{event_line, is_reported_by_all};
 pub use external::{ExternalAddress, ExternalError};
 pub use history::{History, HistoryRequest, Sample};
 pub use join_tokens::{JoinTokenUse, KnownJoinToken};
-pub use keys::{Admission, NodeKeys, Rotation, RotationStep, Rotations, ask_participants};
+pub use keys::{Admission, Rotation, RotationStep, Rotations, ask_participants};
 pub use log_targets::LogTarget;
 pub use proxies::exposed_endpoints;
 pub use recovery::knowledge;

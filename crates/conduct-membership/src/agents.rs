@@ -4,9 +4,7 @@
 //! An agent may run a changed program. So it is believed only about itself, passes nothing on, and
 //! admits nobody. Its suspicions only make a node probe the suspect.
 
-use std::collections::BTreeSet;
-
-use conduct_model::{NodeKey, Time};
+use conduct_model::NodeKey;
 
 use crate::members::Member;
 use crate::membership::{Membership, Purpose};
@@ -18,14 +16,6 @@ const INDIRECT_PROBES_MAX: usize = 4;
 const SUSPICIONS_MAX: usize = 2;
 /// A probe remembers at most this many agents that suspect its target.
 const REPORTERS_MAX: usize = 2;
-
-#[derive(Debug, Default)]
-pub(crate) struct Agents {
-    /// Members whose changes this voter has not sent to the agents yet.
-    pub(crate) changed: BTreeSet<NodeKey>,
-    /// The earliest time at which the suspicion of an agent raises this node's incarnation.
-    next_refutation: Time,
-}
 
 impl Membership {
     pub(crate) fn is_core(&self, key: &NodeKey) -> bool {

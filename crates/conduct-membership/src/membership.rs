@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use conduct_model::{Generation, NodeKey, Span, Time, Voters};
 use serde::{Deserialize, Serialize};
 
-use crate::agents::Agents;
 use crate::members::{Failures, Member, Members, Status};
 use crate::messages::{Body, Delivery, Header, MemberRecord, Message, Refusal, tag};
 use crate::peers::{LinkChange, Links, Peers, UpdateQueue};
@@ -529,4 +528,13 @@ impl Membership {
             self.notice(Notice::Distrusted(peer));
         }
     }
+}
+
+/// What a node remembers for agents.
+#[derive(Debug, Default)]
+pub(crate) struct Agents {
+    /// Members whose changes this voter has not sent to the agents yet.
+    pub(crate) changed: BTreeSet<NodeKey>,
+    /// The earliest time at which the suspicion of an agent raises this node's incarnation.
+    pub(crate) next_refutation: Time,
 }

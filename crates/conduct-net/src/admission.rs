@@ -22,6 +22,13 @@ pub struct Admitted {
     pub is_closed: bool,
 }
 
+/// A peer, as its certificate proves it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Sender {
+    pub key: NodeKey,
+    pub is_core: bool,
+}
+
 pub(crate) struct Gate {
     /// It has signed the certificate of this node.
     pub(crate) authority: CertificateDer<'static>,

@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::BoxFuture;
+use crate::admission::Sender;
 use crate::error::{DONE, NetError};
-use crate::net::Sender;
 
 const CHUNK_BYTES: usize = 256 * 1024;
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);

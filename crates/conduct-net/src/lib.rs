@@ -21,12 +21,12 @@ mod tls;
 
 use std::pin::Pin;
 
-pub use admission::Admitted;
+pub use admission::{Admitted, Sender};
 pub use archives::{ArchiveBytes, ArchiveReader, ArchiveSource};
 pub use error::NetError;
 pub use identity::{Authority, CertificateRequest, Identity, Validity, is_core, requesting_node};
 pub use join::{JoinHandler, join};
-pub use net::{Config, LinkState, Net, NetEvent, RequestHandler, Sender};
+pub use net::{Config, LinkState, Net, NetEvent, RequestHandler};
 pub use streams::{IncomingStream, PeerStream, open_stream_as};
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

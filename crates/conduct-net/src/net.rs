@@ -22,7 +22,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::timeout;
 
 use crate::BoxFuture;
-use crate::admission::{Admitted, Gate, Proof};
+use crate::admission::{Admitted, Gate, Proof, Sender};
 use crate::archives::{self, ArchiveReader, ArchiveSource, Archives, Pace};
 use crate::error::{
     DONE, NO_CERTIFICATE, NOT_ADMITTED, NetError, REPLACED, REVOKED, STUCK, WRONG_NODE,
@@ -88,13 +88,6 @@ pub struct Config {
     /// Handles packets. Best the runtime of the thread that takes the events: a probe is then
     /// answered without a change of threads. Everything slower runs where [`Net::open`] is called.
     pub packet_runtime: Handle,
-}
-
-/// A peer, as its certificate proves it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Sender {
-    pub key: NodeKey,
-    pub is_core: bool,
 }
 
 /// Answers the requests of peers.

@@ -25,10 +25,9 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsStream;
 
 use crate::BoxFuture;
-use crate::admission::{Admitted, Gate, Proof};
+use crate::admission::{Admitted, Gate, Proof, Sender};
 use crate::error::NetError;
 use crate::identity::Identity;
-use crate::net::Sender;
 use crate::socket::Cuts;
 use crate::tls::StreamTls;
 

@@ -4,31 +4,21 @@
 //! An agent writes no record and passes none on. It sends its reports to a voter, which checks them
 //! and writes them as its own. So no version vector, stamp or removal ever comes from an agent.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 
-use conduct_membership::{Delivery, Input as MembershipInput};
-use conduct_model::{BundleId, InstanceId, NodeKey, Resources, Span, SystemName, Time};
+use conduct_membership::Input as MembershipInput;
+use conduct_model::{BundleId, InstanceId, NodeKey, Resources, SystemName};
 use conduct_scheduler::{
     CopyState, InstanceReport, LoadSample, Offer, ReportedInstance, SchedulerMessage, Update,
 };
 use conduct_state::{Draft, OfNode, Rank, RecordKey, codec};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use crate::cluster::{ArchivePage, Duty, InstancePage, NodeReport, PAGES};
+use crate::cluster::{ArchivePage, Duty, NodeReport, PAGES};
 use crate::event::EventKind;
-use crate::messages::Message;
+use crate::messages::{Message, Report};
 use crate::node::{Node, ReportIs};
 use crate::shared::{Shared, is_there, preference};
-
-/// An agent sends a report to the next voter if its record has not come back within this span.
-const REPEAT_SPAN: Span = Span::millis(500);
-
-/// A voter limits what it writes for one agent: each report costs this span, and a millisecond for
-/// each [`BYTES_PER_MILLI`]. The agent may be [`BURST_SPAN`] ahead of the time.
-const REPORT_SPAN: Span = Span::millis(20);
-const BYTES_PER_MILLI: u64 = 256;
-const BURST_SPAN: Span = Span::secs(5);
 
 /// For what a node reports of an instance, beside the endpoints of its bundle. Owners copy that into
 /// the orders of other nodes.
@@ -38,105 +28,6 @@ const BUILD_BYTES_MAX: usize = 128;
 
 /// The sum for all nodes of a cluster cannot overflow.
 const CAPACITY_MAX: u64 = 1 << 48;
-
-/// The content of one record about an agent.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Report {
-    Instances(u8, InstancePage),
-    Archives(u8, ArchivePage),
-    Node(Box<NodeReport>),
-}
-
-impl Report {
-    const fn part(&self) -> OfNode {
-        match self {
-            Report::Instances(page, _) => OfNode::Instances(*page),
-            Report::Archives(page, _) => OfNode::Archives(*page),
-            Report::Node(_) => OfNode::Report,
-        }
-    }
-}
-
-/// The latest reports of this node, if it is an agent.
-#[derive(Debug, Default)]
-pub(crate) struct OwnReports {
-    latest: BTreeMap<OfNode, (Rank, Report)>,
-    pub(crate) last_number: u64,
-    /// Reports up to this number were sent at least once.
-    sent_number: u64,
-    /// When the reports without a record are sent again.
-    repeat_at: Option<Time>,
-    /// How often in a row that was necessary.
-    repeats: usize,
-}
-
-impl OwnReports {
-    pub(crate) fn due(&self) -> Time {
-        self.repeat_at.unwrap_or(Time::NEVER)
-    }
-
-    fn set(&mut self, generation: u64, report: Report) {
-        let is_same = |(rank, latest): &(Rank, Report)| {
-            *latest == report && matches!(rank, Rank::Counted(of, _) if *of == generation)
-        };
-        if !self.latest.get(&report.part()).is_some_and(is_same) {
-            self.last_number += 1;
-            let rank = Rank::Counted(generation, self.last_number);
-            self.latest.insert(report.part(), (rank, report));
-        }
-    }
-
-    /// An empty page is reported only in place of an earlier one. Its record stays: a removal by one
-    /// voter would not replace what another voter writes at the same time.
-    fn set_pages<T: Default>(
-        &mut self,
-        shared: &Shared,
-        mut pages: BTreeMap<u8, T>,
-        report: fn(u8, T) -> Report,
-    ) {
-        for page in 0..PAGES {
-            let is_listed = pages.contains_key(&page);
-            let report = report(page, pages.remove(&page).unwrap_or_default());
-            let has_record = shared.state.get(&RecordKey::Node(shared.me, report.part())).is_some();
-            if is_listed || has_record || self.latest.contains_key(&report.part()) {
-                self.set(shared.membership.generation().number, report);
-            }
-        }
-    }
-
-    /// Sends new reports, and repeats those whose records have not come back.
-    fn send(&mut self, shared: &mut Shared) {
-        let now = shared.now.time;
-        let lacks_record = |(rank, report): &&(Rank, Report)| {
-            let record = shared.state.get(&RecordKey::Node(shared.me, report.part()));
-            record.is_none_or(|record| record.rank() < *rank)
-        };
-        let mut open: Vec<_> = self.latest.values().filter(lacks_record).collect();
-        if open.is_empty() {
-            (self.repeat_at, self.repeats) = (None, 0);
-            return;
-        }
-        if self.due() <= now {
-            (self.repeat_at, self.repeats) = (None, self.repeats + 1);
-        } else {
-            let sent = Rank::Counted(shared.membership.generation().number, self.sent_number);
-            open.retain(|(rank, _)| *rank > sent);
-        }
-        self.repeat_at.get_or_insert(now + REPEAT_SPAN);
-        self.sent_number = self.last_number;
-        let mut voters: Vec<NodeKey> = shared.answering_voters().copied().collect();
-        voters.sort_by_key(|voter| preference([voter.digest(), shared.me.digest()]));
-        let Some(voter) = voters.get(self.repeats % voters.len().max(1)) else {
-            return;
-        };
-        // A node that has the report of the node also has the pages.
-        open.sort_by_key(|(_, report)| matches!(report, Report::Node(_)));
-        for (rank, report) in open {
-            let message = Message::Report { rank: *rank, report: report.clone() };
-            shared.send(*voter, Delivery::Stream, &message);
-        }
-    }
-}
 
 /// On an agent.
 impl Node {
@@ -157,22 +48,6 @@ impl Node {
             self.own_reports.set_pages(&self.shared, pages, Report::Archives);
         }
         self.own_reports.send(&mut self.shared);
-    }
-}
-
-/// Until when the reports of each agent have used up its share of this node's writes.
-#[derive(Debug, Default)]
-pub(crate) struct ReportLimits(BTreeMap<NodeKey, Time>);
-
-impl ReportLimits {
-    fn admit(&mut self, now: Time, agent: NodeKey, bytes: usize) -> bool {
-        self.0.retain(|_, until| *until > now);
-        let until = self.0.entry(agent).or_insert(now);
-        let has_room = *until < now + BURST_SPAN;
-        if has_room {
-            *until += REPORT_SPAN + Span::millis(bytes as u64 / BYTES_PER_MILLI);
-        }
-        has_room
     }
 }
 

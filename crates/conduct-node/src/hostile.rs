@@ -15,8 +15,8 @@ use conduct_scheduler::{
 use conduct_state::codec::{self, append_message, finish_packet, new_packet};
 use conduct_state::{Draft, OfNode, Rank, Reading, RecordKey, State, WriteId, WriterId};
 
-use crate::agents::Report;
 use crate::cluster::{AccessToken, Duty, ListedInstance, Object, Revocation, SetObject, drain_key};
+use crate::messages::Report;
 use crate::messages::{
     Answer, ConfirmAnswer, ConfirmRequest, ConfirmationId, Copy, Message, Subject,
 };

@@ -12,6 +12,7 @@
 //!
 //! To add a record that operators set, implement [`Object`].
 
+mod agent_reports;
 mod agents;
 mod archives;
 mod cluster;

@@ -5,11 +5,29 @@ use conduct_membership::Delivery;
 use conduct_model::{BundleId, Digest, NodeKey, SystemName, Wall};
 use conduct_scheduler::Epoch;
 use conduct_state::codec::{DATAGRAM_BYTES_MAX, append_message, finish_packet, new_packet};
-use conduct_state::{Delta, Rank, Summary, WriteId};
+use conduct_state::{Delta, OfNode, Rank, Summary, WriteId};
 use serde::{Deserialize, Serialize};
 
-use crate::agents::Report;
+use crate::cluster::{ArchivePage, InstancePage, NodeReport};
 use crate::driver::Effect;
+
+/// The content of one record about an agent.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Report {
+    Instances(u8, InstancePage),
+    Archives(u8, ArchivePage),
+    Node(Box<NodeReport>),
+}
+
+impl Report {
+    pub(crate) const fn part(&self) -> OfNode {
+        match self {
+            Report::Instances(page, _) => OfNode::Instances(*page),
+            Report::Archives(page, _) => OfNode::Archives(*page),
+            Report::Node(_) => OfNode::Report,
+        }
+    }
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Message {

@@ -34,7 +34,7 @@ use conduct_scheduler::{Closed, Scheduler, SchedulerInput, SchedulerMessage};
 use conduct_state::codec::{self, CodecError, DATAGRAM_BYTES_MAX};
 use conduct_state::{Pool, State, WriterId};
 
-use crate::agents::{OwnReports, ReportLimits};
+use crate::agent_reports::{OwnReports, ReportLimits};
 use crate::archives::{self, Archives, Copies};
 use crate::confirmations::{Confirmations, Requests};
 use crate::driver::{

@@ -18,7 +18,7 @@ use crate::cluster_view::{
     VolumeWait,
 };
 use crate::placement::{NewInstance, place_volumes, rejections, stays};
-use crate::quotas::Excess;
+use crate::quotas::{Bytes, Cpus, Excess};
 use crate::volume_access;
 use crate::volumes::VolumeDecision;
 
@@ -494,39 +494,6 @@ fn write_roles(f: &mut fmt::Formatter<'_>, needed: &Roles, rule: RoleMatching) -
         ([one], _) => write!(f, "does not have the role {one}"),
         (several, RoleMatching::Any) => write!(f, "has none of the roles {}", several.join(", ")),
         (several, _) => write!(f, "does not have the roles {}", several.join(", ")),
-    }
-}
-
-/// Thousandths of a processor, without needless zeros: `0.5 CPUs`.
-pub(crate) struct Cpus(pub(crate) u64);
-
-impl fmt::Display for Cpus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fraction = format!("{:03}", self.0 % 1000);
-        let fraction = fraction.trim_end_matches('0');
-        let point = if fraction.is_empty() { "" } else { "." };
-        let unit = if self.0 == 1000 { "CPU" } else { "CPUs" };
-        write!(f, "{}{point}{fraction} {unit}", self.0 / 1000)
-    }
-}
-
-/// In the unit that people would choose, rounded down: `300 MiB`, `1.5 GiB`.
-pub(crate) struct Bytes(pub(crate) u64);
-
-impl fmt::Display for Bytes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (unit, name) = match self.0 {
-            0..1024 => return write!(f, "{} B", self.0),
-            1024..0x10_0000 => (1 << 10, "KiB"),
-            0x10_0000..0x4000_0000 => (1 << 20, "MiB"),
-            0x4000_0000..0x100_0000_0000 => (1_u64 << 30, "GiB"),
-            _ => (1 << 40, "TiB"),
-        };
-        let tenths = (u128::from(self.0) * 10 / u128::from(unit)) as u64;
-        match (tenths / 10, tenths % 10) {
-            (whole, 0) | (whole @ 100.., _) => write!(f, "{whole} {name}"),
-            (whole, tenth) => write!(f, "{whole}.{tenth} {name}"),
-        }
     }
 }
 

@@ -26,6 +26,7 @@ mod cluster_view;
 mod explain;
 mod ownership;
 mod placement;
+mod quota_owner;
 mod quotas;
 mod reconcile;
 mod rollouts;
@@ -51,7 +52,8 @@ pub use ownership::{
     Claim, Participation, Promise, PromiseWrites, PromisesStored, SchedulerMessage, StoredPromises,
 };
 pub use placement::{Move, Moves, NewInstance, place, rebalance, shortage};
-pub use quotas::{Amounts, Excess, Ledger, Measure, Quota, QuotaState, covers, matches, reserved};
+pub use quota_owner::reserved;
+pub use quotas::{Amounts, Excess, Ledger, Measure, Quota, QuotaState, covers, matches};
 pub use reconcile::Requests;
 pub use rollouts::{RolloutAction, RolloutCommand, RolloutEnd, RolloutRequest, RolloutRequests};
 pub use scheduler::{Scheduler, SchedulerEffect, SchedulerInput};

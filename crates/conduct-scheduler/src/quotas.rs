@@ -1,21 +1,10 @@
 //! Quotas: how much the systems that match a pattern may have together.
-//!
-//! The owner of a system under a quota starts only instances, and creates only volumes, for which its
-//! assignment has a share. Restarts, replacements and moves stay within the share, so they never wait
-//! for a quota, also after it was lowered.
-//!
-//! The systems of one quota have different owners. An owner that needs more writes a *claim* into its
-//! assignment, reads a quorum once the claim is confirmed, and keeps only what still fits beside the
-//! shares and claims of the others. Of two owners that claim at once, at least one sees the other.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use conduct_model::{BundleId, Resources, Span, SystemName, Time, VolumeName};
+use conduct_model::{BundleId, Resources, SystemName, VolumeName};
 use serde::{Deserialize, Serialize};
-
-use crate::assignment::{Assignment, Content, Desired, DesiredState, Version, mix};
-use crate::explain::{Bytes, Cpus};
 
 /// `*` stands for any characters. The first place of a part between two stars is as good as any later
 /// one, so the name is read only once.
@@ -172,7 +161,7 @@ impl fmt::Display for Excess {
 pub struct Ledger {
     /// By pattern.
     pub quotas: BTreeMap<String, Quota>,
-    /// As [`reserved`] computes it.
+    /// As [`reserved`](crate::reserved) computes it.
     pub reserved: BTreeMap<SystemName, Amounts>,
 }
 
@@ -186,7 +175,7 @@ impl Ledger {
     }
 
     /// The same, each with what its other systems have.
-    fn room(&self, system: &SystemName) -> Vec<(&str, &Quota, Amounts)> {
+    pub(crate) fn room(&self, system: &SystemName) -> Vec<(&str, &Quota, Amounts)> {
         let with_others = self.quotas_of(system).map(|(pattern, quota)| {
             let all = self.reserved.iter();
             let others = all.filter(|(it, _)| *it != system && covers(pattern, it.as_str()));
@@ -205,321 +194,45 @@ pub(crate) struct Shares {
     pub(crate) volumes: BTreeMap<VolumeName, u64>,
 }
 
-impl Shares {
-    /// What exists. An instance that moves and its successor count as one.
-    fn held(assignment: &Assignment) -> Shares {
-        let mut held = Shares::default();
-        for (id, slot) in assignment.slots() {
-            if slot.content != Content::Completed && !slot.assigned().is_some_and(|it| it.moving) {
-                *held.instances.entry(id.bundle).or_default() += 1;
-            }
-        }
-        for (name, volume) in assignment.volumes.iter().filter(|(_, it)| it.future().is_some()) {
-            let next = volume.operation.as_ref().and_then(|it| it.size_bytes);
-            held.volumes.insert(name.clone(), volume.size_bytes.max(next).unwrap_or(0));
-        }
-        held
-    }
-
-    /// `requested` are the volumes that operators ask for.
-    fn wanted(
-        desired: &DesiredState,
-        assignment: &Assignment,
-        requested: BTreeMap<VolumeName, u64>,
-    ) -> Shares {
-        let mut wanted = Shares { instances: BTreeMap::new(), volumes: requested };
-        for (bundle, desired) in desired {
-            let slots = assignment.bundles.get(bundle).into_iter().flat_map(|it| it.slots.values());
-            let completed = slots.filter(|it| it.content == Content::Completed).count() as u32;
-            if desired.scale > completed {
-                wanted.instances.insert(*bundle, desired.scale - completed);
-            }
-            for volume in desired.requirements.volumes.iter().filter(|_| desired.scale > 0) {
-                let size = wanted.volumes.entry(volume.name.clone()).or_default();
-                *size = volume.size_bytes.unwrap_or(0).max(*size);
-            }
-        }
-        wanted
-    }
-
-    pub(crate) fn instances_of(&self, bundle: &BundleId) -> u32 {
-        self.instances.get(bundle).copied().unwrap_or(0)
-    }
-
-    fn raise_to(&mut self, other: &Shares) {
-        fn raise<K: Ord + Clone, V: Ord + Copy>(own: &mut BTreeMap<K, V>, to: &BTreeMap<K, V>) {
-            for (key, &value) in to {
-                own.entry(key.clone()).and_modify(|it| *it = value.max(*it)).or_insert(value);
-            }
-        }
-        raise(&mut self.instances, &other.instances);
-        raise(&mut self.volumes, &other.volumes);
-    }
-
-    fn lower_to(&mut self, other: &Shares) {
-        fn lower<K: Ord, V: Ord + Copy>(own: &mut BTreeMap<K, V>, to: &BTreeMap<K, V>) {
-            own.retain(|key, it| to.get(key).map(|&value| *it = value.min(*it)).is_some());
-        }
-        lower(&mut self.instances, &other.instances);
-        lower(&mut self.volumes, &other.volumes);
-    }
-
-    fn amounts(&self, desired: &DesiredState) -> Amounts {
-        let instances = self.instances.iter().map(|(it, count)| cost(desired, it).times(*count));
-        instances.chain(self.volumes.values().map(|size| Amounts::of_volume(*size))).sum()
-    }
-
-    fn len(&self) -> usize {
-        self.instances.len() + self.volumes.len()
-    }
-}
-
-/// Of one instance. Nobody knows the resources of a bundle that is not loaded any more.
-fn cost(desired: &DesiredState, bundle: &BundleId) -> Amounts {
-    let most = |it: &Desired| it.requirements.resources.plus(&it.burst);
-    Amounts::of_instance(desired.get(bundle).map(most).unwrap_or_default())
-}
-
-/// What other systems cannot get: all that a system has, may have, or claims.
-pub fn reserved(desired: &DesiredState, assignment: &Assignment) -> Amounts {
-    let mut all = Shares::held(assignment);
-    for shares in assignment.quota.iter().flat_map(|it| it.claim.iter().chain([&it.granted])) {
-        all.raise_to(shares);
-    }
-    all.amounts(desired)
-}
-
 /// The part of an assignment that only systems under a quota have.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct QuotaState {
     pub(crate) granted: Shares,
     /// Includes what is granted.
-    claim: Option<Shares>,
+    pub(crate) claim: Option<Shares>,
     /// How many instances of a bundle get no share, and why.
     pub waiting: BTreeMap<BundleId, (u32, Excess)>,
 }
 
-impl QuotaState {
-    /// An assignment has slots for no more bundles.
-    const BUNDLES_MAX: usize = Assignment::SLOTS_MAX / 4;
-    const WAITING_MAX: usize = 64;
+/// Thousandths of a processor, without needless zeros: `0.5 CPUs`.
+pub(crate) struct Cpus(pub(crate) u64);
 
-    /// It takes no more bytes than so many slots.
-    pub(crate) fn slots_taken(&self) -> usize {
-        let shares = self.claim.as_ref().unwrap_or(&self.granted);
-        shares.len() + shares.volumes.len() + self.waiting.len()
+impl fmt::Display for Cpus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let fraction = format!("{:03}", self.0 % 1000);
+        let fraction = fraction.trim_end_matches('0');
+        let point = if fraction.is_empty() { "" } else { "." };
+        let unit = if self.0 == 1000 { "CPU" } else { "CPUs" };
+        write!(f, "{}{point}{fraction} {unit}", self.0 / 1000)
     }
 }
 
-impl Assignment {
-    /// Whether the system may create this volume, or give it this size.
-    pub(crate) fn has_share_for(&self, volume: &VolumeName, size_bytes: Option<u64>) -> bool {
-        let granted = |it: &QuotaState| it.granted.volumes.get(volume).copied();
-        self.quota.as_ref().is_none_or(|it| granted(it) >= Some(size_bytes.unwrap_or(0)))
-    }
-}
+/// In the unit that people would choose, rounded down: `300 MiB`, `1.5 GiB`.
+pub(crate) struct Bytes(pub(crate) u64);
 
-/// As much of `wanted` as the quotas have room for.
-struct Fit {
-    shares: Shares,
-    bundles: BTreeMap<BundleId, Excess>,
-    volumes: BTreeMap<VolumeName, Excess>,
-}
-
-impl Fit {
-    /// Volumes come first. Then the bundles get one instance each in turn, beginning with `first`.
-    fn new(
-        room: &[(&str, &Quota, Amounts)],
-        desired: &DesiredState,
-        (granted, wanted): (&Shares, &Shares),
-        first: &[BundleId],
-    ) -> Fit {
-        let (shares, mut own) = (granted.clone(), granted.amounts(desired));
-        let mut fit = Fit { shares, bundles: BTreeMap::new(), volumes: BTreeMap::new() };
-        let mut take = |more: Amounts| {
-            let mut quotas = room.iter();
-            let excess =
-                quotas.find_map(|(name, it, others)| it.excess(name, others.plus(own), more));
-            excess.map_or_else(
-                || {
-                    own = own.plus(more);
-                    Ok(())
-                },
-                Err,
-            )
+impl fmt::Display for Bytes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (unit, name) = match self.0 {
+            0..1024 => return write!(f, "{} B", self.0),
+            1024..0x10_0000 => (1 << 10, "KiB"),
+            0x10_0000..0x4000_0000 => (1 << 20, "MiB"),
+            0x4000_0000..0x100_0000_0000 => (1_u64 << 30, "GiB"),
+            _ => (1 << 40, "TiB"),
         };
-        for (name, &size) in &wanted.volumes {
-            let before = granted.volumes.get(name).copied();
-            let is_too_many =
-                before.is_none() && fit.shares.volumes.len() >= Assignment::VOLUMES_MAX;
-            if before >= Some(size) || is_too_many {
-                continue;
-            }
-            match take(
-                Amounts::of_volume(size).minus(before.map(Amounts::of_volume).unwrap_or_default()),
-            ) {
-                Ok(()) => _ = fit.shares.volumes.insert(name.clone(), size),
-                Err(excess) => _ = fit.volumes.insert(name.clone(), excess),
-            }
-        }
-        let mut open: Vec<_> = wanted.instances.iter().collect();
-        open.sort_by_key(|(bundle, _)| !first.contains(bundle));
-        while !open.is_empty() {
-            open.retain(|&(bundle, wanted)| {
-                let count = fit.shares.instances_of(bundle);
-                if count >= *wanted
-                    || count == 0 && fit.shares.instances.len() >= QuotaState::BUNDLES_MAX
-                {
-                    return false;
-                }
-                let volumes =
-                    desired.get(bundle).into_iter().flat_map(|it| &it.requirements.volumes);
-                let mut new = volumes.filter(|it| !fit.shares.volumes.contains_key(&it.name));
-                let lacking = new.find_map(|it| fit.volumes.get(&it.name).cloned());
-                match lacking.map_or_else(|| take(cost(desired, bundle)), Err) {
-                    Ok(()) => _ = fit.shares.instances.insert(*bundle, count + 1),
-                    Err(excess) => _ = fit.bundles.insert(*bundle, excess),
-                }
-                !fit.bundles.contains_key(bundle)
-            });
-        }
-        fit
-    }
-}
-
-/// A quorum read without an answer is repeated after this time. An owner that has lost a claim waits
-/// up to this long, so that two owners do not claim together again.
-const RETRY_SPAN: Span = Span::secs(1);
-
-/// What an owner remembers of its claim.
-#[derive(Clone, Copy, Debug)]
-enum Claiming {
-    /// There is none, and the next one waits until then.
-    NotBefore(Time),
-    /// It is part of this decision. A quorum was last read for it at this time.
-    Written(Version, Option<Time>),
-    /// The ledger has everything that a quorum had after the claim was confirmed.
-    Read,
-}
-
-/// The owner's side of the quotas of one system.
-#[derive(Clone, Debug)]
-pub(crate) struct QuotaOwner {
-    system: SystemName,
-    claiming: Claiming,
-    random: u64,
-}
-
-impl QuotaOwner {
-    /// No other owner may have the same `seed`.
-    pub(crate) const fn new(system: SystemName, seed: u64) -> QuotaOwner {
-        QuotaOwner { system, claiming: Claiming::NotBefore(Time::ZERO), random: seed }
-    }
-
-    /// Gives back what is not needed, and claims what is. `next` is the decision that the changes become
-    /// part of, and `requested` are the volumes that operators ask for. Returns the volumes that do
-    /// not fit.
-    pub(crate) fn step(
-        &mut self,
-        (now, next): (Time, Version),
-        ledger: &Ledger,
-        (desired, requested): (&DesiredState, BTreeMap<VolumeName, u64>),
-        assignment: &mut Assignment,
-    ) -> BTreeMap<VolumeName, Excess> {
-        let room = ledger.room(&self.system);
-        if room.is_empty() {
-            (assignment.quota, self.claiming) = (None, Claiming::NotBefore(Time::ZERO));
-            return BTreeMap::new();
-        }
-        let wanted = Shares::wanted(desired, assignment, requested);
-        let mut state = assignment.quota.take().unwrap_or_else(|| {
-            // The quota is new. An instance that moves needs a share for its successor.
-            let mut state = QuotaState::default();
-            for (id, _) in assignment.instances() {
-                *state.granted.instances.entry(id.bundle).or_default() += 1;
-            }
-            state
-        });
-        state.granted.lower_to(&wanted);
-        state.granted.raise_to(&Shares::held(assignment));
-        // What one release of a rollout gives back is meant for the other.
-        let rollout = assignment.rollout.iter().filter(|it| !it.has_ended());
-        let first: Vec<_> = rollout.flat_map(|it| it.old.into_iter().chain([it.new])).collect();
-        if !matches!(self.claiming, Claiming::Written(..))
-            && let Some(mut claim) = state.claim.take()
-            // The claim of an earlier owner is dropped.
-            && matches!(self.claiming, Claiming::Read)
-        {
-            claim.lower_to(&wanted);
-            let fit = Fit::new(&room, desired, (&state.granted, &claim), &first);
-            let has_lost = !fit.bundles.is_empty() || !fit.volumes.is_empty();
-            self.random = mix(self.random);
-            let pause = if has_lost { 1 + self.random % RETRY_SPAN.as_millis() } else { 0 };
-            (state.granted, self.claiming) =
-                (fit.shares, Claiming::NotBefore(now + Span::millis(pause)));
-        }
-        let Fit { shares, bundles, volumes } =
-            Fit::new(&room, desired, (&state.granted, &wanted), &first);
-        let waiting = bundles.into_iter().take(QuotaState::WAITING_MAX).map(|(bundle, excess)| {
-            (bundle, (wanted.instances_of(&bundle) - shares.instances_of(&bundle), excess))
-        });
-        state.waiting = waiting.collect();
-        if shares != state.granted && matches!(self.claiming, Claiming::NotBefore(at) if at <= now)
-        {
-            (state.claim, self.claiming) = (Some(shares), Claiming::Written(next, None));
-        }
-        assignment.quota = Some(state);
-        volumes
-    }
-
-    /// The decision for whose claim a quorum has to be read now, if any.
-    pub(crate) fn next_read(&mut self, now: Time, confirmed: Version) -> Option<Version> {
-        let Claiming::Written(version, read_at) = &mut self.claiming else { return None };
-        let is_due = *version <= confirmed && read_at.is_none_or(|at| now.since(at) >= RETRY_SPAN);
-        is_due.then(|| {
-            *read_at = Some(now);
-            *version
-        })
-    }
-
-    pub(crate) fn handle_read(&mut self, version: Version) {
-        if matches!(self.claiming, Claiming::Written(own, Some(_)) if own == version) {
-            self.claiming = Claiming::Read;
-        }
-    }
-
-    pub(crate) fn next_due(&self) -> Option<Time> {
-        match self.claiming {
-            Claiming::NotBefore(at) => Some(at),
-            Claiming::Written(_, read_at) => read_at.map(|at| at + RETRY_SPAN),
-            Claiming::Read => None,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_star_stands_for_any_characters() {
-        for (pattern, name, expected) in [
-            ("shop", "shop", true),
-            ("shop", "shop-1", false),
-            ("shop-*", "shop-web", true),
-            ("shop-*", "shop-", true),
-            ("shop-*", "shop", false),
-            ("*", "", true),
-            ("*-web", "shop-é-web", true),
-            ("a*b*c", "a-b-b-c", true),
-            ("a*b*c", "a-c-b", false),
-            ("ab*ba", "aba", false),
-            ("a**b", "ab", true),
-            ("*a*a*", "a", false),
-            // Trying every place for every star would take years.
-            (&format!("{}*b*", "*a".repeat(30)), &"a".repeat(200), false),
-        ] {
-            assert_eq!(matches(pattern, name), expected, "{pattern} {name}");
+        let tenths = (u128::from(self.0) * 10 / u128::from(unit)) as u64;
+        match (tenths / 10, tenths % 10) {
+            (whole, 0) | (whole @ 100.., _) => write!(f, "{whole} {name}"),
+            (whole, tenth) => write!(f, "{whole}.{tenth} {name}"),
         }
     }
 }

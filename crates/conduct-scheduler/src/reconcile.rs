@@ -25,7 +25,8 @@ use crate::cluster_view::{
 };
 use crate::explain::{Decision, DecisionEvent};
 use crate::placement::{Holds, Moves, Plan, Shortage, Situation, plan};
-use crate::quotas::{QuotaOwner, QuotaState};
+use crate::quota_owner::QuotaOwner;
+use crate::quotas::QuotaState;
 use crate::rollouts::{RolloutEnd, RolloutOwner, RolloutRequests, is_ready, restart_stops};
 use crate::schedules::Schedules;
 use crate::volume_access::epochs;
@@ -1010,7 +1011,7 @@ impl Reconciler {
         self.desired = desired;
     }
 
-    /// Takes a step of [`crate::quotas`].
+    /// Takes a step of [`crate::quota_owner`].
     fn share_quotas(&mut self, cluster: &ClusterView) {
         let before = self.assignment.quota.clone();
         let wanted = (&self.desired, self.volumes.requested_sizes(&self.desired, &self.assignment));
