@@ -324,13 +324,16 @@ fn the_old_version_is_back_after_a_crash_or_a_stop_in_the_middle_of_an_upgrade()
         let _caller = TcpStream::connect(node.control()).unwrap();
         node.signal("USR2");
         eventually("the upgrade has begun", || match signal {
-            "KILL" => holds(node.folder().join("programs/trial-error").exists(), "no trial"),
+            "KILL" => holds(node.log()[lines..].contains("it has just started"), "no trial"),
             _ => holds(node.log()[lines..].contains("daemon stops"), "no handover"),
         });
         node.signal(signal);
         node.wait_exit();
         eventually("no process is left", || holds(node.processes().is_empty(), node.processes()));
-        cluster.start_node_with(0, &[]);
+        eventually("the port is free", || {
+            TcpListener::bind(node.control()).map_err(|it| it.to_string())
+        });
+        cluster.start_node(0);
         check_builds(&cluster, &[&old]);
         let history =
             fs::read_to_string(cluster[0].folder().join("programs/history.json")).unwrap();

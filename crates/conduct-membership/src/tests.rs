@@ -164,7 +164,8 @@ fn a_voter_waits_for_a_restart_as_long_as_it_is_asked_to_and_never_after_its_vot
         // With its own pre-vote, this one would make it vote.
         node.take(pre_vote());
     }
-    node.run(Span::secs(2));
+    assert_eq!(ask(&mut node, 1), Waits);
+    node.run(Span::secs(16));
     let written = node.take(pre_vote());
     assert_eq!(ask(&mut node, 1), Abstains);
     node.take(first_write(written));
