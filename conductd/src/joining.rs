@@ -289,13 +289,4 @@ mod tests {
         }
         assert_eq!(tries.0.lock().unwrap().len(), ADDRESSES_MAX);
     }
-
-    #[test]
-    fn the_members_of_a_welcome_are_read_back() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(read_seeds(folder.path()).unwrap(), []);
-        let members = ["127.0.0.1:9004", "[::1]:9004"].map(|text| text.parse().unwrap());
-        write_seeds(folder.path(), &members).unwrap();
-        assert_eq!(read_seeds(folder.path()).unwrap(), members);
-    }
 }

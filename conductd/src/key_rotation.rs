@@ -27,6 +27,8 @@ use crate::state_snapshots::StateSnapshots;
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(60);
 /// A step that waits for other nodes fails at first. The log says so after this time, and repeats it.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// A phase waits so long for agents. They catch up later, and one that lies must not keep old keys in use.
+const AGENT_WAIT_MAX: Duration = Duration::from_secs(20);
 /// Secrets that are encrypted again after one quorum read.
 const BATCH_SECRETS_MAX: usize = 32;
 
@@ -83,13 +85,17 @@ impl KeyRotation {
     async fn follow_rotations(&self) {
         let mut views = self.node.views();
         let (mut cleaned_at, mut quiet_since) = (Instant::now(), Instant::now());
+        let (mut phase, mut phase_since) = (None, Instant::now());
         loop {
             let view = Arc::clone(&views.borrow_and_update());
             let rotations = Rotations::of(&view.objects);
+            if rotations.latest() != phase.as_ref() {
+                (phase, phase_since) = (rotations.latest().cloned(), Instant::now());
+            }
             let followed = self.follow(&view, &rotations).await;
             let led = match rotations.running() {
                 _ if !view.is_first_voter() => Ok(()),
-                Some(_) => self.lead().await,
+                Some(_) => self.lead(phase_since.elapsed() < AGENT_WAIT_MAX).await,
                 None if cleaned_at.elapsed() < CLEAN_UP_INTERVAL => Ok(()),
                 None => {
                     cleaned_at = Instant::now();
@@ -168,9 +174,12 @@ impl KeyRotation {
     }
 
     /// Does the part of the first voter.
-    async fn lead(&self) -> anyhow::Result<()> {
+    async fn lead(&self, waits_for_agents: bool) -> anyhow::Result<()> {
         let view = self.read_quorum().await?;
-        let nodes = ask_participants(&view, &*self.keyring).await;
+        // A core node that has left must not get the new keys.
+        self.end_admissions_of_left_nodes(&view).await?;
+        let mut nodes = ask_participants(&view, &*self.keyring).await;
+        nodes.retain(|_, node| waits_for_agents || node.is_core);
         let voters =
             Voters { epoch: view.voters_epoch, keys: view.voters.iter().copied().collect() };
         let next = match Rotations::of(&view.objects).next_step(&nodes, &voters) {
@@ -210,12 +219,18 @@ impl KeyRotation {
         Ok(())
     }
 
-    async fn clean_up(&self, view: &View, rotations: &Rotations) -> anyhow::Result<()> {
+    async fn end_admissions_of_left_nodes(&self, view: &View) -> anyhow::Result<()> {
         let left = view.members.iter().filter(|(_, it)| it.status == Status::Left);
-        let left = left.map(|(node, _)| node.to_string());
-        let left = left.filter(|node| view.objects.version::<Admission>(node).is_some());
+        let left: Vec<_> = left.map(|(node, _)| node.to_string()).collect();
+        for node in left.iter().filter(|node| view.objects.version::<Admission>(node).is_some()) {
+            change(&self.node, Command::delete::<Admission>(node)).await?;
+        }
+        Ok(())
+    }
+
+    async fn clean_up(&self, view: &View, rotations: &Rotations) -> anyhow::Result<()> {
+        self.end_admissions_of_left_nodes(view).await?;
         let mut commands = KnownJoinToken::clean_up(&view.objects, clock::wall());
-        commands.extend(left.map(|node| Command::delete::<Admission>(&node)));
         commands
             .extend(rotations.outdated().iter().map(|it| Command::delete::<Rotation>(&it.name())));
         for command in commands {

@@ -46,7 +46,11 @@ impl SecretsKey {
         if decrypt_with(self.present(), id, encrypted).is_some() {
             return None;
         }
-        Some(self.encrypt(id, &self.decrypt(id, encrypted)?))
+        let value = self.decrypt(id, encrypted);
+        if value.is_none() {
+            tracing::warn!(secret = %id, "no key of this node opens the secret; set it again");
+        }
+        Some(self.encrypt(id, &value?))
     }
 
     fn present(&self) -> KeyBytes {

@@ -7,16 +7,15 @@ use std::time::Duration;
 use tokio::process::Command;
 
 use crate::admin::{self, AdminRequest, Outcome};
-use crate::process::{Signals, notify_service_manager};
+use crate::process::notify_service_manager;
 use crate::state_dir::StateDir;
 
 /// The node limits a shutdown by the grace periods of its instances. systemd forces one after 30 minutes.
 const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(25 * 60);
 
-/// Returns when the daemon is to stop and leave its instances running. At a shutdown of the machine the
-/// node stops them and then ends by itself, so this returns only if that fails.
-pub(crate) async fn wait_for_stop(signals: &mut Signals, state_dir: &StateDir) {
-    signals.stop().await;
+/// Call this after SIGTERM. If the machine shuts down, the node stops its instances and then ends by
+/// itself, so this returns only if that fails.
+pub(crate) async fn follow_machine(state_dir: &StateDir) {
     if !is_machine_stopping().await {
         return;
     }

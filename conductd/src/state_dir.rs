@@ -314,4 +314,13 @@ mod tests {
         let error = refuse_left(folder.path()).unwrap_err().to_string();
         assert!(error.contains("has left its cluster"), "{error}");
     }
+
+    #[test]
+    fn the_members_of_a_welcome_are_read_back() {
+        let folder = tempfile::tempdir().unwrap();
+        assert_eq!(read_seeds(folder.path()).unwrap(), []);
+        let members = ["127.0.0.1:9004", "[::1]:9004"].map(|text| text.parse().unwrap());
+        write_seeds(folder.path(), &members).unwrap();
+        assert_eq!(read_seeds(folder.path()).unwrap(), members);
+    }
 }

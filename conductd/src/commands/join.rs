@@ -10,9 +10,9 @@ use conduct_net::{CertificateRequest, NetError};
 use super::doctor;
 use crate::addresses::address_towards;
 use crate::identity::{JoinRequest, Keys, KeysError, Welcome, advise_on_names, check_duty};
+use crate::process::stdout;
 use crate::service::{Setup, SetupArgs};
 use crate::settings::{Settings, SettingsArgs};
-use crate::state_dir::write_seeds;
 use crate::state_dir::{as_owner, write_seeds};
 
 const CLUSTER_PORT: u16 = 9004;

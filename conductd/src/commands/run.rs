@@ -428,9 +428,11 @@ async fn run_node(
 
     let stop_reason = async {
         tokio::select! {
-            () = shutdown::wait_for_stop(&mut signals, &state_dir) => StopReason::Stop,
-            () = upgrades.prepared(&mut upgrade_signal) => StopReason::Upgrade,
+            () = signals.stop() => {}
+            () = upgrades.prepared(&mut upgrade_signal) => return StopReason::Upgrade,
         }
+        shutdown::follow_machine(&state_dir).await;
+        StopReason::Stop
     };
     let (ended, reason) = tokio::select! {
         ended = &mut running => (ended, StopReason::Stop),

@@ -87,9 +87,13 @@ impl Snapshots {
             self.node.command(random_id(), Command::ReadQuorum).await? == Reply::Done,
             NO_QUORUM
         );
-        if let Some(password) = decrypt(key, &*self.node.view().await?, &id)? {
+        let view = self.node.view().await?;
+        if let Some(password) = decrypt(key, &view, &id)? {
             return Ok(password);
         }
+        // Meanwhile nodes have different keys, and would compute different passwords.
+        let is_rotating = conduct_http::Rotations::of(&view.objects).running().is_some();
+        ensure!(!is_rotating, "the cluster replaces its keys; try the first snapshot afterwards");
         let password = key.first_snapshot_password();
         let secret = Secret {
             encrypted: key.encrypt(&id, password.as_bytes()),

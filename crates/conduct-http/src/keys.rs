@@ -160,7 +160,7 @@ pub enum RotationStep {
 /// An admitted node that is not down.
 #[derive(Clone, Debug)]
 pub struct Participant {
-    is_core: bool,
+    pub is_core: bool,
     /// `None` if it does not answer.
     keys: Option<NodeKeys>,
 }

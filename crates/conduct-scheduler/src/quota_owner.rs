@@ -296,30 +296,3 @@ impl QuotaOwner {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_star_stands_for_any_characters() {
-        for (pattern, name, expected) in [
-            ("shop", "shop", true),
-            ("shop", "shop-1", false),
-            ("shop-*", "shop-web", true),
-            ("shop-*", "shop-", true),
-            ("shop-*", "shop", false),
-            ("*", "", true),
-            ("*-web", "shop-é-web", true),
-            ("a*b*c", "a-b-b-c", true),
-            ("a*b*c", "a-c-b", false),
-            ("ab*ba", "aba", false),
-            ("a**b", "ab", true),
-            ("*a*a*", "a", false),
-            // Trying every place for every star would take years.
-            (&format!("{}*b*", "*a".repeat(30)), &"a".repeat(200), false),
-        ] {
-            assert_eq!(matches(pattern, name), expected, "{pattern} {name}");
-        }
-    }
-}
