@@ -7,6 +7,7 @@ declare namespace Api {
   type AgentObserver = { "node": TextUid };
   type AgentResources = { "diskSpace": number; "memory": number; "nrOfCpus": number };
   type Alert = { "message": string; "name": string; "since": Timestamp; "subject": string };
+  type AllowedVersions = { "downgrade": boolean; "skip": boolean };
   type Attributes = { "annotations": Record<string, unknown>; "bundleName": string; "compatibilityVersion": string; "diskSpace": number; "memory": number; "nrOfCpus": number; "roles": Array<string>; "system": string; "systemVersion": string; "tags": Array<string> };
   type AuditEntry = { "bundleId": string | null; "by": string; "change": string | null; "from": string; "host": string; "isRestored": boolean; "reason": string | null; "request": string; "requestId": string; "result": AuditResult; "timestamp": Timestamp };
   type AuditResult = "done" | "refused" | "unknown" | "damaged";
@@ -14,8 +15,8 @@ declare namespace Api {
   type Autoscaling = { "id": string; "message": string; "policy": AutoscalingPolicy; "scale": number };
   type AutoscalingPolicy = { "calmMs": number | null; "cpuPercent": number | null; "max": number; "min": number; "query": AutoscalingQuery | null; "requestsPerSecond": number | null };
   type AutoscalingQuery = { "target": number; "text": string; "url": string };
-  type BackupRequest = { "bundle": string | null; "key": string | null };
-  type BackupResponse = { "encryptedSecrets": string | null; "hasAuthority": boolean; "isCurrent": boolean; "state": SavedState };
+  type BackupRequest = { "bundle": string | null; "withSecrets": boolean };
+  type BackupResponse = { "hasAuthority": boolean; "isCurrent": boolean; "secrets": SavedSecrets | null; "state": SavedState };
   type Bundle = { "attributes": Attributes; "bundleConfig": BundleConfig; "bundleDigest": string; "bundleExecutions": Array<Execution>; "bundleId": string; "bundleInstallations": Array<Installation>; "bundleScale": Scale | null; "completed": number; "configurationDigest": string | null; "error": string | null; "hasError": boolean; "isSpare": boolean; "lastFailure": InstanceFailure | null; "loadedAt": Timestamp | null; "preparing": number };
   type BundleConfig = { "endpoints": Record<string, BundleEndpoint> };
   type BundleEndpoint = { "acls": Array<Acl> | null; "bindProtocol": string; "serviceName": string | null };
@@ -35,8 +36,13 @@ declare namespace Api {
   type InstanceUsage = { "instance": string; "usage": Usage };
   type JobRun = { "dueAt": Timestamp; "failedAttempts": number; "instance": string | null; "job": string; "message": string; "number": number; "state": JobRunState };
   type JobRunState = "active" | "succeeded" | "failed" | "stopped" | "skipped" | "missed";
+  type JoinDuty = "core" | "agent";
   type JoinForm = { "joinTo": string };
-  type Knowledge = { "bundles": number; "hasAuthority": boolean; "hasQuorum": boolean; "instances": number; "secrets": number; "votersEpoch": number };
+  type JoinTokenInfo = { "createdBy": string; "duty": JoinDuty; "expiresAt": Timestamp; "id": string; "names": Array<string>; "nodesLeft": number };
+  type JoinTokenRequest = { "duty": JoinDuty; "minutes": number; "names": Array<string>; "nodes": number };
+  type KeyStatus = { "authority": string; "isExposed": boolean; "nodes": Array<KeyedNode>; "phase": RotationPhase; "rotation": number };
+  type KeyedNode = { "duty": JoinDuty; "host": string; "isAwaited": boolean; "isDown": boolean; "key": string };
+  type Knowledge = { "bundles": number; "hasQuorum": boolean; "instances": number; "secrets": number; "votersEpoch": number };
   type LateChange = { "change": string; "hosts": Array<string>; "mayLackOlder": boolean; "outcome": string; "recoveredAt": Timestamp; "requestedAt": Timestamp };
   type LoadForm = { "bundle": string; "bundleConf": string; "bundleConfOverlay": string | null; "configuration": string | null };
   type LogContent = "logs" | "events" | "daemon" | "traces";
@@ -52,6 +58,7 @@ declare namespace Api {
   type MemberDetail = { "detectedUnreachable": Array<string>; "isUnreachableFrom": Array<UniqueAddress>; "key": string; "node": UniqueAddress; "roles": Array<string>; "status": string };
   type Members = { "members": Array<Member>; "selfNode": UniqueAddress; "unreachable": Array<Unreachable> };
   type Move = { "bundle": string; "bundleName": string; "from": string; "instance": string; "to": string };
+  type NewJoinToken = { "expiresAt": Timestamp; "id": string; "token": string };
   type NewToken = { "expiresAt": Timestamp; "login": string };
   type NodeSummary = { "capacity": AgentResources; "free": AgentResources; "host": string; "isCore": boolean; "isDraining": boolean; "isVoter": boolean; "key": string; "roles": Array<string>; "runsInstances": boolean; "verdict": string; "version": string };
   type NodeUsage = { "cpus": number; "diskFreeBytes": number; "host": string; "instances": Array<InstanceUsage>; "machine": Usage | null; "uptimeMs": number; "volumes": Array<VolumeUsage> };
@@ -62,6 +69,8 @@ declare namespace Api {
   type Overview = { "bundles": Record<string, Bundle>; "cluster": ClusterSummary; "nodes": Record<string, NodeSummary>; "removed": Array<string>; "rollouts": Record<string, Rollout>; "volumes": Record<string, Volume> };
   type PortAcl = { "requests": Array<number> };
   type Program = { "digest": string; "version": string };
+  type Quota = { "id": string; "limits": QuotaAmounts; "used": QuotaAmounts };
+  type QuotaAmounts = { "cpus": number | null; "diskBytes": number | null; "instances": number | null; "memoryBytes": number | null; "secrets": number | null; "volumes": number | null };
   type RateLimit = { "id": string; "perClient": string | null; "perService": string | null };
   type RegistryLogin = { "password": string; "username": string };
   type ReleaseTraffic = { "errors": number; "p99Ms": number | null; "requests": number };
@@ -76,10 +85,13 @@ declare namespace Api {
   type RolloutState = "queued" | "running" | "paused" | "rolling-back" | "succeeded" | "rolled-back" | "refused";
   type RolloutStrategy = "rolling" | "blue-green" | "canary";
   type RolloutTraffic = { "new": ReleaseTraffic; "old": ReleaseTraffic };
+  type RotationPhase = "requested" | "distributing" | "switching" | "encrypting" | "done";
   type Routes = { "clashes": Array<string>; "endpoints": Array<ExposedEndpoint>; "routing": string };
-  type SavedBundle = { "affinity": string | null; "claim": number | null; "id": string; "isJob": boolean; "name": string; "scale": number | null; "secrets": Array<string>; "volumes": Array<string> };
+  type SavedAuthority = { "certificatePem": string; "keyPem": string };
+  type SavedBundle = { "affinity": string | null; "claim": number | null; "id": string; "isJob": boolean; "isUntrusted": boolean; "name": string; "scale": number | null; "secrets": Array<string>; "volumes": Array<string> };
   type SavedObject = { "kind": string; "name": string; "value": string };
   type SavedSecret = { "changedAt": Timestamp; "changedBy": string; "name": string; "value": string };
+  type SavedSecrets = { "authority": SavedAuthority | null; "secrets": Array<SavedSecret> };
   type SavedState = { "bundles": Array<SavedBundle>; "objects": Array<SavedObject>; "removedNodes": Array<string>; "secrets": Array<string>; "takenAt": Timestamp; "volumes": Array<SavedVolume> };
   type SavedVolume = { "name": string; "sizeBytes": number | null };
   type Scale = { "affinity": string | null; "nrOfReschedules": number; "scale": number };
@@ -115,7 +127,7 @@ declare namespace Api {
   type Unreachable = { "node": UniqueAddress; "observedBy": Array<UniqueAddress> };
   type Upgrade = { "from": Program; "number": number; "reason": string; "settings": Array<string>; "state": UpgradeState; "to": Program };
   type UpgradeFile = { "bytes": number; "checksums": string | null; "digest": string; "signature": string | null };
-  type UpgradeRequest = { "force": boolean; "source": UpgradeSource };
+  type UpgradeRequest = { "allow": AllowedVersions; "force": boolean; "source": UpgradeSource };
   type UpgradeSource = "installed" | { "previous": string } | { "file": UpgradeFile };
   type UpgradeState = "running" | "done" | "failed";
   type Usage = { "cpuMs": number; "memoryBytes": number; "memoryLimitBytes": number | null; "networkBytes": number | null };
