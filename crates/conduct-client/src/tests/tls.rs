@@ -27,8 +27,12 @@ impl Authority {
     }
 
     fn server(&self) -> Arc<ServerConfig> {
+        self.server_named(&["127.0.0.1", "node.conduct", "core.conduct"])
+    }
+
+    fn server_named(&self, names: &[&str]) -> Arc<ServerConfig> {
         let key = rcgen::KeyPair::generate().expect("a key");
-        let names = vec!["127.0.0.1".to_owned(), "node.conduct".to_owned()];
+        let names: Vec<_> = names.iter().map(ToString::to_string).collect();
         let params = rcgen::CertificateParams::new(names).expect("sound");
         let issuer = rcgen::Issuer::from_params(&self.params, &self.key);
         let certificate = params.signed_by(&key, &issuer).expect("signed");
@@ -91,6 +95,17 @@ fn a_fingerprint_is_enough_to_know_a_cluster() {
     // `me:me.secret`
     assert_eq!(seen[0].headers["authorization"], "Basic bWU6bWUuc2VjcmV0");
     assert_eq!(seen.len(), 1, "another cluster never gets the token");
+}
+
+#[test]
+fn an_agent_gets_no_token() {
+    let authority = Authority::new();
+    let fake = Fake::with_tls(SCRIPT, authority.server_named(&["127.0.0.1", "node.conduct"]));
+    let fingerprint = Digest::of(authority.certificate.der());
+    let target = target(&fake).with_token("me.secret", Some(fingerprint));
+    let error = run(Client::new([target], limits()).bundles()).expect_err("an agent");
+    assert!(error.to_string().contains("this node is an agent"), "{error}");
+    assert!(fake.seen().is_empty());
 }
 
 #[test]
