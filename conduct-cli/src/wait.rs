@@ -25,6 +25,10 @@ const CRASH_PATIENCE: Duration = Duration::from_secs(2);
 /// Nodes learn of a request at different times. Another scale that stays longer is a later request.
 const OTHER_SCALE_PATIENCE: Duration = Duration::from_secs(3);
 
+/// A node can hear of a failure before it hears that the instance has ended, and has no output of an
+/// ended instance until then.
+const OUTPUT_PATIENCE: Duration = Duration::from_secs(2);
+
 /// Of the output of an instance that failed.
 const SHOWN_LINES: u32 = 10;
 
@@ -139,9 +143,15 @@ pub(crate) async fn with_output(
     session: &mut Session<'_>,
 ) -> Result<Failure, Error> {
     let query = LogQuery { count: Some(SHOWN_LINES), previous: true, ..LogQuery::default() };
-    let mut lines: Vec<String> = match session.client()?.logs(id, &query).await {
-        Ok(lines) => lines.iter().map(|it| plain(&it.message)).collect(),
-        Err(error) => vec![plain(&format!("could not read its output: {error}"))],
+    let begin = Instant::now();
+    let mut lines: Vec<String> = loop {
+        match session.client()?.logs(id, &query).await {
+            Ok(lines) if lines.is_empty() && begin.elapsed() < OUTPUT_PATIENCE => {
+                tokio::time::sleep(OUTPUT_PATIENCE / 10).await;
+            }
+            Ok(lines) => break lines.iter().map(|it| plain(&it.message)).collect(),
+            Err(error) => break vec![plain(&format!("could not read its output: {error}"))],
+        }
     };
     lines.dedup();
     let logs = session.command(&format!("logs {} --previous", session.id(id)));
