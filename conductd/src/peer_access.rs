@@ -84,15 +84,16 @@ impl StreamRequest {
             StreamRequest::Session(_)
             | StreamRequest::Snapshot { .. }
             | StreamRequest::Upgrade(_) => Need::CoreDuty,
-            // Its handler checks every sender: the caller must run there, and be allowed to call.
-            StreamRequest::Service { .. } | StreamRequest::LogBatch { .. } => Need::Membership,
+            // Their handlers check every sender: a caller must run there and be allowed to call, and
+            // the receiver of the last waits only for the sender.
+            StreamRequest::Service { .. }
+            | StreamRequest::LogBatch { .. }
+            | StreamRequest::AwaitRestart { .. } => Need::Membership,
             StreamRequest::Replica { volume, request }
             | StreamRequest::Bucket { volume, request } => match request.is_change() {
                 true => Need::PresentVolume(volume),
                 false => Need::Volume(volume),
             },
-            // The receiver waits only for the sender.
-            StreamRequest::AwaitRestart { .. } => Need::Membership,
             StreamRequest::Volume(copy) => Need::Move(copy),
         }
     }

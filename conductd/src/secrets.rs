@@ -147,7 +147,7 @@ impl Secrets {
                     Ok(Err(error)) => why = error.to_string(),
                     Err(_) => {
                         why =
-                            format!("node {} did not answer within {PEER_TIMEOUT:?}", node.short())
+                            format!("node {} did not answer within {PEER_TIMEOUT:?}", node.short());
                     }
                 }
             }

@@ -142,7 +142,7 @@ async fn drive(
                     Effect::Datagram { to, bytes } => net.send_datagram(to, bytes),
                     Effect::Frame { to, bytes } => net.send_frame(to, bytes),
                     Effect::Link(LinkOrder::Address { peer, address }) => {
-                        net.set_address(peer, address)
+                        net.set_address(peer, address);
                     }
                     Effect::Link(LinkOrder::Keep { peer }) => net.keep(peer),
                     Effect::Link(LinkOrder::Dial { address }) => net.dial(address),

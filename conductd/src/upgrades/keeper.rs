@@ -89,7 +89,7 @@ impl Keeper {
                         Ok(()) => {}
                         Err(error) if error.is::<DeclaredDown>() => return Err(error),
                         Err(error) => {
-                            tracing::warn!("leases not renewed during the upgrade: {error:#}")
+                            tracing::warn!("leases not renewed during the upgrade: {error:#}");
                         }
                     },
                 }

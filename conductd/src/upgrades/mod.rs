@@ -382,7 +382,7 @@ pub(crate) async fn copy(
         match timeout(SILENCE_MAX, from.read(&mut piece)).await.map_err(silent)?? {
             0 => return to.flush().await,
             length => {
-                timeout(SILENCE_MAX, to.write_all(&piece[..length])).await.map_err(silent)??
+                timeout(SILENCE_MAX, to.write_all(&piece[..length])).await.map_err(silent)??;
             }
         }
     }

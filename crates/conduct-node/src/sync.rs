@@ -246,7 +246,7 @@ impl Sync {
         match shared.state.delta(theirs, PART_BYTES) {
             Ok(delta) => shared.send(from, Delivery::Stream, &Message::Pulled(delta)),
             Err(StateError::PeerOutdated) => {
-                shared.send(from, Delivery::Stream, &Message::Outdated)
+                shared.send(from, Delivery::Stream, &Message::Outdated);
             }
             Err(_) => {}
         }
