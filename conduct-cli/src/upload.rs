@@ -83,7 +83,7 @@ pub(crate) async fn send(
     session: &mut Session<'_>,
 ) -> Result<(Accepted, u64), Error> {
     let cluster = session.cluster()?;
-    let query = conduct_api::LoadQuery { take_over, untrusted: false };
+    let query = conduct_api::LoadQuery { take_over, ..Default::default() };
     let upload = Upload { parts: parts(bundle, configuration, cluster.api), query };
     let sent = {
         let counter = ByteCounter::default();

@@ -70,7 +70,7 @@ while socket.socket().connect_ex((ip, 9005)) == 0:
     time.sleep(0.05)
 addresses = [(socket.AF_INET, ip), (socket.AF_INET, ip.rsplit(".", 1)[0] + ".200")]
 addresses += [(socket.AF_INET6, "::ffff:" + ip)] * socket.has_ipv6
-for port in [9000, 9004, 9005, 9007, 9008, 9009, 9053, 9100, own ^ 1]:
+for port in [9000, 9004, 9005, 9007, 9008, 9009, 9053, 9100, own + 500]:
     for family, address in addresses:
         for kind in [socket.SOCK_STREAM, socket.SOCK_DGRAM]:
             try:
@@ -93,25 +93,41 @@ fn an_instance_cannot_take_the_ports_of_a_daemon_that_was_killed() {
     let mut cluster = Cluster::with(1, SHARED);
     let eve = Person::team(&cluster[0], "eve", &["eve-*"]);
     let fixed = "components.web.endpoints.web.bind-port = 9005";
-    let fixed = eve.start(&Bundle::web_with(cluster.folder(), "eve-fixed", fixed));
+    let fixed = Bundle::web_with(cluster.folder(), "eve-fixed", fixed);
+    eve.load(&fixed).failed(5, "port 9005 of the node is outside the scope of eve");
+    let fixed = Person::team(&cluster[0], "ops", &["eve-*", "port:9005"]).start(&fixed);
     let more = "start-timeout = 10 minutes";
     let id = eve.start(&Bundle::python(cluster.folder(), "eve-web", SQUATTER, more));
+    let admin = Person::admin(&cluster[0]);
+    let free = admin.start(&Bundle::python(
+        cluster.folder(),
+        "eve-free",
+        &SQUATTER.replace("9100", "9101"),
+        "system = free, start-timeout = 10 minutes",
+    ));
     printed(&cluster[0], &id, "waiting");
+    printed(&cluster[0], &free, "waiting");
+    // Its name is in the scope, but not its system.
+    eve.conduct(&format!("logs {free}")).failed(3, "");
     eventually("a fixed port of the daemon is refused", || {
         let events = eve.conduct(&format!("events {fixed} -n 100"));
         holds(events.ok().contains("port 9005 for endpoint web belongs to the daemon"), &events)
     });
 
-    let instance = cluster[0].instances(&id).unwrap()[0].pid;
-    let port = conduct_tests::variable_of(instance, "WEB_BIND_PORT").unwrap();
-    let own = (cluster[0].ip(), port.parse::<u16>().unwrap());
-    cluster[0].kill();
-    eventually("the instance has tried all ports", || {
-        holds(std::net::TcpListener::bind(own).is_ok(), own)
+    let ports = [&id, &free].map(|id| {
+        let instance = cluster[0].instances(id).unwrap()[0].pid;
+        conduct_tests::variable_of(instance, "WEB_BIND_PORT").unwrap().parse::<u16>().unwrap()
     });
+    cluster[0].kill();
+    for own in ports.map(|port| (cluster[0].ip(), port)) {
+        eventually("the instance has tried all ports", || {
+            holds(std::net::TcpListener::bind(own).is_ok(), own)
+        });
+    }
     cluster.start_node(0);
-    // Other ports are free for all, as bundles for ConductR expect.
-    assert_eq!(printed(&cluster[0], &id, "taken:"), "[9100]");
+    assert_eq!(printed(&cluster[0], &id, "taken:"), "[]");
+    // Other ports are free for bundles without a team, as those for ConductR expect.
+    assert_eq!(printed(&cluster[0], &free, "taken:"), "[9101]");
 }
 
 #[test]

@@ -53,6 +53,9 @@ pub struct SavedBundle {
     /// It was not loaded with the role admin, so a restore must not give it more rights.
     #[serde(default)]
     pub is_untrusted: bool,
+    /// It was loaded by a token with a scope.
+    #[serde(default)]
+    pub is_scoped: bool,
     /// Its instances run only once.
     #[serde(default)]
     pub is_job: bool,

@@ -219,6 +219,8 @@ pub struct LoadQuery {
     pub take_over: bool,
     /// Give the bundle only the rights that the role deploy could give it
     pub untrusted: bool,
+    /// Let the bundle listen only on the ports of its endpoints, as if a token with a scope loaded it
+    pub scoped: bool,
 }
 
 /// Why a bundle has fewer instances than requested.

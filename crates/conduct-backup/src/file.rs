@@ -220,6 +220,7 @@ fn state_of_conductr(zip: &Zip) -> Result<SavedState, BackupError> {
             affinity: listed.iter().find(|it| Some(&it.bundle_id) == affinity).and_then(id_of),
             claim: None,
             is_untrusted: false,
+            is_scoped: false,
             is_job: false,
             secrets: Vec::new(),
             volumes: Vec::new(),

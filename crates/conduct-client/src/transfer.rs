@@ -142,12 +142,12 @@ impl Client {
         counter: &ByteCounter,
     ) -> Result<Accepted, ClientError> {
         let time_max = self.limits.upload;
-        let query = match (upload.query.take_over, upload.query.untrusted) {
-            (false, false) => "",
-            (true, false) => "?takeOver=true",
-            (false, true) => "?untrusted=true",
-            (true, true) => "?takeOver=true&untrusted=true",
-        };
+        let conduct_api::LoadQuery { take_over, untrusted, scoped } = upload.query;
+        let options = [("takeOver", take_over), ("untrusted", untrusted), ("scoped", scoped)];
+        let options = options.iter().filter(|(_, is_on)| *is_on).enumerate();
+        let query: String = options
+            .map(|(at, (name, _))| format!("{}{name}=true", if at == 0 { '?' } else { '&' }))
+            .collect();
         let path = format!("{}{query}", paths::BUNDLES);
         let answer = self.send_with(&Method::POST, &path, |builder| async move {
             let form = upload.form(counter).await.map_err(Failed::Request)?;

@@ -135,6 +135,14 @@ impl Caller {
         self.sees_all() || self.patterns().any(|pattern| matches(pattern, bundle))
     }
 
+    /// The same for a loaded bundle, whose system must be theirs too.
+    pub(crate) fn sees_bundle(&self, bundle: &conduct_node::BundleView) -> bool {
+        let is_theirs = |it: &conduct_node::Descriptor| {
+            self.sees(&it.name) && self.check_system(it.system.name.as_str()).is_ok()
+        };
+        self.sees_all() || bundle.descriptor.as_deref().is_some_and(is_theirs)
+    }
+
     /// Refuses to load or change a bundle that is not theirs.
     pub(crate) fn check_bundle(&self, bundle: &str) -> Result<(), ApiError> {
         match self.sees(bundle) {

@@ -72,7 +72,8 @@ impl Shared {
         name: &str,
     ) -> Result<(Arc<View>, BundleId), ApiError> {
         let view = self.view().await?;
-        let bundle = resolve(name, named(&view).filter(|it| caller.sees(it.name)))?;
+        let bundle =
+            resolve(name, named(&view).filter(|it| caller.sees_bundle(&view.bundles[&it.id])))?;
         Ok((view, bundle))
     }
 

@@ -170,6 +170,7 @@ fn saved_bundle(view: &View, id: BundleId, bundle: &BundleView) -> SavedBundle {
         affinity: bundle.desired.and_then(|it| it.affinity),
         claim: view.objects.get(&id.to_string()).and_then(claims::epoch),
         is_untrusted: descriptor.is_some_and(|it| !it.is_trusted),
+        is_scoped: descriptor.is_some_and(|it| it.is_scoped),
         is_job: descriptor.is_some_and(|it| it.restart == Restart::Never),
         secrets: descriptor.iter().flat_map(|it| &it.secrets).map(|it| it.id.to_string()).collect(),
         volumes: descriptor.into_iter().flat_map(volumes).collect(),

@@ -110,7 +110,7 @@ async fn list(
 ) -> Result<Response, ApiError> {
     let view = app.view().await?;
     let render = |view: &View| {
-        let bundles = view.bundles.iter().filter(|(_, it)| caller.sees(name_of(it)));
+        let bundles = view.bundles.iter().filter(|(_, it)| caller.sees_bundle(it));
         let folder = &app.settings.archive_folder;
         let spare = view.spare_releases();
         let bundles = bundles.map(|(id, it)| Bundle {

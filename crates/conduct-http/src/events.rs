@@ -16,7 +16,7 @@ use futures_util::stream::{self, Stream};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::access::{Caller, Role};
-use crate::app::{App, host_of, name_of};
+use crate::app::{App, host_of};
 use crate::bundles::error_of;
 use crate::daemon::SourceError;
 use crate::error::ApiError;
@@ -126,8 +126,8 @@ fn may_see(caller: &Caller, view: &View, event: &Event) -> bool {
         return is_about_nodes || caller.sees_all();
     };
     match (&event.kind, view.bundles.get(&bundle)) {
-        (EventKind::BundleAdded { name }, _) => caller.sees(name),
-        (_, Some(bundle)) => caller.sees(name_of(bundle)),
+        (_, Some(bundle)) => caller.sees_bundle(bundle),
+        (EventKind::BundleAdded { name }, None) => caller.sees(name),
         (_, None) => caller.sees_all(),
     }
 }
@@ -379,7 +379,7 @@ async fn bundle_stream(
         };
         // A bundle that is not known yet or any more has no name. The stream tells only its id.
         let view = views.borrow();
-        if view.bundles.get(&bundle).is_some_and(|it| !caller.sees(name_of(it))) {
+        if view.bundles.get(&bundle).is_some_and(|it| !caller.sees_bundle(it)) {
             return Vec::new();
         }
         let events = events.iter().filter(|(kind, _)| wanted.is_empty() || wanted.contains(*kind));

@@ -67,7 +67,7 @@ async fn usage(
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Vec<NodeUsage>>, ApiError> {
     let view = app.view().await?;
-    let bundles = view.bundles.values().filter(|bundle| caller.sees(name_of(bundle)));
+    let bundles = view.bundles.values().filter(|bundle| caller.sees_bundle(bundle));
     let visible: BTreeSet<String> =
         bundles.flat_map(|bundle| bundle.instances.keys()).map(ToString::to_string).collect();
     let answers = ask_nodes(reachable(&view, |_, _| true), |node| app.instances.usage(node)).await;

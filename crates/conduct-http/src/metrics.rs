@@ -116,8 +116,7 @@ async fn scrape_targets(
     for (address, port) in members.filter_map(|it| it.address.zip(port)) {
         add((address.ip(), port).into(), &[]);
     }
-    for (id, bundle) in
-        view.bundles.iter().filter(|(_, it)| has_bundles && caller.sees(name_of(it)))
+    for (id, bundle) in view.bundles.iter().filter(|(_, it)| has_bundles && caller.sees_bundle(it))
     {
         let Some(descriptor) = &bundle.descriptor else { continue };
         let annotations: serde_json::Value =

@@ -12,7 +12,7 @@ use conduct_node::{Duty, View};
 use futures_util::stream::{self, StreamExt as _};
 
 use crate::access::{Caller, Role};
-use crate::app::{App, host_of, name_of};
+use crate::app::{App, host_of};
 use crate::error::ApiError;
 use crate::feed::{event_stream, json_frame};
 use crate::members::{is_core, resources, verdict_name};
@@ -110,7 +110,7 @@ fn overview(app: &App, caller: &Caller, view: &View) -> Overview {
     });
     let spare = view.spare_releases();
     let bundles =
-        view.bundles.iter().filter(|(_, it)| caller.sees(name_of(it))).map(|(id, it)| Bundle {
+        view.bundles.iter().filter(|(_, it)| caller.sees_bundle(it)).map(|(id, it)| Bundle {
             is_spare: spare.contains(id),
             bundle_installations: Vec::new(),
             ..bundles::bundle(view, *id, it, &app.settings.archive_folder)

@@ -121,7 +121,10 @@ pub(crate) fn burst(conf: &Conf) -> Resources {
     let disk_limit = conf.disk_limit_bytes.unwrap_or(conf.resources.disk_bytes);
     let most = Resources {
         cpu_millis: 0,
-        memory_bytes: conf.memory_limit_bytes.unwrap_or(0),
+        memory_bytes: conf
+            .memory_limit_bytes
+            .unwrap_or(0)
+            .max(conduct_bundle::conf::MEMORY_LIMIT_BYTES_MIN),
         disk_bytes: per_node.filter_map(|it| it.size_bytes).fold(disk_limit, u64::saturating_add),
     };
     most.minus(&conf.resources)

@@ -407,10 +407,7 @@ async fn report(
     Json(TrafficReport(counts)): Json<TrafficReport>,
 ) -> Result<StatusCode, ApiError> {
     let view = app.view().await?;
-    let seen = view.bundles.iter().filter(|(_, it)| {
-        let system = it.descriptor.as_ref().map(|it| it.system.name.as_str());
-        caller.sees(name_of(it)) && system.is_some_and(|it| caller.check_system(it).is_ok())
-    });
+    let seen = view.bundles.iter().filter(|(_, it)| caller.sees_bundle(it));
     let counts = seen.filter_map(|(id, _)| {
         let RequestCount { requests, errors } = *counts.get(&id.to_string())?;
         Some((*id, Traffic { requests, errors, ..Traffic::default() }))

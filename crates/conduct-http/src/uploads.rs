@@ -15,7 +15,9 @@ use conduct_bundle::conf::{self, ConfTexts};
 use conduct_model::{
     Annotation, Annotations, BundleId, Descriptor as Conf, Digest, FileSystemType,
 };
-use conduct_node::{Command, ComponentKind, Descriptor, Endpoint, Load, OnQuarantine, View};
+use conduct_node::{
+    AccessToken, Command, ComponentKind, Descriptor, Endpoint, Load, OnQuarantine, View,
+};
 use serde_json::{Map, Number, Value};
 use tokio::sync::{SemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
@@ -23,7 +25,8 @@ use utoipa::ToSchema;
 
 use crate::access::{Caller, Role};
 use crate::app::{App, UPLOADS_MAX};
-use crate::daemon::{Upload, UploadError};
+use crate::claims::Grant;
+use crate::daemon::{Author, Upload, UploadError};
 use crate::error::{ApiError, with_causes};
 use crate::multipart::Form;
 use crate::route::Route;
@@ -166,6 +169,8 @@ pub(crate) async fn store(
     // Loading the same bundle again takes no rights away.
     let known = latest.bundles.get(&id).and_then(|it| it.descriptor.as_deref());
     let is_trusted = trusts(&caller, query) || known.is_some_and(|it| it.is_trusted);
+    let is_scoped =
+        (is_team(&latest, &caller) || query.scoped) && known.is_none_or(|it| it.is_scoped);
     let finish = move || {
         let texts = read_archives(&*bundle, configuration.as_deref())?;
         let conf = parse(&texts)?;
@@ -186,6 +191,7 @@ pub(crate) async fn store(
         descriptor: Arc::new(Descriptor {
             conf_digest: Some(conf_digest),
             is_trusted,
+            is_scoped,
             ..descriptor(&conf, &app.settings.annotation_paths)
         }),
         bundle_bytes,
@@ -197,6 +203,28 @@ pub(crate) async fn store(
 
 fn trusts(caller: &Caller, query: LoadQuery) -> bool {
     caller.person.role >= Role::Admin && !query.untrusted
+}
+
+/// Whether the caller has a scope. The token of a trigger stands for the administrator who has set it.
+fn is_team(view: &View, caller: &Caller) -> bool {
+    let token = view.objects.get::<AccessToken>(&caller.person.name);
+    !caller.sees_all() && token.is_none_or(|it| it.created_by != Author::TRIGGER)
+}
+
+/// On the network of the node, a fixed port could be that of another system.
+fn check_fixed_ports(caller: &Caller, conf: &Conf) -> Result<(), ApiError> {
+    let grants = || caller.person.scopes.iter().filter_map(|it| Grant::parse(it));
+    let is_granted =
+        |port: &u16| grants().any(|it| matches!(it, Grant::Ports(it) if it.contains(port)));
+    let mut ports = conf.endpoints().map(|(_, it)| it.bind_port);
+    ports.find(|port| *port != 0 && !is_granted(port)).map_or(Ok(()), |port| {
+        let text = format!(
+            "port {port} of the node is outside the scope of {}\nuse bind-port = 0 or network = own, \
+             or a token that also has: --scope 'port:{port}'",
+            caller.person.name
+        );
+        Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text))
+    })
 }
 
 fn check_rights(
@@ -223,6 +251,9 @@ fn check_rights(
         let text = "a component of type docker needs a token without a scope, because all projects share \
                     the images, volumes and networks of the Docker engine\nload it as an image instead";
         return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
+    }
+    if is_team(view, caller) && !conf::wants_own_network(conf) {
+        check_fixed_ports(caller, conf)?;
     }
     claims::check(view, caller, &descriptor(conf, &[]), query.take_over)
 }
@@ -435,6 +466,7 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         hostnames: conf.hostnames.iter().map(ToString::to_string).collect(),
         conf_digest: None,
         is_trusted: false,
+        is_scoped: false,
         depends_on: depends_on(&conf.annotations).unwrap_or_default(),
     }
 }

@@ -112,6 +112,9 @@ pub struct Descriptor {
     pub depends_on: Vec<String>,
     /// What an instance may use beyond `needs`.
     pub burst: Resources,
+    /// Only tokens with a scope have loaded it. It listens on no other ports of its node than those of
+    /// its endpoints.
+    pub is_scoped: bool,
 }
 
 /// What happens to instances on a node without a quorum.
@@ -714,6 +717,7 @@ impl Descriptor {
             can_overlap: true,
             conf_digest: None,
             is_trusted: false,
+            is_scoped: false,
             depends_on: Vec::new(),
             burst: Resources::default(),
         }

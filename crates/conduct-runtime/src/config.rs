@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::pin::Pin;
 
+use conduct_bundle::conf::MEMORY_LIMIT_BYTES_MIN;
 use conduct_model::{BundleId, Descriptor, Digest, NodeKey, VolumeCopy};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -15,6 +16,8 @@ use crate::secrets::SecretValue;
 
 /// Work that the daemon does for the runtime. The error is a reason for people.
 pub type Hook<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
+
+type OpeningStream = Hook<Box<dyn VolumeStream>>;
 
 /// A byte stream to the store of volumes of another node.
 pub trait VolumeStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -54,8 +57,7 @@ pub struct RuntimeConfig {
     /// the copy is deleted, and must not write after that.
     pub restore_snapshot: Box<dyn Fn(VolumeCopy, String, PathBuf) -> Hook<()> + Send + Sync>,
     /// Opens a stream that another node passes to [`Volumes::receive`](crate::Volumes::receive).
-    pub open_volume_stream:
-        Box<dyn Fn(NodeKey, VolumeCopy) -> Hook<Box<dyn VolumeStream>> + Send + Sync>,
+    pub open_volume_stream: Box<dyn Fn(NodeKey, VolumeCopy) -> OpeningStream + Send + Sync>,
     /// `runc`: a path, or a name that is searched in `PATH`.
     pub runc: PathBuf,
     /// `docker`: a path, or a name that is searched in `PATH`.
@@ -150,12 +152,9 @@ pub enum MemoryLimit {
 }
 
 impl MemoryLimit {
-    /// Smallest limit. No program works with less, so a smaller request is a mistake.
-    pub const BYTES_MIN: u64 = 32 << 20;
-
     pub(crate) fn limit_bytes(self, requested_bytes: u64) -> Option<u64> {
         match self {
-            MemoryLimit::AsAsked => Some(requested_bytes.max(MemoryLimit::BYTES_MIN)),
+            MemoryLimit::AsAsked => Some(requested_bytes.max(MEMORY_LIMIT_BYTES_MIN)),
             MemoryLimit::None => None,
         }
     }

@@ -167,7 +167,7 @@ impl Launcher<'_> {
         let is_isolated = prepared.is_isolated;
         let user = prepared.user(self.config)?;
         if is_isolated && !has_own_network {
-            guard_ports(self.config, &groups.paths, ports)?;
+            guard_ports(self.config, &groups.paths, ports, start.descriptor.is_scoped)?;
         }
         let isolation =
             is_isolated.then(|| self.isolation(folder, prepared, user, has_own_network));

@@ -22,16 +22,19 @@ use crate::error::RuntimeError;
 /// `BPF_CGROUP_INET4_BIND` and `BPF_CGROUP_INET6_BIND`, each for TCP and UDP.
 const HOOKS: [u32; 2] = [8, 9];
 
-/// Guards the ports for an instance with these control groups and endpoints, if the machine can.
+/// Guards the ports for an instance with these control groups and endpoints, if the machine can. The
+/// bundle of a team gets no other ports than its own: it could take the fixed ports of other systems.
 pub(crate) fn guard_ports(
     config: &RuntimeConfig,
     groups: &[PathBuf],
     own: &BTreeMap<String, Ports>,
+    is_scoped: bool,
 ) -> Result<(), RuntimeError> {
     // The daemon has warned at its start.
     let Some(group) = unified(groups).filter(|_| can_load().is_ok()) else { return Ok(()) };
     let own = own.values().map(|it| it.host).collect();
-    let program = program(&config.daemon_ports, &config.ports, &own);
+    let closed = if is_scoped { &(1..=u16::MAX) } else { &config.ports };
+    let program = program(&config.daemon_ports, closed, &own);
     let attach_all = || {
         let group = File::open(group)?;
         HOOKS.into_iter().try_for_each(|hook| attach(&load(&program, hook)?, &group, hook))

@@ -360,8 +360,11 @@ async fn load(
     }
     let parts = archive::parts(&bundle, configuration.as_ref(), ApiVersion::Two);
     // An undo gives names back to the systems that had them.
-    let query =
-        conduct_api::LoadQuery { take_over: backup.is_none(), untrusted: saved.is_untrusted };
+    let query = conduct_api::LoadQuery {
+        take_over: backup.is_none(),
+        untrusted: saved.is_untrusted,
+        scoped: saved.is_scoped,
+    };
     let (upload, counter) = (Upload { parts, query }, ByteCounter::default());
     let progress = session.output.progress(format!("loading {name}"), Some(upload.bytes()));
     with_progress(client.load(&upload, &counter), &counter, progress).await?;

@@ -7,8 +7,8 @@ use std::str::FromStr;
 
 use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{
-    BindProtocol, Capability, Component, ComponentName, Container, HealthChecks, LimitPair, Mount,
-    OnChange, Probe, ProbeTest, SecretUse, Span,
+    BindProtocol, Capability, Component, ComponentName, Container, Descriptor, FileSystemType,
+    HealthChecks, LimitPair, Mount, Network, OnChange, Probe, ProbeTest, SecretUse, Span,
 };
 
 use crate::conf::values::{
@@ -65,6 +65,16 @@ pub fn capabilities(container: &Container) -> Vec<&'static str> {
         container.privileged || adds(name) || (is_in_base && !drops(name))
     };
     Capability::WORDS.iter().copied().filter(|name| *name != "ALL").filter(has).collect()
+}
+
+/// No program works with less, so an instance that asks for less gets this limit.
+pub const MEMORY_LIMIT_BYTES_MIN: u64 = 32 << 20;
+
+/// Whether instances get a network of their own from their node. Docker makes that of its containers.
+pub fn wants_own_network(bundle: &Descriptor) -> bool {
+    let has = |kind| bundle.main_components().any(|(_, it)| it.file_system_type == kind);
+    bundle.network.map_or(!has(FileSystemType::Universal), |it| it == Network::Own)
+        && !has(FileSystemType::Docker)
 }
 
 /// Names a setting that gives a container more than Docker's defaults, if there is one.

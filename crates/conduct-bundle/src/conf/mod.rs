@@ -12,7 +12,7 @@ mod endpoints;
 mod values;
 mod volumes;
 
-pub use container::{capabilities, extra_privilege};
+pub use container::{MEMORY_LIMIT_BYTES_MIN, capabilities, extra_privilege, wants_own_network};
 pub use docker::{DOCKER_ARGS, docker_host_options};
 pub use document::{CONF_SOURCE, CONFIGURATION_SOURCE, Conf, ConfTexts};
 pub use values::{ConfKind, Reading, Rules, SECRET_KEYS};

@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use conduct_model::{Descriptor, Digest, FileSystemType, Network};
+use conduct_model::{Descriptor, Digest};
 use nix::errno::Errno;
 use nix::libc;
 use nix::sched::{CloneFlags, setns, unshare};
@@ -172,11 +172,7 @@ pub(crate) async fn choose_uplink(
     config: &RuntimeConfig,
     descriptor: &Descriptor,
 ) -> Result<Option<Uplink>, RuntimeError> {
-    let has = |kind| descriptor.main_components().any(|(_, it)| it.file_system_type == kind);
-    let is_wanted =
-        descriptor.network.map_or(!has(FileSystemType::Universal), |it| it == Network::Own);
-    // Docker makes the network of its containers.
-    if !is_wanted || has(FileSystemType::Docker) {
+    if !conduct_bundle::conf::wants_own_network(descriptor) {
         return Ok(None);
     }
     let is_needed = descriptor.network.is_some() || !descriptor.hostnames.is_empty();

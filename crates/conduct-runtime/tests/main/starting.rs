@@ -254,7 +254,7 @@ async fn nothing_starts_that_differs_from_what_the_cluster_has_admitted() {
     let mut host = Host::new().await;
     let plain = host.bundle("true", "");
     let mut configuration = packing();
-    let more = "components.shop { file-system-type = oci-image, cap-add = [SYS_PTRACE] }";
+    let more = "components.shop { file-system-type = oci-image, container.cap-add = [SYS_PTRACE] }";
     configuration.bytes("bundle.conf", Mode::FILE, more).unwrap();
     let privileged = BundleId { configuration: Some(host.folder.store(&configuration)), ..plain };
     let cases: [(_, Change, _); 5] = [
