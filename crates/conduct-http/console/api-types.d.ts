@@ -88,7 +88,7 @@ declare namespace Api {
   type RotationPhase = "requested" | "distributing" | "switching" | "encrypting" | "done";
   type Routes = { "clashes": Array<string>; "endpoints": Array<ExposedEndpoint>; "routing": string };
   type SavedAuthority = { "certificatePem": string; "keyPem": string };
-  type SavedBundle = { "affinity": string | null; "claim": number | null; "id": string; "isJob": boolean; "isUntrusted": boolean; "name": string; "scale": number | null; "secrets": Array<string>; "volumes": Array<string> };
+  type SavedBundle = { "affinity": string | null; "claim": number | null; "id": string; "isJob": boolean; "isScoped": boolean; "isUntrusted": boolean; "name": string; "scale": number | null; "secrets": Array<string>; "volumes": Array<string> };
   type SavedObject = { "kind": string; "name": string; "value": string };
   type SavedSecret = { "changedAt": Timestamp; "changedBy": string; "name": string; "value": string };
   type SavedSecrets = { "authority": SavedAuthority | null; "secrets": Array<SavedSecret> };
