@@ -75,6 +75,7 @@ pub(crate) fn transfer_failure(action: impl std::fmt::Display, error: ClientErro
 
 fn refusal(status: u16, phrase: &str, code: &str, body: &str, url: &str) -> Failure {
     let exit = match (status, code) {
+        (_, "volume-failed") => Exit::Failed,
         (_, "quarantined" | "still-running" | "no-room" | "not-recorded")
         | (401 | 403 | 409 | 421, _) => Exit::Refused,
         (300 | 404, _) => Exit::NotFound,
@@ -114,6 +115,7 @@ mod tests {
             (503, "quarantined", Exit::Refused),
             (503, "", Exit::Failed),
             (409, "still-running", Exit::Refused),
+            (409, "volume-failed", Exit::Failed),
             (401, "token", Exit::Refused),
             (403, "", Exit::Refused),
             (504, "unknown", Exit::Timeout),

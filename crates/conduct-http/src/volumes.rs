@@ -9,7 +9,8 @@ use axum::{Extension, Json};
 use conduct_api::{self as api, VolumeChange, VolumeLocation, VolumeUser, paths, quoted};
 use conduct_model::VolumeId;
 use conduct_node::{
-    Command, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeRequest, VolumeView,
+    Command, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
+    VolumeRequest, VolumeView,
 };
 
 use crate::access::{Caller, Role};
@@ -117,10 +118,15 @@ async fn change(
         Some(volume) if volume.request != Some(request) => {
             Err(ApiError::conflict(format!("{id} was changed at the same time\ntry again")))
         }
-        _ => {
+        decided => {
+            // The work can begin and fail before this response. That is no refusal.
+            let code = match decided.and_then(|it| it.failure) {
+                Some(VolumeFailure::Node(..)) => "volume-failed",
+                _ => "volume-unchanged",
+            };
             let volume = describe(&view, &id);
             match volume.failure.as_ref().filter(|_| change.action != api::VolumeAction::Cancel) {
-                Some(why) => Err(ApiError::new(StatusCode::CONFLICT, "volume-unchanged", why)),
+                Some(why) => Err(ApiError::new(StatusCode::CONFLICT, code, why)),
                 None => {
                     if change.action == api::VolumeAction::Remove && change.copy.is_none() {
                         app.send(Command::set(&name, &RemovedVolume { at: now() })).await?;
