@@ -268,6 +268,7 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
     let id = u64::from_str_radix(repository.file_name().unwrap().to_str().unwrap(), 16).unwrap();
     let exec = json!({"exec": {"command": ["sh", "-c", "echo $KEY"]}});
     let present = view.volumes[&bank_data].present().unwrap();
+    let address = json!({"name": {"name": "bank", "port": 80}});
     let streams = [
         json!({"session": {"instance": instance, "action": exec, "is_admin": true}}),
         json!({"snapshot": {"volume": bank_data, "reason": "manual"}}),
@@ -277,6 +278,7 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
         json!({"replica": {"volume": own_data, "request": {"DeleteAll": id}}}),
         json!({"bucket": {"volume": bank_data, "request": {"List": [0, "Keys"]}}}),
         json!({"volume": {"volume": bank_data, "epoch": present.epoch}}),
+        json!({"service": {"caller": instance, "destination": address, "target": instance}}),
     ];
     for node in [core_key, honest_key] {
         for request in &only_for_cores {
@@ -313,6 +315,25 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
     }
     assert_eq!(snapshots(), kept);
     assert!(!conduct(&["why", "bank"]).stdout.contains("copy"));
+
+    // What it may send counts only for itself, and only so much of it.
+    let events_of = |node: NodeKey| {
+        let event =
+            json!({"sequence": 1, "at": Wall::from_millis(1), "node": node, "kind": "Released"});
+        json!({"storeEvents": {"after": 0, "events": [{"position": 7, "event": event}]}})
+    };
+    assert_eq!(hostile.ask(core_key, &events_of(honest_key)), Ok(json!(0)));
+    assert_eq!(hostile.ask(core_key, &events_of(own_key)), Ok(json!(7)));
+    hostile.open(core_key, &[json!({"awaitRestart": {"voters_epoch": view.voters_epoch}})]);
+    hostile.ask(core_key, &json!({"recordAlerts": []})).unwrap();
+    hostile.ask(core_key, &json!("drain")).unwrap();
+    eventually("only the sender is drained", || {
+        let members = hostile.view()?.members;
+        holds(members.iter().all(|(key, it)| it.draining == (*key == own_key)), &members)
+    });
+    let flood = json!({"storeEvents": {"after": 0, "events": [], "more": "x".repeat(32_000)}});
+    let refusal = (0..1_000).find_map(|_| hostile.ask(core_key, &flood).err());
+    assert!(refusal.as_ref().is_some_and(|it| it.contains("sends too much")), "{refusal:?}");
 
     // With its own program, an agent sends clients to a core node, and can drain itself.
     let agent = &cluster[honest];
