@@ -7,7 +7,7 @@ shift
 system="linux-image-amd64 systemd systemd-sysv udev dbus dbus-user-session libpam-systemd kmod apparmor"
 mmdebstrap --quiet --variant=apt --mode=root --aptopt='Acquire::Retries 5' --dpkgopt=force-unsafe-io \
     --include="$system openssh-server sudo procps curl busybox-static docker.io ufw firewalld $*" \
-    "$VERSION_CODENAME" root http://deb.debian.org/debian
+    "$VERSION_CODENAME" root
 
 ssh-keygen -q -t ed25519 -N '' -C server -f key
 chroot root useradd --create-home --shell /bin/bash anna
