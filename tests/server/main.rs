@@ -209,6 +209,9 @@ fn instances_are_isolated_and_see_in_sys_what_docker_shows(server: &Server) {
         let said = server.run(&format!("conduct exec {service} -- sh -c '{attacks}'"));
         assert_eq!(said, "NoNewPrivs:1\nSeccomp:2\n0\n0\nrefused", "{service}");
     }
+    // Without the guard, the error would be that the port is in use.
+    let bind = server.run_as("root", "conduct exec hello-shell -- busybox nc -l -p 9005");
+    assert!(bind.stderr.contains("not permitted"), "{bind:?}");
     let users = server.run("ps -o uid= -p $(pgrep -d, -f '[s]leep 100000|hello/bin/[h]ello')");
     assert!(users.lines().count() >= 2 && users.lines().all(|it| it.trim() != "0"), "{users}");
     server.run(&format!("conduct stop hello-shell; conduct down isolated; {STOP_DOCKER}"));
