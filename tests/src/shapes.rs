@@ -25,6 +25,14 @@ pub(crate) fn of(line: &str) -> String {
     joined_spans(line.trim())
 }
 
+/// Like [`of`]. Seven digits are an id, or a number if one of the `expected` shapes has a number there.
+pub(crate) fn of_found(line: &str, expected: &[String]) -> String {
+    let is_both = |word: &str| word.len() == 7 && word.bytes().all(|it| it.is_ascii_digit());
+    let words = pieces(line).into_iter().map(|word| if is_both(word) { "1000" } else { word });
+    let with_numbers = of(&words.collect::<String>());
+    if expected.contains(&with_numbers) { with_numbers } else { of(line) }
+}
+
 /// Splits a line into words and single characters between them.
 fn pieces(line: &str) -> Vec<&str> {
     let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | ':' | '+' | '-' | '_');
@@ -191,6 +199,14 @@ fn parts_that_differ_from_run_to_run_become_placeholders() {
     ] {
         assert_eq!(of(line), shaped);
     }
+}
+
+#[test]
+fn seven_digits_are_an_id_or_a_number_as_the_guide_has_it() {
+    for expected in ["‹id› Up", "‹number› Up"] {
+        assert_eq!(of_found("6267440 Up", &[expected.to_owned()]), expected);
+    }
+    assert_eq!(of_found("626744a Up", &["‹number› Up".to_owned()]), "‹id› Up");
 }
 
 #[test]

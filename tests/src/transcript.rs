@@ -75,7 +75,8 @@ impl Setting<'_> {
             line => shapes::of(line),
         };
         let expected_shapes: Vec<String> = expected.iter().map(shape).collect();
-        let actual_shapes: Vec<String> = actual.iter().map(|line| shapes::of(line)).collect();
+        let actual_shapes: Vec<String> =
+            actual.iter().map(|line| shapes::of_found(line, &expected_shapes)).collect();
         matches(&expected_shapes, &actual_shapes) && ids.agree(expected, actual)
     }
 }
