@@ -261,7 +261,7 @@ fn missing_copies(world: &World, recovery: &Recovery) -> Option<String> {
     let wanted = COPIES.min(recovery.core.iter().filter(|node| !world.is_agent(**node)).count());
     let bundles = &world.views.of(*recovery.core.first()?).bundles;
     bundles.iter().find_map(|bundle| {
-        let machines = world.machines.iter().filter(|machine| machine.is_awake());
+        let machines = world.machines.iter().filter(|m| m.is_awake() && m.config.duty.is_core());
         let copies = machines.filter(|m| m.has_good_archive(bundle.bundle)).count();
         let is_wrong = copies < wanted && !world.is_poison(*bundle) && !world.is_lost(*bundle);
         let name = world.bundle_name(*bundle);
