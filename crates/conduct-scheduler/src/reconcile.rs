@@ -268,9 +268,12 @@ impl Reconciler {
         self.change_volumes(cluster, &[]);
         self.retry_on_repaired_volumes(cluster);
         self.retry_crash_loop(cluster);
-        self.adjust_scale(cluster);
-        self.give_instances_to_runs();
+        let creations = self.adjust_scale(cluster);
         self.restart_outdated(cluster);
+        if !creations.is_empty() {
+            self.change_volumes(cluster, &creations);
+        }
+        self.give_instances_to_runs();
         self.give_start_gate(cluster);
         self.propose();
         self.send_orders(cluster);
@@ -1121,18 +1124,19 @@ impl Reconciler {
 
     // How many instances run where.
 
-    fn adjust_scale(&mut self, cluster: &mut ClusterView) {
+    /// Returns the bundles whose volumes have to be created, with their nodes.
+    fn adjust_scale(&mut self, cluster: &mut ClusterView) -> Vec<(BundleId, NodeKey)> {
         let may_fit = self.last_shortage.is_some_and(|(at, changes)| {
             self.now.since(at) >= PLAN_SPAN && changes != cluster.changes()
         });
         if !take(&mut self.replan) && !may_fit {
-            return;
+            return Vec::new();
         }
         for rejections in self.rejections.values_mut() {
             rejections.retain(|(.., until)| *until > self.now);
         }
         self.rejections.retain(|_, rejections| !rejections.is_empty());
-        let plan = plan(
+        let mut plan = plan(
             cluster,
             &Situation {
                 desired: &self.desired,
@@ -1144,10 +1148,9 @@ impl Reconciler {
         );
         let is_short = !plan.shortages.is_empty() || plan.waits_for_room;
         self.last_shortage = is_short.then(|| (self.now, cluster.changes()));
-        if !plan.creations.is_empty() {
-            self.change_volumes(cluster, &plan.creations);
-        }
+        let creations = take(&mut plan.creations);
         self.apply(plan);
+        creations
     }
 
     /// What holds new instances back at this moment.
