@@ -13,7 +13,6 @@ use conduct_model::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::autoscaling::Autoscaled;
 use crate::quotas::{Excess, QuotaState};
 
 /// What one instance of a bundle needs and how it is treated. Fixed with the bundle.
@@ -266,6 +265,16 @@ pub enum VolumeFailure {
     Quota(Excess),
 }
 
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum VolumeDecision {
+    Began(OperationKind, NodeKey),
+    /// The new copy is the present one.
+    Finished(OperationKind, NodeKey),
+    Failed(VolumeFailure),
+    CopyDeleted(VolumeEpoch),
+    Removed,
+}
+
 /// What is decided for one bundle, and what went wrong with it lately.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BundleAssignment {
@@ -365,6 +374,31 @@ pub enum StopReason {
     TimeLimit,
     /// It is a scheduled job that an operator stops.
     Cancelled,
+}
+
+/// The last decision of the autoscaler.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Autoscaled {
+    pub from: u32,
+    pub scale: u32,
+    /// `None` if the scale was outside of the limits.
+    pub load: Option<Load>,
+}
+
+/// Both numbers are thousandths.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Load {
+    pub metric: Metric,
+    pub total: u64,
+    /// For each instance.
+    pub target: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Metric {
+    Cpu,
+    Requests,
+    Query,
 }
 
 /// What is decided for one schedule.
@@ -771,6 +805,11 @@ impl Assignment {
     /// The last decision of the autoscaler since this request for a scale.
     pub fn autoscaled(&self, bundle: BundleId, request: u64) -> Option<Autoscaled> {
         self.bundles.get(&bundle).filter(|it| it.request == request)?.autoscaled
+    }
+
+    /// Whether a rollout of this service is under way.
+    pub(crate) fn rolls_out(&self, service: &str) -> bool {
+        self.rollout.as_ref().is_some_and(|it| it.service == service && !it.has_ended())
     }
 
     pub(crate) fn active_runs(&self) -> impl Iterator<Item = &Run> {

@@ -12,8 +12,8 @@ use conduct_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
-    ComponentKinds, Location, Requirements, Termination, Version, WHY_BYTES_MAX, hash_of_node,
-    shortened,
+    Assigned, ComponentKinds, Location, Phase, Requirements, Termination, Version, WHY_BYTES_MAX,
+    hash_of_node, shortened,
 };
 use crate::quotas::Ledger;
 
@@ -574,6 +574,13 @@ impl ClusterView {
         instance: InstanceId,
     ) -> Option<&ReportedInstance> {
         self.nodes.get(node)?.instances.get(&instance)
+    }
+
+    pub(crate) fn is_ready(&self, assigned: &Assigned) -> bool {
+        let reported = self.instance(&assigned.node, assigned.instance);
+        assigned.phase == Phase::Running
+            && self.is_reachable(&assigned.node)
+            && reported.is_some_and(|it| it.state == InstanceState::Ready)
     }
 
     /// What all nodes report of a volume, also those that are down.

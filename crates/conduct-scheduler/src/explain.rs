@@ -8,11 +8,10 @@ use conduct_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
-    Assigned, Assignment, BundleAssignment, Cause, Content, Desired, DesiredState, OperationKind,
-    Phase, Rollout, RolloutFailure, RolloutResult, Run, RunState, SlotId, Stage, StopReason,
-    Termination, VolumeFailure,
+    Assigned, Assignment, Autoscaled, BundleAssignment, Cause, Content, Desired, DesiredState,
+    Load, Metric, OperationKind, Phase, Rollout, RolloutFailure, RolloutResult, Run, RunState,
+    SlotId, Stage, StopReason, Termination, VolumeDecision, VolumeFailure,
 };
-use crate::autoscaling::{Autoscaled, Load, Metric};
 use crate::cluster_view::{
     Closed, ClusterView, InstanceState, Rejection, Resource, RoleMatching, VolumeProblem,
     VolumeWait,
@@ -20,7 +19,6 @@ use crate::cluster_view::{
 use crate::placement::{NewInstance, place_volumes, rejections, stays};
 use crate::quotas::{Bytes, Cpus, Excess};
 use crate::volume_access;
-use crate::volumes::VolumeDecision;
 
 /// A decision, and what it is about.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -5,10 +5,11 @@
 //!
 //! For each system one voter is the *owner*: a quorum of voters promised it so (`ownership`). The
 //! owner compares what users want with what it decided before and what nodes report, and changes the
-//! *assignment* of the system (`reconcile`): which instances are missing or too many and which nodes
-//! get them (`placement`), where volumes are (`volumes`), which release runs (`rollouts`), which scale
-//! the load needs (`autoscaling`), which jobs are due (`schedules`), what quotas leave room for
-//! (`quotas`), and one start at a time. Every change is on the disks of a quorum before a node is ordered anything. The node has the last word: it
+//! *assignment* of the system (`reconcile`, `slots`). It follows instances to their end (`restarts`),
+//! lets the `controllers` decide how many instances run and which release, chooses their nodes
+//! (`placement`), and starts one at a time (`gate`).
+//!
+//! Every change is on the disks of a quorum before a node is ordered anything. The node has the last word: it
 //! takes no instance for which it has no room, and obeys no owner that was replaced (`conduct-node`,
 //! `local_instances`).
 //!
@@ -21,45 +22,49 @@
 //! bundle can be exclusive and keep running.
 
 mod assignment;
-mod autoscaling;
+mod backoff;
 mod cluster_view;
+mod controllers;
 mod explain;
+mod gate;
+mod orders;
 mod ownership;
 mod placement;
-mod quota_owner;
 mod quotas;
 mod reconcile;
-mod rollouts;
+mod restarts;
 mod scheduler;
-mod schedules;
+mod slots;
 mod volume_access;
-mod volumes;
 
 pub use assignment::{
-    Assigned, Assignment, Cause, ComponentKind, ComponentKinds, Content, Desired, DesiredState,
-    Epoch, Location, Operation, OperationKind, Phase, Requirements, Rollout, RolloutFailure,
-    RolloutResult, Run, RunState, Runs, Slot, SlotId, Stage, StopReason, Termination, Version,
-    Volume, VolumeFailure,
+    Assigned, Assignment, Autoscaled, Cause, ComponentKind, ComponentKinds, Content, Desired,
+    DesiredState, Epoch, Location, Operation, OperationKind, Phase, Requirements, Rollout,
+    RolloutFailure, RolloutResult, Run, RunState, Runs, Slot, SlotId, Stage, StopReason,
+    Termination, Version, Volume, VolumeDecision, VolumeFailure,
 };
-pub use autoscaling::{Autoscaled, Autoscaling, LoadQuery, LoadSample};
+pub use backoff::{QUICK_END_SPAN, restart_delay};
 pub use cluster_view::{
     Action, Closed, ClusterView, Copies, CopyState, InstanceReport, InstanceState, LEASE_SPAN_MAX,
     NodeStatus, Offer, Order, Rejection, ReportedInstance, Resource, Revision, RoleMatching, Seed,
     SeedEndpoint, Update, Updates, VolumeOrder, VolumeProblem, VolumeWait,
 };
+pub use controllers::Requests;
+pub use controllers::autoscaling::{Autoscaling, LoadQuery, LoadSample};
+pub use controllers::quotas::reserved;
+pub use controllers::rollouts::{
+    RolloutAction, RolloutCommand, RolloutEnd, RolloutRequest, RolloutRequests,
+};
+pub use controllers::schedules::Schedule;
+pub use controllers::volumes::{VolumeAction, VolumeRequest, VolumeRequests};
 pub use explain::{Decision, DecisionEvent, Wait, Why, why};
 pub use ownership::{
     Claim, Participation, Promise, PromiseWrites, PromisesStored, SchedulerMessage, StoredPromises,
 };
 pub use placement::{Move, Moves, NewInstance, place, rebalance, shortage};
-pub use quota_owner::reserved;
 pub use quotas::{Amounts, Excess, Ledger, Measure, Quota, QuotaState, covers, matches};
-pub use reconcile::Requests;
-pub use rollouts::{RolloutAction, RolloutCommand, RolloutEnd, RolloutRequest, RolloutRequests};
 pub use scheduler::{Scheduler, SchedulerEffect, SchedulerInput};
-pub use schedules::Schedule;
 pub use volume_access::epochs;
-pub use volumes::{VolumeAction, VolumeDecision, VolumeRequest, VolumeRequests};
 
 #[cfg(test)]
 mod tests;

@@ -14,8 +14,8 @@ use conduct_model::{BundleId, NodeKey, Span, SystemName, Time, Traffic, Voters};
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{Assignment, Epoch, Version, hash_of_node, mix};
-use crate::autoscaling::LoadSample;
 use crate::cluster_view::{InstanceReport, Order, Updates, VolumeOrder};
+use crate::controllers::autoscaling::LoadSample;
 
 /// A voter that received a message from an owner within this time refuses others.
 const OWNER_SPAN: Span = Span::secs(3);

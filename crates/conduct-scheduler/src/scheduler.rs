@@ -12,15 +12,16 @@ use crate::assignment::{Assignment, DesiredState, Epoch, Version};
 use crate::cluster_view::{
     ClusterView, NodeStatus, Offer, ReportedInstance, RoleMatching, Update, Updates,
 };
+use crate::controllers::rollouts::RolloutEnd;
+use crate::controllers::volumes::reservation;
+use crate::controllers::{Effect, Notice, Requests};
 use crate::explain::{Decision, DecisionEvent};
 use crate::ownership::{
     ElectionEffect, Elections, Participation, PromiseWrites, PromisesStored, SchedulerMessage,
     StoredPromises,
 };
 use crate::quotas::{Amounts, Ledger};
-use crate::reconcile::{Decisions, Reconciler, Requests};
-use crate::rollouts::RolloutEnd;
-use crate::volumes::reservation;
+use crate::reconcile::{Decisions, Reconciler};
 
 /// At most this many owners with unplaced instances look for room per millisecond. With thousands of
 /// them, each change of the cluster would otherwise keep this node busy until after the next.
@@ -109,7 +110,7 @@ pub enum SchedulerEffect {
     Refill,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Scheduler {
     me: NodeKey,
     generation: u64,
@@ -256,7 +257,8 @@ impl Scheduler {
                 return self.handle_reserved(system, amounts);
             }
             SchedulerInput::QuorumRead { system, version } => {
-                return self.reconcile(&system, |owner, _| owner.handle_quorum_read(version));
+                return self
+                    .reconcile(&system, |owner, _| owner.notify(&Notice::QuorumRead(version)));
             }
             SchedulerInput::EpochFloor(floor) => self.elections.set_floor(now, floor),
             SchedulerInput::Barred { system, barred } => {
@@ -272,14 +274,19 @@ impl Scheduler {
             SchedulerInput::Message { message: SchedulerMessage::Traffic(counts), .. } => {
                 let system = counts.iter().find_map(|(bundle, _)| self.systems.get(bundle));
                 let Some(system) = system.cloned() else { return };
-                return self.reconcile(&system, |owner, _| owner.add_traffic(&counts));
+                return self.reconcile(&system, |owner, _| {
+                    for (bundle, traffic) in &counts {
+                        owner.notify(&Notice::Traffic(*bundle, traffic));
+                    }
+                });
             }
             SchedulerInput::Message { from, message: SchedulerMessage::Load(bundle, sample) } => {
                 let owner = self.systems.get(&bundle).and_then(|it| self.owned.get_mut(it));
-                return owner.map_or((), |it| it.add_sample(from, bundle, sample));
+                return owner.map_or((), |it| it.notify(&Notice::Load(bundle, from, sample)));
             }
             SchedulerInput::Due { system, name, at, is_late } => {
-                return self.reconcile(&system, |owner, _| owner.handle_due(&name, at, is_late));
+                let due = Notice::Due { schedule: &name, at, is_late };
+                return self.reconcile(&system, |owner, _| owner.notify(&due));
             }
             SchedulerInput::Message { from, message } => self.elections.receive(now, from, message),
             SchedulerInput::Stored(stored) => self.elections.stored(now, stored),
@@ -406,7 +413,7 @@ impl Scheduler {
         if !self.is_voter() {
             return;
         }
-        self.reconcile(system, |owner, _| owner.set_requests(requests.clone()));
+        self.reconcile(system, |owner, _| owner.set_requests(&requests));
         match requests == Requests::default() {
             true => self.requests.remove(system),
             false => self.requests.insert(system.clone(), requests),
@@ -488,7 +495,9 @@ impl Scheduler {
         let desired = self.desired.get(system).cloned().unwrap_or_default();
         let subject = (system.clone(), epoch);
         let mut owner = Reconciler::new(self.now, self.generation, subject, known, desired);
-        owner.set_requests(self.requests.get(system).cloned().unwrap_or_default());
+        if let Some(requests) = self.requests.get(system) {
+            owner.set_requests(requests);
+        }
         self.owned.insert(system.clone(), owner);
         self.reconcile(system, |_, _| ());
     }
@@ -536,16 +545,7 @@ impl Scheduler {
     }
 
     fn carry_out(&mut self, system: &SystemName, decisions: Decisions) {
-        let Decisions {
-            events,
-            proposal,
-            orders,
-            volume_orders,
-            rollout_ends,
-            quorum_read,
-            later_epoch,
-            epoch_reused,
-        } = decisions;
+        let Decisions { events, proposal, effects, orders, later_epoch, epoch_reused } = decisions;
         self.effects
             .extend(events.into_iter().map(|event| SchedulerEffect::Event(Box::new(event))));
         if let Some(assignment) = proposal {
@@ -555,17 +555,17 @@ impl Scheduler {
             });
             self.handle_assignment(system, Some(assignment));
         }
-        if let Some(version) = quorum_read {
-            self.effects.push(SchedulerEffect::ReadQuorum { system: system.clone(), version });
-        }
-        for end in rollout_ends {
-            self.effects
-                .push(SchedulerEffect::EndRollout { system: system.clone(), end: Box::new(end) });
-        }
-        for (to, version, order) in volume_orders {
-            let message = SchedulerMessage::VolumeOrder(version, order);
-            self.effects.push(SchedulerEffect::Send { to, message });
-        }
+        self.effects.extend(effects.into_iter().map(|effect| match effect {
+            Effect::ReadQuorum(version) => {
+                SchedulerEffect::ReadQuorum { system: system.clone(), version }
+            }
+            Effect::EndRollout(end) => {
+                SchedulerEffect::EndRollout { system: system.clone(), end: Box::new(end) }
+            }
+            Effect::Volume(to, version, order) => {
+                SchedulerEffect::Send { to, message: SchedulerMessage::VolumeOrder(version, order) }
+            }
+        }));
         for (to, orders) in orders {
             for orders in orders.chunks(ORDERS_MAX) {
                 let message = SchedulerMessage::Orders(orders.to_vec());

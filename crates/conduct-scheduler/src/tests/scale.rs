@@ -9,7 +9,7 @@ use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Content, Phase, Slot, SlotId, StopReason,
 };
 use crate::cluster_view::{Closed, Rejection};
-use crate::placement::{Holds, Plan, Situation, plan};
+use crate::controllers::replicas::{Holds, Plan, Situation, plan};
 
 struct Case {
     desired: DesiredState,

@@ -14,11 +14,15 @@ use conduct_model::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::{Controller, Effect, Notice, Requests};
 use crate::assignment::{
-    Assigned, Assignment, BundleAssignment, DesiredState, Phase, Requirements, Rollout,
-    RolloutFailure, RolloutResult, SlotId, Stage,
+    Assigned, Assignment, BundleAssignment, Cause, Desired, DesiredState, Outcome, Phase,
+    Requirements, Rollout, RolloutFailure, RolloutResult, SlotId, Stage, StopReason, Termination,
+    Version,
 };
-use crate::cluster_view::{ClusterView, InstanceState};
+use crate::cluster_view::ClusterView;
+use crate::explain::Decision;
+use crate::slots::{REPEAT_SPAN, Slots};
 
 /// What a client asks for. It stays as the history of the service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -112,7 +116,7 @@ impl Rollout {
             };
             side.all += 1;
             side.running += u32::from(assigned.phase == Phase::Running);
-            side.ready += u32::from(is_ready(cluster, assigned));
+            side.ready += u32::from(cluster.is_ready(assigned));
         }
         (old, new)
     }
@@ -167,18 +171,136 @@ impl Rollout {
     }
 }
 
-pub(crate) fn is_ready(cluster: &ClusterView, assigned: &Assigned) -> bool {
-    let reported = cluster.instance(&assigned.node, assigned.instance);
-    assigned.phase == Phase::Running
-        && cluster.is_reachable(&assigned.node)
-        && reported.is_some_and(|it| it.state == InstanceState::Ready)
+#[derive(Debug, Default)]
+pub(crate) struct Rollouts {
+    owner: RolloutOwner,
+    /// The number of the decision that last changed the rollout: its end is written once that is
+    /// confirmed.
+    last_decision: u64,
+    /// When the records of an end were last asked for.
+    ends_asked_at: Option<Time>,
+}
+
+impl Controller for Rollouts {
+    fn set_requests(&mut self, _: &mut Slots, requests: &Requests) {
+        self.owner.requests.clone_from(&requests.rollouts);
+        self.ends_asked_at = None;
+    }
+
+    fn notify(&mut self, slots: &mut Slots, notice: &Notice<'_>) {
+        match (*notice, &slots.assignment.rollout) {
+            (Notice::Traffic(bundle, traffic), Some(rollout)) => {
+                self.owner.add_traffic(rollout, bundle, traffic);
+            }
+            (Notice::Unhealthy(id, assigned @ Assigned { instance, node, .. }), _) => {
+                let failure = RolloutFailure::Unhealthy { instance, node };
+                self.fail_rollout(slots, (id, &assigned), failure);
+            }
+            _ => {}
+        }
+    }
+
+    /// Computes the scales to act on.
+    fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
+        let scale =
+            |bundle: &BundleId, it: &Desired| slots.assignment.scale(*bundle, it.scale, it.request);
+        let has_rollout = slots.assignment.rollout.is_some() || !self.owner.requests.is_empty();
+        let mut pairs = slots.requested.iter().zip(slots.desired.values());
+        if !has_rollout && pairs.all(|((bundle, it), desired)| scale(bundle, it) == desired.scale) {
+            return;
+        }
+        let mut requested = slots.requested.clone();
+        requested.iter_mut().for_each(|(bundle, it)| it.scale = scale(bundle, it));
+        let time = (slots.now, slots.highest_since);
+        if let Some(rollout) = self.owner.advance(time, cluster, &requested, &slots.assignment) {
+            self.set_rollout(slots, rollout);
+        }
+        for id in restart_stops(cluster, &slots.assignment) {
+            slots.stop(id, StopReason::Restarted);
+        }
+        let desired = self.owner.desired(cluster, &requested, &slots.assignment);
+        slots.replan |= desired != slots.desired;
+        slots.desired = desired;
+    }
+
+    fn handle_end(
+        &mut self,
+        slots: &mut Slots,
+        (id, assigned): (SlotId, Assigned),
+        termination: &Termination,
+    ) -> bool {
+        let is_to_blame = termination.outcome(slots.restart_policy(id.bundle))
+            != Outcome::Interrupted
+            && termination.cause != Cause::ArchiveDamaged;
+        if is_to_blame && !assigned.is_stopping() {
+            let Assigned { instance, node, .. } = assigned;
+            let termination = termination.clone().shortened();
+            let failure = RolloutFailure::Ended { instance, node, termination };
+            self.fail_rollout(slots, (id, &assigned), failure);
+        }
+        false
+    }
+
+    fn act(&mut self, slots: &Slots, _: &ClusterView, confirmed: Version) -> Vec<Effect> {
+        if self.last_decision > confirmed.sequence
+            || self.ends_asked_at.is_some_and(|at| slots.now.since(at) < REPEAT_SPAN)
+        {
+            return Vec::new();
+        }
+        let ends = self.owner.ends(&slots.desired, &slots.assignment);
+        self.ends_asked_at = (!ends.is_empty()).then_some(slots.now);
+        ends.into_iter().map(Effect::EndRollout).collect()
+    }
+
+    fn due(&self, slots: &Slots, _: &ClusterView) -> Option<Time> {
+        let repeat = self.ends_asked_at.map(|at| at + REPEAT_SPAN);
+        slots.next_of(self.owner.due(&slots.assignment).chain(repeat))
+    }
+}
+
+impl Rollouts {
+    fn set_rollout(&mut self, slots: &mut Slots, rollout: Rollout) {
+        let before = slots.assignment.rollout.replace(rollout.clone());
+        if before.as_ref() == Some(&rollout) {
+            return;
+        }
+        slots.has_changed = true;
+        self.last_decision = slots.next_version.sequence;
+        let before = before.filter(|it| it.id == rollout.id);
+        // A release that failed earlier gets a new chance.
+        if let Some(new) = slots.requested.get(&rollout.new).filter(|_| before.is_none()) {
+            slots.begin_anew(rollout.new, new.request);
+        }
+        let progress = |it: &Rollout| (it.stage.clone(), it.replaced, it.is_paused);
+        if before.as_ref().map(progress) != Some(progress(&rollout)) {
+            slots.publish_about_bundle(rollout.new, Decision::Rollout(Box::new(rollout)));
+        }
+    }
+
+    /// An instance failed. A rollout that has started it goes back.
+    fn fail_rollout(
+        &mut self,
+        slots: &mut Slots,
+        (id, assigned): (SlotId, &Assigned),
+        failure: RolloutFailure,
+    ) {
+        if let Some(mut rollout) =
+            slots.assignment.rollout.clone().filter(|it| it.is_new(id, assigned))
+        {
+            rollout.fail(failure);
+            if slots.assignment.rollout.as_ref() != Some(&rollout) {
+                self.owner.restart_waits();
+            }
+            self.set_rollout(slots, rollout);
+        }
+    }
 }
 
 /// What an owner remembers of rollouts beyond the assignment. A new owner begins each wait and each
 /// measurement again.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RolloutOwner {
-    pub(crate) requests: RolloutRequests,
+struct RolloutOwner {
+    requests: RolloutRequests,
     /// When the rollout last changed.
     progress_at: Option<Time>,
     /// When the stage had all instances that it needs.
@@ -191,7 +313,7 @@ pub(crate) struct RolloutOwner {
 impl RolloutOwner {
     /// Begins the next rollout, or advances the present one. `since` is the highest
     /// [`Assigned::since`]. Returns the rollout as it is now.
-    pub(crate) fn advance(
+    fn advance(
         &mut self,
         (now, since): (Time, u64),
         cluster: &ClusterView,
@@ -232,12 +354,6 @@ impl RolloutOwner {
         !rollout.has_ended() || self.requests.contains_key(&rollout.id)
     }
 
-    /// Whether a rollout of a service runs or waits.
-    pub(crate) fn replaces(&self, assignment: &Assignment, service: &str) -> bool {
-        assignment.rollout.as_ref().is_some_and(|it| it.service == service && !it.has_ended())
-            || self.requests.values().any(|(it, _)| it.service == service)
-    }
-
     fn begin(
         &self,
         since: u64,
@@ -258,7 +374,7 @@ impl RolloutOwner {
         let scale = request.scale.unwrap_or(old_scale).max(1);
         let ready = assignment
             .instances()
-            .filter(|(id, it)| Some(id.bundle) == old && is_ready(cluster, it));
+            .filter(|(id, it)| Some(id.bundle) == old && cluster.is_ready(it));
         let capacity = scale.min(ready.count() as u32);
         let goal = (capacity + scale.saturating_sub(old_scale)).clamp(1, scale);
         let stage = match request.plan.strategy {
@@ -394,7 +510,7 @@ impl RolloutOwner {
     ) -> u32 {
         let ready = assignment
             .instances()
-            .filter(|(id, it)| rollout.is_new(*id, it) && is_ready(cluster, it));
+            .filter(|(id, it)| rollout.is_new(*id, it) && cluster.is_ready(it));
         let since = |id| self.ready_at.get(&id).copied().unwrap_or(now);
         self.ready_at = ready.map(|(_, it)| (it.instance, since(it.instance))).collect();
         self.ready_at.values().filter(|at| now.since(**at) >= rollout.plan.min_ready).count() as u32
@@ -413,11 +529,11 @@ impl RolloutOwner {
     }
 
     /// The stage has changed outside of [`RolloutOwner::advance`].
-    pub(crate) fn restart_waits(&mut self) {
+    fn restart_waits(&mut self) {
         (self.progress_at, self.complete_at) = (None, None);
     }
 
-    pub(crate) fn add_traffic(&mut self, rollout: &Rollout, bundle: BundleId, traffic: &Traffic) {
+    fn add_traffic(&mut self, rollout: &Rollout, bundle: BundleId, traffic: &Traffic) {
         if Some(bundle) == rollout.old {
             self.traffic.0.add(traffic);
         } else if bundle == rollout.new {
@@ -426,7 +542,7 @@ impl RolloutOwner {
     }
 
     /// What the owner acts on: `requested`, with the scales of the rollout.
-    pub(crate) fn desired(
+    fn desired(
         &self,
         cluster: &ClusterView,
         requested: &DesiredState,
@@ -462,7 +578,7 @@ impl RolloutOwner {
     }
 
     /// The records to write, once a quorum has the assignment.
-    pub(crate) fn ends(&self, desired: &DesiredState, assignment: &Assignment) -> Vec<RolloutEnd> {
+    fn ends(&self, desired: &DesiredState, assignment: &Assignment) -> Vec<RolloutEnd> {
         let Some(rollout) = &assignment.rollout else { return Vec::new() };
         let end =
             |(id, (request, command)): (&RequestId, &(RolloutRequest, Option<RolloutCommand>))| {
@@ -485,7 +601,7 @@ impl RolloutOwner {
         self.requests.iter().filter_map(end).collect()
     }
 
-    pub(crate) fn due(&self, assignment: &Assignment) -> impl Iterator<Item = Time> {
+    fn due(&self, assignment: &Assignment) -> impl Iterator<Item = Time> {
         let rollout = assignment.rollout.iter().filter(|it| !it.has_ended());
         rollout.flat_map(|rollout| {
             let waits =
@@ -497,7 +613,7 @@ impl RolloutOwner {
 }
 
 /// The old instances that a restart stops now: as many as the others can stand in for.
-pub(crate) fn restart_stops(cluster: &ClusterView, assignment: &Assignment) -> Vec<SlotId> {
+fn restart_stops(cluster: &ClusterView, assignment: &Assignment) -> Vec<SlotId> {
     let rollout = assignment.rollout.as_ref();
     let Some(rollout) =
         rollout.filter(|it| it.is_restart() && it.stage == Stage::Rolling && !it.is_paused)
@@ -509,7 +625,7 @@ pub(crate) fn restart_stops(cluster: &ClusterView, assignment: &Assignment) -> V
     let old = assignment
         .instances()
         .filter(|(id, it)| rollout.is_old(*id, it) && it.phase == Phase::Running);
-    let may_stop = |(_, assigned): &(SlotId, &Assigned)| match is_ready(cluster, assigned) {
+    let may_stop = |(_, assigned): &(SlotId, &Assigned)| match cluster.is_ready(assigned) {
         true => spare.checked_sub(1).map(|left| spare = left).is_some(),
         false => cluster.is_reachable(&assigned.node),
     };

@@ -12,8 +12,13 @@ use std::collections::BTreeMap;
 
 use conduct_model::{BundleId, Span, SystemName, Time, VolumeName};
 
+use super::volumes::{VolumeRequests, requested_sizes};
+use super::{Controller, Effect, Notice, Requests};
 use crate::assignment::{Assignment, Content, Desired, DesiredState, Version, mix};
+use crate::cluster_view::ClusterView;
+use crate::explain::Decision;
 use crate::quotas::{Amounts, Excess, Ledger, Quota, QuotaState, Shares};
+use crate::slots::Slots;
 
 impl Shares {
     /// What exists. An instance that moves and its successor count as one.
@@ -206,6 +211,7 @@ enum Claiming {
 #[derive(Clone, Debug)]
 pub(crate) struct QuotaOwner {
     system: SystemName,
+    volume_requests: VolumeRequests,
     claiming: Claiming,
     random: u64,
 }
@@ -213,13 +219,18 @@ pub(crate) struct QuotaOwner {
 impl QuotaOwner {
     /// No other owner may have the same `seed`.
     pub(crate) const fn new(system: SystemName, seed: u64) -> QuotaOwner {
-        QuotaOwner { system, claiming: Claiming::NotBefore(Time::ZERO), random: seed }
+        QuotaOwner {
+            system,
+            volume_requests: VolumeRequests::new(),
+            claiming: Claiming::NotBefore(Time::ZERO),
+            random: seed,
+        }
     }
 
     /// Gives back what is not needed, and claims what is. `next` is the decision that the changes become
     /// part of, and `requested` are the volumes that operators ask for. Returns the volumes that do
     /// not fit.
-    pub(crate) fn step(
+    fn share(
         &mut self,
         (now, next): (Time, Version),
         ledger: &Ledger,
@@ -271,28 +282,70 @@ impl QuotaOwner {
         assignment.quota = Some(state);
         volumes
     }
+}
 
-    /// The decision for whose claim a quorum has to be read now, if any.
-    pub(crate) fn next_read(&mut self, now: Time, confirmed: Version) -> Option<Version> {
-        let Claiming::Written(version, read_at) = &mut self.claiming else { return None };
-        let is_due = *version <= confirmed && read_at.is_none_or(|at| now.since(at) >= RETRY_SPAN);
-        is_due.then(|| {
-            *read_at = Some(now);
-            *version
-        })
+impl Controller for QuotaOwner {
+    fn set_requests(&mut self, _: &mut Slots, requests: &Requests) {
+        self.volume_requests.clone_from(&requests.volumes);
     }
 
-    pub(crate) fn handle_read(&mut self, version: Version) {
-        if matches!(self.claiming, Claiming::Written(own, Some(_)) if own == version) {
+    fn notify(&mut self, _: &mut Slots, notice: &Notice<'_>) {
+        if let Notice::QuorumRead(version) = *notice
+            && matches!(self.claiming, Claiming::Written(own, Some(_)) if own == version)
+        {
             self.claiming = Claiming::Read;
         }
     }
 
-    pub(crate) fn next_due(&self) -> Option<Time> {
-        match self.claiming {
+    fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
+        let before = slots.assignment.quota.clone();
+        let wanted = (
+            &slots.desired,
+            requested_sizes(&self.volume_requests, &slots.desired, &slots.assignment),
+        );
+        let time = (slots.now, slots.next_version);
+        slots.obstacles.volumes_over_quota =
+            self.share(time, &cluster.ledger, wanted, &mut slots.assignment);
+        if slots.assignment.quota == before {
+            return;
+        }
+        (slots.has_changed, slots.replan) = (true, true);
+        let waiting = |state: Option<QuotaState>| state.map(|it| it.waiting).unwrap_or_default();
+        let (before, now) = (waiting(before), waiting(slots.assignment.quota.clone()));
+        for bundle in before.keys().filter(|it| !now.contains_key(it)) {
+            if !slots.obstacles.unplaced.contains(bundle) {
+                slots.publish_about_bundle(*bundle, Decision::AllPlaced);
+            }
+        }
+        for (bundle, (_, excess)) in now.into_iter().filter(|(it, _)| !before.contains_key(it)) {
+            slots.publish_about_bundle(bundle, Decision::WaitsForQuota(excess));
+        }
+    }
+
+    /// Reads a quorum once the claim is confirmed.
+    fn act(&mut self, slots: &Slots, _: &ClusterView, confirmed: Version) -> Vec<Effect> {
+        match &mut self.claiming {
+            Claiming::Written(version, read_at)
+                if *version <= confirmed
+                    && read_at.is_none_or(|at| slots.now.since(at) >= RETRY_SPAN) =>
+            {
+                *read_at = Some(slots.now);
+                vec![Effect::ReadQuorum(*version)]
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    fn due(&self, slots: &Slots, _: &ClusterView) -> Option<Time> {
+        slots.next_of(match self.claiming {
             Claiming::NotBefore(at) => Some(at),
             Claiming::Written(_, read_at) => read_at.map(|at| at + RETRY_SPAN),
             Claiming::Read => None,
-        }
+        })
+    }
+
+    fn waits_for_change(&self, slots: &Slots) -> bool {
+        !slots.obstacles.volumes_over_quota.is_empty()
+            || slots.assignment.quota.as_ref().is_some_and(|it| !it.waiting.is_empty())
     }
 }

@@ -17,13 +17,16 @@ use conduct_model::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::{Controller, Effect, Requests};
 use crate::assignment::{
-    Assigned, Assignment, DesiredState, Location, Operation, OperationKind, Phase, SlotId, Volume,
-    VolumeFailure, mix,
+    Assigned, Assignment, DesiredState, Location, Operation, OperationKind, Phase, SlotId,
+    StopReason, Version, Volume, VolumeDecision, VolumeFailure, mix,
 };
 use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeOrder};
+use crate::explain::{Decision, DecisionEvent};
 use crate::placement::place_volumes;
 use crate::quotas::Excess;
+use crate::slots::{REPEAT_SPAN, Slots};
 use crate::volume_access::{declared_size, uncreated, unknown_copy, users};
 
 /// What an operator asks for. The owner handles each request at most once.
@@ -67,8 +70,8 @@ pub enum VolumeAction {
 /// The latest request for each volume of a system.
 pub type VolumeRequests = BTreeMap<VolumeName, (RequestId, VolumeRequest)>;
 
-/// An order that was not obeyed is sent again after this time.
-const REPEAT_SPAN: Span = Span::secs(1);
+/// How long a node that could not create a volume is not asked again.
+const VOLUME_FAILURE_SPAN: Span = Span::secs(20);
 
 /// The volume and all that must be on the same node, because bundles use them together.
 fn group(desired: &DesiredState, name: &VolumeName) -> BTreeSet<VolumeName> {
@@ -87,8 +90,8 @@ fn group(desired: &DesiredState, name: &VolumeName) -> BTreeSet<VolumeName> {
 pub(crate) struct VolumeOwner {
     system: SystemName,
     pub(crate) requests: VolumeRequests,
-    /// The volumes that a quota has no room for.
-    pub(crate) over_quota: BTreeMap<VolumeName, Excess>,
+    /// The number of the decision that last changed a volume: orders wait until that is confirmed.
+    last_decision: u64,
     /// The source of nonces and revisions.
     random: u64,
     /// Sizes to which this owner has tried to grow volumes.
@@ -108,22 +111,13 @@ pub(crate) struct VolumeChanges {
     pub(crate) rejections: Vec<(BundleId, NodeKey, Rejection)>,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum VolumeDecision {
-    Began(OperationKind, NodeKey),
-    /// The new copy is the present one.
-    Finished(OperationKind, NodeKey),
-    Failed(VolumeFailure),
-    CopyDeleted(VolumeEpoch),
-    Removed,
-}
-
 /// One step of the owner for its volumes. The caller finds changes by comparing the assignment.
 pub(crate) struct VolumeStep<'a> {
     pub(crate) owner: &'a mut VolumeOwner,
     pub(crate) cluster: &'a mut ClusterView,
     pub(crate) desired: &'a DesiredState,
     pub(crate) assignment: &'a mut Assignment,
+    over_quota: &'a BTreeMap<VolumeName, Excess>,
     pub(crate) changes: VolumeChanges,
 }
 
@@ -165,7 +159,7 @@ impl VolumeStep<'_> {
                 continue;
             }
             let size = requested_size(self.desired, self.assignment, &name, &request.action);
-            let excess = match self.owner.over_quota.get(&name) {
+            let excess = match self.over_quota.get(&name) {
                 _ if size.is_none() || self.assignment.has_share_for(&name, size) => None,
                 Some(excess) => Some(VolumeFailure::Quota(excess.clone())),
                 // The owner is claiming the share.
@@ -506,6 +500,20 @@ impl VolumeStep<'_> {
     }
 }
 
+/// The sizes that the open requests ask for.
+pub(crate) fn requested_sizes(
+    requests: &VolumeRequests,
+    desired: &DesiredState,
+    assignment: &Assignment,
+) -> BTreeMap<VolumeName, u64> {
+    let revision = |name| assignment.volumes.get(name).map(|it| it.revision);
+    let open = requests.iter().filter(|(name, it)| it.1.based_on == revision(*name));
+    let sizes = open.filter_map(|(name, (_, it))| {
+        Some((name.clone(), requested_size(desired, assignment, name, &it.action)?))
+    });
+    sizes.collect()
+}
+
 /// The size that a request gives its volume, with 0 for none. `None` if it makes no new copy.
 fn requested_size(
     desired: &DesiredState,
@@ -545,34 +553,110 @@ pub(crate) fn reservation(target: Location) -> InstanceId {
     InstanceId::from_u128(u128::from(target.epoch.number) << 32 | u128::from(target.epoch.nonce))
 }
 
+impl Controller for VolumeOwner {
+    fn set_requests(&mut self, _: &mut Slots, requests: &Requests) {
+        self.requests.clone_from(&requests.volumes);
+    }
+
+    fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
+        self.change_volumes(slots, cluster, &[]);
+        self.retry_on_repaired_volumes(slots, cluster);
+    }
+
+    fn follow_plan(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
+        let creations = std::mem::take(&mut slots.obstacles.missing_volumes);
+        if !creations.is_empty() {
+            self.change_volumes(slots, cluster, &creations);
+        }
+    }
+
+    fn act(&mut self, slots: &Slots, cluster: &ClusterView, confirmed: Version) -> Vec<Effect> {
+        if self.last_decision > confirmed.sequence {
+            return Vec::new();
+        }
+        let orders = self.orders(slots.now, cluster, (&slots.desired, &slots.assignment));
+        orders.into_iter().map(|(node, order)| Effect::Volume(node, confirmed, order)).collect()
+    }
+
+    fn due(&self, slots: &Slots, _: &ClusterView) -> Option<Time> {
+        slots.next_of(self.sent.as_ref().map(|(_, at)| *at + REPEAT_SPAN))
+    }
+}
+
 impl VolumeOwner {
+    /// A database that failed on a full or damaged volume must not stay down for minutes after an
+    /// operator has made room or restored a snapshot.
+    fn retry_on_repaired_volumes(&mut self, slots: &mut Slots, cluster: &ClusterView) {
+        for name in self.find_repaired(cluster, &slots.assignment) {
+            let failing = slots.assignment.bundles.iter().filter(|(bundle, it)| {
+                let desired = slots.desired.get(bundle);
+                desired.is_some_and(|it| it.requirements.volume(&name).is_some())
+                    && (it.failed_starts > 0 || it.slots.values().any(|slot| slot.quick_ends > 0))
+            });
+            for bundle in failing.map(|(bundle, _)| *bundle).collect::<Vec<_>>() {
+                slots.forgive_failures(bundle);
+            }
+        }
+    }
+
+    /// Takes a step, and does what follows for instances.
+    fn change_volumes(
+        &mut self,
+        slots: &mut Slots,
+        cluster: &mut ClusterView,
+        creations: &[(BundleId, NodeKey)],
+    ) {
+        let before = slots.assignment.volumes.clone();
+        let mut volumes = VolumeStep {
+            owner: self,
+            over_quota: &slots.obstacles.volumes_over_quota,
+            cluster,
+            desired: &slots.desired,
+            assignment: &mut slots.assignment,
+            changes: VolumeChanges::default(),
+        };
+        volumes.run(creations);
+        let VolumeChanges { events, stops, rejections } = volumes.changes;
+        if slots.assignment.volumes != before {
+            (slots.has_changed, slots.replan) = (true, true);
+            self.last_decision = slots.next_version.sequence;
+        }
+        for (volume, decision) in events {
+            // People look for it in the events of the bundle.
+            let mut users = slots
+                .desired
+                .iter()
+                .filter(|(_, it)| it.requirements.volume(&volume.name).is_some());
+            let running = users.clone().find(|(_, it)| it.scale > 0);
+            let bundle = running.or(users.next()).map(|(bundle, _)| *bundle);
+            let decision = Decision::Volume(volume, decision);
+            slots.events.push(DecisionEvent { bundle, instance: None, decision });
+        }
+        for id in stops {
+            slots.stop(id, StopReason::VolumeChanges);
+        }
+        for (bundle, node, why) in rejections {
+            slots.obstacles.rejections.entry(bundle).or_default().push((
+                node,
+                why,
+                slots.now + VOLUME_FAILURE_SPAN,
+            ));
+        }
+    }
+
     /// No other owner may have the same `seed`.
     pub(crate) fn new(system: SystemName, seed: u64) -> VolumeOwner {
         let (requests, tried_sizes) = (VolumeRequests::new(), BTreeSet::new());
-        let (observed, over_quota) = (BTreeMap::new(), BTreeMap::new());
+        let (observed, last_decision) = (BTreeMap::new(), 0);
         VolumeOwner {
             system,
             requests,
-            over_quota,
+            last_decision,
             random: seed,
             tried_sizes,
             observed,
             sent: None,
         }
-    }
-
-    /// The sizes that the open requests ask for.
-    pub(crate) fn requested_sizes(
-        &self,
-        desired: &DesiredState,
-        assignment: &Assignment,
-    ) -> BTreeMap<VolumeName, u64> {
-        let revision = |name| assignment.volumes.get(name).map(|it| it.revision);
-        let open = self.requests.iter().filter(|(name, it)| it.1.based_on == revision(*name));
-        let sizes = open.filter_map(|(name, (_, it))| {
-            Some((name.clone(), requested_size(desired, assignment, name, &it.action)?))
-        });
-        sizes.collect()
     }
 
     /// The volumes that have got room or another copy since the last call.
@@ -628,10 +712,6 @@ impl VolumeOwner {
         }
         self.sent = (!orders.is_empty()).then(|| (orders.clone(), now));
         orders
-    }
-
-    pub(crate) fn next_due(&self) -> Option<Time> {
-        self.sent.as_ref().map(|(_, at)| *at + REPEAT_SPAN)
     }
 
     fn next_order(

@@ -4,10 +4,17 @@
 //! set, until a user sets one again. So the autoscaler never overwrites a command: `conduct stop` wins,
 //! also against an owner that is cut off.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
 
-use conduct_model::{NodeKey, Span, Time};
+use conduct_model::{BundleId, NodeKey, Span, Time};
 use serde::{Deserialize, Serialize};
+
+use super::{Controller, Notice, Requests};
+use crate::assignment::{Autoscaled, Load, Metric, Requirements};
+use crate::cluster_view::ClusterView;
+use crate::explain::Decision;
+use crate::slots::Slots;
 
 /// The load is judged so often.
 const INTERVAL: Span = Span::secs(15);
@@ -50,31 +57,6 @@ pub enum LoadSample {
     Query(u64),
 }
 
-/// The last decision of the autoscaler.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Autoscaled {
-    pub from: u32,
-    pub scale: u32,
-    /// `None` if the scale was outside of the limits.
-    pub load: Option<Load>,
-}
-
-/// Both numbers are thousandths.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Load {
-    pub metric: Metric,
-    pub total: u64,
-    /// For each instance.
-    pub target: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Metric {
-    Cpu,
-    Requests,
-    Query,
-}
-
 impl Load {
     fn needed(&self) -> u32 {
         u32::try_from(self.total.div_ceil(self.target.max(1))).unwrap_or(u32::MAX)
@@ -86,19 +68,85 @@ impl Load {
     }
 }
 
+#[derive(Debug, Default)]
+pub(crate) struct Autoscalers {
+    /// By the name of the service.
+    policies: BTreeMap<String, Autoscaling>,
+    /// The services that a rollout is requested for.
+    rolling: BTreeSet<String>,
+    autoscalers: BTreeMap<BundleId, Autoscaler>,
+}
+
+impl Controller for Autoscalers {
+    fn set_requests(&mut self, _: &mut Slots, requests: &Requests) {
+        self.policies.clone_from(&requests.autoscaling);
+        self.rolling = requests.rollouts.values().map(|(it, _)| it.service.clone()).collect();
+    }
+
+    fn notify(&mut self, _: &mut Slots, notice: &Notice<'_>) {
+        match *notice {
+            Notice::Traffic(bundle, traffic) => {
+                self.autoscalers.entry(bundle).and_modify(|it| it.add_requests(traffic.requests));
+            }
+            Notice::Load(bundle, from, sample) => {
+                self.autoscalers.entry(bundle).and_modify(|it| it.add_sample(from, sample));
+            }
+            _ => {}
+        }
+    }
+
+    /// Judges each running service that asks for it. Rollouts decide
+    /// the scales of their services alone.
+    fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
+        if self.policies.is_empty() && self.autoscalers.is_empty() {
+            return;
+        }
+        let (mut before, mut decisions) = (take(&mut self.autoscalers), Vec::new());
+        for (&bundle, desired) in slots.requested.iter().filter(|(_, it)| it.scale > 0) {
+            let Requirements { name, resources, .. } = &*desired.requirements;
+            let policy = self.policies.get(&**name);
+            let Some(policy) = policy
+                .filter(|_| !slots.assignment.rolls_out(name) && !self.rolling.contains(&**name))
+            else {
+                continue;
+            };
+            let ready = slots
+                .assignment
+                .instances()
+                .filter(|(id, it)| id.bundle == bundle && cluster.is_ready(it));
+            let service = Service {
+                scale: slots.assignment.scale(bundle, desired.scale, desired.request),
+                ready: ready.count() as u32,
+                cpu_millis: resources.cpu_millis,
+            };
+            let mut autoscaler = before.remove(&bundle).unwrap_or(Autoscaler::new(slots.now));
+            decisions.extend(autoscaler.decide(slots.now, policy, service).map(|it| (bundle, it)));
+            self.autoscalers.insert(bundle, autoscaler);
+        }
+        for (bundle, autoscaled) in decisions {
+            slots.change_bundle(bundle).autoscaled = Some(autoscaled);
+            slots.publish_about_bundle(bundle, Decision::Autoscaled(autoscaled));
+        }
+    }
+
+    fn due(&self, _: &Slots, _: &ClusterView) -> Option<Time> {
+        self.autoscalers.values().map(Autoscaler::due).min()
+    }
+}
+
 /// The state of a service at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Service {
-    pub(crate) scale: u32,
-    pub(crate) ready: u32,
+struct Service {
+    scale: u32,
+    ready: u32,
     /// What one instance reserves.
-    pub(crate) cpu_millis: u64,
+    cpu_millis: u64,
 }
 
 /// What an owner has measured of one bundle. A new owner begins again, so it lowers no scale before
 /// it has seen a whole calm period itself.
 #[derive(Clone, Debug)]
-pub(crate) struct Autoscaler {
+struct Autoscaler {
     interval_began: Time,
     requests: u64,
     /// The last sample of each node in this interval.
@@ -109,7 +157,7 @@ pub(crate) struct Autoscaler {
 }
 
 impl Autoscaler {
-    pub(crate) const fn new(now: Time) -> Autoscaler {
+    const fn new(now: Time) -> Autoscaler {
         Autoscaler {
             interval_began: now,
             requests: 0,
@@ -119,28 +167,23 @@ impl Autoscaler {
         }
     }
 
-    pub(crate) const fn add_requests(&mut self, requests: u64) {
+    const fn add_requests(&mut self, requests: u64) {
         self.requests = self.requests.saturating_add(requests);
     }
 
-    pub(crate) fn add_sample(&mut self, from: NodeKey, sample: LoadSample) {
+    fn add_sample(&mut self, from: NodeKey, sample: LoadSample) {
         match sample {
             LoadSample::Cpu { millis, instances } => _ = self.cpu.insert(from, (millis, instances)),
             LoadSample::Query(value) => self.query = Some(value),
         }
     }
 
-    pub(crate) fn due(&self) -> Time {
+    fn due(&self) -> Time {
         self.interval_began + INTERVAL
     }
 
     /// Another scale, if it is time for one.
-    pub(crate) fn decide(
-        &mut self,
-        now: Time,
-        policy: &Autoscaling,
-        service: Service,
-    ) -> Option<Autoscaled> {
+    fn decide(&mut self, now: Time, policy: &Autoscaling, service: Service) -> Option<Autoscaled> {
         let from = service.scale;
         let limited = |scale: u32| scale.min(policy.max).max(policy.min).max(1);
         if limited(from) != from {
