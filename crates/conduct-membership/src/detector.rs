@@ -7,7 +7,7 @@
 
 use conduct_model::{NodeKey, Span, Time};
 
-use crate::members::{Failures, Missing, OwnVote, Suspicion};
+use crate::members::{Failures, Missing, OwnVote, Status, Suspicion};
 use crate::membership::{
     Detector, DiskRecord, Effect, IndirectProbe, Membership, Notice, Probe, Purpose, Then,
 };
@@ -616,6 +616,11 @@ impl Membership {
                 {
                     self.probe(peer, Purpose::Missing);
                 }
+            }
+            // A node that nobody admits cannot probe, but the instances of the member can get its
+            // requests. Only the status changes, so no other node learns of it.
+            LinkChange::PortClosed if self.is_joining() && self.is_only_remembered(&peer) => {
+                self.change_status(peer, Status::Restarting);
             }
             // The report can be wrong. Some probes confirm it.
             LinkChange::PortClosed => {

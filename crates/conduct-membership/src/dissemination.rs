@@ -528,7 +528,7 @@ impl Membership {
         }
     }
 
-    fn change_status(&mut self, key: NodeKey, status: Status) {
+    pub(crate) fn change_status(&mut self, key: NodeKey, status: Status) {
         self.members.change(&key, |member| member.status = status);
         self.effects.push(Effect::MemberChanged { key, status });
     }

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use conduct_model::{Generation, NodeKey, Span, Voters};
 
-use crate::members::{MEMBERS_MAX, Member, Members, Missing, OwnVote};
+use crate::members::{MEMBERS_MAX, Member, Members, Missing, OwnVote, Status};
 use crate::membership::{
     Admission, DiskRecord, Effect, Membership, Notice, Phase, Quarantine, QuarantineReason, Then,
     Timers,
@@ -23,6 +23,8 @@ use crate::voters::{FORCED_EPOCHS, KnownVoters, VOTERS_MAX};
 
 /// At most this many known members are asked for admission at once.
 const ASKED_AT_ONCE: usize = 4;
+/// After this many tries a node asks whether the daemons of silent members are gone.
+const SILENT_TRIES: u32 = 3;
 /// After this many tries a node asks less often.
 const EAGER_TRIES: u32 = 20;
 /// A node dials a seed at every third of its eager tries. Later it tries a third as often, and
@@ -194,6 +196,9 @@ impl Membership {
         asked.extend(members);
         for key in asked.into_iter().collect::<BTreeSet<NodeKey>>() {
             self.send_hello(key);
+            if tries >= SILENT_TRIES && self.is_only_remembered(&key) {
+                self.effects.push(Effect::AskKernel(key));
+            }
         }
         let turn = if is_eager { tries / SLOWDOWN } else { tries };
         if !self.seeds.is_empty() && (!is_eager || tries.is_multiple_of(SLOWDOWN)) {
@@ -208,6 +213,12 @@ impl Membership {
         if self.admission.senders.len() < ASKED_AT_ONCE {
             self.admission.senders.insert(from);
         }
+    }
+
+    /// Whether this node has learned nothing of a member since it started.
+    pub(crate) fn is_only_remembered(&self, key: &NodeKey) -> bool {
+        let member = self.members.get(key).filter(|it| it.state == State::Remembered);
+        member.is_some_and(|it| it.status() == Status::Unreachable)
     }
 
     pub(crate) fn send_hello(&mut self, to: NodeKey) {
