@@ -18,6 +18,7 @@ Options:
   --version VERSION  Install this version [default: the version of this script, or that in --from]
   --client           Install only conduct, bndl and shazar, such as on a laptop
   --prefix DIR       Install below DIR [default: /usr/local; with --client and without root ~/.local]
+  --no-restic        Do not ask apt-get or dnf for restic, which takes the snapshots of volumes
   --uninstall        Remove the installed files. Data and settings stay
 
 CONDUCT_RELEASE_URL names a mirror, and CONDUCT_RELEASE_KEY another public key.
@@ -138,6 +139,22 @@ manages_service() {
     { [ "$prefix" = /usr/local ] || [ "$prefix" = /usr ]; } && has_systemd
 }
 
+# Every volume gets snapshots by default. A machine without access to packages works without them.
+install_restic() {
+    if command -v restic >/dev/null; then return; fi
+    if command -v apt-get >/dev/null; then
+        timeout 60 apt-get update -o Acquire::Retries=0 || true
+        DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends -o Acquire::Retries=0 restic || true
+    elif command -v dnf >/dev/null; then
+        dnf install -y restic || true
+    fi </dev/null >/dev/null 2>&1
+    if command -v restic >/dev/null; then
+        echo 'Installed restic, which takes the snapshots of volumes.'
+    else
+        echo 'warning: could not install restic. Volumes on this machine get no snapshots until you install it.' >&2
+    fi
+}
+
 install_release() {
     key=${CONDUCT_RELEASE_KEY:-$RELEASE_KEY}
     [ -n "$key" ] || fail 'this copy of install.sh has no key to check a release with' \
@@ -175,7 +192,10 @@ install_release() {
         mkdir -p "$files/lib/systemd/system"
         env -i "$prefix/bin/conductd" unit >"$files/$unit"
         put "$unit"
-        if manages_service; then systemctl daemon-reload; fi
+        if manages_service; then
+            systemctl daemon-reload
+            if [ -n "$wants_restic" ]; then install_restic; fi
+        fi
     fi
 
     echo "Installed conduct $version in $prefix/bin: $(cd "$files/bin" && echo *)"
@@ -211,7 +231,7 @@ uninstall() {
 }
 
 main() {
-    from='' version='' client='' prefix='' action=install_release
+    from='' version='' client='' prefix='' wants_restic=yes action=install_release
     while [ $# -gt 0 ]; do
         case $1 in
             --from | --version | --prefix)
@@ -224,6 +244,7 @@ main() {
                 shift
                 ;;
             --client) client=yes ;;
+            --no-restic) wants_restic= ;;
             --uninstall) action=uninstall ;;
             -h | --help) usage && return ;;
             *) wrong_usage "there is no option $1" ;;

@@ -17,6 +17,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The node {{ $labels.member }} is down."
+      - alert: SinglePointOfFailure
+        expr: >-
+          max by (member, risk) (conduct_member_loss_risk) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster is not prepared for the loss of {{ $labels.member }}: {{ $labels.risk }}. See: conduct status"
       - alert: CrashLoop
         expr: >-
           max by (bundle) (conduct_bundle_crash_loop) == 1
@@ -38,6 +45,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The volume {{ $labels.volume }} is nearly full, or will be within 24 h."
+      - alert: ResticMissing
+        expr: >-
+          max by (volume) (conduct_snapshot_restic_missing) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The volume {{ $labels.volume }} gets no snapshots: install restic on its node."
       - alert: SnapshotTooOld
         expr: >-
           max by (volume) (conduct_snapshot_age_seconds > 2 * conduct_snapshot_interval_seconds + 600 or (increase(conduct_snapshot_failures_total[1d]) >= 2 and conduct_snapshot_interval_seconds unless conduct_snapshot_age_seconds))

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::errors::Error;
 use crate::session::Session;
-use crate::wait::with_output;
+use crate::wait::{FailingChecks, with_output};
 use crate::{Exit, Failure, count, plain, seconds};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -59,7 +59,8 @@ pub(crate) struct RolloutOptions {
     /// How long a new instance must be ready before the next step [default: 0s]
     #[arg(long, value_name = "TIME", value_parser = millis)]
     min_ready: Option<u64>,
-    /// How long the old release stays after the last step [default: 2s; 30s with blue-green]
+    /// How long the old release stays after the last step [default: 2s; 8s with routes or published
+    /// ports; 30s with blue-green]
     #[arg(long, value_name = "TIME", value_parser = millis)]
     monitor: Option<u64>,
     /// Go back after so long without progress [default: 10m]
@@ -201,6 +202,7 @@ pub(crate) async fn follow(
     let (client, begin) = (session.client()?, Instant::now());
     let (mut answered_at, mut open_at, mut sound_at) = (begin, begin, begin);
     let (mut last_message, mut last_problem) = (String::new(), None);
+    let mut checks = FailingChecks::new();
     loop {
         let has_leaving = rollout.old.as_ref() != Some(&rollout.new)
             && match rollout.state {
@@ -237,6 +239,7 @@ pub(crate) async fn follow(
             }
             Some(_) => {}
         }
+        checks.show("  ", &rollout.new, session).await?;
         session.output.status(format_args!(
             "{} new and {} old instances ready ({})",
             rollout.new_ready,

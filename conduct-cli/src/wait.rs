@@ -29,6 +29,12 @@ const OTHER_SCALE_PATIENCE: Duration = Duration::from_secs(3);
 /// ended instance until then.
 const OUTPUT_PATIENCE: Duration = Duration::from_secs(2);
 
+/// Nodes report a start check after five seconds.
+const CHECKS_FIRST_LOOK: Duration = Duration::from_secs(4);
+const CHECKS_LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// The output of a check may differ in each try.
+const CHECKS_PAUSE: Duration = Duration::from_secs(10);
+
 /// Of the output of an instance that failed.
 const SHOWN_LINES: u32 = 10;
 
@@ -134,6 +140,40 @@ pub(crate) async fn wait(
         session.output.status(format_args!("{} ({left} s left)", goal.status(bundle.as_ref())));
     };
     Ok(Outcome { end, bundle, took: begin.elapsed() })
+}
+
+/// Prints the health checks that fail while a command waits for a release.
+pub(crate) struct FailingChecks {
+    next_look: Instant,
+    shown: Vec<String>,
+}
+
+impl FailingChecks {
+    pub(crate) fn new() -> FailingChecks {
+        FailingChecks { next_look: Instant::now() + CHECKS_FIRST_LOOK, shown: Vec::new() }
+    }
+
+    /// Asks the cluster only now and then, so it can be called in any loop.
+    pub(crate) async fn show(
+        &mut self,
+        prefix: &str,
+        id: &str,
+        session: &mut Session<'_>,
+    ) -> Result<(), Error> {
+        if Instant::now() < self.next_look {
+            return Ok(());
+        }
+        let answer = session.client()?.why(id).await;
+        self.next_look = Instant::now() + CHECKS_LOOK_INTERVAL;
+        // The wait itself reports a node that does not answer.
+        let Ok(why) = answer else { return Ok(()) };
+        for check in why.failing_checks.iter().filter(|it| !self.shown.contains(it)) {
+            session.output.note(format_args!("{prefix}{}", plain(check)));
+            self.next_look = Instant::now() + CHECKS_PAUSE;
+        }
+        self.shown = why.failing_checks;
+        Ok(())
+    }
 }
 
 /// A failure with the last lines that the bundle wrote.

@@ -17,6 +17,7 @@ mod first_login;
 mod first_voter;
 mod forwarding;
 mod identity;
+mod ingress;
 mod joining;
 mod key_rotation;
 mod log;

@@ -47,6 +47,8 @@ pub(crate) enum Need<'a> {
     Volume(&'a VolumeId),
     /// The volume is on the sender.
     PresentVolume(&'a VolumeId),
+    /// The same, and this node stores the request.
+    RoomForVolume(&'a VolumeId),
     /// The volume moves from the sender to this node, as this copy.
     Move(&'a VolumeCopy),
 }
@@ -55,6 +57,7 @@ impl PeerRequest {
     pub(crate) fn need(&self) -> Need<'_> {
         match self {
             PeerRequest::Logs(_)
+            | PeerRequest::Checks(_)
             | PeerRequest::Events(_)
             | PeerRequest::Forwarding
             | PeerRequest::Diagnostics
@@ -74,6 +77,7 @@ impl PeerRequest {
             | PeerRequest::Drain => Need::Room,
             PeerRequest::Secret { id, .. } => Need::Secret(id),
             PeerRequest::SnapshotCredentials { volume, .. } => Need::Volume(volume),
+            PeerRequest::RecordSnapshots { volume, .. } => Need::RoomForVolume(volume),
         }
     }
 }
@@ -123,7 +127,9 @@ impl Need<'_> {
                 bundle.descriptor.iter().flat_map(|it| &it.secrets).any(|it| it.id == *id)
             }),
             Need::Volume(volume) => <[_; 2]>::from(places(volume)).into_iter().any(is_on_agent),
-            Need::PresentVolume(volume) => is_on_agent(places(volume).0),
+            Need::PresentVolume(volume) | Need::RoomForVolume(volume) => {
+                is_on_agent(places(volume).0)
+            }
             Need::Move(VolumeCopy { volume, epoch }) => {
                 let (present, future) = places(volume);
                 is_on_agent(present) && future == Some(Location { node: view.node, epoch: *epoch })
@@ -137,7 +143,9 @@ impl Need<'_> {
             Need::Membership | Need::Room => "the node is no member",
             Need::Archive(_) => "no bundle with this archive is assigned to the node",
             Need::Secret(_) => "no bundle with this secret is assigned to the node",
-            Need::Volume(_) | Need::PresentVolume(_) => "the volume is not on the node",
+            Need::Volume(_) | Need::PresentVolume(_) | Need::RoomForVolume(_) => {
+                "the volume is not on the node"
+            }
             Need::Move(_) => "no such volume moves from the node to this one",
         }
     }
@@ -178,7 +186,8 @@ impl PeerAccess {
             tracing::debug!(agent = %sender.key.short(), why = need.refusal(), "request refused");
             return Err(need.refusal().to_owned());
         }
-        if matches!(need, Need::Room) && !self.take_room(sender.key, bytes) {
+        if matches!(need, Need::Room | Need::RoomForVolume(_)) && !self.take_room(sender.key, bytes)
+        {
             return Err("the node sends too much, try again later".to_owned());
         }
         Ok(())

@@ -26,7 +26,9 @@ use crate::forwarding::{LogRelay, Progress};
 use crate::identity::Keyring;
 use crate::key_rotation::keys_for;
 use crate::peer_access::PeerAccess;
-use crate::peers::{PeerRequest, StreamRequest, own_held_ports, read_own_logs, read_own_usage};
+use crate::peers::{
+    PeerRequest, StreamRequest, own_held_ports, read_own_checks, read_own_logs, read_own_usage,
+};
 use crate::secrets::Decrypter;
 use crate::service_addresses::ServiceAddresses;
 use crate::snapshots::Snapshots;
@@ -70,6 +72,9 @@ impl RequestHandler for PeerHandler {
             }
             let response = match request {
                 Ok(PeerRequest::Logs(request)) => json(&self.logs(request).await),
+                Ok(PeerRequest::Checks(instances)) => {
+                    json(&with_causes(read_own_checks(&self.runs, instances).await))
+                }
                 Ok(PeerRequest::Usage) => json(&match self.runtime.get() {
                     Some(runtime) => with_causes(read_own_usage(runtime.clone()).await),
                     None => Err("this node is starting".to_owned()),
@@ -91,6 +96,10 @@ impl RequestHandler for PeerHandler {
                 Ok(PeerRequest::RecordAlerts(log)) => json(&with_causes(
                     first_voter::change(&self.node, Command::set(&from.to_string(), &log)).await,
                 )),
+                Ok(PeerRequest::RecordSnapshots { volume, status }) => {
+                    let record = Command::set(&volume.to_string(), &status);
+                    json(&with_causes(first_voter::change(&self.node, record).await))
+                }
                 Ok(PeerRequest::Forwarding) => json(&Ok(self.progress.all())),
                 Ok(PeerRequest::Drain) => {
                     let drain = Command::Drain { node: from, is_forced: false };

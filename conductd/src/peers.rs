@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conduct_api::{
-    Forwarding, Knowledge, LogPage, LogRequest, NodeUsage, NodeVersion, SessionFrame,
-    SessionRequest, SnapshotReason, SupportFile, Upgrade, UpgradeRequest,
+    Forwarding, InstanceChecks, Knowledge, LogPage, LogRequest, NodeUsage, NodeVersion,
+    SessionFrame, SessionRequest, SnapshotReason, SupportFile, Upgrade, UpgradeRequest,
 };
 use conduct_http::{
     AlertLog, EventRequest, History, HistoryRequest, InstanceAccess, Journal, Programs, Sample,
-    SessionStream, SourceError, StoredEvent,
+    SessionStream, SnapshotStatus, SourceError, StoredEvent,
 };
 use conduct_model::{Digest, InstanceId, NodeKey, RequestId, SecretId, VolumeCopy, VolumeId, Wall};
 use conduct_net::{Net, NetError, PeerStream};
 use conduct_node::{Event, View};
-use conduct_runtime::{Destination, Runtime, other_listener, read_logs};
+use conduct_runtime::{Destination, Runtime, other_listener, read_checks, read_logs};
 use conduct_tasks::spawn_once;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
@@ -41,6 +41,7 @@ const UPGRADE_ANSWER_TIME_MAX: Duration = Duration::from_secs(600);
 #[serde(rename_all = "camelCase")]
 pub(crate) enum PeerRequest {
     Logs(LogRequest),
+    Checks(Vec<InstanceId>),
     Events(EventRequest),
     /// Keep events of the sender, which follow the position `after`, and say how far they have arrived.
     StoreEvents {
@@ -79,6 +80,11 @@ pub(crate) enum PeerRequest {
     SnapshotCredentials {
         volume: VolumeId,
         will_write: bool,
+    },
+    /// Record the snapshots of a volume of the sender, which is an agent.
+    RecordSnapshots {
+        volume: VolumeId,
+        status: SnapshotStatus,
     },
     /// Fetch an archive that is arriving at the sender.
     TakeArchive {
@@ -160,6 +166,14 @@ pub(crate) async fn ask_core_nodes<T: DeserializeOwned>(
 pub(crate) async fn read_own_logs(runs: &Path, request: LogRequest) -> anyhow::Result<LogPage> {
     let runs = runs.to_owned();
     Ok(spawn_blocking(move || read_logs(&runs, &request)).await??)
+}
+
+pub(crate) async fn read_own_checks(
+    runs: &Path,
+    instances: Vec<InstanceId>,
+) -> anyhow::Result<Vec<InstanceChecks>> {
+    let runs = runs.to_owned();
+    Ok(spawn_blocking(move || read_checks(&runs, &instances)).await??)
 }
 
 /// `ingress_ip` is `None` on a node without an ingress.
@@ -250,6 +264,20 @@ impl Journal for AnyNode {
                 return self.ask(node, PeerRequest::Logs(request)).await;
             }
             let read = read_own_logs(self.runtime.runs(), request).await;
+            read.map_err(|error| SourceError::Failed(error.into()))
+        })
+    }
+
+    fn checks(
+        &self,
+        node: NodeKey,
+        instances: Vec<InstanceId>,
+    ) -> BoxFuture<'_, Result<Vec<InstanceChecks>, SourceError>> {
+        Box::pin(async move {
+            if node != self.own {
+                return self.ask(node, PeerRequest::Checks(instances)).await;
+            }
+            let read = read_own_checks(self.runtime.runs(), instances).await;
             read.map_err(|error| SourceError::Failed(error.into()))
         })
     }

@@ -11,11 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use conduct_http::{AdminSocket, History, NodeHandle, Services, exposed_endpoints, random_id};
-use conduct_ingress::{Ingress, PortSockets, Routing, Tracer, TrafficCounter};
-use conduct_model::BundleId;
-use conduct_node::{Command, View};
-use conduct_routing::{Clash, RoutingTable};
+use conduct_http::{AdminSocket, Services};
+use conduct_ingress::{Ingress, PortSockets, Tracer};
 use conduct_tasks::supervise;
 use futures_util::FutureExt as _;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
@@ -26,7 +23,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::admin::{self, AdminServer};
 use crate::audit::Audit;
-use crate::clock;
+use crate::ingress::{feed_ingress, report_applied, report_traffic};
 use crate::process::{store_socket, take_stored_sockets};
 use crate::settings::Settings;
 
@@ -178,78 +175,6 @@ fn open_statsd(address: SocketAddr) -> Option<tokio::net::UdpSocket> {
 fn reserved_ports(settings: &Settings) -> BTreeSet<NonZeroU16> {
     let own = settings.own_ports().into_iter().filter(|_| settings.ingress.is_some());
     own.filter_map(NonZeroU16::new).collect()
-}
-
-/// Gives the ingress its routing table as soon as the node knows its instances, and after each change.
-async fn feed_ingress(
-    node: NodeHandle,
-    routing: watch::Sender<Option<Arc<Routing>>>,
-    reserved_ports: BTreeSet<NonZeroU16>,
-) {
-    node.settled().await;
-    let mut views = node.views();
-    let mut last: Option<Arc<Routing>> = None;
-    loop {
-        let view = Arc::clone(&views.borrow_and_update());
-        if last.as_ref().map(|last| last.version) != Some(view.routing_version) {
-            let new = Arc::new(Routing {
-                version: view.routing_version,
-                table: RoutingTable::new(&exposed_endpoints(&view), &reserved_ports),
-            });
-            routing.send_replace(Some(Arc::clone(&new)));
-            let known = last.as_ref().map_or(&[][..], |last| &last.table.clashes);
-            for clash in new.table.clashes.iter().filter(|it| !known.contains(it)) {
-                report_clash(&node, &view, clash).await;
-            }
-            last = Some(new);
-        }
-        if views.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Adds an event to those bundles that do not get what they ask for.
-async fn report_clash(node: &NodeHandle, view: &View, clash: &Clash) {
-    tracing::warn!("{clash}");
-    let is_concerned = |bundle: &conduct_node::BundleView| {
-        let descriptor = bundle.descriptor.as_deref();
-        descriptor.is_some_and(|descriptor| clash.affects(&descriptor.name))
-    };
-    let concerned = view.bundles.iter().filter(|(_, it)| is_concerned(it));
-    let concerned: Vec<BundleId> = concerned.map(|(id, _)| *id).collect();
-    for bundle in concerned {
-        let what = clash.to_string();
-        // Fails only when the daemon ends.
-        let _ = node.command(random_id(), Command::Note { bundle, what }).await;
-    }
-}
-
-/// Instances are stopped only after the ingress sends no more requests to them.
-async fn report_applied(mut applied: watch::Receiver<u64>, http: Arc<conduct_http::Server>) {
-    loop {
-        http.ingress_applied(*applied.borrow_and_update());
-        if applied.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Tells the owners of systems how many requests their releases get, and how they answer.
-async fn report_traffic(counter: Arc<TrafficCounter>, node: NodeHandle, history: Arc<History>) {
-    const INTERVAL: Duration = Duration::from_millis(200);
-    loop {
-        let mut counted = counter.take().await;
-        let view = Arc::clone(&node.views().borrow());
-        let counts =
-            view.bundles.keys().filter_map(|id| Some((*id, counted.remove(&id.to_string())?)));
-        let counts: Vec<_> = counts.collect();
-        history.add_traffic(clock::now().wall, &counts);
-        if node.command(random_id(), Command::Traffic(counts)).await.is_err() {
-            return;
-        }
-        tokio::time::sleep(INTERVAL).await;
-    }
 }
 
 /// The environment variable in which a program finds the sockets of the one before it, as in

@@ -29,7 +29,7 @@ const FILE_BYTES_MAX: usize = 1024 * 1024;
 const CERTIFICATE_LIFE_MIN: Span = Span::secs(1);
 
 /// A node with this role has an ingress, unless its settings say otherwise.
-const INGRESS_ROLE: &str = "proxy";
+pub(crate) const INGRESS_ROLE: &str = "proxy";
 
 const DEFAULTS: &str = "the defaults";
 
@@ -89,6 +89,7 @@ pub(crate) struct Settings {
     pub(crate) upgrade_min_version: Option<semver::Version>,
     pub(crate) restic: PathBuf,
     pub(crate) volume_undo_span: Span,
+    pub(crate) first_snapshot_span: Span,
     pub(crate) runc: PathBuf,
     pub(crate) docker: PathBuf,
     pub(crate) limits: LimitPolicy,
@@ -517,6 +518,7 @@ impl Effective {
             },
             restic: PathBuf::from(self.text("conduct.restic")?),
             volume_undo_span: self.span("conduct.snapshots.keep-for-undo")?,
+            first_snapshot_span: self.span("conduct.snapshots.first-after")?,
             runc: PathBuf::from(self.text("conduct.runc")?),
             docker: PathBuf::from(self.text("conduct.docker")?),
             limits: LimitPolicy {

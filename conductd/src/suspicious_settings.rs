@@ -199,6 +199,11 @@ impl Suspicions {
             "conduct.snapshots.keep-for-undo",
             "a volume that is removed by mistake is lost within an hour; use 7 d",
         );
+        self.add_if(
+            settings.first_snapshot_span < Span::secs(10),
+            "conduct.snapshots.first-after",
+            "the first snapshot can have a database that is only half set up; use 60 s",
+        );
     }
 
     fn check_resources(&mut self, settings: &Settings) {
@@ -349,6 +354,7 @@ mod tests {
         upgrade.accept=any
         upgrade.start-timeout=1s
         snapshots.keep-for-undo=0s
+        snapshots.first-after=0s
         limits.memory=none
         limits.processes=16
         limits.disk=none

@@ -354,7 +354,7 @@ fn a_restored_bundle_starts_on_the_latest_snapshot_and_never_on_an_empty_volume(
     let (old, new) = (Cluster::start(1), Cluster::start(1));
     let (from, to) = (&old[0], &new[0]);
     let [saved, unsaved] = ["saved", "unsaved"].map(|name| {
-        let more = format!("system = {name}\ncomponents.web.volumes.data {{}}");
+        let more = format!("system = {name}\ncomponents.web.volumes.data.snapshots = off");
         let id = from.load(&Bundle::python(old.folder(), name, MARKER, &more));
         old.run(0, &id, 1);
         id

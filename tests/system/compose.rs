@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Cluster, Instance, Node, Ran, eventually, holds, http, images, root, run, variable_of,
+    Cluster, Instance, Load, Node, Ran, eventually, holds, http, images, root, run, variable_of,
 };
 use serde_json::Value;
 
@@ -199,6 +199,88 @@ volumes: {old: {external: true, name: '${OLD}'}}";
     assert!(pruned.code == 0 && pruned.stderr.contains("app: removed"), "{pruned:?}");
     let starts = format!("/proc/{}/root/data/starts", instances(&cluster[0], "notes-two")[0].pid);
     assert_eq!(fs::read_to_string(starts).unwrap(), "1\n1\n2\n3\n4\n4\n");
+}
+
+const UNCHECKED: &str = r#"
+services:
+  web:
+    image: busybox
+    command: [nc, -ll, -p, '80', -e, sh, -c, 'while read -r line && [ $${#line} -gt 1 ]; do :; done; ${ANSWER:-printf "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"}']
+    stop_signal: KILL
+"#;
+
+#[test]
+fn a_broken_release_without_a_check_goes_back_and_a_failing_check_is_named() {
+    if !images::available() {
+        return;
+    }
+    let registry = images::registry();
+    let mut cluster =
+        Cluster::with(2, &["conduct.ingress.enabled=on", "conduct.control.anonymous=off"]);
+    let viewer = run(&mut cluster[0].conduct(&["token", "create", "vera", "--role", "view"]));
+    cluster[1].log_in(viewer.ok().trim());
+    let (node, ip) = (&cluster[0], cluster[0].ip());
+    let apply = |project: &str, keys: &str| {
+        let folder = cluster.folder().join(project);
+        fs::create_dir_all(&folder).unwrap();
+        fs::write(folder.join("compose.yaml"), format!("{UNCHECKED}    {keys}\n")).unwrap();
+        let mut command = conduct(node, &folder, "apply");
+        command.envs([registry.variable()]);
+        command
+    };
+    let break_release = |project: &str, keys: &str, at: SocketAddr, answer: &str| {
+        let works = || {
+            let response = http::request(at, "GET", "/", &[], b"")?;
+            holds(response.status == 200, response)
+        };
+        run(&mut apply(project, keys)).ok();
+        (0..10).for_each(|_| eventually("the first release answers", works));
+        let load = Load::with_new_connections(at, "/", 9);
+        let applied = run(apply(project, keys).env("ANSWER", answer));
+        println!("{project}: {}{}", applied.stderr, load.end().line());
+        applied.failed(1, "requests succeeded (old release: 100 %)");
+        (0..4).for_each(|_| works().unwrap());
+    };
+    let errors = r#"printf "HTTP/1.1 500 No\r\nConnection: close\r\nContent-Length: 0\r\n\r\n""#;
+    let mut ports = (8080..9000).filter(|port| TcpListener::bind((ip, *port)).is_ok());
+    let break_release = &break_release;
+    std::thread::scope(|scope| {
+        // A node takes four uploads at once.
+        for cases in [vec![("errors", errors), ("closes", "exit")], vec![("hangs", "sleep 999")]] {
+            let cases: Vec<_> = cases.into_iter().zip(&mut ports).collect();
+            scope.spawn(move || {
+                for ((project, answer), port) in cases {
+                    let keys = format!("ports: ['{port}:80']");
+                    break_release(project, &keys, (ip, port).into(), answer);
+                }
+            });
+        }
+        let route = "x-conduct: {routes: [{path-beg: /, port: 80}]}";
+        scope.spawn(move || break_release("routed", route, node.ingress(), "sleep 999"));
+
+        run(&mut apply("private", "expose: [80]")).ok();
+        let unseen = run(apply("private", "expose: [80]").env("ANSWER", "exit"));
+        assert!(
+            unseen.code == 0 && unseen.stderr.contains("web: has no health check"),
+            "{unseen:?}"
+        );
+
+        let notes = cluster.folder().join("notes");
+        let mut stuck = apply("private", "healthcheck: {test: 'cat /no/database'}");
+        stuck.stdout(Stdio::null()).stderr(fs::File::create(&notes).unwrap());
+        let mut stuck = stuck.spawn().unwrap();
+        let (name, output) =
+            ("the health check (cat) of the", "has not passed yet: the command exited");
+        eventually("apply names the check", || {
+            let notes = fs::read_to_string(&notes).unwrap();
+            holds(notes.contains(name) && notes.contains(output), notes)
+        });
+        let [why, viewed] = [0, 1].map(|it| run(&mut cluster[it].conduct(&["why", "private-web"])));
+        assert!(why.ok().contains(name) && why.stdout.contains(output), "{why:?}");
+        assert!(viewed.ok().contains(name) && !viewed.stdout.contains("exited"), "{viewed:?}");
+        run(&mut node.conduct(&["rollout", "abort", "private-web"])).ok();
+        assert_eq!(stuck.wait().unwrap().code(), Some(1));
+    });
 }
 
 /// Returns the id of a confirmed order.

@@ -86,7 +86,8 @@ impl Site {
         }
         // Builds and the reservation of addresses need the network of the machine.
         let _ = (images::layout("redis"), program("conductd"));
-        let mut cluster = Cluster::start(0);
+        // A snapshot at a random moment would change the pauses and the free space that these tests measure.
+        let mut cluster = Cluster::with(0, &["conduct.snapshots.first-after=1h"]);
         unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).unwrap();
         shell("mount --make-rprivate /; ip link set lo up");
         if storage == Storage::SmallDisk {

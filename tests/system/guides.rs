@@ -380,6 +380,7 @@ fn bundle(name: &str, acls: &str) -> ExposedEndpoint {
         loaded_at: Wall::default(),
         acls: described.acls.clone(),
         instances: vec![([127, 0, 0, 1], 10_001).into()],
+        is_wanted: true,
         share: None,
         rate_limit: None,
     }

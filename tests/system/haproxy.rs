@@ -283,7 +283,10 @@ fn a_configuration_can_set_passwords_and_the_port_of_the_statistics() {
         holds(status == 401, status)
     });
     // me:secret and me:wrong.
-    assert_eq!(status(&[("authorization", "Basic bWU6c2VjcmV0")]), Ok(200));
+    eventually("a request with the password reaches the instance", || {
+        let status = status(&[("authorization", "Basic bWU6c2VjcmV0")])?;
+        holds(status == 200, status)
+    });
     assert_eq!(status(&[("authorization", "Basic bWU6d3Jvbmc=")]), Ok(401));
     let page = get(node, 8998, "/").unwrap();
     assert!(page.text().contains("Statistics Report"), "{page:?}");

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use conduct_tests::load::Tally;
+use conduct_tests::tools::have;
 use conduct_tests::{
     Bundle, Cluster, Instance, Load, Node, eventually, holds, http, kill, run, within,
 };
@@ -158,6 +159,80 @@ fn a_killed_daemon_does_not_affect_the_ingress_of_other_nodes() {
     println!("the ingress of the restarted daemon has a route after {took:?}");
     // The limit is 1 s on an idle machine.
     assert!(took < Duration::from_secs(10), "{took:?}");
+}
+
+#[test]
+fn a_node_without_a_quorum_serves_what_it_reaches_and_fails_its_status_only_if_others_do_better() {
+    if !have("dig", "bind9-dnsutils") {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let cut_file = folder.path().join("cut");
+    let setting = format!("conduct.testing.cut-file={}", cut_file.display());
+    let mut cluster = Cluster::with(3, &["conduct.ingress.enabled=on", &setting]);
+    let get = |at, path: &str, status: u16, text: &str| {
+        eventually(&format!("{path} answers {status} {text}"), || {
+            let response = http::request(at, "GET", path, &[], b"")?;
+            holds(response.status == status && response.text().contains(text), response.text())
+        });
+    };
+    let status = |node: &Node, code, text| get((node.ip(), 9009).into(), "/status", code, text);
+
+    let host = cluster[0].ip().to_string();
+    run(&mut cluster[0].conduct(&["drain", &host])).ok();
+    status(&cluster[0], 503, "the node is drained");
+    run(&mut cluster[0].conduct(&["undrain", &host])).ok();
+    status(&cluster[0], 200, "");
+
+    let keep = "on-quarantine = keep, max-per-node = 1";
+    let web = Bundle::answerer_on(folder.path(), "web", "1", TCP_PORT).with(keep);
+    let web = cluster.load(0, &web);
+    let lone = cluster.load(0, &Bundle::answerer(folder.path(), "lone", "1").with(keep));
+    let huge = cluster.load(0, &Bundle::web_with(folder.path(), "huge", "memory = 900 GiB"));
+    cluster.run(0, &web, 3);
+    cluster.run(0, &lone, 1);
+    let home = cluster.number_of(&cluster[0].instances(&lone).unwrap()[0]);
+    let (own, others) = ((home + 1) % 3, [home, (home + 2) % 3]);
+    get(cluster[own].ingress(), "/huge", 404, "");
+    cluster[0].scale(&huge, 1);
+    get(cluster[own].ingress(), "/huge", 503, "no ready instance");
+    get(cluster[own].ingress(), "/lone", 200, "");
+    cluster.wait_running(own, &web, 3);
+    status(&cluster[own], 200, "");
+
+    // The same holds before and after a restart of the daemon.
+    let check = |cluster: &mut Cluster, instances: usize, (code, text): (u16, &'static str)| {
+        for is_restarted in [false, true] {
+            if is_restarted {
+                cluster[own].kill();
+                cluster.start_node(own);
+            }
+            let node = &cluster[own];
+            eventually("the node has no quorum", || holds(node.ready().is_err(), "it has one"));
+            eventually("DNS has the instances that the node reaches", || {
+                let server = format!("@{}", node.ip());
+                let dns =
+                    run(Command::new("dig").args(["+short", "-p9053", &server, "web.conduct"]));
+                holds(dns.code == 0 && dns.stdout.lines().count() == instances, dns)
+            });
+            status(node, code, text);
+            get(node.ingress(), "/lone", code, "");
+            get(node.ingress(), "/web", 200, "");
+            get((node.ip(), TCP_PORT).into(), "/", 200, "");
+            get(node.locator(), "/services/web", 307, "");
+        }
+    };
+    for other in others {
+        cluster[other].kill();
+    }
+    check(&mut cluster, 3, (200, ""));
+    for other in others {
+        cluster.start_node(other);
+    }
+    cluster.settle();
+    std::fs::write(&cut_file, format!("{}:9004", cluster[own].ip())).unwrap();
+    check(&mut cluster, 1, (503, "reaches no ready instance of lone\""));
+    status(&cluster[home], 200, "");
 }
 
 #[test]

@@ -81,7 +81,7 @@ pub(crate) fn check_canaries(cluster: &Cluster, node: &Node) {
     failed.failed(1, "requests succeeded (old release: 100 %)");
     let tally = load.end();
     println!("a canary with errors: {}", tally.line());
-    assert!(tally.failed >= 20 && tally.failed * 4 <= tally.succeeded, "{}", tally.line());
+    assert!(tally.failed >= 5 && tally.failed * 4 <= tally.succeeded, "{}", tally.line());
     assert_eq!(running(node), before);
 }
 
@@ -99,12 +99,12 @@ fn no_request_fails_in_any_kind_of_rollout_and_bad_releases_go_back() {
     ];
     let mut before = running(node);
     for line in [
-        format!("deploy {two}"),
+        format!("deploy {two} --monitor 1s"),
         format!("deploy {three} --strategy blue-green --monitor 1s"),
         format!("deploy {one} --strategy canary --steps 10,50 --interval 1s"),
         "restart web".to_owned(),
         "rollback web".to_owned(),
-        "deploy web --env SIZE=2 --max-surge 3".to_owned(),
+        "deploy web --env SIZE=2 --max-surge 3 --monitor 1s".to_owned(),
     ] {
         conduct(node, &line).ok();
         let now = eventually("only new instances are ready", || {
@@ -164,7 +164,14 @@ fn a_rollout_ends_with_one_release_when_its_client_and_a_daemon_are_killed() {
         let mut tags = ["2", "1"].into_iter().zip(releases.iter().rev());
         let tag = json(&cluster[witness], "info web")["tags"][0].clone();
         let (_, archive) = tags.find(|(it, _)| tag != *it).expect("one is another");
-        let mut client = cluster[victim].conduct(&["deploy", archive, "--min-ready", "500ms"]);
+        let mut client = cluster[victim].conduct(&[
+            "deploy",
+            archive,
+            "--min-ready",
+            "500ms",
+            "--monitor",
+            "2s",
+        ]);
         let mut client =
             client.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
         eventually("the rollout has reached the step", || {

@@ -4,11 +4,13 @@ use std::fs;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use std::time::Duration;
 
 use conduct_model::Digest;
 use conduct_tests::tools::have;
 use conduct_tests::{
     Addresses, Bundle, Cluster, Node, Ran, eventually, holds, images, kill, root, run,
+    runs_long_tests,
 };
 use serde_json::Value;
 
@@ -241,6 +243,11 @@ fn an_agent_follows_a_schedule_into_s3_reports_failures_and_a_new_cluster_finds_
     assert!(metric(&cluster[agent], "conduct_snapshot_failures_total").unwrap() > 0);
     let runs_of_after = fs::read(data.join("after")).unwrap().len();
     assert!(runs_of_after > events(&cluster, "took a snapshot"));
+    eventually("the agent has told the cluster", || {
+        let volume = cluster[0].json("/v2/volumes/shop/data")?;
+        let names_failure = volume["possibleLoss"].as_str().is_some_and(|it| it.contains(reason));
+        holds(names_failure && volume["snapshotAt"].is_string(), volume)
+    });
     let kept = listed(&cluster[0], "shop/data", "id");
     assert_eq!(kept.len(), 1);
 
@@ -289,7 +296,8 @@ fn postgresql_starts_from_a_snapshot_taken_under_writes_and_a_removed_volume_exp
     if !images::available() || !have("runc", "runc") || !have("restic", "restic") {
         return;
     }
-    let mut cluster = Cluster::with(1, &["conduct.start-timeout=300s"]);
+    let settings = ["conduct.start-timeout=300s", "conduct.snapshots.first-after=1h"];
+    let mut cluster = Cluster::with(1, &settings);
     let (node, folder) = (&cluster[0], cluster.folder().join("destination"));
     let mut load =
         node.conduct(&["load", "-q", "--name", "db", "--env", "POSTGRES_PASSWORD=secret"]);
@@ -357,4 +365,116 @@ fn postgresql_starts_from_a_snapshot_taken_under_writes_and_a_removed_volume_exp
         let files = run(&mut find).stdout;
         holds(files.is_empty(), files)
     });
+}
+
+const SHOP: &str = r#"
+name: shop
+services:
+  db:
+    image: postgres:15
+    environment: {POSTGRES_PASSWORD: secret}
+    volumes: ["data:/var/lib/postgresql/data"]
+    healthcheck: {test: "pg_isready -h 127.0.0.1", start_period: 5m, start_interval: 1s}
+volumes:
+  data:
+"#;
+
+/// Waits until `conduct` prints a text, and returns all that it has printed.
+#[track_caller]
+fn wait_said(node: &Node, line: &str, text: &str) -> String {
+    eventually(&format!("conduct {line} says: {text}"), || {
+        let said = run(&mut node.conduct(&Vec::from_iter(line.split(' ')))).stdout;
+        holds(said.contains(text), &said).map(|()| said)
+    })
+}
+
+#[test]
+fn postgresql_from_a_plain_compose_file_comes_back_after_its_node_is_lost() {
+    if !images::available() || !have("runc", "runc") || !have("restic", "restic") {
+        return;
+    }
+    // The health check also holds the first snapshot back until the database is set up.
+    let sooner: &[&str] =
+        if runs_long_tests() { &[] } else { &["conduct.snapshots.first-after=10s"] };
+    let (registry, mut cluster) = (images::registry(), Cluster::with(3, sooner));
+    let file = cluster.folder().join("compose.yaml");
+    fs::write(&file, SHOP).unwrap();
+    let applied = run(cluster[0].conduct(&["apply"]).arg(&file).envs([registry.variable()]));
+    applied.ok();
+    assert!(applied.stderr.contains("it loses up to 1 h of writes"), "{applied:?}");
+    let sql = |node: &Node, sql: &str| {
+        let mut psql =
+            node.conduct(&["exec", "shop-db", "--", "psql", "-U", "postgres", "-Atc", sql]);
+        run(&mut psql).ok().trim().to_owned()
+    };
+    let identity = "SELECT system_identifier FROM pg_control_system()";
+    let database = sql(&cluster[0], identity);
+    if runs_long_tests() {
+        sql(&cluster[0], "CREATE TABLE orders AS SELECT 'tea' item");
+    }
+    let host = json(&cluster[0], &["inspect", "shop/data"])["copy"]["host"].clone();
+    let home = (0..3).find(|it| host == cluster[*it].ip().to_string()).unwrap();
+    let other = (home + 1) % 3;
+    conduct_tests::within(Duration::from_secs(180), "the volume has a snapshot", || {
+        let volume = cluster[other].json("/v2/volumes/shop/data")?;
+        holds(volume["snapshotAt"].is_string(), volume)
+    });
+    let status =
+        wait_said(&cluster[other], "status", "shop/data loses the writes since its snapshot");
+    assert!(status.contains("shop-db stops") && status.matches(" kept ").count() == 3, "{status}");
+    assert!(!cluster[other].get("/metrics").unwrap().text().contains("conduct_member_loss_risk{"));
+
+    cluster[home].kill_all();
+    let node = &cluster[other];
+    wait_said(node, "why shop-db", "conduct volume restore shop/data");
+    volume(node, &["restore", "shop/data", "--yes"]).ok();
+    assert_eq!(sql(node, identity), database);
+    if runs_long_tests() {
+        assert_eq!(sql(node, "SELECT item FROM orders"), "tea");
+    }
+}
+
+#[test]
+fn snapshots_follow_a_growing_cluster_and_a_move_and_what_is_missing_is_said() {
+    if !have("restic", "restic") {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let restic = folder.path().join("restic");
+    let settings = [&format!("conduct.restic={restic:?}"), "conduct.snapshots.first-after=1s"];
+    let mut cluster = Cluster::with(1, &settings);
+    let bundle = Bundle::ready(cluster.folder(), "shop", "components.ready.volumes.data {}");
+    cluster.run(0, &cluster.load(0, &bundle), 1);
+    wait_said(&cluster[0], "volume inspect shop/data", "until restic is installed");
+    let doctor = run(&mut cluster[0].conductd(&["doctor"])).stdout;
+    assert!(doctor.contains("volumes on this node get none"), "{doctor}");
+    wait_said(&cluster[0], "alerts", "ResticMissing");
+
+    let installed = run(Command::new("sh").args(["-c", "command -v restic"]));
+    std::os::unix::fs::symlink(installed.ok().trim(), &restic).unwrap();
+    wait_said(&cluster[0], "volume snapshots shop/data", "scheduled");
+    wait_said(&cluster[0], "volume inspect shop/data", "No other node keeps its snapshots");
+    wait_said(&cluster[0], "status", "shop/data loses all its data");
+    assert!(!cluster[0].get("/metrics").unwrap().text().contains("conduct_member_loss_risk{"));
+
+    let second = cluster.add();
+    cluster.start_node_with(second, &["conduct.snapshots.first-after=1h"]);
+    cluster.settle();
+    let is_saved = "shop/data loses the writes since its snapshot";
+    wait_said(&cluster[0], "status", is_saved);
+    let losses = cluster[0].json("/v2/node-losses").unwrap();
+    let needed = losses.as_array().unwrap().iter().find(|it| it["keepsQuorum"] == false).unwrap();
+    let needed = needed["host"].as_str().unwrap();
+    wait_said(&cluster[0], "status", &format!("Only {needed} keeps the quorum alone"));
+    let risk = format!(r#"conduct_member_loss_risk{{member="{needed}",risk="quorum"}} 1"#);
+    assert!(cluster[0].get("/metrics").unwrap().text().contains(&risk));
+
+    // The volume moves to the only node that has its snapshots.
+    let replica = cluster[0].folder().join("snapshots");
+    fs::remove_dir_all(&replica).unwrap();
+    volume(&cluster[0], &["move", "shop/data", "--to", &cluster[second].ip().to_string()]).ok();
+    let both = format!("{},{}", cluster[0].ip(), cluster[second].ip());
+    wait_said(&cluster[0], "volume snapshots shop/data", &both);
+    wait_said(&cluster[0], "status", is_saved);
+    assert_eq!(listed(&cluster[0], "shop/data", "reason"), ["scheduled"]);
 }

@@ -15,7 +15,8 @@ fn inspect(cluster: &Cluster, node: usize) -> Value {
 #[test]
 fn an_instance_waits_for_its_node_and_never_starts_on_an_empty_folder() {
     let mut cluster = Cluster::start(3);
-    let bundle = Bundle::ready(cluster.folder(), "db", "components.ready.volumes.data = /data");
+    let volume = "components.ready.volumes.data { path = /data, snapshots = off }";
+    let bundle = Bundle::ready(cluster.folder(), "db", volume);
     let id = cluster.load(0, &bundle);
     conduct(&cluster, 0, &format!("volume create db/data --node {}", cluster[2].ip())).ok();
     conduct(&cluster, 0, "volume create db/data").failed(5, "it exists already");
@@ -34,10 +35,11 @@ fn an_instance_waits_for_its_node_and_never_starts_on_an_empty_folder() {
     eventually("why, info and an event name the volume", || {
         let [why, info] = ["why db", "info"].map(|line| conduct(&cluster, 0, line));
         let events = conduct(&cluster, 0, "events db");
-        let texts = [why.stdout, info.stderr, events.stdout];
-        let helps =
-            |it: &String| it.contains(&down) && it.contains("conduct volume restore db/data");
-        holds(texts.iter().all(helps), &texts)
+        let texts = [why.stdout, info.stderr];
+        let helps = |it: &String| {
+            it.contains(&down) && it.contains("volume remove db/data") && !it.contains("restore")
+        };
+        holds(texts.iter().all(helps) && events.stdout.contains(&down), (&texts, &events))
     });
     assert_eq!(inspect(&cluster, 0)["state"], "node down");
     conduct(&cluster, 0, "volume move db/data").failed(5, "is down");
@@ -55,7 +57,24 @@ fn an_instance_waits_for_its_node_and_never_starts_on_an_empty_folder() {
     std::fs::rename(&aside, &volumes).expect("no other folder was made");
     cluster.start_node(2);
     cluster.wait_running(0, &id, 1);
-    assert_eq!(inspect(&cluster, 0)["copy"]["host"], cluster[2].ip().to_string());
+    let first = inspect(&cluster, 0)["copy"].clone();
+    assert_eq!(first["host"], cluster[2].ip().to_string());
+
+    // The operator gives the node up and begins without data. Then it returns with the only copy.
+    run(&mut cluster[2].conductd(&["drain", "--stop"])).ok();
+    assert_eq!(cluster[2].wait_exit(), 0);
+    eventually("the node is down", || holds(inspect(&cluster, 0)["state"] == "node down", ()));
+    conduct(&cluster, 0, "stop db").ok();
+    let kept = format!("--copy {}", first["epoch"].as_str().expect("an epoch"));
+    assert!(conduct(&cluster, 0, "volume remove db/data --yes").ok().contains(&kept));
+    conduct(&cluster, 0, "run db").ok();
+    cluster.start_node(2);
+    cluster.settle();
+    let listed = conduct(&cluster, 0, "volume list");
+    assert!(listed.ok().contains(&kept.replace("--copy", "unused copy")), "{listed:?}");
+    conduct(&cluster, 0, &format!("volume restore db/data {kept} --no-snapshot --yes")).ok();
+    assert_eq!(inspect(&cluster, 0)["copy"], first);
+    assert_eq!(cluster.number_of(&cluster[0].instances(&id).expect("a list")[0]), 2);
 }
 
 #[test]

@@ -160,6 +160,7 @@ fn exposed_endpoint(endpoint: &conduct_api::ExposedEndpoint) -> anyhow::Result<E
         loaded_at: endpoint.loaded_at.0,
         acls: endpoint.acls.iter().map(Acl::try_from).collect::<Result<_, _>>()?,
         instances: instances.map(|server| SocketAddr::new(server.host, server.port)).collect(),
+        is_wanted: endpoint.is_wanted,
         rate_limit: endpoint
             .rate_limit
             .as_ref()

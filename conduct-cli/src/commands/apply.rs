@@ -1,7 +1,10 @@
 //! `conduct apply`
 
+use std::time::Duration;
+
 use conduct_api::Bundle;
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use crate::compose::{Applier, Plan, PlanOptions};
 use crate::errors::Error;
@@ -10,6 +13,9 @@ use crate::{Exit, Table, plain};
 
 /// The default of `conduct.ingress.port`.
 const INGRESS_PORT: u16 = 9000;
+/// The node of a new volume reports its snapshots within a second or two.
+const REPORT_TIME_MAX: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Run the application of a Compose file, or bring it up to date
 ///
@@ -37,6 +43,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     let plan = Plan::new(&project, &args.plan, session).await?;
     args.applier.apply(&plan, session).await?;
+    for name in plan.volume_names() {
+        say_possible_loss(&format!("{}/{name}", project.name), session).await?;
+    }
 
     let (client, bundles) = (session.client()?, session.bundles().await?);
     let ingress = ingress(session).await?;
@@ -69,6 +78,27 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let text = if session.output.quiet { String::new() } else { table.text() };
     session.show(&text, &json!(documents))?;
     Ok(Exit::Done)
+}
+
+/// Says how much a volume could lose, and which copies of it no instance uses.
+async fn say_possible_loss(id: &str, session: &mut Session<'_>) -> Result<(), Error> {
+    let (client, begin) = (session.client()?, Instant::now());
+    let mut volume = client.volume(id).await?;
+    while volume.possible_loss.is_none() && begin.elapsed() < REPORT_TIME_MAX {
+        sleep(POLL_INTERVAL).await;
+        volume = client.volume(id).await?;
+    }
+    let loss = volume.possible_loss.as_deref().unwrap_or("its node has not reported its snapshots");
+    let text = plain(&format!("volume {id}: {loss}"));
+    match volume.is_unprotected || volume.possible_loss.is_none() {
+        true => session.output.warning(text),
+        false => session.output.note(text),
+    }
+    for copy in &volume.other_copies {
+        let text = format!("volume {id}: the unused copy {} stays on {}", copy.epoch, copy.host);
+        session.output.note(plain(&text));
+    }
+    Ok(())
 }
 
 /// The URL of an ingress. Nodes do not report theirs, so outside of a sandbox this assumes the defaults.

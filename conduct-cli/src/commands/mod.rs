@@ -50,6 +50,7 @@ mod schedule;
 mod secret;
 mod service_names;
 mod snapshots;
+mod status;
 mod stop;
 mod support_bundle;
 mod token;
@@ -118,6 +119,7 @@ commands! {
     Schedule => schedule needs Deploy,
     Secret => secret needs Deploy,
     Volume => volume needs Deploy,
+    Status => status needs View,
     Info => info needs View,
     Why => why needs View,
     Logs => logs needs Logs,

@@ -80,7 +80,9 @@ enum Action {
     Cancel(Named),
     /// Delete a volume that no running bundle uses
     ///
-    /// A last snapshot is taken. All snapshots of the volume are deleted after 7 days.
+    /// A last snapshot is taken. All snapshots of the volume are deleted after 7 days. Only the
+    /// copy that instances use is deleted, and only if its node answers. Other copies stay until you
+    /// name them with --copy.
     #[command(visible_alias = "rm")]
     Remove(Remove),
     #[command(flatten)]
@@ -219,19 +221,31 @@ async fn list(session: &mut Session<'_>) -> Result<Exit, Error> {
             &volume.state,
             &users.join(","),
         ]);
+        for copy in &volume.other_copies {
+            let used = used_bytes(volume, copy, &usage).map(binary_size).unwrap_or_default();
+            let state = format!("unused copy {}", copy.epoch);
+            table.row([volume.id.as_str(), &copy.host, &used, "", &state, ""]);
+        }
     }
     let ids = || volumes.iter().map(|it| format!("{}\n", plain(&it.id))).collect();
     let text = if session.output.quiet { ids() } else { table.text() };
     session.show(&text, &json!(documents))?;
+    if volumes.iter().any(|it| !it.other_copies.is_empty()) {
+        let [restore, remove] = ["restore", "remove"]
+            .map(|it| session.command(&format!("volume {it} NAME --copy EPOCH")));
+        session.hint(format_args!("Use an unused copy: {restore}\nDelete it: {remove}"));
+    }
     Ok(Exit::Done)
+}
+
+fn used_bytes(volume: &Volume, copy: &VolumeLocation, nodes: &[NodeUsage]) -> Option<u64> {
+    let mut all = nodes.iter().flat_map(|node| &node.volumes);
+    all.find(|it| it.volume == volume.id && it.epoch == copy.epoch).map(|it| it.used_bytes)
 }
 
 /// What a volume holds, if its node has measured that, and its document with that number.
 fn with_usage(volume: &Volume, nodes: &[NodeUsage]) -> (Option<String>, Value) {
-    let epoch = volume.copy.as_ref().map(|it| &it.epoch);
-    let mut all = nodes.iter().flat_map(|node| &node.volumes);
-    let used =
-        all.find(|it| it.volume == volume.id && Some(&it.epoch) == epoch).map(|it| it.used_bytes);
+    let used = volume.copy.as_ref().and_then(|it| used_bytes(volume, it, nodes));
     let mut document = json!(volume);
     document["usedBytes"] = json!(used);
     (used.map(binary_size), document)
@@ -254,6 +268,8 @@ async fn inspect(session: &mut Session<'_>, id: &VolumeId) -> Result<Exit, Error
         ("Next copy", volume.next_copy.as_ref().map(copy)),
         ("Used by", Some(users.collect::<Vec<_>>().join(", "))),
         ("Other copies", Some(volume.other_copies.iter().map(copy).collect::<Vec<_>>().join(", "))),
+        ("Snapshot", volume.snapshot_at.map(|it| format!("{} ago", times::age(&it.to_string())))),
+        ("At risk", volume.possible_loss.clone()),
         ("Last failure", volume.failure.clone()),
     ]);
     session.show(&text, &document)?;
@@ -307,7 +323,19 @@ async fn remove(session: &mut Session<'_>, args: &Remove) -> Result<Done, Error>
         copy.as_ref().map_or_else(|| id.clone(), |epoch| format!("the copy {epoch} of {id}"));
     let takes_snapshot = copy.is_none() && !args.no_snapshot && is_readable(&volume);
     let last = if takes_snapshot { "after a last snapshot" } else { "without a last snapshot" };
-    session.confirm(args.yes, &format!("All files of {what} are deleted, {last}."))?;
+    // Its node can return while the person reads the question.
+    let (action, loss) = match copy.is_none() && !is_readable(&volume) {
+        true => (
+            VolumeAction::Abandon,
+            format!(
+                "The next start creates {id} empty, and its snapshots expire. No copy is deleted, \
+                 because the state of the volume is: {}.",
+                plain(&volume.state)
+            ),
+        ),
+        false => (VolumeAction::Remove, format!("All files of {what} are deleted, {last}.")),
+    };
+    session.confirm(args.yes, &loss)?;
     let mut text = format!("Removed {what}.");
     if takes_snapshot {
         let taken =
@@ -322,8 +350,14 @@ async fn remove(session: &mut Session<'_>, args: &Remove) -> Result<Done, Error>
         let restore = session.command(&format!("volume restore {id}"));
         text += &format!(" Until {end} you can get it back: {restore}");
     }
-    let change = VolumeChange { copy, ..VolumeChange::new(VolumeAction::Remove) };
+    let change = VolumeChange { copy, ..VolumeChange::new(action) };
     let volume = session.answer(client.change_volume(&id, &change)).await?;
+    for kept in volume.other_copies.iter().filter(|_| change.copy.is_none()) {
+        let (host, epoch) = (plain(&kept.host), plain(&kept.epoch));
+        let [restore, remove] = ["restore", "remove"]
+            .map(|it| session.command(&format!("volume {it} {id} --copy {epoch}")));
+        text += &format!("\nThe copy on {host} is kept. Use it: {restore}. Or delete it: {remove}");
+    }
     Ok(Done::at_once(volume).with_text(text))
 }
 

@@ -33,6 +33,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "missing": why.missing,
         "overall": why.overall,
         "waits": why.waits,
+        "failingChecks": why.failing_checks,
         "archive": why.archive,
         "nodes": nodes.collect::<Vec<_>>(),
         "clashes": why.clashes,
@@ -52,6 +53,7 @@ fn text(bundle: &Bundle, id: &str, scale: u32, why: &Why) -> String {
     let mut waits: Vec<String> = why.waits.iter().chain(&why.archive).map(|it| plain(it)).collect();
     waits.dedup();
     lines.extend(waits);
+    lines.extend(why.failing_checks.iter().map(|it| plain(it)));
     lines.extend(why.stays.iter().map(|it| {
         format!("An instance stays on {}, which is drained: {}", plain(&it.host), plain(&it.reason))
     }));

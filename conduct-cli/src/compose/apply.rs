@@ -10,12 +10,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::plan::{Action, Plan, Step};
 use super::release::Release;
 use super::retry::retry;
+use super::yaml::field;
 use crate::archive::parts;
 use crate::errors::Error;
 use crate::rollouts;
 use crate::session::Session;
 use crate::sources::with_progress;
-use crate::wait::with_output;
+use crate::wait::{FailingChecks, with_output};
 use crate::{Failure, count, plain, seconds};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -25,6 +26,7 @@ const NO_ROOM_TIME_MAX: Duration = Duration::from_secs(15);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The cluster restarts such a program for ever. After so many restarts, waiting for it ends.
 const RESTARTS_MAX: u64 = 5;
+const MONITOR_DEFAULT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct Applier {
@@ -149,7 +151,7 @@ impl Applier {
         }
         let batch = Some(if update.parallelism > 0 { update.parallelism } else { replicas });
         let overlaps = !update.stops_first && can_overlap(step);
-        let min_ready = update.monitor.max(update.delay);
+        let min_ready = update.monitor.unwrap_or(MONITOR_DEFAULT).max(update.delay);
         let start = RolloutStart {
             bundle: step.id.clone(),
             replace: Some(old.bundle.bundle_id.clone()),
@@ -157,6 +159,8 @@ impl Applier {
             max_surge: if overlaps { batch } else { Some(0) },
             max_unavailable: batch.filter(|_| !overlaps),
             min_ready_ms: Some(min_ready.as_millis() as u64),
+            // Otherwise the cluster watches a public service for longer than the file asks for.
+            monitor_ms: update.monitor.map(|_| MONITOR_DEFAULT.as_millis() as u64),
             deadline_ms: Some((self.limit() + min_ready).as_millis() as u64),
             ..RolloutStart::default()
         };
@@ -165,7 +169,7 @@ impl Applier {
         // The deadline ends it.
         let rollout = rollouts::follow(rollout, true, Duration::MAX, session).await?;
         match rollout.state {
-            RolloutState::Succeeded => Ok(()),
+            RolloutState::Succeeded => advise_check(step, session).await,
             _ => Err(rollouts::failure(&rollout, session).await?.into()),
         }
     }
@@ -218,7 +222,7 @@ impl Applier {
         let client = session.client()?;
         let (mut watch, begin) = (client.watch(), Instant::now());
         let (mut latest, mut reached_at, mut sound_at) = (None::<Bundle>, None, begin);
-        let mut first_restarts = None;
+        let (mut first_restarts, mut checks) = (None, FailingChecks::new());
         loop {
             if let Some(all) = watch.next(Instant::now() + CHECK_INTERVAL).await? {
                 latest = Some(all.into_iter().find(|it| it.bundle_id == id).unwrap_or_default());
@@ -270,6 +274,7 @@ impl Applier {
                 }
                 _ => {}
             }
+            checks.show(&format!("{name}: "), id, session).await?;
             session.output.status(format_args!("{name}: {state}"));
         }
     }
@@ -288,6 +293,21 @@ impl Goal {
             Goal::Stopped => (all == 0, format!("{all} still stopping")),
         }
     }
+}
+
+/// Only a node knows whether the image brings a check. A file that switches it off has chosen so.
+async fn advise_check(step: &Step<'_>, session: &mut Session<'_>) -> Result<(), Error> {
+    let client = session.client()?;
+    if field(&step.service.definition, "healthcheck").is_none()
+        && retry(|| client.why(&step.id)).await?.has_check == Some(false)
+    {
+        session.output.note(format_args!(
+            "{}: has no health check, so a broken release can go unnoticed; add healthcheck.test to \
+             the service",
+            step.service.name
+        ));
+    }
+    Ok(())
 }
 
 fn can_overlap(step: &Step<'_>) -> bool {

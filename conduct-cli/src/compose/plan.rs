@@ -164,6 +164,12 @@ impl<'p> Plan<'p> {
     pub(crate) fn steps(&self) -> impl Iterator<Item = &Step<'p>> {
         self.stages.iter().flatten()
     }
+
+    /// The volumes of the services that should run, without their project.
+    pub(crate) fn volume_names(&self) -> BTreeSet<&String> {
+        let running = self.steps().filter(|it| it.service.replicas > 0);
+        running.flat_map(|it| it.service.volumes.keys()).collect()
+    }
 }
 
 /// Refuses what would leave a service without its data, before any instance is stopped for it.

@@ -70,7 +70,6 @@ const PORTS_MAX: usize = 256;
 
 /// Docker has no time limit for a start, and databases create their files during the first one.
 pub(super) const START_MILLIS_MIN: u64 = 120_000;
-const MONITOR_DEFAULT: Duration = Duration::from_secs(2);
 
 /// The folder of a configuration's archive in which mounted files have the paths of their targets.
 pub(super) const FILES: &str = "files";
@@ -92,7 +91,7 @@ pub(super) struct Update {
     /// Between two steps.
     pub delay: Duration,
     /// How long new instances must run before a step counts as done.
-    pub monitor: Duration,
+    pub monitor: Option<Duration>,
 }
 
 pub(super) struct TrackedVolume {
@@ -170,7 +169,7 @@ impl Service {
             copies: BTreeMap::new(),
             secrets: BTreeMap::new(),
             files: BTreeMap::new(),
-            update: Update { parallelism: 1, monitor: MONITOR_DEFAULT, ..Update::default() },
+            update: Update { parallelism: 1, ..Update::default() },
         };
         // `deploy` comes last, because it wins over the older keys with the same meaning.
         let mut keys: Vec<_> = entries(Some(definition)).filter(|it| !it.1.is_null()).collect();
@@ -657,7 +656,7 @@ impl Service {
         for (key, value) in entries(Some(&update)) {
             match (key, value.as_str()?) {
                 ("delay", _) => self.update.delay = Duration::from_millis(millis(value)?),
-                ("monitor", _) => self.update.monitor = Duration::from_millis(millis(value)?),
+                ("monitor", _) => self.update.monitor = Some(Duration::from_millis(millis(value)?)),
                 ("parallelism", _) => self.update.parallelism = replicas(value)?,
                 ("order", order @ ("start-first" | "stop-first")) => {
                     self.update.stops_first = order == "stop-first";

@@ -181,10 +181,7 @@ fn check(settings: &Settings, is_service: bool) -> Vec<Finding> {
         check_open_files(running),
         check_dns(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default(), 53),
         check_volumes(),
-        match find_restic(&settings.restic) {
-            Ok(program) => ok("snapshots", format!("are taken by {}", program.display())),
-            Err(why) => warning("snapshots", why.to_string()),
-        },
+        check_restic(&settings.restic),
     ]);
     if running.is_none() {
         findings.extend(check_ports(settings));
@@ -279,6 +276,24 @@ fn check_volumes() -> Finding {
             "volumes",
             format!("sizes are only measured, and an instance that exceeds one is killed: {why}"),
         ),
+    }
+}
+
+fn check_restic(program: &Path) -> Finding {
+    const VERSION_MIN: semver::Version = semver::Version::new(0, 14, 0);
+    let program = match find_restic(program) {
+        Ok(program) => program,
+        Err(why) => return warning("snapshots", format!("volumes on this node get none: {why}")),
+    };
+    // It prints `restic 0.14.0 compiled with …`.
+    let said = std::process::Command::new(&program).arg("version").output().ok();
+    let said = said.and_then(|it| String::from_utf8(it.stdout).ok()).unwrap_or_default();
+    let program = program.display();
+    match said.split(' ').nth(1).and_then(|it| it.parse::<semver::Version>().ok()) {
+        Some(version) if version >= VERSION_MIN => {
+            ok("snapshots", format!("are taken by {program}"))
+        }
+        _ => warning("snapshots", format!("{program} is not restic {VERSION_MIN} or newer")),
     }
 }
 

@@ -291,6 +291,7 @@ async fn run_node(
             restic,
             state_dir: settings.state_dir.clone(),
             undo_span: settings.volume_undo_span,
+            first_span: settings.first_snapshot_span,
         },
         (handle.clone(), net.clone(), runtime.clone()),
         secrets_key.clone(),

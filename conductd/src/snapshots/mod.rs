@@ -1,8 +1,9 @@
-//! Snapshots of volumes, in the format of restic. [`Snapshots`] lists and restores them, and follows
-//! their schedules; `take.rs` has the steps of one snapshot.
+//! Snapshots of volumes, in the format of restic. [`Snapshots`] lists and restores them;
+//! `schedule.rs` says when one is taken, and `take.rs` has its steps.
 //!
-//! The node of a volume takes its snapshots. The repositories are the only record of them: a volume has
-//! one below the cluster's destination, or one of which other nodes keep replicas.
+//! The node of a volume takes its snapshots. The repositories are the record of them: a volume has
+//! one below the cluster's destination, or one of which other nodes keep replicas. The replicated state
+//! names only the newest snapshot.
 
 mod bucket;
 mod changes;
@@ -11,6 +12,7 @@ mod gateway;
 mod replicas;
 mod restic;
 mod rules;
+mod schedule;
 mod take;
 
 use std::collections::BTreeMap;
@@ -24,10 +26,10 @@ use conduct_api::{
     Timestamp,
 };
 use conduct_client::Web;
-use conduct_http::{NodeHandle, SessionStream, SnapshotStore, random_id};
-use conduct_model::{BundleId, Digest, NodeKey, SnapshotPolicy, Span, VolumeCopy, VolumeId, Wall};
+use conduct_http::{NodeHandle, SessionStream, SnapshotStatus, SnapshotStore, random_id};
+use conduct_model::{Digest, NodeKey, Span, VolumeCopy, VolumeId, Wall};
 use conduct_net::Net;
-use conduct_node::{BundleView, Command, Duty, InstanceState, RemovedVolume, Status, View};
+use conduct_node::{Command, Duty, RemovedVolume, Status, View};
 use conduct_runtime::Runtime;
 use conduct_tasks::{spawn_once, supervise};
 use futures_util::future::{BoxFuture, try_join_all};
@@ -38,7 +40,6 @@ use prometheus_client::registry::{Registry, Unit};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::clock;
 use crate::peers::{StreamRequest, open_stream};
@@ -64,6 +65,8 @@ pub(crate) struct SnapshotSettings {
     pub(crate) state_dir: PathBuf,
     /// How long the snapshots of a removed volume stay, and those that were taken before a restore.
     pub(crate) undo_span: Span,
+    /// How long an instance runs before the first snapshot of a copy.
+    pub(crate) first_span: Span,
 }
 
 pub(crate) struct Snapshots {
@@ -91,8 +94,8 @@ type Labels = [(&'static str, String); 1];
 struct VolumeState {
     /// Held while the repositories are changed.
     turn: Arc<tokio::sync::Mutex<()>>,
-    /// The time of the newest good snapshot.
-    newest: Option<Wall>,
+    /// Ahead of the replicated one while the node has no quorum.
+    status: Option<SnapshotStatus>,
     last_try: Option<Wall>,
     /// A pause that was too short is not repeated before the next interval: it stops the service.
     vain_pause: Option<Wall>,
@@ -241,84 +244,6 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Runs a task for each volume of this node.
-    async fn follow_volumes(self: Arc<Self>) {
-        let mut tasks: BTreeMap<VolumeCopy, AbortOnDropHandle<()>> = BTreeMap::new();
-        loop {
-            sleep(SCHEDULE_CHECK_INTERVAL).await;
-            let view = self.view();
-            tasks.retain(|_, task| !task.is_finished());
-            for copy in view.volumes.keys().filter_map(|volume| own_copy(&view, volume)) {
-                if view.quarantine.is_none() && tasks.keys().all(|it| it.volume != copy.volume) {
-                    let state = (Arc::clone(&self), copy.clone());
-                    let task = supervise("snapshot-schedule", state, |(it, copy)| {
-                        it.follow_schedule(copy)
-                    });
-                    tasks.insert(copy, AbortOnDropHandle::new(task));
-                }
-            }
-            for (volume, state) in self.volumes().iter() {
-                if let Some(newest) = state.newest {
-                    let seconds =
-                        clock::wall().as_millis().saturating_sub(newest.as_millis()) / 1000;
-                    self.ages.get_or_create(&labels(volume)).set(seconds as i64);
-                }
-            }
-        }
-    }
-
-    /// Takes the snapshots that are due, until the copy is not the present one any more.
-    async fn follow_schedule(self: Arc<Self>, copy: VolumeCopy) {
-        let volume = &copy.volume;
-        // The counter must exist before its first failure, or an alert on its increase misses that.
-        drop(self.failures.get_or_create(&labels(volume)));
-        match self
-            .list_snapshots(volume)
-            .await
-            .map(|it| it.snapshots.last().map(|it| it.taken_at.0))
-        {
-            Ok(Some(newest)) => self.update(volume, |it| it.newest = it.newest.max(Some(newest))),
-            Ok(None) => self.update(volume, |it| it.last_try = Some(clock::wall())),
-            // The schedule takes a snapshot at once, which reports the problem if it lasts.
-            Err(error) => {
-                tracing::warn!(%volume, error = format!("{error:#}"), "could not list snapshots");
-            }
-        }
-        while own_copy(&self.view(), volume).as_ref() == Some(&copy) {
-            if self.is_due(volume) {
-                let _permit = self.scheduled.acquire().await;
-                let progress = watch::Sender::default();
-                // It has reported its outcome.
-                let _ = self.take(volume, SnapshotReason::Scheduled, &progress).await;
-            }
-            sleep(SCHEDULE_CHECK_INTERVAL).await;
-        }
-        let _turn = self.update(volume, |it| Arc::clone(&it.turn)).lock_owned().await;
-        self.update(volume, |it| (it.newest, it.last_try) = (None, None));
-        self.ages.remove(&labels(volume));
-        self.remove_work_folder(volume).await;
-    }
-
-    /// The schedule waits while instances start or fail: `before` could not run, and snapshots of a
-    /// broken database would push out the good ones.
-    fn is_due(&self, volume: &VolumeId) -> bool {
-        let (view, state) = (self.view(), self.update(volume, |it| it.clone()));
-        let Some((_, bundle, SnapshotPolicy { every: Some(every), .. })) = policy(&view, volume)
-        else {
-            return false;
-        };
-        let wants_instances = bundle.desired.is_some_and(|it| it.scale > bundle.completed);
-        view.quarantine.is_none()
-            && (is_ready(bundle) || !wants_instances)
-            && state.turn.try_lock().is_ok()
-            && rules::is_due(
-                every,
-                state.newest.max(state.vain_pause),
-                state.last_try,
-                clock::wall(),
-            )
-    }
-
     /// On the first core node that is alive: deletes the snapshots of removed volumes at their time.
     async fn expire_removed(self: Arc<Self>) {
         loop {
@@ -367,6 +292,7 @@ impl Snapshots {
                     .await?;
                 self.remove_work_folder(volume).await;
                 anyhow::ensure!(unreachable.is_empty(), "{} not reachable", unreachable.join(", "));
+                self.node.command(random_id(), Command::delete::<SnapshotStatus>(&name)).await?;
                 tracing::info!(%volume, count = all.len(), "snapshots of a removed volume deleted");
             }
         }
@@ -504,39 +430,4 @@ fn exists(view: &View, volume: &VolumeId) -> bool {
 fn own_copy(view: &View, volume: &VolumeId) -> Option<VolumeCopy> {
     let present = view.volumes.get(volume)?.present().filter(|it| it.node == view.node)?;
     Some(VolumeCopy { volume: volume.clone(), epoch: present.epoch })
-}
-
-fn users<'a>(
-    view: &'a View,
-    volume: &VolumeId,
-) -> impl Iterator<Item = (&'a BundleId, &'a BundleView)> {
-    view.bundles.iter().filter(|(_, bundle)| {
-        let of_system = bundle.descriptor.as_ref().filter(|it| it.system.name == volume.system);
-        of_system.is_some_and(|it| it.volumes.iter().any(|used| used.name == volume.name))
-    })
-}
-
-fn is_ready(bundle: &BundleView) -> bool {
-    bundle.instances.values().any(|it| it.state == InstanceState::Ready)
-}
-
-/// Of the bundles that use the volume, one that runs or should run decides, or else the one loaded last.
-/// Among equals, one with a policy goes first.
-fn policy<'a>(
-    view: &'a View,
-    volume: &VolumeId,
-) -> Option<(BundleId, &'a BundleView, SnapshotPolicy)> {
-    let declared =
-        |bundle: &BundleView| bundle.descriptor.as_ref()?.snapshots.get(&volume.name).cloned();
-    let loaded_at = |bundle: &BundleView| bundle.loads.iter().map(|(_, at)| *at).max();
-    let users = users(view, volume).map(|(id, bundle)| (*id, bundle, declared(bundle)));
-    let (id, bundle, declared) = users.max_by_key(|(_, bundle, declared)| {
-        (
-            is_ready(bundle) || bundle.scale() > 0,
-            declared.is_some(),
-            is_ready(bundle),
-            loaded_at(bundle),
-        )
-    })?;
-    Some((id, bundle, declared.unwrap_or_default()))
 }

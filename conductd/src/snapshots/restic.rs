@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use conduct_api::{Snapshot, SnapshotDestination, SnapshotReason, Timestamp};
+use conduct_model::NodeKey;
 use conduct_runtime::Tool;
 use nix::sys::stat::Mode;
 use serde::Deserialize;
@@ -186,6 +187,14 @@ impl Repository {
             Location::External(location, _) | Location::Relayed(location, _) => {
                 vec![location.clone()]
             }
+        }
+    }
+
+    /// `None` if it is outside of the cluster.
+    pub(super) fn nodes(&self) -> Option<Vec<NodeKey>> {
+        match &self.location {
+            Location::Nodes(replicas) => Some(replicas.on.clone()),
+            Location::External(..) | Location::Relayed(..) => None,
         }
     }
 

@@ -1,19 +1,24 @@
 //! When a snapshot is due, and which ones are forgotten. Both follow from the snapshots that exist, so
 //! a restart of the daemon or a move of the volume changes neither.
 
+use std::collections::BTreeSet;
+
 use conduct_api::{Snapshot, SnapshotReason};
 use conduct_model::{SnapshotPolicy, Span, Wall};
 
-/// After a failure, and before the first snapshot of a volume, unless the schedule is tighter.
+/// After a failure, unless the schedule is tighter.
 const RETRY_SPAN: Span = Span::secs(5 * 60);
+const DAY_MILLIS: u64 = 86_400_000;
 
-/// `last_try` is the last failure, or the moment when a volume without snapshots was first seen.
+/// `last_try` is the last failure.
 pub(super) fn is_due(every: Span, newest: Option<Wall>, last_try: Option<Wall>, now: Wall) -> bool {
-    // A time far in the future comes from a wrong clock, and must not stop the schedule.
-    let has_passed =
-        |span: Span, at: Wall| now.as_millis().abs_diff(at.as_millis()) >= span.as_millis();
-    newest.is_none_or(|at| has_passed(every, at))
-        && last_try.is_none_or(|at| has_passed(every.min(RETRY_SPAN), at))
+    newest.is_none_or(|at| has_passed(every, at, now))
+        && last_try.is_none_or(|at| has_passed(every.min(RETRY_SPAN), at, now))
+}
+
+/// A time far in the future comes from a wrong clock, and must not stop the schedule.
+pub(super) fn has_passed(span: Span, since: Wall, now: Wall) -> bool {
+    now.as_millis().abs_diff(since.as_millis()) >= span.as_millis()
 }
 
 /// The ids of the snapshots that are not needed any more. `snapshots` are all good ones, oldest first.
@@ -23,13 +28,16 @@ pub(super) fn to_forget<'a>(
     policy: Option<&SnapshotPolicy>,
     now: Wall,
 ) -> Vec<&'a str> {
-    let mut counted = 0;
+    let (mut counted, mut days) = (0, BTreeSet::new());
     let is_kept = |snapshot: &&Snapshot| match (snapshot.expires_at, policy) {
         (Some(end), _) => now < end.0,
         (None, None) => true,
         (None, Some(policy)) => {
             counted += 1;
-            counted <= policy.keep.get() || now < later(snapshot.taken_at.0, policy.keep_for)
+            let is_last_of_its_day = days.insert(snapshot.taken_at.0.as_millis() / DAY_MILLIS);
+            counted <= policy.keep.get()
+                || is_last_of_its_day && days.len() <= policy.keep_daily as usize
+                || now < later(snapshot.taken_at.0, policy.keep_for)
         }
     };
     let (_, unneeded): (Vec<_>, Vec<_>) = snapshots.iter().rev().partition(is_kept);
@@ -91,6 +99,7 @@ mod tests {
         let policy = limits.map(|(keep, hours)| SnapshotPolicy {
             keep: keep.try_into().unwrap(),
             keep_for: HOUR.times(hours),
+            keep_daily: 0,
             ..SnapshotPolicy::default()
         });
         to_forget(&snapshots, policy.as_ref(), minute(hour * 60)).concat()
@@ -102,6 +111,19 @@ mod tests {
         assert_eq!(forgotten("abcde", Some((2, 4)), 4), "a");
         assert_eq!(forgotten("abcde", Some((2, 4)), 1000), "cba");
         assert_eq!(forgotten("abcde", None, 1000), "");
+    }
+
+    #[test]
+    fn by_default_a_day_of_hourly_snapshots_stays_and_one_a_day_for_a_week() {
+        let taken = |hour: u64| Snapshot {
+            id: hour.to_string(),
+            taken_at: Timestamp(minute(hour * 60)),
+            ..Snapshot::default()
+        };
+        let all: Vec<Snapshot> = (0..240).map(taken).collect();
+        let forgotten = to_forget(&all, Some(&SnapshotPolicy::default()), minute(240 * 60));
+        let kept = (0..240).filter(|it| !forgotten.contains(&it.to_string().as_str()));
+        assert!(kept.eq([95, 119, 143, 167, 191, 215].into_iter().chain(216..240)));
     }
 
     #[test]

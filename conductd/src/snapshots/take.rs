@@ -18,7 +18,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use conduct_api::{
     SessionAction, SessionFrame, SessionRequest, SnapshotProgress, SnapshotReason, SnapshotReport,
 };
-use conduct_http::{host_of, random_id};
+use conduct_http::{NewestSnapshot, host_of, random_id, snapshot_policy, volume_users};
 use conduct_model::{InstanceId, SnapshotPolicy, Span, VolumeId};
 use conduct_node::{Command, InstanceState};
 use conduct_runtime::HeldCopy;
@@ -32,7 +32,7 @@ use crate::clock;
 use crate::snapshots::changes::{mark_uncertain, newest_change};
 use crate::snapshots::replicas::Replicas;
 use crate::snapshots::restic::{Backup, BackupLine, Gate, Location, Repository, find_restic};
-use crate::snapshots::{Credentials, Snapshots, external, labels, own_copy, policy, rules, users};
+use crate::snapshots::{Credentials, Snapshots, external, labels, own_copy, rules};
 
 /// A write can end this long after the time that its file got.
 const CHANGE_TIME_ERROR_MAX: Duration = Duration::from_secs(1);
@@ -54,13 +54,12 @@ impl Snapshots {
         begin_step(progress, "waiting for another snapshot");
         let _turn = self.update(volume, |it| Arc::clone(&it.turn)).lock_owned().await;
         begin_step(progress, "preparing");
+        let copy = own_copy(&self.view(), volume);
         let outcome = Box::pin(self.take_in_turn(volume, reason, progress)).await;
         let outcome = outcome.map_err(|error| format!("{error:#}"));
         let told = match &outcome {
             Ok(SnapshotReport { snapshot, paused_ms, warnings, .. }) => {
-                self.update(volume, |it| {
-                    (it.newest, it.last_try) = (Some(snapshot.taken_at.0), None);
-                });
+                self.update(volume, |it| it.last_try = None);
                 let kept =
                     format!("{}, kept on {}", snapshot.short_id(), snapshot.kept_on.join(" and "));
                 let paused =
@@ -74,7 +73,11 @@ impl Snapshots {
                 Err(why.clone())
             }
         };
-        let bundle = policy(&self.view(), volume).map(|(bundle, ..)| bundle);
+        if let Some(copy) = copy {
+            self.update_status(&copy, |it| it.failure = outcome.as_ref().err().cloned());
+            self.publish_status(&copy).await;
+        }
+        let bundle = snapshot_policy(&self.view(), volume).map(|(bundle, ..)| bundle);
         let report = Command::ReportSnapshot { volume: volume.clone(), bundle, outcome: told };
         // Fails only when the daemon ends.
         let _ = self.node.command(random_id(), report).await;
@@ -96,7 +99,7 @@ impl Snapshots {
         let credentials = self.credentials(volume, true).await?;
         let repository = self.open_for_writing(volume, &credentials).await?;
         let view = self.node.view().await?;
-        let declared = policy(&view, volume);
+        let declared = snapshot_policy(&view, volume);
         let policy = declared.as_ref().map(|(.., policy)| policy);
         let instances = declared.iter().flat_map(|(_, bundle, _)| &bundle.instances);
         let mut ready =
@@ -119,7 +122,7 @@ impl Snapshots {
             tracing::warn!(%volume, error = format!("{error:#}"), "could not delete failed snapshots");
         }
         let backup = backup?;
-        let mut report = job.report;
+        let (mut report, was_in_use) = (job.report, job.instance.is_some());
         drop(held);
         if matches!(&repository.location, Location::Nodes(replicas) if replicas.on == [view.node]) {
             report.warnings.push(
@@ -132,7 +135,7 @@ impl Snapshots {
         begin_step(progress, "finishing");
         let present = self.node.view().await?;
         ensure!(present.quarantine.is_none(), "{host} has lost its quorum");
-        ensure!(own_copy(&present, volume) == Some(copy), MOVED);
+        ensure!(own_copy(&present, volume).as_ref() == Some(&copy), MOVED);
         repository.complete(&backup, reason).await?;
         let (found, _) = self.read_all(volume, &credentials).await?;
         let all = self.merge(volume, &found);
@@ -140,6 +143,16 @@ impl Snapshots {
         let id = originals.find(|(original, _)| original.starts_with(&backup.summary.snapshot_id));
         let taken = all.iter().find(|it| id.is_some_and(|(_, id)| *id == it.id));
         report.snapshot = taken.context("the repository does not list the new snapshot")?.clone();
+        if reason != SnapshotReason::BeforeRestore {
+            let newest = NewestSnapshot {
+                id: report.snapshot.id.clone(),
+                taken_at: report.snapshot.taken_at.0,
+                nodes: repository.nodes(),
+                copy: Some(copy.epoch),
+                was_in_use,
+            };
+            self.update_status(&copy, |it| it.newest = Some(newest));
+        }
         let mut unneeded = rules::to_forget(&all, policy, clock::wall());
         // After a wrong clock the new one is not the newest. A restore is about to read any of them.
         unneeded.retain(|id| *id != report.snapshot.id && reason != SnapshotReason::BeforeRestore);
@@ -282,7 +295,7 @@ impl Job<'_> {
     /// All that use the volume.
     async fn instances(&self) -> anyhow::Result<Vec<InstanceId>> {
         let view = self.snapshots.node.view().await?;
-        let instances = users(&view, self.volume).flat_map(|(_, bundle)| &bundle.instances);
+        let instances = volume_users(&view, self.volume).flat_map(|(_, bundle)| &bundle.instances);
         Ok(instances.filter(|(_, it)| it.node == view.node).map(|(id, _)| *id).collect())
     }
 

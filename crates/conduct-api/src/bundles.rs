@@ -248,6 +248,13 @@ pub struct Why {
     /// Why instances keep running on drained nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stays: Vec<WhyNode>,
+    /// Health checks that fail, also those of a release that is replacing this one. Their last output
+    /// needs the role logs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failing_checks: Vec<String>,
+    /// Whether a check does more than to wait for an open port. Missing if no instance runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub has_check: Option<bool>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

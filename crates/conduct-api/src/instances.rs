@@ -4,6 +4,27 @@ use conduct_model::InstanceId;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+/// The health checks of a running instance, as its node reports them.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct InstanceChecks {
+    pub instance: InstanceId,
+    /// Whether a check does more than to wait for an open port.
+    pub has_check: bool,
+    pub failing: Vec<FailingCheck>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct FailingCheck {
+    /// Its protocol or program. The arguments of a program often contain passwords.
+    pub name: String,
+    /// The instance has not been ready yet.
+    pub is_start: bool,
+    /// Of the last try. `None` while the first one has not ended.
+    pub output: Option<String>,
+}
+
 /// What a node and its instances use. Two readings give rates.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]

@@ -43,8 +43,9 @@ pub use console::{
     ReleaseTraffic, RolloutTraffic, UsagePoint, Variable,
 };
 pub use instances::{
-    InstanceUsage, NodeUsage, SESSION_PROTOCOL, SessionAction, SessionFrame, SessionFrameError,
-    SessionQuery, SessionRequest, TerminalSize, Usage, VolumeUsage,
+    FailingCheck, InstanceChecks, InstanceUsage, NodeUsage, SESSION_PROTOCOL, SessionAction,
+    SessionFrame, SessionFrameError, SessionQuery, SessionRequest, TerminalSize, Usage,
+    VolumeUsage,
 };
 pub use keys::{
     AUTHORITIES_HEADER, JoinDuty, JoinToken, JoinTokenError, JoinTokenInfo, JoinTokenRequest,
@@ -56,7 +57,7 @@ pub use logs::{
 };
 pub use members::{
     Agent, AgentObserver, AgentResources, Done, DrainQuery, Member, MemberDetail, Members,
-    RemovalQuery, TextUid, UniqueAddress, Unreachable, Voters,
+    NodeLoss, RemovalQuery, TextUid, UniqueAddress, Unreachable, VolumeLoss, Voters,
 };
 pub use monitoring::{
     Alert, Forwarding, LogContent, LogProtocol, LogTarget, LogTargetAccess, LogTargetRequest,

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::values::Cpus;
+use crate::values::{Cpus, Timestamp};
 
 /// A node since its last start. Clients compare the two fields as one value, so it has no others.
 #[derive(
@@ -210,4 +210,30 @@ mod tests {
         assert_eq!(UniqueAddress::authority(&agent), "10.0.0.7:9004");
         assert_eq!(UniqueAddress::authority("10.0.0.1:9004"), "10.0.0.1:9004");
     }
+}
+
+/// What would happen if one node were lost now, for good.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NodeLoss {
+    /// Key of the node.
+    pub node: String,
+    /// IP address of the node.
+    pub host: String,
+    /// Whether the other nodes that answer are a quorum.
+    pub keeps_quorum: bool,
+    /// The services that have no instance until a person acts.
+    pub stopped: Vec<String>,
+    /// The services that have no instance until another node has started one.
+    pub interrupted: Vec<String>,
+    pub volumes: Vec<VolumeLoss>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct VolumeLoss {
+    /// `SYSTEM/NAME`
+    pub id: String,
+    /// The writes since this time are lost. Missing if all data is lost.
+    pub snapshot_at: Option<Timestamp>,
 }

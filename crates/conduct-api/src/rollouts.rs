@@ -29,7 +29,8 @@ pub struct RolloutStart {
     pub pause_after: Option<u32>,
     /// How long a new instance must be ready before it counts. Default: 0.
     pub min_ready_ms: Option<u64>,
-    /// How long the old release stays after the last step. Default: 2 s, for blue-green 30 s.
+    /// How long the old release stays after the last step. Default: 2 s, up to 8 s for a new release
+    /// with routes or published ports, 30 s for blue-green.
     pub monitor_ms: Option<u64>,
     /// Go back after so long without progress. Default: 10 minutes.
     pub deadline_ms: Option<u64>,

@@ -163,6 +163,9 @@ pub struct ExposedEndpoint {
     pub acls: Vec<Acl>,
     /// Ready instances.
     pub servers: Vec<ServerAddress>,
+    /// The bundle should have instances. While none is ready, its requests get the status 503.
+    #[serde(default)]
+    pub is_wanted: bool,
     /// During a rollout of the bundle, and while it is autoscaled by requests. The proxy should report
     /// its requests then.
     #[serde(default, skip_serializing_if = "Option::is_none")]

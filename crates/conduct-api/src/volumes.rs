@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::values::Timestamp;
+
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Volume {
@@ -25,6 +27,12 @@ pub struct Volume {
     pub users: Vec<VolumeUser>,
     /// Copies that no instance uses, such as the one that a restore has replaced.
     pub other_copies: Vec<VolumeLocation>,
+    /// The time of the newest snapshot that is in a destination, or on another node that answers.
+    pub snapshot_at: Option<Timestamp>,
+    /// How much the loss of its node would cost, for people. Missing until that node has reported.
+    pub possible_loss: Option<String>,
+    /// It should get snapshots on another node, and does not.
+    pub is_unprotected: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -68,7 +76,10 @@ pub enum VolumeAction {
     Create,
     Move,
     Restore,
+    /// Deletes the copy that instances use, if its node answers. Other copies stay.
     Remove,
+    /// Removes the volume, and keeps all its copies.
+    Abandon,
     Cancel,
     /// Keeps bundles from creating the volume empty, until it is restored or created.
     AwaitRestore,

@@ -27,7 +27,7 @@ declare namespace Api {
   type EventLine = { "bundleId": string | null; "description": string; "event": string; "host": string; "id": string; "instance": string | null; "node": string; "requestId": string | null; "timestamp": Timestamp };
   type Execution = { "endpoints": Record<string, ExecutionPorts>; "host": string; "instance": string; "isActive": boolean; "isStarted": boolean; "node": string; "pid": number | null; "startTime": Timestamp | null; "state": string };
   type ExecutionPorts = { "bindPort": number; "hostPort": number };
-  type ExposedEndpoint = { "acls": Array<Acl>; "bundleId": string; "bundleName": string; "endpoint": string; "loadedAt": Timestamp; "rateLimit": RateLimit | null; "servers": Array<ServerAddress>; "share": Share | null; "system": string; "systemVersion": string };
+  type ExposedEndpoint = { "acls": Array<Acl>; "bundleId": string; "bundleName": string; "endpoint": string; "isWanted": boolean; "loadedAt": Timestamp; "rateLimit": RateLimit | null; "servers": Array<ServerAddress>; "share": Share | null; "system": string; "systemVersion": string };
   type Forwarding = { "dropped": number; "pendingBytes": number; "problem": string | null; "sent": number };
   type HttpAcl = { "requests": Array<HttpRequest> };
   type HttpRequest = { "host": string | null; "method": string | null; "path": string | null; "pathBeg": string | null; "pathRegex": string | null; "rewrite": string | null };
@@ -60,6 +60,7 @@ declare namespace Api {
   type Move = { "bundle": string; "bundleName": string; "from": string; "instance": string; "to": string };
   type NewJoinToken = { "expiresAt": Timestamp; "id": string; "token": string };
   type NewToken = { "expiresAt": Timestamp; "login": string };
+  type NodeLoss = { "host": string; "interrupted": Array<string>; "keepsQuorum": boolean; "node": string; "stopped": Array<string>; "volumes": Array<VolumeLoss> };
   type NodeSummary = { "capacity": AgentResources; "free": AgentResources; "host": string; "isCore": boolean; "isDraining": boolean; "isVoter": boolean; "key": string; "roles": Array<string>; "runsInstances": boolean; "verdict": string; "version": string };
   type NodeUsage = { "cpus": number; "diskFreeBytes": number; "host": string; "instances": Array<InstanceUsage>; "machine": Usage | null; "uptimeMs": number; "volumes": Array<VolumeUsage> };
   type NodeVersion = { "architecture": string; "host": string; "id": string; "isCore": boolean; "lastUpgrade": Upgrade | null; "previous": Program | null; "problem": string | null; "running": Program };
@@ -133,14 +134,15 @@ declare namespace Api {
   type Usage = { "cpuMs": number; "memoryBytes": number; "memoryLimitBytes": number | null; "networkBytes": number | null };
   type UsagePoint = { "cpuMillis": number; "memoryBytes": number; "time": Timestamp };
   type Variable = { "component": string | null; "name": string; "secret": string | null; "value": string | null };
-  type Volume = { "copy": VolumeLocation | null; "failure": string | null; "id": string; "isSwitching": boolean; "nextCopy": VolumeLocation | null; "otherCopies": Array<VolumeLocation>; "sizeBytes": number | null; "state": string; "users": Array<VolumeUser> };
-  type VolumeAction = "create" | "move" | "restore" | "remove" | "cancel" | "awaitRestore";
+  type Volume = { "copy": VolumeLocation | null; "failure": string | null; "id": string; "isSwitching": boolean; "isUnprotected": boolean; "nextCopy": VolumeLocation | null; "otherCopies": Array<VolumeLocation>; "possibleLoss": string | null; "sizeBytes": number | null; "snapshotAt": Timestamp | null; "state": string; "users": Array<VolumeUser> };
+  type VolumeAction = "create" | "move" | "restore" | "remove" | "abandon" | "cancel" | "awaitRestore";
   type VolumeChange = { "action": VolumeAction; "copy": string | null; "node": string | null; "sizeBytes": number | null; "snapshot": string | null };
   type VolumeLocation = { "epoch": string; "host": string; "node": string };
+  type VolumeLoss = { "id": string; "snapshotAt": Timestamp | null };
   type VolumeUsage = { "epoch": string; "usedBytes": number; "volume": string };
   type VolumeUser = { "bundleId": string; "name": string; "ready": number; "scale": number };
   type Voters = { "epoch": number; "voters": Array<string> };
   type Webhook = { "id": string; "secret": string; "url": string };
-  type Why = { "archive": string | null; "bundleId": string; "clashes": Array<string>; "missing": number; "nodes": Array<WhyNode>; "overall": string | null; "stays": Array<WhyNode>; "unplaceable": number; "waits": Array<string> };
+  type Why = { "archive": string | null; "bundleId": string; "clashes": Array<string>; "failingChecks": Array<string>; "hasCheck": boolean | null; "missing": number; "nodes": Array<WhyNode>; "overall": string | null; "stays": Array<WhyNode>; "unplaceable": number; "waits": Array<string> };
   type WhyNode = { "host": string; "node": string; "reason": string };
 }

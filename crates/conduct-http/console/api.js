@@ -147,6 +147,9 @@ export const why = (id) => call("GET", `/bundles/${id}/why`);
 /** @type {(id: string) => Promise<Api.Variable[]>} */
 export const environment = (id) => call("GET", `/bundles/${id}/environment`);
 
+/** @type {() => Promise<Api.NodeLoss[]>} */
+export const nodeLosses = () => call("GET", "/node-losses");
+
 /** @type {() => Promise<Api.NodeUsage[]>} */
 export const usage = () => call("GET", "/usage");
 

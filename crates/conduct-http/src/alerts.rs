@@ -21,6 +21,7 @@ use crate::clock::now;
 use crate::error::{ApiError, with_causes};
 use crate::events::reachable;
 use crate::metrics::Metrics;
+use crate::node_losses::Risk;
 use crate::route::Route;
 use crate::series::{Page, subject};
 
@@ -218,6 +219,16 @@ impl Checker {
         for (member, _) in set("conduct_member_down") {
             of_cluster.insert(("NodeDown", member), (30, format!("The node {member} is down.")));
         }
+        let mut costs: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (labels, _) in page.series("conduct_member_loss_risk") {
+            let risk = Risk::ALL.into_iter().find(|it| labels.contains(it.label()));
+            costs.entry(subject(labels)).or_default().extend(risk.map(Risk::cost));
+        }
+        for (member, costs) in costs {
+            let costs = costs.join(" and ");
+            let message = format!("The loss of {member} would cost {costs}. See: conduct status");
+            of_cluster.insert(("SinglePointOfFailure", member), (600, message));
+        }
         for (bundle, missing) in set("conduct_bundle_missing_instances") {
             let message = format!("{bundle} misses {missing} of its instances.");
             of_cluster.insert(("InstancesMissing", bundle), (300, message));
@@ -254,6 +265,11 @@ impl Checker {
         }
         for (volume, _) in set("conduct_volume_full") {
             own.insert(("VolumeFull", volume), (0, format!("The volume {volume} is nearly full.")));
+        }
+        for (volume, _) in set("conduct_snapshot_restic_missing") {
+            let message =
+                format!("The volume {volume} gets no snapshots: install restic on {host}.");
+            own.insert(("ResticMissing", volume), (0, message));
         }
         let ages = values("conduct_snapshot_age_seconds");
         for (volume, interval) in values("conduct_snapshot_interval_seconds") {
@@ -391,6 +407,11 @@ mod tests {
             let (bad, sum) = (u64::from((20..30).contains(&minute)), minute.clamp(19, 29) - 19);
             [
                 format!("conduct_member_down{{member=\"10.0.0.2\"}} {bad}"),
+                match minute {
+                    20..40 => "conduct_member_loss_risk{member=\"b\",risk=\"data\"} 1".to_owned(),
+                    _ => String::new(),
+                },
+                format!("conduct_snapshot_restic_missing{{volume=\"never\"}} {bad}"),
                 format!("conduct_bundle_missing_instances{{bundle=\"a\"}} {bad}"),
                 "conduct_bundle_desired_instances{bundle=\"a\"} 1".to_owned(),
                 format!("conduct_bundle_restarts_total{{bundle=\"a\"}} {}", 50 + sum),
@@ -416,6 +437,8 @@ mod tests {
             ("LogLinesDropped t", 20, 80),
             ("LogTargetDown t", 21, 29),
             ("NodeDown 10.0.0.2", 21, 29),
+            ("ResticMissing never", 20, 29),
+            ("SinglePointOfFailure b", 30, 39),
             ("SnapshotTooOld never", 30, 89),
             ("TaskPanicked 10.0.0.1", 20, 80),
             ("VolumeFull fast", 40, 89),

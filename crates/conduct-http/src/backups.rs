@@ -44,6 +44,7 @@ const UNSAVED_KINDS: &[&str] = &[
     "late-changes",
     "volume-request",
     "removed-volume",
+    "snapshot-status",
     "rollout",
     "rollout-command",
     "rollout-result",

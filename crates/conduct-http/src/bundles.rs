@@ -28,11 +28,13 @@ use crate::app::{App, UNREADABLE, host_of, loaded_at, name_of, schedule_of};
 use crate::claims;
 use crate::daemon::{OpenArchive, random_id};
 use crate::error::{ApiError, with_causes};
+use crate::instances::add_checks;
 use crate::members::unique_address;
 use crate::proxies::{clashes_of, held_ports_of};
 use crate::quotas;
 use crate::route::Route;
 use crate::secrets::check_secrets_are_set;
+use crate::snapshot_status::with_advice;
 
 /// Of an archive in a response.
 const PIECE_BYTES: usize = 128 * 1024;
@@ -96,7 +98,8 @@ pub(crate) fn routes() -> Vec<Route> {
             paths::BUNDLE_WHY,
             why,
             "Explains why a bundle has fewer instances than requested: for each node the first \
-             condition that is not met. Also lists paths and ports that belong to other bundles.",
+             condition that is not met. Also lists health checks that fail, and paths and ports that \
+             belong to other bundles.",
         )
         .json::<Why>(),
         Route::get(Role::View, "/v2/bundles/{bundle}/environment", environment, "Lists the variables that a bundle and its configuration set. The values need the role deploy; those of secrets, and those that look like credentials, are left out.")
@@ -289,6 +292,7 @@ async fn why(
     if let Some(descriptor) = descriptor {
         answer.clashes.extend(held_ports_of(&app, &view, descriptor).await);
     }
+    add_checks(&app, &caller, &view, bundle, &mut answer).await;
     if let Some(why) = app.node.why(bundle).await? {
         let on_node = |(node, reason): (NodeKey, String)| WhyNode {
             node: node.to_string(),
@@ -299,7 +303,11 @@ async fn why(
         answer.stays = why.stays.into_iter().map(on_node).collect();
         answer.missing = why.missing;
         answer.overall = why.overall;
-        answer.waits = why.waits;
+        let advised = |wait| match view.bundles.get(&bundle) {
+            Some(bundle) => with_advice(&view, bundle, wait),
+            None => wait,
+        };
+        answer.waits = why.waits.into_iter().map(advised).collect();
         answer.unplaceable = why.unplaceable;
         answer.archive = why.archive;
     }
@@ -432,7 +440,7 @@ pub(crate) fn replicas<'v>(
 
 pub(crate) fn bundle(view: &View, id: BundleId, bundle: &BundleView, folder: &FilePath) -> Bundle {
     let descriptor = bundle.descriptor.as_deref();
-    let error = error_of(bundle);
+    let error = error_of(bundle).map(|it| with_advice(view, bundle, it));
     // Only the node itself knows where its archives are.
     let file = |is_here: bool, digest: Digest| match is_here {
         true => format!("file://{}/{digest}.zip", folder.display()),

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use conduct_api::{
     AuditEntry, AuditQuery, AuditVerification, ComposeRequest, ComposeResult, Forwarding,
-    Knowledge, LogPage, LogRequest, NodeUsage, NodeVersion, SavedAuthority, SavedState,
-    SessionRequest, SnapshotList, SnapshotReason, StateSnapshot, SupportFile, Timestamp, Upgrade,
-    UpgradeRequest,
+    InstanceChecks, Knowledge, LogPage, LogRequest, NodeUsage, NodeVersion, SavedAuthority,
+    SavedState, SessionRequest, SnapshotList, SnapshotReason, StateSnapshot, SupportFile,
+    Timestamp, Upgrade, UpgradeRequest,
 };
 use conduct_listener::proxy_protocol::Ends;
 use conduct_model::{
@@ -434,6 +434,13 @@ pub trait Journal: Send + Sync + 'static {
         node: NodeKey,
         request: LogRequest,
     ) -> BoxFuture<'_, Result<LogPage, SourceError>>;
+
+    /// The health checks of instances on `node`, which may be this one.
+    fn checks(
+        &self,
+        node: NodeKey,
+        instances: Vec<InstanceId>,
+    ) -> BoxFuture<'_, Result<Vec<InstanceChecks>, SourceError>>;
 
     /// The newest events on another node, oldest first, without those that every node has itself.
     fn events(

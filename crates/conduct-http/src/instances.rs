@@ -1,4 +1,4 @@
-//! Running instances: what they use, and sessions for `conduct exec`, `cp` and `port-forward`.
+//! Running instances: what they use, their health checks, and sessions for `conduct exec`, `cp` and `port-forward`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,10 +8,11 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use conduct_api::{
-    NodeUsage, ReleaseTraffic, RolloutTraffic, SESSION_PROTOCOL, SessionAction, SessionQuery,
-    SessionRequest, Timestamp, UsagePoint, paths,
+    FailingCheck, NodeUsage, ReleaseTraffic, RolloutTraffic, SESSION_PROTOCOL, SessionAction,
+    SessionQuery, SessionRequest, Timestamp, UsagePoint, Why, paths,
 };
-use conduct_model::{BundleId, NodeKey, Span, Traffic, Wall};
+use conduct_model::{BundleId, InstanceId, NodeKey, Span, Traffic, Wall};
+use conduct_node::{InstanceState, View};
 use conduct_tasks::spawn_once;
 use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
@@ -178,6 +179,51 @@ async fn traffic(
     };
     let (old, new) = tokio::join!(count(rollout.replaced()), count(Some(rollout.release())));
     Ok(Json(RolloutTraffic { old, new }))
+}
+
+/// Asks the nodes of the instances, so that the output of checks is in no replicated record.
+pub(crate) async fn add_checks(
+    app: &App,
+    caller: &Caller,
+    view: &View,
+    bundle: BundleId,
+    why: &mut Why,
+) {
+    // During a rollout, the name of a service means its old release.
+    let new = view.rollout_of(bundle).map(|it| it.new).filter(|new| *new != bundle);
+    for (release, adjective) in [(Some(bundle), ""), (new, "new ")] {
+        let Some(known) = release.and_then(|it| view.bundles.get(&it)) else { continue };
+        let running_on = |node: NodeKey| -> Vec<InstanceId> {
+            let here = known.instances.iter().filter(|(_, it)| it.node == node);
+            let running = here
+                .filter(|(_, it)| it.state.has_process() && it.state != InstanceState::Stopping);
+            running.map(|(id, _)| *id).collect()
+        };
+        let nodes = reachable(view, |node, _| !running_on(*node).is_empty());
+        let answers = ask_nodes(nodes, |node| app.journal.checks(node, running_on(node))).await;
+        // Of a node that does not answer, nothing can be said.
+        for (node, answer) in answers {
+            for checks in answer.into_iter().flatten() {
+                if release == Some(bundle) {
+                    why.has_check = Some(checks.has_check);
+                }
+                let (instance, host) = (checks.instance.short(), host_of(view, node));
+                for FailingCheck { name, is_start, output } in checks.failing {
+                    let state = match (is_start, &output) {
+                        (_, None) => "has not finished yet",
+                        (true, _) => "has not passed yet",
+                        (false, _) => "fails",
+                    };
+                    let output = output.filter(|_| caller.person.role >= Role::Logs);
+                    let output = output.map(|it| format!(": {it}")).unwrap_or_default();
+                    why.failing_checks.push(format!(
+                        "the health check ({name}) of the {adjective}instance {instance} on {host} \
+                         {state}{output}"
+                    ));
+                }
+            }
+        }
+    }
 }
 
 async fn session(

@@ -30,6 +30,7 @@ mod logs;
 mod members;
 mod metrics;
 mod multipart;
+mod node_losses;
 mod overview;
 mod policies;
 mod proxies;
@@ -44,6 +45,7 @@ mod series;
 mod server;
 mod services;
 mod sessions;
+mod snapshot_status;
 mod snapshots;
 mod statsd;
 mod status;
@@ -76,6 +78,7 @@ pub use proxies::exposed_endpoints;
 pub use recovery::knowledge;
 pub use server::{AdminSocket, Listeners, Server, serve};
 pub use services::{Locator, service_endpoints};
+pub use snapshot_status::{NewestSnapshot, SnapshotStatus, snapshot_policy, volume_users};
 pub use tokens::{TOKEN_LIFE, new_token};
 pub use webhooks::{
     Notifier, NotifierSecret, NotifierStatus, TagPattern, Trigger, TriggerCall, TriggerSecret,

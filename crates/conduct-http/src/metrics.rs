@@ -28,8 +28,10 @@ use crate::app::{App, Shared, UPLOADS_MAX, host_of, name_of};
 use crate::bundles::state_name;
 use crate::error::ApiError;
 use crate::members::verdict_name;
+use crate::node_losses::risks;
 use crate::route::Route;
 use crate::series::{CONTENT_TYPE, Page, labels};
+use crate::snapshot_status::{interval, present_status};
 use crate::statsd::Statsd;
 
 /// A scrape gets the use of CPU and memory that was read after the scrape before, unless that is older.
@@ -430,6 +432,12 @@ fn add_cluster(page: &mut Page, view: &View) {
         "1 for each member that is down.",
         down.iter().map(|it| (it, 1.0)),
     );
+    let risks = risks(view).into_iter();
+    page.add(
+        "conduct_member_loss_risk",
+        "1 for each member whose loss would cost the quorum, all data of a volume, or all replicas.",
+        risks.map(|(host, risk)| (labels(&[("member", &host), ("risk", risk.label())]), 1.0)),
+    );
     let running = view.bundles.iter().filter(|(_, it)| it.scale() > 0 || !it.instances.is_empty());
     let running: Vec<_> = running.map(|(id, it)| (bundle_labels(id, it), it)).collect();
     let mut add = |name, help, read: fn(&BundleView) -> f64| {
@@ -511,8 +519,8 @@ fn add_instances(
 
 /// Those on this node.
 fn add_volumes(page: &mut Page, view: &View, usage: &NodeUsage) {
-    let (mut used, mut free, mut full, mut intervals) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut used, mut free, mut full) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut intervals, mut without_restic) = (Vec::new(), Vec::new());
     for (id, volume) in &view.volumes {
         let Some(present) = volume.present().filter(|it| it.node == view.node) else { continue };
         let (name, epoch) = (id.to_string(), present.epoch.to_string());
@@ -525,15 +533,11 @@ fn add_volumes(page: &mut Page, view: &View, usage: &NodeUsage) {
                 size.saturating_sub(it.used_bytes).min(usage.disk_free_bytes) as f64,
             ));
         }
-        let users = view
-            .bundles
-            .values()
-            .filter(|it| it.scale() > 0)
-            .filter_map(|it| it.descriptor.as_ref());
-        let every = users
-            .filter(|it| it.system.name == id.system)
-            .find_map(|it| it.snapshots.get(&id.name)?.every);
-        intervals.extend(every.map(|it| (labels.clone(), it.as_millis() as f64 / 1e3)));
+        if let Some(every) = interval(view, id) {
+            intervals.push((labels.clone(), every.as_millis() as f64 / 1e3));
+            let lacks_restic = present_status(view, id).is_some_and(|it| it.lacks_restic);
+            without_restic.push((labels.clone(), lacks_restic.into()));
+        }
         full.push((labels, volume.is_full().into()));
     }
     page.add("conduct_volume_used_bytes", "Data in a volume.", used);
@@ -543,6 +547,11 @@ fn add_volumes(page: &mut Page, view: &View, usage: &NodeUsage) {
         "conduct_snapshot_interval_seconds",
         "The time between two snapshots of a volume.",
         intervals,
+    );
+    page.add(
+        "conduct_snapshot_restic_missing",
+        "1 while a volume gets no snapshots because its node has no restic.",
+        without_restic,
     );
 }
 

@@ -103,6 +103,7 @@ fn render(exposed: &ExposedEndpoint) -> conduct_api::ExposedEndpoint {
         endpoint: exposed.id.endpoint.to_string(),
         acls: exposed.acls.iter().map(Acl::from).collect(),
         servers: servers.collect(),
+        is_wanted: exposed.is_wanted,
         rate_limit: exposed.rate_limit.map(|it| conduct_api::RateLimit {
             id: String::new(),
             per_client: it.per_client,
@@ -196,6 +197,7 @@ fn exposed_endpoint(
         loaded_at: loaded_at(&view.bundles[&id]).unwrap_or_default(),
         acls: read_acls(endpoint)?,
         instances: instances.collect(),
+        is_wanted: view.bundles[&id].scale() > 0,
         share: share(view, id)
             .or_else(|| view.autoscaling(descriptor)?.request_millis.map(|_| Share::default())),
         rate_limit: view.objects.get(&descriptor.name),

@@ -35,6 +35,10 @@ const QUEUE_MAX: usize = 8;
 /// An owner obeys a command within this time, unless it has just died.
 const OBEY_TIME_MAX: Duration = Duration::from_secs(8);
 
+/// How long a rolling update watches the last instance of a release that gets requests from the ingress.
+/// The ingress needs five seconds to tell that an instance hangs.
+const PUBLIC_WATCH_MILLIS: u64 = 8_000;
+
 pub(crate) fn routes() -> Vec<Route> {
     vec![
         Route::get(Role::View, paths::ROLLOUTS, list, "Lists the last rollouts of each service, oldest first.")
@@ -162,13 +166,25 @@ pub(crate) async fn start(
     }
     let is_successor =
         |it: &BundleId| descriptor_of(&view, *it).is_ok_and(|it| is_compatible(it, descriptor));
+    let mut plan = plan(asked, can_overlap).map_err(ApiError::malformed)?;
+    // A rollback must not keep the bad release for longer.
+    let has_served = |it: &KeptRollout| it.has_succeeded() && it.replaced() == Some(new);
+    if asked.monitor_ms.is_none()
+        && plan.strategy == Strategy::Rolling
+        && old.is_some_and(|old| old != new)
+        && claims::acls_of(descriptor).next().is_some()
+        && !kept.iter().any(has_served)
+    {
+        let rest = PUBLIC_WATCH_MILLIS.saturating_sub(plan.min_ready.as_millis());
+        plan.monitor = plan.monitor.max(Span::millis(rest));
+    }
     let request = RolloutRequest {
         service: service.clone(),
         old,
         new,
         successors: open.iter().map(|it| it.request.new).filter(is_successor).collect(),
         scale: asked.scale,
-        plan: plan(asked, can_overlap).map_err(ApiError::malformed)?,
+        plan,
         is_queued: asked.queue,
         number: kept.iter().map(|it| it.request.number.saturating_add(1)).max().unwrap_or(0),
         by: caller.person.name.clone(),

@@ -22,9 +22,9 @@ use crate::error::ApiError;
 use crate::route::Route;
 use crate::{
     alerts, audit, backups, bundles, console, deployments, events, instances, join_tokens, keys,
-    log_targets, logs, members, metrics, overview, policies, proxies, quotas, recovery, rollouts,
-    schedules, secrets, services, snapshots, status, support, tokens, upgrades, uploads, volumes,
-    webhooks,
+    log_targets, logs, members, metrics, node_losses, overview, policies, proxies, quotas,
+    recovery, rollouts, schedules, secrets, services, snapshots, status, support, tokens, upgrades,
+    uploads, volumes, webhooks,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,7 +79,8 @@ fn sections() -> Vec<Section> {
         section(
             "Health",
             Port::Control,
-            [metrics::routes(), alerts::routes(), support::routes()].concat(),
+            [metrics::routes(), alerts::routes(), node_losses::routes(), support::routes()]
+                .concat(),
         ),
         section("Console", Port::Control, [console::routes(), overview::routes()].concat()),
         section("Other", Port::Control, others),

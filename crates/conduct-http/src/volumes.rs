@@ -6,7 +6,9 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use conduct_api::{self as api, VolumeChange, VolumeLocation, VolumeUser, paths, quoted};
+use conduct_api::{
+    self as api, Timestamp, VolumeChange, VolumeLocation, VolumeUser, paths, quoted,
+};
 use conduct_model::VolumeId;
 use conduct_node::{
     Command, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
@@ -19,6 +21,7 @@ use crate::clock::now;
 use crate::error::ApiError;
 use crate::members::{find, is_gone};
 use crate::route::Route;
+use crate::snapshot_status::{possible_loss, snapshot_elsewhere};
 
 /// Enough for the election of an owner, also after the last one has died.
 const DECISION_TIME_MAX: Duration = Duration::from_secs(8);
@@ -83,6 +86,7 @@ async fn change(
         action,
         VolumeAction::Create { .. } | VolumeAction::Restore { .. } | VolumeAction::AwaitRestore
     );
+    let is_removal = matches!(action, VolumeAction::Remove | VolumeAction::Abandon);
     if !may_be_new && !view.volumes.contains_key(&id) {
         return Err(unknown(&id));
     }
@@ -128,7 +132,7 @@ async fn change(
             match volume.failure.as_ref().filter(|_| change.action != api::VolumeAction::Cancel) {
                 Some(why) => Err(ApiError::new(StatusCode::CONFLICT, code, why)),
                 None => {
-                    if change.action == api::VolumeAction::Remove && change.copy.is_none() {
+                    if is_removal {
                         app.send(Command::set(&name, &RemovedVolume { at: now() })).await?;
                     }
                     Ok(Json(volume))
@@ -163,6 +167,7 @@ fn action(view: &View, change: &VolumeChange) -> Result<(&'static str, VolumeAct
             return Err(ApiError::malformed("restore needs either the id of a snapshot or a copy"));
         }
         (A::Remove, None, None) => ("remove volume", VolumeAction::Remove),
+        (A::Abandon, None, None) => ("abandon volume", VolumeAction::Abandon),
         (A::Remove, None, Some(copy)) => {
             ("remove a copy of volume", VolumeAction::DeleteCopy(copy))
         }
@@ -197,18 +202,23 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
         epoch: at.epoch.to_string(),
     };
     let next = decided.operation.as_ref().map(|it| it.target);
+    let is_down = |at: &Location| view.members.get(&at.node).is_none_or(is_gone);
+    // Then no node deletes an obsolete copy, which may be the last one.
+    let is_lost =
+        decided.present.is_some_and(|at| is_down(&at) || !volume.copies.contains_key(&at));
     let others = volume.copies.iter().filter(|(at, state)| {
         let is_used = [decided.present, next].contains(&Some(**at));
-        state.is_complete() && !is_used && !decided.obsolete.contains(&at.epoch)
+        state.is_complete() && !is_used && (is_lost || !decided.obsolete.contains(&at.epoch))
     });
     let other_copies: Vec<_> = others.map(|(at, _)| location(*at)).collect();
     let state = match (decided.operation.as_ref().map(|it| &it.kind), decided.present) {
         (Some(OperationKind::Create), _) => "creating",
         (Some(OperationKind::Move), _) => "moving",
         (Some(OperationKind::Restore { .. } | OperationKind::UseCopy), _) => "restoring",
-        (None, None) if decided.is_removed() && other_copies.is_empty() => "removed",
+        (None, None) if volume.decided.is_none() && !other_copies.is_empty() => "not created",
+        (None, None) if decided.is_removed() => "removed",
         (None, None) => "not created",
-        (None, Some(at)) if view.members.get(&at.node).is_none_or(is_gone) => "node down",
+        (None, Some(at)) if is_down(&at) => "node down",
         (None, Some(at)) if !volume.copies.contains_key(&at) => "missing",
         (None, Some(_)) if volume.is_full() => "full",
         (None, Some(_)) => "ready",
@@ -225,6 +235,7 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
             ready: ready.count() as u32,
         })
     });
+    let (possible_loss, is_unprotected) = possible_loss(view, id).unzip();
     api::Volume {
         id: id.to_string(),
         state: state.to_owned(),
@@ -235,5 +246,8 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
         failure: decided.failure.as_ref().map(|it| it.sentence(id, &|node| host_of(view, node))),
         users: users.collect(),
         other_copies,
+        snapshot_at: snapshot_elsewhere(view, id).map(Timestamp),
+        possible_loss,
+        is_unprotected: is_unprotected == Some(true),
     }
 }

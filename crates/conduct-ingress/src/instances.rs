@@ -4,16 +4,20 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use conduct_routing::EndpointId;
 use conduct_tasks::spawn_once;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::body::RequestBody;
 use crate::settings::Limits;
@@ -22,12 +26,18 @@ use crate::settings::Limits;
 const AVOID_TIME: Duration = Duration::from_secs(1);
 /// How long an unused connection may take to finish its last request.
 const READY_TIME_MAX: Duration = Duration::from_millis(20);
+/// How long the machine of a silent node may take to accept or refuse a connection.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
+/// An answer within this time is prompt.
+pub(crate) const PROMPT_TIME: Duration = Duration::from_secs(1);
 const RESPONSE_HEADERS_MAX: usize = 256;
 
 /// The ready instances behind a route.
 #[derive(Debug)]
 pub(crate) struct Instances {
     pub(crate) endpoint: EndpointId,
+    /// Shared by all routes of the endpoint.
+    pub(crate) promptness: Arc<Promptness>,
     instances: Vec<Arc<Instance>>,
     next: AtomicUsize,
     /// During a canary: the instances of each release, and the numbers of its requests.
@@ -38,8 +48,8 @@ pub(crate) struct Instances {
 
 impl Instances {
     pub(crate) fn new(endpoint: EndpointId, instances: Vec<Arc<Instance>>) -> Instances {
-        let (next, requests) = Default::default();
-        Instances { endpoint, instances, next, releases: Vec::new(), is_sticky: false, requests }
+        let (promptness, next, releases, requests) = Default::default();
+        Instances { endpoint, promptness, instances, next, releases, is_sticky: false, requests }
     }
 
     /// A number from 0 to 99. Any hundred calls in a row return each once, in a mixed order.
@@ -59,7 +69,7 @@ impl Instances {
     }
 
     /// The next instance in turn. As long as there are others, not the one that has just `failed`,
-    /// and none that refused a connection a moment ago.
+    /// and none that refused a connection a moment ago or has left the routing.
     fn choose(&self, failed: Option<&Arc<Instance>>) -> Option<Arc<Instance>> {
         let next = self.next.fetch_add(1, Ordering::Relaxed);
         let count = self.instances.len();
@@ -74,6 +84,33 @@ impl Instances {
     }
 }
 
+/// Whether an endpoint answers, and at least four times in five promptly. Only answers change it, so a
+/// release that hangs is measured by those before it.
+#[derive(Debug, Default)]
+pub(crate) struct Promptness(AtomicU8);
+
+impl Promptness {
+    const HIGH: u8 = 8;
+    const MAX: u8 = 40;
+    const LATE_COST: u8 = 4;
+
+    pub(crate) fn add_answer(&self, took: Duration) {
+        let before = self.0.load(Ordering::Relaxed);
+        let now = match took <= PROMPT_TIME {
+            true => (before + 1).min(Promptness::MAX),
+            false => before.saturating_sub(Promptness::LATE_COST),
+        };
+        // Most requests write nothing. An update that is lost in a race does no harm.
+        if now != before {
+            self.0.store(now, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn is_high(&self) -> bool {
+        self.0.load(Ordering::Relaxed) >= Promptness::HIGH
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Instance {
     pub(crate) address: SocketAddr,
@@ -85,6 +122,9 @@ pub(crate) struct Instance {
     known_since: Instant,
     /// Milliseconds after `known_since`.
     avoided_until: AtomicU64,
+    /// Cancelled when its machine is gone.
+    lost: CancellationToken,
+    silent_since: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
@@ -102,12 +142,36 @@ impl Instance {
             is_removed: AtomicBool::new(false),
             known_since: Instant::now(),
             avoided_until: AtomicU64::new(0),
+            lost: CancellationToken::new(),
+            silent_since: Mutex::default(),
         }
     }
 
     fn is_avoided(&self) -> bool {
         let until = self.avoided_until.load(Ordering::Relaxed);
-        until > 0 && u128::from(until) > self.known_since.elapsed().as_millis()
+        self.is_removed.load(Ordering::Relaxed)
+            || (until > 0 && u128::from(until) > self.known_since.elapsed().as_millis())
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        self.lost.is_cancelled()
+    }
+
+    /// When the first counted request after its last answer began to wait.
+    pub(crate) fn silent_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.silent_since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Breaks all connections to the instance if its machine is gone. A machine that is switched off
+    /// resets none of them. If only its daemon is silent, they go on.
+    pub(crate) async fn probe_machine(self: Arc<Instance>) {
+        match self.connect(PROBE_TIME_MAX).await {
+            Err(error) if error.kind() != io::ErrorKind::ConnectionRefused => {
+                tracing::info!(%error, instance = %self.address, "machine lost, connections closed");
+                self.lost.cancel();
+            }
+            _ => {}
+        }
     }
 
     pub(crate) fn has_requests(&self) -> bool {
@@ -126,11 +190,16 @@ impl Instance {
     }
 
     /// A new connection. If there is none, the instance is avoided for a moment.
-    pub(crate) async fn connect(&self, time_max: Duration) -> io::Result<TcpStream> {
+    pub(crate) async fn connect(&self, time_max: Duration) -> io::Result<InstanceStream> {
         let connect = async {
-            let socket = timeout(time_max, TcpStream::connect(self.address)).await??;
+            // With a token of its own, a connection shares no lock with the others.
+            let mut lost = Box::pin(self.lost.child_token().cancelled_owned());
+            let socket = tokio::select! {
+                socket = timeout(time_max, TcpStream::connect(self.address)) => socket??,
+                () = &mut lost => return Err(io::Error::from(io::ErrorKind::HostUnreachable)),
+            };
             socket.set_nodelay(true)?;
-            Ok(socket)
+            Ok(InstanceStream { socket, lost })
         };
         let connected = connect.await;
         if connected.is_err() {
@@ -183,6 +252,57 @@ impl Instance {
     fn unused(&self) -> MutexGuard<'_, VecDeque<UnusedConnection>> {
         // Every change leaves the queue complete, so a panic elsewhere does no harm.
         self.unused.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A connection to an instance. Reading fails when the machine of the instance is lost.
+#[derive(Debug)]
+pub(crate) struct InstanceStream {
+    socket: TcpStream,
+    lost: Pin<Box<WaitForCancellationFutureOwned>>,
+}
+
+impl AsyncRead for InstanceStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = Pin::new(&mut self.socket).poll_read(cx, buffer);
+        if read.is_pending() && self.lost.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(Err(io::ErrorKind::HostUnreachable.into()));
+        }
+        read
+    }
+}
+
+impl AsyncWrite for InstanceStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        pieces: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(cx, pieces)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }
 

@@ -5,10 +5,11 @@
 //!
 //! A request goes from [`conduct_listener`] to `proxy.rs`, which finds its route and an instance, to
 //! `instances.rs`, which keeps the connections to instances. Connections to the ports of tcp rules go
-//! through `tcp.rs`.
+//! through `tcp.rs`. `traffic.rs` counts both for rollouts, with the help of `exchanges.rs`.
 
 mod body;
 mod connection;
+mod exchanges;
 mod headers;
 mod instances;
 mod metrics;
@@ -123,7 +124,9 @@ pub fn serve(
     tasks.spawn(serve_status_page(sockets.status, shutdown.clone(), move || {
         status(&status_routes.borrow(), &open_ports.borrow())
     }));
+    let traffic = Arc::new(TrafficCounter::new(limits.silence_max));
     let ports = TcpPorts {
+        traffic: Arc::clone(&traffic),
         settings: Arc::clone(&settings),
         connections: Arc::clone(&connections),
         routes: routes.clone(),
@@ -135,7 +138,6 @@ pub fn serve(
         ports.clone().follow_routes(open_ports_in.clone())
     }));
 
-    let traffic = Arc::new(TrafficCounter::default());
     let proxy = Arc::new(Proxy {
         traffic: Arc::clone(&traffic),
         metrics: Arc::clone(&metrics),
@@ -167,13 +169,15 @@ pub fn serve(
     Ok(Ingress { applied, traffic, metrics, tracer, tasks })
 }
 
-/// The status page: whether there is a routing yet, and what of it could not be done.
+/// The status page: whether load balancers should use this node, and what of the routing could not be done.
 fn status(routes: &Routes, ports: &OpenPorts) -> (bool, Vec<u8>) {
     let none = Routing::default();
-    let Routing { version, table } = routes.routing.as_deref().unwrap_or(&none);
+    let Routing { version, table, problem, .. } = routes.routing.as_deref().unwrap_or(&none);
+    let problem = problem.as_deref().or(routes.routing.is_none().then_some("the node is starting"));
     let failed = ports.failed.iter().map(|(port, error)| json!({ "port": port, "error": error }));
     let status = json!({
         "configured": routes.routing.is_some(),
+        "problem": problem,
         "version": version,
         "routes": table.http.len() + table.tcp.len(),
         "instances": table.instances().len(),
@@ -181,5 +185,5 @@ fn status(routes: &Routes, ports: &OpenPorts) -> (bool, Vec<u8>) {
         "failedPorts": failed.collect::<Vec<_>>(),
         "clashes": table.clashes.iter().map(ToString::to_string).collect::<Vec<_>>(),
     });
-    (routes.routing.is_some(), status.to_string().into_bytes())
+    (problem.is_none(), status.to_string().into_bytes())
 }

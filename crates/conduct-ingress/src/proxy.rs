@@ -1,7 +1,7 @@
 //! The way of an HTTP request: its route, an instance, and a second try where that is safe.
 
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use hyper::{Method, Request, Response, StatusCode, Uri, Version};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -34,7 +34,7 @@ use crate::response::{LogEntry, ResponseBody, ResponseContent};
 use crate::routes::Routes;
 use crate::settings::Settings;
 use crate::traces::{RequestTrace, Tracer};
-use crate::traffic::TrafficCounter;
+use crate::traffic::{Attempt, TrafficCounter};
 
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 const REQUEST_HEADERS_MAX: usize = 128;
@@ -51,7 +51,8 @@ const NO_ROUTE: Refusal = (StatusCode::NOT_FOUND, "no bundle answers this reques
 const CALLER_IDLE: Refusal = (StatusCode::REQUEST_TIMEOUT, "the request did not arrive in time\n");
 const TOO_MANY: Refusal = (StatusCode::TOO_MANY_REQUESTS, "too many requests; try again later\n");
 const INSTANCE_GONE: Refusal = (StatusCode::BAD_GATEWAY, "the instance closed the connection\n");
-const NO_INSTANCE: Refusal = (StatusCode::SERVICE_UNAVAILABLE, "no instance can be reached\n");
+const NO_INSTANCE: Refusal =
+    (StatusCode::SERVICE_UNAVAILABLE, "no ready instance can be reached\n");
 const NO_ANSWER: Refusal = (StatusCode::GATEWAY_TIMEOUT, "the instance did not answer in time\n");
 
 pub(crate) struct Proxy {
@@ -232,17 +233,10 @@ impl Proxy {
         &self,
         (routes, instances, number): (&Routes, &Instances, u8),
         mut request: Request<RequestBody>,
-        sent: Option<oneshot::Receiver<()>>,
+        mut sent: Option<oneshot::Receiver<()>>,
         observed: &mut Observed<'_>,
     ) -> Result<(Response<Incoming>, ReservedConnection), Refusal> {
         let limits = &self.settings.limits;
-        let mut answer_time = pin!(async {
-            if let Some(sent) = sent {
-                // Completes with an error, as the sender is only dropped.
-                let _ = sent.await;
-            }
-            tokio::time::sleep(limits.answer_time_max).await;
-        });
         let mut copy = repeatable_copy(&request);
         let mut failed = None;
         let (mut instances_tried, mut closed_connections) = (0, 0);
@@ -252,16 +246,17 @@ impl Proxy {
             if let Some(trace) = &mut observed.trace {
                 trace.try_instance(instance.address, request.headers_mut());
             }
-            let release = routes.release_at(instance.address).map(|it| (it, Instant::now()));
-            let count = |is_error| {
-                if let Some((bundle, begun)) = release {
-                    self.traffic.count(bundle, is_error, begun.elapsed());
-                }
-            };
+            let (begun, promptness) = (Instant::now(), &instances.promptness);
+            let release = routes.release_at(instance.address);
+            let mut attempt =
+                release.map(|it| self.traffic.begin(it, &instance, promptness, begun));
             let mut connection = match instance.reserve(limits).await {
                 Ok(connection) => connection,
                 Err(error) => {
                     tracing::debug!(%error, instance = %instance.address, "could not connect");
+                    if error.kind() == ErrorKind::ConnectionRefused {
+                        count_failure(attempt);
+                    }
                     failed = Some(instance);
                     instances_tried += 1;
                     continue;
@@ -269,14 +264,17 @@ impl Proxy {
             };
             let response = tokio::select! {
                 response = connection.sender.try_send_request(request) => response,
-                () = &mut answer_time => {
-                    count(true);
+                () = wait_for_answer(&mut sent, attempt.as_mut(), limits.answer_time_max) => {
+                    count_failure(attempt);
                     return Err(NO_ANSWER);
                 }
             };
             let mut error = match response {
                 Ok(response) => {
-                    count(response.status().is_server_error());
+                    promptness.add_answer(begun.elapsed());
+                    if let Some(attempt) = attempt {
+                        attempt.count_answer(response.status().is_server_error());
+                    }
                     return Ok((response, connection));
                 }
                 Err(error) => error,
@@ -289,7 +287,7 @@ impl Proxy {
             if let Some(refusal) = fault_of_caller(error.error()) {
                 return Err(refusal);
             }
-            count(true);
+            count_failure(attempt);
             request = copy.take().ok_or(INSTANCE_GONE)?;
             failed = Some(instance);
             instances_tried += 1;
@@ -331,6 +329,31 @@ impl Proxy {
             headers.insert(UPGRADE, protocol);
         }
         switched
+    }
+}
+
+/// Returns when the time for an answer is over. It begins when the request was sent.
+async fn wait_for_answer(
+    sent: &mut Option<oneshot::Receiver<()>>,
+    attempt: Option<&mut Attempt>,
+    time_max: Duration,
+) {
+    if let Some(receiver) = sent {
+        // Completes with an error, as the sender is only dropped.
+        let _ = receiver.await;
+        *sent = None;
+    }
+    let end = Instant::now() + time_max;
+    if let Some(attempt) = attempt {
+        sleep_until(attempt.begin_wait().min(end)).await;
+        attempt.count_hang();
+    }
+    sleep_until(end).await;
+}
+
+fn count_failure(attempt: Option<Attempt>) {
+    if let Some(attempt) = attempt {
+        attempt.count_end(true);
     }
 }
 

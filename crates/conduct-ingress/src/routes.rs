@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use conduct_model::{BundleName, RateLimit};
 use conduct_routing::{EndpointId, Limiter, Router, RoutingTable};
+use conduct_tasks::spawn_once;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::instances::{Instance, Instances};
+use crate::instances::{Instance, Instances, Promptness};
 use crate::metrics::{Meter, Metrics};
 use crate::settings::Limits;
 
@@ -26,6 +27,10 @@ const UNUSED_CHECK: Duration = Duration::from_secs(1);
 pub struct Routing {
     pub version: u64,
     pub table: RoutingTable,
+    /// The hosts of nodes that do not answer.
+    pub silent_hosts: BTreeSet<IpAddr>,
+    /// Why load balancers should use other nodes. Requests are served all the same.
+    pub problem: Option<String>,
 }
 
 /// A routing with connections to its instances.
@@ -39,6 +44,8 @@ pub(crate) struct Routes {
     pub(crate) tcp: BTreeMap<NonZeroU16, Instances>,
     pub(crate) limits: BTreeMap<BundleName, Arc<ServiceLimit>>,
     pub(crate) meters: BTreeMap<SocketAddr, Arc<Meter>>,
+    /// It outlives the instances of an endpoint.
+    promptness: BTreeMap<EndpointId, Arc<Promptness>>,
 }
 
 /// It keeps its counts while routes change, as long as the limit is the same.
@@ -94,6 +101,9 @@ pub(crate) async fn follow(
                     let stays = wanted.contains(address);
                     if !stays {
                         instance.remove();
+                        if new.silent_hosts.contains(&address.ip()) {
+                            spawn_once("ingress-probe", Arc::clone(instance).probe_machine());
+                        }
                         draining.push((Arc::clone(instance), until));
                     }
                     stays
@@ -126,6 +136,9 @@ impl Routes {
         before: &Routes,
         metrics: &Metrics,
     ) -> Routes {
+        let known = |id: &EndpointId| before.promptness.get(id).cloned().unwrap_or_default();
+        let promptness: BTreeMap<EndpointId, Arc<Promptness>> =
+            routing.table.endpoints.iter().map(|id| (id.clone(), known(id))).collect();
         let behind = |endpoint: &EndpointId, addresses: &BTreeSet<SocketAddr>| {
             let of = |addresses: Vec<SocketAddr>| {
                 let known = addresses.iter().filter_map(|address| instances.get(address));
@@ -134,6 +147,7 @@ impl Routes {
             let mut all = of(addresses.iter().copied().collect());
             let releases = routing.table.split(addresses).into_iter();
             all.releases = releases.map(|(numbers, part)| (numbers, of(part))).collect();
+            all.promptness = promptness.get(endpoint).cloned().unwrap_or_default();
             all.is_sticky = routing.table.is_sticky(addresses);
             all
         };
@@ -161,6 +175,7 @@ impl Routes {
             http: http.collect(),
             tcp: tcp.collect(),
             routing: Some(Arc::clone(routing)),
+            promptness,
         }
     }
 }

@@ -34,6 +34,9 @@ pub struct Limits {
     pub connect_time_max: Duration,
     /// From when a request was sent completely until the head of the response.
     pub answer_time_max: Duration,
+    /// An instance that has requests and answers none of them for so long hangs. A rollout counts them
+    /// as failed, although their callers may go on waiting.
+    pub silence_max: Duration,
     /// For the next piece of content, in either direction.
     pub content_idle_max: Duration,
     /// For the next bytes of a web socket or through a tcp port, in either direction.
@@ -72,6 +75,7 @@ impl Default for Limits {
             head_time_max: Duration::from_secs(10),
             connect_time_max: Duration::from_secs(5),
             answer_time_max: Duration::from_secs(50),
+            silence_max: Duration::from_secs(5),
             content_idle_max: Duration::from_secs(50),
             tunnel_idle_max: Duration::from_secs(3600),
             unused_time_max: Duration::from_secs(4),

@@ -11,13 +11,16 @@ use conduct_listener::{ConnectionError, Listener, WhenFull, bind, proxy_protocol
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use crate::connection::{identify_caller, tunnel};
+use crate::exchanges::{Exchanges, Target};
+use crate::instances::InstanceStream;
 use crate::routes::Routes;
 use crate::settings::Settings;
+use crate::traffic::TrafficCounter;
 
 /// Pause before a port that could not be opened is tried again. It doubles each time.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -72,6 +75,7 @@ pub(crate) struct TcpPorts {
     pub(crate) settings: Arc<Settings>,
     pub(crate) connections: Arc<Semaphore>,
     pub(crate) routes: watch::Receiver<Arc<Routes>>,
+    pub(crate) traffic: Arc<TrafficCounter>,
     pub(crate) sockets: PortSockets,
     pub(crate) tasks: TaskTracker,
     pub(crate) shutdown: CancellationToken,
@@ -144,35 +148,43 @@ impl TcpPorts {
         source: SocketAddr,
     ) -> Result<(), ConnectionError> {
         let caller = identify_caller(&mut socket, source, &self.settings).await?;
-        let mut instance = self.connect(port).await?;
+        let (mut stream, target) = self.connect(port).await?;
         if self.settings.send_proxy.contains(&port) {
-            instance.write_all(&proxy_protocol::write(caller)).await?;
+            stream.write_all(&proxy_protocol::write(caller)).await?;
         }
         if self.settings.access_log {
-            let instance = instance.peer_addr()?;
+            let instance = target.instance.address;
             tracing::info!(target: "access", caller = %caller.source, %port, %instance);
         }
-        tunnel(socket, instance, &self.settings.limits, &self.shutdown).await?;
+        tunnel(socket, Exchanges::new(stream, target), &self.settings.limits, &self.shutdown)
+            .await?;
         Ok(())
     }
 
     /// Connects to an instance, or to another one if the first refuses.
-    async fn connect(&self, port: NonZeroU16) -> io::Result<TcpStream> {
-        let routes = Arc::clone(&self.routes.borrow());
+    async fn connect(&self, port: NonZeroU16) -> io::Result<(InstanceStream, Target)> {
         let mut refused = None;
         let mut last_error = io::Error::from(io::ErrorKind::NotConnected);
         for _ in 0..INSTANCES_MAX {
-            let instances = routes.tcp.get(&port);
-            let Some(instance) =
-                instances.and_then(|all| all.choose_for(all.next_number(), refused.as_ref()))
-            else {
-                break;
-            };
-            match instance.connect(self.settings.limits.connect_time_max).await {
-                Ok(socket) => return Ok(socket),
+            let target = self.routes.borrow().tcp.get(&port).and_then(|all| {
+                Some(Target {
+                    instance: all.choose_for(all.next_number(), refused.as_ref())?,
+                    promptness: Arc::clone(&all.promptness),
+                    traffic: Arc::clone(&self.traffic),
+                    routes: self.routes.clone(),
+                })
+            });
+            let Some(target) = target else { break };
+            match target.instance.connect(self.settings.limits.connect_time_max).await {
+                Ok(stream) => return Ok((stream, target)),
                 Err(error) => last_error = error,
             }
-            refused = Some(instance);
+            if last_error.kind() == io::ErrorKind::ConnectionRefused
+                && let Some(attempt) = target.begin(Instant::now())
+            {
+                attempt.count_end(true);
+            }
+            refused = Some(target.instance);
         }
         Err(last_error)
     }

@@ -1,4 +1,4 @@
-//! `GET /status` of a proxy: whether it has its routes yet, and what it could not do.
+//! `GET /status` of a proxy: whether it can serve, and what it could not do.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,13 +6,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::Span;
 
-/// A snapshot stays while `keep` or `keep_for` asks for it.
+/// The default applies to every volume that declares nothing. A snapshot stays while `keep`, `keep_for`
+/// or `keep_daily` asks for it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SnapshotPolicy {
     /// `None`: only by command.
     pub every: Option<Span>,
     pub keep: NonZeroU32,
     pub keep_for: Span,
+    /// The last snapshot of each of so many days stays.
+    pub keep_daily: u32,
     /// The words of a command that runs in an instance. Empty: none.
     pub before: Vec<String>,
     pub after: Vec<String>,
@@ -27,9 +30,10 @@ pub struct SnapshotPolicy {
 impl Default for SnapshotPolicy {
     fn default() -> SnapshotPolicy {
         SnapshotPolicy {
-            every: None,
+            every: Some(Span::secs(3600)),
             keep: const { NonZeroU32::new(24).expect("it is not zero") },
             keep_for: Span::ZERO,
+            keep_daily: 7,
             before: Vec::new(),
             after: Vec::new(),
             component: None,

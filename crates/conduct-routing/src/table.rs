@@ -23,6 +23,8 @@ pub struct ExposedEndpoint {
     pub acls: Vec<Acl>,
     /// Where its ready instances listen.
     pub instances: Vec<SocketAddr>,
+    /// The bundle should have instances. Then its requests stay its own while none is ready.
+    pub is_wanted: bool,
     /// While its requests are counted, for a rollout or for autoscaling.
     pub share: Option<Share>,
     pub rate_limit: Option<RateLimit>,
@@ -56,6 +58,8 @@ pub struct RoutingTable {
     pub http: Vec<HttpRoute>,
     pub tcp: BTreeMap<NonZeroU16, TcpRoute>,
     pub clashes: Vec<Clash>,
+    /// Those that have ready instances, or should have.
+    pub endpoints: BTreeSet<EndpointId>,
     /// The instances whose requests proxies count, with the ids of their bundles.
     pub releases: BTreeMap<SocketAddr, (String, Share)>,
     /// The name and the id of the bundle of each instance, for metrics.
@@ -68,7 +72,7 @@ pub struct RoutingTable {
 pub struct HttpRoute {
     pub rule: HttpRule,
     pub endpoint: EndpointId,
-    /// At least one.
+    /// Without any, a proxy answers with 503.
     pub instances: BTreeSet<SocketAddr>,
 }
 
@@ -106,6 +110,12 @@ pub enum Clash {
     },
 }
 
+impl HttpRoute {
+    fn new(rule: &HttpRule, exposed: &ExposedEndpoint) -> HttpRoute {
+        HttpRoute { rule: rule.clone(), endpoint: exposed.id.clone(), instances: BTreeSet::new() }
+    }
+}
+
 impl RoutingTable {
     /// Of two bundles that claim the same, the one that was loaded first keeps it. The order of the
     /// endpoints makes no difference. `reserved_ports` belong to the proxy itself.
@@ -115,7 +125,10 @@ impl RoutingTable {
     ) -> RoutingTable {
         let mut table = RoutingTable::default();
         let mut http: BTreeMap<Precedence, HttpRoute> = BTreeMap::new();
-        for exposed in table.by_seniority(endpoints) {
+        let (running, unready): (Vec<_>, Vec<_>) =
+            table.by_seniority(endpoints).into_iter().partition(|it| !it.instances.is_empty());
+        for exposed in running {
+            table.endpoints.insert(exposed.id.clone());
             table.rate_limits.extend(exposed.rate_limit.map(|it| (exposed.id.bundle.clone(), it)));
             let bundle =
                 |at: &SocketAddr| (*at, (exposed.id.bundle.clone(), exposed.bundle_id.clone()));
@@ -129,6 +142,15 @@ impl RoutingTable {
             }
             for port in exposed.acls.iter().flat_map(|acl| &acl.tcp) {
                 table.add_port(exposed, *port, reserved_ports.contains(port));
+            }
+        }
+        // The rules of a release that is starting take no requests away from one that runs.
+        let unready: Vec<_> =
+            unready.into_iter().filter(|it| !table.endpoints.contains(&it.id)).collect();
+        for exposed in unready {
+            table.endpoints.insert(exposed.id.clone());
+            for rule in exposed.acls.iter().flat_map(|acl| &acl.http) {
+                http.entry(Precedence::of(rule)).or_insert_with(|| HttpRoute::new(rule, exposed));
             }
         }
         table.http = http.into_values().collect();
@@ -175,7 +197,7 @@ impl RoutingTable {
         let mut first_loaded_at: BTreeMap<&BundleName, Wall> = BTreeMap::new();
         let mut bundles: BTreeMap<(&System, &EndpointName), BTreeSet<&BundleName>> =
             BTreeMap::new();
-        let mut running = Vec::new();
+        let mut routed = Vec::new();
         for exposed in endpoints {
             let EndpointId { bundle, endpoint } = &exposed.id;
             let loaded_at = first_loaded_at.entry(bundle).or_insert(exposed.loaded_at);
@@ -183,12 +205,14 @@ impl RoutingTable {
             // A bundle that does not run takes nothing away from others.
             if !exposed.instances.is_empty() {
                 bundles.entry((&exposed.system, endpoint)).or_default().insert(bundle);
-                running.push(exposed);
+            }
+            if exposed.is_wanted || !exposed.instances.is_empty() {
+                routed.push(exposed);
             }
         }
         bundles.retain(|_, bundles| bundles.len() > 1);
-        running.retain(|exposed| !bundles.contains_key(&(&exposed.system, &exposed.id.endpoint)));
-        running.sort_by_key(|exposed| {
+        routed.retain(|exposed| !bundles.contains_key(&(&exposed.system, &exposed.id.endpoint)));
+        routed.sort_by_key(|exposed| {
             let ExposedEndpoint { id, loaded_at, bundle_id, .. } = exposed;
             (first_loaded_at[&id.bundle], id, *loaded_at, bundle_id)
         });
@@ -200,7 +224,7 @@ impl RoutingTable {
                 bundles: bundles.into_iter().cloned().collect(),
             })
             .collect();
-        running
+        routed
     }
 
     fn add_rule(
@@ -209,11 +233,8 @@ impl RoutingTable {
         exposed: &ExposedEndpoint,
         rule: &HttpRule,
     ) {
-        let route = routes.entry(Precedence::of(rule)).or_insert_with(|| HttpRoute {
-            rule: rule.clone(),
-            endpoint: exposed.id.clone(),
-            instances: BTreeSet::new(),
-        });
+        let route =
+            routes.entry(Precedence::of(rule)).or_insert_with(|| HttpRoute::new(rule, exposed));
         if route.endpoint != exposed.id {
             self.add_clash(Clash::Requests {
                 rule: route.rule.clone(),

@@ -20,6 +20,7 @@
 //!   shim.json shim.process shim.sock shim.log init.process
 //!   relay.sock hosts resolv.conf       the instance's network
 //!   secrets        link to a folder in memory
+//!   checks.json    the health checks that do not pass
 //!   log/           output of the instance
 //!   exit.json      exit status
 //! ```
@@ -215,6 +216,10 @@ impl RunFolder {
 
     pub(crate) fn logs(&self) -> PathBuf {
         self.0.join("log")
+    }
+
+    pub(crate) fn failing_checks(&self) -> PathBuf {
+        self.0.join("checks.json")
     }
 
     pub(crate) fn exit(&self) -> PathBuf {

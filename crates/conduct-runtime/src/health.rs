@@ -47,6 +47,7 @@ const START_PAUSE_MAX: Duration = Duration::from_secs(1);
 const OUTPUT_BYTES_MAX: usize = 400;
 const OUTPUT_DELAY_MAX: Duration = Duration::from_millis(100);
 
+const NAME_CHARS_MAX: usize = 100;
 const REASON_CHARS_MAX: usize = 600;
 const GRPC_RESPONSE_BYTES_MAX: usize = 1024;
 
@@ -88,6 +89,8 @@ impl CheckKind {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Probing {
     pub(crate) kind: CheckKind,
+    #[serde(default)]
+    pub(crate) name: String,
     /// At least one.
     tests: Vec<Test>,
     needs_all: bool,
@@ -142,11 +145,22 @@ impl Subject<'_> {
         let timeout = of_image(self.of_image.timeout_nanos).unwrap_or(TIMEOUT_DEFAULT);
         Probing {
             kind,
+            name: self.name(&probe.test),
             tests: self.tests(kind, &probe.test),
             needs_all: matches!(probe.test, ProbeTest::Tcp { .. }),
             interval: probe.interval.map_or(interval, duration),
             timeout: probe.timeout.map_or(timeout, duration),
             retries: probe.retries.map(NonZeroU32::get).or(retries),
+        }
+    }
+
+    fn name(&self, test: &ProbeTest) -> String {
+        match (test, self.of_image.command()) {
+            (ProbeTest::Command(words), _) => program_name(words),
+            (ProbeTest::Auto, Some(words)) => program_name(&words),
+            (ProbeTest::Http { .. }, _) => "HTTP".to_owned(),
+            (ProbeTest::Grpc { .. }, _) => "gRPC".to_owned(),
+            (ProbeTest::Auto | ProbeTest::Tcp { .. } | ProbeTest::None, _) => "TCP".to_owned(),
         }
     }
 
@@ -188,6 +202,15 @@ impl Subject<'_> {
     }
 }
 
+/// The program of a command. For a script that begins with a program, that one instead of the shell.
+fn program_name(words: &[String]) -> String {
+    let is_name = |word: &&str| word.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
+    let script = words.get(2).filter(|_| words[0].ends_with("sh") && words[1] == "-c");
+    let first = script.and_then(|it| it.split_whitespace().next()).filter(is_name);
+    let program = first.or(words.first().map(String::as_str)).unwrap_or_default();
+    program.chars().take(NAME_CHARS_MAX).collect()
+}
+
 #[expect(clippy::print_stderr, reason = "its standard error is the instance's log")]
 pub(crate) fn probe_main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -218,6 +241,10 @@ async fn serve_shim() -> io::Result<()> {
 impl Probing {
     pub(crate) fn runs_command(&self) -> bool {
         matches!(self.tests[..], [Test::Command(_)])
+    }
+
+    pub(crate) fn only_waits_for_port(&self) -> bool {
+        self.kind == CheckKind::Start && self.tests.iter().all(|it| matches!(it, Test::Tcp { .. }))
     }
 
     /// Tries and reports until the shim has closed its socket.

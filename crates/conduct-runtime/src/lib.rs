@@ -61,6 +61,7 @@ pub use pause::Pause;
 pub use processes::{connection_owner, listed_children, other_listener};
 pub use runtime::{Runtime, run_helper};
 pub use secrets::SecretValue;
+pub use shim::read_checks;
 pub use spool::{Spool, SpoolBatch, SpoolSettings, SpooledOutput, SpooledRecord};
 pub use tool::Tool;
 pub use volumes::{HeldCopy, Volumes, test_volume_sizes, unmount_volumes};

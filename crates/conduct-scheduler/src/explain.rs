@@ -332,7 +332,7 @@ impl VolumeFailure {
 }
 
 impl VolumeWait {
-    /// Names the commands that help. `name` is how nodes are called.
+    /// Names the commands that help, unless that depends on snapshots. `name` is how nodes are called.
     pub fn sentence(&self, name: &dyn Fn(NodeKey) -> String) -> String {
         let volume = &self.volume;
         let restore = format!("conduct volume restore {volume}");
@@ -344,14 +344,8 @@ impl VolumeWait {
                 "allows one writer, and {by} uses it. For several instances, declare it with shared \
                  = true or per-node = true"
             ),
-            VolumeProblem::NodeDown(node) => format!(
-                "is on {}, which is down. If the node is lost: {restore}. To leave the node when it \
-                 is back: conduct volume move {volume}",
-                name(*node)
-            ),
-            VolumeProblem::Missing(node) => {
-                format!("is missing on the disk of {}. Restore it: {restore}", name(*node))
-            }
+            VolumeProblem::NodeDown(node) => format!("is on {}, which is down", name(*node)),
+            VolumeProblem::Missing(node) => format!("is missing on the disk of {}", name(*node)),
             VolumeProblem::NotRestored => format!(
                 "is not restored yet. Restore it: {restore}. Or begin without data: conduct volume \
                  create {volume}"

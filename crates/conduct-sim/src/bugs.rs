@@ -33,6 +33,8 @@ pub enum Bug {
     TwoMajorities,
     /// The final pass of a move copies nothing.
     SkippedFinalPass,
+    /// A daemon that starts erases the copies that a restore has replaced.
+    ReplacedCopyErased,
     /// The runtime reports the end of an instance when it sends SIGTERM.
     EarlyEnd,
     /// The transport takes the certificate of an agent for that of a core node.

@@ -33,5 +33,20 @@ pub struct VolumeHistory {
     pub latest: BTreeMap<VolumeId, Data>,
     /// Volumes that had a folder on a disk that was replaced.
     pub lost: BTreeSet<VolumeId>,
+    /// What those folders had.
+    pub(crate) wiped: Vec<Data>,
+    /// The folders that nodes have deleted, in that order.
+    pub(crate) erased: Vec<(VolumeCopy, Data)>,
+    /// The copies whose deletion an operator has asked for.
+    pub(crate) released: BTreeSet<VolumeCopy>,
+    /// For each write, the one before it in its folder.
+    pub(crate) previous: BTreeMap<u64, u64>,
     pub(crate) count: u64,
+}
+
+impl VolumeHistory {
+    pub(crate) fn contains(&self, data: Data, write: u64) -> bool {
+        let Data::Written(last) = data else { return false };
+        std::iter::successors(Some(last), |it| self.previous.get(it).copied()).any(|it| it == write)
+    }
 }

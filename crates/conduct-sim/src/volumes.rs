@@ -80,7 +80,7 @@ impl World {
                 Ok(VolumeEvent::Sent { copy })
             }
             VolumeOrder::Delete { copy } => {
-                self.machines[node].volumes.folders.remove(&copy);
+                self.erase_folder(node, &copy);
                 Ok(VolumeEvent::Deleted { copy })
             }
         }
@@ -104,6 +104,11 @@ impl World {
         Ok(())
     }
 
+    fn erase_folder(&mut self, node: usize, copy: &VolumeCopy) {
+        let folder = self.machines[node].volumes.folders.remove(copy).filter(|it| it.is_complete);
+        self.volumes.erased.extend(folder.map(|it| (copy.clone(), it.data)));
+    }
+
     fn report_volume(&mut self, node: usize, event: VolumeEvent) {
         self.input_in(node, millis(1), Input::Runtime(RuntimeEvent::Volume(event)));
     }
@@ -117,6 +122,13 @@ impl World {
 
     /// A daemon starts: its store drops what the last one has begun.
     pub(crate) fn open_volumes(&mut self, node: usize) {
+        if self.bugs.has(Bug::ReplacedCopyErased) {
+            for (copy, folder) in self.machines[node].volumes.folders.clone() {
+                if self.volumes.latest.get(&copy.volume) != Some(&folder.data) {
+                    self.erase_folder(node, &copy);
+                }
+            }
+        }
         let store = &mut self.machines[node].volumes;
         store.jobs.clear();
         store.folders.retain(|_, folder| folder.is_complete);
@@ -126,6 +138,7 @@ impl World {
 
     pub(crate) fn lose_volumes(&mut self, node: usize) {
         let folders = std::mem::take(&mut self.machines[node].volumes.folders);
+        self.volumes.wiped.extend(folders.values().map(|it| it.data));
         self.volumes.lost.extend(folders.into_keys().map(|copy| copy.volume));
     }
 
@@ -142,6 +155,9 @@ impl World {
             let Some(folder) = machine.volumes.folders.get_mut(copy) else { continue };
             self.volumes.count += 1;
             let before = std::mem::replace(&mut folder.data, Data::Written(self.volumes.count));
+            if let Data::Written(before) = before {
+                self.volumes.previous.insert(self.volumes.count, before);
+            }
             let latest = self.volumes.latest.entry(copy.volume.clone()).or_insert(Data::Empty);
             if before == *latest || before == Data::Restored {
                 *latest = folder.data;
@@ -150,9 +166,25 @@ impl World {
     }
 
     /// The command for a request, based on what a node knows of the volume.
-    pub fn volume_command(&self, node: usize, volume: &VolumeId, action: VolumeAction) -> Command {
-        let view = self.view(node);
-        let based_on = view.and_then(|it| Some(it.volumes.get(volume)?.decided.as_ref()?.revision));
+    pub fn volume_command(
+        &mut self,
+        node: usize,
+        volume: &VolumeId,
+        action: VolumeAction,
+    ) -> Command {
+        let decided = self.view(node).and_then(|mut it| it.volumes.remove(volume)?.decided);
+        let based_on = decided.as_ref().map(|it| it.revision);
+        let released = match action {
+            VolumeAction::DeleteCopy(epoch) => Some(epoch),
+            // An operator cannot save, or look at, a copy whose node is away.
+            VolumeAction::Remove => decided
+                .and_then(|it| it.present)
+                .filter(|it| self.machines[index_of(it.node)].daemon.is_some())
+                .map(|it| it.epoch),
+            _ => None,
+        };
+        let released = released.map(|epoch| VolumeCopy { volume: volume.clone(), epoch });
+        self.volumes.released.extend(released);
         Command::set(&volume.to_string(), &VolumeRequest { based_on, action })
     }
 

@@ -220,6 +220,24 @@ fn a_move_that_misses_the_last_writes_is_noticed() {
 }
 
 #[test]
+fn a_node_that_erases_its_copy_after_a_restore_is_noticed() {
+    let rules = ["the last copy of written data is erased only by request"];
+    assert_caught(Bug::ReplacedCopyErased, &rules, |sim| {
+        let db = sim.load(bundle("db").volume("data"));
+        let home = sim.starts(db)[0];
+        sim.power_off(home);
+        sim.run(secs(10));
+        let (other, snapshot) = ((home + 1) % 3, "latest".into());
+        let action = conduct_node::VolumeAction::Restore { snapshot, node: None, size_bytes: None };
+        let command = sim.volume_command(other, &"db/data".parse().expect("an id"), action);
+        sim.command(other, command);
+        sim.run(secs(30));
+        sim.power_on(home);
+        sim.run(secs(10));
+    });
+}
+
+#[test]
 fn a_second_writer_is_noticed() {
     assert_caught(Bug::EarlyEnd, &["a volume has one writer"], move_a_volume);
 }

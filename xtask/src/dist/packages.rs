@@ -116,8 +116,8 @@ impl Packer<'_> {
             "Package: conduct\nVersion: {version}\nArchitecture: {processor}\n\
              Maintainer: The conduct authors\nInstalled-Size: {}\nSection: admin\n\
              Priority: optional\n\
-             Recommends: ca-certificates, e2fsprogs, iproute2, nftables, passt, runc, tini\n\
-             Suggests: restic\nConflicts: policycoreutils-sandbox\n\
+             Recommends: ca-certificates, e2fsprogs, iproute2, nftables, passt, restic, runc, tini\n\
+             Conflicts: policycoreutils-sandbox\n\
              Description: {SUMMARY}\n {DESCRIPTION}\n",
             bytes?.div_ceil(1024),
         );
@@ -150,8 +150,8 @@ impl Packer<'_> {
         let Scripts { installed, removing, removed } = Scripts::new("true", "[ \"$1\" = 0 ]")?;
         let spec = format!(
             "Name: conduct\nVersion: {}\nRelease: 1\nSummary: {SUMMARY}\nLicense: {LICENSE}\n\
-             AutoReqProv: no\nRecommends: ca-certificates, e2fsprogs, iproute, nftables, passt, runc\n\
-             Suggests: restic\nConflicts: policycoreutils-sandbox\n\
+             AutoReqProv: no\nRecommends: ca-certificates, e2fsprogs, iproute, nftables, passt, restic, runc\n\
+             Conflicts: policycoreutils-sandbox\n\
              %description\n{DESCRIPTION}\n\
              %post\n{installed}%preun\n{removing}%postun\n{removed}\
              %files\n%defattr(-,root,root,-)\n%dir /usr/share/conduct\n\

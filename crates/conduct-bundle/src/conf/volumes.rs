@@ -1,6 +1,7 @@
 //! Reads the block `volumes` of a component.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::path::Path;
 
 use conduct_hocon::{Diagnostic, Value};
@@ -16,7 +17,7 @@ pub const VOLUME_KEYS: &[&str] =
     &["mode", "owner", "path", "per-node", "shared", "size", "snapshots"];
 
 const SNAPSHOT_KEYS: &[&str] =
-    &["after", "before", "every", "keep", "keep-for", "pause", "timeout"];
+    &["after", "before", "every", "keep", "keep-daily", "keep-for", "pause", "timeout"];
 
 /// The names of the volumes that an image declares begin so.
 pub const IMAGE_VOLUME_PREFIX: &str = "volume-";
@@ -121,22 +122,33 @@ fn snapshots(
     const SECOND: Span = Span::secs(1);
     const DAY: Span = Span::secs(86_400);
     const KEEP_MAX: u32 = 10_000;
-    if access == VolumeAccess::PerNode {
+    let (default, switch) = (SnapshotPolicy::default(), value.as_bool().ok());
+    if access == VolumeAccess::PerNode && switch != Some(false) {
         reader.error(value.span(), "a per-node volume has no snapshots");
     }
+    if let Some(is_on) = switch {
+        return Some(SnapshotPolicy { every: default.every.filter(|_| is_on), ..default });
+    }
     let fields = reader.fields("snapshots", value, SNAPSHOT_KEYS)?;
+    let every = reader.optional(fields, "every", |value| match value.as_bool() {
+        Ok(false) => Ok(None),
+        _ => duration(SECOND, DAY.times(366), value).map(Some),
+    });
     let mut span = |key, most| reader.optional(fields, key, |it| duration(SECOND, most, it));
-    let (every, keep_for) = (span("every", DAY.times(366)), span("keep-for", DAY.times(36_600)));
-    let (timeout, default) = (span("timeout", DAY), SnapshotPolicy::default());
+    let (keep_for, timeout) = (span("keep-for", DAY.times(36_600)), span("timeout", DAY));
+    let mut number = |key| reader.optional(fields, key, |it| count(KEEP_MAX, it));
+    let (keep, keep_daily) = (number("keep"), number("keep-daily"));
     // With only an age, the age alone decides.
-    let keep_default = keep_for.map_or(default.keep, |_| std::num::NonZeroU32::MIN);
+    let keep_default = keep_for.map_or(default.keep, |_| NonZeroU32::MIN);
+    let daily_default = if keep.is_none() && keep_for.is_none() { default.keep_daily } else { 0 };
     let pause = reader.optional(fields, "pause", |value| match value.as_bool() {
         Ok(is_on) => Ok(default.pause.filter(|_| is_on)),
         Err(_) => duration(SECOND, Span::secs(600), value).map(Some),
     });
     Some(SnapshotPolicy {
-        every,
-        keep: reader.optional(fields, "keep", |it| count(KEEP_MAX, it)).unwrap_or(keep_default),
+        every: every.unwrap_or(default.every),
+        keep: keep.unwrap_or(keep_default),
+        keep_daily: keep_daily.map_or(daily_default, NonZeroU32::get),
         keep_for: keep_for.unwrap_or(default.keep_for),
         before: reader.optional(fields, "before", literals).unwrap_or_default(),
         after: reader.optional(fields, "after", literals).unwrap_or_default(),

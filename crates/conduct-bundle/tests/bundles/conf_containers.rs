@@ -170,3 +170,17 @@ fn snapshots_keep_24_unless_a_count_or_an_age_is_given() {
         assert_eq!(policy(wrong), None, "{wrong}");
     }
 }
+
+#[test]
+fn snapshots_are_hourly_and_kept_for_a_week_unless_a_volume_opts_out() {
+    let policy = |value: &str| {
+        let volume = format!("volumes.data {{ path = /data, snapshots = {value} }}");
+        let policy = reading(&volume, None).descriptor?.snapshot_policies().remove("data")?;
+        Some((policy.every, policy.keep_daily))
+    };
+    let hourly = Some(Span::secs(3600));
+    assert_eq!(policy("{ pause = 5s }"), Some((hourly, 7)));
+    assert_eq!(policy("{ keep = 3 }"), Some((hourly, 0)));
+    assert_eq!(policy("{ every = off, keep-daily = 30 }"), Some((None, 30)));
+    assert_eq!([policy("off"), policy("never")], [Some((None, 7)), None]);
+}

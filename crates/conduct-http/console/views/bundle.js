@@ -50,6 +50,7 @@ export function Reasons({ bundle }) {
     why?.overall ?? bundle.error,
     ...rejections.slice(0, 5).map(([reason, nodes]) => `${list(nodes.map((node) => node.host).sort(compare))}: ${reason}`),
     why?.archive,
+    ...(why?.failingChecks ?? []),
     ...(why?.waits.filter((wait) => !why.overall?.includes(wait)) ?? []),
     bundle.lastFailure && !why?.overall?.includes(bundle.lastFailure.reason) && `last failure: ${bundle.lastFailure.reason}`,
     error,

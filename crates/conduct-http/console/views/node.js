@@ -4,7 +4,7 @@ import { bytes, cpus, name } from "../format.js";
 import { findNode, instanceStatus, may, nodeStatus, state } from "../state.js";
 import { Badge, BundleLink, Heading, Meter, NeedsRole, NotFound, Release, Section, Time, html, table } from "../widgets.js";
 import { volumeTable } from "./bundle.js";
-import { duties } from "./nodes.js";
+import { Losses, duties } from "./nodes.js";
 
 /** @param {{id: string}} props */
 export function NodeView({ id }) {
@@ -37,5 +37,6 @@ export function NodeView({ id }) {
       ])}
     <//>
     ${node.verdict === "reachable" && html`<${UsageCharts} of="members" id=${node.key} />`}
-    ${volumes.length > 0 && html`<${Section} title="Volumes">${volumeTable(volumes)}<//>`}`;
+    ${volumes.length > 0 && html`<${Section} title="Volumes">${volumeTable(volumes)}<//>`}
+    <${Losses} nodes=${[node]} />`;
 }

@@ -1,11 +1,11 @@
 // The cluster: all nodes with their load and their instances, and which of them reach each other.
 
 import * as api from "../api.js";
-import { count, list, matches, name, plain, urlHost } from "../format.js";
+import { ago, compare, count, list, matches, name, plain, urlHost } from "../format.js";
 import { bundleHref, queryValue } from "../router.js";
 import { connect, instanceStatus, nodeStatus, silentNodes, sleep, state } from "../state.js";
 import { useRef } from "../vendor/hooks.js";
-import { Badge, Empty, Filter, Heading, Icon, Meter, NodeLink, Section, html, useLoaded, usePage } from "../widgets.js";
+import { Badge, Empty, Failure, Filter, Heading, Icon, Meter, NodeLink, Section, html, table, useLoaded, usePage } from "../widgets.js";
 
 const INSTANCES_SHOWN = 12;
 
@@ -23,7 +23,31 @@ export function NodesView() {
     html`<${Section} title="Not reachable from ${own}"><${Cards} nodes=${far} loads=${loads} /><//>
       <p class="cut">No messages cross this line</p>`}
     ${near.length > 0 && html`<${Section} title=${far.length > 0 ? `Reachable from ${own}` : "Members"}><${Cards} nodes=${near} loads=${loads} /><//>`}
-    ${found.length === 0 && html`<${Empty}>No node matches the filter.<//>`}`;
+    ${found.length === 0 && html`<${Empty}>No node matches the filter.<//>`}
+    <${Losses} nodes=${near} />`;
+}
+
+/** What the loss of each of these nodes would cost. @param {{nodes: Api.NodeSummary[]}} props */
+export function Losses({ nodes }) {
+  const { value = [], error } = useLoaded(api.nodeLosses, "losses", 5000);
+  const keys = new Set(nodes.map((node) => node.key));
+  const [losses, more] = usePage(value.filter((loss) => keys.has(loss.node)).sort((one, other) => compare(one.host, other.host)), 30);
+  /** @param {string[]} texts @param {string} otherwise */
+  const lines = (texts, otherwise) => (texts.length > 0 ? texts.map((text) => html`<div>${text}</div>`) : otherwise);
+  if (losses.length === 0) return html`<${Failure} text=${error} />`;
+  return html`<${Section} title="If a node is lost">
+    ${table("If a node is lost", losses, "", [
+      { title: "Node", cell: (loss) => loss.host },
+      { title: "Quorum", cell: (loss) => html`<${Badge} tone=${loss.keepsQuorum ? "good" : "warning"} label=${loss.keepsQuorum ? "kept" : "lost"} />` },
+      { title: "Services", cell: (loss) => lines([
+        ...loss.stopped.map((service) => `${name(service)} stops`),
+        ...loss.interrupted.map((service) => `${name(service)} is interrupted`),
+      ], "none stops") },
+      { title: "Data", cell: (loss) => lines(loss.volumes.map(({ id, snapshotAt }) =>
+        `${name(id)} loses ${snapshotAt ? `the writes since its snapshot, ${ago(snapshotAt)}` : "all its data"}`), "none is lost") },
+    ])}
+    ${more}
+  <//>`;
 }
 
 export function Quorum() {

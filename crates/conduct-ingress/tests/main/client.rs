@@ -38,6 +38,19 @@ pub(crate) async fn within<T>(what: impl Future<Output = T>) -> T {
     tokio::time::timeout(PATIENCE, what).await.expect("it happens in time")
 }
 
+/// The port of a tcp rule opens a moment after its routing is applied.
+pub(crate) async fn connect_when_open(at: SocketAddr) -> TcpStream {
+    within(async {
+        loop {
+            match TcpStream::connect(at).await {
+                Ok(socket) => return socket,
+                Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
+            }
+        }
+    })
+    .await
+}
+
 /// Asks on a connection of its own.
 pub(crate) async fn ask(at: SocketAddr, method: &str, host: &str, path: &str) -> Answer {
     let request = Request::builder().method(method).uri(path);

@@ -76,6 +76,21 @@ async fn what_nobody_claims_is_not_found() {
 }
 
 #[tokio::test]
+async fn a_service_without_a_ready_instance_is_unavailable_and_its_requests_reach_no_other() {
+    let shop = Instance::start("shop").await;
+    let mut endpoints = [
+        endpoint("shop", &["path-beg=/"], &[shop.at]),
+        endpoint("shop", &["path-beg=/next-release"], &[]),
+        endpoint("api", &["path-beg=/api"], &[]),
+    ];
+    endpoints.iter_mut().for_each(|it| it.is_wanted = true);
+    for proxy in both_proxies(&endpoints).await {
+        assert_eq!(get(proxy.http, "/api").await.status, 503, "{}", proxy.name);
+        assert_eq!(get(proxy.http, "/next-release").await.status, 200, "{}", proxy.name);
+    }
+}
+
+#[tokio::test]
 async fn instances_of_all_releases_take_turns() {
     let (one, two) = (Instance::start("one").await, Instance::start("two").await);
     let mut new = endpoint("shop", &["path-beg=/"], &[two.at]);

@@ -6,7 +6,7 @@ use conduct_ingress::{PortSockets, Settings};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::client::{ask, get, head, within};
+use crate::client::{ask, connect_when_open, get, head, within};
 use crate::instance::Instance;
 use crate::proxy::{embedded, embedded_without_routes, free_port, settings};
 use crate::samples::endpoint;
@@ -198,12 +198,7 @@ async fn the_proxy_protocol_tells_who_called_and_passes_it_on_where_that_is_aske
         let _ = without.read_to_end(&mut nothing).await;
         assert_eq!(nothing, b"", "who does not say who called is refused");
 
-        let mut socket = loop {
-            match TcpStream::connect(port).await {
-                Ok(socket) => break socket,
-                Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
-            }
-        };
+        let mut socket = connect_when_open(port).await;
         socket.write_all(header).await.unwrap();
         socket.write_all(b"hello").await.unwrap();
         let (mut instance, _) = raw.accept().await.unwrap();

@@ -66,6 +66,7 @@ async fn answer(name: &'static str, mut request: Request<Incoming>) -> Response<
         "/events" => return events(),
         "/large" => return large(),
         "/slow" => tokio::time::sleep(Duration::from_millis(600)).await,
+        "/long" => tokio::time::sleep(Duration::from_millis(1600)).await,
         "/empty" => {
             let mut response = text("");
             *response.status_mut() = StatusCode::NO_CONTENT;

@@ -13,3 +13,4 @@ mod retry;
 mod samples;
 mod smuggling;
 mod tls;
+mod traffic;

@@ -127,7 +127,7 @@ pub(crate) async fn sockets(settings: &Settings, ports: PortSockets) -> Sockets 
 impl Embedded {
     pub(crate) fn publish(&self, version: u64, endpoints: &[ExposedEndpoint]) {
         let table = RoutingTable::new(endpoints, &BTreeSet::new());
-        self.routing.send_replace(Some(Arc::new(Routing { version, table })));
+        self.routing.send_replace(Some(Arc::new(Routing { version, table, ..Routing::default() })));
     }
 
     pub(crate) async fn wait_until_applied(&self, version: u64) {

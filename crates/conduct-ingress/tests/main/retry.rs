@@ -1,15 +1,17 @@
 //! Instances that go away, and time that runs out.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use conduct_ingress::{Limits, Settings};
+use conduct_ingress::{Limits, Routing, Settings};
+use conduct_routing::RoutingTable;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::client::{ask, get, raw, within};
+use crate::client::{ask, connect_when_open, get, raw, within};
 use crate::instance::Instance;
 use crate::proxy::{both_proxies, embedded, embedded_proxy, free_port, settings};
 use crate::samples::endpoint;
@@ -98,6 +100,44 @@ async fn an_instance_that_closes_kept_connections_costs_no_request() {
     }
 }
 
+#[tokio::test]
+async fn what_waits_for_a_lost_machine_is_repeated_or_ended_but_not_if_only_its_daemon_is_silent() {
+    // Once its queue is full, this socket answers no packet, like a machine that is switched off.
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let off = socket.listen(1).unwrap();
+    let (shop, frozen) = (Instance::start("shop").await, Instance::start("frozen").await);
+    let (port, lost) = (free_port(), off.local_addr().unwrap());
+    let before = [
+        endpoint("shop", &["path-beg=/"], &[lost, shop.at]),
+        endpoint("raw", &[&format!("tcp={}", port.port())], &[lost]),
+        endpoint("frozen", &["path-beg=/long"], &[frozen.at]),
+    ];
+    let ingress = embedded(&before, settings()).await;
+    let mut tunnel = connect_when_open(port).await;
+    let _accepted = off.accept().await.unwrap();
+    let safe: Vec<_> = (0..10).map(|_| tokio::spawn(get(ingress.http, "/"))).collect();
+    let long = tokio::spawn(ask(ingress.http, "POST", "a", "/long"));
+    within(async {
+        while shop.seen().len() < 5 || frozen.seen().is_empty() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+
+    let table =
+        RoutingTable::new([&endpoint("shop", &["path-beg=/"], &[shop.at])], &BTreeSet::new());
+    let routing = Routing { version: 2, table, silent_hosts: [lost.ip()].into(), problem: None };
+    let noticed_at = Instant::now();
+    ingress.routing.send_replace(Some(Arc::new(routing)));
+    for answer in safe {
+        assert_eq!(answer.await.unwrap().line("instance "), Some("shop"));
+    }
+    assert!(matches!(within(tunnel.read(&mut [0])).await, Ok(0) | Err(_)));
+    assert!(noticed_at.elapsed() < Duration::from_secs(4), "before any connection times out");
+    assert_eq!(long.await.unwrap().line("instance "), Some("frozen"));
+}
+
 fn hasty() -> Settings {
     Settings {
         limits: Limits {
@@ -144,7 +184,7 @@ async fn callers_beyond_the_bound_wait_for_a_place() {
         Settings { limits: Limits { connections_max: 2, ..settings().limits }, ..settings() };
     let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[shop.at])], settings).await;
     let slow = (0..6).map(|_| get(ingress.http, "/slow"));
-    let begun = std::time::Instant::now();
+    let begun = Instant::now();
     let answers = futures_util::future::join_all(slow).await;
     assert!(answers.iter().all(|answer| answer.status == 200));
     assert!(begun.elapsed() >= Duration::from_millis(1700), "two at a time");

@@ -11,6 +11,7 @@ pub(crate) fn endpoint(bundle: &str, rules: &[&str], instances: &[SocketAddr]) -
     let tcp = rules.iter().filter_map(|rule| rule.strip_prefix("tcp="));
     let http = rules.iter().filter(|rule| !rule.starts_with("tcp="));
     ExposedEndpoint {
+        is_wanted: false,
         share: None,
         rate_limit: None,
         id: EndpointId { bundle: bundle.parse().unwrap(), endpoint: "web".parse().unwrap() },

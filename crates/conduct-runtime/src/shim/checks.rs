@@ -1,32 +1,68 @@
 //! [`Checks`]: the shim's side of health checks. It starts the probers, collects their reports, and
-//! writes the reasons of failures to the instance's log.
+//! writes the reasons of failures to the instance's log, and to a file for [`read_checks`].
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
 
+use conduct_api::{FailingCheck, InstanceChecks};
+use conduct_model::InstanceId;
 use conduct_node::runtime::Health;
 
+use crate::error::RuntimeError;
+use crate::folder::{RunFolder, read_json, write_json};
 use crate::health::{CheckKind, Probing, Report};
-use crate::shim::Connection;
+use crate::protocol::ShimSpec;
 use crate::shim::children::Starter;
 use crate::shim::output::Output;
+use crate::shim::{Connection, boot_millis};
 
 /// A start check fails at first. Its reason is logged when this takes long.
 const START_LOG_MILLIS: u64 = 15_000;
+
+/// People who ask are told of it sooner.
+const START_SHOW_MILLIS: u64 = 5_000;
+
+/// Each with the time when its prober began, in milliseconds since boot.
+type Failures = Vec<(u64, FailingCheck)>;
+
+/// The checks of those of these instances that have been started on this node.
+pub fn read_checks(
+    runs: &Path,
+    instances: &[InstanceId],
+) -> Result<Vec<InstanceChecks>, RuntimeError> {
+    let mut all = Vec::new();
+    for &instance in instances {
+        let folder = RunFolder::for_instance(runs, instance);
+        let Some(spec) = read_json::<ShimSpec>(&folder.shim_spec())? else { continue };
+        let mut probers = spec.components.iter().flat_map(|it| &it.probers);
+        let has_check = probers.any(|it| !it.probing.only_waits_for_port())
+            || spec.components.iter().any(|it| !it.main);
+        let mut failures: Failures = read_json(&folder.failing_checks())?.unwrap_or_default();
+        failures.retain(|(began, it)| !it.is_start || boot_millis() >= began + START_SHOW_MILLIS);
+        let failing = failures.into_iter().map(|(_, it)| it).collect();
+        all.push(InstanceChecks { instance, has_check, failing });
+    }
+    Ok(all)
+}
 
 struct Prober {
     component: String,
     probing: Probing,
     /// `None`: the prober has ended, or was told to.
     connection: Option<Connection>,
-    /// When it got its settings, or its reason was last logged. `None` while it waits.
+    /// When it got its settings. `None` while it waits.
     since: Option<u64>,
+    logged_at: u64,
     report: Option<Report>,
     /// The try that is under way was paused with the instance, so it may have run out of time.
     is_excused: bool,
 }
 
-pub(super) struct Checks(Vec<Prober>);
+pub(super) struct Checks {
+    probers: Vec<Prober>,
+    saved: Failures,
+}
 
 impl Checks {
     /// Starts all probers, which wait until they are needed. Later, the processes of the instance
@@ -42,52 +78,65 @@ impl Checks {
                     probing: spec.probing.clone(),
                     connection: Some(Connection { stream, received: Vec::new() }),
                     since: None,
+                    logged_at: 0,
                     report: None,
                     is_excused: false,
                 });
             }
         }
-        Ok(Checks(all))
+        Ok(Checks { probers: all, saved: Vec::new() })
     }
 
     /// The sockets of the probers at work.
     pub(super) fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        let working = self.0.iter().filter(|prober| prober.since.is_some());
+        let working = self.probers.iter().filter(|prober| prober.since.is_some());
         working.filter_map(|prober| Some(prober.connection.as_ref()?.stream.as_fd()))
     }
 
     /// Lets the checks of this kind work, and reads their reports. Returns whether there was one.
     pub(super) fn run(&mut self, kind: CheckKind, output: &mut Output, now: u64) -> bool {
         if kind == CheckKind::Liveness {
-            self.0.retain(|prober| prober.probing.kind == kind);
+            self.probers.retain(|prober| prober.probing.kind == kind);
         }
-        let probers = self.0.iter_mut().filter(|prober| prober.probing.kind == kind);
+        let probers = self.probers.iter_mut().filter(|prober| prober.probing.kind == kind);
         probers.fold(false, |any, prober| prober.run(output, now) | any)
     }
 
     pub(super) fn has_started(&self) -> bool {
-        let mut starts = self.0.iter().filter(|prober| prober.probing.kind == CheckKind::Start);
+        let mut starts =
+            self.probers.iter().filter(|prober| prober.probing.kind == CheckKind::Start);
         starts.all(|prober| prober.report == Some(Report::Passed))
     }
 
     /// As in Docker, an instance is healthy and gets requests until a check has used its retries.
     pub(super) fn health(&self) -> Health {
-        let has_failed = self.0.iter().any(|it| matches!(it.report, Some(Report::Failed(_))));
+        let has_failed = self.probers.iter().any(|it| matches!(it.report, Some(Report::Failed(_))));
         if has_failed { Health::Bad } else { Health::Good }
+    }
+
+    /// Writes the checks that do not pass, if they have changed.
+    pub(super) fn save(&mut self, folder: &RunFolder, output: &mut Output) {
+        let failures: Failures = self.probers.iter().filter_map(Prober::failure).collect();
+        if failures != self.saved {
+            self.saved = failures;
+            if let Err(why) = write_json(&folder.failing_checks(), &self.saved) {
+                output.log(&why.with_causes());
+            }
+        }
     }
 
     /// Logs what the start still waits for.
     pub(super) fn log_waiting(&self, output: &mut Output) {
-        let starts = self.0.iter().filter(|prober| prober.probing.kind == CheckKind::Start);
+        let starts = self.probers.iter().filter(|prober| prober.probing.kind == CheckKind::Start);
         starts.filter(|it| it.connection.is_some()).for_each(|prober| prober.log(output));
     }
 
     pub(super) fn excuse_next_failure(&mut self) {
-        self.0.iter_mut().for_each(|prober| prober.is_excused = true);
+        self.probers.iter_mut().for_each(|prober| prober.is_excused = true);
     }
 
     pub(super) fn end(&mut self) {
-        self.0.iter_mut().for_each(|prober| prober.connection = None);
+        self.probers.iter_mut().for_each(|prober| prober.connection = None);
     }
 }
 
@@ -113,16 +162,30 @@ impl Prober {
             return false;
         };
         let is_worth_logging = match (&self.report, &report) {
-            (_, Report::Failing(_)) if is_start => now >= since + START_LOG_MILLIS,
+            (_, Report::Failing(_)) if is_start => {
+                now >= since.max(self.logged_at) + START_LOG_MILLIS
+            }
             (None, Report::Passed) => false,
             (before, _) => !is_done && before.as_ref() != Some(&report),
         };
         self.report = Some(report);
         if is_worth_logging {
-            self.since = Some(now);
+            self.logged_at = now;
             self.log(output);
         }
         true
+    }
+
+    fn failure(&self) -> Option<(u64, FailingCheck)> {
+        let (since, is_start) = (self.since?, self.probing.kind == CheckKind::Start);
+        let output = match &self.report {
+            None if is_start => None,
+            None | Some(Report::Passed) => return None,
+            Some(Report::Failing(why) | Report::Failed(why)) => {
+                Some(why.replace(char::is_control, " "))
+            }
+        };
+        Some((since, FailingCheck { name: self.probing.name.clone(), is_start, output }))
     }
 
     fn log(&self, output: &mut Output) {

@@ -39,6 +39,7 @@ mod checks;
 mod children;
 mod output;
 
+pub use checks::read_checks;
 pub(crate) use children::limit_process;
 
 /// Time between two checks of the kernel's count of out-of-memory kills.
@@ -380,6 +381,7 @@ impl Shim {
         if self.started && self.checks.run(CheckKind::Liveness, &mut self.output, now) {
             self.daemons.send(&FromShim::Health(self.checks.health()));
         }
+        self.checks.save(&self.folder, &mut self.output);
     }
 
     fn check_lease(&mut self, now: u64) {

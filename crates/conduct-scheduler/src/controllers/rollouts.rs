@@ -75,12 +75,15 @@ pub struct RolloutEnd {
     pub scales: Vec<(BundleId, u32, Option<BundleId>)>,
 }
 
-/// With fewer requests in a stage, only readiness counts.
+/// With fewer requests in a stage, a release fails only if most of them fail.
 const REQUESTS_MIN: u64 = 20;
 
 /// So many errors end a stage before its time. With fewer, the rate may still be chance.
 const ERRORS_EARLY: u64 = 5;
 const ERRORS_MIN: u64 = 2;
+
+/// A request that has failed after so long has met an instance that hangs.
+const HANG_SPAN: Span = Span::secs(4);
 
 /// A node may learn of a request before it learns of the bundle.
 const LOAD_SPAN_MAX: Span = Span::secs(10);
@@ -667,11 +670,16 @@ fn judge(
     (old, new): &(Traffic, Traffic),
     is_due: bool,
 ) -> Option<RolloutFailure> {
-    if new.requests < REQUESTS_MIN {
-        return None;
-    }
+    let has_enough = new.requests >= REQUESTS_MIN;
+    let errors_min = match is_due {
+        // A caller that waits for an instance that hangs sends no second request.
+        true if new.success() == 0 && new.p99() >= Some(HANG_SPAN) => 1,
+        true => ERRORS_MIN,
+        false => ERRORS_EARLY,
+    };
     let failed = |traffic: &Traffic| 10_000 - traffic.success();
-    if new.errors >= if is_due { ERRORS_MIN } else { ERRORS_EARLY }
+    if new.errors >= errors_min
+        && (has_enough || failed(new) > 5_000)
         && new.success() < plan.min_success
         && failed(new) * 2 > failed(old) * 3
     {
@@ -680,7 +688,7 @@ fn judge(
         return Some(RolloutFailure::Errors { requests, success, old_success });
     }
     let (p99, old_p99) = (new.p99()?, old.p99());
-    (is_due && p99 > plan.max_p99? && Some(p99) > old_p99)
+    (is_due && has_enough && p99 > plan.max_p99? && Some(p99) > old_p99)
         .then_some(RolloutFailure::Slow { p99, old_p99 })
 }
 
@@ -701,7 +709,11 @@ mod tests {
         let plan = RolloutPlan { max_p99: Some(Span::millis(500)), ..RolloutPlan::default() };
         let (good, bad) = (traffic(1_000, 0, 10), traffic(1_000, 100, 900));
         for (old, new, is_due, fails) in [
-            (&good, traffic(19, 19, 900), true, false),
+            (&good, traffic(19, 9, 900), true, false),
+            (&good, traffic(5, 5, 10), false, true),
+            (&good, traffic(1, 1, 10), true, false),
+            (&good, traffic(1, 1, 5_000), false, false),
+            (&good, traffic(1, 1, 5_000), true, true),
             (&good, traffic(20, 5, 10), false, true),
             (&good, traffic(100, 2, 10), false, false),
             (&good, traffic(100, 2, 10), true, true),

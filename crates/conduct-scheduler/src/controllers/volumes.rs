@@ -5,7 +5,8 @@
 //! the owner stops them, and one decision makes the new copy the present one. Before that decision the
 //! operation can fail or be cancelled without any loss.
 //!
-//! A copy is deleted only if the assignment lists it as obsolete. A copy that nobody expects may hold
+//! A copy is deleted only if the assignment lists it as obsolete: a move has carried its data to the
+//! present copy, it was never used, or an operator has asked for exactly that. Any other copy may hold
 //! the only data, so it stays until an operator decides.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,8 +60,10 @@ pub enum VolumeAction {
     /// Makes another copy the present one, as `Restore` does with a new one.
     UseCopy(VolumeEpoch),
     DeleteCopy(VolumeEpoch),
-    /// Deletes all copies.
+    /// Deletes the present copy, if its node answers. All other copies stay.
     Remove,
+    /// Removes the volume and deletes no copy, even if its node has returned meanwhile.
+    Abandon,
     /// Ends the operation that is under way.
     Cancel,
     /// The volume has data in another cluster, so it must not be created empty unless an operator asks.
@@ -219,7 +222,12 @@ impl VolumeStep<'_> {
                 self.make_obsolete(name, epoch);
                 self.publish(name, VolumeDecision::CopyDeleted(epoch));
             }
-            (VolumeAction::Remove, _) => self.remove(name)?,
+            (VolumeAction::Remove, _) => {
+                let is_there = |it: &_| self.cluster.has_complete(*it, &self.owner.system, name);
+                let deleted = volume.present.filter(is_there);
+                self.remove(name, deleted)?;
+            }
+            (VolumeAction::Abandon, _) => self.remove(name, None)?,
         }
         Ok(())
     }
@@ -310,17 +318,20 @@ impl VolumeStep<'_> {
         }
     }
 
-    fn remove(&mut self, name: &VolumeName) -> Result<(), VolumeFailure> {
+    fn remove(
+        &mut self,
+        name: &VolumeName,
+        deleted: Option<Location>,
+    ) -> Result<(), VolumeFailure> {
         let running = users(self.desired, name).into_iter().find(|(_, it)| it.scale > 0);
         let user = running.map(|(bundle, _)| bundle);
         if let Some(bundle) = user.or(self.instances_using(name).next().map(|(id, _)| id.bundle)) {
             let known = self.desired.get(&bundle).map(|it| Arc::clone(&it.requirements.name));
             return Err(VolumeFailure::InUse(known.unwrap_or_else(|| bundle.short().into())));
         }
-        let copies = self.cluster.copies(&self.owner.system, name).map(|(copy, _)| copy);
-        let copies = copies.chain(self.assignment.volumes[name].present);
-        for copy in copies.collect::<Vec<_>>() {
-            self.make_obsolete(name, copy.epoch);
+        match deleted {
+            Some(copy) => self.make_obsolete(name, copy.epoch),
+            None => self.keep_earlier_copies(name),
         }
         let volume = self.volume(name);
         (volume.present, volume.size_bytes, volume.awaits_restore) = (None, None, false);
@@ -443,6 +454,9 @@ impl VolumeStep<'_> {
     fn finish(&mut self, target: Location) {
         self.cluster.release(&target.node, reservation(target));
         for (name, Operation { kind, size_bytes, .. }) in self.members(target) {
+            if kind != OperationKind::Move {
+                self.keep_earlier_copies(&name);
+            }
             let volume = self.volume(&name);
             (volume.operation, volume.size_bytes, volume.awaits_restore) =
                 (None, size_bytes, false);
@@ -483,6 +497,18 @@ impl VolumeStep<'_> {
             volume.obsolete.remove(deleted.unwrap_or(0));
         }
         volume.obsolete.push(epoch);
+    }
+
+    /// The present copy is given up, and may be lost. Then what a move has left on a node that was away
+    /// is the last copy of its data.
+    fn keep_earlier_copies(&mut self, name: &VolumeName) {
+        let copies = self.cluster.copies(&self.owner.system, name);
+        let complete = copies.filter(|(_, state)| state.is_complete());
+        let complete: Vec<VolumeEpoch> = complete.map(|(it, _)| it.epoch).collect();
+        let volume = self.volume(name);
+        if volume.present.is_some() {
+            volume.obsolete.retain(|it| !complete.contains(it));
+        }
     }
 
     fn fail(&mut self, name: &VolumeName, failure: VolumeFailure) {
@@ -529,6 +555,7 @@ fn requested_size(
         VolumeAction::UseCopy(_) => present,
         VolumeAction::DeleteCopy(_)
         | VolumeAction::Remove
+        | VolumeAction::Abandon
         | VolumeAction::Cancel
         | VolumeAction::AwaitRestore => return None,
     };

@@ -1,5 +1,5 @@
 //! A volume has one writer, and an instance never starts on an empty or older folder unless an
-//! operator has restored it.
+//! operator has restored it. Only an operator deletes the last copy of any data.
 
 use conduct_model::{VolumeCopy, VolumeId};
 
@@ -15,6 +15,7 @@ pub(super) fn rules(rules: &mut Rules) {
     rules.always("a volume has one writer", OneWriter);
     rules.always("no instance starts on an older folder", NoOlderFolder);
     rules.always("the latest write to a volume is on a disk", NoWriteDeleted);
+    rules.always("the last copy of written data is erased only by request", LastCopyStays(0));
     rules.after_faults("every move and restore ends", |_| secs(25), endless_operation);
     rules.after_faults("a bundle runs where its volumes are", |_| secs(30), idle_volume);
 }
@@ -79,6 +80,28 @@ impl Checker for NoWriteDeleted {
                 .any(|(copy, it)| copy.volume == **volume && it.is_complete && it.data == **latest)
         })?;
         Some(format!("no folder of {volume} has {latest:?}"))
+    }
+}
+
+/// Also protects the data that a restore or a removal has left behind. Has the number of erased
+/// folders that it has checked.
+struct LastCopyStays(usize);
+
+impl Checker for LastCopyStays {
+    fn look(&mut self, world: &World) -> Option<String> {
+        let history = &world.volumes;
+        let unchecked = &history.erased[std::mem::replace(&mut self.0, history.erased.len())..];
+        unchecked.iter().find_map(|(copy, data)| {
+            let Data::Written(write) = *data else { return None };
+            let folders = world.machines.iter().flat_map(|it| it.volumes.folders.values());
+            let kept = folders.filter(|it| it.is_complete).map(|it| it.data);
+            let released = history.erased.iter().filter(|(it, _)| history.released.contains(it));
+            // A disk can be replaced after it has got a copy, and before the order to delete arrives.
+            let mut others = kept.chain(released.map(|(_, it)| *it)).chain(history.wiped.clone());
+            (!others.any(|it| history.contains(it, write))).then(|| {
+                format!("the copy {} of {} was the last with {data:?}", copy.epoch, copy.volume)
+            })
+        })
     }
 }
 

@@ -40,7 +40,7 @@ fn an_instance_waits_for_the_node_of_its_volume_and_says_so() {
     sim.power_off(home);
     sim.run(secs(10));
     let said = problem(&sim, (home + 1) % 3, db);
-    assert!(said.contains("which is down") && said.contains("volume restore db/data"), "{said}");
+    assert!(said.contains("the volume db/data is on") && said.contains("which is down"), "{said}");
     assert!(!sim.events("waitsForVolume").is_empty());
     sim.run(secs(60));
     sim.power_on(home);
@@ -175,6 +175,72 @@ fn a_volume_is_removed_only_when_nothing_uses_it() {
     sim.run(secs(3));
     assert_eq!(volume(&sim, 0), VolumeView::default());
     assert!(sim.machines.iter().all(|machine| machine.volumes.folders.is_empty()));
+}
+
+/// The other rules assume that no operator gives up the latest data.
+const RULES_OF_REMOVALS: &[&str] =
+    &["a volume has one writer", "the last copy of written data is erased only by request"];
+
+#[test]
+fn a_copy_that_returns_after_a_removal_is_kept_and_can_be_used() {
+    for removal in [VolumeAction::Remove, VolumeAction::Abandon] {
+        let mut sim = Sim::with_seed(5).only_rules(RULES_OF_REMOVALS).start();
+        let db = sim.load(bundle("db").volume("data"));
+        sim.run(secs(1));
+        let home = sim.starts(db)[0];
+        let (other, first) = ((home + 1) % 3, volume(&sim, home).present().expect("it exists"));
+        sim.power_off(home);
+        sim.ok(other, db, Request::Scale(0));
+        sim.run(secs(30));
+        ask(&mut sim, other, removal);
+        sim.run(secs(1));
+        assert_eq!(volume(&sim, other).present(), None);
+        sim.ok(other, db, Request::Scale(1));
+        sim.until_ready(db, 1, secs(10));
+        sim.power_on(home);
+        sim.run(secs(20));
+        assert!(volume(&sim, other).copies.get(&first).is_some_and(|it| it.is_complete()));
+
+        let second = volume(&sim, other).present().expect("it was created again");
+        ask(&mut sim, other, VolumeAction::UseCopy(first.epoch));
+        sim.run(secs(10));
+        assert_eq!(sim.ready_on(&[home], db), 1);
+        sim.ok(other, db, Request::Scale(0));
+        sim.run(secs(5));
+        ask(&mut sim, other, VolumeAction::Remove);
+        sim.run(secs(5));
+        assert_eq!(Vec::from_iter(volume(&sim, other).copies.into_keys()), [second]);
+        ask(&mut sim, other, VolumeAction::DeleteCopy(second.epoch));
+        sim.run(secs(5));
+        assert_eq!(volume(&sim, other), VolumeView::default());
+    }
+}
+
+#[test]
+fn the_source_of_a_move_is_kept_if_the_target_is_lost_before_the_source_is_deleted() {
+    for is_restored in [true, false] {
+        let mut sim = Sim::with_seed(5).nodes(5).only_rules(RULES_OF_REMOVALS).start();
+        let db = sim.load(bundle("db").volume("data"));
+        sim.run(secs(1));
+        let home = sim.starts(db)[0];
+        let (target, other) = ((home + 1) % 5, (home + 2) % 5);
+        let node = Some(sim.machines[target].key());
+        ask(&mut sim, other, VolumeAction::Move { node, size_bytes: None });
+        sim.until(secs(20), "the target has all data", |world| {
+            world.machines[target].volumes.folders.values().any(|it| it.is_complete)
+        });
+        sim.power_off(home);
+        sim.run(secs(30));
+        assert_eq!(sim.ready_on(&[target], db), 1);
+        sim.power_off(target);
+        sim.ok(other, db, Request::Scale(0));
+        sim.run(secs(30));
+        ask(&mut sim, other, if is_restored { restore() } else { VolumeAction::Remove });
+        sim.run(secs(10));
+        sim.power_on(home);
+        sim.run(secs(20));
+        assert_eq!(sim.machines[home].volumes.folders.len(), 1, "{is_restored}");
+    }
 }
 
 #[test]

@@ -36,7 +36,13 @@
           - "{{ conduct_folder.path }}/install.sh"
           - --from
           - "{{ conduct_release if '://' in conduct_release else conduct_folder.path }}"
+      register: conduct_install
       changed_when: true
+
+    - name: Show the warnings of install.sh, such as a missing restic
+      ansible.builtin.debug:
+        msg: "{{ conduct_install.stderr }}"
+      when: conduct_install.stderr | default('') | length > 0
 
   always:
     - name: Remove the folder
