@@ -4,11 +4,11 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use conduct_model::{
-    BundleId, Digest as Sha, InstanceId, NodeKey, Resources, Restart, Span, System, Wall,
+    BundleId, Digest as Sha, InstanceId, NodeKey, Resources, Restart, Span, Spread, System, Wall,
 };
 use conduct_scheduler::{
-    ClusterView, ComponentKind, InstanceState, NewInstance, Offer, ReportedInstance, Requirements,
-    Revision, RoleMatching, SlotId, place,
+    ClusterView, ComponentKind, InstanceState, Neighbours, NewInstance, Offer, ReportedInstance,
+    Requirements, Revision, RoleMatching, SlotId, place,
 };
 use conduct_state::{
     Delta, Digest, Draft, OfNode, Rank, Reading, RecordKey, State, WriterId, codec,
@@ -51,7 +51,11 @@ pub(crate) fn place_instances() {
         restart: Restart::default(),
         constraints: Vec::new(),
         volumes: Vec::new(),
+        keeps_running: true,
+        can_overlap: true,
+        spread: Spread::default(),
     };
+    let neighbours = Neighbours::default();
     for nodes in NODES {
         let full = cluster(nodes);
         let took = fastest(
@@ -64,7 +68,9 @@ pub(crate) fn place_instances() {
                         requirements: &requirements,
                         affinity: None,
                         volume_node: None,
+                        target: None,
                         prefer: None,
+                        neighbours: &neighbours,
                         avoid: &[],
                         rejected_by: &[],
                     };

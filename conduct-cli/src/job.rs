@@ -134,8 +134,7 @@ fn overlay(bundle: &Archive, schedule: Option<&str>, options: &JobSettings) -> V
     let mut conf = Value::object();
     if schedule.is_some() {
         // The next run waits until one on a lost node has surely ended. Runs that overlap may share a node.
-        for (key, text) in [("exclusive", "true"), ("on-quarantine", "stop"), ("max-per-node", "4")]
-        {
+        for (key, text) in [("exclusive", "true"), ("max-per-node", "4")] {
             conf.set(&[key], text);
         }
     }
@@ -144,6 +143,8 @@ fn overlay(bundle: &Archive, schedule: Option<&str>, options: &JobSettings) -> V
     {
         conf.set(&[key], text);
     }
+    conf.set(&["on-quarantine"], "stop");
+    conf.set(&["global"], Value::null());
     conf.set(&["hostnames"], Value::null());
     options.memory.iter().for_each(|memory| conf.set(&["memory"], memory.clone()));
     for (name, settings) in &options.secret {

@@ -71,7 +71,7 @@ pub(crate) async fn wait(
     session: &mut Session<'_>,
     id: &str,
     before: Option<&Bundle>,
-    goal: Goal,
+    mut goal: Goal,
     limit: Duration,
 ) -> Result<Outcome, Error> {
     let client = session.client()?;
@@ -85,7 +85,8 @@ pub(crate) async fn wait(
     let end = loop {
         if let Some(all) = watch.next((Instant::now() + REDRAW).min(begin + limit)).await? {
             bundle = all.into_iter().find(|bundle| bundle.bundle_id == id);
-            if matches!(goal, Goal::Ready(_)) {
+            if let Goal::Ready(scale) = &mut goal {
+                *scale = bundle.as_ref().map_or(*scale, |it| it.scale_for(*scale));
                 let lines = instances.update(bundle.as_ref(), begin.elapsed());
                 lines.iter().for_each(|line| session.output.note(line));
             }

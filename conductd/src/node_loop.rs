@@ -39,7 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock::{self, Alarm};
 use crate::process::Heartbeat;
-use crate::records::{self, Batch, Records, Written};
+use crate::records::{Batch, Records, Written};
 use crate::state_dir::replace_file;
 use crate::trace::Trace;
 use crate::transfers::Transfers;
@@ -107,10 +107,10 @@ impl StartedNode {
     pub(crate) fn start(
         config: Config,
         state_dir: &Path,
-        records: records::Entries,
+        restored: Restored,
     ) -> Option<StartedNode> {
         let crashes = CrashLog(state_dir.join("crashes"));
-        let restored = Restored { records, crashes: crashes.read(), ..Restored::default() };
+        let restored = Restored { crashes: crashes.read(), ..restored };
         let seed = rand::rngs::SysRng.try_next_u64();
         let seed = seed.expect("the kernel has randomness as soon as processes run");
         let mut node = Node::new(clock::now(), config, seed, restored);

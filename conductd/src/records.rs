@@ -7,13 +7,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{Builder, JoinHandle};
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
+use conduct_node::Restored;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, TableError};
 
 use crate::state_dir::{DiskError, FILE_MODE, Reserve, StateDir};
 
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("records");
+
+/// One entry: when the file was created, as its file system says. A copy has another time.
+const FILE_TABLE: TableDefinition<'_, (), u128> = TableDefinition::new("file");
 
 /// The node limits how many batches it has on their way.
 const BATCHES_PER_SYNC_MAX: usize = 256;
@@ -41,9 +46,6 @@ pub(crate) enum Written {
     Failed(u64),
 }
 
-/// Keys and values, as they are on disk.
-pub(crate) type Entries = Vec<(Bytes, Bytes)>;
-
 /// A thread that writes records. Dropped, it writes what it was given and ends.
 #[derive(Debug)]
 pub(crate) struct Records {
@@ -57,17 +59,17 @@ impl Records {
         folder: &StateDir,
         reserve: Reserve,
         report: impl FnMut(Written) + Send + 'static,
-    ) -> Result<(Records, Entries), DiskError> {
+    ) -> Result<(Records, Restored), DiskError> {
         let path = folder.path().join("records.redb");
-        let (database, entries) = open_or_replace(&path)?;
+        let (database, restored) = open_or_replace(&path)?;
         let (sender, batches) = channel();
-        let writer =
-            Writer { path, database: Some(database), reserve, report, failures: 0, batches };
+        let (creation, database) = (creation(&path), Some(database));
+        let writer = Writer { path, creation, database, reserve, report, failures: 0, batches };
         let thread = Builder::new().name("records".to_owned());
         let thread = thread.spawn(move || writer.run());
         let thread = thread.map_err(DiskError::at("start a thread for", folder.path()))?;
         let records = Records { batches: Some(sender), thread: Some(thread) };
-        Ok((records, entries))
+        Ok((records, restored))
     }
 
     /// Never waits for the disk.
@@ -91,6 +93,8 @@ impl Drop for Records {
 
 struct Writer<Report> {
     path: PathBuf,
+    /// It goes into the first write, in which a node also notes that it has forgotten.
+    creation: Option<u128>,
     database: Option<Database>,
     reserve: Reserve,
     report: Report,
@@ -138,14 +142,21 @@ impl<Report: FnMut(Written)> Writer<Report> {
             Some(database) => database,
             None => open(&self.path)?,
         };
-        write_all(&database, batches).map_err(failed(&self.path))?;
-        self.database = Some(database);
+        write_all(&database, self.creation, batches).map_err(failed(&self.path))?;
+        (self.database, self.creation) = (Some(database), None);
         Ok(())
     }
 }
 
-fn write_all(database: &Database, batches: &[Batch]) -> Result<(), redb::Error> {
+fn write_all(
+    database: &Database,
+    creation: Option<u128>,
+    batches: &[Batch],
+) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
+    if let Some(creation) = creation {
+        transaction.open_table(FILE_TABLE)?.insert((), creation)?;
+    }
     {
         let mut table = transaction.open_table(TABLE)?;
         for (key, value) in batches.iter().flat_map(|batch| &batch.writes) {
@@ -160,7 +171,7 @@ fn write_all(database: &Database, batches: &[Batch]) -> Result<(), redb::Error> 
 
 /// Opens the records, or moves a damaged file away and begins a new one: what is missing comes back
 /// from the peers.
-fn open_or_replace(path: &Path) -> Result<(Database, Entries), DiskError> {
+fn open_or_replace(path: &Path) -> Result<(Database, Restored), DiskError> {
     // A damaged page can also make the database panic.
     let opened = catch_unwind(AssertUnwindSafe(|| open_and_read(path)));
     let reason = match opened {
@@ -178,14 +189,32 @@ fn open_or_replace(path: &Path) -> Result<(Database, Entries), DiskError> {
     open_and_read(path)
 }
 
-fn open_and_read(path: &Path) -> Result<(Database, Entries), DiskError> {
+fn open_and_read(path: &Path) -> Result<(Database, Restored), DiskError> {
     let mut database = open(path)?;
-    let checked = database.check_integrity();
-    if !checked.map_err(|error| failed(path)(error.into()))? {
+    let is_sound = database.check_integrity().map_err(|error| failed(path)(error.into()))?;
+    if !is_sound {
         tracing::warn!(path = %path.display(), "records repaired");
     }
-    let entries = read_all(&database).map_err(failed(path))?;
-    Ok((database, entries))
+    let records = read_all(&database).map_err(failed(path))?;
+    let stored = read_creation(&database).map_err(failed(path))?;
+    let is_copy = stored.zip(creation(path)).is_some_and(|(stored, real)| stored != real);
+    if is_copy {
+        tracing::warn!(path = %path.display(), "records are a copy, and may be out of date");
+    }
+    Ok((database, Restored { records, is_incomplete: !is_sound || is_copy, ..Restored::default() }))
+}
+
+/// Not all file systems know it.
+fn creation(path: &Path) -> Option<u128> {
+    let created = fs::metadata(path).and_then(|it| it.created()).ok()?;
+    Some(created.duration_since(UNIX_EPOCH).ok()?.as_nanos())
+}
+
+fn read_creation(database: &Database) -> Result<Option<u128>, redb::Error> {
+    match database.begin_read()?.open_table(FILE_TABLE) {
+        Err(TableError::TableDoesNotExist(_)) => Ok(None),
+        opened => Ok(opened?.get(())?.map(|it| it.value())),
+    }
 }
 
 fn open(path: &Path) -> Result<Database, DiskError> {
@@ -197,7 +226,7 @@ fn open(path: &Path) -> Result<Database, DiskError> {
     Ok(database)
 }
 
-fn read_all(database: &Database) -> Result<Entries, redb::Error> {
+fn read_all(database: &Database) -> Result<Vec<(Bytes, Bytes)>, redb::Error> {
     let transaction = database.begin_read()?;
     let table = match transaction.open_table(TABLE) {
         Err(TableError::TableDoesNotExist(_)) => return Ok(Vec::new()),
@@ -243,7 +272,7 @@ mod tests {
     struct Opened {
         records: Records,
         written: Receiver<Written>,
-        entries: Entries,
+        restored: Restored,
         _folder: StateDir,
     }
 
@@ -252,8 +281,8 @@ mod tests {
         let (sender, written) = channel();
         let report = move |written| sender.send(written).unwrap();
         let reserve = Reserve::new(&folder);
-        let (records, entries) = Records::open(&folder, reserve, report).unwrap();
-        Opened { records, written, entries, _folder: folder }
+        let (records, restored) = Records::open(&folder, reserve, report).unwrap();
+        Opened { records, written, restored, _folder: folder }
     }
 
     impl Opened {
@@ -287,7 +316,7 @@ mod tests {
         opened.wait_synced(1000);
         assert!(opened.written.try_recv().is_err(), "reported twice");
         drop(opened);
-        let entries = open(folder.path()).entries;
+        let entries = open(folder.path()).restored.records;
         assert_eq!(entries.len(), 998);
         assert_eq!(entries[0].0, "b");
     }
@@ -310,11 +339,28 @@ mod tests {
     fn opens_and_invents_nothing(folder: &Path, bytes: &[u8]) {
         fs::write(folder.join("records.redb"), bytes).unwrap();
         let opened = open(folder);
-        for (key, value) in &opened.entries {
+        for (key, value) in &opened.restored.records {
             assert!(key.starts_with(b"key ") && *value == VALUE.as_bytes());
         }
         opened.write(21, "key after", Some(VALUE));
         opened.wait_synced(21);
+    }
+
+    #[test]
+    fn a_copy_of_the_file_counts_as_incomplete_until_it_is_written() {
+        let (folder, bytes) = some_records();
+        let (path, copy) = (folder.path().join("records.redb"), folder.path().join("copy"));
+        assert!(!open(folder.path()).restored.is_incomplete);
+        fs::write(&copy, bytes).unwrap();
+        fs::rename(copy, &path).unwrap();
+        let is_noticed = creation(&path).is_some();
+        assert_eq!(open(folder.path()).restored.is_incomplete, is_noticed);
+        let opened = open(folder.path());
+        assert_eq!(opened.restored.is_incomplete, is_noticed);
+        opened.write(1, "key", None);
+        opened.wait_synced(1);
+        drop(opened);
+        assert!(!open(folder.path()).restored.is_incomplete);
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! How the values of secrets reach the instances of this node.
 //!
 //! Every node has the encrypted values. A core node decrypts them itself. An agent asks a core node,
-//! which answers only for bundles that are assigned to that agent. The runtime gets the values before
-//! each start, and again whenever one of them changes.
+//! which answers only for bundles that are assigned to that agent. It keeps them in memory as long as
+//! they are, so that it can restart instances while it is cut off. The runtime gets the values before each
+//! start, and again whenever one of them changes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use conduct_http::SecretCipher as _;
@@ -63,9 +64,17 @@ pub(crate) struct Secrets {
     pub(crate) decrypter: Option<Decrypter>,
     pub(crate) views: watch::Receiver<Arc<View>>,
     pub(crate) net: Net,
+    pub(crate) received: Arc<Mutex<Received>>,
 }
 
+/// What an agent got from core nodes, with the version of each value.
+type Received = BTreeMap<SecretId, (RequestId, Vec<u8>)>;
+
 impl Secrets {
+    fn received(&self) -> MutexGuard<'_, Received> {
+        self.received.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// The values for an instance that starts.
     pub(crate) async fn fetch_for_start(
         self,
@@ -87,6 +96,7 @@ impl Secrets {
         let mut delivered: BTreeMap<InstanceId, Vec<Option<RequestId>>> = BTreeMap::new();
         loop {
             let view = self.views.borrow_and_update().clone();
+            self.received().retain(|id, _| is_needed(&view, id));
             let before = std::mem::take(&mut delivered);
             let mut has_failed = false;
             for (bundle, instance) in ready_with_secrets(&view) {
@@ -138,12 +148,19 @@ impl Secrets {
         id: &SecretId,
         version: RequestId,
     ) -> Result<Vec<u8>, String> {
+        if let Some((_, value)) = self.received().get(id).filter(|it| it.0 == version) {
+            return Ok(value.clone());
+        }
         let request = PeerRequest::Secret { id: id.clone(), version };
         let mut why = "no core node answers".to_owned();
         for (node, member) in &view.members {
             if member.status == Status::Alive && member.duty.is_some_and(Duty::is_core) {
-                match timeout(PEER_TIMEOUT, peers::ask(&self.net, *node, &request)).await {
-                    Ok(Ok(value)) => return Ok(value),
+                match timeout(PEER_TIMEOUT, peers::ask::<Vec<u8>>(&self.net, *node, &request)).await
+                {
+                    Ok(Ok(value)) => {
+                        self.received().insert(id.clone(), (version, value.clone()));
+                        return Ok(value);
+                    }
                     Ok(Err(error)) => why = error.to_string(),
                     Err(_) => {
                         why =
@@ -159,6 +176,11 @@ impl Secrets {
 fn secrets_of<'a>(view: &'a View, bundle: &BundleId) -> &'a [SecretUse] {
     let descriptor = view.bundles.get(bundle).and_then(|bundle| bundle.descriptor.as_ref());
     descriptor.map_or(&[], |descriptor| &descriptor.secrets)
+}
+
+fn is_needed(view: &View, id: &SecretId) -> bool {
+    let mut own = view.bundles.iter().filter(|(_, it)| it.assigned.contains(&view.node));
+    own.any(|(bundle, _)| secrets_of(view, bundle).iter().any(|it| it.id == *id))
 }
 
 fn version_of(view: &View, id: &SecretId) -> Option<RequestId> {

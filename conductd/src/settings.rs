@@ -11,7 +11,7 @@ use std::time::Duration;
 use conduct_client::ReleaseKey;
 use conduct_hocon::{Document, HoconError, Limits, Object, Source, Value, nearest_name};
 use conduct_http::ExternalAddress;
-use conduct_model::{Role, Roles, Span};
+use conduct_model::{Role, Roles, Span, ZONE};
 use conduct_node::{Duty, Profile, RoleMatching};
 use conduct_runtime::{IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, Uplink};
 use conduct_tls::{CORE_NAME, TlsFiles};
@@ -599,8 +599,19 @@ impl Effective {
         std::path::absolute(self.text(PATH)?).map_err(|_| self.unusable(PATH, "it is no path"))
     }
 
+    /// The zone is a label, and labels are roles.
     fn roles(&self) -> Result<Vec<Role>, SettingsError> {
-        self.list("conduct.roles", "role names")
+        let mut roles = self.list("conduct.roles", "role names")?;
+        let zone = self.text("conduct.zone")?;
+        if !zone.is_empty() {
+            let reason = "it is no name of up to 59 letters, digits, -, _ and .";
+            roles.push(
+                format!("{ZONE}.{zone}")
+                    .parse()
+                    .map_err(|_| self.unusable("conduct.zone", reason))?,
+            );
+        }
+        Ok(roles)
     }
 
     /// The settings of an ingress are checked also where the node has none.

@@ -367,7 +367,7 @@ mod tests {
         log.level=trace"#;
 
     /// These have no suspicious value of their own, or `conductd doctor` tries them on the machine.
-    const NEVER_SUSPICIOUS: &str = "duty match-roles profile cluster.port control.ip control.tls.certificate \
+    const NEVER_SUSPICIOUS: &str = "duty zone match-roles profile cluster.port control.ip control.tls.certificate \
         control.tls.key annotations ingress.enabled ingress.ip ingress.tls.certificate \
         ingress.tls.key ingress.send-proxy ingress.access-log release-key runc docker restic \
         isolation.mode isolation.exempt locator.external upgrade.min-version log.format";

@@ -40,6 +40,7 @@ mod install;
 mod instances;
 mod isolation;
 mod joining;
+mod keeps_running;
 mod key_rotation;
 mod leaving;
 mod networks;

@@ -223,6 +223,7 @@ pub(super) fn of_image(image: &Image, name: &str, component: &str, options: &Con
         conf.set(&["tags"], Value::list([image.tag.as_str().into()]));
     }
     conf.set(&["annotations"], image_annotations(image, component));
+    conf.set(&["on-quarantine"], "auto");
     let at = |key| ["components", component, key];
     conf.set(&at("description"), "");
     conf.set(&at("file-system-type"), "oci-image");

@@ -52,8 +52,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let mut table = Table::new(&["SERVICE", "BUNDLE", "READY", "ADDRESSES"]);
     let mut documents = Vec::new();
     for step in plan.steps() {
-        let (name, replicas) = (&step.service.name, step.service.replicas);
         let bundle = bundles.iter().find(|it| it.bundle_id == step.id).cloned().unwrap_or_default();
+        let (name, replicas) = (&step.service.name, bundle.scale_for(step.service.replicas));
         let addresses = addresses(&bundle, &ingress);
         if !addresses.is_empty() {
             for clash in client.why(&step.id).await?.clashes {

@@ -72,7 +72,10 @@ pub(crate) async fn scale(
         session.answer(client.scale(&before.bundle_id, scale, affinity, take_over)).await?;
     let (name, id) = (plain(before.name()), session.id(&before.bundle_id));
     let previous = before.bundle_scale.as_ref().map_or(0, |it| it.scale);
-    let headline = format!("{name} {id}  {previous} → {scale} instances");
+    let headline = match before.is_global && scale > 0 {
+        true => format!("{name} {id}  one instance on each node"),
+        false => format!("{name} {id}  {previous} → {scale} instances"),
+    };
     if options.no_wait {
         let text =
             if session.output.quiet { String::new() } else { format!("{headline} requested\n") };
@@ -84,6 +87,7 @@ pub(crate) async fn scale(
     }
     let outcome =
         wait(session, &before.bundle_id, Some(before), Goal::Ready(scale), options.limit()).await?;
+    let scale = outcome.bundle.as_ref().map_or(scale, |it| it.scale_for(scale));
     let ready = outcome.bundle.as_ref().map_or(0, Bundle::started);
     let url = outcome.bundle.as_ref().and_then(|it| url(session, it));
     let text = match outcome.end {

@@ -80,7 +80,10 @@ impl Applier {
                 for release in &step.outdated {
                     self.stop(release, session).await?;
                 }
-                let instances = count(step.service.replicas as usize, "instance", "instances");
+                let instances = match step.service.is_global() {
+                    true => "one instance on each node".to_owned(),
+                    false => count(step.service.replicas as usize, "instance", "instances"),
+                };
                 session.output.note(format_args!("{}: requested {instances}", step.service.name));
                 scale(&step.id, step.service.replicas, session).await?;
             }
@@ -149,6 +152,7 @@ impl Applier {
         if replicas == 0 {
             return self.stop(old, session).await;
         }
+        let replicas = if service.is_global() { old.scale().max(1) } else { replicas };
         let batch = Some(if update.parallelism > 0 { update.parallelism } else { replicas });
         let overlaps = !update.stops_first && can_overlap(step);
         let min_ready = update.monitor.unwrap_or(MONITOR_DEFAULT).max(update.delay);
@@ -286,7 +290,10 @@ impl Goal {
         let (completed, ready) = (bundle.completed, bundle.started() as u32 + bundle.completed);
         let all = bundle.bundle_executions.len() as u32 + bundle.preparing;
         match self {
-            Goal::Ready(wanted) => (ready == wanted, format!("{ready} of {wanted} ready")),
+            Goal::Ready(requested) => {
+                let wanted = bundle.scale_for(requested);
+                (ready == wanted, format!("{ready} of {wanted} ready"))
+            }
             Goal::Completed(wanted) => {
                 (completed >= wanted, format!("{completed} of {wanted} completed"))
             }

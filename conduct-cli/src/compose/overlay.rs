@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use conduct_bundle::conf::{Conf, Rules};
+use conduct_client::registry::ImageName;
 use conduct_hocon::{Diagnostic, Value};
+use conduct_model::BundleName;
 
 use super::document::Problems;
-use super::service::{REPLICAS_MAX, START_MILLIS_MIN, Service, duration};
+use super::service::{Origin, REPLICAS_MAX, START_MILLIS_MIN, Service, duration};
 use super::yaml::{Mistake, Parsed, canonical, derived, entries, field, items, mapping};
 use crate::bndl::component_names;
 
@@ -60,6 +62,15 @@ pub(super) fn overlay(
     }
     if service.is_job {
         conf.set(&["restart"], "never");
+        conf.set(&["on-quarantine"], "stop");
+    }
+    if !service.apart_from.is_empty() {
+        let names = service.apart_from.iter().map(|it| format!("{project}-{it}").into());
+        conf.set(&["apart-from"], Value::list(names));
+    }
+    // Such services are usually the members of one database.
+    if let Some(image) = image_name(service).filter(|_| !service.volumes.is_empty()) {
+        conf.set(&["apart-group"], image);
     }
     if !service.constraints.is_empty() {
         conf.set(
@@ -99,6 +110,13 @@ pub(super) fn overlay(
         });
     }
     canonical(&conf)
+}
+
+/// The same for all tags of an image, so that members stay apart while they are updated.
+fn image_name(service: &Service) -> Option<String> {
+    let Origin::Image(image) = &service.origin else { return None };
+    let name = image.parse::<ImageName>().ok()?.repository.replace('/', ".");
+    name.parse::<BundleName>().is_ok().then_some(name)
 }
 
 /// A mapping below `x-conduct`, with current spellings of its keys.

@@ -80,7 +80,7 @@ impl Step<'_> {
         match &self.loaded {
             _ if self.outdated.iter().any(|it| it.scale() > 0) => Action::Replace,
             None => Action::Create,
-            Some(it) if it.scale() != self.service.replicas => Action::Scale,
+            Some(it) if it.replicas() != self.service.replicas => Action::Scale,
             Some(it) if it.is_failing() => Action::Retry,
             Some(_) => Action::Keep,
         }
@@ -94,7 +94,7 @@ impl Step<'_> {
         if let Some(old) = old.map(|it| &it.bundle.bundle_digest).filter(|it| **it != digest) {
             lines.push(format!("digest: {old:.7} → {digest:.7}"));
         }
-        let scale = old.or(self.loaded.as_ref()).map_or(0, Release::scale);
+        let scale = old.or(self.loaded.as_ref()).map_or(0, Release::replicas);
         if scale != self.service.replicas {
             lines.push(format!("replicas: {scale} → {}", self.service.replicas));
         }

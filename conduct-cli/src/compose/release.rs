@@ -45,7 +45,12 @@ impl Release {
     }
 
     pub(crate) fn scale(&self) -> u32 {
-        self.bundle.bundle_scale.as_ref().map_or(0, |it| it.scale)
+        self.bundle.scale()
+    }
+
+    /// As its file would have them. A global service counts as one.
+    pub(super) fn replicas(&self) -> u32 {
+        if self.bundle.is_global { self.scale().min(1) } else { self.scale() }
     }
 }
 
@@ -107,7 +112,7 @@ pub(crate) fn export(project: &str, releases: &[Release]) -> Result<Value, Failu
     for same_service in releases.chunk_by(|one, other| one.service() == other.service()) {
         let release = &same_service[0];
         let mut definition = conduct_hocon::Value::from(release.record.definition.clone());
-        if release.scale() != 1 {
+        if release.replicas() != 1 && !release.bundle.is_global {
             definition.set(&["deploy", "replicas"], release.scale());
         }
         file.set(&["services", release.service()], canonical(&definition));

@@ -120,6 +120,8 @@ pub(crate) struct Service {
     /// Its TCP ports, and for each the public ports that lead to it.
     pub(super) ports: BTreeMap<u16, BTreeSet<u16>>,
     pub(super) constraints: Vec<Constraint>,
+    /// Services of the project that should run on other nodes.
+    pub(super) apart_from: Vec<String>,
     /// The volumes that the cluster keeps track of.
     pub(super) volumes: BTreeMap<String, TrackedVolume>,
     /// The sources of writable copies, by the volume that each would be if it were empty.
@@ -165,6 +167,7 @@ impl Service {
             component: mapping(definition, []),
             ports: BTreeMap::new(),
             constraints: Vec::new(),
+            apart_from: Vec::new(),
             volumes: BTreeMap::new(),
             copies: BTreeMap::new(),
             secrets: BTreeMap::new(),
@@ -194,6 +197,11 @@ impl Service {
             }
         }
         Some(service)
+    }
+
+    /// It has one instance on each node that can run it.
+    pub(super) fn is_global(&self) -> bool {
+        self.conf.get("global").is_some()
     }
 
     /// For a key with a list, `value` is one item.
@@ -286,7 +294,19 @@ impl Service {
             "healthcheck" => self.read_healthcheck(value, reader)?,
             "deploy" => self.read_deploy(value, reader)?,
             "x-conduct" => {
-                reader.problems.check_keys(value, &["bundle", "component", "conf", "routes"], &[]);
+                let known = ["apart-from", "bundle", "component", "conf", "routes"];
+                reader.problems.check_keys(value, &known, &[]);
+                let others = field(value, "apart-from").map(Value::as_strings).transpose()?;
+                for other in others.unwrap_or_default() {
+                    if document.get("services").is_none_or(|it| it.get(other).is_none()) {
+                        let place = required(value, "apart-from")?;
+                        return Err(Mistake::at(
+                            place,
+                            format_args!("there is no service {other}"),
+                        ));
+                    }
+                    self.apart_from.push(other.to_owned());
+                }
             }
             // The project reads the keys that concern several services.
             _ => {}
@@ -640,13 +660,18 @@ impl Service {
         let placement = block(
             deploy,
             "placement",
-            &["constraints", "max_replicas_per_node"],
-            &["preferences"],
+            &["constraints", "max_replicas_per_node", "preferences"],
+            &[],
             reader,
         );
         let constraints = items(placement.get("constraints")).iter();
         self.constraints =
             constraints.filter_map(|it| reader.problems.keep(constraint(it))).collect();
+        if let Some(preferences) = field(&placement, "preferences") {
+            let labels = items(Some(preferences)).iter().map(spread_label);
+            let labels = Value::list(labels.collect::<Parsed<Vec<_>>>()?);
+            self.conf.set(&["spread"], derived(preferences, labels));
+        }
         if let Some(limit) = field(&placement, "max_replicas_per_node") {
             self.conf.set(&["max-per-node"], limit.clone());
         }
@@ -675,9 +700,19 @@ impl Service {
         match text(deploy, "mode")? {
             None | Some("replicated") => {}
             Some("replicated-job") => self.is_job = true,
+            Some("global") => {
+                if let Some(replicas) =
+                    field(deploy, "replicas").or(field(&self.definition, "scale"))
+                {
+                    let mistake =
+                        Mistake::at(replicas, "a global service has one instance on each node");
+                    return Err(mistake.help("leave out the number of replicas"));
+                }
+                self.conf.set(&["global"], derived(required(deploy, "mode")?, true));
+            }
             Some(other) => {
                 let mistake = unsupported(required(deploy, "mode")?, &format!("the mode {other}"));
-                return Err(mistake.help("use replicas, with max_replicas_per_node: 1"));
+                return Err(mistake.help("use replicated, global or replicated-job"));
             }
         }
         Ok(())
@@ -822,4 +857,12 @@ fn constraint(value: &Value) -> Parsed<Constraint> {
         unsupported(value, &format!("the constraint {text}"))
             .help("use node.role, node.labels.NAME or node.ip")
     })
+}
+
+/// `spread: node.labels.rack` gives `rack`.
+fn spread_label(preference: &Value) -> Parsed<Value> {
+    let value = required(preference, "spread")?;
+    let label = value.as_str()?.strip_prefix("node.labels.");
+    let label = label.ok_or_else(|| value.not("a label such as node.labels.zone"))?;
+    Ok(derived(value, label))
 }

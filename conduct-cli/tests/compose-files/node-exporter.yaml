@@ -7,4 +7,4 @@ services:
     deploy:
       placement:
         constraints: [node.platform.os == linux] # error: the constraint node.platform.os
-      mode: global # error: the mode global is not supported
+      mode: global

@@ -267,7 +267,8 @@ async fn run_node(
 
     // Instances.
     let (runtime_events, runtime_inputs) = mpsc::channel(EVENTS_MAX);
-    let secrets = Secrets { decrypter, views: handle.views(), net: net.clone() };
+    let secrets =
+        Secrets { decrypter, views: handle.views(), net: net.clone(), received: Arc::default() };
     let runtime = runtime::config(
         settings,
         transfers.clone(),

@@ -45,6 +45,9 @@ pub struct Bundle {
     /// A rollout has replaced this release, or has not succeeded with it. Its name means another one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_spare: bool,
+    /// While it runs, its scale is the number of nodes that can run it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_global: bool,
 }
 
 /// How an instance failed.
@@ -163,6 +166,11 @@ pub struct Installation {
 impl Bundle {
     pub fn scale(&self) -> u32 {
         self.bundle_scale.as_ref().map_or(0, |it| it.scale)
+    }
+
+    /// The number of instances that a request for so many leads to.
+    pub fn scale_for(&self, requested: u32) -> u32 {
+        if self.is_global && requested > 0 { self.scale().max(1) } else { requested }
     }
 
     pub fn name(&self) -> &str {

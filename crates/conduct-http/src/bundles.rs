@@ -474,6 +474,7 @@ pub(crate) fn bundle(view: &View, id: BundleId, bundle: &BundleView, folder: &Fi
         loaded_at: loaded_at(bundle).map(Timestamp),
         completed: bundle.completed,
         is_spare: false,
+        is_global: descriptor.is_some_and(|it| it.spread.is_global),
         last_failure: bundle.last_failure.as_ref().map(|end| InstanceFailure {
             reason: end.to_string(),
             exit_status: match end.cause {

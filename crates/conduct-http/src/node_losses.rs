@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::{Extension, Json};
 use conduct_api::{NodeLoss, Timestamp, VolumeLoss, paths};
 use conduct_model::{Constraint, NodeKey, Resources, Restart, Roles, Voters};
-use conduct_node::{Duty, OnQuarantine, View};
+use conduct_node::{Duty, View};
 
 use crate::access::{Caller, Role};
 use crate::app::{App, host_of};
@@ -103,7 +103,7 @@ struct Node {
 struct Service {
     /// The node of each instance, and whether the instance keeps running without a quorum.
     instances: Vec<(NodeKey, bool)>,
-    /// `None` if no other node can start it: it has a volume, or is a job.
+    /// `None` if no other node can start it: it has a volume, is a job, or is global.
     replacement: Option<Replacement>,
 }
 
@@ -140,12 +140,16 @@ impl Layout {
         for bundle in view.bundles.values() {
             let Some(it) = &bundle.descriptor else { continue };
             let is_job = it.restart == Restart::Never;
-            let is_kept = it.on_quarantine == OnQuarantine::Keep && !it.exclusive && !is_job;
+            let is_kept = it.keeps_running();
             for instance in bundle.instances.values().filter(|it| it.active) {
                 let key = (it.name.clone(), it.system.name.to_string());
                 let service = services.entry(key).or_default();
                 service.instances.push((instance.node, is_kept));
-                if service.replacement.is_none() && it.volumes.is_empty() && !is_job {
+                if service.replacement.is_none()
+                    && it.volumes.is_empty()
+                    && !is_job
+                    && !it.spread.is_global
+                {
                     service.replacement = Some(Replacement {
                         needs: it.needs,
                         constraints: it.constraints.clone(),

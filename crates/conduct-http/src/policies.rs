@@ -206,6 +206,10 @@ fn autoscaling(
         ),
         (service.restart == Restart::Never, "a job cannot be autoscaled"),
         (
+            service.spread.is_global,
+            "a global service has one instance on each node, and cannot be autoscaled",
+        ),
+        (
             service.volumes.iter().any(|it| !it.is_shared),
             "a service with a volume has one instance, and cannot be autoscaled",
         ),

@@ -15,9 +15,7 @@ use conduct_bundle::conf::{self, ConfTexts};
 use conduct_model::{
     Annotation, Annotations, BundleId, Descriptor as Conf, Digest, FileSystemType,
 };
-use conduct_node::{
-    AccessToken, Command, ComponentKind, Descriptor, Endpoint, Load, OnQuarantine, View,
-};
+use conduct_node::{AccessToken, Command, ComponentKind, Descriptor, Endpoint, Load, View};
 use serde_json::{Map, Number, Value};
 use tokio::sync::{SemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
@@ -449,16 +447,14 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         kinds: kinds.collect(),
         endpoints: endpoints(conf),
         exclusive: conf.exclusive,
-        on_quarantine: match conf.on_quarantine {
-            conduct_model::OnQuarantine::Stop => OnQuarantine::Stop,
-            conduct_model::OnQuarantine::Keep => OnQuarantine::Keep,
-        },
+        on_quarantine: conf.on_quarantine,
         max_per_node: conf.max_per_node.get(),
         start_timeout: conf.start_timeout,
         stop_grace: conf.stop_grace,
         secrets: conf.secrets.clone(),
         restart: conf.restart,
         constraints: conf.constraints.clone(),
+        spread: conf.spread.clone(),
         volumes: conf.volume_uses(),
         snapshots: conf.snapshot_policies(),
         can_overlap: conf.can_overlap(),

@@ -8,7 +8,7 @@ use conduct_model::NodeKey;
 
 use crate::members::Member;
 use crate::membership::{Membership, Purpose};
-use crate::messages::{Body, Delivery, Message, RECORDS_MAX, ShortKey, State, Update};
+use crate::messages::{Body, Delivery, Message, RECORDS_MAX, ShortKey, Standing, State, Update};
 
 /// A node makes at most this many indirect probes for one agent at one moment.
 const INDIRECT_PROBES_MAX: usize = 4;
@@ -32,8 +32,9 @@ impl Membership {
         if self.bridge_recovery(from, header.epoch) {
             return;
         }
-        // Only core nodes tell that there are later voters.
+        // Only core nodes tell that there are later voters, or that those are committed.
         header.epoch = header.epoch.min(self.voters.epoch());
+        header.standing = Standing::Written;
         let is_current = |it: &mut Membership| {
             let is_current = it.is_member() && it.is_current_generation(from, &header);
             if is_current {
@@ -55,6 +56,7 @@ impl Membership {
             Body::Welcome { .. }
             | Body::Refused { .. }
             | Body::YouAreDown { .. }
+            | Body::YouForgot { .. }
             | Body::KeyUsedTwice
             | Body::Voters(_)
             | Body::Members { .. }

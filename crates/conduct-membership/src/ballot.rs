@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use conduct_model::{NodeKey, Span, Time, Voters};
 
 use crate::members::Member;
-use crate::membership::{DiskRecord, Effect, Membership, QuarantineReason, Then};
-use crate::messages::{Body, Delivery, State};
+use crate::membership::{DiskRecord, Effect, Membership, Notice, QuarantineReason, Then};
+use crate::messages::{Body, Delivery, Header, Standing, State};
 use crate::voters::{
     Accepted, Acceptor, BALLOT_ROUND_MAX, Ballot, BallotMessage, BallotStep, Ballots, KnownVoters,
     Proposal, VOTERS_MAX, is_forced_between, is_likely_epoch, is_next,
@@ -62,10 +62,8 @@ impl Membership {
             }
             return self.adopt_voters(voters);
         }
-        let is_committed = voters.previous.is_none() && voters.current == known.current;
-        if is_committed && known.previous.is_some() {
-            self.voters.commit();
-            self.handle_committed_voters();
+        if voters.previous.is_none() && voters.current == known.current {
+            self.commit();
         }
     }
 
@@ -74,7 +72,7 @@ impl Membership {
     fn step_down(&mut self) {
         self.effects.push(Effect::VotersForced { before: self.voters.epoch(), is_own: false });
         self.quarantine(QuarantineReason::ContactLost);
-        self.quorum.contact = None;
+        self.quorum.forget_contact();
         self.quorum.declared_down_by.clear();
         self.forget_failures();
     }
@@ -96,6 +94,7 @@ impl Membership {
     pub(crate) fn adopt_voters(&mut self, voters: KnownVoters) {
         self.effects.push(Effect::VotersChanged(voters.current.clone()));
         self.voters.adopt(voters);
+        self.show_own_standing();
         let epoch = self.voters.epoch();
         self.ballots.acceptor.take_if(|acceptor| acceptor.epoch <= epoch);
         self.drop_proposal();
@@ -144,13 +143,59 @@ impl Membership {
         }
     }
 
-    pub(crate) fn commit_voters(&mut self) {
-        if self.voters.commit_if_written() {
-            self.handle_committed_voters();
+    /// What a member says of its disk, in a message to this node or through a relay.
+    pub(crate) fn handle_standing(&mut self, from: NodeKey, header: &Header) {
+        let is_older = self.own().is_core && self.voters.has_older_disk(&from, header);
+        self.voters.set_forgotten(&from, is_older || header.standing == Standing::Forgotten);
+        if is_older {
+            let generation = header.claim.generation;
+            self.send(from, Delivery::Stream, Body::YouForgot { generation });
+        } else if header.epoch == self.voters.epoch() {
+            match header.standing {
+                Standing::Synced => self.voters.set_synced(&from, header.epoch),
+                Standing::Committed => self.commit(),
+                Standing::Forgotten | Standing::Written => {}
+            }
         }
     }
 
-    fn handle_committed_voters(&mut self) {
+    /// Keeps this node from counting itself while it has forgotten.
+    pub(crate) fn show_own_standing(&mut self) {
+        self.voters.set_forgotten(&self.me, self.quorum.has_forgotten);
+        if self.voters.has_forgotten(&self.me) && !self.is_only_voter() {
+            self.notice(Notice::Abstains);
+        }
+    }
+
+    pub(crate) fn handle_synced(&mut self, epoch: u64) {
+        if self.unsynced_epoch() == Some(epoch) {
+            self.voters.synced_epoch = epoch;
+            self.voters.set_synced(&self.me, epoch);
+            self.voters.set_written(&self.me, epoch);
+            self.commit_voters();
+            self.greet_voters();
+        }
+    }
+
+    /// Sends the other voters the header of this node.
+    fn greet_voters(&mut self) {
+        for voter in self.other_voters() {
+            self.send(voter, Delivery::Datagram, Body::Gossip(Vec::new()));
+        }
+    }
+
+    pub(crate) fn commit_voters(&mut self) {
+        if self.voters.is_ready_to_commit() {
+            self.commit();
+        }
+    }
+
+    fn commit(&mut self) {
+        if !self.are_voters_changing() {
+            return;
+        }
+        self.voters.commit();
+        self.effects.push(Effect::VotersCommitted);
         self.cancel_quorum_check();
         self.restart_quarantine_exit();
         self.forget_votes_of_others();
@@ -182,7 +227,9 @@ impl Membership {
         let BallotMessage { epoch, ballot, step } = message;
         match step {
             BallotStep::Prepare => self.handle_prepare(from, epoch, ballot),
-            BallotStep::Accept(voters) => self.handle_accept(from, epoch, ballot, voters),
+            BallotStep::Accept { voters, is_inherited } => {
+                self.handle_accept(from, epoch, ballot, voters, is_inherited)
+            }
             BallotStep::Promise(accepted) => self.handle_promise(from, epoch, ballot, accepted),
             BallotStep::Accepted => self.handle_accepted(from, epoch, ballot),
             BallotStep::Declined(promised) => self.handle_declined(epoch, ballot, promised),
@@ -200,11 +247,15 @@ impl Membership {
         } else if epoch > own + 1 && from != self.me {
             self.send(from, Delivery::Stream, Body::VotersRequest);
         }
-        own > 0 && epoch == own + 1 && self.voters.contains(&from) && ballot.proposer == from
+        let is_proposer = self.voters.contains(&from) && ballot.proposer == from;
+        own > 0 && epoch == own + 1 && is_proposer && self.is_member()
     }
 
     fn handle_prepare(&mut self, from: NodeKey, epoch: u64, ballot: Ballot) {
-        if !self.is_for_next_epoch(from, epoch, ballot) || !self.is_voter() {
+        if !self.is_for_next_epoch(from, epoch, ballot)
+            || !self.is_voter()
+            || self.abstains(&self.me)
+        {
             return;
         }
         let acceptor = self.ballots.acceptor_of(epoch);
@@ -217,16 +268,24 @@ impl Membership {
         self.write_then_respond(from, Acceptor { epoch, promised: ballot, accepted }, step);
     }
 
-    fn handle_accept(&mut self, from: NodeKey, epoch: u64, ballot: Ballot, voters: Voters) {
+    fn handle_accept(
+        &mut self,
+        from: NodeKey,
+        epoch: u64,
+        ballot: Ballot,
+        voters: Voters,
+        is_inherited: bool,
+    ) {
         if !self.is_for_next_epoch(from, epoch, ballot)
             || !is_next(self.voters.current(), &voters)
-            || !(self.is_voter() || voters.contains(&self.me))
+            || !(self.is_voter() && !self.abstains(&self.me) || voters.contains(&self.me))
         {
             return;
         }
         let promised = self.ballots.acceptor_of(epoch).map(|acceptor| acceptor.promised);
         let higher = promised.filter(|promised| *promised > ballot);
-        if higher.is_some() || self.objects_to(&voters) {
+        // Inherited voters come back with every ballot, so an objection would block all other changes.
+        if higher.is_some() || !is_inherited && self.objects_to(&voters) {
             return self.send_ballot(from, epoch, ballot, BallotStep::Declined(higher));
         }
         let accepted = Some(Accepted { ballot, voters });
@@ -242,7 +301,9 @@ impl Membership {
             let within = self.timing.voter_active_within;
             let member = self.members.get(key);
             let is_active = member.is_some_and(|member| member.was_active_within(self.now, within));
-            (is_active || *key == self.me) && !member.is_some_and(gives_up_vote)
+            (is_active || *key == self.me)
+                && !self.loses_vote(key)
+                && self.surplus_voter() != Some(*key)
         };
         // The proposer may not know yet that a member is down. This node itself cannot vote without
         // state.
@@ -273,7 +334,7 @@ impl Membership {
     // Proposers.
 
     /// The voters that this node would propose: those of a proposal that it accepted before, or the
-    /// current ones without a voter that is gone, or with the oldest member that may vote.
+    /// current ones without a voter that is gone, or with one more.
     fn desired_voters(&self) -> Option<Voters> {
         let known = self.voters.known();
         let epoch = known.current.epoch + 1;
@@ -285,20 +346,46 @@ impl Membership {
             return Some(accepted.voters.clone());
         }
         let mut keys = known.current.keys.clone();
-        let is_gone = |key: &&NodeKey| self.members.get(key).is_some_and(gives_up_vote);
-        if let Some(gone) = keys.iter().find(is_gone).copied().filter(|_| keys.len() > 1) {
+        let gone = keys.iter().copied().find(|key| self.loses_vote(key));
+        if let Some(gone) = gone.or_else(|| self.surplus_voter()).filter(|_| keys.len() > 1) {
             keys.remove(&gone);
             return Some(Voters { epoch, keys });
         }
         if keys.len() == VOTERS_MAX {
             return None;
         }
-        let may_vote = self.members.iter().filter(|member| {
-            member.is_core && member.state == State::Alive && !keys.contains(&member.key)
-        });
-        let oldest = may_vote.min_by_key(|member| (member.join_order, member.key))?.key;
-        keys.insert(oldest);
+        keys.insert(self.next_voter()?.key);
         Some(Voters { epoch, keys })
+    }
+
+    /// Whether a voter has to be removed. One that has forgotten is added again afterwards.
+    fn loses_vote(&self, key: &NodeKey) -> bool {
+        let is_gone =
+            |it: &Member| it.state.is_final() || it.state == State::Leaving || !it.is_core;
+        self.members.get(key).is_some_and(is_gone) || self.voters.has_forgotten(key)
+    }
+
+    /// Of the members that may vote and do not, the oldest in the zones with the fewest voters.
+    fn next_voter(&self) -> Option<&Member> {
+        let may_vote = self.members.iter().filter(|member| {
+            member.is_core && member.state == State::Alive && !self.voters.contains(&member.key)
+        });
+        may_vote.min_by_key(|it| (self.voters_beside(it), it.join_order, it.key))
+    }
+
+    /// The voter that makes room for one in a zone with at least two voters fewer.
+    fn surplus_voter(&self) -> Option<NodeKey> {
+        let keys = Some(&self.voters().keys).filter(|keys| keys.len() == VOTERS_MAX)?;
+        let voters = keys.iter().filter_map(|key| self.members.get(key));
+        let (most, _, key) =
+            voters.map(|it| (self.voters_beside(it), it.join_order, it.key)).max()?;
+        (self.voters_beside(self.next_voter()?) + 2 <= most).then_some(key)
+    }
+
+    /// How many voters are in the zone of a member.
+    fn voters_beside(&self, member: &Member) -> usize {
+        let voters = self.voters().keys.iter().filter_map(|key| self.members.get(key));
+        voters.filter(|it| it.zone == member.zone).count()
     }
 
     /// Proposes the desired voters. The first of the current voters may begin at once, each other
@@ -321,7 +408,8 @@ impl Membership {
         let before = voters.iter().take_while(|key| **key != self.me);
         let well = before
             .filter_map(|key| self.members.get(key))
-            .filter(|member| member.state.is_present() && member.state != State::Suspect);
+            .filter(|member| member.state.is_present() && member.state != State::Suspect)
+            .filter(|member| !self.voters.has_forgotten(&member.key));
         let head_start = self.timing.proposer_step.times(well.count() as u64);
         if self.now < (since + head_start).max(self.ballots.retry_at) {
             return;
@@ -335,6 +423,7 @@ impl Membership {
             voters: desired,
             until: self.now + self.timing.ballot_within,
             accepted_before: None,
+            is_inherited: false,
             is_promised: false,
             agreed: BTreeSet::new(),
         });
@@ -389,6 +478,7 @@ impl Membership {
             && Some(accepted.ballot) > proposal.accepted_before
         {
             proposal.accepted_before = Some(accepted.ballot);
+            proposal.is_inherited = from != me;
             proposal.voters = accepted.voters;
         }
         proposal.agreed.insert(from);
@@ -400,15 +490,16 @@ impl Membership {
         }
         proposal.is_promised = true;
         proposal.agreed.clear();
-        let voters = proposal.voters.clone();
+        let (voters, is_inherited) = (proposal.voters.clone(), proposal.is_inherited);
         let all: BTreeSet<NodeKey> = current.keys.union(&voters.keys).copied().collect();
         for voter in all {
-            self.send_ballot(voter, epoch, ballot, BallotStep::Accept(voters.clone()));
+            let step = BallotStep::Accept { voters: voters.clone(), is_inherited };
+            self.send_ballot(voter, epoch, ballot, step);
         }
     }
 
     fn handle_accepted(&mut self, from: NodeKey, epoch: u64, ballot: Ballot) {
-        let known = self.voters.known().clone();
+        let (known, table) = (self.voters.known().clone(), &self.voters);
         let proposal =
             self.ballots.proposal_of(epoch, ballot).filter(|proposal| proposal.is_promised);
         let Some(proposal) = proposal else {
@@ -416,7 +507,9 @@ impl Membership {
         };
         proposal.agreed.insert(from);
         let agreed = |key: &NodeKey| proposal.agreed.contains(key);
-        if known.current.is_quorum_of(agreed) && proposal.voters.is_quorum_of(agreed) {
+        // A voter that has forgotten shows that the new voters answer, and decides nothing.
+        let decides = |key: &NodeKey| agreed(key) && !table.has_forgotten(key);
+        if known.current.is_quorum_of(decides) && proposal.voters.is_quorum_of(agreed) {
             let voters = KnownVoters {
                 cluster: known.cluster,
                 current: proposal.voters.clone(),
@@ -435,9 +528,4 @@ impl Membership {
             self.handle_failed_proposal();
         }
     }
-}
-
-/// Whether a voter has to be removed.
-fn gives_up_vote(member: &Member) -> bool {
-    member.state.is_final() || member.state == State::Leaving || !member.is_core
 }

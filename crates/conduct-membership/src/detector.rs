@@ -321,6 +321,10 @@ impl Membership {
         {
             self.notice(Notice::SlowNetwork);
         }
+        // A node that has forgotten may be one of the later voters, and learns those first.
+        if self.quorum.has_forgotten && epoch > self.voters.epoch() {
+            return;
+        }
         self.handle_voter_answer(&probe.target, probe.sent, epoch, contact);
         if probe.purpose == Purpose::Quorum {
             self.count_in_quorum_check(probe.target, probe.sent);
@@ -453,6 +457,7 @@ impl Membership {
             self.detector.end_probe(seq);
             return;
         }
+        self.handle_standing(target, &ack.header);
         self.handle_epoch(relay, target, epoch);
         self.end_acked_probe(seq, epoch, ack.contact);
     }
@@ -659,7 +664,7 @@ impl Membership {
         if self.is_declared_down(key) {
             return RestartAnswer::Down;
         }
-        let is_asked = self.is_member() && self.is_voter() && self.voters.epoch() == epoch;
+        let is_asked = !self.abstains(&self.me) && self.is_voter() && self.voters.epoch() == epoch;
         if !is_asked || self.members.get(key).is_none() {
             return RestartAnswer::Abstains;
         }
@@ -860,14 +865,15 @@ impl Membership {
 
     /// `reporter` says that a member is down or left. Returns whether a quorum of the voters has
     /// said so: that is final even if the member still sends messages. This node counts as agreeing
-    /// if it began with an empty disk, because it may have forgotten its own vote.
+    /// if it has forgotten, because it may have voted too.
     pub(crate) fn is_reported_down_by_quorum(&mut self, key: NodeKey, reporter: NodeKey) -> bool {
         let reported_by = &mut self.failures.entry(key).or_default().reported_down_by;
         if self.voters.counts(&reporter) {
             reported_by.insert(reporter);
         }
-        let forgetful = self.quorum.began_empty.then_some(self.me);
-        self.voters.is_quorum(|voter| reported_by.contains(voter) || forgetful == Some(*voter))
+        let agrees = |voter: &NodeKey| reported_by.contains(voter) || *voter == self.me;
+        self.voters.is_quorum(|voter| reported_by.contains(voter))
+            || self.quorum.has_forgotten && self.voters.current().is_quorum_of(agrees)
     }
 
     /// The voters changed. All voters send their votes and pre-votes again.

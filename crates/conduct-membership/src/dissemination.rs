@@ -198,7 +198,8 @@ impl Membership {
         let (Some(from), Some(member)) = (from, self.members.get(&about)) else {
             return true;
         };
-        if from == about || !member.state.is_present() {
+        // Only the member itself says that it has left, and its last message can be lost.
+        if from == about || !member.state.is_present() || claim.state == State::Left {
             return true;
         }
         let is_active = member.was_active_within(self.now, self.timing.active_within);

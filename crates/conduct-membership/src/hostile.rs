@@ -7,7 +7,7 @@ use conduct_model::{Generation, NodeKey, Voters};
 use crate::membership::Membership;
 use crate::messages::{
     Body, Claim, DownVote, Header, IndirectAck, JOIN_ORDER_MAX, MemberRecord, Message, Refusal,
-    ShortKey, State, Update, tag,
+    ShortKey, Standing, State, Update, tag,
 };
 use crate::voters::{Ballot, BallotMessage, BallotStep, FORCED_EPOCHS, KnownVoters};
 
@@ -21,12 +21,7 @@ impl Membership {
         };
         let (own, known) = (self.own(), self.voters.known());
         let (epoch, cluster) = (known.current.epoch, known.cluster);
-        let header = Header {
-            claim: own.claim(),
-            tag: tag(own.generation),
-            epoch,
-            members_hash: self.members.hash(),
-        };
+        let header = Header { epoch, standing: Standing::Committed, ..self.header() };
         let as_voter = |jump| KnownVoters {
             cluster,
             current: Voters { epoch: epoch + jump, keys: BTreeSet::from([self.me]) },
@@ -92,7 +87,7 @@ impl Membership {
                 votes: vec![DownVote { member, generation, age: u16::MAX }],
             },
             ballot(BallotStep::Prepare),
-            ballot(BallotStep::Accept(as_voter(1).current)),
+            ballot(BallotStep::Accept { voters: as_voter(1).current, is_inherited: true }),
             ballot(BallotStep::Promise(None)),
             ballot(BallotStep::Accepted),
             ballot(BallotStep::Declined(None)),

@@ -11,8 +11,8 @@ use conduct_model::{Generation, NodeKey, Span, Voters};
 
 use crate::members::{MEMBERS_MAX, Member, Members, Missing, OwnVote, Status};
 use crate::membership::{
-    Admission, DiskRecord, Effect, Membership, Notice, Phase, Quarantine, QuarantineReason, Then,
-    Timers,
+    Admission, DiskRecord, Effect, Membership, Notice, Phase, Quarantine, QuarantineReason,
+    Settings, Then, Timers,
 };
 use crate::messages::{
     Body, Delivery, GENERATION_JUMP_MAX, GENERATION_MAX, INCARNATION_MAX, JOIN_ORDER_MAX,
@@ -27,6 +27,8 @@ const ASKED_AT_ONCE: usize = 4;
 const SILENT_TRIES: u32 = 3;
 /// After this many tries a node asks less often.
 const EAGER_TRIES: u32 = 20;
+/// A node that is a quorum by itself becomes a member after this many tries without an answer.
+const TRIES_BEFORE_ALONE: u32 = 2;
 /// A node dials a seed at every third of its eager tries. Later it tries a third as often, and
 /// dials a seed each time.
 const SLOWDOWN: u32 = 3;
@@ -42,10 +44,10 @@ impl Membership {
     pub(crate) fn begin_from_disk(
         &mut self,
         records: Vec<DiskRecord>,
-        address: SocketAddr,
-        is_core: bool,
-        nonce: u64,
+        settings: &Settings,
+        is_incomplete: bool,
     ) {
+        let Settings { address, is_core, zone, nonce, .. } = *settings;
         assert!(self.update_bytes_max >= UPDATE_BYTES_MIN, "updates need room");
         let mut own = MemberRecord {
             key: self.me,
@@ -55,6 +57,7 @@ impl Membership {
             join_order: 0,
             address,
             is_core,
+            zone,
         };
         let mut members = Vec::new();
         for record in records {
@@ -64,6 +67,7 @@ impl Membership {
                     self.voters.written_epoch = voters.current.epoch;
                     self.voters.adopt(voters);
                 }
+                DiskRecord::Forgotten => self.quorum.has_forgotten = true,
                 DiskRecord::Acceptor(acceptor) => self.ballots.acceptor = Some(acceptor),
                 DiskRecord::Member { record, .. } if record.key == self.me => {
                     own.join_order = record.join_order;
@@ -86,9 +90,11 @@ impl Membership {
         }
         members.push(Member::from(&own));
         self.members = Members::new(members);
-        match self.voters.exist() {
-            true => self.effects.push(Effect::VotersChanged(self.voters().clone())),
-            false => self.quorum.began_empty = true,
+        if self.voters.exist() {
+            self.effects.push(Effect::VotersChanged(self.voters().clone()));
+        }
+        if is_incomplete || !self.voters.exist() || self.quorum.has_forgotten {
+            self.set_forgotten(true);
         }
         self.effects.push(Effect::Quarantined(QuarantineReason::Starting));
         let number = own.generation.number.saturating_add(1);
@@ -105,7 +111,7 @@ impl Membership {
         self.voters.written_epoch = current.epoch;
         self.effects.push(Effect::VotersChanged(current.clone()));
         self.voters.adopt(KnownVoters { cluster: 1, current, previous: None });
-        self.quorum.contact = Some(self.now);
+        self.quorum.raise_contact(Some(self.now));
         self.quorum.quarantine = Quarantine::Outside { since: self.now };
         self.phase = Phase::Member;
         self.start_timers();
@@ -115,6 +121,7 @@ impl Membership {
 
     fn write_generation(&mut self, generation: Generation) {
         self.detector.probes.clear();
+        self.writes.first = self.writes.latest;
         self.phase = Phase::Starting(generation);
         self.write(DiskRecord::Generation(generation.number), Some(Then::BeginGeneration));
     }
@@ -149,7 +156,7 @@ impl Membership {
         }
         // Votes and answers were about the previous generation.
         self.quorum.declared_down_by.clear();
-        self.quorum.contact = None;
+        self.quorum.forget_contact();
         self.voters.forget_round_trips();
         let number = number + 1;
         self.write_generation(Generation { number, nonce });
@@ -175,7 +182,13 @@ impl Membership {
         let Phase::Joining { tries, .. } = self.phase else {
             return;
         };
-        if self.voters.is_quorum(|key| *key == self.me) {
+        // If its disk is older than it seems, the others know. So it asks them first.
+        let has_asked = tries >= TRIES_BEFORE_ALONE
+            || !self
+                .members
+                .iter()
+                .any(|it| it.key != self.me && it.is_core && it.state != State::Left);
+        if has_asked && (self.is_only_voter() || self.voters.is_quorum(|key| *key == self.me)) {
             return self.become_member();
         }
         let is_eager = tries < EAGER_TRIES;
@@ -225,7 +238,7 @@ impl Membership {
         let body = Body::Hello {
             cluster: self.voters.known().cluster,
             record: Box::new(self.own().record()),
-            wants_members: self.quorum.began_empty || !self.is_member(),
+            wants_members: self.quorum.has_forgotten || !self.is_member(),
         };
         self.send(to, Delivery::Stream, body);
     }
@@ -279,6 +292,7 @@ impl Membership {
                         return;
                     }
                 }
+                self.set_forgotten(true);
                 self.begin_generation_after(generation.min(furthest - 1));
             }
             Refusal::Clone if counts => self.end_refused(why),
@@ -290,6 +304,19 @@ impl Membership {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// A member knows later writes of this node than its disk has.
+    pub(crate) fn handle_you_forgot(&mut self) {
+        if self.quorum.has_forgotten {
+            return;
+        }
+        self.set_forgotten(true);
+        // Only a member that is joining is not made a voter again at once.
+        match self.own().state {
+            State::Joining => self.restart_quarantine_exit(),
+            _ => self.begin_next_generation(),
         }
     }
 
@@ -494,6 +521,7 @@ impl Membership {
         }
         let jump = FORCED_EPOCHS + self.random.next() % FORCED_EPOCHS;
         let epoch = self.voters.epoch() + jump;
+        self.set_forgotten(false);
         self.notice(Notice::VotersForced { epoch });
         self.effects.push(Effect::VotersForced { before: self.voters.epoch(), is_own: true });
         self.adopt_voters(KnownVoters {

@@ -22,6 +22,7 @@ pub struct Member {
     ip: IpAddr,
     port: u16,
     pub is_core: bool,
+    pub(crate) zone: u16,
     pub(crate) state: State,
     /// The status in the last effect about the member.
     pub(crate) status: Status,
@@ -61,6 +62,7 @@ impl Member {
             join_order: 0,
             address,
             is_core,
+            zone: 0,
         })
     }
 
@@ -104,6 +106,7 @@ impl Member {
             join_order: self.join_order,
             address: self.address(),
             is_core: self.is_core,
+            zone: self.zone,
         }
     }
 
@@ -147,6 +150,7 @@ impl From<&MemberRecord> for Member {
             ip: record.address.ip().to_canonical(),
             port: record.address.port(),
             is_core: record.is_core,
+            zone: record.zone,
             state,
             status: Status::from(state),
             incarnation: record.incarnation,

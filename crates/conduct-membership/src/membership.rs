@@ -11,7 +11,9 @@ use conduct_model::{Generation, NodeKey, Span, Time, Voters};
 use serde::{Deserialize, Serialize};
 
 use crate::members::{Failures, Member, Members, Status};
-use crate::messages::{Body, Delivery, Header, MemberRecord, Message, Refusal, tag};
+use crate::messages::{
+    Body, Delivery, DiskWrites, Header, MemberRecord, Message, Refusal, Standing, tag,
+};
 use crate::peers::{LinkChange, Links, Peers, UpdateQueue};
 use crate::random::Random;
 use crate::timing::Timing;
@@ -28,6 +30,8 @@ pub struct Settings {
     pub address: SocketAddr,
     /// Core nodes keep state and may vote.
     pub is_core: bool,
+    /// A hash of the name of its zone. Voters are spread over the zones.
+    pub zone: u16,
     pub timing: Timing,
     /// Nodes to ask for admission when no known member answers.
     pub seeds: Vec<SocketAddr>,
@@ -40,8 +44,14 @@ pub struct Settings {
 
 #[derive(Debug)]
 pub enum Boot {
-    /// All records on the disk; none on the first start.
-    Disk(Vec<DiskRecord>),
+    Disk {
+        /// All records on the disk; none on the first start.
+        records: Vec<DiskRecord>,
+        /// How many writes the disk has had.
+        writes: u64,
+        /// The disk is damaged or a copy, so it may lack some of them.
+        is_incomplete: bool,
+    },
     /// All members of a running cluster, the oldest first: for simulations.
     Settled(Vec<Member>),
 }
@@ -71,6 +81,12 @@ pub enum Input {
         attempt: SyncAttempt,
         from: NodeKey,
     },
+    /// This node has on disk what [`Membership::unsynced_epoch`] asked for.
+    Synced {
+        epoch: u64,
+    },
+    /// Whether any instance of this node has a lease, or is about to get one.
+    NeedsLeases(bool),
 
     /// Make a cluster of this node alone, unless it belongs to one.
     Bootstrap,
@@ -130,6 +146,8 @@ pub enum Effect {
     /// rises.
     QuorumContact(Time),
     VotersChanged(Voters),
+    /// The previous voters do not count any more.
+    VotersCommitted,
     /// An operator has forced voters after the epoch `before`, on this node or on another. They come
     /// with the next [`Effect::VotersChanged`].
     VotersForced {
@@ -193,6 +211,8 @@ pub enum Notice {
     Distrusted(NodeKey),
     /// Acks regularly take longer than the timing profile allows.
     SlowNetwork,
+    /// This voter has forgotten, and waits for the others to take it in again.
+    Abstains,
     VotersForced {
         epoch: u64,
     },
@@ -204,6 +224,7 @@ pub enum DiskKey {
     Voters,
     Acceptor,
     Member(NodeKey),
+    Forgotten,
 }
 
 /// What a node must know again when it restarts.
@@ -218,6 +239,8 @@ pub enum DiskRecord {
         /// This node voted this generation down.
         voted_down: bool,
     },
+    /// See [`Membership::has_forgotten`].
+    Forgotten,
 }
 
 impl DiskRecord {
@@ -225,6 +248,7 @@ impl DiskRecord {
         match self {
             DiskRecord::Generation(_) => DiskKey::Generation,
             DiskRecord::Voters(_) => DiskKey::Voters,
+            DiskRecord::Forgotten => DiskKey::Forgotten,
             DiskRecord::Acceptor(_) => DiskKey::Acceptor,
             DiskRecord::Member { record, .. } => DiskKey::Member(record.key),
         }
@@ -260,6 +284,7 @@ pub struct Membership {
     pub(crate) voters: VoterTable,
     pub(crate) ballots: Ballots,
     pub(crate) agents: Agents,
+    pub(crate) writes: DiskWrites,
 }
 
 /// The earliest time of the next action of each kind.
@@ -371,6 +396,10 @@ pub(crate) struct IndirectProbe {
 pub(crate) struct Quorum {
     /// A quorum answered what was sent at this time or later.
     pub(crate) contact: Option<Time>,
+    /// The same without what a node without a vote hears from single voters. Only this renews leases:
+    /// one voter may not know that a quorum has declared the node down.
+    pub(crate) own_contact: Option<Time>,
+    pub(crate) needs_leases: bool,
     pub(crate) reported_contact: Option<Time>,
     /// Voters that answered the quorum check under way.
     pub(crate) check: Option<BTreeSet<NodeKey>>,
@@ -382,9 +411,7 @@ pub(crate) struct Quorum {
     pub(crate) last_attempt: SyncAttempt,
     /// Voters that voted this generation down. Their votes are final.
     pub(crate) declared_down_by: BTreeSet<NodeKey>,
-    /// The disk was empty, and this node has not left quarantine since. It may have forgotten its
-    /// votes.
-    pub(crate) began_empty: bool,
+    pub(crate) has_forgotten: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -448,7 +475,46 @@ impl Membership {
 
     /// A quorum of the voters answered what this node sent at this time or later.
     pub fn quorum_contact(&self) -> Option<Time> {
-        self.quorum.contact
+        self.quorum.own_contact
+    }
+
+    /// Whether the disk was empty, damaged or older, and this node has not left quarantine since. It
+    /// may have forgotten what it promised and confirmed.
+    pub fn has_forgotten(&self) -> bool {
+        self.quorum.has_forgotten
+    }
+
+    /// Whether a node must not promise, confirm or answer a quorum read. This node also waits until
+    /// it is admitted: the node that admits it may know that it has forgotten.
+    pub fn abstains(&self, key: &NodeKey) -> bool {
+        match *key == self.me {
+            true => self.quorum.has_forgotten || !self.is_member(),
+            false => self.voters.has_forgotten(key),
+        }
+    }
+
+    /// Whether the previous voters still count.
+    pub fn are_voters_changing(&self) -> bool {
+        self.voters.known().previous.is_some()
+    }
+
+    /// The epoch of the voters on this node's disk.
+    pub fn written_epoch(&self) -> u64 {
+        self.voters.written_epoch
+    }
+
+    /// While the voters change, a voter has to get the records of a quorum whose members all have
+    /// this epoch on disk. Then [`Input::Synced`].
+    pub fn unsynced_epoch(&self) -> Option<u64> {
+        let epoch = self.voters.written_epoch;
+        let is_open = self.are_voters_changing() && epoch == self.voters.epoch();
+        (is_open && self.voters.synced_epoch < epoch && self.is_voter() && !self.abstains(&self.me))
+            .then_some(epoch)
+    }
+
+    /// So many writes have reached the disk of this node.
+    pub fn set_disk_writes(&mut self, writes: u64) {
+        self.writes.latest = self.writes.latest.max(writes);
     }
 
     pub(crate) fn own(&self) -> &Member {
@@ -477,8 +543,23 @@ impl Membership {
     }
 
     /// All voters but this node, the previous ones too until the change is committed.
-    pub(crate) fn other_voters(&self) -> Vec<NodeKey> {
+    pub fn other_voters(&self) -> Vec<NodeKey> {
         self.voters.all().into_iter().filter(|key| *key != self.me).collect()
+    }
+
+    pub(crate) fn header(&self) -> Header {
+        let (own, epoch) = (self.own(), self.voters.written_epoch);
+        let standing = match () {
+            () if self.quorum.has_forgotten => Standing::Forgotten,
+            () if epoch == self.voters.epoch() && !self.are_voters_changing() => {
+                Standing::Committed
+            }
+            () if epoch == self.voters.synced_epoch => Standing::Synced,
+            () => Standing::Written,
+        };
+        let (claim, tag, members_hash) = (own.claim(), tag(own.generation), self.members.hash());
+        let writes = if own.is_core { self.writes } else { DiskWrites::default() };
+        Header { claim, tag, epoch, members_hash, standing, writes }
     }
 
     // Effects.
@@ -489,18 +570,11 @@ impl Membership {
         if !self.may_send() {
             return;
         }
-        let own = self.own();
-        let header = Header {
-            claim: own.claim(),
-            tag: tag(own.generation),
-            epoch: self.voters.written_epoch,
-            members_hash: self.members.hash(),
-        };
         let delivery = match self.links.is_up(&to) {
             true => delivery,
             false => Delivery::Stream,
         };
-        let message = Message { header, body };
+        let message = Message { header: self.header(), body };
         self.effects.push(Effect::Send { to, delivery, message });
     }
 

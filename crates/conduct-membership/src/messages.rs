@@ -91,6 +91,8 @@ pub struct MemberRecord {
     pub(crate) join_order: u32,
     pub(crate) address: SocketAddr,
     pub(crate) is_core: bool,
+    /// See [`crate::Settings::zone`].
+    pub(crate) zone: u16,
 }
 
 /// The sender's own state, in every message.
@@ -103,6 +105,30 @@ pub(crate) struct Header {
     pub(crate) epoch: u64,
     /// Hash of the sender's member table.
     pub(crate) members_hash: [u8; 4],
+    pub(crate) standing: Standing,
+    pub(crate) writes: DiskWrites,
+}
+
+/// How far a node has come with the voters of the epoch in its header.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) enum Standing {
+    /// Its disk may lack what it has promised or confirmed, so it counts for no quorum.
+    Forgotten,
+    /// It has the voters on disk.
+    Written,
+    /// It also has everything on disk that the previous voters have confirmed.
+    Synced,
+    /// It knows that the change is committed.
+    Committed,
+}
+
+/// How many writes a node's disk has had. A generation that begins below the end of an earlier one
+/// runs on an older disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct DiskWrites {
+    /// When the generation began.
+    pub(crate) first: u64,
+    pub(crate) latest: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -193,6 +219,10 @@ pub(crate) enum Body {
         votes: Vec<DownVote>,
     },
     Ballot(BallotMessage),
+    /// The sender knows later writes of the receiver than this generation has found on its disk.
+    YouForgot {
+        generation: u64,
+    },
 }
 
 /// How long ago, in milliseconds, the sender had contact with a quorum. Only voters send it.
@@ -353,32 +383,33 @@ mod tests {
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+            #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-        #[test]
-        fn no_update_takes_more_bytes_than_it_is_counted_with(
-            number: u64, nonce: u64, incarnation: u32, join_order: u32, port: u16, v6: bool,
-        ) {
-            let key = NodeKey::from_digest(Digest::of(&number.to_be_bytes()));
-            let member = ShortKey::of(&key);
-            let ip = if v6 { [9_u16; 8].into() } else { std::net::IpAddr::from([10, 0, 0, 1]) };
-            let record = MemberRecord {
-                key,
-                generation: Generation { number, nonce },
-                incarnation,
-                state: State::Left,
-                join_order,
-                address: SocketAddr::new(ip, port),
-                is_core: true,
-            };
-            for update in [
-                Update::State { member, claim: record.claim() },
-                Update::Suspicion { member, generation: number, incarnation, reporter: member },
-                Update::Full(Box::new(record)),
-            ] {
-                let bytes = bincode::serde::encode_to_vec(&update, bincode::config::standard());
-                prop_assert!(bytes.unwrap().len() <= update.bytes_max());
+            #[test]
+            fn no_update_takes_more_bytes_than_it_is_counted_with(
+                number: u64, nonce: u64, incarnation: u32, join_order: u32, port: u16, v6: bool,
+            ) {
+                let key = NodeKey::from_digest(Digest::of(&number.to_be_bytes()));
+                let member = ShortKey::of(&key);
+                let ip = if v6 { [9_u16; 8].into() } else { std::net::IpAddr::from([10, 0, 0, 1]) };
+                let record = MemberRecord {
+    zone: u16::MAX,
+                    key,
+                    generation: Generation { number, nonce },
+                    incarnation,
+                    state: State::Left,
+                    join_order,
+                    address: SocketAddr::new(ip, port),
+                    is_core: true,
+                };
+                for update in [
+                    Update::State { member, claim: record.claim() },
+                    Update::Suspicion { member, generation: number, incarnation, reporter: member },
+                    Update::Full(Box::new(record)),
+                ] {
+                    let bytes = bincode::serde::encode_to_vec(&update, bincode::config::standard());
+                    prop_assert!(bytes.unwrap().len() <= update.bytes_max());
+                }
             }
         }
-    }
 }

@@ -12,7 +12,8 @@ use conduct_model::{NodeKey, Span, Time};
 
 use crate::members::Status;
 use crate::membership::{
-    Effect, Exit, Membership, Purpose, Quarantine, QuarantineReason, Quorum, SyncAttempt,
+    DiskKey, DiskRecord, Effect, Exit, Membership, Purpose, Quarantine, QuarantineReason, Quorum,
+    SyncAttempt,
 };
 use crate::messages::{Body, ContactAge, Delivery, State};
 use crate::peers::Topic;
@@ -47,8 +48,13 @@ impl Quorum {
         }
     }
 
-    fn raise_contact(&mut self, contact: Option<Time>) {
+    pub(crate) fn raise_contact(&mut self, contact: Option<Time>) {
         self.contact = self.contact.max(contact);
+        self.own_contact = self.own_contact.max(contact);
+    }
+
+    pub(crate) fn forget_contact(&mut self) {
+        (self.contact, self.own_contact) = (None, None);
     }
 
     fn has_contact_within(&self, now: Time, span: Span) -> bool {
@@ -84,7 +90,7 @@ impl Membership {
         epoch: u64,
         age: ContactAge,
     ) {
-        if !self.voters.counts(voter) {
+        if !self.voters.counts(voter) || self.voters.has_forgotten(voter) {
             return;
         }
         self.voters.add_round_trip(voter, sent);
@@ -97,7 +103,8 @@ impl Membership {
             && self.voters.contains(voter)
             && epoch >= self.voters.epoch()
         {
-            self.quorum.raise_contact(Some(sent.before(Span::millis(age.into()))));
+            let contact = sent.before(Span::millis(age.into()));
+            self.quorum.contact = self.quorum.contact.max(Some(contact));
         }
         self.report_contact();
         self.leave_quarantine_if_synced();
@@ -114,7 +121,7 @@ impl Membership {
     /// previous generation may run elsewhere by now.
     fn report_contact(&mut self) {
         let quorum = &mut self.quorum;
-        let Some(contact) = quorum.contact.filter(|_| !quorum.is_new_generation()) else {
+        let Some(contact) = quorum.own_contact.filter(|_| !quorum.is_new_generation()) else {
             return;
         };
         let reported = quorum.reported_contact;
@@ -141,9 +148,11 @@ impl Membership {
         if self.is_quarantined() {
             return;
         }
+        let Quorum { contact, own_contact, needs_leases, .. } = self.quorum;
+        let needed = if needs_leases { own_contact } else { contact };
         if !self.quorum.has_contact_within(self.now, self.timing.contact_window) {
             self.quarantine(QuarantineReason::ContactLost);
-        } else if !self.quorum.has_contact_within(self.now, self.timing.contact_check_after) {
+        } else if needed.is_none_or(|at| self.now.since(at) >= self.timing.contact_check_after) {
             self.check_quorum();
         }
     }
@@ -319,7 +328,7 @@ impl Membership {
         let Some(answered) = self.quorum.check.clone() else {
             return;
         };
-        if !self.is_quorum_with_own(&answered) {
+        if !self.is_quorum_with_own(&answered) && !self.is_all_that_is_left(&answered) {
             return;
         }
         let Some(exit) = self.quorum.exit() else {
@@ -329,7 +338,7 @@ impl Membership {
         exit.requested.extend(&new);
         let attempt = self.quorum.last_attempt;
         for from in new {
-            if self.quorum.began_empty {
+            if self.quorum.has_forgotten {
                 // The voter knows which members are down. The node that admitted this one may not.
                 self.send_hello(from);
             }
@@ -353,20 +362,23 @@ impl Membership {
         let Quarantine::Inside { exit: Some(exit), .. } = &self.quorum.quarantine else {
             return;
         };
-        // A node that began with an empty disk is a quorum by itself only if no other node votes:
-        // others may remember what it forgot.
-        let is_alone = (!self.quorum.began_empty || self.is_only_voter())
-            && self.voters.is_quorum(|key| *key == self.me);
-        let window = self.timing.contact_window;
+        let is_alone = self.voters.is_quorum(|key| *key == self.me);
         let is_synced = !exit.pulled.is_empty()
             && self.is_quorum_with_own(&exit.pulled)
-            && self.quorum.has_contact_within(self.now, window);
-        if !is_alone && !is_synced {
+            && self.quorum.has_contact_within(self.now, self.timing.contact_window);
+        let has_all = self.is_all_that_is_left(&exit.pulled);
+        // A voter that has forgotten waits until the others have removed it.
+        if !has_all && (self.voters.has_forgotten(&self.me) || !is_alone && !is_synced) {
             return;
+        }
+        if has_all {
+            self.quorum.raise_contact(self.quorum.check_began);
         }
         self.cancel_quorum_check();
         self.quorum.quarantine = Quarantine::Outside { since: self.now };
-        self.quorum.began_empty = false;
+        if self.quorum.has_forgotten {
+            self.set_forgotten(false);
+        }
         // The failures were those of the lost quorum. With the high score a member that fails now
         // would be found late.
         self.detector.health_score = 0;
@@ -380,6 +392,23 @@ impl Membership {
             self.members.change(&self.me, |member| member.state = State::Alive);
             self.updates.add(Topic::State(self.me));
         }
+    }
+
+    // When this node has forgotten.
+
+    pub(crate) fn set_forgotten(&mut self, has_forgotten: bool) {
+        self.quorum.has_forgotten = has_forgotten;
+        self.show_own_standing();
+        let record = has_forgotten.then_some(DiskRecord::Forgotten);
+        self.effects.push(Effect::Write { key: DiskKey::Forgotten, record, then: None });
+    }
+
+    /// Whether so many voters have forgotten, this one among them, that the rest is no quorum, and
+    /// `others` are all other voters. Then nobody can take this node in, and nobody knows more.
+    fn is_all_that_is_left(&self, others: &BTreeSet<NodeKey>) -> bool {
+        self.voters.has_forgotten(&self.me)
+            && !self.voters.is_quorum(|_| true)
+            && self.other_voters().iter().all(|key| others.contains(key))
     }
 
     // When voters have declared this node down.

@@ -14,7 +14,8 @@ impl Membership {
         let mut membership = Membership {
             me: settings.key,
             timing: settings.timing,
-            seeds: settings.seeds,
+            seeds: settings.seeds.clone(),
+            writes: Default::default(),
             update_bytes_max: settings.update_bytes_max,
             random: Random::new(settings.random_seed),
             now,
@@ -36,9 +37,9 @@ impl Membership {
             agents: Default::default(),
         };
         match boot {
-            Boot::Disk(records) => {
-                let (address, is_core) = (settings.address, settings.is_core);
-                membership.begin_from_disk(records, address, is_core, settings.nonce);
+            Boot::Disk { records, writes, is_incomplete } => {
+                membership.set_disk_writes(writes);
+                membership.begin_from_disk(records, &settings, is_incomplete);
             }
             Boot::Settled(members) => membership.begin_settled(members),
         }
@@ -76,6 +77,13 @@ impl Membership {
                 Then::SendBallot(to, message) => self.send_synced_response(to, *message),
             },
             Input::StatePulled { attempt, from } => self.handle_pulled_state(attempt, from),
+            Input::Synced { epoch } => self.handle_synced(epoch),
+            Input::NeedsLeases(needs) => {
+                self.quorum.needs_leases = needs;
+                if self.is_member() {
+                    self.check_contact();
+                }
+            }
             Input::Bootstrap => self.bootstrap(),
             Input::Join(seeds) => self.add_seeds(seeds),
             Input::Leave => self.leave(),
@@ -213,7 +221,12 @@ impl Membership {
         // The sender of these messages need not be a member.
         let body = match body {
             Body::Hello { cluster, record, wants_members } => {
-                return self.handle_hello(from, cluster, *record, wants_members);
+                let generation = record.generation;
+                self.handle_hello(from, cluster, *record, wants_members);
+                if self.members.get(&from).is_some_and(|it| it.generation == generation) {
+                    self.handle_standing(from, &header);
+                }
+                return;
             }
             Body::Welcome { voters, join_order } => {
                 return self.handle_welcome(from, voters, join_order);
@@ -224,6 +237,9 @@ impl Membership {
             Body::HelloRequest => return self.send_hello(from),
             Body::YouAreDown { generation } => {
                 return self.handle_you_are_down(from, generation, header.epoch);
+            }
+            Body::YouForgot { generation } if generation == self.generation().number => {
+                return self.handle_you_forgot();
             }
             Body::VotersRequest => return self.send_voters(from),
             Body::Voters(voters) => return self.handle_voters(from, voters),
@@ -262,6 +278,7 @@ impl Membership {
     /// The state that a member claims for itself counts more than what others report about it.
     pub(crate) fn handle_claim_of_sender(&mut self, from: NodeKey, header: &Header) {
         self.members.set_last_message(&from, self.now);
+        self.handle_standing(from, header);
         self.handle_epoch(from, from, header.epoch);
         let Some(known) = self.members.get(&from) else {
             return;

@@ -30,6 +30,7 @@ fn key(number: u64) -> NodeKey {
 fn record(number: u64) -> MemberRecord {
     let nonce = (number + 1) << 48;
     MemberRecord {
+        zone: 0,
         key: key(number),
         generation: Generation { number: 1, nonce },
         incarnation: 0,
@@ -43,7 +44,14 @@ fn record(number: u64) -> MemberRecord {
 /// The header of a member for which nothing has changed since the start.
 fn header(number: u64) -> Header {
     let record = record(number);
-    Header { claim: record.claim(), tag: tag(record.generation), epoch: 1, members_hash: [0; 4] }
+    Header {
+        claim: record.claim(),
+        tag: tag(record.generation),
+        epoch: 1,
+        members_hash: [0; 4],
+        standing: crate::messages::Standing::Written,
+        writes: Default::default(),
+    }
 }
 
 /// A message from the member with this number.
@@ -70,6 +78,7 @@ impl Node {
             key: own.key,
             address: own.address,
             is_core: true,
+            zone: 0,
             timing: Timing::LAN,
             seeds: Vec::new(),
             nonce: 0,
@@ -438,7 +447,7 @@ fn any_message(random: &mut Random) -> Input {
             let steps = [
                 BallotStep::Prepare,
                 BallotStep::Promise(Some(accepted)),
-                BallotStep::Accept(voters),
+                BallotStep::Accept { voters, is_inherited: false },
                 BallotStep::Accepted,
                 BallotStep::Declined(Some(ballot)),
             ];

@@ -156,7 +156,7 @@ impl Timing {
     };
 
     /// Nodes in several networks, with round trips of up to half a second. Failures are noticed
-    /// three times later. The contact window stays shorter than the leases, which do not depend on
+    /// up to four times later. The contact window stays shorter than the leases, which do not depend on
     /// the profile.
     pub const WAN: Timing = Timing {
         probe_every: Span::millis(1_000),

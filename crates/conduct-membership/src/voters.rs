@@ -1,14 +1,19 @@
 //! Which nodes vote, when each of them last answered, and what this node remembers of ballots.
 //!
-//! A change of the voters is committed when a quorum of the previous voters and a quorum of the new
-//! ones have the new ones on disk. Until a node knows that, a quorum needs both, as in a joint
-//! configuration of Raft. So any quorum of the previous voters has a member that knows the new
-//! ones.
+//! A change of the voters is committed when a quorum of the previous voters has the new ones on disk,
+//! and a quorum of the new ones has on disk everything that the previous ones confirmed. Until a node
+//! knows that, a quorum needs both, as in a joint configuration of Raft. So any quorum of the previous
+//! voters has a member that knows the new ones, and any quorum of the new ones has every change.
+//!
+//! A voter that has forgotten counts for no quorum. It still belongs to the voters that a quorum is
+//! more than half of, until the others have removed it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use conduct_model::{NodeKey, Time, Voters};
 use serde::{Deserialize, Serialize};
+
+use crate::messages::{Header, Standing};
 
 /// More voters make agreement slower and no safer.
 pub(crate) const VOTERS_MAX: usize = 9;
@@ -66,7 +71,11 @@ pub(crate) enum BallotStep {
     Prepare,
     /// The promise is on disk. With the proposal that the acceptor accepted before.
     Promise(Option<Accepted>),
-    Accept(Voters),
+    Accept {
+        voters: Voters,
+        /// Another acceptor has accepted them before, so the proposer has no choice.
+        is_inherited: bool,
+    },
     /// The accepted proposal is on disk.
     Accepted,
     /// With the higher ballot that the acceptor promised; `None` if it refuses the change itself.
@@ -98,6 +107,7 @@ pub(crate) struct Proposal {
     pub(crate) until: Time,
     /// The highest ballot of all proposals that came back with promises.
     pub(crate) accepted_before: Option<Ballot>,
+    pub(crate) is_inherited: bool,
     pub(crate) is_promised: bool,
     /// Acceptors that promised; once a quorum has promised, acceptors that accepted.
     pub(crate) agreed: BTreeSet<NodeKey>,
@@ -141,7 +151,7 @@ impl BallotMessage {
         let other = match &self.step {
             BallotStep::Promise(accepted) => accepted.as_ref().map(|accepted| accepted.ballot),
             BallotStep::Declined(promised) => *promised,
-            BallotStep::Prepare | BallotStep::Accept(_) | BallotStep::Accepted => None,
+            BallotStep::Prepare | BallotStep::Accept { .. } | BallotStep::Accepted => None,
         };
         let is_valid = |ballot: Ballot| ballot.round <= BALLOT_ROUND_MAX;
         is_valid(self.ballot) && other.is_none_or(is_valid)
@@ -155,6 +165,8 @@ pub(crate) struct VoterTable {
     contacts: BTreeMap<NodeKey, VoterContact>,
     /// The epoch on this node's own disk, the only one that it reports.
     pub(crate) written_epoch: u64,
+    /// The epoch for which this node is [`Standing::Synced`].
+    pub(crate) synced_epoch: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -163,6 +175,11 @@ struct VoterContact {
     round_trip: Option<Time>,
     /// The highest epoch that the voter reported to have on disk.
     epoch: u64,
+    /// The highest epoch for which it reported to be [`Standing::Synced`].
+    synced_epoch: u64,
+    has_forgotten: bool,
+    /// Its generation, and the writes of its disk, as it has last reported them.
+    writes: (u64, u64),
 }
 
 impl VoterTable {
@@ -202,8 +219,8 @@ impl VoterTable {
     pub(crate) fn adopt(&mut self, known: KnownVoters) {
         let previous = known.previous.iter().flat_map(|voters| &voters.keys);
         let all = known.current.keys.iter().chain(previous);
-        let epoch = |key| self.contacts.get(key).map_or(0, |contact| contact.epoch);
-        let contact = |key| VoterContact { round_trip: None, epoch: epoch(key) };
+        let before = |key| self.contacts.get(key).copied().unwrap_or_default();
+        let contact = |key| VoterContact { round_trip: None, ..before(key) };
         self.contacts = all.map(|key| (*key, contact(key))).collect();
         self.known = known;
     }
@@ -215,8 +232,38 @@ impl VoterTable {
         }
     }
 
-    pub(crate) fn add_round_trip(&mut self, key: &NodeKey, sent: Time) {
+    pub(crate) fn set_synced(&mut self, key: &NodeKey, epoch: u64) {
         if let Some(contact) = self.contacts.get_mut(key) {
+            contact.synced_epoch = contact.synced_epoch.max(epoch);
+        }
+    }
+
+    pub(crate) fn has_forgotten(&self, key: &NodeKey) -> bool {
+        self.contacts.get(key).is_some_and(|contact| contact.has_forgotten)
+    }
+
+    pub(crate) fn set_forgotten(&mut self, key: &NodeKey, has_forgotten: bool) {
+        if let Some(contact) = self.contacts.get_mut(key) {
+            contact.has_forgotten = has_forgotten;
+        }
+    }
+
+    /// Notes the writes in the header of a voter. Returns whether the voter runs on an older disk, and
+    /// does not know that.
+    pub(crate) fn has_older_disk(&mut self, key: &NodeKey, header: &Header) -> bool {
+        let Some(contact) = self.contacts.get_mut(key) else { return false };
+        let (generation, latest) = contact.writes;
+        let is_older = header.claim.generation > generation
+            && header.writes.first < latest
+            && header.standing != Standing::Forgotten;
+        if !is_older {
+            contact.writes = contact.writes.max((header.claim.generation, header.writes.latest));
+        }
+        is_older
+    }
+
+    pub(crate) fn add_round_trip(&mut self, key: &NodeKey, sent: Time) {
+        if let Some(contact) = self.contacts.get_mut(key).filter(|it| !it.has_forgotten) {
             contact.round_trip = contact.round_trip.max(Some(sent));
         }
     }
@@ -231,17 +278,15 @@ impl VoterTable {
         }
     }
 
-    /// Commits the change of the voters if enough disks have it. Returns whether it did.
-    pub(crate) fn commit_if_written(&mut self) -> bool {
-        let has_written = |key: &NodeKey| {
-            let contact = self.contacts.get(key);
-            contact.is_some_and(|contact| contact.epoch >= self.epoch())
+    /// Whether the change of the voters is not committed yet, and enough disks have what it needs.
+    pub(crate) fn is_ready_to_commit(&self) -> bool {
+        let has = |key: &NodeKey, epoch: fn(&VoterContact) -> u64| {
+            self.contacts.get(key).is_some_and(|it| !it.has_forgotten && epoch(it) >= self.epoch())
         };
-        let is_written = self.known.previous.is_some() && self.is_quorum(has_written);
-        if is_written {
-            self.commit();
-        }
-        is_written
+        self.known.previous.as_ref().is_some_and(|previous| {
+            previous.is_quorum_of(|key| has(key, |it| it.epoch))
+                && self.current().is_quorum_of(|key| has(key, |it| it.synced_epoch))
+        })
     }
 
     /// Forgets the previous voters.
@@ -254,16 +299,16 @@ impl VoterTable {
     /// Whether the voters that agree are a quorum: of the current voters, and of the previous ones
     /// until the change is committed.
     pub(crate) fn is_quorum(&self, agrees: impl Fn(&NodeKey) -> bool) -> bool {
+        let counts = |key: &NodeKey| agrees(key) && !self.has_forgotten(key);
         let previous = self.known.previous.as_ref();
-        self.current().is_quorum_of(&agrees)
-            && previous.is_none_or(|voters| voters.is_quorum_of(&agrees))
+        self.current().is_quorum_of(counts) && previous.is_none_or(|it| it.is_quorum_of(counts))
     }
 
     /// The latest time for which a quorum answered what was sent then or later. `me` always
     /// answers.
     pub(crate) fn contact(&self, me: &NodeKey) -> Option<Time> {
         let answered = |key: &NodeKey| match key == me {
-            true => Some(Time::NEVER),
+            true => Some(Time::NEVER).filter(|_| !self.has_forgotten(me)),
             false => self.last_round_trip(key),
         };
         let latest = |voters: &Voters| latest_quorum(voters.keys.iter().map(answered).collect());
@@ -371,11 +416,13 @@ mod tests {
         let half = |key: &NodeKey| [keys[0], keys[3]].contains(key);
         assert!(!table.is_quorum(half), "half of the new voters, and one of three previous ones");
         assert!(table.is_quorum(|key| keys[..2].contains(key)));
-        for key in &keys[..2] {
-            assert!(!table.commit_if_written());
-            table.set_written(key, 2);
+        keys[..2].iter().for_each(|key| table.set_written(key, 2));
+        for key in [&keys[0], &keys[3]] {
+            assert!(!table.is_ready_to_commit());
+            table.set_synced(key, 2);
         }
-        assert!(table.commit_if_written());
+        assert!(table.is_ready_to_commit());
+        table.commit();
         assert!(table.is_quorum(half));
     }
 

@@ -25,7 +25,7 @@ pub enum FileSystemType {
 }
 
 /// What happens to instances on a node without a quorum.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub enum OnQuarantine {
     /// They end within 15 seconds. Until then they can run beside their replacements.
     #[default]

@@ -15,8 +15,8 @@ use crate::names::{
     ServiceName, Tag, VolumeName, text_type,
 };
 use crate::{
-    Constraint, Resources, Roles, SecretUse, SnapshotPolicy, Span, System, Volume, VolumeAccess,
-    VolumeUse,
+    Constraint, Resources, Roles, SecretUse, SnapshotPolicy, Span, Spread, System, Volume,
+    VolumeAccess, VolumeUse,
 };
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,6 +45,7 @@ pub struct Descriptor {
     pub secrets: Vec<SecretUse>,
     pub restart: Restart,
     pub constraints: Vec<Constraint>,
+    pub spread: Spread,
     /// Thousandths of a processor that an instance can use at most. `resources` has its weight.
     pub cpu_limit_millis: Option<u64>,
     /// Lets an instance use more memory than `resources` reserves for it.

@@ -43,7 +43,7 @@ pub use names::{
     VolumeName, WordError,
 };
 pub use rates::{Rate, RateError, RateLimit};
-pub use resources::{Constraint, ConstraintError, Resources, Roles};
+pub use resources::{Constraint, ConstraintError, Resources, Roles, Spread, ZONE, label};
 pub use rollouts::{RolloutPlan, Strategy, Traffic};
 pub use secrets::{SECRET_BYTES_MAX, SecretId, SecretIdError, SecretUse};
 pub use snapshots::SnapshotPolicy;

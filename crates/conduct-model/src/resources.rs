@@ -48,6 +48,31 @@ impl Resources {
     }
 }
 
+/// The label over whose values replicas and voters are spread.
+pub const ZONE: &str = "zone";
+
+/// The value of a label of a node. The label `rack` with the value `r1` is the role `rack.r1`.
+pub fn label<'a>(roles: &'a Roles, name: &str) -> Option<&'a str> {
+    roles.iter().find_map(|role| role.as_str().strip_prefix(name)?.strip_prefix('.'))
+}
+
+/// Where the instances of a bundle go, beyond being on different nodes and in different zones.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Spread {
+    /// One instance on each node that can run it.
+    pub is_global: bool,
+    /// Labels whose values get equal shares, the most important first. They come before [`ZONE`].
+    pub labels: Vec<String>,
+    /// Names of bundles of the same system that should run on other nodes.
+    pub apart_from: Vec<String>,
+    /// The same for all bundles of the system with this group.
+    pub group: Option<String>,
+}
+
+impl Spread {
+    pub const LABELS_MAX: usize = 4;
+}
+
 /// Limits the nodes that can run a bundle: `role == db`, `address != 10.0.0.1`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Constraint {

@@ -308,7 +308,12 @@ fn answer(
         let (id, write, answer) = (it.confirmation, it.write, answer.clone());
         shared.send_after_writes(
             it.node,
-            Message::ConfirmAnswer(ConfirmAnswer { id, write, answer }),
+            Message::ConfirmAnswer(ConfirmAnswer {
+                id,
+                write,
+                answer,
+                voters: shared.membership.written_epoch(),
+            }),
         );
     }
 }

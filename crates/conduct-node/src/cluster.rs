@@ -16,9 +16,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use conduct_model::{
-    AccessRole, BundleId, Constraint, Digest, InstanceId, NodeKey, RateLimit, RequestId, Resources,
-    Restart, Roles, SecretUse, SnapshotPolicy, Span, System, SystemName, VolumeId, VolumeName,
-    VolumeUse, Wall,
+    AccessRole, BundleId, Constraint, Digest, InstanceId, NodeKey, OnQuarantine, RateLimit,
+    RequestId, Resources, Restart, Roles, SecretUse, SnapshotPolicy, Span, Spread, System,
+    SystemName, VolumeId, VolumeName, VolumeUse, Wall,
 };
 use conduct_scheduler::{
     Assignment, Autoscaling, ComponentKind, InstanceState, Moves, Offer, ReportedInstance,
@@ -115,16 +115,7 @@ pub struct Descriptor {
     /// Only tokens with a scope have loaded it. It listens on no other ports of its node than those of
     /// its endpoints.
     pub is_scoped: bool,
-}
-
-/// What happens to instances on a node without a quorum.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum OnQuarantine {
-    /// Their lease expires and they are stopped.
-    #[default]
-    Stop,
-    /// They continue. There may be more instances than desired until the cut heals.
-    Keep,
+    pub spread: Spread,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -720,12 +711,18 @@ impl Descriptor {
             is_scoped: false,
             depends_on: Vec::new(),
             burst: Resources::default(),
+            spread: Spread::default(),
         }
     }
 
     /// An instance on a lost node must have ended before its volume is restored elsewhere.
     pub fn is_exclusive(&self) -> bool {
         self.exclusive || !self.volumes.is_empty()
+    }
+
+    /// Whether its instances go on without a quorum.
+    pub fn keeps_running(&self) -> bool {
+        self.on_quarantine == OnQuarantine::Keep
     }
 
     /// What the scheduler needs to know of a bundle.
@@ -740,13 +737,16 @@ impl Descriptor {
             resources: self.needs,
             roles: self.roles.clone(),
             kinds: self.kinds.iter().copied().collect(),
-            max_per_node: self.max_per_node.max(1),
+            max_per_node: if self.spread.is_global { 1 } else { self.max_per_node.max(1) },
             exclusive: self.is_exclusive(),
             start_timeout: self.start_timeout.unwrap_or(start_timeout),
             stop_grace: self.stop_grace.unwrap_or(stop_grace),
             restart: self.restart,
             constraints: self.constraints.clone(),
             volumes: self.volumes.clone(),
+            keeps_running: self.keeps_running(),
+            can_overlap: self.can_overlap,
+            spread: self.spread.clone(),
         }
     }
 }

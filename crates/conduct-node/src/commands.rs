@@ -15,9 +15,9 @@ use conduct_state::{
 };
 
 use crate::cluster::{
-    Claim, DesiredScale, Drain, EndedRollout, LoadedBundle, NodeState, Object, OnQuarantine,
-    REPLACED_MAX, Revocation, SCALE_MAX, Secret, SetObject, UNLOADS_MAX, Unloaded, Unloads,
-    digests, rollout_name, scale_key,
+    Claim, DesiredScale, Drain, EndedRollout, LoadedBundle, NodeState, Object, REPLACED_MAX,
+    Revocation, SCALE_MAX, Secret, SetObject, UNLOADS_MAX, Unloaded, Unloads, digests,
+    rollout_name, scale_key,
 };
 use crate::confirmations::{Objection, Purpose, Stage};
 use crate::driver::{ClientHandle, Command, Load, Refusal, Reply, Request};
@@ -377,7 +377,7 @@ impl Node {
         if !digests(&bundle).all(|digest| self.archives.has(&digest)) {
             return Err(Refusal::ArchiveMissing(bundle));
         }
-        if load.descriptor.is_exclusive() && load.descriptor.on_quarantine == OnQuarantine::Keep {
+        if load.descriptor.exclusive && load.descriptor.keeps_running() {
             return Err(Refusal::ExclusiveKept);
         }
         let others = self.shared.answering_cores().filter(|it| *it != self.shared.me);

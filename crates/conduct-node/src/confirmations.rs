@@ -246,6 +246,16 @@ impl Confirmations {
         confirmation.count(shared.me, has_archives);
     }
 
+    /// The voters have changed, and all of them are asked again: one that was removed and added may have
+    /// forgotten its answer.
+    pub(crate) fn forget_answers(&mut self, me: &NodeKey) {
+        for confirmation in self.open.values_mut() {
+            confirmation.confirmed.retain(|voter| voter == me);
+            confirmation.holding.retain(|voter| voter == me);
+            confirmation.asked.clear();
+        }
+    }
+
     /// Checks all confirmations: voters may have joined, left or not answered.
     pub(crate) fn advance_all(&mut self, shared: &mut Shared, archives: &Archives) {
         let open = self.open.iter().map(|(id, it)| (*id, it.deadline));
@@ -366,8 +376,9 @@ impl Confirmations {
         from: NodeKey,
         confirmed: ConfirmAnswer,
     ) -> Option<Objection> {
-        let ConfirmAnswer { id, write, answer } = confirmed;
-        let confirmation = self.open.get_mut(&id).filter(|it| it.write == write)?;
+        let ConfirmAnswer { id, write, answer, voters } = confirmed;
+        let is_current = voters <= shared.membership.voters().epoch;
+        let confirmation = self.open.get_mut(&id).filter(|it| it.write == write && is_current)?;
         match answer {
             Answer::Stored { archives } => {
                 confirmation.count(from, archives);
@@ -470,13 +481,12 @@ fn voters_to_ask(
     needed: &[(Digest, u64)],
 ) -> Vec<NodeKey> {
     let rank = |voter: &NodeKey| match shared.membership.status(voter) {
-        _ if shared.is_removed(voter) => 2,
+        _ if shared.is_removed(voter) || shared.membership.abstains(voter) => 2,
         Some(Status::Alive) => 0,
         Some(Status::Unreachable | Status::Restarting) => 1,
         Some(Status::Down | Status::Left) | None => 2,
     };
-    let voters = shared.membership.voters().keys.iter().copied();
-    let mut voters: Vec<NodeKey> = voters.filter(|voter| *voter != shared.me).collect();
+    let mut voters = shared.membership.other_voters();
     let turn = id.0 as usize % voters.len().max(1);
     voters.rotate_left(turn);
     voters.sort_by_key(|voter| (rank(voter), !archives.has_node(shared, voter, needed)));

@@ -124,6 +124,8 @@ pub enum QuarantineReason {
     Leaving,
     /// Another process uses its key.
     Clone,
+    /// It is a voter whose disk was empty, damaged or older.
+    Forgotten,
 }
 
 impl fmt::Display for QuarantineReason {
@@ -135,6 +137,9 @@ impl fmt::Display for QuarantineReason {
             QuarantineReason::QuorumCheckFailed => "no majority answered its probes",
             QuarantineReason::Paused => "it was paused and has to catch up",
             QuarantineReason::DeclaredDown => "the others had declared it down",
+            QuarantineReason::Forgotten => {
+                "its state was lost, damaged or copied, so a majority of the others has to take it in again"
+            }
             QuarantineReason::Leaving => "it is leaving",
             QuarantineReason::Clone => "its identity is in use elsewhere",
         })

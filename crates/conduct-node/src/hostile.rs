@@ -70,9 +70,9 @@ impl Node {
                 Message::Pull(state.digest()),
                 Message::Pulled(Some(delta.clone())),
                 Message::Read { read: 1, known: state.digest() },
-                Message::ReadAnswer { read: 1, delta: Some(delta.clone()) },
+                Message::ReadAnswer { read: 1, voters: 0, delta: Some(delta.clone()) },
                 Message::ConfirmRequest(ConfirmRequest { id, write, delta: Some(delta), subject }),
-                Message::ConfirmAnswer(ConfirmAnswer { id, write, answer }),
+                Message::ConfirmAnswer(ConfirmAnswer { id, write, answer, voters: 0 }),
             ]);
         }
         for bundle in self.shared.cluster.loaded_bundles() {

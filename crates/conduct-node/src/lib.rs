@@ -40,8 +40,8 @@ mod watch;
 
 pub use cluster::{
     AccessToken, Claim, Descriptor, Duty, EndedRollout, Endpoint, KeptRollout, LateChange,
-    LateChanges, LateOutcome, Object, Objects, OnQuarantine, Rebalancing, Recovery, RemovedVolume,
-    Secret, rollout_name,
+    LateChanges, LateOutcome, Object, Objects, Rebalancing, Recovery, RemovedVolume, Secret,
+    rollout_name,
 };
 pub use conduct_membership::Status;
 pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, covers, matches};

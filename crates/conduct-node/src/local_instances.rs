@@ -4,24 +4,26 @@
 //! writes an instance to disk before it reports that it admitted the instance, and again before it
 //! starts a process. So a repeated order finds the same instance, even after a crash of the daemon.
 //! Instances without an assignment are ended once the node has synced.
+//!
+//! Without a quorum no owner decides. Then the node itself restarts the instances that keep running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-use conduct_membership::Delivery;
+use conduct_membership::{Delivery, Input as MembershipInput};
 use conduct_model::{
     BundleId, Digest, InstanceId, NodeKey, Resources, Span, SystemName, Time, Wall,
 };
 use conduct_scheduler::{
     Action, Assignment, Cause, Closed, ComponentKinds, Copies, Decision, DecisionEvent, Epoch,
-    InstanceReport, InstanceState, LEASE_SPAN_MAX, Offer, Order, Phase, Rejection,
-    ReportedInstance, Requirements, Revision, SchedulerMessage, Seed, SeedEndpoint, Termination,
-    Update, Updates, Version, VolumeOrder, epochs, shortage,
+    InstanceReport, InstanceState, LEASE_SPAN_MAX, Offer, Order, Phase, QUICK_END_SPAN, Rejection,
+    ReportedInstance, Requirements, Revision, SchedulerMessage, Seed, SeedEndpoint, SlotId,
+    Termination, Update, Updates, Version, VolumeOrder, epochs, restart_delay, shortage,
 };
 
 use crate::archives::Archives;
-use crate::cluster::{Descriptor, ListedInstance, OnQuarantine, digests};
+use crate::cluster::{Descriptor, ListedInstance, digests};
 use crate::driver::{Config, Effect, Refusal, Reply};
 use crate::event::EventKind;
 use crate::local_volumes::LocalVolumes;
@@ -59,6 +61,15 @@ const UNKNOWN_GRACE: Span = Span::secs(8);
 /// times longer.
 const LEASE_RENEWAL_SPAN: Span = Span::millis(500);
 
+/// An instance with a lease starts only if the last contact with a quorum is younger than this.
+const CONTACT_AGE_MAX: Span = Span::secs(8);
+
+/// A node without a quorum leaves restarts to the owners for this long: most quarantines are short.
+const OWNERS_SPAN: Span = Span::secs(5);
+
+/// Then it looks for instances to restart so often.
+const RESTARTS_LOOK_SPAN: Span = Span::millis(250);
+
 pub(crate) struct LocalInstances {
     instances: BTreeMap<InstanceId, LocalInstance>,
     systems: BTreeMap<SystemName, LocalSystem>,
@@ -77,6 +88,12 @@ pub(crate) struct LocalInstances {
     is_adopting: bool,
     due: BTreeSet<(Time, InstanceId)>,
     lease_renewed: Time,
+    /// This is the only node, so its instances cannot run twice.
+    are_leases_suspended: bool,
+    /// What membership was told last.
+    needs_leases: bool,
+    /// In quarantine: when the node next looks for instances to restart.
+    next_restarts: Option<Time>,
     /// Owners that get reports of these instances, and these answers, at the end of the step.
     owner_updates: BTreeMap<NodeKey, (BTreeSet<InstanceId>, Vec<Update>)>,
     has_changed: bool,
@@ -134,6 +151,10 @@ struct LocalInstance {
     pid: Option<u32>,
     since: Wall,
     ports: BTreeMap<String, Ports>,
+    /// When it ended, if this daemon saw that.
+    ended_at: Time,
+    /// How often in a row this node has restarted it without a quorum, each time soon after its start.
+    own_restarts: u32,
 }
 
 impl LocalInstances {
@@ -172,6 +193,9 @@ impl LocalInstances {
             is_adopting: true,
             due: BTreeSet::new(),
             lease_renewed: Time::ZERO,
+            are_leases_suspended: false,
+            needs_leases: false,
+            next_restarts: None,
             owner_updates: BTreeMap::new(),
             has_changed: true,
             unreadable,
@@ -236,7 +260,8 @@ impl LocalInstances {
     }
 
     pub(crate) fn due(&self) -> Time {
-        self.due.first().map_or(Time::NEVER, |(at, _)| *at)
+        let next = self.due.first().map(|(at, _)| *at);
+        next.into_iter().chain(self.next_restarts).min().unwrap_or(Time::NEVER)
     }
 
     // Changes of the node as a whole.
@@ -263,6 +288,12 @@ impl LocalInstances {
         };
     }
 
+    pub(crate) fn set_quarantined(&mut self, now: Time, is_quarantined: bool) {
+        self.set_closed(Closed::Quarantined, is_quarantined);
+        self.next_restarts =
+            self.next_restarts.or(Some(now + OWNERS_SPAN)).filter(|_| is_quarantined);
+    }
+
     /// Samples always differ: only a difference that matters for decisions counts.
     fn set_capacity(&mut self, capacity: Resources) {
         let known = self.capacity;
@@ -279,8 +310,17 @@ impl LocalInstances {
     /// This node had contact with a quorum.
     pub(crate) fn renew_leases(&mut self, shared: &mut Shared, stamp: Time) {
         if stamp.since(self.lease_renewed) >= LEASE_RENEWAL_SPAN {
-            self.lease_renewed = stamp;
+            (self.lease_renewed, self.are_leases_suspended) = (stamp, shared.is_only_node());
+            let stamp = if self.are_leases_suspended { Time::NEVER } else { stamp };
             order(shared, RuntimeOrder::Lease { stamp });
+        }
+    }
+
+    /// Leases run again as soon as a second node is known, long before it can vote.
+    pub(crate) fn resume_leases(&mut self, shared: &mut Shared) {
+        if self.are_leases_suspended && !shared.is_only_node() {
+            self.are_leases_suspended = false;
+            order(shared, RuntimeOrder::Lease { stamp: self.lease_renewed });
         }
     }
 
@@ -434,13 +474,19 @@ impl LocalInstances {
     /// Why this node has no room for one more instance, checked in the same order as on owners.
     /// Owners alone check roles and affinity, which need no resources of this node.
     fn rejection(&self, config: &Config, record: &InstanceRecord) -> Option<Rejection> {
-        let (bundle, requirements) = (record.instance.bundle, &*record.requirements);
+        let requirements = &*record.requirements;
         // An instance with volumes can run nowhere else.
         let counts = |why: &Closed| *why != Closed::Draining || requirements.volumes.is_empty();
         let closed = self.closed.iter().copied().find(counts);
         if let Some(closed) = closed.or(self.is_adopting.then_some(Closed::Adopting)) {
             return Some(Rejection::Closed(closed));
         }
+        self.lack(config, record)
+    }
+
+    /// What an instance needs and this node does not have.
+    fn lack(&self, config: &Config, record: &InstanceRecord) -> Option<Rejection> {
+        let (bundle, requirements) = (record.instance.bundle, &*record.requirements);
         let kinds: ComponentKinds = config.kinds.iter().copied().collect();
         let lacking = kinds.lacking(requirements.kinds);
         if !lacking.is_empty() {
@@ -500,6 +546,12 @@ impl LocalInstances {
             return false;
         };
         if *local.state() != InstanceState::Prepared || quarantined {
+            return false;
+        }
+        let contact = shared.membership.quorum_contact();
+        if !local.record.requirements.keeps_running
+            && contact.is_none_or(|at| now.since(at) > CONTACT_AGE_MAX)
+        {
             return false;
         }
         let is_fresh = prepared_at <= now && now.since(prepared_at) <= Action::PREPARED_SPAN_MAX;
@@ -602,9 +654,10 @@ impl LocalInstances {
         };
         local.started_at = Some(now);
         let (bundle, volumes) = (local.bundle(), local.record.volumes.clone());
-        let lease = match descriptor.on_quarantine {
-            OnQuarantine::Keep => None,
-            OnQuarantine::Stop => Some(shared.membership.quorum_contact().unwrap_or_default()),
+        let lease = match self.are_leases_suspended {
+            _ if local.record.requirements.keeps_running => None,
+            true => Some(Time::NEVER),
+            false => Some(shared.membership.quorum_contact().unwrap_or_default()),
         };
         self.due.insert((now + local.record.requirements.start_timeout, instance));
         self.report(instance);
@@ -830,7 +883,10 @@ impl LocalInstances {
     }
 
     pub(crate) fn tick(&mut self, shared: &mut Shared) {
-        while self.due() <= shared.now.time {
+        if self.next_restarts.take_if(|at| *at <= shared.now.time).is_some() {
+            self.restart_without_owner(shared);
+        }
+        while self.due.first().is_some_and(|(at, _)| *at <= shared.now.time) {
             if let Some((_, instance)) = self.due.pop_first() {
                 self.expire(shared, instance);
             }
@@ -856,6 +912,73 @@ impl LocalInstances {
             }
             _ => {}
         }
+    }
+
+    // Without a quorum.
+
+    /// Restarts instances that have ended, under their old names and one of a system at a time. Those
+    /// that were started first come first, because others may depend on them.
+    fn restart_without_owner(&mut self, shared: &mut Shared) {
+        if !self.instances.values().any(|local| local.record.requirements.keeps_running) {
+            return;
+        }
+        self.next_restarts = Some(shared.now.time + RESTARTS_LOOK_SPAN);
+        // An older disk may name instances and copies that were replaced long ago.
+        if self.is_adopting || self.shutdown.is_some() || shared.membership.has_forgotten() {
+            return;
+        }
+        for system in self.systems() {
+            let Some(assignment) = shared.cluster.assignments.get(&system).cloned() else {
+                continue;
+            };
+            let mut own: Vec<_> = assignment.instances().map(|(_, it)| it).collect();
+            own.retain(|it| it.node == shared.me && it.phase == Phase::Running);
+            own.sort_by_key(|it| it.since);
+            let own = own.iter().filter_map(|it| self.instances.get(&it.instance));
+            let mut own = own.filter(|local| local.record.requirements.keeps_running);
+            let is_starting = |local: &&LocalInstance| {
+                use InstanceState::{Prepared, Preparing, Starting};
+                matches!(local.state(), Preparing | Prepared | Starting)
+            };
+            let next = own
+                .clone()
+                .find(is_starting)
+                .or_else(|| own.find(|it| self.is_due(shared, &assignment, it)));
+            match next.map(|local| (local.record.instance.id, local.state())) {
+                Some((id, InstanceState::Ended(_))) => self.prepare_again(shared, id),
+                Some((id, InstanceState::Prepared)) => {
+                    self.start(shared, id, seeds(shared, &assignment, id))
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Whether an instance has ended, and its owner would restart it now.
+    fn is_due(&self, shared: &Shared, assignment: &Assignment, local: &LocalInstance) -> bool {
+        let (record, InstanceState::Ended(end)) = (&local.record, local.state()) else {
+            return false;
+        };
+        let delay = restart_delay(local.quick_ends(), record.instance.id);
+        // A later decision may have sent its volumes to another node.
+        let obeyed = self.systems.get(&record.system).and_then(|it| it.obeyed);
+        end.cause != Cause::Stopped
+            && !end.is_completion(record.requirements.restart)
+            && local.ended_at + delay <= shared.now.time
+            && (record.volumes.is_empty() || obeyed <= Some(assignment.version))
+            && self.lack(&shared.config, record).is_none()
+    }
+
+    fn prepare_again(&mut self, shared: &mut Shared, id: InstanceId) {
+        let Some(local) = self.instances.get_mut(&id) else { return };
+        let (mut record, own_restarts) = (local.record.clone(), local.quick_ends());
+        let (state, address, is_outdated) = (InstanceState::Preparing, None, false);
+        record.instance = ReportedInstance { state, address, is_outdated, ..record.instance };
+        *local = LocalInstance { own_restarts, ..LocalInstance::admitted(record) };
+        self.due.retain(|(_, instance)| *instance != id);
+        self.publish(shared, id, EventKind::Scheduling(Decision::RestartedLocally));
+        self.note(shared, id);
+        shared.persistence.after_writes(AfterWrite::Prepare(id));
     }
 
     // After a restart of the daemon.
@@ -1008,7 +1131,7 @@ impl LocalInstances {
         self.forget_system(shared, system);
     }
 
-    /// Ends instances that the assignment stops or does not have.
+    /// Ends instances that a confirmed decision has stopped or given up.
     fn end_surplus(&mut self, shared: &mut Shared, system: &SystemName) {
         let Some(local) = self.systems.get(system).filter(|_| !self.is_adopting) else {
             return;
@@ -1018,19 +1141,19 @@ impl LocalInstances {
             KnownAssignment::Nothing => None,
             KnownAssignment::Known(assignment) => Some(assignment.clone()),
         };
+        let tolerated = assignment.as_ref().map(|it| it.tolerated()).unwrap_or_default();
         let named = assignment.iter().flat_map(|assignment| assignment.instances());
-        let named: BTreeMap<InstanceId, bool> =
-            named.map(|(_, assigned)| (assigned.instance, assigned.is_stopping())).collect();
+        let named: BTreeSet<InstanceId> = named.map(|(_, it)| it.instance).collect();
         for instance in local.instances.clone() {
             let Some(here) = self.instances.get(&instance) else {
                 continue;
             };
-            match named.get(&instance) {
-                Some(false) => {}
-                Some(true) => self.stop(shared, instance),
+            match () {
+                () if tolerated.contains(&instance) => {}
+                () if named.contains(&instance) => self.stop(shared, instance),
                 // An order may arrive before its assignment.
-                None if assignment.as_ref().is_some_and(|it| it.version < here.record.version) => {}
-                None => {
+                () if assignment.as_ref().is_some_and(|it| it.version < here.record.version) => {}
+                () => {
                     if here.stopped_for.is_none() && !here.has_ended() {
                         let (bundle, instance) = (Some(here.bundle()), Some(instance));
                         let decision = Decision::Surplus;
@@ -1148,6 +1271,13 @@ impl LocalInstances {
     pub(crate) fn send_reports(&mut self, shared: &mut Shared) -> bool {
         let has_changed = take(&mut self.has_changed);
         self.revision.change += u64::from(has_changed);
+        if has_changed {
+            let mut live = self.instances.values().filter(|local| !local.has_ended());
+            let needs_leases = live.any(|local| !local.record.requirements.keeps_running);
+            if replace(&mut self.needs_leases, needs_leases) != needs_leases {
+                shared.step_membership(MembershipInput::NeedsLeases(needs_leases));
+            }
+        }
         for (to, (instances, mut updates)) in take(&mut self.owner_updates) {
             let here = instances.iter().filter_map(|instance| self.instances.get(instance));
             updates.extend(here.map(|local| self.update(local)));
@@ -1173,6 +1303,23 @@ impl LocalInstances {
 
 fn order(shared: &mut Shared, order: RuntimeOrder) {
     shared.effects.push(Effect::Runtime(order));
+}
+
+/// The other running instances of the same version of the system, as far as this node knows them.
+fn seeds(shared: &Shared, assignment: &Assignment, instance: InstanceId) -> Vec<Seed> {
+    let system = |id: SlotId| shared.cluster.descriptor(&id.bundle).map(|it| &it.system);
+    let own = assignment.find(instance).and_then(|(id, _)| system(id));
+    let others = assignment.instances().filter(|(id, it)| {
+        it.instance != instance && it.phase == Phase::Running && system(*id) == own
+    });
+    let mut others: Vec<_> = others.map(|(_, it)| it).collect();
+    others.sort_by_key(|it| it.since);
+    let addresses = others.into_iter().filter_map(|assigned| {
+        let mut listed = shared.cluster.instances_on(&assigned.node);
+        let listed = listed.find(|it| it.id() == assigned.instance && it.is_ready())?;
+        listed.scheduled.address.as_deref().cloned()
+    });
+    addresses.collect()
 }
 
 fn cause(exit: &Exit) -> Cause {
@@ -1237,6 +1384,8 @@ impl LocalInstance {
             pid: None,
             since: Wall::default(),
             ports: BTreeMap::new(),
+            ended_at: Time::ZERO,
+            own_restarts: 0,
         }
     }
 
@@ -1261,6 +1410,16 @@ impl LocalInstance {
 
     const fn serves(&self) -> bool {
         matches!(self.state(), InstanceState::Ready | InstanceState::Unhealthy)
+    }
+
+    /// How many runs in a row were short, if it has ended. The last one counts in any case.
+    fn quick_ends(&self) -> u32 {
+        match self.state() {
+            InstanceState::Ended(end) if end.lasted < QUICK_END_SPAN => {
+                self.own_restarts.saturating_add(1)
+            }
+            _ => 1,
+        }
     }
 
     const fn has_ended(&self) -> bool {
@@ -1301,7 +1460,8 @@ impl LocalInstance {
     }
 
     /// The state of the instance, if this event ended it.
-    fn ended(&self, now: Time, cause: Cause) -> InstanceState {
+    fn ended(&mut self, now: Time, cause: Cause) -> InstanceState {
+        self.ended_at = now;
         InstanceState::Ended(Termination {
             cause: self.stopped_for.clone().unwrap_or(cause),
             was_ready: self.was_ready,

@@ -78,6 +78,11 @@ impl Node {
             MembershipEffect::Released => self.released(),
             MembershipEffect::QuorumContact(stamp) => self.instances.renew_leases(shared, stamp),
             MembershipEffect::VotersChanged(voters) => self.voters_changed(voters),
+            MembershipEffect::VotersCommitted => {
+                self.reads.forget_answers(&shared.me);
+                self.update_scheduler_voters(self.shared.membership.voters().clone());
+                self.confirmations.advance_all(&mut self.shared, &self.archives);
+            }
             MembershipEffect::VotersForced { before, is_own } => self.voters_forced(before, is_own),
             MembershipEffect::GenerationBegan(generation) => self.begin_generation(generation),
             MembershipEffect::Refused(refusal) => self.end(End::Refused(refusal.to_string())),
@@ -93,6 +98,7 @@ impl Node {
                 Notice::Paused(span) => EventKind::Paused { span },
                 Notice::KeyUsedTwice(key) => EventKind::CloneDetected { key },
                 Notice::VotersForced { epoch } => EventKind::MajorityForced { epoch },
+                Notice::Abstains => EventKind::Quarantined { reason: QuarantineReason::Forgotten },
                 Notice::SlowNetwork => EventKind::SlowNetwork,
                 Notice::NotAdmitted { key, why } => {
                     EventKind::NotAdmitted { key, why: why.to_string() }
@@ -118,6 +124,7 @@ impl Node {
 
     fn member_changed(&mut self, node: NodeKey, status: Status) {
         self.announce_address(node);
+        self.instances.resume_leases(&mut self.shared);
         self.review_instances_of(node);
         if self.shared.scheduler.is_voter() {
             let status = self.node_status(status);
@@ -156,7 +163,9 @@ impl Node {
             epoch: voters.epoch,
             voters: voters.keys.iter().copied().collect(),
         });
-        self.shared.step_scheduler(SchedulerInput::Voters(voters));
+        self.update_scheduler_voters(voters);
+        self.reads.forget_answers(&self.shared.me);
+        self.confirmations.forget_answers(&self.shared.me);
         // Another node may be responsible for the copies of a bundle now.
         self.copies.nodes_changed();
         self.confirmations.advance_all(&mut self.shared, &self.archives);
@@ -187,7 +196,7 @@ impl Node {
         self.shared.publish(EventKind::Quarantined { reason });
         let suspended = SchedulerInput::Participation(Participation::Suspended);
         self.shared.step_scheduler(suspended);
-        self.instances.set_closed(Closed::Quarantined, true);
+        self.instances.set_quarantined(self.shared.now.time, true);
     }
 
     fn released(&mut self) {
@@ -197,7 +206,7 @@ impl Node {
         self.sync.returned(self.shared.now.time);
         self.continue_recovery();
         self.update_scheduler_participation();
-        self.instances.set_closed(Closed::Quarantined, false);
+        self.instances.set_quarantined(self.shared.now.time, false);
         self.instances.handle_delayed_events(&mut self.shared, &mut self.archives);
         // This node has the state of a quorum now, so instances without an assignment are surplus.
         for system in self.instances.systems() {
@@ -208,6 +217,13 @@ impl Node {
     /// Why this node accepts no changes, if so, and which nodes may accept them.
     pub(crate) fn quarantined(&self) -> Option<Quarantined> {
         let reason = match (self.shared.is_quarantined(), self.needs_new_writer) {
+            (true, _)
+                if self.shared.membership.has_forgotten()
+                    && self.shared.scheduler.is_voter()
+                    && self.shared.membership.voters().keys.len() > 1 =>
+            {
+                QuarantineReason::Forgotten
+            }
             (true, _) => self.quarantine.unwrap_or(QuarantineReason::Starting),
             _ if self.departure.is_some() => QuarantineReason::Leaving,
             // Other nodes would ignore its writes, because they know later ones of the same writer.

@@ -60,6 +60,8 @@ pub(crate) enum Message {
     },
     ReadAnswer {
         read: u64,
+        /// As in [`ConfirmAnswer::voters`].
+        voters: u64,
         delta: Option<Delta>,
     },
     /// Asks a voter to write a record about the sender, which is an agent.
@@ -101,6 +103,9 @@ pub(crate) struct ConfirmAnswer {
     pub(crate) write: WriteId,
     /// A second answer may follow when archives have arrived.
     pub(crate) answer: Answer,
+    /// The epoch of the voters on the sender's disk. An answer does not count for a node that knows
+    /// only earlier voters: the new ones may have got the sender's records before it.
+    pub(crate) voters: u64,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

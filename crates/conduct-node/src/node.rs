@@ -29,7 +29,7 @@ use conduct_membership::{
     Boot, Delivery, DiskRecord, Input as MembershipInput, LinkChange, Member, Membership, Settings,
     Timing,
 };
-use conduct_model::{Digest, Generation, NodeKey, Now, RequestId, Span, Time, Uid};
+use conduct_model::{Digest, Generation, NodeKey, Now, RequestId, Span, Time, Uid, ZONE, label};
 use conduct_scheduler::{Closed, Scheduler, SchedulerInput, SchedulerMessage};
 use conduct_state::codec::{self, CodecError, DATAGRAM_BYTES_MAX};
 use conduct_state::{Pool, State, WriterId};
@@ -47,7 +47,7 @@ use crate::persistence::{
     AfterWrite, CrashGuard, Entries, Fingerprint, PendingRecovery, Restored, SettledMember,
 };
 use crate::quorum_reads::QuorumReads;
-use crate::shared::{Random, Shared, Work, is_there, mix};
+use crate::shared::{Random, Shared, Work, is_there, mix, preference};
 use crate::sync::Sync;
 use crate::watch::Watch;
 
@@ -148,7 +148,11 @@ impl Node {
         let generation = next_generation(&entries);
         let boot = match &restored.settled {
             Some(settled) => Boot::Settled(settled.members.iter().map(member).collect()),
-            None => Boot::Disk(std::mem::take(&mut entries.membership)),
+            None => Boot::Disk {
+                records: std::mem::take(&mut entries.membership),
+                writes: entries.writes,
+                is_incomplete: restored.is_incomplete,
+            },
         };
         let mut effects = Vec::new();
         let settings = settings(&config, seed, random.bits());
@@ -164,7 +168,9 @@ impl Node {
             is_first.then_some(now.time),
         );
         let crashes = CrashGuard::new(&restored.crashes);
-        let membership = (membership, effects);
+        let mut shared =
+            Shared::new(now, config, random, (membership, effects), scheduler, state, crashes);
+        shared.persistence.continue_after(entries.writes);
         Node {
             start: Some(Start {
                 records: entries.records,
@@ -196,7 +202,7 @@ impl Node {
             membership_timer: Time::NEVER,
             timer_set_for: Time::NEVER,
             has_ended: false,
-            shared: Shared::new(now, config, random, membership, scheduler, state, crashes),
+            shared,
         }
     }
 
@@ -233,6 +239,16 @@ impl Node {
     /// Key and generation.
     pub fn uid(&self) -> Uid {
         self.shared.me.uid(self.shared.membership.generation())
+    }
+
+    /// Whether the node leaves or shuts down.
+    pub fn is_departing(&self) -> bool {
+        self.departure.is_some()
+    }
+
+    /// Whether the previous voters still count.
+    pub fn are_voters_changing(&self) -> bool {
+        self.shared.membership.are_voters_changing()
     }
 
     /// As [`View::routing_version`](crate::View::routing_version), for a proxy that only needs the
@@ -283,6 +299,7 @@ impl Node {
             }
             Input::Archive(event) => self.handle_archive_event(event),
             Input::Stored(n) => {
+                self.shared.membership.set_disk_writes(self.shared.persistence.disk_writes(n));
                 for effect in self.shared.persistence.stored(n) {
                     self.perform_after_write(effect);
                 }
@@ -382,7 +399,7 @@ impl Node {
                 instances.launch(shared, instance, ordered, seeds);
             }
             AfterWrite::OwnRecords(version) => self.own_records_stored(version),
-            AfterWrite::Assignment(system) => self.apply_assignment(&system),
+            AfterWrite::Synced(epoch) => shared.step_membership(MembershipInput::Synced { epoch }),
             AfterWrite::Confirm(id) => self.confirmations.stored(shared, archives, id),
         }
     }
@@ -441,7 +458,7 @@ impl Node {
         self.update_scheduler_epoch_floor();
         let voters = self.shared.membership.voters().clone();
         if voters.epoch > 0 {
-            self.shared.step_scheduler(SchedulerInput::Voters(voters));
+            self.update_scheduler_voters(voters);
         }
         let config = &self.shared.config;
         if start.is_first
@@ -566,6 +583,11 @@ impl Node {
             Message::Membership(message) => {
                 self.shared.step_membership(MembershipInput::Message { from, message });
             }
+            // Their senders ask other voters.
+            Message::ConfirmRequest(_)
+            | Message::Read { .. }
+            | Message::Scheduling(SchedulerMessage::Claims { .. })
+                if self.shared.membership.abstains(&self.shared.me) => {}
             // The answer would need the disk. Peers repeat unanswered messages.
             Message::Scheduling(_) if self.shared.persistence.is_full() => {}
             Message::Scheduling(message) => self.handle_scheduler_message(from, message),
@@ -580,7 +602,9 @@ impl Node {
             }
             Message::Pulled(delta) => self.handle_pulled(from, delta),
             Message::Read { read, known } => self.handle_read(from, read, &known),
-            Message::ReadAnswer { read, delta } => self.handle_read_answer(from, read, delta),
+            Message::ReadAnswer { read, voters, delta } => {
+                self.handle_read_answer(from, (read, voters), delta)
+            }
             Message::Outdated => self.begin_state_anew(),
             Message::ConfirmRequest(confirm) => self.handle_confirm_request(from, confirm),
             Message::ConfirmAnswer(confirmed) => {
@@ -676,6 +700,8 @@ fn settings(config: &Config, seed: u64, random_seed: u64) -> Settings {
         key: config.key,
         address: config.address,
         is_core: config.duty.is_core(),
+        zone: label(&config.roles, ZONE)
+            .map_or(0, |it| preference([&Digest::of(it.as_bytes())]) as u16),
         timing: match config.profile {
             Profile::Lan => Timing::LAN,
             Profile::Wan => Timing::WAN,

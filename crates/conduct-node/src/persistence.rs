@@ -61,8 +61,8 @@ pub(crate) enum AfterWrite {
     },
     /// Own records up to this version may be sent to other nodes.
     OwnRecords(u64),
-    /// Instances without this assignment may end.
-    Assignment(SystemName),
+    /// This node has everything that the voters before this epoch have confirmed.
+    Synced(u64),
     /// This node's disk counts for the confirmation.
     Confirm(ConfirmationId),
 }
@@ -71,6 +71,8 @@ pub(crate) enum AfterWrite {
 pub(crate) struct Persistence {
     /// The number of the last write that the driver got.
     last: u64,
+    /// How many writes the disk had when the daemon started.
+    earlier: u64,
     /// Entries of the next write; a later value of a key replaces an earlier one.
     batch: BTreeMap<Bytes, Option<Bytes>>,
     waiting: Vec<AfterWrite>,
@@ -109,6 +111,7 @@ enum Pace {
 impl Default for Persistence {
     fn default() -> Persistence {
         Persistence {
+            earlier: 0,
             last: 0,
             batch: BTreeMap::new(),
             waiting: Vec::new(),
@@ -121,6 +124,15 @@ impl Default for Persistence {
 }
 
 impl Persistence {
+    pub(crate) fn continue_after(&mut self, writes: u64) {
+        self.earlier = writes;
+    }
+
+    /// How many writes the disk has had once it has write `n` of this daemon.
+    pub(crate) const fn disk_writes(&self, n: u64) -> u64 {
+        self.earlier.saturating_add(n)
+    }
+
     /// Writes an entry with everything else of this step; `None` removes it.
     pub(crate) fn write(&mut self, entry: Entry<'_>, value: Option<&impl Serialize>) {
         self.batch.insert(entry.key(), value.map(to_disk));
@@ -206,6 +218,7 @@ impl Persistence {
 
     fn hand_over(&mut self, since: Time) -> Effect {
         self.last += 1;
+        self.write(Entry::Writes, Some(&self.disk_writes(self.last)));
         let batch = std::mem::take(&mut self.batch).into_iter();
         let writes: Vec<Write> = batch.map(|(key, value)| Write { key, value }).collect();
         self.in_flight.push_back(InFlight {
@@ -264,6 +277,8 @@ pub(crate) enum Entry<'a> {
     ForgottenPromises,
     Request(RequestId),
     Recovery,
+    /// How many writes the disk has had. Peers notice by it when the disk is an older one.
+    Writes,
 }
 
 const RECORD: u8 = b's';
@@ -274,6 +289,7 @@ const PROMISE: u8 = b'p';
 const FORGOTTEN_PROMISES: u8 = b'o';
 const REQUEST: u8 = b'q';
 const RECOVERY: u8 = b'r';
+const WRITES: u8 = b'w';
 
 /// The format of the values of all entries except records.
 const DISK_FORMAT: u8 = 1;
@@ -286,6 +302,7 @@ impl Entry<'_> {
             Entry::Instance(instance) => (INSTANCE, instance.as_u128().to_be_bytes().to_vec()),
             Entry::Obeyed(system) => (OBEYED, codec::encode(system)),
             Entry::Promise(system) => (PROMISE, codec::encode(system)),
+            Entry::Writes => (WRITES, Vec::new()),
             Entry::Recovery => (RECOVERY, Vec::new()),
             Entry::ForgottenPromises => (FORGOTTEN_PROMISES, Vec::new()),
             Entry::Request(request) => (REQUEST, request.as_u128().to_be_bytes().to_vec()),
@@ -356,6 +373,8 @@ pub(crate) struct KnownChange {
 pub struct Restored {
     /// Every key and value, in the order of the keys.
     pub records: Vec<(Bytes, Bytes)>,
+    /// The store has dropped damaged entries, or is a copy. So it may lack writes that it once had.
+    pub is_incomplete: bool,
     /// The recent crashes, if known.
     pub crashes: Vec<Crash>,
     /// A cluster that the node is a member of, whatever is on the disk: for simulations that begin
@@ -413,6 +432,7 @@ pub(crate) struct Entries {
     pub(crate) promises: StoredPromises,
     pub(crate) requests: Vec<(RequestId, RequestRecord)>,
     pub(crate) recovery: Option<PendingRecovery>,
+    pub(crate) writes: u64,
     /// How many entries this version cannot read.
     pub(crate) unknown: u32,
 }
@@ -449,6 +469,7 @@ impl Entries {
                 let system = codec::decode(name).ok()?;
                 self.promises.promises.push((system, from_disk(&value)?));
             }
+            WRITES => self.writes = from_disk(&value)?,
             RECOVERY => self.recovery = Some(from_disk(&value)?),
             FORGOTTEN_PROMISES => self.promises.forgotten = from_disk(&value)?,
             REQUEST => {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_membership::{Delivery, Input as MembershipInput, Status};
-use conduct_model::{BundleId, NodeKey, RateLimit, SecretId, SystemName, Wall};
+use conduct_model::{BundleId, NodeKey, RateLimit, SecretId, SystemName, Voters, Wall};
 use conduct_scheduler::{
     Assignment, Autoscaling, Desired, DesiredState, NodeStatus, Participation, PromiseWrites,
     Quota, RolloutCommand, RolloutRequest, Schedule, SchedulerEffect, SchedulerInput,
@@ -121,18 +121,28 @@ impl Node {
     pub(crate) fn handle_read(&mut self, from: NodeKey, read: u64, known: &Digest) {
         match self.shared.state.delta(known, PART_BYTES) {
             Ok(delta) => {
-                self.shared.send(from, Delivery::Stream, &Message::ReadAnswer { read, delta });
+                let voters = self.shared.membership.written_epoch();
+                self.shared.send(
+                    from,
+                    Delivery::Stream,
+                    &Message::ReadAnswer { read, voters, delta },
+                );
             }
             Err(error) => self.state_refused(from, &error),
         }
     }
 
-    pub(crate) fn handle_read_answer(&mut self, from: NodeKey, read: u64, delta: Option<Delta>) {
+    pub(crate) fn handle_read_answer(
+        &mut self,
+        from: NodeKey,
+        (read, voters): (u64, u64),
+        delta: Option<Delta>,
+    ) {
         match delta.map(|delta| self.shared.state.apply(from, delta)) {
-            None => self.reads.count_answer(read, from),
+            None => self.reads.count_answer(&self.shared, read, (from, voters)),
             Some(Ok(applied)) => {
                 if !applied.gap && !applied.more {
-                    self.reads.count_answer(read, from);
+                    self.reads.count_answer(&self.shared, read, (from, voters));
                 }
                 self.apply(applied);
             }
@@ -430,14 +440,15 @@ impl Node {
 
     /// Another node asks this one to have a write on its disk.
     pub(crate) fn handle_confirm_request(&mut self, from: NodeKey, confirm: ConfirmRequest) {
-        let (id, write) = (confirm.id, confirm.write);
+        let (id, write, voters) =
+            (confirm.id, confirm.write, self.shared.membership.written_epoch());
         if self.shared.persistence.is_failing() {
             let answer = Answer::DiskFailed;
-            let message = Message::ConfirmAnswer(ConfirmAnswer { id, write, answer });
+            let message = Message::ConfirmAnswer(ConfirmAnswer { id, write, answer, voters });
             return self.shared.send(from, Delivery::Stream, &message);
         }
         if let Some(answer) = self.judge(from, confirm) {
-            let confirmed = ConfirmAnswer { id, write, answer };
+            let confirmed = ConfirmAnswer { id, write, answer, voters };
             self.shared.send_after_writes(from, Message::ConfirmAnswer(confirmed));
         }
     }
@@ -568,6 +579,12 @@ impl Node {
         }
     }
 
+    pub(crate) fn update_scheduler_voters(&mut self, voters: Voters) {
+        let membership = &self.shared.membership;
+        let are_changing = membership.are_voters_changing() || voters != *membership.voters();
+        self.shared.step_scheduler(SchedulerInput::Voters { voters, are_changing });
+    }
+
     /// Informs the scheduler which decisions this node may take.
     pub(crate) fn update_scheduler_participation(&mut self) {
         let participation = match (self.shared.is_quarantined(), self.departure.is_some()) {
@@ -683,13 +700,6 @@ impl Node {
     /// As [`Node::apply_assignment`], even without an assignment: then all instances of
     /// the system here are surplus, although it may have been loaded again meanwhile.
     pub(crate) fn apply_present_assignment(&mut self, system: &SystemName) {
-        let record = self.shared.state.get(&RecordKey::Assignment(system.clone()));
-        // A crash would undo an own write that is not on disk. Instances that ended because of it
-        // would then be missing.
-        if record.is_some_and(|record| self.shared.is_unstored(record.id())) {
-            let then = AfterWrite::Assignment(system.clone());
-            return self.shared.persistence.after_writes(then);
-        }
         let assignment = self.shared.cluster.assignments.get(system).cloned();
         self.instances.handle_assignment(&mut self.shared, system, assignment);
     }

@@ -19,7 +19,8 @@ pub use conduct_scheduler::{Seed, SeedEndpoint, VolumeOrder};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RuntimeOrder {
     /// Make a new run directory: unpack the archives, which are on this disk and verified, and do
-    /// all other work that needs no process. Answered by `Prepared` or `Failed`.
+    /// all other work that needs no process. An instance that has ended begins again. Answered by
+    /// `Prepared` or `Failed`.
     Prepare {
         instance: InstanceId,
         bundle: BundleId,
@@ -39,7 +40,8 @@ pub enum RuntimeOrder {
         grace: Span,
     },
     /// Give this time of contact with a quorum to the supervisors of all instances that have a
-    /// lease: SIGTERM 12 s after it, SIGKILL after 15 s. The time only rises. Not answered.
+    /// lease: SIGTERM 12 s after it, SIGKILL after 15 s. The time only rises, except that
+    /// [`Time::NEVER`] suspends the leases until the next time comes. Not answered.
     Lease {
         /// On the node's own steady clock.
         stamp: Time,

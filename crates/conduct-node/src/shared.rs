@@ -186,6 +186,13 @@ impl Shared {
         self.membership.is_quarantined()
     }
 
+    /// Whether the cluster has no other node, which could replace the instances of this one.
+    pub(crate) fn is_only_node(&self) -> bool {
+        let mut others = self.membership.members().filter(|it| it.key != self.me);
+        self.membership.voters().keys.iter().eq([&self.me])
+            && others.all(|it| it.status() == Status::Left)
+    }
+
     /// Whether another node was removed from the cluster. Membership notices that only later.
     pub(crate) fn is_removed(&self, node: &NodeKey) -> bool {
         *node != self.me && self.cluster.is_revoked(node)

@@ -27,7 +27,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -84,6 +84,21 @@ impl RunFolder {
 
     pub(crate) fn remove(&self) -> Result<(), RuntimeError> {
         remove_tree(&self.0).map_err(RuntimeError::file("remove", &self.0))
+    }
+
+    /// The record goes first, so that the next daemon sees an incomplete folder.
+    pub(crate) fn remove_all_but_logs(&self) -> Result<(), RuntimeError> {
+        let remove = || {
+            let paths = fs::read_dir(&self.0)?.map(|entry| Ok(entry?.path()));
+            let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
+            paths.retain(|path| *path != self.logs());
+            paths.sort_by_key(|path| *path != self.record());
+            paths.iter().try_for_each(|path| match fs::symlink_metadata(path)?.is_dir() {
+                true => remove_tree(path),
+                false => fs::remove_file(path),
+            })
+        };
+        remove().map_err(RuntimeError::file("empty", &self.0))
     }
 
     pub(crate) fn record(&self) -> PathBuf {

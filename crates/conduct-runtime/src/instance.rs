@@ -155,7 +155,7 @@ impl InstanceTask {
     }
 
     async fn prepare(&mut self, bundle: BundleId, admitted: Arc<Descriptor>) {
-        if matches!(self.state, State::New) {
+        if matches!(self.state, State::New | State::Ended(_)) {
             match self.unpack(bundle, admitted).await {
                 Ok(prepared) => self.state = State::Prepared(Box::new(prepared)),
                 Err(why) => return self.fail(&why).await,

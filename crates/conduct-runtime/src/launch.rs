@@ -587,9 +587,9 @@ pub(crate) fn prepare(
     bundle: BundleId,
     admitted: &conduct_node::Descriptor,
 ) -> Result<Prepared, RuntimeError> {
-    // An earlier attempt may have left an incomplete folder.
-    folder.remove()?;
+    // An earlier attempt may have left an incomplete folder, or an earlier run its files.
     folder.create()?;
+    folder.remove_all_but_logs()?;
     let prepared = unpack(config, folder, bundle, admitted)?;
     for path in [folder.bin(), folder.temporary(), folder.home()] {
         std::fs::create_dir(&path).map_err(RuntimeError::file("create", &path))?;

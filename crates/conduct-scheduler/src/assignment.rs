@@ -3,13 +3,13 @@
 //! One owner at a time writes the assignment of a system, as a whole, and a later version replaces
 //! an earlier one. It says what should run where; what does run is in the reports of the nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use conduct_model::{
     BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart, Roles,
-    RolloutPlan, Span, Strategy, System, VolumeEpoch, VolumeName, VolumeUse, Wall,
+    RolloutPlan, Span, Spread, Strategy, System, VolumeEpoch, VolumeName, VolumeUse, Wall,
 };
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +40,11 @@ pub struct Requirements {
     pub restart: Restart,
     pub constraints: Vec<Constraint>,
     pub volumes: Vec<VolumeUse>,
+    /// Its instances have no lease: a node without a quorum keeps them running, and restarts them.
+    pub keeps_running: bool,
+    /// Whether its instances have no files or ports that tie them to their node.
+    pub can_overlap: bool,
+    pub spread: Spread,
 }
 
 /// How a component is run.
@@ -116,6 +121,19 @@ pub struct Assignment {
     pub schedules: BTreeMap<String, Runs>,
     /// `None` unless a quota limits the system.
     pub quota: Option<QuotaState>,
+    pub stranded: Vec<Stranded>,
+    /// The instances that this decision stops or gives up. It may reach a node although no quorum ever
+    /// gets it, so nodes stop these instances only on an order, or on a later decision.
+    pub unconfirmed: Vec<InstanceId>,
+}
+
+/// An instance that was replaced because its node is down, and that may still run there.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Stranded {
+    pub bundle: BundleId,
+    pub assigned: Assigned,
+    /// Of its node, when that was declared down.
+    pub generation: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -399,6 +417,8 @@ pub enum Metric {
     Cpu,
     Requests,
     Query,
+    /// The nodes that can run a global service.
+    Nodes,
 }
 
 /// What is decided for one schedule.
@@ -509,7 +529,19 @@ impl Requirements {
             restart: Restart::default(),
             constraints: Vec::new(),
             volumes: Vec::new(),
+            keeps_running: false,
+            can_overlap: true,
+            spread: Spread::default(),
         }
+    }
+
+    /// Whether the instances of two services should be on different nodes.
+    pub(crate) fn is_apart_from(&self, other: &Requirements) -> bool {
+        let names = |one: &Requirements, other: &Requirements| {
+            one.spread.apart_from.iter().any(|name| **name == *other.name)
+        };
+        let is_same_group = self.spread.group.is_some() && self.spread.group == other.spread.group;
+        self.name != other.name && (is_same_group || names(self, other) || names(other, self))
     }
 
     pub fn volume(&self, name: &VolumeName) -> Option<&VolumeUse> {
@@ -791,6 +823,8 @@ impl Assignment {
             rollout: None,
             schedules: BTreeMap::new(),
             quota: None,
+            stranded: Vec::new(),
+            unconfirmed: Vec::new(),
         }
     }
 
@@ -821,6 +855,8 @@ impl Assignment {
     pub fn is_in_use(&self) -> bool {
         self.rollout.as_ref().is_some_and(|it| !it.has_ended())
             || !self.volumes.is_empty()
+            || !self.stranded.is_empty()
+            || !self.unconfirmed.is_empty()
             || self.active_runs().next().is_some()
             || self.quota.as_ref().is_some_and(|it| *it != QuotaState::default())
             || self.bundles.values().any(|bundle| !bundle.slots.is_empty())
@@ -833,6 +869,7 @@ impl Assignment {
         bundles
             .map(|bundle| BundleAssignment::OVERHEAD_SLOTS + bundle.slots.len())
             .chain(runs)
+            .chain([self.stranded.len()])
             .chain(self.quota.as_ref().map(QuotaState::slots_taken))
             .sum()
     }
@@ -857,10 +894,25 @@ impl Assignment {
         self.instances().find(|(_, assigned)| assigned.instance == instance)
     }
 
+    /// The instances that may run if this decision holds.
+    pub(crate) fn wanted(&self) -> BTreeSet<InstanceId> {
+        let assigned = self.instances().map(|(_, it)| it).filter(|it| !it.is_stopping());
+        let all = assigned.chain(self.stranded.iter().map(|it| &it.assigned));
+        all.map(|it| it.instance).collect()
+    }
+
+    /// The instances that may run, whether this decision holds or not. A node ends all others.
+    pub fn tolerated(&self) -> BTreeSet<InstanceId> {
+        let mut all = self.wanted();
+        all.extend(&self.unconfirmed);
+        all
+    }
+
     /// An upper bound of its bytes in a message.
     pub(crate) fn size_hint(&self) -> usize {
         self.slots_taken() * Assignment::SLOT_BYTES_MAX
             + self.volumes.len() * Volume::BYTES_MAX
+            + self.unconfirmed.len() * size_of::<InstanceId>()
             + Rollout::BYTES_MAX
     }
 }
@@ -893,6 +945,11 @@ impl Termination {
             _ if self.was_ready => Outcome::Failed,
             _ => Outcome::FailedStart,
         }
+    }
+
+    /// Whether the instance has done its work, and is not started again.
+    pub const fn is_completion(&self, restart: Restart) -> bool {
+        matches!(self.outcome(restart), Outcome::Completed)
     }
 
     pub(crate) fn shortened(self) -> Termination {

@@ -457,6 +457,7 @@ pub struct ClusterView {
     pub(crate) ledger: Ledger,
     changes: u64,
     new_offers: u64,
+    now: Time,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -482,6 +483,8 @@ pub(crate) struct Node {
     down_at: Option<Time>,
     /// It gets no instances before; [`Time::NEVER`] while it is down.
     pub(crate) flapping_until: Option<Time>,
+    /// Since when it has answered and taken instances without a break.
+    pub(crate) open_since: Option<Time>,
     pub(crate) has_reported: bool,
     pub(crate) offer: Offer,
     /// Of its last report that named all its instances.
@@ -514,6 +517,7 @@ impl ClusterView {
             ledger: Ledger { quotas: BTreeMap::new(), reserved: BTreeMap::new() },
             changes: 0,
             new_offers: 0,
+            now: Time::ZERO,
         }
     }
 
@@ -642,6 +646,15 @@ impl ClusterView {
         self.update(key, |node| node.set_status(now, status));
         let until = self.nodes.get(&key).and_then(|node| node.flapping_until);
         self.flapping.extend(until.filter(|at| *at < Time::NEVER).map(|at| (at, key)));
+    }
+
+    pub(crate) const fn set_time(&mut self, now: Time) {
+        self.now = now;
+    }
+
+    /// Of the last report of a node.
+    pub(crate) fn generation(&self, node: &NodeKey) -> u64 {
+        self.nodes.get(node).map_or(0, |node| node.offer.revision.generation)
     }
 
     /// Lets flapping nodes in that have stayed long enough.
@@ -798,6 +811,7 @@ impl ClusterView {
         change(node);
         node.refresh();
         let after = offered(node);
+        node.open_since = node.open_since.or(Some(self.now)).filter(|_| after.is_some());
         self.new_offers += u64::from(after.is_some() && after != before);
         self.changes += 1;
     }
@@ -811,6 +825,7 @@ impl Node {
             status: NodeStatus::Reachable,
             down_at: None,
             flapping_until: None,
+            open_since: None,
             has_reported: false,
             offer: Offer::default(),
             listed: Revision::default(),

@@ -73,6 +73,10 @@ pub enum Decision {
     // A run of the schedule with this name began, or an attempt has ended.
     Run(String, Box<Run>),
     WaitsForQuota(Excess),
+    // It has run on while its node was down, and counts again.
+    Returned,
+    // Its node has no quorum, and starts it again without an owner.
+    RestartedLocally,
 }
 
 impl Decision {
@@ -144,6 +148,10 @@ impl Decision {
             }
             Decision::Interrupted(termination) => format!("{termination}, restarts"),
             Decision::Completed(termination) => format!("completed: {termination}"),
+            Decision::Returned => "has kept running while its node was away".to_owned(),
+            Decision::RestartedLocally => {
+                "is restarted by its node, which has no quorum".to_owned()
+            }
             Decision::NodeDown => "its node is down".to_owned(),
             Decision::Overdue => {
                 "did not become ready in time, and its node does not answer".to_owned()
@@ -175,6 +183,7 @@ impl fmt::Display for Autoscaled {
             Metric::Requests => {
                 write!(f, "the service got {most}{} requests a second", total.div_ceil(1_000))
             }
+            Metric::Nodes => return f.write_str("so many nodes can run it"),
             Metric::Query => write!(f, "the query returned {most}{}", total as f64 / 1e3),
         }?;
         write!(f, ", and the target is {} for each instance", target as f64 / 1e3)
@@ -663,7 +672,9 @@ fn volume_rejections(
     });
     let failures: Vec<_> = failures.collect();
     let node = volume_access::node_of(assignment, &desired.requirements);
-    place_volumes(cluster, desired_state, &sizes, (node, &failures)).err().unwrap_or(failures)
+    place_volumes(cluster, (desired_state, assignment), &sizes, (node, &failures), &[])
+        .err()
+        .unwrap_or(failures)
 }
 
 fn stay(

@@ -15,11 +15,10 @@
 //!
 //! [`Scheduler`] is what a node drives. It is a state machine: inputs and time go in, effects come out.
 //!
-//! Instances have a lease and end by themselves on a node that lost the majority, unless their bundle
-//! asks to keep running. Owners treat both alike: once a node is down its instances are replaced, so
-//! of a bundle that keeps running more instances than desired may run until the cut heals. Of an
-//! exclusive bundle an instance is replaced only when its lease has surely run out, which is why no
-//! bundle can be exclusive and keep running.
+//! Once a node is down its instances are replaced. Those with a lease have ended by themselves. Those
+//! of a bundle that keeps running may go on beside their replacements until the cut heals. Of an
+//! exclusive bundle an instance is replaced only when its lease has surely run out, and one that keeps
+//! running on a volume is not replaced at all.
 
 mod assignment;
 mod backoff;
@@ -61,7 +60,7 @@ pub use explain::{Decision, DecisionEvent, Wait, Why, why};
 pub use ownership::{
     Claim, Participation, Promise, PromiseWrites, PromisesStored, SchedulerMessage, StoredPromises,
 };
-pub use placement::{Move, Moves, NewInstance, place, rebalance, shortage};
+pub use placement::{Move, Moves, Neighbours, NewInstance, place, rebalance, shortage};
 pub use quotas::{Amounts, Excess, Ledger, Measure, Quota, QuotaState, covers, matches};
 pub use scheduler::{Scheduler, SchedulerEffect, SchedulerInput};
 pub use volume_access::epochs;

@@ -35,9 +35,10 @@ impl Orders {
     }
 
     /// The proposal is on the disks of a quorum.
-    pub(crate) fn handle_confirmed(&mut self, version: Version) {
+    pub(crate) fn handle_confirmed(&mut self, slots: &mut Slots, version: Version) {
         let is_it = |(proposal, _): &mut (Arc<Assignment>, Time)| proposal.version == version;
-        if self.proposed.take_if(is_it).is_some() {
+        if let Some((proposal, _)) = self.proposed.take_if(is_it) {
+            slots.handle_confirmed(&proposal);
             self.confirmed = Some(version);
         }
     }
@@ -58,7 +59,9 @@ impl Orders {
             orders.entry(node).or_default().push(order);
         };
         for (node, instance) in take(&mut self.surplus) {
-            order(node, instance, Action::Stop);
+            if !slots.confirmed_instances.contains(&instance) {
+                order(node, instance, Action::Stop);
+            }
         }
         let now = slots.now;
         let due = slots.assignment.instances().filter_map(|(id, assigned)| {

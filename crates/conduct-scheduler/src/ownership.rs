@@ -5,6 +5,9 @@
 //! new owner receives everything that was confirmed under earlier epochs, and nothing more can be
 //! confirmed under them. While voters receive messages from the present owner they refuse others, so
 //! neither a new member nor a wrong suspicion moves a system.
+//!
+//! Nobody is elected while the voters change. The change is committed only when a quorum of the new
+//! voters has all assignments that the previous ones confirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
@@ -202,6 +205,8 @@ struct Shared {
     now: Time,
     began: Time,
     voters: Voters,
+    /// The previous voters still count.
+    are_voters_changing: bool,
     participation: Participation,
     unreachable: BTreeSet<NodeKey>,
     /// When the last message of each voter came.
@@ -296,6 +301,7 @@ impl Elections {
             now,
             began: now,
             voters: Voters::default(),
+            are_voters_changing: false,
             participation: Participation::Suspended,
             unreachable: BTreeSet::new(),
             last_messages: BTreeMap::new(),
@@ -323,8 +329,10 @@ impl Elections {
 
     /// Whether this voter may confirm a write of `epoch`.
     pub(crate) fn may_confirm(&self, system: &SystemName, epoch: Epoch) -> bool {
-        let promised = self.systems.get(system).and_then(|election| election.promised);
-        promised.is_none_or(|promise| promise.epoch <= epoch)
+        // A new voter has promised nothing, and knows of the owner only from its assignment.
+        self.systems.get(system).is_none_or(|election| {
+            election.promised.map(|it| it.epoch).max(election.assigned_epoch()) <= Some(epoch)
+        })
     }
 
     pub(crate) fn highest_epoch(&self, system: &SystemName) -> Option<Epoch> {
@@ -352,20 +360,29 @@ impl Elections {
         self.shared.due.first().map(|(at, _)| *at)
     }
 
-    pub(crate) fn set_voters(&mut self, now: Time, voters: Voters) -> Vec<ElectionEffect> {
+    pub(crate) fn set_voters(
+        &mut self,
+        now: Time,
+        voters: Voters,
+        are_changing: bool,
+    ) -> Vec<ElectionEffect> {
         self.shared.now = now;
-        if voters.epoch < self.shared.voters.epoch || voters == self.shared.voters {
+        let is_same =
+            voters == self.shared.voters && are_changing == self.shared.are_voters_changing;
+        if voters.epoch < self.shared.voters.epoch || is_same {
             return Vec::new();
         }
+        self.shared.are_voters_changing = are_changing;
         self.shared.last_messages.retain(|node, _| voters.contains(node));
         let added = voters.keys.difference(&self.shared.voters.keys).copied();
         let added: Vec<NodeKey> = added.filter(|voter| *voter != self.shared.me).collect();
         self.shared.voters = voters;
         for election in self.systems.values_mut() {
             election.release_to(&added, self.shared.me);
-        }
-        for election in self.systems.values_mut() {
-            election.ask_all_again(&mut self.shared);
+            // Promises of other voters do not count.
+            if matches!(election.role, Role::Candidate(_)) {
+                election.give_up(&mut self.shared);
+            }
         }
         self.evaluate_all();
         self.finish()
@@ -461,8 +478,7 @@ impl Elections {
         self.finish()
     }
 
-    /// Something is known of this node's own epoch that it did not decide: the number was used
-    /// before all nodes forgot the system. Claims a later one.
+    /// This node cannot go on with its epoch, and claims a later one.
     pub(crate) fn claim_again(&mut self, now: Time, system: &SystemName) -> Vec<ElectionEffect> {
         if self.systems.contains_key(system) {
             let (election, shared) = self.election(now, system);
@@ -894,6 +910,7 @@ impl Election {
         let since = *self.vacant_since.get_or_insert(now);
         let at = (since + turn).max(self.retry_at.unwrap_or_default()).max(now + protection);
         match at <= now {
+            true if shared.are_voters_changing => {}
             true => self.claim(shared),
             false => self.turn_at = Some(at),
         }
@@ -962,15 +979,6 @@ impl Election {
         let left = others.filter(|voter| !campaign.promised.contains(voter));
         for voter in left.copied().collect::<Vec<_>>() {
             shared.to(voter).claims.push(claim.clone());
-        }
-    }
-
-    /// Other voters count: asks them all anew.
-    fn ask_all_again(&mut self, shared: &mut Shared) {
-        if let Role::Candidate(campaign) = &mut self.role {
-            campaign.promised.retain(|voter| *voter == shared.me);
-            campaign.refused.clear();
-            self.send_claim(shared);
         }
     }
 

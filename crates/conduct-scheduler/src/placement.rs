@@ -7,7 +7,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Resources, Restart, VolumeName};
+use conduct_model::{
+    BundleId, Digest, InstanceId, NodeKey, Resources, Restart, Spread, VolumeName, ZONE, label,
+};
 
 use crate::assignment::{
     Assigned, Assignment, Desired, DesiredState, Phase, Requirements, Rollout, SlotId, first_bytes,
@@ -17,7 +19,7 @@ use crate::cluster_view::{
     Closed, ClusterView, InstanceState, LOAD_MAX, Node, NodeStatus, Rejection, ReportedInstance,
     Resource, RoleMatching,
 };
-use crate::volume_access::users;
+use crate::volume_access::{node_of, users};
 
 /// An instance that needs a node.
 #[derive(Clone, Copy, Debug)]
@@ -28,8 +30,11 @@ pub struct NewInstance<'a> {
     pub affinity: Option<BundleId>,
     /// Only on this node, which has its volumes.
     pub volume_node: Option<NodeKey>,
-    /// Taken if it fits, whatever its load.
+    /// Taken if it fits, whatever runs there.
+    pub target: Option<NodeKey>,
+    /// Taken unless another node spreads the instances better.
     pub prefer: Option<NodeKey>,
+    pub neighbours: &'a Neighbours,
     /// Taken only if no other fits: the bundle failed there.
     pub avoid: &'a [NodeKey],
     /// These nodes rejected the bundle a moment ago.
@@ -44,7 +49,9 @@ impl<'a> NewInstance<'a> {
             requirements: &desired.requirements,
             affinity: desired.affinity,
             volume_node: None,
+            target: None,
             prefer: None,
+            neighbours: &NO_NEIGHBOURS,
             avoid: &[],
             rejected_by: &[],
         }
@@ -56,25 +63,150 @@ const EQUAL_LOAD: u32 = LOAD_MAX / 10;
 
 /// Chooses the node for a new instance, among those that no filter rejects:
 ///
-/// 1. for a replacement, the node where the instance before it ran: the archive is on its disk,
-/// 2. a node where the bundle did not fail,
-/// 3. the least loaded node; the load of a node is that of its scarcest resource,
-/// 4. among equally loaded nodes the one with the highest hash of slot and node. Owners that do not
+/// 1. a node where the bundle did not fail,
+/// 2. the node with the least crowding (see [`Neighbours`]),
+/// 3. for a replacement, the node where the instance before it ran: the archive is on its disk,
+/// 4. the least loaded node; the load of a node is that of its scarcest resource,
+/// 5. among equally loaded nodes the one with the highest hash of slot and node. Owners that do not
 ///    know of each other would otherwise all choose the same node.
 pub fn place(cluster: &ClusterView, new: &NewInstance<'_>) -> Option<NodeKey> {
     let fits = |node: &&Node| rejection(cluster, node, new).is_none();
-    let preferred = new.prefer.and_then(|key| cluster.node(&key));
-    if let Some(node) = preferred.filter(fits) {
+    if let Some(node) = new.target.and_then(|key| cluster.node(&key)).filter(fits) {
         return Some(node.key);
     }
     let fitting = cluster.nodes().filter(fits);
     let (avoided, good): (Vec<&Node>, Vec<&Node>) =
         fitting.partition(|node| new.avoid.contains(&node.key));
-    let candidates = if good.is_empty() { avoided } else { good };
+    let mut candidates = if good.is_empty() { avoided } else { good };
+    if *new.neighbours != NO_NEIGHBOURS {
+        let crowd = Crowd::new(cluster, new.requirements, new.neighbours);
+        let least = candidates.iter().map(|node| crowd.at(node)).min()?;
+        candidates.retain(|node| crowd.at(node) == least);
+    }
+    if candidates.iter().any(|node| Some(node.key) == new.prefer) {
+        return new.prefer;
+    }
     let lowest = candidates.iter().map(|node| node.load).min()?;
     let slot = hash_of_slot(&new.slot);
     let equal = candidates.iter().filter(|node| node.load <= lowest + EQUAL_LOAD);
     equal.map(|node| (mix(slot ^ node.hash), node.key)).max().map(|(_, key)| key)
+}
+
+/// The instances that another one should keep away from, counted by node.
+///
+/// A node without a replica always comes first, so that replicas share no node while there are enough.
+/// Then come nodes without a service to stay apart from, and then the zones with the fewest of both.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Neighbours {
+    pub(crate) replicas: BTreeMap<NodeKey, u32>,
+    /// Of other releases of the service.
+    pub(crate) releases: BTreeMap<NodeKey, u32>,
+    apart: BTreeMap<NodeKey, u32>,
+}
+
+pub(crate) static NO_NEIGHBOURS: Neighbours =
+    Neighbours { replicas: BTreeMap::new(), releases: BTreeMap::new(), apart: BTreeMap::new() };
+
+impl Neighbours {
+    /// `planned` are instances that the assignment does not have yet.
+    pub(crate) fn of(
+        (desired, assignment): (&DesiredState, &Assignment),
+        bundle: BundleId,
+        planned: impl Iterator<Item = (BundleId, NodeKey)>,
+    ) -> Neighbours {
+        let mut neighbours = Neighbours::default();
+        let Some(own) = desired.get(&bundle).map(|it| &it.requirements) else { return neighbours };
+        let instances = assignment.instances().filter(|(_, it)| it.counts());
+        let instances = instances.map(|(id, it)| (id.bundle, it.node));
+        // A service with a volume belongs to the node of that, also while it does not run.
+        let volumes =
+            desired.iter().filter(|(other, _)| **other != bundle).filter_map(|(other, it)| {
+                Some((
+                    *other,
+                    node_of(assignment, &it.requirements)
+                        .filter(|_| it.requirements.name != own.name)?,
+                ))
+            });
+        let mut placed = BTreeSet::new();
+        for (other, node) in instances.chain(planned).chain(volumes) {
+            let counts = match desired.get(&other).map(|it| &it.requirements) {
+                _ if other == bundle => &mut neighbours.replicas,
+                Some(it) if it.name == own.name => &mut neighbours.releases,
+                Some(it) if own.is_apart_from(it) && placed.insert((&it.name, node)) => {
+                    &mut neighbours.apart
+                }
+                _ => continue,
+            };
+            *counts.entry(node).or_default() += 1;
+        }
+        neighbours
+    }
+
+    /// One replica on this node does not count.
+    pub(crate) fn remove_replica(&mut self, node: NodeKey) {
+        self.replicas.entry(node).and_modify(|count| *count = count.saturating_sub(1));
+    }
+}
+
+/// The labels that a bundle asks for, and the zone.
+const LEVELS: usize = Spread::LABELS_MAX + 1;
+
+/// The lower, the better for one more instance. Fields count in their order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Crowding {
+    replicas: u32,
+    apart: u32,
+    /// Replicas and services to stay apart from, on all nodes that have the same labels up to each.
+    zones: [(u32, u32); LEVELS],
+    /// Only if they could get in each other's way.
+    releases: u32,
+}
+
+/// [`Neighbours`], also counted by the labels of their nodes.
+pub(crate) struct Crowd<'a> {
+    requirements: &'a Requirements,
+    neighbours: &'a Neighbours,
+    zones: BTreeMap<u64, (u32, u32)>,
+}
+
+impl<'a> Crowd<'a> {
+    pub(crate) fn new(
+        cluster: &ClusterView,
+        requirements: &'a Requirements,
+        neighbours: &'a Neighbours,
+    ) -> Crowd<'a> {
+        let mut zones: BTreeMap<u64, (u32, u32)> = BTreeMap::new();
+        let replicas = neighbours.replicas.iter().map(|(node, count)| (node, (*count, 0)));
+        let apart = neighbours.apart.iter().map(|(node, count)| (node, (0, *count)));
+        for (node, (replicas, apart)) in replicas.chain(apart) {
+            for zone in cluster.node(node).into_iter().flat_map(|it| zones_of(it, requirements)) {
+                let counts = zones.entry(zone).or_default();
+                *counts = (counts.0 + replicas, counts.1 + apart);
+            }
+        }
+        Crowd { requirements, neighbours, zones }
+    }
+
+    pub(crate) fn at(&self, node: &Node) -> Crowding {
+        let count = |counts: &BTreeMap<NodeKey, u32>| counts.get(&node.key).copied().unwrap_or(0);
+        let mut zones = [(0, 0); LEVELS];
+        for (counts, zone) in zones.iter_mut().zip(zones_of(node, self.requirements)) {
+            *counts = self.zones.get(&zone).copied().unwrap_or_default();
+        }
+        let Neighbours { replicas, releases, apart } = self.neighbours;
+        let releases = if self.requirements.can_overlap { 0 } else { count(releases) };
+        Crowding { replicas: count(replicas), apart: count(apart), zones, releases }
+    }
+}
+
+/// A hash of the values of a node's labels, up to each level. Nodes without a label are one zone.
+fn zones_of(node: &Node, requirements: &Requirements) -> impl Iterator<Item = u64> {
+    let names = requirements.spread.labels.iter().map(String::as_str).chain([ZONE]);
+    names.scan(0, |hash: &mut u64, name| {
+        let value = label(&node.offer.roles, name).unwrap_or_default();
+        *hash = value.bytes().fold(mix(*hash), |hash, byte| mix(hash ^ u64::from(byte)));
+        Some(*hash)
+    })
 }
 
 /// The nodes that an operator wants instances to move to.
@@ -140,12 +272,13 @@ pub(crate) fn can_move(assignment: &Assignment, assigned: &Assigned, desired: &D
 }
 
 /// Chooses a node that has room for new copies and can run all their users. `excluded` has further
-/// reasons against nodes. Fails with the reason against each node.
+/// reasons against nodes, and `planned` the bundles whose volumes are created with these. Fails with the reason against each node.
 pub(crate) fn place_volumes(
     cluster: &ClusterView,
-    desired: &DesiredState,
+    (desired, assignment): (&DesiredState, &Assignment),
     sizes: &BTreeMap<VolumeName, Option<u64>>,
     (requested, excluded): (Option<NodeKey>, &[(NodeKey, Rejection)]),
+    planned: &[(BundleId, NodeKey)],
 ) -> Result<NodeKey, Vec<(NodeKey, Rejection)>> {
     let users: BTreeMap<_, _> = sizes.keys().flat_map(|name| users(desired, name)).collect();
     let mut rejected_by = excluded.to_vec();
@@ -160,12 +293,16 @@ pub(crate) fn place_volumes(
     let name = sizes.keys().next().map_or("", VolumeName::as_str);
     let bundle = users.keys().next().copied();
     let bundle = bundle.unwrap_or_else(|| BundleId::plain(Digest::of(name.as_bytes())));
+    let mut neighbours = Neighbours::of((desired, assignment), bundle, planned.iter().copied());
+    neighbours.replicas.clear();
     let new = NewInstance {
         slot: SlotId { bundle, number: 0 },
         requirements: &requirements,
         affinity: None,
         volume_node: None,
-        prefer: requested,
+        target: requested,
+        prefer: None,
+        neighbours: &neighbours,
         avoid: &[],
         rejected_by: &rejected_by,
     };
@@ -190,6 +327,13 @@ pub(crate) fn rejection(
     new: &NewInstance<'_>,
 ) -> Option<Rejection> {
     FILTERS.iter().find_map(|filter| filter(cluster, node, new))
+}
+
+/// Whether a node is of the kind that a bundle needs, whatever runs there now.
+pub(crate) fn suits(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -> bool {
+    let filters: [Filter; 4] = [unreported, component_kinds, roles, constraints];
+    filters.iter().all(|filter| filter(cluster, node, new).is_none())
+        && node.offer.capacity.covers(&new.requirements.resources)
 }
 
 /// What can stand against a node, in the order in which it is checked: the first that does is what

@@ -110,12 +110,12 @@ impl Reconciler {
 
     /// The proposal is on the disks of a quorum.
     pub(crate) fn handle_confirmed(&mut self, version: Version) {
-        self.orders.handle_confirmed(version);
+        self.orders.handle_confirmed(&mut self.slots, version);
     }
 
-    /// The voters changed: the new ones have to confirm what the old ones did.
-    pub(crate) const fn propose_again(&mut self) {
-        self.slots.has_changed = true;
+    /// Whether a quorum has confirmed any decision of this owner.
+    pub(crate) const fn is_confirmed(&self) -> bool {
+        self.orders.confirmed.is_some()
     }
 
     /// Whether something is unplaced or crashing that a change of the cluster may help.

@@ -4,7 +4,8 @@
 use conduct_model::{BundleId, Span, Time};
 
 use crate::assignment::{
-    Assigned, BundleAssignment, Cause, Content, Outcome, Phase, SlotId, StopReason, Termination,
+    Assigned, BundleAssignment, Cause, Content, Desired, Outcome, Phase, SlotId, StopReason,
+    Stranded, Termination,
 };
 use crate::backoff::{QUICK_END_SPAN, restart_delay};
 use crate::cluster_view::{
@@ -105,6 +106,9 @@ pub(crate) fn follow_instances(
         if lost_at(slots, cluster, id, &assigned).is_some_and(|at| at <= slots.now) {
             cluster.release(&assigned.node, assigned.instance);
             slots.publish(id, &assigned, Decision::NodeDown);
+            let generation = cluster.generation(&assigned.node);
+            let stranded = Stranded { bundle: id.bundle, assigned, generation };
+            controllers.notify(slots, &Notice::NodeDown(stranded));
             match assigned.counts() {
                 _ if controllers.handle_end(slots, (id, assigned), &lost(&assigned)) => {}
                 true => slots.empty_slot(id, assigned.node, Span::ZERO),
@@ -127,6 +131,12 @@ pub(crate) fn follow_instances(
 /// bundle not before the lease has surely ended it. A node of which nothing is known is waited
 /// for.
 fn lost_at(slots: &Slots, cluster: &ClusterView, id: SlotId, assigned: &Assigned) -> Option<Time> {
+    // Nothing can take its place, and it may still serve. It stays until somebody stops it, or restores
+    // its volume.
+    let stays = |it: &Desired| it.requirements.keeps_running && it.requirements.exclusive;
+    if assigned.phase == Phase::Running && slots.desired.get(&id.bundle).is_some_and(stays) {
+        return None;
+    }
     let since = match cluster.status(&assigned.node) {
         Some(NodeStatus::Down { since }) => since,
         Some(_) => return None,

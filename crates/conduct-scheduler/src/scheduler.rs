@@ -34,8 +34,8 @@ const ORDERS_MAX: usize = 64;
 pub enum SchedulerInput {
     /// The moment of [`Scheduler::due`] has come.
     Timer,
-    /// First, and whenever they change.
-    Voters(Voters),
+    /// First, whenever they change, and once more when the previous ones no longer count.
+    Voters { voters: Voters, are_changing: bool },
     /// It begins suspended.
     Participation(Participation),
     /// How any node stands, this one included. Only voters need it; a node that becomes one
@@ -133,6 +133,8 @@ pub struct Scheduler {
     /// When they may look for room again, and whether there is any that they have not seen.
     next_look: Time,
     has_room: bool,
+    /// [`ClusterView::new_offers`] when they last looked.
+    offers: u64,
     due: BTreeSet<(Time, SystemName)>,
     due_at: BTreeMap<SystemName, Time>,
     effects: Vec<SchedulerEffect>,
@@ -162,6 +164,7 @@ impl Scheduler {
             waiting: BTreeSet::new(),
             next_look: Time::ZERO,
             has_room: false,
+            offers: 0,
             due: BTreeSet::new(),
             due_at: BTreeMap::new(),
             effects: Vec::new(),
@@ -220,6 +223,7 @@ impl Scheduler {
     /// Handles one input and appends what follows from it.
     pub fn step(&mut self, now: Time, input: SchedulerInput, effects: &mut Vec<SchedulerEffect>) {
         self.now = now;
+        self.cluster.set_time(now);
         self.handle_input(input);
         self.do_what_is_due();
         effects.append(&mut self.effects);
@@ -229,7 +233,9 @@ impl Scheduler {
         let now = self.now;
         let changes = match input {
             SchedulerInput::Timer => return,
-            SchedulerInput::Voters(voters) => return self.handle_voters(voters),
+            SchedulerInput::Voters { voters, are_changing } => {
+                return self.handle_voters(voters, are_changing);
+            }
             SchedulerInput::Participation(it) => self.elections.set_participation(now, it),
             SchedulerInput::Node { node, status } => return self.handle_node_status(node, status),
             SchedulerInput::Report { node, offer, instances } => {
@@ -300,15 +306,19 @@ impl Scheduler {
         self.follow_elections(changes);
     }
 
-    fn handle_voters(&mut self, voters: Voters) {
-        let was_voter = self.is_voter();
+    fn handle_voters(&mut self, voters: Voters, are_changing: bool) {
+        let (was_voter, is_new) = (self.is_voter(), voters.epoch > self.voters.epoch);
         if voters.epoch >= self.voters.epoch {
             self.voters = voters.clone();
         }
-        let changes = self.elections.set_voters(self.now, voters);
+        let changes = self.elections.set_voters(self.now, voters, are_changing);
         self.follow_elections(changes);
-        for system in self.owned.keys().cloned().collect::<Vec<_>>() {
-            self.reconcile(&system, |owner, _| owner.propose_again());
+        // The new voters learn of an owner from its first confirmed decision. Without one they could
+        // still confirm those of the owner before it.
+        let unconfirmed = self.owned.iter().filter(|(_, owner)| is_new && !owner.is_confirmed());
+        for system in unconfirmed.map(|(system, _)| system.clone()).collect::<Vec<_>>() {
+            let changes = self.elections.claim_again(self.now, &system);
+            self.follow_elections(changes);
         }
         match (was_voter, self.is_voter()) {
             (false, true) => self.effects.push(SchedulerEffect::Refill),
@@ -597,6 +607,10 @@ impl Scheduler {
 
     /// Something changed in the cluster: owners with unplaced instances may find a node now.
     fn offer_room(&mut self) {
+        // A node that opens may be a better place for instances of any system.
+        if std::mem::replace(&mut self.offers, self.cluster.new_offers()) != self.offers {
+            self.waiting.extend(self.owned.keys().cloned());
+        }
         self.has_room = self.now < self.next_look;
         if self.has_room {
             return;

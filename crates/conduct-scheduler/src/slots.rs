@@ -48,6 +48,10 @@ pub(crate) struct Slots {
     /// Whether another plan could differ from the last one.
     pub(crate) replan: bool,
     pub(crate) memory: BTreeMap<SlotId, SlotMemory>,
+    /// The instances that run on if no further decision is confirmed.
+    pub(crate) confirmed_instances: BTreeSet<InstanceId>,
+    /// The instance that moves to another node because that spreads its service better.
+    pub(crate) move_back: Option<(InstanceId, NodeKey)>,
     pub(crate) crash_loops: CrashLoops,
     pub(crate) obstacles: Obstacles,
     pub(crate) events: Vec<DecisionEvent>,
@@ -128,6 +132,8 @@ impl Slots {
             has_changed: true,
             replan: true,
             memory: memory.collect(),
+            confirmed_instances: assignment.tolerated(),
+            move_back: None,
             crash_loops: CrashLoops::new(now),
             obstacles: Obstacles::default(),
             events: Vec::new(),
@@ -210,9 +216,17 @@ impl Slots {
         self.assignment.bundles.retain(|bundle, assigned| {
             !assigned.is_void() && (desired.contains_key(bundle) || !assigned.slots.is_empty())
         });
+        self.assignment.unconfirmed =
+            self.confirmed_instances.difference(&self.assignment.wanted()).copied().collect();
         self.assignment.version = self.next_version;
         (self.next_version, self.has_changed) = (self.next_version.next(), false);
         Arc::new(self.assignment.clone())
+    }
+
+    /// A quorum has this decision. The next one lets nodes know that.
+    pub(crate) fn handle_confirmed(&mut self, decision: &Assignment) {
+        self.confirmed_instances = decision.wanted();
+        self.has_changed |= !decision.unconfirmed.is_empty();
     }
 
     // Queries.
@@ -294,6 +308,23 @@ impl Slots {
         self.change_bundle(id.bundle).slots.insert(id.number, slot);
         self.reset(id);
         self.publish(id, &assigned, Decision::Placed { on: node });
+    }
+
+    /// Gives a slot to an instance that runs already.
+    pub(crate) fn take_back(&mut self, bundle: BundleId, assigned: Assigned) {
+        let is_job = self.restart_policy(bundle) == Restart::Never;
+        let BundleAssignment { slots, last_failure, .. } = self.change_bundle(bundle);
+        // A job is not replaced. It has counted as ended since its node was down.
+        let ended = slots.iter().find(|(_, it)| is_job && it.content == Content::Completed);
+        if let Some((&number, _)) = ended {
+            slots.remove(&number);
+            *last_failure = None;
+        }
+        let number = (0..).find(|it| !slots.contains_key(it)).expect("slots are limited");
+        slots.insert(number, Slot { content: Content::Assigned(assigned), quick_ends: 0 });
+        let id = SlotId { bundle, number };
+        self.set_phase(id, Phase::Running);
+        self.publish(id, &assigned, Decision::Returned);
     }
 
     /// The instance has not started, and waits for the start gate.

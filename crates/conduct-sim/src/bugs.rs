@@ -19,6 +19,8 @@ pub enum Bug {
     OneSidedMerge,
     /// Supervisors ignore their leases.
     EndlessLease,
+    /// Supervisors send SIGTERM when a lease ends, and no SIGKILL.
+    NoKill,
     /// A command is acknowledged and thrown away.
     LostCommand,
     /// An event is lost on its way to a stream.

@@ -30,7 +30,7 @@ impl World {
     /// Starts the daemon, if the machine has power and none runs.
     pub fn start_daemon(&mut self, node: usize) {
         let machine = &mut self.machines[node];
-        if !machine.is_powered || machine.daemon.is_some() {
+        if !machine.is_powered || machine.daemon.is_some() || machine.has_left {
             return;
         }
         let seed = machine.next_seed();
@@ -230,7 +230,7 @@ impl World {
 
     fn publish_event(&mut self, node: usize, mut event: Box<conduct_node::Event>) {
         if event.kind == EventKind::Released {
-            self.machines[node].is_blank = false;
+            (self.machines[node].is_blank, self.machines[node].has_forgotten) = (false, false);
         }
         if event.sequence > 20 && self.bugs.strikes_once(Bug::StreamGap) {
             return;
@@ -286,6 +286,7 @@ impl World {
             return self.input_in(node, millis(1), Input::Stored(n));
         }
         let machine = &mut self.machines[node];
+        machine.written_since_backup.get_or_insert(self.now);
         let written = machine.disk.write(self.now, n, writes, &mut machine.dice);
         match written {
             Ok(at) => self.sync_at(node, at, n),

@@ -22,6 +22,8 @@ pub struct Disk {
     unsynced: VecDeque<(u64, Vec<Write>)>,
     busy_until: Moment,
     pub fault: DiskFault,
+    /// The store can tell that it is damaged or a copy, until it is written again.
+    pub(crate) is_marked: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -153,6 +155,7 @@ impl Disk {
         let victim = records.keys().nth(victim).cloned();
         let rotted = victim.and_then(|key| records.remove(&key)).is_some();
         self.replace(records);
+        self.is_marked |= rotted;
         rotted
     }
 
@@ -169,6 +172,7 @@ impl Disk {
     }
 
     fn sync_one(&mut self) {
+        self.is_marked = false;
         let (_, writes) = self.unsynced.pop_front().unwrap_or_default();
         for Write { key, value } in writes {
             if let Some(value) = value {

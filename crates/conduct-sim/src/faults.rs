@@ -7,9 +7,12 @@
 use std::fmt;
 use std::sync::Arc;
 
+use conduct_node::{Command, ForceMajority};
+
+use crate::checkers::AFTER_RECOVERY;
 use crate::disk::{Crash, DiskFault};
 use crate::fact::Fact;
-use crate::history::Request;
+use crate::history::{ClientKind, Outcome, Request};
 use crate::machine::{Pause, address_of};
 use crate::network::Conditions;
 use crate::time::{Dice, Moment, PerMillion, millis, secs};
@@ -28,7 +31,7 @@ macro_rules! kinds {
 
 pub const KINDS: &[FaultKind] = kinds![
     cut, flap, weather, clog, kill, power, pause, clock, disk, rot, replace, instance, attack,
-    drain, join, poison, secret, volume, rollout, policy, agent
+    drain, join, poison, secret, volume, rollout, policy, agent, duties, wan, leave, recovery
 ];
 
 /// The choices for a fault.
@@ -210,7 +213,20 @@ fn rot(target: &mut Target<'_>) -> Fault {
 /// A node continues without its state, or with an old copy of it.
 fn replace(target: &mut Target<'_>) -> Fault {
     let node = target.node;
-    let fault = match target.dice.below(2) {
+    let fault = match target.dice.below(3) {
+        2 => Fault::new(format!("the disk of n{node} is rolled back"))
+            .begin(move |world| world.back_up(node))
+            .end(move |world| {
+                let is_noticed = world.would_notice_older_disk(node);
+                if world.kill_daemon(node) {
+                    if is_noticed {
+                        world.roll_back(node)
+                    } else {
+                        world.restore_backup(node)
+                    }
+                    world.start_daemon(node);
+                }
+            }),
         0 => Fault::new(format!("n{node} gets an empty disk"))
             .begin(move |world| {
                 if world.is_remembered_without(node) && world.kill_daemon(node) {
@@ -267,6 +283,38 @@ fn agent(_: &mut Target<'_>) -> Fault {
     Fault::new("two agents join, or one of them sends lies").begin(World::operate_agents)
 }
 
+/// In worlds with this kind, a third of the nodes are agents from the beginning.
+fn duties(target: &mut Target<'_>) -> Fault {
+    target.cut_off("is cut off")
+}
+
+/// In worlds with this kind, all nodes have the profile `wan`.
+fn wan(target: &mut Target<'_>) -> Fault {
+    let latency = millis(target.dice.within(20..200));
+    let conditions = Conditions { latency, jitter: millis(20), ..Conditions::LAN };
+    Fault::new(format!("the network is slow: {conditions}"))
+        .begin(move |world| world.set_conditions(conditions))
+        .end(|world| world.set_conditions(Conditions::LAN))
+}
+
+fn leave(target: &mut Target<'_>) -> Fault {
+    let node = target.node;
+    Fault::new(format!("n{node} leaves, and a new node joins")).begin(move |world| {
+        let bundle = world.history.bundles.keys().next().copied();
+        let has_spare = world.views.newest_voters().keys.len() >= 3 && !world.is_any_leaving();
+        if let Some(bundle) = bundle.filter(|_| has_spare && !world.machines[node].has_left) {
+            world.request(node, bundle, Request::Leave);
+            world.join_any();
+        }
+    })
+}
+
+fn recovery(target: &mut Target<'_>) -> Fault {
+    let node = target.node;
+    Fault::new(format!("all core nodes but n{node} are lost, and an operator recovers"))
+        .begin(move |world| world.lose_all_but(node))
+}
+
 fn attack(_: &mut Target<'_>) -> Fault {
     Fault::new("an attacker sends recorded packets again")
         .begin(|world| world.attack(true))
@@ -289,10 +337,7 @@ fn drain(target: &mut Target<'_>) -> Fault {
 }
 
 fn join(_: &mut Target<'_>) -> Fault {
-    Fault::new("a new node joins").begin(|world| {
-        let seeds: Vec<usize> = (0..world.machines.len().min(3)).collect();
-        world.join_by(&seeds);
-    })
+    Fault::new("a new node joins").begin(World::join_any)
 }
 
 fn poison(_: &mut Target<'_>) -> Fault {
@@ -574,7 +619,7 @@ impl World {
 
     /// The power comes back, and with it the daemon.
     pub fn power_on(&mut self, node: usize) {
-        self.machines[node].is_powered = true;
+        self.machines[node].is_powered |= !self.machines[node].has_left;
         self.disturb(node);
         self.start_daemon(node);
     }
@@ -585,10 +630,11 @@ impl World {
     }
 
     /// A record rots, and the daemon restarts, which finds the damage.
-    fn rot_record(&mut self, node: usize) {
+    pub fn rot_record(&mut self, node: usize) {
         if self.kill_daemon(node) {
             let machine = &mut self.machines[node];
             if machine.disk.rot(&mut machine.dice) {
+                (machine.has_lost_records, machine.has_forgotten) = (true, true);
                 self.coverage.count("record rotted");
             }
             self.start_daemon_in(node, millis(500));
@@ -602,6 +648,7 @@ impl World {
         machine.is_blank = true;
         machine.crashes.clear();
         machine.disks += 1;
+        (machine.has_lost_records, machine.has_forgotten) = (true, true);
         for (digest, archive) in std::mem::take(&mut machine.archives) {
             if !archive.is_damaged {
                 self.lose_copy(digest);
@@ -617,25 +664,105 @@ impl World {
         let mut others = self.staying().into_iter().filter(|other| *other != node);
         others.any(|other| {
             let other = &self.machines[other];
-            other.generation > 0 && !other.is_blank
+            other.generation > 0 && !other.is_blank && other.config.duty.is_core()
         })
     }
 
     /// Makes a backup of the state of a node.
     pub fn back_up(&mut self, node: usize) {
-        self.machines[node].backup = Some(self.machines[node].disk.copy());
+        let machine = &mut self.machines[node];
+        // A copy of a damaged store is damaged too.
+        machine.backup = Some(machine.disk.copy()).filter(|_| !machine.disk.is_marked);
+        machine.written_since_backup = None;
     }
 
-    /// Restores the last backup.
+    /// Puts the files of the last backup in the place of the state. The store notices that they are copies.
     pub fn restore_backup(&mut self, node: usize) {
+        self.put_back(node, true);
+    }
+
+    /// Sets the whole disk back to the last backup, as a hypervisor does. Only other nodes can notice that.
+    pub fn roll_back(&mut self, node: usize) {
+        self.put_back(node, false);
+    }
+
+    fn put_back(&mut self, node: usize, is_copy: bool) {
         let machine = &mut self.machines[node];
         if let Some(backup) = machine.backup.take() {
             machine.disk.replace(backup);
+            machine.disk.is_marked = is_copy;
             // For the other nodes this counts as another disk, because it lacks the latest writes.
             machine.disks += 1;
-            self.coverage.count("old state put back");
+            (machine.has_lost_records, machine.has_forgotten) = (true, true);
+            self.coverage.count(if is_copy { "old state put back" } else { "disk rolled back" });
         }
         self.disturb(node);
+    }
+
+    /// Whether the other voters have heard of a write after the backup. A rollback that nobody can
+    /// notice is outside of what the product promises.
+    fn would_notice_older_disk(&self, node: usize) -> bool {
+        let (machine, heard) = (&self.machines[node], self.now.since(self.noticed_within(secs(3))));
+        let voters = self.views.newest_voters();
+        self.disturbed <= heard
+            && machine.written_since_backup.is_some_and(|at| at <= heard)
+            && voters.contains(&machine.key())
+            && voters.keys.len() > 1
+    }
+
+    pub(crate) fn is_any_leaving(&self) -> bool {
+        let mut operations = self.history.operations.iter();
+        operations.any(|it| it.request == Request::Leave && it.outcome == Outcome::Pending)
+            || (0..self.machines.len()).any(|node| self.is_leaving(node))
+    }
+
+    fn is_leaving(&self, node: usize) -> bool {
+        self.node(node).is_some_and(conduct_node::Node::is_departing)
+    }
+
+    fn join_any(&mut self) {
+        let cores = self.staying().into_iter().filter(|node| !self.is_agent(*node));
+        self.join_by(&cores.take(3).collect::<Vec<_>>());
+    }
+
+    /// All other core nodes are lost for good, unless this one could not go on without them.
+    fn lose_all_but(&mut self, node: usize) {
+        let machine = &self.machines[node];
+        let is_able =
+            machine.is_awake() && !self.views.of(node).quarantined && !self.is_agent(node);
+        if !is_able || self.is_any_leaving() || self.survivor.is_some() {
+            return;
+        }
+        self.keep_rules(AFTER_RECOVERY);
+        for other in self.others(&[node]) {
+            if !self.is_agent(other) {
+                self.power_off(other);
+                self.machines[other].has_left = true;
+            }
+        }
+        self.survivor = Some(node);
+        self.force_voters_later(node);
+    }
+
+    /// The operator tries again until the survivor accepts changes.
+    fn force_voters_later(&mut self, node: usize) {
+        self.plan(self.now + self.noticed_within(secs(5)), node, Needs::Nothing, |world, node| {
+            if let Some(view) = world.view(node).filter(|_| world.machines[node].is_awake()) {
+                if view.quarantine.is_none() {
+                    return world.survivor = None;
+                }
+                let force =
+                    ForceMajority { epoch: view.voters_epoch, survivors: [view.node].into() };
+                world.send_command(
+                    node,
+                    millis(1),
+                    ClientKind::Changer,
+                    Command::ForceMajority(force),
+                );
+                world.coverage.count("voters forced");
+            }
+            world.force_voters_later(node);
+        });
     }
 
     /// Starts or stops an attacker that sends recorded packets again.

@@ -113,6 +113,10 @@ pub struct Instance {
     pub(crate) pid: u32,
     /// The generation of the daemon that prepares the instance: a preparation ends with its daemon.
     pub(crate) prepared_by: u32,
+    /// Its node has started it again by itself.
+    pub(crate) is_restarted: bool,
+    /// Before that.
+    pub(crate) was_ready_before: bool,
     pub forked: Moment,
     /// When the instance became ready.
     pub ready: Option<Moment>,
@@ -158,6 +162,8 @@ impl Instance {
             ports: BTreeMap::new(),
             pid: 0,
             prepared_by,
+            is_restarted: false,
+            was_ready_before: false,
             forked: Moment::ZERO,
             ready: None,
             is_ready_known: false,
@@ -178,6 +184,14 @@ impl Instance {
 
     pub const fn is_ready(&self) -> bool {
         self.is_running() && self.ready.is_some() && self.stopping.is_none()
+    }
+
+    pub(crate) const fn was_ever_ready(&self) -> bool {
+        self.ready.is_some() || self.was_ready_before
+    }
+
+    pub fn has_lease(&self) -> bool {
+        self.lease.is_some_and(|stamp| stamp != Time::NEVER)
     }
 
     pub const fn has_supervisor(&self) -> bool {

@@ -40,7 +40,13 @@ pub struct Machine {
     pub has_left: bool,
     /// How many disks the machine has had.
     pub disks: u32,
+    /// Its disk was ever replaced, damaged or set back.
+    pub(crate) has_lost_records: bool,
+    /// The same, and the node has not left quarantine since.
+    pub(crate) has_forgotten: bool,
     pub(crate) backup: Option<Records>,
+    /// When the disk was first written after the backup.
+    pub(crate) written_since_backup: Option<Moment>,
     /// Crashes that the next daemon gets with its start.
     pub(crate) crashes: Vec<Crash>,
     /// The cluster that the first daemon is a member of from its start.
@@ -111,7 +117,10 @@ impl Machine {
             is_blank: true,
             has_left: false,
             disks: 1,
+            has_lost_records: false,
+            has_forgotten: false,
             backup: None,
+            written_since_backup: None,
             crashes: Vec::new(),
             settled: None,
             sent_bytes: 0,
@@ -181,6 +190,7 @@ impl Machine {
     pub(crate) fn restore(&mut self) -> Restored {
         Restored {
             records: self.disk.copy().into_iter().collect(),
+            is_incomplete: self.disk.is_marked,
             crashes: self.crashes.clone(),
             settled: self.settled.take(),
         }

@@ -23,7 +23,7 @@ use clap::Parser;
 use conduct_model::TraceLine;
 use conduct_sim::checkers::{all as all_rules, compare_decisions, missing_coverage};
 use conduct_sim::faults::FaultKind;
-use conduct_sim::run::{Patience, Report, run};
+use conduct_sim::run::{Report, run};
 use conduct_sim::{Coverage, Moment, Plan, Recording, Violation, millis, trace};
 use mimalloc::MiMalloc;
 
@@ -195,7 +195,7 @@ fn play_one(args: &Args) -> Result<bool> {
         println!("\ntimeline (seconds, node, what)");
     }
     let cpu = CpuTime::start();
-    let report = run(&plan, Patience::Full, recording, None);
+    let report = run(&plan, recording, None);
     if let Some(file) = &args.trace {
         let lines: Result<Vec<String>, _> =
             report.trace.iter().map(serde_json::to_string).collect();
@@ -235,7 +235,7 @@ fn explain(args: &Args, plan: &Plan, violation: &Violation) {
     println!("\nBroken at {} s: {}\n  {}", violation.at, violation.rule, violation.what);
     println!("\nSee it again:\n  {}", args.command(plan));
     let small = plan.shrink(SHRINK_TRIES_MAX, |smaller| {
-        let again = run(smaller, Patience::Full, Recording::Nothing, None);
+        let again = run(smaller, Recording::Nothing, None);
         again.violations.first().is_some_and(|found| found.rule == violation.rule)
     });
     let count = small.chosen_faults().count();
@@ -257,8 +257,6 @@ fn explain(args: &Args, plan: &Plan, violation: &Violation) {
 
 /// Every twentieth world is played twice and must come to the same.
 const TWICE_EVERY: u64 = 20;
-/// Every eighth world goes on until everything is due that is demanded after the faults.
-const PATIENT_EVERY: u64 = 8;
 const SHOWN_PER_RULE: usize = 5;
 /// With at least this many worlds everything must have been reached.
 const REACH_ALL: u64 = 1_000;
@@ -346,14 +344,10 @@ fn play_into(args: &Args, seed: u64, summary: &Mutex<Summary>) -> bool {
     let Ok(plan) = args.plan(seed, nodes, 1.0) else {
         return false;
     };
-    let patience = match seed.is_multiple_of(PATIENT_EVERY) {
-        true => Patience::Full,
-        false => Patience::Brief,
-    };
-    let report = run(&plan, patience, Recording::Nothing, None);
+    let report = run(&plan, Recording::Nothing, None);
     let mut violation = report.violations.first().cloned();
     if violation.is_none() && seed.is_multiple_of(TWICE_EVERY) {
-        violation = compare_runs(&plan, patience, &report);
+        violation = compare_runs(&plan, &report);
     }
     let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
     summary.seeds += 1;
@@ -367,9 +361,9 @@ fn play_into(args: &Args, seed: u64, summary: &Mutex<Summary>) -> bool {
 }
 
 /// Plays the same world again, as it was and with right wall clocks.
-fn compare_runs(plan: &Plan, patience: Patience, first: &Report) -> Option<Violation> {
+fn compare_runs(plan: &Plan, first: &Report) -> Option<Violation> {
     let at = Moment::ZERO;
-    let again = run(plan, patience, Recording::Nothing, None).fingerprint;
+    let again = run(plan, Recording::Nothing, None).fingerprint;
     if again != first.fingerprint {
         let (rule, first) = ("a seed is always the same run", first.fingerprint);
         let what = format!("the seed ran to {first:016x} and then to {again:016x}");
@@ -378,7 +372,7 @@ fn compare_runs(plan: &Plan, patience: Patience, first: &Report) -> Option<Viola
     if !plan.sets_wall_clocks() {
         return None;
     }
-    let calm = run(&plan.without_wall_clocks(), patience, Recording::Nothing, None);
+    let calm = run(&plan.without_wall_clocks(), Recording::Nothing, None);
     let same = compare_decisions(&calm.decisions, &first.decisions, first.clocks_apart);
     let rule = "no decision depends on wall clocks";
     same.err().map(|what| Violation { rule, at, what })

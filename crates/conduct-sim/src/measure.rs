@@ -9,7 +9,7 @@ use anyhow::{Result, bail};
 use conduct_model::BundleId;
 use conduct_node::Node;
 use conduct_sim::checkers::state_bytes;
-use conduct_sim::run::{Patience, run};
+use conduct_sim::run::run;
 use conduct_sim::{
     Conditions, Dice, Moment, PerMillion, Plan, Program, Recording, Request, Views, World,
     descriptor, millis, mins, secs,
@@ -410,7 +410,7 @@ fn size(table: &mut Table) {
     let mut lived = Duration::ZERO;
     for seed in 1..=20 {
         let plan = Plan::draw(seed, 3 + (seed % 5) as usize, mins(4), None);
-        lived += run(&plan, Patience::Full, Recording::Nothing, None).node_time;
+        lived += run(&plan, Recording::Nothing, None).node_time;
     }
     let cost = 60.0 / cpu.node_hours_per_minute(lived);
     table.row("a node-hour of 3 to 7 nodes with all checkers, CPU-s", cost, 0.3);

@@ -1,9 +1,9 @@
 //! The plan of a world: its bundles, the requests of clients, and the faults. The seed decides all
 //! of it before the start. So a plan can be printed, and played again with a part of its faults.
 
-use conduct_model::{BundleId, Span, System, VolumeUse};
+use conduct_model::{BundleId, OnQuarantine, Span, System, VolumeUse};
 use conduct_node::runtime::ExitStatus;
-use conduct_node::{Descriptor, Endpoint, OnQuarantine};
+use conduct_node::{Descriptor, Duty, Endpoint, Profile};
 
 use crate::faults::{Fault, FaultKind, KINDS};
 use crate::history::Request;
@@ -95,6 +95,18 @@ impl Plan {
 }
 
 impl World {
+    /// Gives the machines the settings of a plan, before their first start.
+    pub(crate) fn set_up(&mut self, plan: &Plan) {
+        let has = |name| plan.kinds.iter().any(|kind| kind.name == name);
+        self.profile = if has("wan") { Profile::Wan } else { Profile::Lan };
+        for (node, machine) in self.machines.iter_mut().enumerate() {
+            machine.config.profile = self.profile;
+            if has("duties") && node >= plan.nodes - plan.nodes / 3 {
+                machine.config.duty = Duty::Agent;
+            }
+        }
+    }
+
     /// Plans all events of a plan, counted from now.
     pub(crate) fn follow(&mut self, plan: &Plan) {
         let begun = self.now;
@@ -189,6 +201,13 @@ fn draw_workload(seed: u64, nodes: usize, lasts: Moment, has_volumes: bool) -> W
     if has_volumes {
         add_volumes(&mut Dice::of(seed, "volumes", 0), &mut bundles);
     }
+    // As the services of Compose files.
+    let mut kinds = Dice::of(seed, "services", 0);
+    for (descriptor, _) in bundles.iter_mut().filter(|(it, _)| !it.exclusive) {
+        if kinds.hits(PerMillion::percent(40)) {
+            (descriptor.on_quarantine, descriptor.max_per_node) = (OnQuarantine::Keep, 4);
+        }
+    }
     let mut requests = Vec::new();
     let mut ask = |at, node, bundle, request| {
         requests.push(PlannedRequest { at, node, bundle, request });
@@ -272,7 +291,7 @@ fn add_volumes(dice: &mut Dice, bundles: &mut [(Descriptor, Program)]) {
         let version = if dice.below(2) == 0 { "1" } else { "2" };
         descriptor.system =
             System { name: system.clone(), version: version.parse().expect("a name") };
-        descriptor.on_quarantine = OnQuarantine::Stop;
+        (descriptor.on_quarantine, descriptor.can_overlap) = (OnQuarantine::Stop, false);
         for name in &["data", "wal"][..1 + dice.below(2) as usize] {
             let (name, is_shared) =
                 (name.parse().expect("a name"), dice.hits(PerMillion::percent(25)));

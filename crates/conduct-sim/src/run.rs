@@ -13,16 +13,6 @@ use crate::plan::Plan;
 use crate::time::{Dice, Moment, PerMillion, secs};
 use crate::world::World;
 
-/// How long a run goes on after all faults ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Patience {
-    /// Until most rules are due.
-    #[default]
-    Brief,
-    /// Until all rules are due, also those for copies of archives and slow starts.
-    Full,
-}
-
 #[derive(Clone, Debug)]
 pub struct Report {
     pub violations: Vec<Violation>,
@@ -47,19 +37,22 @@ const GATHER_TIMEOUT: Moment = secs(20);
 /// when all of these have an answer.
 const REPEAT_AFTER: Moment = secs(6);
 const REPEAT_AGAIN_AFTER: Moment = secs(22);
-const BRIEF: Moment = secs(32);
-const FULL: Moment = secs(80);
+/// By then all rules are due, also those for copies of archives, slow starts and spreading.
+const ALL_DUE_AFTER: Moment = secs(80);
+/// A node has left by then, and an operator has recovered.
+const OPERATORS_SPAN: Moment = secs(120);
 
-pub fn run(plan: &Plan, patience: Patience, recording: Recording, bug: Option<Bug>) -> Report {
+pub fn run(plan: &Plan, recording: Recording, bug: Option<Bug>) -> Report {
     let mut world = World::new(plan.seed, plan.nodes, checkers::all());
     world.recording = recording;
     if let Some(bug) = bug {
         world.plant(bug);
     }
+    world.set_up(plan);
     world.gather();
     world.follow(plan);
     if world.run_until(world.now + plan.lasts) {
-        recover(&mut world, patience);
+        recover(&mut world);
     }
     world.finish();
     Report {
@@ -76,13 +69,22 @@ pub fn run(plan: &Plan, patience: Patience, recording: Recording, bug: Option<Bu
 }
 
 /// Ends all faults, heals a majority or all machines, and gives them time.
-fn recover(world: &mut World, patience: Patience) {
+fn recover(world: &mut World) {
+    let is_done = |world: &World| world.survivor.is_none() && !world.is_any_leaving();
+    if !world.run_until_fact(world.now + OPERATORS_SPAN, is_done) && world.violations.is_empty() {
+        let what = format!("not {OPERATORS_SPAN} s after the last fault");
+        world.object("a node that leaves is gone, and a recovery ends", what);
+    }
     let mut dice = Dice::of(world.seed, "run", 0);
     let all = dice.hits(PerMillion::percent(60));
     let mut core = world.staying();
+    // A node has left, and so many have forgotten that only an operator can help.
+    if !world.violations.is_empty() || !can_go_on(world, &core) {
+        return world.coverage.count("no quorum left");
+    }
     if !all {
         dice.shuffle(&mut core);
-        let quorum = (1..core.len()).find(|n| world.is_quorum(core[..*n].iter().copied()));
+        let quorum = (1..core.len()).find(|n| can_go_on(world, &core[..*n]));
         core.truncate(quorum.unwrap_or(core.len()));
         core.sort_unstable();
     }
@@ -93,10 +95,18 @@ fn recover(world: &mut World, patience: Patience) {
             world.repeat_unknown(core[0]);
         }
     }
-    world.run_until(match patience {
-        Patience::Brief => healed + BRIEF,
-        Patience::Full => healed + FULL,
-    });
+    world.run_until(healed + ALL_DUE_AFTER + world.profile_delay());
+}
+
+/// Whether these machines are a quorum, also of the previous voters unless one of them knows better.
+fn can_go_on(world: &World, nodes: &[usize]) -> bool {
+    let is_committed = |node: &usize| {
+        world.views.of(*node).voters == *world.views.newest_voters()
+            && world.node(*node).is_some_and(|it| !it.are_voters_changing())
+    };
+    world.is_quorum(nodes.iter().copied())
+        && (nodes.iter().any(is_committed)
+            || world.is_quorum_of(&world.views.previous_voters, nodes.iter().copied()))
 }
 
 impl World {
@@ -114,7 +124,8 @@ impl World {
                 self.start_daemon(node);
             }
         }
-        let is_gathered = self.run_until_fact(self.now + GATHER_TIMEOUT, World::is_gathered);
+        let is_gathered =
+            self.run_until_fact(self.now + self.noticed_within(GATHER_TIMEOUT), World::is_gathered);
         // The first node needs seeds too, in case it loses its disk.
         self.machines[0].config.seeds = (1..nodes.min(4)).map(address_of).collect();
         if !is_gathered && self.violations.is_empty() {

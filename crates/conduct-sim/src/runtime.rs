@@ -44,7 +44,9 @@ impl World {
             RuntimeOrder::Stop { instance, grace } => self.stop_instance(node, instance, grace),
             RuntimeOrder::Lease { stamp } => {
                 for instance in self.machines[node].instances.values_mut() {
-                    instance.lease = instance.lease.map(|lease| lease.max(stamp));
+                    instance.lease = instance
+                        .lease
+                        .map(|it| if it == Time::NEVER { stamp } else { it.max(stamp) });
                 }
                 self.plan_lease_check(node);
             }
@@ -57,8 +59,11 @@ impl World {
         }
     }
 
-    fn prepare(&mut self, node: usize, id: InstanceId, instance: Instance) {
-        if let Some(known) = self.machines[node].instance(id) {
+    fn prepare(&mut self, node: usize, id: InstanceId, mut instance: Instance) {
+        let earlier = self.machines[node].instances.get(&id);
+        instance.is_restarted = earlier.is_some_and(|it| it.ended.is_some());
+        instance.was_ready_before = earlier.is_some_and(Instance::was_ever_ready);
+        if let Some(known) = earlier.filter(|it| it.ended.is_none()) {
             if known.phase == Phase::Prepared {
                 self.report_instance(node, RuntimeEvent::Prepared { instance: id });
             }
@@ -320,7 +325,7 @@ impl World {
             return;
         };
         // Once a supervisor has begun to end its instance, a later stamp does not stop that.
-        let lease = instance.lease;
+        let lease = instance.lease.filter(|_| instance.has_lease());
         let is_expired = lease.is_some_and(|stamp| time >= stamp + LEASE_TERM);
         let is_stopping = instance.stopping.is_some();
         let exit = Exit {
@@ -374,7 +379,7 @@ impl World {
     fn forget(&mut self, node: usize, id: InstanceId) {
         let instances = &mut self.machines[node].instances;
         match instances.get_mut(&id) {
-            Some(instance) if instance.ended.is_some() => instance.phase = Phase::Forgotten,
+            Some(it) if it.ended.is_some() || it.is_restarted => it.phase = Phase::Forgotten,
             _ => _ = instances.remove(&id),
         }
     }
@@ -385,7 +390,7 @@ impl World {
     fn plan_lease_check(&mut self, node: usize) {
         let machine = &self.machines[node];
         let instances = machine.instances.values();
-        let known = instances.filter(|i| i.phase != Phase::Forgotten);
+        let known = instances.filter(|i| i.phase != Phase::Forgotten && i.has_lease());
         let next = known.filter_map(|instance| instance.lease).min();
         if let Some(stamp) = next.filter(|_| !machine.is_lease_check_planned) {
             self.check_leases_at(node, stamp + LEASE_TERM);
@@ -404,12 +409,12 @@ impl World {
         let machine = &mut self.machines[node];
         machine.is_lease_check_planned = false;
         let time = machine.clock.time(self.now);
-        let supervised = machine.running().filter(|(_, i)| i.has_supervisor());
+        let supervised = machine.running().filter(|(_, i)| i.has_supervisor() && i.has_lease());
         let leases = supervised.filter_map(|(id, i)| Some((id, i.lease?, i.kill_at)));
         let leases: Vec<(InstanceId, Time, Option<Time>)> = leases.collect();
         let mut next = Time::NEVER;
         for (id, stamp, killing) in leases {
-            if self.bugs.has(Bug::EndlessLease) {
+            if self.bugs.has(Bug::EndlessLease) || self.bugs.has(Bug::NoKill) && killing.is_some() {
                 continue;
             }
             let kill_at = killing.unwrap_or(stamp + LEASE_KILL);

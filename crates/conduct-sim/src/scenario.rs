@@ -21,8 +21,8 @@
 
 use std::ops::{Deref, DerefMut};
 
-use conduct_model::{BundleId, Happening, InstanceId, Span, VolumeUse};
-use conduct_node::{Command, Config, Descriptor, Node, OnQuarantine, Reply, Status};
+use conduct_model::{BundleId, Happening, InstanceId, OnQuarantine, Span, VolumeUse};
+use conduct_node::{Command, Config, Descriptor, Node, Reply, Status};
 
 use crate::checkers;
 use crate::fact::Recording;
@@ -84,12 +84,8 @@ impl Setup {
 
     /// Machines whose daemons were not started.
     pub fn stopped(self) -> Sim {
-        let mut rules = checkers::all();
-        if let Some(names) = self.only_rules {
-            rules.retain(|rule| names.contains(&rule.name));
-            assert_eq!(rules.len(), names.len(), "a rule has another name");
-        }
-        let mut world = World::new(self.seed, self.nodes, rules);
+        let mut world = World::new(self.seed, self.nodes, checkers::all());
+        self.only_rules.inspect(|names| world.keep_rules(names));
         world.recording = Recording::Everything;
         for (node, machine) in world.machines.iter_mut().enumerate() {
             self.changes.iter().for_each(|change| change(node, &mut machine.config));

@@ -147,6 +147,9 @@ impl Cluster {
             has_ended: false,
         };
         let earlier = self.instances.insert(id, instance);
+        // A node without a quorum restarts its instances under their names.
+        let is_alone = self.nodes.get(&line.node).is_some_and(|node| node.is_quarantined);
+        let earlier = earlier.filter(|it| !(it.has_ended && it.node == line.node && is_alone));
         wrong.or_else(|| earlier.map(|_| format!("{} is forked a second time", id.short())))
     }
 

@@ -15,6 +15,7 @@ use crate::time::Moment;
 pub struct Views {
     nodes: Vec<NodeView>,
     newest_voters: Voters,
+    pub(crate) previous_voters: Voters,
     /// When a node last reported that another one returned, or is unreachable.
     returns: BTreeMap<(usize, usize), VecDeque<Moment>>,
     losses: BTreeMap<(usize, usize), Moment>,
@@ -119,7 +120,7 @@ impl Views {
     fn note_voters(&mut self, node: usize) {
         let voters = &self.nodes[node].voters;
         if voters.epoch > self.newest_voters.epoch {
-            self.newest_voters = voters.clone();
+            self.previous_voters = std::mem::replace(&mut self.newest_voters, voters.clone());
         }
     }
 }

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, TraceLine};
-use conduct_node::{Effect, Node, Pool, View};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, TraceLine, Voters};
+use conduct_node::{Decision as Scheduling, Effect, EventKind, Node, Pool, Profile, View};
 
 use crate::bugs::{Bug, Bugs};
 use crate::disk::DiskFault;
@@ -15,7 +15,7 @@ use crate::fact::{Coverage, Decision, Fact, Fingerprint, Line, Recording, Violat
 use crate::folders::VolumeHistory;
 use crate::history::{Clients, History, Outcome, Releases};
 use crate::instance::{Instance, Phase};
-use crate::machine::Machine;
+use crate::machine::{Machine, index_of};
 use crate::network::{Conditions, LinkSet, Network};
 use crate::time::{Moment, Schedule, millis, secs};
 use crate::views::Views;
@@ -51,6 +51,12 @@ pub struct World {
     /// Since all faults ended.
     pub recovery: Option<Recovery>,
     pub(crate) bugs: Bugs,
+    /// The profile of all nodes.
+    pub(crate) profile: Profile,
+    /// Instances that an owner has given a successor. They run beside that for a while.
+    pub(crate) moving: BTreeSet<InstanceId>,
+    /// The only voter that is left, until an operator has made it a quorum.
+    pub(crate) survivor: Option<usize>,
 
     rules: Vec<Rule>,
     /// How often the checkers looked at the world.
@@ -160,6 +166,9 @@ impl World {
             lost_archives: BTreeSet::new(),
             recovery: None,
             bugs: Bugs::default(),
+            profile: Profile::Lan,
+            moving: BTreeSet::new(),
+            survivor: None,
             rules,
             looks: 0,
             views: Views::new(nodes),
@@ -185,6 +194,7 @@ impl World {
     pub fn add_machine(&mut self) -> usize {
         let node = self.machines.len();
         self.machines.push(Machine::new(self.seed, node));
+        self.machines[node].config.profile = self.profile;
         self.waiting.push(VecDeque::new());
         self.views.add_node();
         self.network.grow();
@@ -290,7 +300,12 @@ impl World {
         self.coverage.count_fact(fact);
         match fact {
             Fact::DaemonEnded => self.views.daemon_ended(node),
-            Fact::Published(event) => self.views.event(self.now, node, event),
+            Fact::Published(event) => {
+                self.views.event(self.now, node, event);
+                if event.kind == EventKind::Scheduling(Scheduling::Moving) {
+                    self.moving.extend(event.instance);
+                }
+            }
             _ => {}
         }
         self.check(|checker, world| checker.fact(world, node, fact));
@@ -495,10 +510,37 @@ impl World {
             .is_some_and(|(poison, bundle)| bundle.descriptor.name.contains(poison))
     }
 
-    /// Whether these machines are a quorum of the newest voters.
+    /// Whether these machines are a quorum of the newest voters. Those that have forgotten count only
+    /// if all voters are there.
     pub fn is_quorum(&self, nodes: impl IntoIterator<Item = usize>) -> bool {
+        self.is_quorum_of(self.views.newest_voters(), nodes)
+    }
+
+    pub(crate) fn is_quorum_of(
+        &self,
+        voters: &Voters,
+        nodes: impl IntoIterator<Item = usize>,
+    ) -> bool {
         let keys: Vec<NodeKey> = nodes.into_iter().map(|n| self.machines[n].key()).collect();
-        self.views.newest_voters().is_quorum(&keys)
+        let remembers = |key: &&NodeKey| !self.machines[index_of(**key)].has_forgotten;
+        voters.is_quorum(keys.iter().filter(remembers))
+            || !voters.keys.is_empty() && voters.keys.iter().all(|key| keys.contains(key))
+    }
+
+    /// A time limit for noticing a failure: the profile `wan` takes four times as long.
+    pub(crate) fn noticed_within(&self, on_lan: Moment) -> Moment {
+        if self.profile == Profile::Wan { on_lan + on_lan + on_lan + on_lan } else { on_lan }
+    }
+
+    /// What the profile `wan` may add to the time for anything that begins with a failure or a return.
+    pub(crate) fn profile_delay(&self) -> Moment {
+        if self.profile == Profile::Wan { secs(20) } else { Moment::ZERO }
+    }
+
+    /// From now on only the rules with these names are checked.
+    pub(crate) fn keep_rules(&mut self, names: &[&str]) {
+        self.rules.retain(|rule| names.contains(&rule.name));
+        assert_eq!(self.rules.len(), names.len(), "a rule has another name");
     }
 
     /// Whether a machine could reach a quorum at all times since `since`.

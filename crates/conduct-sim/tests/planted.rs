@@ -2,7 +2,7 @@
 
 use conduct_model::{BundleId, Span};
 use conduct_sim::checkers::compare_decisions;
-use conduct_sim::run::{Patience, run};
+use conduct_sim::run::run;
 use conduct_sim::{Bug, Moment, Pause, Recording, Request, Sim, bundle, secs};
 
 use crate::scenarios::policies::{become_due, schedule_job};
@@ -27,6 +27,16 @@ fn assert_caught_after(bug: Bug, calm: Moment, by: &[&str], story: impl Fn(&mut 
     });
     assert_eq!(without, Vec::<&str>::new(), "without the bug all is well");
     assert!(with.iter().any(|rule| by.contains(rule)), "{bug:?} was noticed by {with:?}");
+}
+
+/// The same with one rule alone, where others would notice the bug earlier.
+fn assert_caught_by(only: &'static [&'static str; 1], bug: Bug, story: impl Fn(&mut Sim)) {
+    for bug in [None, Some(bug)] {
+        let mut sim = Sim::with_seed(23).only_rules(only).start().allowing_violations();
+        bug.inspect(|bug| sim.plant(*bug));
+        story(&mut sim);
+        assert_eq!(sim.violations.is_empty(), bug.is_none(), "{bug:?}\n{}", sim.timeline());
+    }
 }
 
 fn load(sim: &mut Sim) -> BundleId {
@@ -196,7 +206,7 @@ fn a_timeout_that_depends_on_the_wall_clock_is_noticed() {
     let plan = jumping_clocks(5, 1, &[]);
     let calm = plan.without_wall_clocks();
     let compare = |bug| {
-        let decide = |plan| run(plan, Patience::Brief, Recording::Nothing, bug).decisions;
+        let decide = |plan| run(plan, Recording::Nothing, bug).decisions;
         compare_decisions(&decide(&calm), &decide(&plan), None)
     };
     assert_eq!(compare(None), Ok(()));
@@ -259,5 +269,34 @@ fn an_agent_that_is_believed_is_noticed() {
         sim.run(secs(5));
         sim.attack_from(agent);
         sim.run(secs(5));
+    });
+}
+
+#[test]
+fn an_exclusive_instance_that_outlives_its_sigterm_is_noticed() {
+    let only = &["exclusive instances never exceed their scale"];
+    assert_caught_by(only, Bug::NoKill, |sim| {
+        let db = sim.load(bundle("db").exclusive().program(|it| it.stops = None));
+        // An earlier scale is no excuse.
+        sim.ok(0, db, Request::Scale(2));
+        sim.run(secs(2));
+        sim.ok(0, db, Request::Scale(1));
+        sim.run(secs(12));
+        let (node, _) = sim.instances_on(&[0, 1, 2], db)[0];
+        let others = sim.others(&[node]);
+        sim.cut(&[node], &others);
+        sim.run(secs(30));
+    });
+}
+
+#[test]
+fn a_decision_that_is_lost_with_the_disks_of_a_quorum_is_noticed() {
+    let only = &["a decision that a node has acted on is never lost"];
+    assert_caught_by(only, Bug::LostWrite, |sim| {
+        sim.load(bundle("web").scale(3).kept_in_quarantine());
+        sim.run(secs(1));
+        (0..3).for_each(|node| _ = sim.kill_daemon(node));
+        (0..3).for_each(|node| sim.start_daemon(node));
+        sim.run(secs(10));
     });
 }

@@ -4,14 +4,14 @@ use std::process::Command;
 
 use conduct_sim::checkers::compare_decisions;
 use conduct_sim::faults::FaultKind;
-use conduct_sim::run::{Patience, Report, run};
+use conduct_sim::run::{Report, run};
 use conduct_sim::{Plan, Recording, mins, secs};
 
 /// A line for each world that once failed: seed, nodes, seconds with faults, kinds of faults.
 const ONCE_FAILED: &str = include_str!("../seeds.txt");
 
-fn play(plan: &Plan, patience: Patience) -> Report {
-    run(plan, patience, Recording::Nothing, None)
+fn play(plan: &Plan) -> Report {
+    run(plan, Recording::Nothing, None)
 }
 
 #[test]
@@ -24,7 +24,7 @@ fn no_world_that_once_failed_fails_again() {
         let kinds = kinds.split(',').map(|name| FaultKind::named(name).expect(line));
         let kinds: Vec<FaultKind> = kinds.collect();
         let plan = Plan::draw(seed, nodes as usize, secs(seconds), Some(&kinds));
-        assert_eq!(play(&plan, Patience::Full).violations, [], "seed {seed}");
+        assert_eq!(play(&plan).violations, [], "seed {seed}");
     }
 }
 
@@ -44,7 +44,7 @@ fn in_a_process(seed: u64) -> String {
 fn a_seed_is_the_same_run_in_every_process_and_another_seed_is_another_run() {
     let fingerprints = [7, 12].map(|seed| {
         let plan = Plan::draw(seed, 5, mins(1), None);
-        let here = format!("{:016x}", play(&plan, Patience::Full).fingerprint);
+        let here = format!("{:016x}", play(&plan).fingerprint);
         assert_eq!([in_a_process(seed), in_a_process(seed)], [&*here, &*here]);
         here
     });
@@ -54,8 +54,8 @@ fn a_seed_is_the_same_run_in_every_process_and_another_seed_is_another_run() {
 #[test]
 fn what_is_recorded_changes_nothing_of_what_happens() {
     let plan = Plan::draw(11, 3, mins(1), None);
-    let with = run(&plan, Patience::Brief, Recording::Everything, None);
-    let without = play(&plan, Patience::Brief);
+    let with = run(&plan, Recording::Everything, None);
+    let without = play(&plan);
     assert_eq!(with.fingerprint, without.fingerprint);
     assert!(!with.timeline.is_empty() && without.timeline.is_empty());
 }
@@ -75,8 +75,8 @@ pub(crate) fn jumping_clocks(seed: u64, minutes: u64, others: &[&str]) -> Plan {
 #[test]
 fn jumping_wall_clocks_change_no_decision() {
     let plan = jumping_clocks(5, 2, &["kill"]);
-    let jumping = play(&plan, Patience::Brief);
+    let jumping = play(&plan);
     assert!(jumping.clocks_apart.is_none() && jumping.decisions.len() > 10);
-    let calm = play(&plan.without_wall_clocks(), Patience::Brief);
+    let calm = play(&plan.without_wall_clocks());
     assert_eq!(compare_decisions(&calm.decisions, &jumping.decisions, None), Ok(()));
 }

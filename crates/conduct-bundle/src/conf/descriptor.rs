@@ -8,8 +8,8 @@ use conduct_hocon::{Diagnostic, Entry, Source, Value};
 use conduct_model::{
     BundleName, Check, CompatibilityVersion, Component, ComponentName, Container, Descriptor,
     EndpointName, EnvName, FileSystemType, Liveness, Network, OnChange, OnQuarantine, ReloadSignal,
-    Resources, Restart, Role, SecretId, SecretName, SecretUse, Span as Duration, StopSignal,
-    System, SystemName, Tag, Target, Word,
+    Resources, Restart, Role, SecretId, SecretName, SecretUse, Span as Duration, Spread,
+    StopSignal, System, SystemName, Tag, Target, VolumeAccess, Word,
 };
 
 use crate::conf::endpoints::{self, Names};
@@ -54,6 +54,7 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
     let restart = reader.optional(fields, "restart", |it| choice("restart", Restart::WORDS, it));
     let network = reader.optional(fields, "network", |it| choice("network", Network::WORDS, it));
     let constraints = short_list(reader, fields, "constraints");
+    let spread = spread(reader, fields);
     let hostnames = short_list(reader, fields, "hostnames");
     let cpu_limit_millis = reader.optional(fields, "cpu-limit", |value| {
         let limit = Some(cpu_millis(value)?).filter(|millis| *millis >= 10);
@@ -83,6 +84,16 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
     }
     volumes::check_agreement(reader, fields, &components);
     let has_volumes = components.values().any(|component| !component.volumes.is_empty());
+    let mut volumes = components.values().flat_map(|it| &it.volumes);
+    if let Some((name, _)) = volumes.find(|(_, it)| it.access != VolumeAccess::PerNode)
+        && spread.is_global
+    {
+        let place = fields.object.get("global").map_or(fields.span, Value::span);
+        let message =
+            format!("a global service runs on all nodes, and the volume {name} is on one");
+        let help = "for a folder on each node, declare the volume with per-node";
+        reader.report(Diagnostic::error(place, message).help(help));
+    }
     warn_of_unset_variables(reader, fields, &components);
     let mut seen = BTreeSet::new();
     let tags = tags.unwrap_or_default().into_iter().filter(|tag| seen.insert(tag.clone()));
@@ -104,6 +115,7 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         secrets,
         restart: restart.unwrap_or_default(),
         constraints,
+        spread,
         cpu_limit_millis,
         memory_limit_bytes,
         disk_limit_bytes,
@@ -122,6 +134,23 @@ fn short_list<T: FromStr<Err: Error>>(
         items.ok_or_else(|| refusal(value.not(format!("a list of at most {LIST_ITEMS_MAX} items"))))
     };
     reader.optional(fields, key, read).unwrap_or_default()
+}
+
+fn spread(reader: &mut Reader<'_>, fields: Fields<'_>) -> Spread {
+    let is_global = reader.optional(fields, "global", |value| value.as_bool().map_err(refusal));
+    let labels = reader.optional(fields, "spread", |value| {
+        let most = Spread::LABELS_MAX;
+        let labels = Some(list::<Role>("spread", value)?).filter(|it| it.len() <= most);
+        labels.ok_or_else(|| refusal(value.not(format!("a list of at most {most} labels"))))
+    });
+    let apart_from = short_list::<BundleName>(reader, fields, "apart-from");
+    let group = reader.optional::<BundleName>(fields, "apart-group", text);
+    Spread {
+        is_global: is_global.unwrap_or(false),
+        labels: labels.iter().flatten().map(ToString::to_string).collect(),
+        apart_from: apart_from.iter().map(ToString::to_string).collect(),
+        group: group.map(|it| it.to_string()),
+    }
 }
 
 fn system(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<System> {
@@ -151,8 +180,11 @@ struct Policy {
 
 fn policy(reader: &mut Reader<'_>, fields: Fields<'_>) -> Policy {
     let exclusive = reader.optional(fields, "exclusive", |value| value.as_bool().map_err(refusal));
-    let on_quarantine = reader.optional(fields, "on-quarantine", |value| {
-        choice::<OnQuarantine>("on-quarantine", OnQuarantine::WORDS, value)
+    let on_quarantine = reader.optional(fields, "on-quarantine", |value| match value.as_str() {
+        // For images: a configuration can still make them exclusive.
+        Ok("auto") if exclusive == Some(true) => Ok(OnQuarantine::Stop),
+        Ok("auto") => Ok(OnQuarantine::Keep),
+        _ => choice::<OnQuarantine>("on-quarantine", OnQuarantine::WORDS, value),
     });
     if (exclusive, on_quarantine) == (Some(true), Some(OnQuarantine::Keep)) {
         let place = fields.object.get("on-quarantine").map_or(fields.span, Value::span);

@@ -399,6 +399,8 @@ pub(crate) const ENDPOINT_ALIASES: &[Alias] = &[Alias { key: "bind-protocol", ol
 
 pub(crate) const TOP: &[&str] = &[
     "annotations",
+    "apart-from",
+    "apart-group",
     "compatibility-version",
     "components",
     "constraints",
@@ -407,6 +409,7 @@ pub(crate) const TOP: &[&str] = &[
     "disk-space",
     "environment",
     "exclusive",
+    "global",
     "hostnames",
     "max-per-node",
     "memory",
@@ -418,6 +421,7 @@ pub(crate) const TOP: &[&str] = &[
     "restart",
     "roles",
     "secrets",
+    "spread",
     "start-timeout",
     "stop-grace",
     "system",

@@ -545,9 +545,10 @@ impl From<u64> for Lease {
 }
 
 impl Lease {
-    /// Ignores older stamps, which can arrive late.
+    /// Ignores older stamps, which can arrive late. The highest number suspends the lease until the next
+    /// stamp comes.
     pub(super) fn renew(&mut self, stamp: u64) {
-        self.stamp = self.stamp.max(stamp);
+        self.stamp = if self.stamp == u64::MAX { stamp } else { self.stamp.max(stamp) };
     }
 
     pub(super) fn has_ended(&self, now: u64) -> bool {
@@ -684,5 +685,9 @@ mod tests {
         lease.renew(2_000);
         assert!(!lease.has_ended(16_999) && lease.has_ended(17_000));
         assert_eq!(lease.kill_at(), 20_000);
+        lease.renew(conduct_model::Time::NEVER.as_millis());
+        assert!(!lease.has_ended(1 << 50));
+        lease.renew(6_000);
+        assert_eq!(lease.kill_at(), 21_000);
     }
 }

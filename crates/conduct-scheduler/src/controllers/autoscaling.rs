@@ -104,7 +104,8 @@ impl Controller for Autoscalers {
         let (mut before, mut decisions) = (take(&mut self.autoscalers), Vec::new());
         for (&bundle, desired) in slots.requested.iter().filter(|(_, it)| it.scale > 0) {
             let Requirements { name, resources, .. } = &*desired.requirements;
-            let policy = self.policies.get(&**name);
+            let policy =
+                self.policies.get(&**name).filter(|_| !desired.requirements.spread.is_global);
             let Some(policy) = policy
                 .filter(|_| !slots.assignment.rolls_out(name) && !self.rolling.contains(&**name))
             else {

@@ -3,19 +3,25 @@
 //! | controller | its part of the assignment |
 //! |---|---|
 //! | `autoscaling` | `autoscaled` of each bundle |
+//! | `global` | the same, of global services |
 //! | `schedules` | `schedules` |
+//! | `stranded` | `stranded` |
 //! | `rollouts` | `rollout` |
 //! | `quotas` | `quota` |
 //! | `volumes` | `volumes` |
+//! | `spreading` | none: it asks `replicas` for one move at a time |
 //! | `replicas` | which slots are filled, through [`Slots`] |
 //! | `jobs` | the attempts of runs |
 
 pub(crate) mod autoscaling;
+mod global;
 mod jobs;
 pub(crate) mod quotas;
 pub(crate) mod replicas;
 pub(crate) mod rollouts;
 pub(crate) mod schedules;
+mod spreading;
+mod stranded;
 pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
@@ -23,7 +29,7 @@ use std::fmt::Debug;
 
 use conduct_model::{BundleId, NodeKey, Time, Traffic, Wall};
 
-use crate::assignment::{Assigned, SlotId, Termination, Version};
+use crate::assignment::{Assigned, SlotId, Stranded, Termination, Version};
 use crate::cluster_view::{ClusterView, VolumeOrder};
 use crate::placement::Moves;
 use crate::slots::Slots;
@@ -54,6 +60,8 @@ pub(crate) enum Notice<'a> {
     QuorumRead(Version),
     /// The instance is stopped because its check has failed too often.
     Unhealthy(SlotId, Assigned),
+    /// The instance loses its slot.
+    NodeDown(Stranded),
 }
 
 /// What the node does for a controller.
@@ -108,10 +116,13 @@ impl Controllers {
     pub(crate) fn new(slots: &Slots) -> Controllers {
         Controllers(vec![
             Box::new(autoscaling::Autoscalers::default()),
+            Box::new(global::Global),
             Box::new(schedules::Schedules::default()),
             Box::new(rollouts::Rollouts::default()),
             Box::new(quotas::QuotaOwner::new(slots.system.clone(), slots.seed())),
             Box::new(volumes::VolumeOwner::new(slots.system.clone(), slots.seed())),
+            Box::new(stranded::StrandedInstances::default()),
+            Box::new(spreading::Spreading::default()),
             Box::new(replicas::Replicas::new(&slots.assignment)),
             Box::new(jobs::Jobs::default()),
         ])

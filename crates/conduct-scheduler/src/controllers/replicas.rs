@@ -1,7 +1,6 @@
 //! Keeps as many instances of each bundle as its scale says: which are missing or too many
 //! ([`plan`]), and which have to move or restart.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{discriminant, take};
 
@@ -18,7 +17,8 @@ use crate::cluster_view::{
 };
 use crate::explain::Decision;
 use crate::placement::{
-    Moves, NewInstance, can_move, place, place_volumes, rejection, rejections, stays,
+    Crowd, Moves, Neighbours, NewInstance, can_move, place, place_volumes, rejection, rejections,
+    stays, suits,
 };
 use crate::slots::Slots;
 use crate::volume_access;
@@ -88,7 +88,7 @@ impl Replicas {
                 desired: &slots.desired,
                 assignment: &slots.assignment,
                 holds: &holds(slots),
-                moves: &self.moves,
+                moves: &self.moves.clone().into_iter().chain(slots.move_back).collect(),
                 name: &|slot| slots.name_instance(slot),
             },
         );
@@ -245,6 +245,16 @@ pub(crate) struct Situation<'a> {
     pub(crate) name: &'a dyn Fn(SlotId) -> InstanceId,
 }
 
+impl Situation<'_> {
+    fn neighbours(
+        &self,
+        bundle: BundleId,
+        planned: impl Iterator<Item = (BundleId, NodeKey)>,
+    ) -> Neighbours {
+        Neighbours::of((self.desired, self.assignment), bundle, planned)
+    }
+}
+
 /// What holds new instances back for a while.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Holds {
@@ -329,7 +339,10 @@ fn fill_slot(
         shortage.missing += 1;
         return;
     }
-    let new = new_instance(situation, slot);
+    let planned = plan.starts.iter().map(|(id, _, node)| (id.bundle, *node));
+    let neighbours =
+        situation.neighbours(slot.bundle, planned.chain(plan.creations.iter().copied()));
+    let new = new_instance(situation, slot, &neighbours);
     if let Some(wait) = volume_wait(cluster, situation, new.requirements, plan) {
         return wait_for_volume(cluster, situation, &new, wait, plan);
     }
@@ -382,7 +395,13 @@ fn wait_for_volume(
     } else if assignment.volumes.len() + sizes.len() > Assignment::VOLUMES_MAX {
         cluster.nodes().map(|node| (node.key, Rejection::TooManyVolumes)).collect()
     } else {
-        match place_volumes(cluster, desired, &sizes, (new.volume_node, new.rejected_by)) {
+        match place_volumes(
+            cluster,
+            (desired, assignment),
+            &sizes,
+            (new.volume_node, new.rejected_by),
+            &plan.creations,
+        ) {
             Ok(node) => return plan.creations.push((bundle, node)),
             Err(rejections) => rejections,
         }
@@ -391,9 +410,13 @@ fn wait_for_volume(
 }
 
 /// After this many quick ends in a row another node is tried.
-const QUICK_ENDS_MAX: u32 = 3;
+pub(super) const QUICK_ENDS_MAX: u32 = 3;
 
-fn new_instance<'a>(situation: &Situation<'a>, slot: SlotId) -> NewInstance<'a> {
+fn new_instance<'a>(
+    situation: &Situation<'a>,
+    slot: SlotId,
+    neighbours: &'a Neighbours,
+) -> NewInstance<'a> {
     let desired = &situation.desired[&slot.bundle];
     let assigned = situation.assignment.bundles.get(&slot.bundle);
     let failed_on = assigned.map_or(&[][..], |it| &it.failed_on);
@@ -414,10 +437,13 @@ fn new_instance<'a>(situation: &Situation<'a>, slot: SlotId) -> NewInstance<'a> 
         requirements: &desired.requirements,
         affinity: desired.affinity,
         volume_node: volume_access::node_of(situation.assignment, &desired.requirements),
-        prefer: restart_node(situation.assignment, slot.bundle)
-            .or(prefer)
-            .or(target)
+        // An instance with files on its node starts where the one before it ran.
+        target: restart_node(situation.assignment, slot.bundle)
+            .or(prefer.filter(|_| !desired.requirements.can_overlap))
+            .or(target.filter(|_| prefer.is_none()))
             .filter(|node| !avoid.contains(node)),
+        prefer,
+        neighbours,
         avoid,
         rejected_by: rejected_by.map_or(&[], Vec::as_slice),
     }
@@ -475,7 +501,7 @@ impl Tally {
         tally.leave_drained_nodes(cluster, desired, plan);
         tally.stay_on_open_nodes(cluster, situation, plan);
         tally.begin_requested_move(cluster, situation, desired, plan);
-        tally.stop_newest(plan);
+        tally.stop_surplus(cluster, situation, desired, plan);
         tally.missing = tally.wanted.saturating_sub(tally.counted.len() + tally.stopping);
         let kept = tally.missing.min(tally.empty.len());
         plan.clears.extend(tally.empty.drain(kept..));
@@ -581,13 +607,35 @@ impl Tally {
         }
     }
 
-    /// Ends what is too much: first what only waits, then what is newest.
-    fn stop_newest(&mut self, plan: &mut Plan) {
-        let too_many = self.counted.len().saturating_sub(self.wanted);
-        self.counted.sort_unstable_by_key(|(id, assigned)| {
-            Reverse((assigned.phase == Phase::Pending, assigned.since, id.number))
-        });
-        for (id, _) in self.counted.drain(..too_many) {
+    /// Ends what is too much: first what only waits, then what is on a node that no longer suits, then
+    /// what is most crowded, and then what is newest. All releases of the service count for that, so a
+    /// rollout stops an old instance where a new one has started.
+    fn stop_surplus(
+        &mut self,
+        cluster: &ClusterView,
+        situation: &Situation<'_>,
+        desired: &Desired,
+        plan: &mut Plan,
+    ) {
+        if self.counted.len() <= self.wanted {
+            return;
+        }
+        let new = NewInstance::first(self.bundle, desired);
+        let mut neighbours = situation.neighbours(self.bundle, std::iter::empty());
+        for (node, count) in take(&mut neighbours.releases) {
+            *neighbours.replicas.entry(node).or_default() += count;
+        }
+        while self.counted.len() > self.wanted {
+            let crowd = Crowd::new(cluster, new.requirements, &neighbours);
+            let ranks = self.counted.iter().enumerate().map(|(place, (id, it))| {
+                // If all have to end, their order does not matter.
+                let node = cluster.node(&it.node).filter(|_| self.wanted > 0);
+                let fit = node.map(|node| (!suits(cluster, node, &new), crowd.at(node)));
+                (it.phase == Phase::Pending, fit, it.since, id.number, place)
+            });
+            let Some((.., place)) = ranks.max() else { return };
+            let (id, assigned) = self.counted.swap_remove(place);
+            neighbours.remove_replica(assigned.node);
             plan.stops.push((id, StopReason::ScaledDown));
             self.stopping += 1;
         }

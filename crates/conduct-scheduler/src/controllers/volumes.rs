@@ -259,7 +259,9 @@ impl VolumeStep<'_> {
         // The users may run there, and so take the room that a choice would look for.
         let beside =
             nodes.find(|it| self.cluster.is_reachable(it) && node.is_none_or(|n| n == *it));
-        let choose = || place_volumes(self.cluster, self.desired, &sizes, (node, &[]));
+        let choose = || {
+            place_volumes(self.cluster, (self.desired, self.assignment), &sizes, (node, &[]), &[])
+        };
         let node = beside.map_or_else(choose, Ok).map_err(VolumeFailure::no_node)?;
         self.begin(kind, node, sizes);
         Ok(())
@@ -292,8 +294,14 @@ impl VolumeStep<'_> {
             Some(node) if node == own => node,
             _ => {
                 excluded.push((own, Rejection::HasVolume));
-                place_volumes(self.cluster, self.desired, &sizes, (node, &excluded))
-                    .map_err(VolumeFailure::no_node)?
+                place_volumes(
+                    self.cluster,
+                    (self.desired, self.assignment),
+                    &sizes,
+                    (node, &excluded),
+                    &[],
+                )
+                .map_err(VolumeFailure::no_node)?
             }
         };
         self.begin(&OperationKind::Move, target, sizes);

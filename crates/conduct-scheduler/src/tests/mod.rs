@@ -46,6 +46,9 @@ impl Bundle {
                 restart: Restart::default(),
                 constraints: Vec::new(),
                 volumes: Vec::new(),
+                keeps_running: false,
+                can_overlap: true,
+                spread: Default::default(),
             },
         }
     }

@@ -79,7 +79,7 @@ impl Voting {
         let elections = Elections::new(self.now, node, StoredPromises { promises, forgotten });
         self.nodes.insert(node, elections);
         let voters = self.voters.clone();
-        self.act(node, |it, now| it.set_voters(now, voters));
+        self.act(node, |it, now| it.set_voters(now, voters, false));
         self.act(node, |it, now| it.set_participation(now, Participation::Full));
     }
 
@@ -249,7 +249,7 @@ fn a_new_owner_begins_with_the_latest_assignment_that_a_quorum_knew() {
 fn a_promise_is_told_only_when_it_is_on_disk() {
     let mut voter = Elections::new(Time::ZERO, key(0), StoredPromises::default());
     let voters = Voters { epoch: 1, keys: [key(0), key(1)].into() };
-    voter.set_voters(Time::ZERO, voters);
+    voter.set_voters(Time::ZERO, voters, false);
     let epoch = Epoch { number: 1, owner: key(1) };
     let claims = vec![Claim { system: shop(), epoch, known: None }];
     let message = SchedulerMessage::Claims { voters: 1, claims };
@@ -293,7 +293,7 @@ fn a_voter_that_is_added_after_an_owner_has_left_keeps_nobody_away() {
     voting.voters.epoch = 2;
     for node in voting.up() {
         let voters = voting.voters.clone();
-        voting.act(node, |it, now| it.set_voters(now, voters));
+        voting.act(node, |it, now| it.set_voters(now, voters, false));
     }
     voting.want();
     let left = voting.owner().expect("somebody owns it");
@@ -305,7 +305,7 @@ fn a_voter_that_is_added_after_an_owner_has_left_keeps_nobody_away() {
     voting.act(added, |it, now| it.handle_assignment(now, &shop(), decided));
     for node in voting.up() {
         let voters = voting.voters.clone();
-        voting.act(node, |it, now| it.set_voters(now, voters));
+        voting.act(node, |it, now| it.set_voters(now, voters, false));
     }
     voting.want();
     voting.pass(Span::secs(6));

@@ -10,7 +10,7 @@ use crate::cluster_view::{
     Closed, InstanceReport, InstanceState, NodeStatus, Rejection, ReportedInstance, Resource,
     Revision, Update, Updates,
 };
-use crate::placement::{NewInstance, place, rejections};
+use crate::placement::{NO_NEIGHBOURS, NewInstance, place, rejections};
 
 fn new_instance(bundle: &Bundle) -> NewInstance<'_> {
     NewInstance {
@@ -18,7 +18,9 @@ fn new_instance(bundle: &Bundle) -> NewInstance<'_> {
         requirements: &bundle.requirements,
         affinity: None,
         volume_node: None,
+        target: None,
         prefer: None,
+        neighbours: &NO_NEIGHBOURS,
         avoid: &[],
         rejected_by: &[],
     }

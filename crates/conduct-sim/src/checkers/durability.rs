@@ -119,8 +119,8 @@ impl AcknowledgedIsDurable {
     }
 }
 
-/// Voters change one at a time, and any quorum of one epoch shares a member with any of the next.
-/// So a node without the newest voters may still count by the previous ones.
+/// A node without the newest voters may still count by the previous ones: the new ones count alone only
+/// when they have got what those confirmed.
 fn is_quorum(world: &World, node: usize, disks: &[usize]) -> bool {
     let voters = &world.views.of(node).voters;
     let is_previous = voters.epoch + 1 == world.views.newest_voters().epoch;

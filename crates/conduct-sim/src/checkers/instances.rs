@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use conduct_model::BundleId;
-use conduct_node::EventKind;
+use conduct_model::{BundleId, InstanceId};
+use conduct_node::{Decision, EventKind};
 
 use super::{Rules, down_within};
 use crate::fact::Fact;
@@ -15,6 +15,7 @@ use crate::world::{Checker, Recovery, World};
 
 pub(super) fn rules(rules: &mut Rules) {
     rules.always("no more instances run than were asked for", NotTooMany::default());
+    rules.always("exclusive instances never exceed their scale", NeverTwice::default());
     rules.after_faults(
         "as many instances run as were asked for",
         |nodes| down_within(nodes) + REPLACED_WITHIN,
@@ -23,8 +24,50 @@ pub(super) fn rules(rules: &mut Rules) {
     rules.after_faults("every stop ends", |nodes| down_within(nodes) + secs(14), endless_stop);
 }
 
-/// There are never more instances than desired. For most bundles this holds among machines that the
-/// majority could always reach; for exclusive ones on all machines and at all times.
+/// An exclusive instance starts only if all processes of its bundle, stopping or not and on whatever
+/// machine, are no more than the scale. That is the scale at the moment when its owner has placed it,
+/// or has placed a later one.
+#[derive(Default)]
+struct NeverTwice {
+    placed: BTreeMap<InstanceId, (Moment, u32)>,
+}
+
+impl Checker for NeverTwice {
+    fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
+        match fact {
+            Fact::Published(event) => {
+                let EventKind::Scheduling(Decision::Placed { .. }) = event.kind else {
+                    return None;
+                };
+                let (bundle, _) = world
+                    .history
+                    .scaled()
+                    .find(|(id, it)| Some(**id) == event.bundle && it.descriptor.is_exclusive())?;
+                // The owner may not know the latest request yet.
+                let known = world.node(node)?.state().scale(*bundle).map_or(0, |it| it.desired);
+                let asked = world.history.scales(*bundle, world.now, Moment::ZERO).most();
+                self.placed.insert(event.instance?, (world.now, known.max(asked)));
+                None
+            }
+            Fact::Forked(id) => {
+                let (new, (placed, _)) = (world.instance(node, *id)?, self.placed.get(id)?);
+                // The instances of one volume have a rule of their own, which knows of restores.
+                let is_rival = |it: &Instance| it.volumes == new.volumes && can_be_ended(world, it);
+                let running: Vec<_> =
+                    world.running_of(new.bundle).filter(|(_, it)| is_rival(it)).collect();
+                let later = running.iter().filter_map(|(id, _)| self.placed.get(id));
+                let most = later.filter(|(at, _)| at >= placed).map(|(_, scale)| *scale).max()?;
+                let nodes: Vec<usize> = running.iter().map(|(_, it)| it.node).collect();
+                let name = world.bundle_name(new.bundle);
+                (nodes.len() > most as usize)
+                    .then(|| format!("{name} runs on {nodes:?}, and its scale is {most}"))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Among machines that the majority could always reach, there are no more instances than desired.
 #[derive(Default)]
 struct NotTooMany {
     /// When each machine left quarantine. It may still run instances from the time of the cut, and
@@ -37,10 +80,6 @@ struct NotTooMany {
 const GRACE: Moment = secs(20);
 /// A machine that was reachable for this long has stopped all instances from the time of a cut.
 const STEADY: Moment = secs(30);
-/// After a disturbance a node may learn of a scale up to this much later.
-const UNSETTLED: Moment = secs(300);
-/// An instance may still run for this long on a machine that was suspended.
-const AWAKE: Moment = secs(1);
 
 impl Checker for NotTooMany {
     fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
@@ -66,24 +105,17 @@ impl Checker for NotTooMany {
 impl NotTooMany {
     fn check(&self, world: &World, bundle: BundleId) -> Option<String> {
         world.history.scaled().find(|(id, _)| **id == bundle)?;
-        let instances = world.running_of(bundle).map(|(_, instance)| instance);
+        let instances = world.running_of(bundle).filter(|(id, _)| !world.moving.contains(id));
+        let instances = instances.map(|(_, instance)| instance);
         let running: Vec<&Instance> = instances.filter(|i| i.stopping.is_none()).collect();
-        let is_exclusive = running.first()?.descriptor.is_exclusive();
+        running.first()?;
         let is_calm = world.now.since(world.disturbed) >= STEADY;
-        let unsettled = if is_calm { GRACE } else { UNSETTLED };
-        // A cut delays a lower scale, and a node that learns of it later stops instances later.
-        let grace = if is_exclusive { STEADY + GRACE } else { GRACE };
-        let most = world.history.scales(bundle, world.now, grace.max(unsettled)).most() as usize;
+        let grace = if is_calm { GRACE } else { STEADY + GRACE };
+        let most = world.history.scales(bundle, world.now, grace).most() as usize;
         if running.len() <= most {
             return None;
         }
-        let counts = |instance: &&&Instance| match is_exclusive {
-            true => !is_just_awake(world, instance.node),
-            false => {
-                let drained = world.history.may_be_drained(instance.node, world.now, unsettled);
-                self.is_steady(world, instance) && !drained
-            }
-        };
+        let counts = |instance: &&&Instance| self.is_steady(world, instance);
         let nodes: Vec<usize> = running.iter().filter(counts).map(|i| i.node).collect();
         let name = world.bundle_name(bundle);
         (nodes.len() > most).then(|| format!("{name} runs on {nodes:?}, {most} were asked for"))
@@ -95,7 +127,7 @@ impl NotTooMany {
     fn is_steady(&self, world: &World, instance: &Instance) -> bool {
         let (node, since) = (instance.node, world.now.since(STEADY));
         let released = self.released.get(&node);
-        let is_kept = instance.lease.is_none() && world.views.of(node).quarantined;
+        let is_kept = !instance.has_lease() && world.views.of(node).quarantined;
         !is_kept
             && world.now > STEADY
             && released.is_none_or(|at| world.now.since(*at) >= STEADY)
@@ -105,11 +137,9 @@ impl NotTooMany {
     }
 }
 
-/// No process runs on a suspended machine. After it resumes, it has a moment to end instances.
-pub(super) fn is_just_awake(world: &World, node: usize) -> bool {
-    let machine = &world.machines[node];
-    let awake = machine.awake_since;
-    machine.is_suspended() || awake.is_some_and(|at| world.now.since(at) < AWAKE)
+/// Whether a lease can end the instance. That needs its supervisor, and a machine that is not suspended.
+pub(super) fn can_be_ended(world: &World, instance: &Instance) -> bool {
+    instance.has_supervisor() && !world.machines[instance.node].is_suspended()
 }
 
 /// From the end of an instance until its replacement is ready.
@@ -135,12 +165,14 @@ fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
             return None;
         }
         let instances = world.running_of(*id).filter(|(_, i)| i.is_ready());
-        let running = instances.filter(|(_, i)| core.contains(&i.node)).count() as u32;
+        let instances: Vec<_> = instances.filter(|(_, i)| core.contains(&i.node)).collect();
+        let running = instances.len() as u32;
+        let staying = running - u32::from(instances.iter().any(|it| is_moving(world, *it)));
         // Instances may also run on machines outside the core that the core can reach.
         let per_node = bundle.descriptor.max_per_node;
         let (capacity, elsewhere) = ((open + others) * per_node, others * per_node);
         let scales = world.history.scales(*id, world.now, Moment::ZERO);
-        let mut allowed = (running..=scales.most()).filter(|scale| scales.contains(*scale));
+        let mut allowed = (staying..=scales.most()).filter(|scale| scales.contains(*scale));
         let restarting = u32::from(restarts_for_a_secret(world, *id));
         let is_met = allowed.any(|scale| running + restarting + elsewhere >= scale.min(capacity));
         let name = &bundle.descriptor.name;
@@ -164,7 +196,11 @@ pub(super) fn may_wait(world: &World, id: BundleId, bundle: &Bundle) -> bool {
     };
     let is_awaited = |node: usize| {
         let machine = &world.machines[node];
-        !machine.is_awake() && world.now.since(machine.disturbed) < restart
+        let since = world.now.since(machine.disturbed);
+        // A node without its records cannot say that an instance has ended, so its lease must run out.
+        let is_unsure = machine.has_lost_records && bundle.descriptor.is_exclusive();
+        !machine.is_awake() && since < restart + world.profile_delay()
+            || is_unsure && since < LEASE_TIMEOUT.since(secs(15))
     };
     let failed = world.failed_at(id);
     gate_of(world, bundle).any(|(_, other)| !other.program.is_sound())
@@ -203,10 +239,11 @@ fn endless_stop(world: &World, recovery: &Recovery) -> Option<String> {
             && recovery.core.iter().any(|core| sides.are_joined(node, *core))
     };
     world.history.scaled().find_map(|(id, bundle)| {
-        let running = world.running_of(*id).filter(|(_, instance)| {
+        let running = world.running_of(*id).filter(|(id, instance)| {
             let node = instance.node;
             let can_stop = !world.machines[node].is_suspended() && !is_relayed(node);
-            instance.lease.is_some() && can_stop && !is_moving(world, instance)
+            let must_stop = instance.has_lease() || recovery.core.contains(&node);
+            must_stop && can_stop && !is_moving(world, (*id, instance))
         });
         let running = running.count();
         if running == 0 || shares_gate_with_poison(world, bundle) {
@@ -219,13 +256,11 @@ fn endless_stop(world: &World, recovery: &Recovery) -> Option<String> {
     })
 }
 
-/// Whether the machine is drained, and the replacement is starting or just became ready. It may
-/// have had to wait for the start gate.
-fn is_moving(world: &World, instance: &Instance) -> bool {
-    let is_new = |other: &Instance| {
-        let ready = other.ready;
-        other.node != instance.node && ready.is_none_or(|at| world.now.since(at) < STOP_TIMEOUT)
+/// Whether the instance has a successor that is starting or just became ready. That may have had to
+/// wait for the start gate.
+fn is_moving(world: &World, (id, instance): (InstanceId, &Instance)) -> bool {
+    let is_new = |(other, it): (InstanceId, &Instance)| {
+        other != id && it.ready.is_none_or(|at| world.now.since(at) < STOP_TIMEOUT)
     };
-    world.history.may_be_drained(instance.node, world.now, STOP_TIMEOUT)
-        && world.running_of(instance.bundle).any(|(_, other)| is_new(other))
+    world.moving.contains(&id) && world.running_of(instance.bundle).any(is_new)
 }

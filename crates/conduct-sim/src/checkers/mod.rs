@@ -6,6 +6,7 @@
 //! (`bugs.rs`, `tests/planted.rs`).
 
 mod agents;
+mod decisions;
 mod durability;
 mod events;
 mod instances;
@@ -15,6 +16,7 @@ mod quorum;
 mod restarts;
 mod rollouts;
 mod runs;
+mod spread;
 mod start_gate;
 mod state;
 mod traffic;
@@ -28,6 +30,7 @@ use crate::world::{Checker, Recovery, Rule, World};
 
 const PROMISES: &[fn(&mut Rules)] = &[
     agents::rules,
+    decisions::rules,
     durability::rules,
     events::rules,
     instances::rules,
@@ -36,10 +39,25 @@ const PROMISES: &[fn(&mut Rules)] = &[
     quorum::rules,
     restarts::rules,
     rollouts::rules,
+    spread::rules,
     start_gate::rules,
     state::rules,
     traffic::rules,
     volumes::rules,
+];
+
+/// The rules that hold after an operator has forced voters. The others assume that no acknowledged change
+/// is missing.
+pub(crate) const AFTER_RECOVERY: &[&str] = &[
+    "the events of a node add up to its state",
+    "no two generations of nodes have the same uid",
+    "every instance runs once and is known to its daemon",
+    "no node crashes again and again for one cause",
+    "states merge to the same in any order",
+    "nodes that know the same writes hold the same records",
+    "a node that reaches a quorum leaves quarantine",
+    "all nodes see the same members",
+    "every start ends in time",
 ];
 
 pub fn all() -> Vec<Rule> {
@@ -79,7 +97,7 @@ impl<F: FnMut(&World, &Recovery) -> Option<String>> Checker for AfterFaults<F> {
     fn look(&mut self, world: &World) -> Option<String> {
         let recovery = world.recovery.as_ref()?;
         let long = world.now.since(recovery.since);
-        let is_due = long >= (self.within)(world.machines.len());
+        let is_due = long >= (self.within)(world.machines.len()) + world.profile_delay();
         // Once the rule has held, it is checked again every second when it is due.
         if self.has_held && !(is_due && world.looks.is_multiple_of(10)) {
             return None;

@@ -7,7 +7,7 @@ use conduct_model::{InstanceId, Wall};
 use conduct_node::{Autoscaling, Schedule};
 
 use super::Rules;
-use super::instances::{is_just_awake, may_wait};
+use super::instances::{can_be_ended, may_wait};
 use crate::fact::Fact;
 use crate::policies::{JOB, SERVICE};
 use crate::time::{Moment, secs};
@@ -33,9 +33,8 @@ impl Checker for RunsOnce {
         let views = || world.everyone().into_iter().filter_map(|node| world.view(node));
         let schedule: Schedule = views().find_map(|it| it.objects.get("job/job"))?;
         let mut others = world.running_of(job).filter(|_| !schedule.may_overlap);
-        if let Some((other, _)) = others.find(|(other, it)| {
-            other != id && it.has_supervisor() && !is_just_awake(world, it.node)
-        }) {
+        if let Some((other, _)) = others.find(|(other, it)| other != id && can_be_ended(world, it))
+        {
             return Some(format!("{} starts while {} runs", id.short(), other.short()));
         }
         let mut runs = views().flat_map(|it| it.schedules.into_values()).flat_map(|it| it.runs);
@@ -48,7 +47,7 @@ impl Checker for RunsOnce {
 /// The rules after the faults hold if all nodes are back, and can take instances.
 fn is_whole(world: &World, recovery: &Recovery) -> bool {
     let is_drained = |node| world.history.may_be_drained(node, world.now, Moment::ZERO);
-    recovery.core.len() == world.machines.len() && !world.everyone().into_iter().any(is_drained)
+    recovery.core == world.staying() && !world.everyone().into_iter().any(is_drained)
 }
 
 fn endless_run(world: &World, recovery: &Recovery) -> Option<String> {

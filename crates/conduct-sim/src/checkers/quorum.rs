@@ -116,7 +116,7 @@ impl Checker for QuarantineDeadline {
             let is_late = world.now.since(since) > DEADLINE + DEADLINE_SLACK;
             // The lease needs a running supervisor.
             let is_held = instance.has_supervisor() && !world.machines[node].is_suspended();
-            let is_wrong = is_late && is_held && instance.lease.is_some();
+            let is_wrong = is_late && is_held && instance.has_lease();
             is_wrong.then(|| format!("{id} runs on n{node}, without a majority since {since}"))
         })
     }
@@ -180,7 +180,7 @@ fn running_outside(world: &World, recovery: &Recovery) -> Option<String> {
         !recovery.core.contains(&node) && !world.network.sides.now().are_joined(first, node)
     };
     let (id, instance) = world.running().find(|(_, instance)| {
-        instance.lease.is_some()
+        instance.has_lease()
             && is_outside(instance)
             && instance.has_supervisor()
             && !world.machines[instance.node].is_suspended()

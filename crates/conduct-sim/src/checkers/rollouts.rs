@@ -123,7 +123,7 @@ impl Checker for OneAtATime {
 fn unfinished(world: &World, recovery: &Recovery) -> Option<String> {
     world.releases.all.first()?;
     let view = world.view(*recovery.core.first()?)?;
-    let is_whole = recovery.core.len() == world.machines.len();
+    let is_whole = recovery.core == world.staying();
     if view.rollouts.values().any(|it| it.is_paused)
         || world.releases.all.iter().any(|it| world.is_lost(*it))
     {

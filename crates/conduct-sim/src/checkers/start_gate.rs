@@ -51,10 +51,14 @@ impl Checker for OneStartAtATime {
             }
             Fact::Forked(id) => {
                 let system = &world.instance(node, *id)?.descriptor.system;
+                // A node without a quorum can keep only its own restarts in turn.
+                let is_restart = world.instance(node, *id)?.is_restarted;
                 let (other, at) = world.running().find(|(other, instance)| {
                     (other != id || instance.node != node)
                         && instance.descriptor.system == *system
                         && instance.is_starting()
+                        && (!is_restart && !instance.is_restarted
+                            || is_restart && instance.is_restarted && instance.node == node)
                         && is_known(world, node, instance, world.now.since(instance.forked))
                 })?;
                 let (id, other, at) = (id.short(), other.short(), at.node);

@@ -13,6 +13,7 @@ use conduct_node::{EventKind, Status};
 use super::Rules;
 use crate::disk::DiskFault;
 use crate::fact::Fact;
+use crate::instance::Instance;
 use crate::machine::index_of;
 use crate::time::{Moment, millis, secs};
 use crate::world::{Checker, World};
@@ -48,7 +49,7 @@ impl Checker for ReadyMeansReady {
                     return None;
                 };
                 let (id, on) = (event.instance?, index_of(on));
-                let is_ready = world.instance(on, id).is_some_and(|known| known.ready.is_some());
+                let is_ready = world.instance(on, id).is_some_and(Instance::was_ever_ready);
                 let id = id.short();
                 (!is_ready).then(|| format!("n{node} sends requests to {id} on n{on}, never ready"))
             }
@@ -80,15 +81,17 @@ impl Checker for ReadyMeansReady {
             11..=100 => millis(4_500),
             _ => secs(6),
         };
+        let unreachable_after = world.noticed_within(unreachable_after);
+        let one_way_after = world.noticed_within(ONE_WAY_AFTER);
         let (changes, looked_after) = self.looked;
         let was_passed = |after: Moment| changes == sides.changes && looked_after > after;
         let is_new = |after: Moment| long > after && !was_passed(after);
-        let is_due = is_new(unreachable_after) || is_new(ONE_WAY_AFTER);
+        let is_due = is_new(unreachable_after) || is_new(one_way_after);
         if !is_due {
             return None;
         }
         self.looked = (sides.changes, long);
-        sends_to_unreachable(world, long > ONE_WAY_AFTER)
+        sends_to_unreachable(world, long > one_way_after)
     }
 }
 
@@ -99,7 +102,9 @@ fn still_sends(world: &World, ended: Moment, on: usize, id: InstanceId) -> Optio
     let is_excused = world.good_network_for() < GOOD_NETWORK_FOR
         || machine.disk.fault != DiskFault::None
         || world.now.since(machine.disturbed) < COULD_TALK_FOR
-        || !machine.was_awake_since(since);
+        || !machine.was_awake_since(since)
+        // Its node has restarted it under the same name.
+        || machine.instance(id).is_some_and(|it| it.ready.is_some_and(|at| at > ended));
     let mut nodes = world.views.iter().filter(|_| !is_excused);
     let node = nodes.find(|(node, view)| {
         view.serves(id)

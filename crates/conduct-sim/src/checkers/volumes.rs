@@ -4,7 +4,7 @@
 use conduct_model::{VolumeCopy, VolumeId};
 
 use super::Rules;
-use super::instances::{is_just_awake, may_wait};
+use super::instances::{can_be_ended, may_wait};
 use crate::fact::Fact;
 use crate::folders::Data;
 use crate::instance::Instance;
@@ -46,8 +46,8 @@ fn conflicts(world: &World, new: &Instance, copy: &VolumeCopy, other: &Instance)
     match other.volumes.iter().find(|it| it.volume == copy.volume) {
         None => false,
         Some(same) if same == copy => !(is_shared(new) && is_shared(other)),
-        // After a restore, only its lease ends the writer of the replaced folder.
-        Some(_) => other.has_supervisor() && !is_just_awake(world, other.node),
+        // After a restore, only its lease ends the writer of the replaced folder, if it has one.
+        Some(_) => other.has_lease() && new.has_lease() && can_be_ended(world, other),
     }
 }
 
@@ -107,7 +107,7 @@ impl Checker for LastCopyStays {
 
 /// Volumes wait for their nodes, so these rules hold only if all nodes are back.
 fn is_whole(world: &World, recovery: &Recovery) -> bool {
-    recovery.core.len() == world.machines.len()
+    recovery.core == world.staying()
 }
 
 fn endless_operation(world: &World, recovery: &Recovery) -> Option<String> {

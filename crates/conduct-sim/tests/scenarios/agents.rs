@@ -109,5 +109,5 @@ fn an_agent_names_a_core_node_for_changes_and_can_leave() {
     sim.ok(agent, web, Request::Leave);
     sim.until_ready(web, 4, secs(5));
     sim.run(secs(1));
-    assert!((0..3).all(|core| sim.events("memberLeft").contains(&core)));
+    assert!((0..3).all(|core| sim.events("memberLeft").contains(&core)), "{}", sim.timeline());
 }

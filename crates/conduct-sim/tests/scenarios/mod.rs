@@ -15,4 +15,7 @@ mod quotas;
 mod recovery;
 mod rollouts;
 mod shutdowns;
+mod spread;
 mod volumes;
+mod voters;
+mod without_quorum;

@@ -1,0 +1,51 @@
+//! Global services: one instance on every node that can run one.
+//!
+//! This controller sets the scale to the number of those nodes, in the same way as the autoscaler. A node
+//! takes only one instance of such a service, so each gets one.
+
+use super::Controller;
+use crate::assignment::{Autoscaled, Desired, Load, Metric};
+use crate::cluster_view::{Closed, ClusterView, Node};
+use crate::explain::Decision;
+use crate::placement::{NewInstance, suits};
+use crate::slots::Slots;
+
+#[derive(Debug)]
+pub(crate) struct Global;
+
+impl Controller for Global {
+    fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
+        let services = slots.requested.iter().filter(|(_, it)| is_global(it));
+        // A rollout decides the scales of its service alone.
+        let settled = services.filter(|(_, it)| !slots.assignment.rolls_out(&it.requirements.name));
+        let changes = settled.filter_map(|(&bundle, desired)| {
+            let new = NewInstance::first(bundle, desired);
+            let nodes =
+                cluster.nodes().filter(|it| is_in_use(cluster, it) && suits(cluster, it, &new));
+            // With no such node one instance is missing, and `conduct why` says what stands against each.
+            let scale = (nodes.count() as u32).max(1);
+            let from = slots.assignment.scale(bundle, desired.scale, desired.request);
+            let load =
+                Load { metric: Metric::Nodes, total: u64::from(scale) * 1_000, target: 1_000 };
+            (scale != from).then_some((bundle, Autoscaled { from, scale, load: Some(load) }))
+        });
+        for (bundle, autoscaled) in changes.collect::<Vec<_>>() {
+            slots.change_bundle(bundle).autoscaled = Some(autoscaled);
+            slots.publish_about_bundle(bundle, Decision::Autoscaled(autoscaled));
+        }
+    }
+
+    fn waits_for_change(&self, slots: &Slots) -> bool {
+        slots.requested.values().any(is_global)
+    }
+}
+
+fn is_global(desired: &Desired) -> bool {
+    desired.scale > 0 && desired.requirements.spread.is_global
+}
+
+/// A node that is only silent, or closed for a moment, keeps its instance.
+fn is_in_use(cluster: &ClusterView, node: &Node) -> bool {
+    !cluster.is_gone(&node.key)
+        && !matches!(node.closed(), Some(Closed::CoreOnly | Closed::Draining | Closed::Emptying))
+}

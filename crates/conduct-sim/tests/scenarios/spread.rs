@@ -1,0 +1,172 @@
+//! Which nodes get the instances of a service.
+
+use conduct_model::{BundleId, RolloutPlan};
+use conduct_node::Config;
+use conduct_sim::{BundleSpec, Request, Sim, Start, World, bundle, secs};
+
+fn service(name: &str, scale: u32) -> BundleSpec {
+    bundle(name).system("shop").scale(scale).per_node(100).kept_in_quarantine()
+}
+
+/// The processes on each node.
+fn counts(world: &World, bundle: BundleId) -> Vec<usize> {
+    let count = |node| world.running_of(bundle).filter(|(_, it)| it.node == node).count();
+    world.everyone().into_iter().map(count).collect()
+}
+
+fn wait_for_counts(sim: &mut Sim, bundle: BundleId, expected: &[usize], seconds: u64) {
+    sim.until(secs(seconds), &format!("{expected:?} instances"), |world| {
+        counts(world, bundle) == expected && world.ready(bundle) == expected.iter().sum()
+    });
+}
+
+fn add_role(config: &mut Config, role: &str) {
+    config.roles.insert(role.parse().expect("a role"));
+}
+
+#[test]
+fn three_replicas_are_on_three_nodes_after_each_of_100_first_starts_and_100_rollouts() {
+    // The load of the nodes does not count.
+    let mut sim =
+        Sim::with_seed(1).config(|node, it| it.capacity.cpu_millis = 500 << (4 * node)).start();
+    for round in 0..100 {
+        let web = sim.load(service(&format!("web{round}"), 3));
+        assert_eq!(counts(&sim, web), [1, 1, 1]);
+        sim.ok(0, web, Request::Scale(0));
+        wait_for_counts(&mut sim, web, &[0, 0, 0], 5);
+        sim.run(secs(1));
+        sim.ok(0, web, Request::Unload);
+    }
+    let releases = [sim.load(service("app", 3)), sim.load(service("app", 0))];
+    for round in 1..=100 {
+        let (new, old) = (releases[round % 2], releases[1 - round % 2]);
+        let view = sim.view(0).expect("the daemon runs");
+        let (max_surge, max_unavailable) = [(1, 0), (0, 1), (3, 0)][round % 3];
+        let (command, _) = sim.rollout_command(&view, new, |it| {
+            it.plan = RolloutPlan { max_surge, max_unavailable, ..RolloutPlan::default() };
+        });
+        sim.command(0, command);
+        sim.until(secs(60), "the end of the rollout", |world| {
+            let scale = world.node(0).and_then(|it| it.state().scale(old));
+            scale.is_some_and(|it| it.desired == 0) && world.running_of(old).next().is_none()
+        });
+        assert_eq!(counts(&sim, new), [1, 1, 1], "{round}");
+    }
+}
+
+#[test]
+fn replicas_are_spread_over_zones_and_share_no_node_for_that() {
+    let zones = |node, it: &mut Config| {
+        add_role(it, ["zone.a", "zone.b", "zone.c"][[0, 0, 0, 0, 1, 2][node]])
+    };
+    let mut sim = Sim::with_seed(2).nodes(6).config(zones).start();
+    let web = sim.load(service("web", 3));
+    assert_eq!(counts(&sim, web)[4..], [1, 1]);
+    sim.ok(0, web, Request::Scale(6));
+    wait_for_counts(&mut sim, web, &[1; 6], 10);
+    sim.ok(0, web, Request::Scale(3));
+    sim.run(secs(2));
+    assert_eq!((sim.ready(web), &counts(&sim, web)[4..]), (3, &[1, 1][..]));
+}
+
+#[test]
+fn a_label_that_a_service_asks_for_comes_before_the_zone() {
+    let labels = |node, it: &mut Config| add_role(it, if node == 3 { "rack.x" } else { "rack.y" });
+    for seed in 0..4 {
+        let mut sim = Sim::with_seed(seed).nodes(4).config(labels).start();
+        let web = sim.load(service("web", 2).describe(|it| it.spread.labels = vec!["rack".into()]));
+        assert_eq!(counts(&sim, web)[3], 1);
+    }
+}
+
+#[test]
+fn replicas_move_to_a_node_that_has_been_back_for_a_while_and_none_is_missing_meanwhile() {
+    let mut sim = Sim::with_seed(3).start();
+    let web = sim.load(service("web", 6));
+    sim.power_off(2);
+    wait_for_counts(&mut sim, web, &[3, 3, 0], 20);
+    sim.power_on(2);
+    sim.run(secs(28));
+    assert_eq!(counts(&sim, web), [3, 3, 0]);
+    sim.until(secs(20), "even counts", |world| {
+        assert!((6..=7).contains(&world.ready(web)));
+        counts(world, web) == [2, 2, 2]
+    });
+    let starts = sim.starts(web).len();
+    sim.run(secs(60));
+    assert_eq!(sim.starts(web).len(), starts);
+}
+
+#[test]
+fn a_replica_stays_if_its_successor_does_not_start() {
+    let mut sim = Sim::with_seed(4).nodes(2).start();
+    let web = sim.load(service("web", 3));
+    let before = sim.instances_on(&[0, 1], web);
+    sim.history.bundles.get_mut(&web).expect("it is known").program.start = Start::Fails;
+    sim.join_by(&[0]);
+    sim.run(secs(120));
+    assert_eq!((sim.instances_on(&[0, 1, 2], web), sim.events("startFailed").len()), (before, 1));
+    sim.history.bundles.get_mut(&web).expect("it is known").program = Default::default();
+    wait_for_counts(&mut sim, web, &[1, 1, 1], 300);
+}
+
+#[test]
+fn services_that_are_kept_apart_get_their_volumes_on_different_nodes() {
+    for seed in 0..8 {
+        let mut sim = Sim::with_seed(seed).start();
+        let members = ["a", "b", "c"].map(|name| {
+            let member = service(name, 0).volume(name).describe(|it| match name {
+                "c" => it.spread.apart_from = vec!["a".into(), "b".into()],
+                _ => it.spread.group = Some("etcd".into()),
+            });
+            sim.load(member)
+        });
+        members.iter().for_each(|it| _ = sim.request(0, *it, Request::Scale(1)));
+        members.iter().for_each(|it| _ = sim.until_ready(*it, 1, secs(10)));
+        let mut nodes = members.map(|it| sim.starts(it)[0]);
+        nodes.sort_unstable();
+        assert_eq!(nodes, [0, 1, 2], "seed {seed}");
+    }
+}
+
+#[test]
+fn a_global_service_has_one_instance_on_every_node_that_can_run_it() {
+    let mut sim =
+        Sim::with_seed(5).nodes(4).config(|node, it| it.kinds.retain(|_| node != 3)).start();
+    let agent = sim.add_bundle(service("agent", 1).describe(|it| it.spread.is_global = true));
+    sim.history.deployed.insert("agent".to_owned());
+    sim.ok(0, agent, Request::Load);
+    sim.ok(0, agent, Request::Scale(1));
+    wait_for_counts(&mut sim, agent, &[1, 1, 1, 0], 10);
+    sim.join_by(&[0]);
+    wait_for_counts(&mut sim, agent, &[1, 1, 1, 0, 1], 10);
+    sim.ok(0, agent, Request::Drain(1));
+    wait_for_counts(&mut sim, agent, &[1, 0, 1, 0, 1], 10);
+    sim.power_off(2);
+    sim.run(secs(15));
+    assert_eq!(sim.view(0).expect("the daemon runs").bundles[&agent].scale(), 2);
+    sim.power_on(2);
+    sim.ok(0, agent, Request::Undrain(1));
+    wait_for_counts(&mut sim, agent, &[1, 1, 1, 0, 1], 10);
+    sim.ok(0, agent, Request::Scale(0));
+    wait_for_counts(&mut sim, agent, &[0; 5], 10);
+}
+
+#[test]
+fn voters_are_spread_over_zones() {
+    let zones = |node, it: &mut Config| add_role(it, if node < 9 { "zone.a" } else { "zone.b" });
+    let mut sim = Sim::with_seed(6).nodes(9).config(zones).start();
+    for _ in 0..3 {
+        let node = sim.add_machine();
+        zones(node, &mut sim.machines[node].config);
+        sim.machines[node].config.seeds = vec![conduct_sim::address_of(0)];
+        sim.start_daemon(node);
+    }
+    sim.until(secs(20), "voters in the second zone", |world| {
+        let voters = world.views.newest_voters();
+        voters.keys.len() == 9 && (9..12).all(|node| voters.contains(&world.machines[node].key()))
+    });
+    let epoch = sim.views.newest_voters().epoch;
+    sim.run(secs(10));
+    assert_eq!(sim.views.newest_voters().epoch, epoch);
+}

@@ -1,0 +1,95 @@
+//! Services as those of a Compose file, on nodes that have no quorum or no daemon.
+
+use conduct_model::{BundleId, Restart};
+use conduct_sim::{Outcome, Request, Sim, bundle, secs};
+
+const ALL: [usize; 3] = [0, 1, 2];
+
+/// Three replicas, and a database. Returns the node of the database too.
+fn start_shop(seed: u64) -> (Sim, [BundleId; 2], usize) {
+    let mut sim = Sim::with_seed(seed).start();
+    let db = sim.load(bundle("db").system("shop").volume("data").kept_in_quarantine());
+    let web = sim.load(bundle("web").system("shop").scale(3).per_node(9).kept_in_quarantine());
+    sim.run(secs(2));
+    let node = sim.starts(db)[0];
+    (sim, [db, web], node)
+}
+
+#[test]
+fn no_instance_is_stopped_when_daemons_or_links_are_away() {
+    let faults: [fn(&mut Sim, usize); 4] = [
+        |sim, db| sim.others(&[db]).into_iter().for_each(|node| _ = sim.kill_daemon(node)),
+        |sim, db| _ = sim.kill_daemon(db),
+        |sim, _| sim.cut(&ALL, &ALL),
+        |sim, db| sim.cut(&[db], &ALL),
+    ];
+    for (seed, fault) in (0..).zip(faults) {
+        let (mut sim, services, db) = start_shop(seed);
+        let before = services.map(|it| sim.instances_on(&ALL, it));
+        fault(&mut sim, db);
+        sim.run(secs(60));
+        sim.heal();
+        ALL.into_iter().for_each(|node| sim.start_daemon(node));
+        sim.run(secs(10));
+        assert_eq!(services.map(|it| sim.instances_on(&ALL, it)), before, "{}", sim.timeline());
+    }
+}
+
+#[test]
+fn a_node_without_a_quorum_restarts_its_instances_after_a_crash_and_after_a_reboot() {
+    let (mut sim, [db, web], node) = start_shop(5);
+    let leased = sim.load(bundle("old").scale(3));
+    sim.others(&[node]).into_iter().for_each(|other| sim.power_off(other));
+    let serves = |sim: &Sim, bundle| {
+        let view = sim.views.of(node);
+        view.instances.values().any(|it| it.bundle == bundle && it.node == node && it.serves)
+    };
+    for wait in [10, 3] {
+        let (_, id) = sim.instances_on(&[node], db)[0];
+        sim.kill_instance(node, id);
+        sim.run(secs(wait));
+        assert!(serves(&sim, db), "{}", sim.timeline());
+    }
+    sim.power_off(node);
+    sim.power_on(node);
+    sim.run(secs(10));
+    assert_eq!([db, web, leased].map(|it| serves(&sim, it)), [true, true, false]);
+    let refused = sim.request(node, web, Request::Scale(1));
+    assert_ne!(sim.wait_for(refused), Outcome::Ok);
+
+    let running = sim.instances_on(&[node], db);
+    ALL.into_iter().for_each(|node| sim.power_on(node));
+    sim.until_ready(web, 3, secs(20));
+    assert_eq!(sim.instances_on(&ALL, db), running);
+}
+
+#[test]
+fn a_single_node_has_no_leases_until_a_second_one_joins() {
+    let mut sim = Sim::with_seed(6).nodes(1).start();
+    let db = sim.load(bundle("db").exclusive());
+    sim.kill_daemon(0);
+    sim.run(secs(60));
+    sim.start_daemon(0);
+    sim.run(secs(2));
+    assert_eq!((sim.ready(db), sim.starts(db).len()), (1, 1));
+    sim.join_by(&[0]);
+    sim.until_gathered(secs(10));
+    sim.kill_daemon(0);
+    sim.run(secs(16));
+    assert_eq!(sim.processes_on(&[0], db), 0);
+}
+
+#[test]
+fn a_service_that_is_never_restarted_outlasts_its_daemon() {
+    let mut sim = Sim::with_seed(7).start();
+    let once = bundle("web").kept_in_quarantine().describe(|it| it.restart = Restart::Never);
+    let web = sim.load(once);
+    sim.run(secs(1));
+    let before = sim.instances_on(&ALL, web);
+    sim.kill_daemon(before[0].0);
+    sim.run(secs(60));
+    sim.start_daemon(before[0].0);
+    sim.run(secs(20));
+    assert_eq!(sim.instances_on(&ALL, web), before, "{}", sim.timeline());
+    assert_eq!(sim.view(0).expect("the daemon runs").bundles[&web].completed, 0);
+}

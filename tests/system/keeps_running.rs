@@ -1,0 +1,282 @@
+//! A Compose file without settings of ours, on nodes with default settings, while daemons, links and
+//! machines fail.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{SocketAddr, TcpListener};
+use std::time::Duration;
+
+use conduct_tests::images::{self, Registry};
+use conduct_tests::tools::have;
+use conduct_tests::{
+    Cluster, Instance, Load, Node, Ran, Tally, eventually, holds, http, is_alive, kill, run,
+    runs_long_tests, within,
+};
+
+/// `/cgi-bin/db` succeeds if PostgreSQL declines to speak TLS, which is its shortest answer.
+const SHOP: &str = r#"
+name: shop
+services:
+  web:
+    image: busybox
+    command: [sh, -c, 'mkdir -p /www/cgi-bin && cd /www && install /ask cgi-bin/db && echo up | tee index.html && exec httpd -f']
+    configs: [ask]
+    secrets: [password]
+    ports: ['${PORT}:80']
+    stop_signal: KILL
+    depends_on: [db]
+    deploy: {replicas: 3}
+  db:
+    image: postgres:15
+    environment: {POSTGRES_PASSWORD_FILE: /run/secrets/password}
+    secrets: [password]
+    volumes: ['data:/var/lib/postgresql/data']
+configs:
+  ask:
+    content: |
+      #!/bin/sh
+      answer=$$(printf '\0\0\0\10\4\322\26\57' | timeout 2 nc db 5432 2>&1)
+      [ "$$answer" = N ] || printf 'Status: 500 No database\r\n'
+      printf '\r\n%s' "$$answer"
+secrets:
+  password: {environment: PASSWORD}
+volumes:
+  data:
+"#;
+
+const PAGE: &str = "/";
+const QUERY: &str = "/cgi-bin/db";
+
+struct Shop {
+    cluster: Cluster,
+    port: u16,
+    _registry: Registry,
+}
+
+impl Shop {
+    fn start(nodes: u8, settings: &[&str]) -> Option<Shop> {
+        if !images::available() || !have("runc", "runc") {
+            return None;
+        }
+        let settings = [&["conduct.ingress.enabled=on"], settings].concat();
+        let (registry, cluster) = (images::registry(), Cluster::with(nodes, &settings));
+        // The addresses belong to this cluster, but another program may listen on all addresses.
+        let port =
+            (8080..9000).find(|it| TcpListener::bind((cluster[0].ip(), *it)).is_ok()).unwrap();
+        apply(&cluster, &registry, SHOP, &[&format!("PORT={port}"), "PASSWORD=secret"]).ok();
+        let shop = Shop { cluster, port, _registry: registry };
+        shop.wait_until_whole();
+        Some(shop)
+    }
+
+    fn address(&self, node: usize) -> SocketAddr {
+        (self.cluster[node].ip(), self.port).into()
+    }
+
+    fn database_node(&self) -> usize {
+        self.cluster.number_of(&ready(&self.cluster[0], "shop-db")[0])
+    }
+
+    /// Returns the processes of all instances.
+    #[track_caller]
+    fn wait_until_whole(&self) -> BTreeSet<u64> {
+        self.cluster.settle();
+        let nodes = self.cluster.nodes();
+        let all = eventually("each node has a replica, and all nodes know them", || {
+            let seen = |node| [ready(node, "shop-web"), ready(node, "shop-db")];
+            let [web, db] = seen(&nodes[0]);
+            let is_whole = web.len() == 3 && hosts(&web).len() == nodes.len() && db.len() == 1;
+            let all = [web, db];
+            holds(is_whole && nodes.iter().all(|node| seen(node) == all), &all).map(|()| all)
+        });
+        (0..nodes.len()).for_each(|node| self.wait_until_served(node));
+        all.iter().flatten().map(|it| it.pid).collect()
+    }
+
+    #[track_caller]
+    fn wait_until_served(&self, node: usize) {
+        eventually("all replicas reach the database", || {
+            (0..6).try_for_each(|_| {
+                let response = http::request(self.address(node), "GET", QUERY, &[], b"")?;
+                holds(response.status == 200, response.text())
+            })
+        });
+    }
+
+    /// Sends a node 100 requests a second, and 10 that need the database, while a fault lasts.
+    fn measure(
+        &mut self,
+        node: usize,
+        time: Duration,
+        fault: impl FnOnce(&mut Cluster),
+    ) -> [Tally; 2] {
+        let loads = [(PAGE, 100), (QUERY, 10)];
+        let loads =
+            loads.map(|(path, rate)| Load::with_new_connections(self.address(node), path, rate));
+        fault(&mut self.cluster);
+        let end = loads[0].elapsed() + time;
+        within(time * 2, "the fault has lasted", || holds(loads[0].elapsed() >= end, "not yet"));
+        let [pages, queries] = loads.map(Load::end);
+        println!("pages: {}\nqueries: {} {:?}", pages.line(), queries.line(), queries.failures);
+        [pages, queries]
+    }
+}
+
+fn apply(cluster: &Cluster, registry: &Registry, text: &str, variables: &[&str]) -> Ran {
+    let file = cluster.folder().join("compose.yaml");
+    fs::write(&file, text).unwrap();
+    let mut command = cluster[0].conduct(&["apply"]);
+    command.arg(file).args(variables.iter().flat_map(|it| ["--env", it]));
+    run(command.envs([registry.variable()]))
+}
+
+/// The ready instances of all releases of a service.
+fn ready(node: &Node, name: &str) -> Vec<Instance> {
+    let bundles = node.json("/v2/bundles").unwrap_or_default();
+    let all = bundles.as_array().into_iter().flatten();
+    let named = all.filter(|it| it["attributes"]["bundleName"] == name);
+    let instances = named.flat_map(|it| node.instances(it["bundleId"].as_str().unwrap()));
+    instances.flatten().filter(|it| it.is_ready).collect()
+}
+
+fn hosts(instances: &[Instance]) -> BTreeSet<&str> {
+    instances.iter().map(|it| it.host.as_str()).collect()
+}
+
+/// Longer than a lease in any case.
+fn fault_time() -> Duration {
+    Duration::from_secs(if runs_long_tests() { 60 } else { 17 })
+}
+
+#[track_caller]
+fn assert_none_failed(tally: &Tally) {
+    assert!(tally.failed == 0 && tally.succeeded > 0, "{} {:?}", tally.line(), tally.failures);
+}
+
+#[test]
+fn a_project_serves_while_daemons_links_and_a_machine_fail() {
+    let cut_file = tempfile::NamedTempFile::new().unwrap();
+    let setting = format!("conduct.testing.cut-file={}", cut_file.path().display());
+    let Some(mut shop) = Shop::start(3, &[&setting]) else { return };
+    let (home, processes) = (shop.database_node(), shop.wait_until_whole());
+    let others = [(home + 1) % 3, (home + 2) % 3];
+
+    println!("two daemons are killed");
+    let tallies =
+        shop.measure(home, fault_time(), |it| others.iter().for_each(|node| it[*node].kill()));
+    assert_none_failed(&tallies[0]);
+    let refused = run(&mut shop.cluster[home].conduct(&["stop", "shop-web"]));
+    assert_ne!(refused.code, 0, "{refused:?}");
+    others.iter().for_each(|node| shop.cluster.start_node(*node));
+    assert_eq!(shop.wait_until_whole(), processes);
+
+    println!("the daemon of the database is killed");
+    assert_none_failed(&shop.measure(others[0], fault_time(), |it| it[home].kill())[0]);
+    assert!(processes.iter().all(|pid| is_alive(*pid)));
+    shop.cluster.start_node(home);
+    assert_eq!(shop.wait_until_whole(), processes);
+
+    println!("all links are down");
+    let peers = shop.cluster.nodes().iter().map(|it| format!("{}:9004\n", it.ip()));
+    let peers: String = peers.collect();
+    let tallies = shop.measure(home, fault_time(), |_| fs::write(&cut_file, peers).unwrap());
+    assert_none_failed(&tallies[0]);
+    fs::write(&cut_file, "").unwrap();
+    assert_eq!(shop.wait_until_whole(), processes);
+
+    println!("a machine without the database is off");
+    for tally in shop.measure(home, Duration::from_secs(5), |it| it[others[0]].kill_all()) {
+        let is_short = tally.failures.iter().all(|(at, _)| *at < Duration::from_secs(4));
+        assert!(is_short && tally.failed <= tally.succeeded / 4, "{:?}", tally.failures);
+    }
+
+    println!("the last machine restarts what crashes, and everything after a reboot");
+    shop.cluster[others[1]].kill_all();
+    let host = shop.cluster[home].ip().to_string();
+    let own = |node: &Node| ready(node, "shop-web").into_iter().find(|it| it.host == host);
+    let crashed = own(&shop.cluster[home]).unwrap();
+    kill(crashed.pid, "KILL");
+    eventually("the replica runs again", || {
+        let now = own(&shop.cluster[home]);
+        holds(now.as_ref().is_some_and(|it| it.pid != crashed.pid), now)
+    });
+    let output = run(&mut shop.cluster[home].conduct(&["logs", "shop-web"]));
+    assert!(output.stdout.lines().filter(|it| it.ends_with(" up")).count() >= 2, "{output:?}");
+    shop.cluster[home].kill_all();
+    shop.cluster.start_node(home);
+    shop.wait_until_served(home);
+    let database = ready(&shop.cluster[home], "shop-db");
+    others.iter().for_each(|node| shop.cluster.start_node(*node));
+    shop.cluster.settle();
+    eventually("all replicas run", || holds(ready(&shop.cluster[home], "shop-web").len() >= 3, ()));
+    assert_eq!(ready(&shop.cluster[home], "shop-db"), database);
+}
+
+#[test]
+#[ignore = "long: cargo soak runs it"]
+fn either_of_two_nodes_serves_without_the_other() {
+    for is_database_lost in [false, true] {
+        let Some(mut shop) = Shop::start(2, &[]) else { return };
+        let lost = (shop.database_node() + usize::from(!is_database_lost)) % 2;
+        let [pages, queries] = shop.measure(1 - lost, fault_time(), |it| it[lost].kill_all());
+        // Requests that the lost machine had begun to answer are lost with it.
+        for tally in [Some(pages), Some(queries).filter(|_| !is_database_lost)].iter().flatten() {
+            let is_at_once = tally.failures.iter().all(|(at, _)| *at < Duration::from_secs(3));
+            assert!(is_at_once && tally.failed <= 2, "{:?}", tally.failures);
+        }
+    }
+}
+
+const MEMBERS: &str = "
+name: kv
+x-idle: &idle {image: busybox, command: [sleep, '9999'], stop_signal: KILL}
+services:
+  one: {<<: *idle, volumes: ['one:/data']}
+  two: {<<: *idle, volumes: ['two:/data']}
+  three: {<<: *idle, volumes: ['three:/data']}
+  probe:
+    <<: *idle
+    environment: [RELEASE]
+    deploy: {mode: global, update_config: {monitor: 0s}}
+  pair:
+    <<: *idle
+    environment: [RELEASE]
+    deploy: {replicas: 2, update_config: {monitor: 0s}}
+  client: {<<: *idle, x-conduct: {apart-from: [one, two]}}
+volumes: {one: , two: , three: }
+";
+
+#[test]
+fn members_replicas_and_global_services_are_spread_over_nodes_and_zones() {
+    if !images::available() || !have("runc", "runc") {
+        return;
+    }
+    let (registry, mut cluster) = (images::registry(), Cluster::start(0));
+    let join = |cluster: &mut Cluster, zone| {
+        let node = cluster.add();
+        cluster.start_node_with(node, &[&format!("conduct.zone={zone}")]);
+        cluster.settle();
+    };
+    ["east", "east", "west"].into_iter().for_each(|zone| join(&mut cluster, zone));
+    for release in ["RELEASE=1", "RELEASE=2"] {
+        let applied = apply(&cluster, &registry, MEMBERS, &[release]);
+        assert!(applied.ok().contains("3 of 3"), "{applied:?}");
+        let of =
+            |names: &[&str]| Vec::from_iter(names.iter().flat_map(|it| ready(&cluster[0], it)));
+        assert_eq!(hosts(&of(&["kv-one", "kv-two", "kv-three"])).len(), 3);
+        assert_eq!(hosts(&of(&["kv-probe"])).len(), 3);
+        let (pair, west) = (of(&["kv-pair"]), cluster[2].ip().to_string());
+        assert!(hosts(&pair).len() == 2 && hosts(&pair).contains(&*west), "{pair:?}");
+        assert!(hosts(&of(&["kv-client"])).is_disjoint(&hosts(&of(&["kv-one", "kv-two"]))));
+    }
+    join(&mut cluster, "west");
+    eventually("the new node has its instance", || {
+        let probes = ready(&cluster[0], "kv-probe");
+        holds(hosts(&probes).len() == 4, &probes)
+    });
+    let again = apply(&cluster, &registry, MEMBERS, &["RELEASE=2"]);
+    assert!(
+        again.stderr.contains("probe: unchanged") && again.stdout.contains("4 of 4"),
+        "{again:?}"
+    );
+}
