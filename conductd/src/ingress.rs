@@ -2,6 +2,7 @@
 //! it. The node gets what the ingress has applied and counted.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,14 +33,16 @@ pub(crate) async fn feed_ingress(
         let (version, problem) = (view.routing_version, find_problem(&view));
         // A scale can change while no instance does.
         let wanted = view.bundles.iter().filter(|(_, it)| it.scale() > 0).map(|(id, _)| *id);
-        let inputs = Some((version, wanted.collect::<Vec<_>>(), problem.clone()));
+        let without_daemon = hosts(&view, |it| it.status == Status::Restarting);
+        let inputs =
+            Some((version, wanted.collect::<Vec<_>>(), problem.clone(), without_daemon.clone()));
         if last != inputs {
             last = inputs;
-            let table = RoutingTable::new(&exposed_endpoints(&view), &reserved_ports);
+            let mut endpoints = exposed_endpoints(&view);
+            endpoints.iter_mut().for_each(|it| avoid(&mut it.instances, &without_daemon));
+            let table = RoutingTable::new(&endpoints, &reserved_ports);
             let known = std::mem::replace(&mut clashes, table.clashes.clone());
-            let silent = view.members.values().filter(|it| is_silent(it));
-            let silent_hosts =
-                silent.filter_map(|it| Some(it.address?.ip().to_canonical())).collect();
+            let silent_hosts = hosts(&view, is_silent);
             routing.send_replace(Some(Arc::new(Routing { version, table, silent_hosts, problem })));
             for clash in clashes.iter().filter(|it| !known.contains(it)) {
                 report_clash(&node, &view, clash).await;
@@ -48,6 +51,19 @@ pub(crate) async fn feed_ingress(
         if views.changed().await.is_err() {
             return;
         }
+    }
+}
+
+fn hosts(view: &View, is_chosen: fn(&MemberView) -> bool) -> BTreeSet<IpAddr> {
+    let members = view.members.values().filter(|it| is_chosen(it));
+    members.filter_map(|it| Some(it.address?.ip().to_canonical())).collect()
+}
+
+/// An instance reaches other services through the daemon of its node. So one without a daemon gets
+/// requests only if there is no other.
+fn avoid(instances: &mut Vec<SocketAddr>, hosts: &BTreeSet<IpAddr>) {
+    if instances.iter().any(|it| !hosts.contains(&it.ip())) {
+        instances.retain(|it| !hosts.contains(&it.ip()));
     }
 }
 

@@ -19,7 +19,7 @@ name: shop
 services:
   web:
     image: busybox
-    command: [sh, -c, 'mkdir -p /www/cgi-bin && cd /www && install /ask cgi-bin/db && echo up | tee index.html && exec httpd -f']
+    command: [sh, -c, 'mkdir -p /www/cgi-bin && cd /www && cp /ask cgi-bin/db && chmod +x cgi-bin/db && echo up | tee index.html && exec httpd -f']
     configs: [ask]
     secrets: [password]
     ports: ['${PORT}:80']
@@ -165,6 +165,9 @@ fn a_project_serves_while_daemons_links_and_a_machine_fail() {
     let tallies =
         shop.measure(home, fault_time(), |it| others.iter().for_each(|node| it[*node].kill()));
     assert_none_failed(&tallies[0]);
+    // Queries that other replicas had got before the ingress knew of their daemons.
+    assert!(tallies[1].failures.iter().all(|(at, _)| *at < Duration::from_secs(5)));
+    assert!(tallies[1].failed < 10, "{}", tallies[1].line());
     let refused = run(&mut shop.cluster[home].conduct(&["stop", "shop-web"]));
     assert_ne!(refused.code, 0, "{refused:?}");
     others.iter().for_each(|node| shop.cluster.start_node(*node));
@@ -200,7 +203,7 @@ fn a_project_serves_while_daemons_links_and_a_machine_fail() {
         let now = own(&shop.cluster[home]);
         holds(now.as_ref().is_some_and(|it| it.pid != crashed.pid), now)
     });
-    let output = run(&mut shop.cluster[home].conduct(&["logs", "shop-web"]));
+    let output = run(&mut shop.cluster[home].conduct(&["logs", "shop-web", "--grep", "up"]));
     assert!(output.stdout.lines().filter(|it| it.ends_with(" up")).count() >= 2, "{output:?}");
     shop.cluster[home].kill_all();
     shop.cluster.start_node(home);
@@ -242,7 +245,7 @@ services:
     <<: *idle
     environment: [RELEASE]
     deploy: {replicas: 2, update_config: {monitor: 0s}}
-  client: {<<: *idle, x-conduct: {apart-from: [one, two]}}
+  client: {<<: *idle, depends_on: [one, two, three], x-conduct: {apart-from: [one, two]}}
 volumes: {one: , two: , three: }
 ";
 

@@ -304,8 +304,7 @@ pub(super) async fn warn_of_quarantine(session: &mut Session<'_>) -> Result<(), 
         return Ok(());
     }
     let (silent, recover) = (plain(&silent.join(", ")), session.command("cluster recover"));
-    session
-        .hint("Without a quorum the node stops its instances, and this list may be out of date.");
+    session.hint("Without a quorum this list may be out of date.");
     session.hint(format_args!("Start these voters again, or repair the network to them: {silent}"));
     session.hint(format_args!("If they are lost for good: {recover}"));
     Ok(())

@@ -104,6 +104,9 @@ pub struct Neighbours {
     apart: BTreeMap<NodeKey, u32>,
 }
 
+/// A neighbour with a volume counts so many times: one without can still move away.
+const STAYS_WEIGHT: u32 = 100;
+
 pub(crate) static NO_NEIGHBOURS: Neighbours =
     Neighbours { replicas: BTreeMap::new(), releases: BTreeMap::new(), apart: BTreeMap::new() };
 
@@ -129,15 +132,15 @@ impl Neighbours {
             });
         let mut placed = BTreeSet::new();
         for (other, node) in instances.chain(planned).chain(volumes) {
-            let counts = match desired.get(&other).map(|it| &it.requirements) {
-                _ if other == bundle => &mut neighbours.replicas,
-                Some(it) if it.name == own.name => &mut neighbours.releases,
+            let (counts, weight) = match desired.get(&other).map(|it| &it.requirements) {
+                _ if other == bundle => (&mut neighbours.replicas, 1),
+                Some(it) if it.name == own.name => (&mut neighbours.releases, 1),
                 Some(it) if own.is_apart_from(it) && placed.insert((&it.name, node)) => {
-                    &mut neighbours.apart
+                    (&mut neighbours.apart, if it.volumes.is_empty() { 1 } else { STAYS_WEIGHT })
                 }
                 _ => continue,
             };
-            *counts.entry(node).or_default() += 1;
+            *counts.entry(node).or_default() += weight;
         }
         neighbours
     }
