@@ -1,8 +1,8 @@
 //! The records of a node's state on disk: written in batches, reported when synced, checked when read.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::ErrorKind;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -17,8 +17,18 @@ use crate::state_dir::{DiskError, FILE_MODE, Reserve, StateDir};
 
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("records");
 
-/// One entry: when the file was created, as its file system says. A copy has another time.
-const FILE_TABLE: TableDefinition<'_, (), u128> = TableDefinition::new("file");
+/// One entry, the [`Origin`].
+const ORIGIN_TABLE: TableDefinition<'_, (), Origin> = TableDefinition::new("origin");
+
+/// Shows whether the records are a copy, by the times at which files were created: a copy cannot bring
+/// those along. They are of the records, and of two witnesses.
+///
+/// Each daemon replaces the witness, an empty file, with its first write. So it is also noticed when an
+/// earlier copy is written over the files. After a crash, either witness may be there.
+type Origin = [u128; 3];
+
+/// Of no file.
+const DAMAGED: Origin = [u128::MAX; 3];
 
 /// The node limits how many batches it has on their way.
 const BATCHES_PER_SYNC_MAX: usize = 256;
@@ -63,8 +73,8 @@ impl Records {
         let path = folder.path().join("records.redb");
         let (database, restored) = open_or_replace(&path)?;
         let (sender, batches) = channel();
-        let (creation, database) = (creation(&path), Some(database));
-        let writer = Writer { path, creation, database, reserve, report, failures: 0, batches };
+        let (database, has_origin) = (Some(database), false);
+        let writer = Writer { path, has_origin, database, reserve, report, failures: 0, batches };
         let thread = Builder::new().name("records".to_owned());
         let thread = thread.spawn(move || writer.run());
         let thread = thread.map_err(DiskError::at("start a thread for", folder.path()))?;
@@ -93,8 +103,8 @@ impl Drop for Records {
 
 struct Writer<Report> {
     path: PathBuf,
-    /// It goes into the first write, in which a node also notes that it has forgotten.
-    creation: Option<u128>,
+    /// The [`Origin`] goes into the first write, in which a node also notes that it has forgotten.
+    has_origin: bool,
     database: Option<Database>,
     reserve: Reserve,
     report: Report,
@@ -142,20 +152,30 @@ impl<Report: FnMut(Written)> Writer<Report> {
             Some(database) => database,
             None => open(&self.path)?,
         };
-        write_all(&database, self.creation, batches).map_err(failed(&self.path))?;
-        (self.database, self.creation) = (Some(database), None);
+        let (witness, next) = (witness_of(&self.path), self.path.with_extension("next"));
+        let origin = (!self.has_origin).then(|| {
+            // On a full disk the old witness stays.
+            let _ = fs::remove_file(&next);
+            let _ = File::options().write(true).create_new(true).mode(FILE_MODE).open(&next);
+            [&self.path, &witness, &next].map(|it| creation(it))
+        });
+        write_all(&database, origin, batches).map_err(failed(&self.path))?;
+        if origin.is_some() && next.exists() {
+            fs::rename(&next, &witness).map_err(DiskError::at("replace", &witness))?;
+        }
+        (self.database, self.has_origin) = (Some(database), true);
         Ok(())
     }
 }
 
 fn write_all(
     database: &Database,
-    creation: Option<u128>,
+    origin: Option<Origin>,
     batches: &[Batch],
 ) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
-    if let Some(creation) = creation {
-        transaction.open_table(FILE_TABLE)?.insert((), creation)?;
+    if let Some(origin) = origin {
+        transaction.open_table(ORIGIN_TABLE)?.insert((), origin)?;
     }
     {
         let mut table = transaction.open_table(TABLE)?;
@@ -194,24 +214,31 @@ fn open_and_read(path: &Path) -> Result<(Database, Restored), DiskError> {
     let is_sound = database.check_integrity().map_err(|error| failed(path)(error.into()))?;
     if !is_sound {
         tracing::warn!(path = %path.display(), "records repaired");
+        write_all(&database, Some(DAMAGED), &[]).map_err(failed(path))?;
     }
     let records = read_all(&database).map_err(failed(path))?;
-    let stored = read_creation(&database).map_err(failed(path))?;
-    let is_copy = stored.zip(creation(path)).is_some_and(|(stored, real)| stored != real);
-    if is_copy {
-        tracing::warn!(path = %path.display(), "records are a copy, and may be out of date");
+    let origin = read_origin(&database).map_err(failed(path))?;
+    let is_incomplete = origin.is_some_and(|[file, witnesses @ ..]| {
+        file != creation(path) || !witnesses.contains(&creation(&witness_of(path)))
+    });
+    if is_incomplete {
+        tracing::warn!(path = %path.display(), "records are repaired or a copy, and may be out of date");
     }
-    Ok((database, Restored { records, is_incomplete: !is_sound || is_copy, ..Restored::default() }))
+    Ok((database, Restored { records, is_incomplete, ..Restored::default() }))
 }
 
-/// Not all file systems know it.
-fn creation(path: &Path) -> Option<u128> {
-    let created = fs::metadata(path).and_then(|it| it.created()).ok()?;
-    Some(created.duration_since(UNIX_EPOCH).ok()?.as_nanos())
+fn witness_of(records: &Path) -> PathBuf {
+    records.with_extension("witness")
 }
 
-fn read_creation(database: &Database) -> Result<Option<u128>, redb::Error> {
-    match database.begin_read()?.open_table(FILE_TABLE) {
+/// 0 if the file does not exist, or its file system does not know the time.
+fn creation(path: &Path) -> u128 {
+    let created = fs::metadata(path).and_then(|it| it.created()).unwrap_or(UNIX_EPOCH);
+    created.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()
+}
+
+fn read_origin(database: &Database) -> Result<Option<Origin>, redb::Error> {
+    match database.begin_read()?.open_table(ORIGIN_TABLE) {
         Err(TableError::TableDoesNotExist(_)) => Ok(None),
         opened => Ok(opened?.get(())?.map(|it| it.value())),
     }
@@ -347,20 +374,23 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_of_the_file_counts_as_incomplete_until_it_is_written() {
-        let (folder, bytes) = some_records();
+    fn a_copy_counts_as_incomplete_until_it_is_written() {
+        let (folder, old) = some_records();
         let (path, copy) = (folder.path().join("records.redb"), folder.path().join("copy"));
-        assert!(!open(folder.path()).restored.is_incomplete);
-        fs::write(&copy, bytes).unwrap();
-        fs::rename(copy, &path).unwrap();
-        let is_noticed = creation(&path).is_some();
-        assert_eq!(open(folder.path()).restored.is_incomplete, is_noticed);
-        let opened = open(folder.path());
-        assert_eq!(opened.restored.is_incomplete, is_noticed);
-        opened.write(1, "key", None);
-        opened.wait_synced(1);
-        drop(opened);
-        assert!(!open(folder.path()).restored.is_incomplete);
+        let run = || {
+            let opened = open(folder.path());
+            opened.write(1, "key", None);
+            opened.wait_synced(1);
+            opened.restored.is_incomplete
+        };
+        let can_notice = creation(&path) > 0;
+        assert_eq!([run(), run()], [false; 2]);
+        fs::write(&path, old).unwrap();
+        assert_eq!(open(folder.path()).restored.is_incomplete, can_notice);
+        assert_eq!([run(), run()], [can_notice, false]);
+        fs::copy(&path, &copy).unwrap();
+        fs::rename(&copy, &path).unwrap();
+        assert_eq!([run(), run()], [can_notice, false]);
     }
 
     #[test]

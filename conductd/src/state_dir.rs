@@ -3,7 +3,7 @@
 //! | path | contents | code |
 //! |---|---|---|
 //! | `keys/` | the node's key and certificate, and on core nodes the keys of the cluster | `identity` |
-//! | `records.redb` | the cluster's state as far as this node has it, and what the node has promised | `records` |
+//! | `records.redb`, `records.witness` | the cluster's state as far as this node has it, and what the node has promised | `records` |
 //! | `archives/`, `incoming/` | archives by digest, and those that are not complete yet | `archives` |
 //! | `state-snapshots/`, `kept-archives/` | earlier desired states, and their archives | `state_snapshots` |
 //! | `runs/`, `volumes/`, `images/` | instances, their data, their unpacked images | `conduct-runtime` |

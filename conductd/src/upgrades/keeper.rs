@@ -52,6 +52,8 @@ struct DeclaredDown;
 /// The voters when the upgrade began. If they change, they abstain.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Keeper {
+    /// The only node of a cluster has suspended its leases.
+    is_alone: bool,
     epoch: u64,
     voters: Vec<(NodeKey, Option<SocketAddr>)>,
 }
@@ -59,7 +61,11 @@ pub(super) struct Keeper {
 impl Keeper {
     pub(super) fn new(view: &View) -> Keeper {
         let voter = |key: &NodeKey| (*key, view.members.get(key).and_then(|it| it.address));
-        Keeper { epoch: view.voters_epoch, voters: view.voters.iter().map(voter).collect() }
+        Keeper {
+            is_alone: view.members.len() == 1,
+            epoch: view.voters_epoch,
+            voters: view.voters.iter().map(voter).collect(),
+        }
     }
 
     /// Runs until the upgrade is over and the daemon has a quorum, or the process of the daemon has ended.
@@ -85,6 +91,7 @@ impl Keeper {
                     Ok(Ok(true)) if is_over => break,
                     // The daemon renews the leases.
                     Ok(Ok(true)) => {}
+                    _ if self.is_alone => {}
                     _ => match self.renew(state_dir).await {
                         Ok(()) => {}
                         Err(error) if error.is::<DeclaredDown>() => return Err(error),

@@ -1,5 +1,5 @@
 //! Quotas: administrators set them here, and requests that cannot fit are refused at once. The owners of
-//! systems enforce them: `conduct-scheduler`, `quota_owner.rs`.
+//! systems enforce them: `conduct-scheduler`, `controllers/quotas.rs`.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;

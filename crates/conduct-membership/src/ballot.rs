@@ -284,8 +284,7 @@ impl Membership {
         }
         let promised = self.ballots.acceptor_of(epoch).map(|acceptor| acceptor.promised);
         let higher = promised.filter(|promised| *promised > ballot);
-        // Inherited voters come back with every ballot, so an objection would block all other changes.
-        if higher.is_some() || !is_inherited && self.objects_to(&voters) {
+        if higher.is_some() || self.objects_to(&voters, is_inherited) {
             return self.send_ballot(from, epoch, ballot, BallotStep::Declined(higher));
         }
         let accepted = Some(Accepted { ballot, voters });
@@ -295,7 +294,7 @@ impl Membership {
 
     /// Whether these voters are wrong as far as this node knows: they leave out a voter that is
     /// active and wants to stay, or add a member that cannot vote.
-    fn objects_to(&self, voters: &Voters) -> bool {
+    fn objects_to(&self, voters: &Voters, is_inherited: bool) -> bool {
         let current = &self.voters.current().keys;
         let is_well = |key: &NodeKey| {
             let within = self.timing.voter_active_within;
@@ -311,7 +310,8 @@ impl Membership {
             (*key == self.me && self.quorum.is_new_generation())
                 || self.members.get(key).is_some_and(|member| member.state.is_final())
         };
-        current.difference(&voters.keys).any(is_well)
+        // An inherited removal comes back with every ballot, and the voter can be added again.
+        !is_inherited && current.difference(&voters.keys).any(is_well)
             || voters.keys.difference(current).any(cannot_vote)
     }
 

@@ -367,7 +367,8 @@ impl Update {
             Update::Full(record) => {
                 let numbers = bytes(record.generation.number)
                     + bytes(record.incarnation.into())
-                    + bytes(record.join_order.into());
+                    + bytes(record.join_order.into())
+                    + bytes(record.zone.into());
                 let address = if record.address.is_ipv4() { 8 } else { 20 };
                 45 + numbers + address
             }
@@ -383,33 +384,33 @@ mod tests {
     use super::*;
 
     proptest! {
-            #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-            #[test]
-            fn no_update_takes_more_bytes_than_it_is_counted_with(
-                number: u64, nonce: u64, incarnation: u32, join_order: u32, port: u16, v6: bool,
-            ) {
-                let key = NodeKey::from_digest(Digest::of(&number.to_be_bytes()));
-                let member = ShortKey::of(&key);
-                let ip = if v6 { [9_u16; 8].into() } else { std::net::IpAddr::from([10, 0, 0, 1]) };
-                let record = MemberRecord {
-    zone: u16::MAX,
-                    key,
-                    generation: Generation { number, nonce },
-                    incarnation,
-                    state: State::Left,
-                    join_order,
-                    address: SocketAddr::new(ip, port),
-                    is_core: true,
-                };
-                for update in [
-                    Update::State { member, claim: record.claim() },
-                    Update::Suspicion { member, generation: number, incarnation, reporter: member },
-                    Update::Full(Box::new(record)),
-                ] {
-                    let bytes = bincode::serde::encode_to_vec(&update, bincode::config::standard());
-                    prop_assert!(bytes.unwrap().len() <= update.bytes_max());
-                }
+        #[test]
+        fn no_update_takes_more_bytes_than_it_is_counted_with(
+            number: u64, nonce: u64, incarnation: u32, join_order: u32, port: u16, v6: bool,
+        ) {
+            let key = NodeKey::from_digest(Digest::of(&number.to_be_bytes()));
+            let member = ShortKey::of(&key);
+            let ip = if v6 { [9_u16; 8].into() } else { std::net::IpAddr::from([10, 0, 0, 1]) };
+            let record = MemberRecord {
+                key,
+                generation: Generation { number, nonce },
+                incarnation,
+                state: State::Left,
+                join_order,
+                address: SocketAddr::new(ip, port),
+                is_core: true,
+                zone: u16::MAX,
+            };
+            for update in [
+                Update::State { member, claim: record.claim() },
+                Update::Suspicion { member, generation: number, incarnation, reporter: member },
+                Update::Full(Box::new(record)),
+            ] {
+                let bytes = bincode::serde::encode_to_vec(&update, bincode::config::standard());
+                prop_assert!(bytes.unwrap().len() <= update.bytes_max());
             }
         }
+    }
 }

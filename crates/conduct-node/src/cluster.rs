@@ -999,9 +999,8 @@ impl Cluster {
         let mut seen = BTreeSet::new();
         let is_assigned = |listed: &&ListedInstance| {
             let bundle = listed.scheduled.bundle;
-            let found = self.assignment_of(&bundle).and_then(|it| it.find(listed.id()));
-            found.is_some_and(|(slot, assigned)| (slot.bundle, assigned.node) == (bundle, node))
-                && seen.insert(listed.id())
+            let found = self.assignment_of(&bundle).and_then(|it| it.home_of(listed.id()));
+            found == Some((bundle, node)) && seen.insert(listed.id())
         };
         let assigned: InstancePage = page.iter().filter(is_assigned).cloned().collect();
         for listed in &assigned {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use conduct_membership::{Delivery, Input as MembershipInput};
 use conduct_model::{
-    BundleId, Digest, InstanceId, NodeKey, Resources, Span, SystemName, Time, Wall,
+    BundleId, Digest, InstanceId, NodeKey, Resources, Restart, Span, SystemName, Time, Wall,
 };
 use conduct_scheduler::{
     Action, Assignment, Cause, Closed, ComponentKinds, Copies, Decision, DecisionEvent, Epoch,
@@ -916,8 +916,7 @@ impl LocalInstances {
 
     // Without a quorum.
 
-    /// Restarts instances that have ended, under their old names and one of a system at a time. Those
-    /// that were started first come first, because others may depend on them.
+    /// Restarts instances that have ended, under their old names, and one at a time as the start gate does.
     fn restart_without_owner(&mut self, shared: &mut Shared) {
         if !self.instances.values().any(|local| local.record.requirements.keeps_running) {
             return;
@@ -931,25 +930,26 @@ impl LocalInstances {
             let Some(assignment) = shared.cluster.assignments.get(&system).cloned() else {
                 continue;
             };
-            let mut own: Vec<_> = assignment.instances().map(|(_, it)| it).collect();
-            own.retain(|it| it.node == shared.me && it.phase == Phase::Running);
-            own.sort_by_key(|it| it.since);
-            let own = own.iter().filter_map(|it| self.instances.get(&it.instance));
-            let mut own = own.filter(|local| local.record.requirements.keeps_running);
-            let is_starting = |local: &&LocalInstance| {
+            let own = assignment.instances().map(|(_, it)| it);
+            let own = own.filter(|it| it.node == shared.me && it.phase == Phase::Running);
+            let own = own.filter_map(|it| self.instances.get(&it.instance));
+            // For each gate: the instance that is starting, or else the one that has waited longest.
+            let mut next: BTreeMap<_, (bool, Time, InstanceId)> = BTreeMap::new();
+            for local in own.filter(|local| local.record.requirements.keeps_running) {
                 use InstanceState::{Prepared, Preparing, Starting};
-                matches!(local.state(), Preparing | Prepared | Starting)
-            };
-            let next = own
-                .clone()
-                .find(is_starting)
-                .or_else(|| own.find(|it| self.is_due(shared, &assignment, it)));
-            match next.map(|local| (local.record.instance.id, local.state())) {
-                Some((id, InstanceState::Ended(_))) => self.prepare_again(shared, id),
-                Some((id, InstanceState::Prepared)) => {
-                    self.start(shared, id, seeds(shared, &assignment, id))
+                let is_starting = matches!(local.state(), Preparing | Prepared | Starting);
+                if is_starting || self.is_due(shared, &assignment, local) {
+                    let rank = (!is_starting, local.ended_at, local.record.instance.id);
+                    let gate = local.record.requirements.system.version.clone();
+                    next.entry(gate).and_modify(|it| *it = rank.min(*it)).or_insert(rank);
                 }
-                _ => {}
+            }
+            for (has_ended, _, id) in next.into_values() {
+                if has_ended {
+                    self.prepare_again(shared, id);
+                } else if *self.instances[&id].state() == InstanceState::Prepared {
+                    self.start(shared, id, seeds(shared, &assignment, id));
+                }
             }
         }
     }
@@ -960,12 +960,13 @@ impl LocalInstances {
             return false;
         };
         let delay = restart_delay(local.quick_ends(), record.instance.id);
-        // A later decision may have sent its volumes to another node.
+        // A later decision may have stopped it, or sent its volumes to another node.
         let obeyed = self.systems.get(&record.system).and_then(|it| it.obeyed);
-        end.cause != Cause::Stopped
-            && !end.is_completion(record.requirements.restart)
+        let may_be_decided = end.cause == Cause::Stopped || !record.volumes.is_empty();
+        record.requirements.restart != Restart::Never
+            && (end.cause == Cause::Stopped || !end.is_completion(record.requirements.restart))
             && local.ended_at + delay <= shared.now.time
-            && (record.volumes.is_empty() || obeyed <= Some(assignment.version))
+            && (!may_be_decided || obeyed <= Some(assignment.version))
             && self.lack(&shared.config, record).is_none()
     }
 
@@ -1109,7 +1110,7 @@ impl LocalInstances {
 
     // Instances without an assignment.
 
-    /// The assignment of a system changed, and this node has it on disk and is synced. `None` if
+    /// The assignment of a system changed, and this node is synced. `None` if
     /// there is no assignment and no bundle of the system is loaded.
     pub(crate) fn handle_assignment(
         &mut self,

@@ -600,10 +600,10 @@ mod tests {
         effects.into_iter().map(n).collect()
     }
 
-    /// Number and size of the writes that were handed over.
+    /// Number and size of the writes that were handed over, without the entry that counts them.
     fn persisted(effects: &mut Vec<Effect>) -> Vec<(u64, usize)> {
         let persist = |effect| match effect {
-            Effect::Persist { n, writes } => Some((n, writes.len())),
+            Effect::Persist { n, writes } => Some((n, writes.len() - 1)),
             _ => None,
         };
         effects.drain(..).filter_map(persist).collect()

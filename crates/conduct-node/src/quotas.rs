@@ -1,5 +1,5 @@
 //! Quotas as a node sees them: what the scheduler needs to enforce them (`conduct-scheduler`,
-//! `quota_owner.rs`), and which requests of clients cannot fit.
+//! `controllers/quotas.rs`), and which requests of clients cannot fit.
 
 use std::collections::BTreeMap;
 

@@ -901,6 +901,13 @@ impl Assignment {
         all.map(|it| it.instance).collect()
     }
 
+    /// The bundle and the node of an instance, also of one whose node is down.
+    pub fn home_of(&self, instance: InstanceId) -> Option<(BundleId, NodeKey)> {
+        let in_slot = self.find(instance).map(|(id, it)| (id.bundle, it.node));
+        let stranded = || self.stranded.iter().find(|it| it.assigned.instance == instance);
+        in_slot.or_else(|| stranded().map(|it| (it.bundle, it.assigned.node)))
+    }
+
     /// The instances that may run, whether this decision holds or not. A node ends all others.
     pub fn tolerated(&self) -> BTreeSet<InstanceId> {
         let mut all = self.wanted();

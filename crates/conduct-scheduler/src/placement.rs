@@ -227,7 +227,7 @@ pub struct Move {
 const MOVES_MAX: usize = 100;
 
 /// The moves that even out the load of the nodes, beginning with the busiest node. Each leaves its
-/// target less loaded than its source was, and does not gather the instances of a bundle.
+/// target less loaded than its source was, and none spreads the instances of a bundle less.
 pub fn rebalance(mut cluster: ClusterView, systems: &[(DesiredState, &Assignment)]) -> Vec<Move> {
     let all = systems.iter().flat_map(|(desired, _)| desired.values());
     let followed: BTreeSet<BundleId> = all.filter_map(|it| it.affinity).collect();
@@ -236,27 +236,37 @@ pub fn rebalance(mut cluster: ClusterView, systems: &[(DesiredState, &Assignment
         for (id, assigned) in
             assignment.instances().filter(|(id, _)| !followed.contains(&id.bundle))
         {
-            let desired = desired.get(&id.bundle).filter(|it| can_move(assignment, assigned, it));
-            movable.extend(desired.map(|desired| (id.bundle, assigned, desired)));
+            let own = desired.get(&id.bundle).filter(|it| can_move(assignment, assigned, it));
+            movable.extend(own.map(|own| (id.bundle, assigned, own, (desired, *assignment))));
         }
     }
-    let mut moves = Vec::new();
+    let mut moves: Vec<Move> = Vec::new();
     while moves.len() < MOVES_MAX {
-        movable.sort_by_key(|(_, it, _)| Reverse(cluster.node(&it.node).map(|it| it.load)));
-        let next = movable.iter().enumerate().find_map(|(place, (bundle, assigned, desired))| {
-            let from =
-                cluster.node(&assigned.node).filter(|it| it.status == NodeStatus::Reachable)?;
-            let (new, resources) =
-                (NewInstance::first(*bundle, desired), &desired.requirements.resources);
-            let better = cluster.nodes().filter(|to| {
-                to.load_with(resources) < from.load
-                    && count_on(to, *bundle) < count_on(from, *bundle)
-                    && rejection(&cluster, to, &new).is_none()
+        movable.sort_by_key(|(_, it, ..)| Reverse(cluster.node(&it.node).map(|it| it.load)));
+        let next =
+            movable.iter().enumerate().find_map(|(place, (bundle, assigned, desired, system))| {
+                let from =
+                    cluster.node(&assigned.node).filter(|it| it.status == NodeStatus::Reachable)?;
+                let (new, resources) =
+                    (NewInstance::first(*bundle, desired), &desired.requirements.resources);
+                let lighter = cluster.nodes().filter(|to| {
+                    to.load_with(resources) < from.load && rejection(&cluster, to, &new).is_none()
+                });
+                let mut lighter = lighter.peekable();
+                lighter.peek()?;
+                let planned = moves.iter().filter(|it| it.bundle == *bundle);
+                let mut neighbours =
+                    Neighbours::of(*system, *bundle, planned.clone().map(|it| (it.bundle, it.to)));
+                planned
+                    .map(|it| it.from)
+                    .chain([from.key])
+                    .for_each(|it| neighbours.remove_replica(it));
+                let crowd = Crowd::new(&cluster, &desired.requirements, &neighbours);
+                let better = lighter.filter(|to| crowd.at(to) <= crowd.at(from));
+                Some((place, better.min_by_key(|it| it.load)?.key))
             });
-            Some((place, better.min_by_key(|it| it.load)?.key))
-        });
         let Some((place, to)) = next else { break };
-        let (bundle, &Assigned { instance, node: from, .. }, desired) = movable.remove(place);
+        let (bundle, &Assigned { instance, node: from, .. }, desired, _) = movable.remove(place);
         cluster.assume_ended(from, instance, &desired.requirements.resources);
         cluster.reserve(to, (instance, bundle), desired.requirements.resources);
         moves.push(Move { bundle, instance, from, to });

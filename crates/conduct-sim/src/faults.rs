@@ -735,7 +735,8 @@ impl World {
         }
         self.keep_rules(AFTER_RECOVERY);
         for other in self.others(&[node]) {
-            if !self.is_agent(other) {
+            // An agent that has not joined knows only nodes that are lost.
+            if !self.is_agent(other) || self.views.of(node).verdict(other).is_none() {
                 self.power_off(other);
                 self.machines[other].has_left = true;
             }

@@ -13,7 +13,7 @@ use conduct_state::codec;
 use super::*;
 use crate::archives::Archives;
 use crate::local_instances::LocalInstances;
-use crate::persistence::AfterWrite;
+use crate::persistence::{AfterWrite, Settled, SettledMember};
 use crate::runtime::{Adopted, Health, RuntimeOrder};
 use crate::shared::Shared;
 
@@ -83,7 +83,7 @@ impl Host {
                 constraints: Vec::new(),
                 keeps_running: false,
                 can_overlap: true,
-                spread: Default::default(),
+                spread: conduct_model::Spread::default(),
                 volumes: Vec::new(),
             },
             write_span: Span::ZERO,
@@ -98,7 +98,10 @@ impl Host {
         let capacity =
             Resources { cpu_millis: 1_000, memory_bytes: 200 * MIB, disk_bytes: 1 << 30 };
         let records = disk.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
-        let restored = Restored { records, ..Restored::default() };
+        let member =
+            SettledMember { key: key(1), address: config(1).address, duty: Duty::Both, seed: 7 };
+        let settled = Some(Settled { members: vec![member] });
+        let restored = Restored { records, settled, ..Restored::default() };
         Node::new(Driver::now(0), Config { capacity, ..config(1) }, 7, restored)
     }
 
@@ -127,6 +130,8 @@ impl Host {
     /// Does something, and then what waits for the disk.
     fn act(&mut self, act: impl FnOnce(&mut Node)) {
         self.node.shared.now.time = self.now;
+        // As the only voter, it has contact with a quorum.
+        self.node.shared.step_membership(conduct_membership::Input::Timer);
         act(&mut self.node);
         loop {
             let Node { shared, instances, .. } = &mut self.node;
@@ -474,7 +479,6 @@ fn a_late_order_for_an_instance_that_was_dropped_since_is_refused() {
 #[test]
 fn an_ended_instance_is_reported_for_thirty_seconds_after_its_assignment_dropped_it() {
     let mut host = Host::new();
-    let before = host.disk.len();
     host.run(1, id(1));
     host.ended(id(1), ExitStatus::Code(1));
     host.assign(2, &[(id(1), Phase::Running)]);
@@ -489,7 +493,7 @@ fn an_ended_instance_is_reported_for_thirty_seconds_after_its_assignment_dropped
     assert!(host.effects.contains(&forget));
     host.with(|instances, shared, _| instances.handle_assignment(shared, &shop(), None));
     assert!(host.node.instances.systems().is_empty());
-    assert_eq!(host.disk.len(), before, "nothing is left of it");
+    assert_eq!(host.disk.len(), 1, "only the count of writes is left");
 }
 
 #[test]

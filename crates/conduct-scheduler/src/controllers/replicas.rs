@@ -607,7 +607,7 @@ impl Tally {
         }
     }
 
-    /// Ends what is too much: first what only waits, then what is on a node that no longer suits, then
+    /// Ends what is too much: first what only waits or is not ready, then what is on a node that no longer suits, then
     /// what is most crowded, and then what is newest. All releases of the service count for that, so a
     /// rollout stops an old instance where a new one has started.
     fn stop_surplus(
@@ -631,7 +631,7 @@ impl Tally {
                 // If all have to end, their order does not matter.
                 let node = cluster.node(&it.node).filter(|_| self.wanted > 0);
                 let fit = node.map(|node| (!suits(cluster, node, &new), crowd.at(node)));
-                (it.phase == Phase::Pending, fit, it.since, id.number, place)
+                (it.phase == Phase::Pending, !cluster.is_ready(it), fit, it.since, id.number, place)
             });
             let Some((.., place)) = ranks.max() else { return };
             let (id, assigned) = self.counted.swap_remove(place);

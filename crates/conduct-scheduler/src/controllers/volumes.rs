@@ -452,7 +452,11 @@ impl VolumeStep<'_> {
         let stops = self.instances_using(name).filter(|(id, assigned)| {
             let requirements = self.desired.get(&id.bundle).map(|it| &it.requirements);
             // A job that was stopped would run twice, so the operation waits for its end.
-            let is_job = requirements.is_some_and(|it| it.restart == Restart::Never);
+            // One without a lease never ends on a node that is gone.
+            let is_job = requirements.is_some_and(|it| {
+                it.restart == Restart::Never
+                    && !(it.keeps_running && self.cluster.is_gone(&assigned.node))
+            });
             !assigned.is_stopping() && (!is_job || assigned.phase == Phase::Pending)
         });
         let stops: Vec<SlotId> = stops.map(|(id, _)| id).collect();

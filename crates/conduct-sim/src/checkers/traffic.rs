@@ -75,7 +75,8 @@ impl Checker for ReadyMeansReady {
             }
         }
         let sides = &world.network.sides;
-        let long = world.now.since(sides.unchanged_since()).since(UNREACHABLE_SLACK);
+        let long =
+            world.now.since(sides.unchanged_since()).since(world.noticed_within(UNREACHABLE_SLACK));
         let unreachable_after = match world.machines.len() {
             0..=10 => secs(3),
             11..=100 => millis(4_500),

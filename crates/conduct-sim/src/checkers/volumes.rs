@@ -150,7 +150,12 @@ fn idle_volume(world: &World, recovery: &Recovery) -> Option<String> {
             let node = |id| Some(view.as_ref()?.volumes.get(id)?.present()?.node);
             volumes.iter().any(|id| node(id) != node(&volumes[0]))
         };
-        (!is_excused && !world.running().any(|(_, it)| uses(it)) && !is_apart())
-            .then(|| format!("{} does not run", descriptor.name))
+        // When one user ends, another takes its turn.
+        let is_recent = |it: &Instance| it.ended.is_some_and(|at| world.now.since(at) < secs(3));
+        let mut all = world.machines.iter().flat_map(|it| it.instances.values());
+        (!is_excused
+            && !all.any(|it| uses(it) && (it.is_running() || is_recent(it)))
+            && !is_apart())
+        .then(|| format!("{} does not run", descriptor.name))
     })
 }

@@ -93,3 +93,32 @@ fn a_service_that_is_never_restarted_outlasts_its_daemon() {
     assert_eq!(sim.instances_on(&ALL, web), before, "{}", sim.timeline());
     assert_eq!(sim.view(0).expect("the daemon runs").bundles[&web].completed, 0);
 }
+
+#[test]
+fn a_node_without_a_quorum_runs_no_job_again() {
+    let mut sim = Sim::with_seed(8).start();
+    let once = bundle("job").kept_in_quarantine().describe(|it| it.restart = Restart::Never);
+    let job = sim.load(once);
+    sim.run(secs(1));
+    let (node, id) = sim.instances_on(&ALL, job)[0];
+    sim.cut(&[node], &ALL);
+    sim.kill_instance(node, id);
+    sim.run(secs(30));
+    assert_eq!(sim.starts(job).len(), 1);
+}
+
+#[test]
+fn an_agent_that_returns_keeps_its_instance() {
+    let mut sim = Sim::with_seed(9).start();
+    let agent = sim.add_agent();
+    sim.until_gathered(secs(20));
+    sim.run(secs(2));
+    let web = sim.load(bundle("web").scale(4).per_node(9).kept_in_quarantine());
+    sim.run(secs(1));
+    let before = sim.instances_on(&[agent], web);
+    sim.cut(&[agent], &ALL);
+    sim.run(secs(30));
+    sim.heal();
+    sim.run(secs(15));
+    assert_eq!((sim.instances_on(&[agent], web), sim.ready(web)), (before, 4));
+}
