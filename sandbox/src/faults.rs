@@ -18,7 +18,7 @@ const SIGNAL_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Kill daemons (SIGKILL)
 ///
-/// Instances go on until their node is revived, or for 12 s.
+/// Instances go on. Those with a lease end after 12 s, unless their node is revived.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: sandbox kill 2")]
 pub(crate) struct KillArgs {

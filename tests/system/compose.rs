@@ -199,6 +199,8 @@ volumes: {old: {external: true, name: '${OLD}'}}";
     assert!(pruned.code == 0 && pruned.stderr.contains("app: removed"), "{pruned:?}");
     let starts = format!("/proc/{}/root/data/starts", instances(&cluster[0], "notes-two")[0].pid);
     assert_eq!(fs::read_to_string(starts).unwrap(), "1\n1\n2\n3\n4\n4\n");
+    write("other.yaml", &other.replacen("volumes: ['old:/data']", "tmpfs: [/data]", 1));
+    conduct("apply other.yaml --env OLD=folder.data").ok();
 }
 
 const UNCHECKED: &str = r#"

@@ -154,7 +154,7 @@ impl Applier {
         }
         let replicas = if service.is_global() { old.scale().max(1) } else { replicas };
         let batch = Some(if update.parallelism > 0 { update.parallelism } else { replicas });
-        let overlaps = !update.stops_first && can_overlap(step);
+        let overlaps = !update.stops_first && old.can_overlap && can_overlap(step);
         let min_ready = update.monitor.unwrap_or(MONITOR_DEFAULT).max(update.delay);
         let start = RolloutStart {
             bundle: step.id.clone(),

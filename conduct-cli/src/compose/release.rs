@@ -31,6 +31,8 @@ pub(crate) struct Record {
 pub(crate) struct Release {
     pub bundle: Bundle,
     pub record: Record,
+    /// Whether a successor may start while it runs.
+    pub(super) can_overlap: bool,
 }
 
 impl Release {
@@ -71,12 +73,14 @@ pub(super) async fn releases(
             continue;
         }
         let failed = format!("could not read the bundle.conf of {}", plain(bundle.name()));
-        let conf = conduct_hocon::parse(&retry(|| client.bundle_conf(&bundle.bundle_id)).await?)
-            .or_fail(Exit::Failed, &failed)?;
+        let source = retry(|| client.bundle_conf(&bundle.bundle_id)).await?;
+        let conf = conduct_hocon::parse(&source).or_fail(Exit::Failed, &failed)?;
         if let Some(text) = conf.get("annotations").and_then(|it| it.get(ANNOTATION)?.as_str().ok())
         {
             let record = serde_json::from_str(text).or_fail(Exit::Failed, &failed)?;
-            releases.push(Release { bundle: bundle.clone(), record });
+            let descriptor = conduct_bundle::conf::read(&source, None).descriptor;
+            let can_overlap = descriptor.is_some_and(|it| it.can_overlap());
+            releases.push(Release { bundle: bundle.clone(), record, can_overlap });
         }
     }
     releases.sort_by_key(|it| {

@@ -188,7 +188,12 @@ impl Service {
             }
         }
         for (name, volume) in &service.volumes {
-            if service.replicas > 1 && !volume.allows_replicas {
+            if service.is_global() {
+                let message =
+                    format!("a global service runs on all nodes, and the volume {name} is on one");
+                let help = "for a folder on each node, add x-conduct: {per-node: true} to the top-level volume";
+                reader.problems.add(*Mistake::at(&volume.place, message).help(help).0);
+            } else if service.replicas > 1 && !volume.allows_replicas {
                 let message =
                     format!("{} replicas would write to the volume {name}", service.replicas);
                 let help = "if the program allows that, add x-conduct: {shared: true} to the top-level \

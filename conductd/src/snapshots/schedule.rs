@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use conduct_api::{SnapshotList, SnapshotReason};
 use conduct_http::{NewestSnapshot, SnapshotStatus, snapshot_policy};
-use conduct_model::{NodeKey, SnapshotPolicy, VolumeCopy, Wall};
+use conduct_model::{NodeKey, SnapshotPolicy, Uid, VolumeCopy, Wall};
 use conduct_node::{Command, InstanceState, Status, View};
 use conduct_tasks::supervise;
 use tokio::sync::watch;
@@ -57,12 +57,18 @@ impl Snapshots {
         drop(self.failures.get_or_create(&labels(volume)));
         // A listing can take long, and `conduct apply` waits for the status.
         self.publish_status(&copy).await;
-        // The next snapshot reports the problem if it lasts.
-        if let Err(error) = self.find_newest(&copy).await {
-            tracing::warn!(%volume, error = format!("{error:#}"), "could not list snapshots");
-        }
-        let mut spread_at: Option<Instant> = None;
+        let (mut spread_at, mut listed_with): (Option<Instant>, Option<Vec<_>>) = (None, None);
         while own_copy(&self.view(), volume).as_ref() == Some(&copy) {
+            // A node that has started again may have lost its snapshots.
+            let keepers = self.keepers(&copy);
+            if listed_with
+                .replace(keepers.clone())
+                .is_none_or(|it| keepers.iter().any(|new| !it.contains(new)))
+                && let Err(error) = self.find_newest(&copy).await
+            {
+                // The next snapshot reports the problem if it lasts.
+                tracing::warn!(%volume, error = format!("{error:#}"), "could not list snapshots");
+            }
             if !self.publish_status(&copy).await {
                 sleep(PUBLISH_RETRY_PAUSE).await;
             }
@@ -86,6 +92,14 @@ impl Snapshots {
         self.update(volume, |it| (it.status, it.last_try) = (None, None));
         self.ages.remove(&labels(volume));
         self.remove_work_folder(volume).await;
+    }
+
+    /// The daemons that answer, of the nodes that keep the newest snapshot.
+    fn keepers(&self, copy: &VolumeCopy) -> Vec<Uid> {
+        let (view, nodes) =
+            (self.view(), self.update_status(copy, |it| it.newest.as_ref()?.nodes.clone()));
+        let members = nodes.iter().flatten().filter_map(|it| view.members.get(it));
+        members.filter(|it| it.status == Status::Alive).map(|it| it.uid).collect()
     }
 
     /// The schedule waits while instances start or fail: `before` could not run, and snapshots of a

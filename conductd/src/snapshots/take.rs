@@ -39,6 +39,9 @@ const CHANGE_TIME_ERROR_MAX: Duration = Duration::from_secs(1);
 /// Of the output of a command that failed.
 const OUTPUT_BYTES_MAX: usize = 300;
 
+/// What restic says when it finds that files of a repository are gone.
+const MISSING_DATA: &str = "missing in repo";
+
 const MOVED: &str = "the volume was moved, restored or removed meanwhile";
 
 type Progress = watch::Sender<SnapshotProgress>;
@@ -157,6 +160,15 @@ impl Snapshots {
         // After a wrong clock the new one is not the newest. A restore is about to read any of them.
         unneeded.retain(|id| *id != report.snapshot.id && reason != SnapshotReason::BeforeRestore);
         if let Err(error) = self.forget(&found, &unneeded).await {
+            // The new snapshot builds on the data of earlier ones.
+            if format!("{error:#}").contains(MISSING_DATA) {
+                self.update_status(&copy, |it| it.newest = None);
+                bail!(
+                    "the snapshots on {} are damaged: files of the repository are missing. Move that \
+                     repository away, and the next snapshot begins a new one",
+                    repository.places().join(" and ")
+                );
+            }
             report.warnings.push(format!("could not delete old snapshots: {error:#}"));
         }
         Ok(report)

@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::{Extension, Json};
 use conduct_api::{NodeLoss, Timestamp, VolumeLoss, paths};
 use conduct_model::{Constraint, NodeKey, Resources, Restart, Roles, Voters};
-use conduct_node::{Duty, View};
+use conduct_node::{Duty, Status, View};
 
 use crate::access::{Caller, Role};
 use crate::app::{App, host_of};
@@ -95,6 +95,8 @@ struct Node {
     host: String,
     address: Option<IpAddr>,
     roles: Roles,
+    /// Its instances serve, and it cannot vote.
+    lacks_daemon: bool,
     /// `None` if it takes no instances.
     free: Option<Resources>,
 }
@@ -132,6 +134,7 @@ impl Layout {
                 host: host_of(view, *key),
                 address: it.address.map(|it| it.ip()),
                 roles: it.roles.clone(),
+                lacks_daemon: it.status != Status::Alive,
                 free: is_open.then_some(it.free),
             };
             (*key, node)
@@ -176,7 +179,9 @@ impl Layout {
         let mut loss = NodeLoss {
             node: lost.to_string(),
             host: self.nodes[&lost].host.clone(),
-            keeps_quorum: self.voters.is_quorum_of(is_left),
+            keeps_quorum: self
+                .voters
+                .is_quorum_of(|it| is_left(it) && !self.nodes[it].lacks_daemon),
             ..NodeLoss::default()
         };
         let (keeps_quorum, mut taken) = (loss.keeps_quorum, BTreeMap::new());

@@ -559,7 +559,13 @@ impl Membership {
             return;
         };
         let claim = member.claim();
+        let ends = if suspicion.own_probe_failed {
+            suspicion.ends
+        } else {
+            suspicion.began + longest.times(2)
+        };
         if let Some((reporter, asked)) = &mut suspicion.unconfirmed
+            && now < ends
             && now.since(*asked) >= CONFIRMED_WITHIN
         {
             *asked = now;
@@ -567,7 +573,7 @@ impl Membership {
             return self.ask_voter_about(key, reporter);
         }
         if !suspicion.own_probe_failed {
-            if now.since(suspicion.began) >= longest.times(2) {
+            if now >= ends {
                 let before = suspicion.before;
                 self.failures.entry(key).or_default().suspicion = None;
                 self.apply(key, claim.with(before));

@@ -605,7 +605,10 @@ impl Node {
             Message::ReadAnswer { read, voters, delta } => {
                 self.handle_read_answer(from, (read, voters), delta)
             }
-            Message::Outdated => self.begin_state_anew(),
+            Message::Outdated => {
+                self.begin_state_anew();
+                self.sync.begin_anew(&mut self.shared, from);
+            }
             Message::ConfirmRequest(confirm) => self.handle_confirm_request(from, confirm),
             Message::ConfirmAnswer(confirmed) => {
                 let Node { shared, archives, .. } = self;

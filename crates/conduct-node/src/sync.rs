@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use conduct_membership::{Delivery, Status, SyncAttempt};
 use conduct_model::{NodeKey, Span, Time, Wall};
 use conduct_state::codec::DATAGRAM_BYTES_MAX;
-use conduct_state::{Comparison, Digest, State, StateError, Summary, Tidy, Written, gossip_copies};
+use conduct_state::{
+    Comparison, Digest, State, StateError, Summary, Tidy, WriterId, Written, gossip_copies,
+};
 
 use crate::event::EventKind;
 use crate::messages::Message;
@@ -49,6 +51,9 @@ const PULL_REPEAT_SPAN: Span = Span::secs(1);
 /// At most this many pulls are under way, beside those that membership waits for.
 const PULLS_MAX: usize = 3;
 
+/// A write that a core node has reaches all others sooner.
+const LOST_WRITE_SPAN: Span = Span::secs(3);
+
 /// Larger differences between clocks are reported, and how often for the same peer.
 const SKEW_SPAN_MAX: Span = Span::secs(5);
 const REPORT_SPAN: Span = Span::secs(60);
@@ -71,6 +76,8 @@ pub(crate) struct Sync {
     /// so their pulls wait.
     sender: Option<NodeKey>,
     reported: BTreeMap<NodeKey, Time>,
+    /// For each agent that is ahead of this node: one such write, and since when.
+    unknown_writes: BTreeMap<NodeKey, ((WriterId, u64), Time)>,
     tidy: Tidy,
 }
 
@@ -98,6 +105,7 @@ impl Sync {
             members_changed: true,
             differences: 0,
             pulls: BTreeMap::new(),
+            unknown_writes: BTreeMap::new(),
             sender: None,
             reported: BTreeMap::new(),
             tidy: Tidy::default(),
@@ -243,6 +251,9 @@ impl Sync {
         theirs: &Digest,
     ) {
         self.tidy.received(from, theirs);
+        if self.has_lost_write(shared, from, theirs) {
+            return shared.send(from, Delivery::Stream, &Message::Outdated);
+        }
         match shared.state.delta(theirs, PART_BYTES) {
             Ok(delta) => shared.send(from, Delivery::Stream, &Message::Pulled(delta)),
             Err(StateError::PeerOutdated) => {
@@ -250,6 +261,31 @@ impl Sync {
             }
             Err(_) => {}
         }
+    }
+
+    /// Whether an agent has a write that the core nodes will never get: its writer has lost its disk before
+    /// it told them. Agents pass nothing on, so this one has to begin anew.
+    fn has_lost_write(&mut self, shared: &Shared, agent: NodeKey, theirs: &Digest) -> bool {
+        let (now, own) = (shared.now.time, shared.state.digest());
+        let is_unknown = |(writer, number): &(WriterId, u64)| own.vector().get(*writer) < *number;
+        let earlier = self.unknown_writes.remove(&agent).filter(|(write, _)| is_unknown(write));
+        let present = theirs.vector().iter().find(is_unknown);
+        let Some(write) = present.filter(|_| !shared.membership.is_quarantined()) else {
+            return false;
+        };
+        let (write, since) = earlier.unwrap_or((write, now));
+        let is_lost = now.since(since) >= LOST_WRITE_SPAN;
+        if !is_lost {
+            self.unknown_writes.retain(|_, (_, at)| now.since(*at) < REPORT_SPAN);
+            self.unknown_writes.insert(agent, (write, since));
+        }
+        is_lost
+    }
+
+    /// The state is empty, and this peer has the present one.
+    pub(crate) fn begin_anew(&mut self, shared: &mut Shared, peer: NodeKey) {
+        self.forget_pull(&peer);
+        self.pull(shared, peer, None);
     }
 
     fn check_clock(&mut self, shared: &mut Shared, peer: NodeKey, wall: Wall) {

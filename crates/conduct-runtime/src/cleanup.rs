@@ -254,15 +254,16 @@ const SHIM_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Stops all instances below `runs`: SIGTERM, then SIGKILL after `grace`. Removes the control
-/// groups of the node called `name`. Blocks until it is done.
+/// Stops all instances below `runs`: SIGTERM, then SIGKILL after `grace`; without one, only SIGKILL.
+/// Removes the control groups of the node called `name`. Blocks until it is done.
 ///
 /// No daemon may use `runs` meanwhile: it would restart the instances.
 pub fn stop_all(runs: &Path, name: &str, grace: Duration) -> Result<(), RuntimeError> {
     if runs.is_dir() {
         let all = RunFolder::all(runs)?;
         let stop = ToShim::Stop(grace.as_millis() as u64);
-        let stopping: Vec<_> = all.iter().filter(|(_, folder)| send(folder, &stop)).collect();
+        let stopping = all.iter().filter(|(_, folder)| !grace.is_zero() && send(folder, &stop));
+        let stopping: Vec<_> = stopping.collect();
         let deadline = Instant::now() + grace + SHIM_TIMEOUT;
         for (_, folder) in stopping {
             while !shims_of(folder.path()).is_empty() && Instant::now() < deadline {

@@ -485,6 +485,8 @@ pub(crate) struct Node {
     pub(crate) flapping_until: Option<Time>,
     /// Since when it has answered and taken instances without a break.
     pub(crate) open_since: Option<Time>,
+    /// When it last became reachable.
+    pub(crate) returned_at: Option<Time>,
     pub(crate) has_reported: bool,
     pub(crate) offer: Offer,
     /// Of its last report that named all its instances.
@@ -826,6 +828,7 @@ impl Node {
             down_at: None,
             flapping_until: None,
             open_since: None,
+            returned_at: None,
             has_reported: false,
             offer: Offer::default(),
             listed: Revision::default(),
@@ -848,6 +851,10 @@ impl Node {
             self.down_at = Some(since);
         } else if was_down && self.flapping_until.is_some() {
             self.flapping_until = Some(now + STAY_SPAN);
+        }
+        let is_new = self.returned_at.is_none() || self.status != status;
+        if is_new && status == NodeStatus::Reachable {
+            self.returned_at = Some(now);
         }
         self.status = status;
     }

@@ -9,7 +9,7 @@ use crate::assignment::{
 };
 use crate::backoff::{QUICK_END_SPAN, restart_delay};
 use crate::cluster_view::{
-    ClusterView, InstanceReport, InstanceState, LEASE_SPAN_MAX, NodeStatus, Rejection,
+    Closed, ClusterView, InstanceReport, InstanceState, LEASE_SPAN_MAX, NodeStatus, Rejection,
 };
 use crate::controllers::{Controllers, Notice};
 use crate::explain::Decision;
@@ -18,6 +18,9 @@ use crate::slots::Slots;
 
 /// How long a node that rejected a bundle is not asked again.
 const REJECTION_SPAN: Span = Span::secs(2);
+
+/// A node that has returned has sent its present reports after this.
+const LATE_REPORTS_SPAN: Span = Span::secs(2);
 
 /// How long a new owner waits to hear of a node that the assignment names and that is no member.
 const UNKNOWN_NODE_SPAN: Span = Span::secs(30);
@@ -116,6 +119,9 @@ pub(crate) fn follow_instances(
             }
             continue;
         }
+        if believed_at(slots, cluster, id, &assigned).is_some_and(|at| at > slots.now) {
+            continue;
+        }
         let reported = cluster.instance(&assigned.node, assigned.instance);
         match reported.map(|instance| instance.state.clone()) {
             None => {}
@@ -124,6 +130,29 @@ pub(crate) fn follow_instances(
             }
             Some(state) => handle_progress(slots, controllers, cluster, (id, assigned), &state),
         }
+    }
+}
+
+/// A node without a quorum restarts some instances by itself, and its reports of their ends arrive when it
+/// returns. So this says when a report counts that such an instance is not running.
+fn believed_at(
+    slots: &Slots,
+    cluster: &ClusterView,
+    id: SlotId,
+    assigned: &Assigned,
+) -> Option<Time> {
+    slots.desired.get(&id.bundle).filter(|it| it.requirements.keeps_running)?;
+    let is_elsewhere = assigned.node != slots.next_version.epoch.owner;
+    let node = cluster
+        .node(&assigned.node)
+        .filter(|_| is_elsewhere && assigned.phase == Phase::Running)?;
+    let reported = cluster.instance(&assigned.node, assigned.instance)?;
+    match reported.state {
+        InstanceState::Ready | InstanceState::Unhealthy => None,
+        _ if node.status != NodeStatus::Reachable || node.closed() == Some(Closed::Quarantined) => {
+            Some(Time::NEVER)
+        }
+        _ => Some(node.returned_at? + LATE_REPORTS_SPAN),
     }
 }
 
@@ -336,7 +365,10 @@ fn count_restart(slots: &mut Slots, bundle: BundleId, failure: Option<Terminatio
 
 pub(crate) fn due(slots: &Slots, cluster: &ClusterView) -> Option<Time> {
     let instances = slots.assignment.instances();
-    slots.next_of(instances.filter_map(|(id, assigned)| lost_at(slots, cluster, id, assigned)))
+    let times = instances.flat_map(|(id, it)| {
+        [lost_at(slots, cluster, id, it), believed_at(slots, cluster, id, it)]
+    });
+    slots.next_of(times.flatten().filter(|at| *at < Time::NEVER))
 }
 
 /// The end of an instance that its node cannot report.

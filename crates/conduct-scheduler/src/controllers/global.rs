@@ -3,6 +3,8 @@
 //! This controller sets the scale to the number of those nodes, in the same way as the autoscaler. A node
 //! takes only one instance of such a service, so each gets one.
 
+use conduct_model::BundleId;
+
 use super::Controller;
 use crate::assignment::{Autoscaled, Desired, Load, Metric};
 use crate::cluster_view::{Closed, ClusterView, Node};
@@ -19,11 +21,7 @@ impl Controller for Global {
         // A rollout decides the scales of its service alone.
         let settled = services.filter(|(_, it)| !slots.assignment.rolls_out(&it.requirements.name));
         let changes = settled.filter_map(|(&bundle, desired)| {
-            let new = NewInstance::first(bundle, desired);
-            let nodes =
-                cluster.nodes().filter(|it| is_in_use(cluster, it) && suits(cluster, it, &new));
-            // With no such node one instance is missing, and `conduct why` says what stands against each.
-            let scale = (nodes.count() as u32).max(1);
+            let scale = scale_of(cluster, bundle, desired)?;
             let from = slots.assignment.scale(bundle, desired.scale, desired.request);
             let load =
                 Load { metric: Metric::Nodes, total: u64::from(scale) * 1_000, target: 1_000 };
@@ -38,6 +36,14 @@ impl Controller for Global {
     fn waits_for_change(&self, slots: &Slots) -> bool {
         slots.requested.values().any(is_global)
     }
+}
+
+/// `None` if the service is not global.
+pub(super) fn scale_of(cluster: &ClusterView, bundle: BundleId, desired: &Desired) -> Option<u32> {
+    let new = NewInstance::first(bundle, desired);
+    let nodes = cluster.nodes().filter(|it| is_in_use(cluster, it) && suits(cluster, it, &new));
+    // With no such node one instance is missing, and `conduct why` says what stands against each.
+    desired.requirements.spread.is_global.then(|| (nodes.count() as u32).max(1))
 }
 
 fn is_global(desired: &Desired) -> bool {

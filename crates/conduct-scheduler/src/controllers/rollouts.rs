@@ -14,7 +14,7 @@ use conduct_model::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Controller, Effect, Notice, Requests};
+use super::{Controller, Effect, Notice, Requests, global};
 use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Cause, Desired, DesiredState, Outcome, Phase,
     Requirements, Rollout, RolloutFailure, RolloutResult, SlotId, Stage, StopReason, Termination,
@@ -428,6 +428,13 @@ impl RolloutOwner {
         }
         let idle = now.since(*self.progress_at.get_or_insert(now));
         let (old, new) = rollout.count(cluster, assignment);
+        // A global service cannot have more instances than nodes, which may fail or no longer suit.
+        let desired = requested.get(&rollout.new).filter(|_| !rollout.has_ended());
+        if let Some(most) = desired.and_then(|it| global::scale_of(cluster, rollout.new, it)) {
+            for number in [&mut rollout.scale, &mut rollout.capacity, &mut rollout.goal] {
+                *number = most.min(*number);
+            }
+        }
         match &rollout.stage {
             Stage::Ended(_) => return,
             Stage::RollingBack(failure) => {

@@ -102,6 +102,8 @@ fn still_sends(world: &World, ended: Moment, on: usize, id: InstanceId) -> Optio
     // A node that cannot write an event to its disk does not send it.
     let is_excused = world.good_network_for() < GOOD_NETWORK_FOR
         || machine.disk.fault != DiskFault::None
+        // Nor does one that has forgotten, until it has synced.
+        || machine.has_forgotten
         || world.now.since(machine.disturbed) < COULD_TALK_FOR
         || !machine.was_awake_since(since)
         // Its node has restarted it under the same name.

@@ -144,11 +144,13 @@ fn idle_volume(world: &World, recovery: &Recovery) -> Option<String> {
             || may_wait(world, *id, bundle)
             || world.everyone().into_iter().all(is_drained);
         let uses = |it: &Instance| it.volumes.iter().any(|copy| volumes.contains(&copy.volume));
-        // Restores of single volumes can leave them on different nodes, until an operator moves one.
+        // Restores of single volumes can leave them on different nodes, until an operator moves one. A node
+        // that has left has taken its volumes along.
         let is_apart = || {
             let view = world.view(recovery.core[0]);
             let node = |id| Some(view.as_ref()?.volumes.get(id)?.present()?.node);
-            volumes.iter().any(|id| node(id) != node(&volumes[0]))
+            let has_left = |node| world.machines[crate::machine::index_of(node)].has_left;
+            volumes.iter().any(|id| node(id) != node(&volumes[0]) || node(id).is_some_and(has_left))
         };
         // When one user ends, another takes its turn.
         let is_recent = |it: &Instance| it.ended.is_some_and(|at| world.now.since(at) < secs(3));

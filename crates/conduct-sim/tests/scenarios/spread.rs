@@ -170,3 +170,18 @@ fn voters_are_spread_over_zones() {
     sim.run(secs(10));
     assert_eq!(sim.views.newest_voters().epoch, epoch);
 }
+
+#[test]
+fn the_rollout_of_a_global_service_ends_although_a_node_fails() {
+    let mut sim = Sim::with_seed(9).start();
+    let global = |scale| service("app", scale).describe(|it| it.spread.is_global = true);
+    let (old, new) = (sim.load(global(3)), sim.load(global(0)));
+    let view = sim.view(0).expect("the daemon runs");
+    let (command, _) = sim.rollout_command(&view, new, |_| {});
+    sim.command(0, command);
+    sim.power_off(2);
+    wait_for_counts(&mut sim, new, &[1, 1, 0], 30);
+    wait_for_counts(&mut sim, old, &[0, 0, 0], 30);
+    sim.power_on(2);
+    wait_for_counts(&mut sim, new, &[1, 1, 1], 30);
+}

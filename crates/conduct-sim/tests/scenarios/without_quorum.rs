@@ -122,3 +122,23 @@ fn an_agent_that_returns_keeps_its_instance() {
     sim.run(secs(15));
     assert_eq!((sim.instances_on(&[agent], web), sim.ready(web)), (before, 4));
 }
+
+#[test]
+fn an_instance_that_its_node_has_restarted_stays_when_the_node_returns() {
+    for seed in 10..14 {
+        let (mut sim, [db, _], node) = start_shop(seed);
+        sim.cut(&[node], &ALL);
+        let (_, id) = sim.instances_on(&[node], db)[0];
+        sim.kill_instance(node, id);
+        sim.run(secs(20));
+        let restarted = sim.instances_on(&ALL, db);
+        sim.heal();
+        sim.run(secs(10));
+        assert_eq!(
+            (sim.instances_on(&ALL, db), sim.ready(db)),
+            (restarted, 1),
+            "{}",
+            sim.timeline()
+        );
+    }
+}
