@@ -61,7 +61,7 @@ pub(crate) enum End {
     Reached,
     Timeout,
     /// Instances are missing that no node can take, and no others are on their way.
-    NoRoom(Why),
+    NoRoom(Box<Why>),
     /// Its starts failed. The cluster tries again.
     Failed,
 }
@@ -128,7 +128,7 @@ pub(crate) async fn wait(
                         if ready + why.unplaceable >= scale
                             && since.elapsed() >= NO_ROOM_PATIENCE =>
                     {
-                        break End::NoRoom(why);
+                        break End::NoRoom(Box::new(why));
                     }
                     // Servers of others cannot say why.
                     Err(_) if begin.elapsed() >= OLD_ERROR => break End::Failed,

@@ -381,6 +381,7 @@ fn json_output_has_exactly_the_documented_names() {
         (&["info"], "info"),
         (&["info", "hello"], "info"),
         (&["why", "hello"], "why"),
+        (&["status"], "status"),
         (&["members"], "members"),
         (&["agents"], "agents"),
         (&["events", "hello"], "events"),

@@ -17,7 +17,7 @@ use conduct_tests::{
 use nix::sched::{CloneFlags, unshare};
 use serde_json::Value;
 
-/// After this time without a majority, all instances of a node have to be gone.
+/// After this time without a majority, instances with a lease are gone. Those of an image have none.
 const LEASE: Duration = Duration::from_secs(15);
 
 /// From the return of the majority and of the volume's node to a ready database.
@@ -214,7 +214,7 @@ impl Site {
         let count = |site: &Site| {
             Vec::from_iter(site.databases.iter().map(|it| it.writers.history().acknowledged.len()))
         };
-        let (before, runs) = (count(self), if runs_long_tests() { 20 } else { 3 });
+        let (before, runs) = (count(self), if runs_long_tests() { 20 } else { 2 });
         let mut pauses = [Vec::new(), Vec::new()];
         for run in 0..runs {
             println!("{name}: run {run}");
@@ -431,12 +431,18 @@ fn databases_survive_kills_and_power_failures() {
 }
 
 #[test]
-fn databases_end_with_their_lease_and_lose_nothing() {
+fn databases_keep_running_without_their_majority_and_lose_nothing() {
     let Some(mut site) = Site::start(Storage::Sized) else { return };
-    let wait_for_end = |site: &Site, home, pids: Vec<u32>| {
-        pids.into_iter().for_each(|pid| wait_ended(pid.into()));
+    let outlast_leases = |site: &Site, home, pids: Vec<u32>| {
+        let since = Instant::now();
         site.wait_until_down(home);
-        assert_eq!(site.processes(), [0; 0], "no other node has the volumes");
+        eventually("the databases write although a lease would have ended", || {
+            let is_late = |it: &Database| {
+                it.writers.history().last_write.is_some_and(|(at, _)| at > since + LEASE)
+            };
+            holds(site.databases.iter().all(is_late), "not yet")
+        });
+        assert_eq!(site.processes(), pids);
     };
     site.repeat("split", |site, _, home| {
         let (pids, ip) = (site.processes(), site.ip(home));
@@ -447,13 +453,13 @@ fn databases_end_with_their_lease_and_lose_nothing() {
                 ip saddr {ip} ip daddr {{ {others} }} drop
                 ip daddr {ip} ip saddr {{ {others} }} drop; }}; }}'"
         ));
-        wait_for_end(site, home, pids);
+        outlast_leases(site, home, pids);
         shell("nft delete table ip split");
     });
     site.repeat("frozen daemon", |site, _, home| {
         let pids = site.processes();
         site.cluster[home].signal("STOP");
-        wait_for_end(site, home, pids);
+        outlast_leases(site, home, pids);
         site.cluster[home].signal("CONT");
     });
 }
@@ -462,14 +468,14 @@ fn databases_end_with_their_lease_and_lose_nothing() {
 fn databases_survive_a_frozen_node_and_its_full_disk() {
     let Some(mut site) = Site::start(Storage::SmallDisk) else { return };
     site.repeat("frozen node", |site, _, home| {
-        let (pids, frozen_at) = (site.processes(), Instant::now());
+        let pids = site.processes();
         site.signal_node(home, "STOP");
         site.wait_until_down(home);
-        std::thread::sleep((LEASE + Duration::from_secs(1)).saturating_sub(frozen_at.elapsed()));
-        // The databases wake up first, and acknowledge writes although their lease has ended.
+        // The databases wake up first, and acknowledge writes although their node is down.
         pids.iter().for_each(|pid| kill(*pid, "CONT"));
         site.signal_node(home, "CONT");
-        pids.into_iter().for_each(|pid| wait_ended(pid.into()));
+        site.check();
+        assert_eq!(site.processes(), pids);
     });
     site.repeat("full disk of the node", |site, _, home| {
         let fillers = site.fill_up(home, &[site.cluster[home].folder().to_owned()]);

@@ -361,10 +361,19 @@ fn an_external_haproxy_is_reloaded_by_a_script_of_its_owner() {
     let config = folder.join("external.cfg");
     let external = External::start(&config);
     let script = folder.join("reload");
+    // HAProxy ignores the signal while it reloads, so the script repeats it until there is a new worker.
     let text = format!(
-        "#!/bin/sh\necho \"$HAPROXY_CONFIG_FILE\" >> {}/reloads\nkill -USR2 {}\n",
-        folder.display(),
-        external.0.id()
+        r#"#!/bin/sh
+        echo "$HAPROXY_CONFIG_FILE" >> {folder:?}/reloads
+        newest() {{ awk '{{print $NF}}' /proc/{master}/task/{master}/children; }}
+        before=$(newest)
+        for try in $(seq 0 99); do
+            [ $((try % 20)) = 0 ] && kill -USR2 {master}
+            sleep 0.05
+            [ "$(newest)" = "$before" ] || exit 0
+        done
+        exit 1"#,
+        master = external.0.id()
     );
     fs::write(&script, text).unwrap();
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();

@@ -20,11 +20,12 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
         Some(word) => word.parse().map_err(|_| format!("{word:?} is not a number of minutes"))?,
     };
     sim(&["--soak".to_owned(), minutes.to_string()])?;
-    let mut tests = cargo(&["test", "--workspace", "--test", "system", "databases::"]);
-    // They mostly wait for leases.
-    tests.args(["--", "--show-output", "--test-threads", "4"]).env("CONDUCT_LONG_TESTS", "1");
+    let mut tests = cargo(&["test", "--workspace", "--test", "system"]);
+    // They mostly wait while a fault lasts.
+    tests.args(["--", "databases::", "keeps_running::", "--include-ignored", "--show-output"]);
+    tests.args(["--test-threads", "4"]).env("CONDUCT_LONG_TESTS", "1");
     if !shown(tests)?.ok {
-        return Err("the tests of databases failed".to_owned());
+        return Err("the tests of databases or of a project with faults failed".to_owned());
     }
     let mut tests = cargo(&["test", "--workspace", "--test", "system"]);
     // They measure times.

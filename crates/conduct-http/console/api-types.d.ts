@@ -17,7 +17,7 @@ declare namespace Api {
   type AutoscalingQuery = { "target": number; "text": string; "url": string };
   type BackupRequest = { "bundle": string | null; "withSecrets": boolean };
   type BackupResponse = { "hasAuthority": boolean; "isCurrent": boolean; "secrets": SavedSecrets | null; "state": SavedState };
-  type Bundle = { "attributes": Attributes; "bundleConfig": BundleConfig; "bundleDigest": string; "bundleExecutions": Array<Execution>; "bundleId": string; "bundleInstallations": Array<Installation>; "bundleScale": Scale | null; "completed": number; "configurationDigest": string | null; "error": string | null; "hasError": boolean; "isSpare": boolean; "lastFailure": InstanceFailure | null; "loadedAt": Timestamp | null; "preparing": number };
+  type Bundle = { "attributes": Attributes; "bundleConfig": BundleConfig; "bundleDigest": string; "bundleExecutions": Array<Execution>; "bundleId": string; "bundleInstallations": Array<Installation>; "bundleScale": Scale | null; "completed": number; "configurationDigest": string | null; "error": string | null; "hasError": boolean; "isGlobal": boolean; "isSpare": boolean; "lastFailure": InstanceFailure | null; "loadedAt": Timestamp | null; "preparing": number };
   type BundleConfig = { "endpoints": Record<string, BundleEndpoint> };
   type BundleEndpoint = { "acls": Array<Acl> | null; "bindProtocol": string; "serviceName": string | null };
   type ClusterSummary = { "alerts": Array<Alert>; "ingressPort": number | null; "node": string; "quarantine": string | null };

@@ -145,8 +145,10 @@ impl Membership {
 
     /// What a member says of its disk, in a message to this node or through a relay.
     pub(crate) fn handle_standing(&mut self, from: NodeKey, header: &Header) {
-        let is_older = self.own().is_core && self.voters.has_older_disk(&from, header);
-        self.voters.set_forgotten(&from, is_older || header.standing == Standing::Forgotten);
+        let writes = (header.claim.generation, header.writes.first, header.writes.latest);
+        let knows = header.standing == Standing::Forgotten;
+        let is_older = self.own().is_core && self.voters.has_older_disk(&from, writes, knows);
+        self.voters.set_forgotten(&from, is_older || knows);
         if is_older {
             let generation = header.claim.generation;
             self.send(from, Delivery::Stream, Body::YouForgot { generation });
@@ -228,7 +230,7 @@ impl Membership {
         match step {
             BallotStep::Prepare => self.handle_prepare(from, epoch, ballot),
             BallotStep::Accept { voters, is_inherited } => {
-                self.handle_accept(from, epoch, ballot, voters, is_inherited)
+                self.handle_accept(from, epoch, ballot, voters, is_inherited);
             }
             BallotStep::Promise(accepted) => self.handle_promise(from, epoch, ballot, accepted),
             BallotStep::Accepted => self.handle_accepted(from, epoch, ballot),

@@ -618,7 +618,9 @@ impl Membership {
         self.links.change(peer, change, self.now);
         match change {
             // A new connection is a chance to join, or to find a missing member again.
-            LinkChange::Connected if self.is_joining() => self.send_hello(peer),
+            LinkChange::Connected if self.is_joining() || self.lacks_members() => {
+                self.send_hello(peer);
+            }
             LinkChange::Connected => {
                 let is_missing = self.missing(&peer).is_some();
                 if self.is_member()

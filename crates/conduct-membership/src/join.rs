@@ -228,6 +228,18 @@ impl Membership {
         }
     }
 
+    /// Whether this node is new and does not know all voters: the node that has admitted it may have
+    /// ended before it sent the members.
+    pub(crate) fn lacks_members(&self) -> bool {
+        self.quorum.has_forgotten
+            && self.voters().keys.iter().any(|it| self.members.get(it).is_none())
+    }
+
+    pub(crate) fn dial_any_seed(&mut self) {
+        let turn = self.random.next() as usize % self.seeds.len().max(1);
+        self.effects.extend(self.seeds.get(turn).map(|seed| Effect::Dial(*seed)));
+    }
+
     /// Whether this node has learned nothing of a member since it started.
     pub(crate) fn is_only_remembered(&self, key: &NodeKey) -> bool {
         let member = self.members.get(key).filter(|it| it.state == State::Remembered);

@@ -305,6 +305,9 @@ impl Membership {
         if last.is_some() && self.needs_new_generation() {
             return self.begin_next_generation();
         }
+        if last.is_some() && self.lacks_members() {
+            self.dial_any_seed();
+        }
         let SyncAttempt(last) = self.quorum.last_attempt;
         self.quorum.last_attempt = SyncAttempt(last + 1);
         self.begin_quorum_check();

@@ -10,7 +10,12 @@ use crate::messages::{Body, Delivery, Header, IndirectAck, Message, State, tag};
 use crate::random::Random;
 
 impl Membership {
-    pub fn new(settings: Settings, boot: Boot, now: Time, effects: &mut Vec<Effect>) -> Membership {
+    pub fn new(
+        settings: &Settings,
+        boot: Boot,
+        now: Time,
+        effects: &mut Vec<Effect>,
+    ) -> Membership {
         let mut membership = Membership {
             me: settings.key,
             timing: settings.timing,
@@ -39,7 +44,7 @@ impl Membership {
         match boot {
             Boot::Disk { records, writes, is_incomplete } => {
                 membership.set_disk_writes(writes);
-                membership.begin_from_disk(records, &settings, is_incomplete);
+                membership.begin_from_disk(records, settings, is_incomplete);
             }
             Boot::Settled(members) => membership.begin_settled(members),
         }

@@ -88,7 +88,7 @@ impl Node {
         let now = Time::from_millis(10_000);
         let members = (0..count).map(|number| Member::from(&record(number)));
         let boot = Boot::Settled(members.collect());
-        let membership = Membership::new(settings, boot, now, &mut Vec::new());
+        let membership = Membership::new(&settings, boot, now, &mut Vec::new());
         Node { membership, now }
     }
 

@@ -13,8 +13,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use conduct_model::{NodeKey, Time, Voters};
 use serde::{Deserialize, Serialize};
 
-use crate::messages::{Header, Standing};
-
 /// More voters make agreement slower and no safer.
 pub(crate) const VOTERS_MAX: usize = 9;
 pub(crate) const EPOCH_MAX: u64 = 1 << 48;
@@ -165,7 +163,7 @@ pub(crate) struct VoterTable {
     contacts: BTreeMap<NodeKey, VoterContact>,
     /// The epoch on this node's own disk, the only one that it reports.
     pub(crate) written_epoch: u64,
-    /// The epoch for which this node is [`Standing::Synced`].
+    /// The epoch for which this node is synced: it has all that earlier voters confirmed.
     pub(crate) synced_epoch: u64,
 }
 
@@ -175,7 +173,7 @@ struct VoterContact {
     round_trip: Option<Time>,
     /// The highest epoch that the voter reported to have on disk.
     epoch: u64,
-    /// The highest epoch for which it reported to be [`Standing::Synced`].
+    /// The highest epoch for which it reported to be synced.
     synced_epoch: u64,
     has_forgotten: bool,
     /// Its generation, and the writes of its disk, as it has last reported them.
@@ -248,16 +246,18 @@ impl VoterTable {
         }
     }
 
-    /// Notes the writes in the header of a voter. Returns whether the voter runs on an older disk, and
-    /// does not know that.
-    pub(crate) fn has_older_disk(&mut self, key: &NodeKey, header: &Header) -> bool {
+    /// Notes the writes that the disk of a voter had when its generation began, and has now. Returns
+    /// whether the voter runs on an older disk, and does not know that.
+    pub(crate) fn has_older_disk(
+        &mut self,
+        key: &NodeKey,
+        (generation, first, latest): (u64, u64, u64),
+        knows: bool,
+    ) -> bool {
         let Some(contact) = self.contacts.get_mut(key) else { return false };
-        let (generation, latest) = contact.writes;
-        let is_older = header.claim.generation > generation
-            && header.writes.first < latest
-            && header.standing != Standing::Forgotten;
+        let is_older = generation > contact.writes.0 && first < contact.writes.1 && !knows;
         if !is_older {
-            contact.writes = contact.writes.max((header.claim.generation, header.writes.latest));
+            contact.writes = contact.writes.max((generation, latest));
         }
         is_older
     }

@@ -932,7 +932,11 @@ impl LocalInstances {
             };
             let own = assignment.instances().map(|(_, it)| it);
             let own = own.filter(|it| it.node == shared.me && it.phase == Phase::Running);
-            let own = own.filter_map(|it| self.instances.get(&it.instance));
+            // This node may have been the owner, and have replaced an instance when its quorum was gone already.
+            let replaced =
+                assignment.unconfirmed.iter().filter(|it| assignment.find(**it).is_none());
+            let own =
+                own.map(|it| &it.instance).chain(replaced).filter_map(|it| self.instances.get(it));
             // For each gate: the instance that is starting, or else the one that has waited longest.
             let mut next: BTreeMap<_, (bool, Time, InstanceId)> = BTreeMap::new();
             for local in own.filter(|local| local.record.requirements.keeps_running) {
@@ -963,10 +967,14 @@ impl LocalInstances {
         // A later decision may have stopped it, or sent its volumes to another node.
         let obeyed = self.systems.get(&record.system).and_then(|it| it.obeyed);
         let may_be_decided = end.cause == Cause::Stopped || !record.volumes.is_empty();
+        let is_undecided = match assignment.find(record.instance.id) {
+            Some(_) => !may_be_decided || obeyed <= Some(assignment.version),
+            None => obeyed < Some(assignment.version) && end.cause != Cause::Stopped,
+        };
         record.requirements.restart != Restart::Never
             && (end.cause == Cause::Stopped || !end.is_completion(record.requirements.restart))
             && local.ended_at + delay <= shared.now.time
-            && (!may_be_decided || obeyed <= Some(assignment.version))
+            && is_undecided
             && self.lack(&shared.config, record).is_none()
     }
 

@@ -156,7 +156,7 @@ impl Node {
         };
         let mut effects = Vec::new();
         let settings = settings(&config, seed, random.bits());
-        let membership = Membership::new(settings, boot, now.time, &mut effects);
+        let membership = Membership::new(&settings, boot, now.time, &mut effects);
         let state = State::new(config.key, WriterId::from_u64(random.bits()));
         let rule = config.role_matching;
         let scheduler = Scheduler::new(now.time, (config.key, generation), rule, entries.promises);
@@ -603,7 +603,7 @@ impl Node {
             Message::Pulled(delta) => self.handle_pulled(from, delta),
             Message::Read { read, known } => self.handle_read(from, read, &known),
             Message::ReadAnswer { read, voters, delta } => {
-                self.handle_read_answer(from, (read, voters), delta)
+                self.handle_read_answer(from, (read, voters), delta);
             }
             Message::Outdated => {
                 self.begin_state_anew();

@@ -109,7 +109,7 @@ impl QuorumReads {
                     }
                     Reader::Owner(..) => {}
                     Reader::Voter(epoch) => {
-                        shared.persistence.after_writes(AfterWrite::Synced(*epoch))
+                        shared.persistence.after_writes(AfterWrite::Synced(*epoch));
                     }
                 }
                 return false;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use conduct_membership::{Delivery, Status, SyncAttempt};
+use conduct_membership::{Delivery, Member, Status, SyncAttempt};
 use conduct_model::{NodeKey, Span, Time, Wall};
 use conduct_state::codec::DATAGRAM_BYTES_MAX;
 use conduct_state::{
@@ -76,9 +76,17 @@ pub(crate) struct Sync {
     /// so their pulls wait.
     sender: Option<NodeKey>,
     reported: BTreeMap<NodeKey, Time>,
-    /// For each agent that is ahead of this node: one such write, and since when.
-    unknown_writes: BTreeMap<NodeKey, ((WriterId, u64), Time)>,
+    /// For each agent that is ahead of this node.
+    unknown_writes: BTreeMap<NodeKey, UnknownWrite>,
     tidy: Tidy,
+}
+
+/// A write that an agent has and this node has not.
+struct UnknownWrite {
+    write: (WriterId, u64),
+    since: Time,
+    /// When the agent last pulled.
+    asked: Time,
 }
 
 /// A request for the writes that this node lacks.
@@ -268,16 +276,20 @@ impl Sync {
     fn has_lost_write(&mut self, shared: &Shared, agent: NodeKey, theirs: &Digest) -> bool {
         let (now, own) = (shared.now.time, shared.state.digest());
         let is_unknown = |(writer, number): &(WriterId, u64)| own.vector().get(*writer) < *number;
-        let earlier = self.unknown_writes.remove(&agent).filter(|(write, _)| is_unknown(write));
-        let present = theirs.vector().iter().find(is_unknown);
-        let Some(write) = present.filter(|_| !shared.membership.is_quarantined()) else {
+        self.unknown_writes.retain(|_, it| now.since(it.asked) < LOST_WRITE_SPAN);
+        let earlier = self.unknown_writes.remove(&agent).filter(|it| is_unknown(&it.write));
+        let Some(write) = theirs.vector().iter().find(is_unknown) else { return false };
+        // A core node that is away for a moment may have it.
+        let is_away = |it: &Member| matches!(it.status(), Status::Unreachable | Status::Restarting);
+        if shared.is_quarantined()
+            || shared.membership.members().any(|it| it.is_core && is_away(it))
+        {
             return false;
-        };
-        let (write, since) = earlier.unwrap_or((write, now));
+        }
+        let (write, since) = earlier.map_or((write, now), |it| (it.write, it.since));
         let is_lost = now.since(since) >= LOST_WRITE_SPAN;
         if !is_lost {
-            self.unknown_writes.retain(|_, (_, at)| now.since(*at) < REPORT_SPAN);
-            self.unknown_writes.insert(agent, (write, since));
+            self.unknown_writes.insert(agent, UnknownWrite { write, since, asked: now });
         }
         is_lost
     }
@@ -285,6 +297,10 @@ impl Sync {
     /// The state is empty, and this peer has the present one.
     pub(crate) fn begin_anew(&mut self, shared: &mut Shared, peer: NodeKey) {
         self.forget_pull(&peer);
+        // Answers to earlier pulls lack what it has dropped, and must not end a quarantine.
+        if !shared.config.duty.is_core() {
+            self.pulls.clear();
+        }
         self.pull(shared, peer, None);
     }
 

@@ -220,9 +220,9 @@ fn replace(target: &mut Target<'_>) -> Fault {
                 let is_noticed = world.would_notice_older_disk(node);
                 if world.kill_daemon(node) {
                     if is_noticed {
-                        world.roll_back(node)
+                        world.roll_back(node);
                     } else {
-                        world.restore_backup(node)
+                        world.restore_backup(node);
                     }
                     world.start_daemon(node);
                 }

@@ -321,8 +321,7 @@ fn an_owner_that_was_replaced_is_not_obeyed_even_after_a_restart() {
     let mut host = Host::new();
     let later = Version { epoch: Epoch { number: 2, owner: key(8) }, sequence: 1 };
     host.order(later, id(9), Action::Report);
-    // It has just started on an empty disk.
-    assert_eq!(host.last_report(), Some(&InstanceReport::Orphaned));
+    assert_eq!(host.last_report(), Some(&InstanceReport::Unknown));
     for restarts in [false, true] {
         if restarts {
             host.restart();
@@ -332,6 +331,15 @@ fn an_owner_that_was_replaced_is_not_obeyed_even_after_a_restart() {
         assert_eq!(host.last_report(), Some(&InstanceReport::Superseded(later)));
         assert_eq!(host.state(id(1)), None);
     }
+}
+
+#[test]
+fn a_node_on_an_empty_disk_cannot_say_that_an_instance_has_ended() {
+    let mut host = Host::new();
+    host.node = Node::new(Driver::now(0), config(1), 7, Restored::default());
+    host.runtime(RuntimeEvent::Adopted { instances: BTreeMap::new() });
+    host.order(version(1), id(9), Action::Report);
+    assert_eq!(host.last_report(), Some(&InstanceReport::Orphaned));
 }
 
 #[test]

@@ -177,7 +177,8 @@ impl Checker for NoResurrection {
             EventKind::BundleAdded { .. } => {
                 let (at, witnesses) = self.gone.get(&bundle)?;
                 let mut loads = world.history.effective(bundle, Request::Load);
-                if loads.any(|load| load.settled >= *at) {
+                // A load that was unloaded at once is still on its way to some nodes.
+                if loads.any(|load| load.settled + secs(1) >= *at) {
                     self.gone.remove(&bundle);
                     return None;
                 }

@@ -110,7 +110,10 @@ fn still_sends(world: &World, ended: Moment, on: usize, id: InstanceId) -> Optio
         || machine.instance(id).is_some_and(|it| it.ready.is_some_and(|at| at > ended));
     let mut nodes = world.views.iter().filter(|_| !is_excused);
     let node = nodes.find(|(node, view)| {
+        // An agent hears of changes from one voter, and first has to notice that that one is gone.
+        let is_unaware = world.is_agent(*node) && world.now.since(world.disturbed) < COULD_TALK_FOR;
         view.serves(id)
+            && !is_unaware
             && (!view.quarantined || *node == on)
             && world.machines[*node].was_awake_since(since)
             && world.network.sides.were_joined(*node, on, since)

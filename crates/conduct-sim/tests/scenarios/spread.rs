@@ -57,7 +57,7 @@ fn three_replicas_are_on_three_nodes_after_each_of_100_first_starts_and_100_roll
 #[test]
 fn replicas_are_spread_over_zones_and_share_no_node_for_that() {
     let zones = |node, it: &mut Config| {
-        add_role(it, ["zone.a", "zone.b", "zone.c"][[0, 0, 0, 0, 1, 2][node]])
+        add_role(it, ["zone.a", "zone.b", "zone.c"][[0, 0, 0, 0, 1, 2][node]]);
     };
     let mut sim = Sim::with_seed(2).nodes(6).config(zones).start();
     let web = sim.load(service("web", 3));

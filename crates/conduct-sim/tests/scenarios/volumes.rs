@@ -199,7 +199,12 @@ fn a_copy_that_returns_after_a_removal_is_kept_and_can_be_used() {
         sim.until_ready(db, 1, secs(10));
         sim.power_on(home);
         sim.run(secs(20));
-        assert!(volume(&sim, other).copies.get(&first).is_some_and(|it| it.is_complete()));
+        assert!(
+            volume(&sim, other)
+                .copies
+                .get(&first)
+                .is_some_and(conduct_node::CopyState::is_complete)
+        );
 
         let second = volume(&sim, other).present().expect("it was created again");
         ask(&mut sim, other, VolumeAction::UseCopy(first.epoch));

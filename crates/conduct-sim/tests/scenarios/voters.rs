@@ -5,7 +5,8 @@ use conduct_sim::{Moment, Outcome, Request, Sim, address_of, bundle, millis, sec
 
 #[test]
 fn a_voter_that_has_forgotten_makes_no_quorum_until_the_others_have_taken_it_in_again() {
-    let losses: [(&str, fn(&mut Sim)); 4] = [
+    type Loss = fn(&mut Sim);
+    let losses: [(&str, Loss); 4] = [
         ("empty", |sim| sim.wipe_disk(1)),
         ("copied", |sim| sim.restore_backup(1)),
         ("older", |sim| sim.roll_back(1)),
