@@ -1141,8 +1141,9 @@ impl Election {
     /// Voters that were none yet when this node gave the system up: what it decided before would
     /// look to them as if it still owned it, and they would keep everybody else away.
     fn release_to(&mut self, added: &[NodeKey], me: NodeKey) {
-        let mine = self.highest().filter(|highest| highest.owner == me);
-        if let Some(epoch) = mine.filter(|epoch| self.released.contains(epoch)) {
+        // They may know only the assignment, and not the claims that came after it.
+        let mut known = self.highest().into_iter().chain(self.assigned_epoch());
+        if let Some(epoch) = known.find(|it| it.owner == me && self.released.contains(it)) {
             let (_, left) = self.releasing.get_or_insert_with(|| (epoch, BTreeSet::new()));
             left.extend(added);
             self.release_sent = None;
