@@ -60,7 +60,9 @@ impl World {
             matches!(outcome, Unknown | NotLoaded | StillRunning)
         };
         let operations = self.history.operations.iter();
-        let unknown = operations.filter(|operation| is_unknown(&operation.outcome));
+        // A request to leave means the node that gets it.
+        let unknown =
+            operations.filter(|it| is_unknown(&it.outcome) && it.request != Request::Leave);
         for operation in unknown.map(|operation| operation.id).collect::<Vec<_>>() {
             self.history.get_mut(operation).retries = 0;
             self.history.get_mut(operation).reopen();
