@@ -839,7 +839,7 @@ impl Election {
                 self.lose(shared);
                 self.was_replaced = true;
             }
-            Role::Candidate(campaign) if campaign.epoch < epoch => self.give_up(shared),
+            Role::Candidate(campaign) if campaign.epoch < epoch => self.retreat(shared),
             _ => {}
         }
         self.evaluate(shared);
@@ -904,7 +904,8 @@ impl Election {
         let protection = self.owner_protection(shared, me).unwrap_or_default();
         self.turn_at = None;
         if is_owned {
-            (self.vacant_since, self.retry_at, self.was_replaced) = (None, None, false);
+            // The pause between claims stays: the other may be a candidate that yields, too.
+            (self.vacant_since, self.was_replaced) = (None, false);
             return;
         }
         let since = *self.vacant_since.get_or_insert(now);
@@ -1087,8 +1088,10 @@ impl Election {
                 self.barred || !self.wanted || shared.participation != Participation::Full
             }
         };
-        if is_unused && self.owner() == Some(shared.me) {
-            self.give_up(shared);
+        match self.role {
+            _ if !is_unused || self.owner() != Some(shared.me) => {}
+            Role::Candidate(_) => self.retreat(shared),
+            Role::Owner(_) | Role::Follower => self.give_up(shared),
         }
     }
 
