@@ -36,8 +36,8 @@ impl Controller for Spreading {
         let has_changed = self.seen.replace(now) != Some(now);
         let is_due = self.next_look.take_if(|at| *at <= slots.now).is_some();
         let mut may_improve = has_changed && slots.desired.values().any(|it| may_spread(slots, it));
-        if let Some((instance, _)) = slots.move_back {
-            self.follow_move(slots, instance, is_due);
+        if let Some(moved) = slots.move_back {
+            self.follow_move(slots, moved, is_due);
             may_improve = true;
         } else if is_due {
             let found = slots.desired.iter().filter_map(|it| better_node(slots, cluster, it));
@@ -57,7 +57,12 @@ impl Controller for Spreading {
 }
 
 impl Spreading {
-    fn follow_move(&mut self, slots: &mut Slots, instance: InstanceId, is_due: bool) {
+    fn follow_move(&mut self, slots: &mut Slots, moved: (InstanceId, NodeKey), is_due: bool) {
+        let (instance, target) = moved;
+        let is_rejected = |bundle| {
+            let rejections = slots.obstacles.rejections.get(&bundle);
+            rejections.into_iter().flatten().any(|(node, ..)| *node == target)
+        };
         let found = slots.assignment.find(instance).filter(|(_, it)| !it.is_stopping());
         match found.map(|(id, it)| (id.bundle, it.moving)) {
             // The instance stays, and the service has no problem.
@@ -65,6 +70,10 @@ impl Spreading {
                 slots.forgive_failures(bundle);
                 self.next_look = Some(slots.now + FAILURE_SPAN.times(1 << self.failures));
                 self.failures = (self.failures + 1).min(DOUBLINGS_MAX);
+            }
+            // The successor would start on a node that is no better.
+            Some((bundle, _)) if is_rejected(bundle) => {
+                self.next_look = Some(slots.now + STABLE_SPAN);
             }
             Some((_, is_moving)) if is_moving || !is_due => return,
             Some(_) => {}
