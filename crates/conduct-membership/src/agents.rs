@@ -105,8 +105,7 @@ impl Membership {
         let Some(key) = suspect.map(|member| member.key).filter(|key| *key != self.me) else {
             return;
         };
-        let suspicion = self.failures.get(&key).and_then(|failures| failures.suspicion.as_ref());
-        if suspicion.is_some_and(|suspicion| suspicion.own_probe_failed) {
+        if self.is_own_suspect(&key) {
             return self.suspect(key, agent);
         }
         let probes = self.detector.probes.iter();

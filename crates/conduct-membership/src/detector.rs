@@ -290,8 +290,52 @@ impl Membership {
         if self.detector.failures_in_a_row >= 2 {
             self.check_quorum();
         }
+        let suspects = self.own_suspects();
         for reporter in [self.me].into_iter().chain(reporters) {
             self.suspect(target, reporter);
+        }
+        if (suspects, self.own_suspects()) == (1, 2) {
+            self.probe_other_peers();
+        }
+        self.stop_waiting_for_suspects();
+    }
+
+    /// A suspect cannot confirm that another one is gone. If too few members are left to do that,
+    /// the suspicions are as short as in a small cluster.
+    fn stop_waiting_for_suspects(&mut self) {
+        let (present, wanted) = (self.members.present(), self.timing.confirmations);
+        if present > self.own_suspects() + wanted {
+            return;
+        }
+        let shortest = suspicion_span(&self.timing, present, wanted);
+        let suspicions = self.failures.values_mut().filter_map(|it| it.suspicion.as_mut());
+        for suspicion in suspicions.filter(|it| it.own_probe_failed && it.put_off.is_none()) {
+            suspicion.ends = suspicion.ends.min(suspicion.began + shortest);
+        }
+    }
+
+    /// Whether a member is a suspect, and has missed a probe of this node.
+    pub(crate) fn is_own_suspect(&self, key: &NodeKey) -> bool {
+        let suspicion = self.failures.get(key).and_then(|failures| failures.suspicion.as_ref());
+        suspicion.is_some_and(|suspicion| suspicion.own_probe_failed)
+    }
+
+    fn own_suspects(&self) -> usize {
+        self.failures.keys().filter(|key| self.is_own_suspect(key)).count()
+    }
+
+    /// Two peers that fail together may be part of a rack or a zone, so the others do not wait for
+    /// their turn.
+    fn probe_other_peers(&mut self) {
+        let is_unchecked = |key: &NodeKey| {
+            self.members.is_present(key)
+                && !self.detector.is_probing(key, Purpose::Regular)
+                && !self.is_own_suspect(key)
+        };
+        let peers = self.peers.iter().filter(|peer| is_unchecked(&peer.key));
+        for peer in peers.copied().collect::<Vec<_>>() {
+            let timeout_factor = 1 + self.detector.health_score;
+            self.begin_probe(peer.key, Purpose::Regular, timeout_factor, peer.is_chosen);
         }
     }
 

@@ -175,7 +175,16 @@ impl Membership {
             return;
         };
         let known = member.claim();
-        if claim.generation != known.generation || !overrides(&claim, &known) {
+        if claim.generation != known.generation {
+            return;
+        }
+        if !overrides(&claim, &known) {
+            // The last refutation of the member may have reached this node alone. Then the verdicts
+            // of the others are too old to count, but they confirm its own suspicion.
+            let confirms = claim.state == State::Unreachable && self.is_own_suspect(&about);
+            if let Some(from) = from.filter(|_| confirms) {
+                self.suspect(about, from);
+            }
             return;
         }
         let jumps = claim.incarnation.saturating_sub(known.incarnation) > INCARNATION_JUMP_MAX;
