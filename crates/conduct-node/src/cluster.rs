@@ -11,6 +11,7 @@
 //! nodes leave the record to others. The test `payloads_of_the_first_version_are_still_read` finds
 //! a field in a wrong place.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -996,17 +997,28 @@ impl Cluster {
 
     /// `None` if no instance of the page is assigned to the node.
     fn only_assigned(&mut self, node: NodeKey, page: &InstancePage) -> Option<Arc<InstancePage>> {
-        let mut seen = BTreeSet::new();
+        // An assignment keeps the instances of an unloaded bundle until they have ended.
+        let by_assignments = LazyCell::new(|| {
+            let all = self.assignments.iter();
+            let all = all.flat_map(|(system, it)| it.bundles.keys().map(move |id| (id, system)));
+            all.collect::<BTreeMap<_, _>>()
+        });
+        let (mut seen, mut systems) = (BTreeSet::new(), BTreeSet::new());
         let is_assigned = |listed: &&ListedInstance| {
             let bundle = listed.scheduled.bundle;
-            let found = self.assignment_of(&bundle).and_then(|it| it.home_of(listed.id()));
-            found == Some((bundle, node)) && seen.insert(listed.id())
+            let loaded = self.descriptor(&bundle).map(|it| &it.system.name);
+            let Some(system) = loaded.or_else(|| by_assignments.get(&bundle).copied()) else {
+                return false;
+            };
+            let home = self.assignments.get(system).and_then(|it| it.home_of(listed.id()));
+            let is_assigned = home == Some((bundle, node)) && seen.insert(listed.id());
+            systems.extend(is_assigned.then(|| system.clone()));
+            is_assigned
         };
         let assigned: InstancePage = page.iter().filter(is_assigned).cloned().collect();
-        for listed in &assigned {
-            if let Some(descriptor) = self.descriptor(&listed.scheduled.bundle) {
-                self.agents.entry(descriptor.system.name.clone()).or_default().insert(node);
-            }
+        drop(by_assignments);
+        for system in systems {
+            self.agents.entry(system).or_default().insert(node);
         }
         (!assigned.is_empty()).then(|| Arc::new(assigned))
     }
