@@ -683,9 +683,10 @@ impl Node {
     /// A request that another one replaced long ago, and whose client asks only now for the result.
     fn lost_before(&self, write: WriteId) -> Option<Lost> {
         let record = self.shared.state.record(write)?;
-        let winner = self.shared.state.get(&scale_key(record.key().bundle()?))?.id();
-        (!self.shared.state.is_in_force(record))
-            .then(|| Lost { record: Arc::clone(record), to: LostTo::Race(winner) })
+        // An offset has no winner if an unload has removed its scale, and a concurrent load stays.
+        let winner = self.shared.state.get(&scale_key(record.key().bundle()?));
+        let to = winner.map_or(LostTo::Unload, |winner| LostTo::Race(winner.id()));
+        (!self.shared.state.is_in_force(record)).then(|| Lost { record: Arc::clone(record), to })
     }
 
     /// Another request replaced this one without knowing it, and this one is not acknowledged yet.
