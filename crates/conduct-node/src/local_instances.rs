@@ -47,6 +47,12 @@ const PREPARE_SPAN_MAX: Span = Span::secs(300);
 /// How long after the order an instance may still be started.
 const LAUNCH_SPAN_MAX: Span = Span::secs(3);
 
+/// A timeout that is later than this means that the daemon stood still.
+const PAUSE_SPAN: Span = Span::millis(10);
+
+/// Then a start gets this much more time, once: the news that it was ready may be the next input.
+const CATCH_UP_SPAN: Span = Span::millis(500);
+
 /// How long the end of an instance is reported after its assignment dropped it. The owner may be
 /// replaced before its decision counts, and the next owner asks again.
 const ENDED_SPAN: Span = Span::secs(30);
@@ -142,6 +148,10 @@ struct LocalInstance {
     /// The daemon was away for a part of its start.
     daemon_away: bool,
     was_ready: bool,
+    /// Its start has got [`CATCH_UP_SPAN`].
+    is_late: bool,
+    /// Its record is from an older disk, so a start signal may be forgotten. Its owner remembers.
+    may_have_signalled: bool,
     /// Why this node ends it.
     stopped_for: Option<Cause>,
     /// It gets no new requests, and SIGTERM was not sent yet.
@@ -887,15 +897,15 @@ impl LocalInstances {
             self.restart_without_owner(shared);
         }
         while self.due.first().is_some_and(|(at, _)| *at <= shared.now.time) {
-            if let Some((_, instance)) = self.due.pop_first() {
-                self.expire(shared, instance);
+            if let Some((at, instance)) = self.due.pop_first() {
+                self.expire(shared, instance, shared.now.time.since(at) > PAUSE_SPAN);
             }
         }
     }
 
     /// A timeout of the instance is over, unless its reason has gone.
-    fn expire(&mut self, shared: &mut Shared, instance: InstanceId) {
-        let Some(local) = self.instances.get(&instance) else {
+    fn expire(&mut self, shared: &mut Shared, instance: InstanceId, was_paused: bool) {
+        let Some(local) = self.instances.get_mut(&instance) else {
             return;
         };
         let timeout = local.record.requirements.start_timeout;
@@ -906,6 +916,10 @@ impl LocalInstances {
             InstanceState::Preparing => {
                 let why = format!("was not fetched and unpacked within {PREPARE_SPAN_MAX}");
                 self.kill(shared, instance, Cause::NotLaunched(why.into()));
+            }
+            InstanceState::Starting if was_paused && !local.is_late => {
+                local.is_late = true;
+                self.due.insert((shared.now.time + CATCH_UP_SPAN, instance));
             }
             InstanceState::Starting if local.started_at.is_some_and(is_over) => {
                 self.kill(shared, instance, Cause::StartTimedOut);
@@ -1084,6 +1098,7 @@ impl LocalInstances {
                     shared.cluster.started_at(&shared.me, instance).unwrap_or(shared.now.wall);
                 local.launched(shared, (pid, since), ports);
                 local.was_ready |= started;
+                local.may_have_signalled = shared.membership.has_forgotten();
                 local.started_at = Some(now);
                 match state {
                     InstanceState::Stopping => {
@@ -1157,7 +1172,13 @@ impl LocalInstances {
             let Some(here) = self.instances.get(&instance) else {
                 continue;
             };
+            let is_running = |it: &Arc<Assignment>| {
+                it.find(instance).is_some_and(|(_, assigned)| assigned.phase == Phase::Running)
+            };
             match () {
+                () if here.may_have_signalled && assignment.as_ref().is_some_and(is_running) => {
+                    self.signalled(shared, instance);
+                }
                 () if tolerated.contains(&instance) => {}
                 () if named.contains(&instance) => self.stop(shared, instance),
                 // An order may arrive before its assignment.
@@ -1387,6 +1408,8 @@ impl LocalInstance {
             is_handed_over: false,
             daemon_away: false,
             was_ready: false,
+            is_late: false,
+            may_have_signalled: false,
             stopped_for: None,
             is_draining: false,
             fails_check: false,
