@@ -10,10 +10,10 @@ use std::sync::Arc;
 use conduct_node::{Command, ForceMajority};
 
 use crate::checkers::AFTER_RECOVERY;
-use crate::disk::{Crash, DiskFault};
+use crate::disk::{Crash, DiskFault, Records};
 use crate::fact::Fact;
 use crate::history::{ClientKind, Outcome, Request};
-use crate::machine::{Pause, address_of};
+use crate::machine::{Pause, address_of, index_of};
 use crate::network::Conditions;
 use crate::time::{Dice, Moment, PerMillion, millis, secs};
 use crate::world::{Needs, Recovery, World};
@@ -301,7 +301,9 @@ fn leave(target: &mut Target<'_>) -> Fault {
     let node = target.node;
     Fault::new(format!("n{node} leaves, and a new node joins")).begin(move |world| {
         let bundle = world.history.bundles.keys().next().copied();
-        let has_spare = world.views.newest_voters().keys.len() >= 3 && !world.is_any_leaving();
+        let has_spare = world.views.newest_voters().keys.len() >= 3
+            && !world.is_any_leaving()
+            && world.survivor.is_none();
         if let Some(bundle) = bundle.filter(|_| has_spare && !world.machines[node].has_left) {
             world.request(node, bundle, Request::Leave);
             world.join_any();
@@ -633,8 +635,9 @@ impl World {
     pub fn rot_record(&mut self, node: usize) {
         if self.kill_daemon(node) {
             let machine = &mut self.machines[node];
+            let before = machine.disk.copy();
             if machine.disk.rot(&mut machine.dice) {
-                (machine.has_lost_records, machine.has_forgotten) = (true, true);
+                self.note_loss(node, before);
                 self.coverage.count("record rotted");
             }
             self.start_daemon_in(node, millis(500));
@@ -644,19 +647,31 @@ impl World {
     /// A machine whose daemon is not running gets a new, empty disk.
     pub fn wipe_disk(&mut self, node: usize) {
         let machine = &mut self.machines[node];
+        let before = machine.disk.copy();
         machine.disk.wipe();
         machine.is_blank = true;
         machine.crashes.clear();
         machine.disks += 1;
-        (machine.has_lost_records, machine.has_forgotten) = (true, true);
         for (digest, archive) in std::mem::take(&mut machine.archives) {
             if !archive.is_damaged {
                 self.lose_copy(digest);
             }
         }
+        self.note_loss(node, before);
         self.lose_volumes(node);
         self.disturb(node);
         self.fact(node, &Fact::DiskReplaced);
+    }
+
+    /// A disk lacks some of the records that it had `before`.
+    fn note_loss(&mut self, node: usize, before: Records) {
+        let machine = &mut self.machines[node];
+        (machine.lost_records, machine.has_forgotten) = (Some((self.now, before)), true);
+        let voters = &self.views.newest_voters().keys;
+        let forgotten = voters.iter().filter(|key| self.machines[index_of(**key)].has_forgotten);
+        if forgotten.count() > voters.len() / 2 {
+            self.majority_forgot = Some(self.now);
+        }
     }
 
     /// Whether another machine knows the cluster. A cluster that every disk lost cannot return.
@@ -689,11 +704,12 @@ impl World {
     fn put_back(&mut self, node: usize, is_copy: bool) {
         let machine = &mut self.machines[node];
         if let Some(backup) = machine.backup.take() {
+            let before = machine.disk.copy();
             machine.disk.replace(backup);
             machine.disk.is_marked = is_copy;
             // For the other nodes this counts as another disk, because it lacks the latest writes.
             machine.disks += 1;
-            (machine.has_lost_records, machine.has_forgotten) = (true, true);
+            self.note_loss(node, before);
             self.coverage.count(if is_copy { "old state put back" } else { "disk rolled back" });
         }
         self.disturb(node);
@@ -750,6 +766,8 @@ impl World {
         self.plan(self.now + self.noticed_within(secs(5)), node, Needs::Nothing, |world, node| {
             if let Some(view) = world.view(node).filter(|_| world.machines[node].is_awake()) {
                 if view.quarantine.is_none() {
+                    // An earlier state knows only the lost voters, and would need another recovery.
+                    world.machines[node].backup = None;
                     return world.survivor = None;
                 }
                 let force =

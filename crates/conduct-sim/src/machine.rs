@@ -40,9 +40,9 @@ pub struct Machine {
     pub has_left: bool,
     /// How many disks the machine has had.
     pub disks: u32,
-    /// Its disk was ever replaced, damaged or set back.
-    pub(crate) has_lost_records: bool,
-    /// The same, and the node has not left quarantine since.
+    /// When its disk was last replaced, damaged or set back, and the records that it had before.
+    pub(crate) lost_records: Option<(Moment, Records)>,
+    /// The node has not left quarantine since that loss.
     pub(crate) has_forgotten: bool,
     pub(crate) backup: Option<Records>,
     /// When the disk was first written after the backup.
@@ -117,7 +117,7 @@ impl Machine {
             is_blank: true,
             has_left: false,
             disks: 1,
-            has_lost_records: false,
+            lost_records: None,
             has_forgotten: false,
             backup: None,
             written_since_backup: None,

@@ -260,6 +260,8 @@ pub struct Network {
     pub sides: SideLog,
     /// The sides without links whose packets wait.
     pub flows: SideLog,
+    /// The sides of the core nodes alone. No message of theirs goes through an agent.
+    pub cores: SideLog,
 }
 
 impl Network {
@@ -276,6 +278,7 @@ impl Network {
             dice: Dice::of(seed, "network", 0),
             sides: SideLog::default(),
             flows: SideLog::default(),
+            cores: SideLog::default(),
         }
     }
 
@@ -297,11 +300,11 @@ impl Network {
         !self.cut.contains(one, other) && !self.cut.contains(other, one)
     }
 
-    pub(crate) fn note_sides(&mut self, now: Moment, up: &[bool]) {
-        let sides = match self.cut.is_empty() {
+    pub(crate) fn note_sides(&mut self, now: Moment, up: &[bool], cores_up: &[bool]) {
+        let [sides, cores] = [up, cores_up].map(|up| match self.cut.is_empty() {
             true => Sides::whole(up),
             false => Sides::new(up, |one, other| self.are_linked(one, other)),
-        };
+        });
         let waits = |one, other| self.clogged.contains(one, other);
         let flows = match self.clogged.is_empty() {
             true => sides.clone(),
@@ -311,6 +314,7 @@ impl Network {
         };
         self.sides.note(now, sides);
         self.flows.note(now, flows);
+        self.cores.note(now, cores);
     }
 }
 

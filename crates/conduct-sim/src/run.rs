@@ -7,8 +7,10 @@ use conduct_model::TraceLine;
 
 use crate::bugs::Bug;
 use crate::checkers;
+use crate::disk::DiskFault;
 use crate::fact::{Coverage, Decision, Line, Recording, Violation};
 use crate::machine::address_of;
+use crate::machine::index_of;
 use crate::plan::Plan;
 use crate::time::{Dice, Moment, PerMillion, secs};
 use crate::world::World;
@@ -104,7 +106,12 @@ fn can_go_on(world: &World, nodes: &[usize]) -> bool {
         world.views.of(*node).voters == *world.views.newest_voters()
             && world.node(*node).is_some_and(|it| !it.are_voters_changing())
     };
+    // A change needs a second disk as long as a second voter answers.
+    let voters = world.views.newest_voters().keys.iter().map(|key| index_of(*key));
+    let (chosen, others): (Vec<_>, Vec<_>) = voters.partition(|node| nodes.contains(node));
+    let has_bad_disk = |node: &usize| world.machines[*node].disk.fault != DiskFault::None;
     world.is_quorum(nodes.iter().copied())
+        && (chosen.len() > 1 || !others.iter().any(has_bad_disk))
         && (nodes.iter().any(is_committed)
             || world.is_quorum_of(&world.views.previous_voters, nodes.iter().copied()))
 }

@@ -38,6 +38,8 @@ pub struct World {
 
     /// When the last fault of any kind began, ended or was under way.
     pub disturbed: Moment,
+    /// When most voters last lacked records at the same time. Earlier writes may be on no disk.
+    pub(crate) majority_forgot: Option<Moment>,
     /// When packets last got lost, changed or delayed.
     bad_network: Option<Moment>,
     /// When nodes last had a change to send to each other.
@@ -159,6 +161,7 @@ impl World {
             clients: Clients::new(seed),
             transfers: 0,
             disturbed: Moment::ZERO,
+            majority_forgot: None,
             bad_network: None,
             changed: Moment::ZERO,
             poison: None,
@@ -422,7 +425,9 @@ impl World {
     /// Notes the sides of the network from now on.
     pub(crate) fn note_sides(&mut self) {
         let up: Vec<bool> = self.machines.iter().map(Machine::is_awake).collect();
-        self.network.note_sides(self.now, &up);
+        let is_core = |machine: &Machine| machine.is_awake() && machine.config.duty.is_core();
+        let cores_up: Vec<bool> = self.machines.iter().map(is_core).collect();
+        self.network.note_sides(self.now, &up, &cores_up);
     }
 
     /// Notes that a fault or a request affects this machine.
@@ -543,10 +548,16 @@ impl World {
         assert_eq!(self.rules.len(), names.len(), "a rule has another name");
     }
 
+    /// Whether two machines could reach each other at all times since `since`.
+    pub(crate) fn were_joined(&self, one: usize, other: usize, since: Moment) -> bool {
+        let are_cores = !self.is_agent(one) && !self.is_agent(other);
+        let sides = if are_cores { &self.network.cores } else { &self.network.sides };
+        sides.were_joined(one, other, since)
+    }
+
     /// Whether a machine could reach a quorum at all times since `since`.
     pub fn reached_a_quorum(&self, node: usize, since: Moment) -> bool {
-        let was_joined =
-            |&other: &usize| other == node || self.network.sides.were_joined(node, other, since);
+        let was_joined = |&other: &usize| other == node || self.were_joined(node, other, since);
         self.is_quorum(self.everyone().into_iter().filter(was_joined))
     }
 

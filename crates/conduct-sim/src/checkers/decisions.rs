@@ -1,12 +1,14 @@
 //! Nodes act only on decisions that a quorum has, and no later owner loses such a decision.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use conduct_model::InstanceId;
+use conduct_model::{BundleId, InstanceId, SystemName};
 use conduct_node::{Cause, Decision, EventKind, QuarantineReason};
 
 use super::Rules;
 use crate::fact::Fact;
+use crate::history::Request;
+use crate::time::Moment;
 use crate::world::{Checker, World};
 
 pub(super) fn rules(rules: &mut Rules) {
@@ -17,39 +19,59 @@ pub(super) fn rules(rules: &mut Rules) {
 /// stop leaves an owner that expects an instance which its node has stopped.
 #[derive(Default)]
 struct NoLostDecision {
-    /// The instances that an owner has ordered to start, until any owner gives them up.
-    wanted: BTreeSet<InstanceId>,
+    /// The instances that an owner has ordered to start, and when, until any owner gives them up.
+    wanted: BTreeMap<InstanceId, Moment>,
     /// The daemon under which each instance was started. The next one does not know why an instance
     /// was stopping.
-    daemons: BTreeMap<InstanceId, (usize, u32)>,
+    daemons: BTreeMap<InstanceId, (BundleId, usize, u32)>,
+    /// The highest epoch of each system, and its owner.
+    owners: BTreeMap<SystemName, (u64, usize)>,
 }
 
 impl Checker for NoLostDecision {
     fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
         if let Fact::Forked(id) = fact {
-            self.daemons.insert(*id, (node, world.machines[node].generation));
+            let bundle = world.instance(node, *id)?.bundle;
+            self.daemons.insert(*id, (bundle, node, world.machines[node].generation));
         }
         // A node that shuts down, or has no record of an instance, ends it without a decision.
         if let Fact::Stopping(id) = fact
-            && self.wanted.contains(id)
+            && self.wanted.contains_key(id)
             && world.instance(node, *id)?.lease.is_none()
             && world.instance(node, *id)?.ready.is_some()
-            && !world.machines[node].has_lost_records
+            && world.machines[node].lost_records.is_none()
             && world.view(node)?.quarantine.is_none_or(|it| it.reason != QuarantineReason::Leaving)
         {
             return Some(format!("n{node} ends {}, which no owner has given up", id.short()));
         }
         let Fact::Published(event) = fact else { return None };
+        // The assignment goes with the last bundle of its system. An older one may then return from
+        // a node that was cut off.
+        if matches!(event.kind, EventKind::BundleRemoved) {
+            self.daemons.retain(|_, (bundle, ..)| Some(*bundle) != event.bundle);
+        }
+        if let EventKind::Scheduling(Decision::Owned { system, epoch }) = &event.kind {
+            let owner = self.owners.entry(system.clone()).or_default();
+            *owner = (*epoch, node).max(*owner);
+        }
         let (EventKind::Scheduling(decision), Some(id)) = (&event.kind, event.instance) else {
             return None;
         };
         match decision {
-            Decision::StartOrdered { .. } => _ = self.wanted.insert(id),
-            Decision::Surplus if self.wanted.contains(&id) => {
+            Decision::StartOrdered { .. } => _ = self.wanted.insert(id, world.now),
+            Decision::Surplus => {
+                let ordered = self.wanted.remove(&id)?;
+                if is_unloaded(world, node, event.bundle?) || world.majority_forgot >= Some(ordered)
+                {
+                    return None;
+                }
                 return Some(format!("n{node} stops {}, which no owner has given up", id.short()));
             }
             Decision::Interrupted(end) if end.cause == Cause::Stopped => {
-                let (on, generation) = *self.daemons.get(&id)?;
+                let (bundle, on, generation) = *self.daemons.get(&id)?;
+                // An owner that was replaced may not know that yet. No quorum confirms what it decides.
+                let system = &world.history.bundles.get(&bundle)?.descriptor.system.name;
+                self.owners.get(system).filter(|(_, owner)| *owner == node)?;
                 return (world.machines[on].generation == generation).then(|| {
                     format!("n{on} has stopped {}, and the owner n{node} expects it", id.short())
                 });
@@ -62,4 +84,10 @@ impl Checker for NoLostDecision {
         }
         None
     }
+}
+
+/// An unload can race with a run. It ends the instances without their owner.
+fn is_unloaded(world: &World, node: usize, bundle: BundleId) -> bool {
+    world.history.effective(bundle, Request::Unload).next().is_some()
+        && world.view(node).is_some_and(|view| !view.bundles.contains_key(&bundle))
 }

@@ -11,8 +11,10 @@ use conduct_node::{EventKind, Reply, state_on_disk};
 use conduct_state::{Pool, State};
 
 use super::Rules;
+use crate::disk::Records;
 use crate::fact::Fact;
 use crate::history::{History, Operation, Outcome, Request};
+use crate::machine::Machine;
 use crate::time::{Moment, mins, secs};
 use crate::world::{Checker, Recovery, World};
 
@@ -63,13 +65,13 @@ impl Checker for AcknowledgedIsDurable {
         for disk in std::iter::once(node).chain(others) {
             if self.is_on_disk(world, disk, asked) {
                 disks.push(disk);
-                is_enough = disks.len() >= 2 && is_quorum(world, node, &disks);
+                is_enough = disks.len() >= 2 && is_quorum(world, (node, asked), &disks);
             }
             if is_enough {
                 break;
             }
         }
-        if !is_enough && !is_quorum(world, node, &disks) {
+        if !is_enough && !is_quorum(world, (node, asked), &disks) {
             return Some(format!(
                 "n{node} acknowledged {asked}, which is on the disks {disks:?} only"
             ));
@@ -103,7 +105,10 @@ impl AcknowledgedIsDurable {
         if machine.generation == 0 {
             return false;
         }
-        let state = state_on_disk(machine.key(), machine.disk.records(), &self.records);
+        let state = match lost_meanwhile(machine, asked) {
+            Some(records) => state_on_disk(machine.key(), records.iter(), &self.records),
+            None => state_on_disk(machine.key(), machine.disk.records(), &self.records),
+        };
         let is_loaded = !state.loads(asked.bundle).is_empty();
         let is_there = match asked.request {
             Request::Load => is_loaded,
@@ -119,22 +124,31 @@ impl AcknowledgedIsDurable {
     }
 }
 
+/// The records that a disk has lost during the request. Its confirmation may have been on its way.
+fn lost_meanwhile<'a>(machine: &'a Machine, asked: &Operation) -> Option<&'a Records> {
+    let (at, records) = machine.lost_records.as_ref().filter(|_| machine.has_forgotten)?;
+    (*at >= asked.begun).then_some(records)
+}
+
 /// A node without the newest voters may still count by the previous ones: the new ones count alone only
 /// when they have got what those confirmed.
-fn is_quorum(world: &World, node: usize, disks: &[usize]) -> bool {
-    let voters = &world.views.of(node).voters;
-    let is_previous = voters.epoch + 1 == world.views.newest_voters().epoch;
-    let keys: Vec<_> = disks.iter().map(|disk| world.machines[*disk].key()).collect();
-    (is_previous && voters.is_quorum(&keys)) || world.is_quorum(disks.iter().copied())
+fn is_quorum(world: &World, (node, asked): (usize, &Operation), disks: &[usize]) -> bool {
+    let (voters, newest) = (&world.views.of(node).voters, world.views.newest_voters());
+    let machines = disks.iter().map(|disk| &world.machines[*disk]);
+    let keys: Vec<_> = machines.clone().map(Machine::key).collect();
+    let remembered = machines.filter(|it| !it.has_forgotten || lost_meanwhile(it, asked).is_some());
+    (voters.epoch + 1 == newest.epoch && voters.is_quorum(&keys))
+        || newest.is_quorum(&remembered.map(Machine::key).collect::<Vec<_>>())
+        || world.is_quorum(disks.iter().copied())
 }
 
 /// Whether no other concurrent request can have changed the same bundle. An unload removes only the
-/// loads that its node knows.
+/// loads that its node knows, and a try without an answer may have left one on a node that is cut off.
 fn is_alone(history: &History, asked: &Operation) -> bool {
     history.about(asked.bundle).all(|other| {
         let is_unheard = asked.request == Request::Unload
             && other.request == Request::Load
-            && asked.begun.since(other.settled) < HEARD_WITHIN;
+            && (asked.begun.since(other.settled) < HEARD_WITHIN || other.may_have_worked);
         other.id == asked.id
             || !other.may_have_effect()
             || (other.is_before(asked) && !is_unheard)
@@ -229,7 +243,10 @@ fn contradicts(
 ) -> Option<String> {
     let history = &world.history;
     let scales = history.scales(bundle, world.now, Moment::ZERO);
-    if let Some(scale) = scale.filter(|scale| !scales.contains(*scale)) {
+    let mut scaled = history.about(bundle).filter(|it| matches!(it.request, Request::Scale(_)));
+    let is_on_disks =
+        world.majority_forgot.is_none_or(|forgot| scaled.any(|it| it.is_ok() && it.begun > forgot));
+    if let Some(scale) = scale.filter(|scale| is_on_disks && !scales.contains(*scale)) {
         return Some(format!("has the scale {scale}, and the history allows {scales}"));
     }
     let loads = || history.effective(bundle, Request::Load);

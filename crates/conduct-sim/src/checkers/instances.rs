@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use conduct_model::{BundleId, InstanceId};
-use conduct_node::{Decision, EventKind};
+use conduct_node::{Decision, Descriptor, EventKind};
 
 use super::{Rules, down_within};
 use crate::fact::Fact;
@@ -42,7 +42,7 @@ impl Checker for NeverTwice {
                 let (bundle, _) = world
                     .history
                     .scaled()
-                    .find(|(id, it)| Some(**id) == event.bundle && it.descriptor.is_exclusive())?;
+                    .find(|(id, it)| Some(**id) == event.bundle && is_limited(&it.descriptor))?;
                 // The owner may not know the latest request yet.
                 let known = world.node(node)?.state().scale(*bundle).map_or(0, |it| it.desired);
                 let asked = world.history.scales(*bundle, world.now, Moment::ZERO).most();
@@ -65,6 +65,12 @@ impl Checker for NeverTwice {
             _ => None,
         }
     }
+}
+
+/// Instances that keep running and share their volumes need not have ended before others start.
+fn is_limited(descriptor: &Descriptor) -> bool {
+    let is_shared = descriptor.volumes.iter().all(|volume| volume.is_shared);
+    descriptor.is_exclusive() && !(descriptor.keeps_running() && is_shared)
 }
 
 /// Among machines that the majority could always reach, there are no more instances than desired.
@@ -198,7 +204,7 @@ pub(super) fn may_wait(world: &World, id: BundleId, bundle: &Bundle) -> bool {
         let machine = &world.machines[node];
         let since = world.now.since(machine.disturbed);
         // A node without its records cannot say that an instance has ended, so its lease must run out.
-        let is_unsure = machine.has_lost_records && bundle.descriptor.is_exclusive();
+        let is_unsure = machine.lost_records.is_some() && bundle.descriptor.is_exclusive();
         !machine.is_awake() && since < restart + world.profile_delay()
             || is_unsure && since < LEASE_TIMEOUT.since(secs(15))
     };

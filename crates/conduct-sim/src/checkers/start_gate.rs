@@ -103,7 +103,7 @@ impl OneStartAtATime {
 fn is_known(world: &World, node: usize, instance: &Instance, long: Moment) -> bool {
     let long = long.max(KNOWN_AFTER);
     let (since, other) = (world.now.since(long), instance.node);
-    let could_talk = || world.network.sides.were_joined(node, other, since);
+    let could_talk = || world.were_joined(node, other, since);
     world.now > long
         && world.machines[node].was_awake_since(since)
         && world.machines[other].was_awake_since(since)

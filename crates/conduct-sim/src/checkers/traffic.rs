@@ -112,11 +112,17 @@ fn still_sends(world: &World, ended: Moment, on: usize, id: InstanceId) -> Optio
     let node = nodes.find(|(node, view)| {
         // An agent hears of changes from one voter, and first has to notice that that one is gone.
         let is_unaware = world.is_agent(*node) && world.now.since(world.disturbed) < COULD_TALK_FOR;
+        // Its own reports go through one voter, too.
+        let mut voters = view.voters.keys.iter().map(|key| index_of(*key));
+        let is_cut_off = |voter: usize| {
+            world.machines[voter].is_awake() && !world.were_joined(*node, voter, since)
+        };
         view.serves(id)
+            && !(world.is_agent(on) && voters.any(is_cut_off))
             && !is_unaware
             && (!view.quarantined || *node == on)
             && world.machines[*node].was_awake_since(since)
-            && world.network.sides.were_joined(*node, on, since)
+            && world.were_joined(*node, on, since)
     });
     node.map(|(node, _)| node)
 }

@@ -8,6 +8,7 @@ use super::instances::{can_be_ended, may_wait};
 use crate::fact::Fact;
 use crate::folders::Data;
 use crate::instance::Instance;
+use crate::machine::index_of;
 use crate::time::{Moment, secs};
 use crate::world::{Checker, Recovery, World};
 
@@ -117,9 +118,13 @@ fn endless_operation(world: &World, recovery: &Recovery) -> Option<String> {
     let view = world.view(recovery.core[0])?;
     view.volumes.iter().find_map(|(id, volume)| {
         let decided = volume.decided.as_ref()?;
-        let is_lost = world.volumes.lost.contains(id);
+        let has_left = |node| world.machines[index_of(node)].has_left;
+        let is_lost =
+            world.volumes.lost.contains(id) || decided.present.is_some_and(|it| has_left(it.node));
         let left = volume.copies.iter().find(|(at, state)| {
-            !state.is_complete() || decided.obsolete.contains(&at.epoch) && !is_lost
+            let is_unneeded =
+                !state.is_complete() || decided.obsolete.contains(&at.epoch) && !is_lost;
+            is_unneeded && !has_left(at.node)
         });
         match &decided.operation {
             Some(operation) => Some(format!("{id} still has the operation {operation:?}")),
@@ -149,7 +154,7 @@ fn idle_volume(world: &World, recovery: &Recovery) -> Option<String> {
         let is_apart = || {
             let view = world.view(recovery.core[0]);
             let node = |id| Some(view.as_ref()?.volumes.get(id)?.present()?.node);
-            let has_left = |node| world.machines[crate::machine::index_of(node)].has_left;
+            let has_left = |node| world.machines[index_of(node)].has_left;
             volumes.iter().any(|id| node(id) != node(&volumes[0]) || node(id).is_some_and(has_left))
         };
         // When one user ends, another takes its turn.
