@@ -657,6 +657,11 @@ impl Node {
             let instances = self.shared.cluster.instances_on(&node);
             let instances = instances.map(|ListedInstance { scheduled, .. }| scheduled.clone());
             let (offer, instances) = (report.offer.clone(), instances.collect());
+            // The scheduler may have forgotten the node, and would take it for a new one.
+            if self.shared.membership.status(&node) == Some(Status::Left) {
+                let status = self.node_status(Status::Left);
+                self.shared.step_scheduler(SchedulerInput::Node { node, status });
+            }
             self.shared.step_scheduler(SchedulerInput::Report { node, offer, instances });
         }
     }
