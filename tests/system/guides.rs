@@ -177,6 +177,7 @@ fn in_a_sandbox(name: &str, folder: &Path, missing: &[&str]) {
 }
 
 #[test]
+#[ignore = "long: cargo soak runs it"]
 fn the_guide_to_databases_is_correct() {
     if !images::available() || !have("runc", "runc") || !have("restic", "restic") {
         return;

@@ -116,6 +116,7 @@ fn cluster(count: u8) -> Machines {
 
 /// One cluster for all checks, because it takes longer to make than they do.
 #[test]
+#[ignore = "long: cargo soak runs it"]
 fn the_service_survives_restarts_and_boots_and_stays_stopped_after_a_drain() {
     if !machines::available() {
         return;
