@@ -290,11 +290,11 @@ impl Membership {
         if self.detector.failures_in_a_row >= 2 {
             self.check_quorum();
         }
-        let suspects = self.own_suspects();
+        let suspects = self.own_suspect_count();
         for reporter in [self.me].into_iter().chain(reporters) {
             self.suspect(target, reporter);
         }
-        if (suspects, self.own_suspects()) == (1, 2) {
+        if (suspects, self.own_suspect_count()) == (1, 2) {
             self.probe_other_peers();
         }
         self.stop_waiting_for_suspects();
@@ -304,7 +304,7 @@ impl Membership {
     /// the suspicions are as short as in a small cluster.
     fn stop_waiting_for_suspects(&mut self) {
         let (present, wanted) = (self.members.present(), self.timing.confirmations);
-        if present > self.own_suspects() + wanted {
+        if present > self.own_suspect_count() + wanted {
             return;
         }
         let shortest = suspicion_span(&self.timing, present, wanted);
@@ -320,7 +320,7 @@ impl Membership {
         suspicion.is_some_and(|suspicion| suspicion.own_probe_failed)
     }
 
-    fn own_suspects(&self) -> usize {
+    fn own_suspect_count(&self) -> usize {
         self.failures.keys().filter(|key| self.is_own_suspect(key)).count()
     }
 

@@ -8,8 +8,8 @@
 //! | event | handler |
 //! |---|---|
 //! | a client sends a command | `commands.rs`: `handle_request` |
-//! | the runtime reports an instance | `local_instances.rs`: `handle_runtime_event` |
-//! | an owner sends an order | `local_instances.rs`: `handle_orders` |
+//! | the runtime reports an instance | `local_instances/mod.rs`: `handle_runtime_event` |
+//! | an owner sends an order | `local_instances/mod.rs`: `handle_orders` |
 //! | an owner sends an order for a volume | `local_volumes.rs`: `obey` |
 //! | a record changes, here or on another node | `records.rs`: `follow` |
 //! | membership returns an effect | `members.rs`: `perform_membership` |

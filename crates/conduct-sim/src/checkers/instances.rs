@@ -39,10 +39,9 @@ impl Checker for NeverTwice {
                 let EventKind::Scheduling(Decision::Placed { .. }) = event.kind else {
                     return None;
                 };
-                let (bundle, _) = world
-                    .history
-                    .scaled()
-                    .find(|(id, it)| Some(**id) == event.bundle && is_limited(&it.descriptor))?;
+                let (bundle, _) = world.history.scaled().find(|(id, it)| {
+                    Some(**id) == event.bundle && must_not_overlap(&it.descriptor)
+                })?;
                 // The owner may not know the latest request yet.
                 let known = world.node(node)?.state().scale(*bundle).map_or(0, |it| it.desired);
                 let asked = world.history.scales(*bundle, world.now, Moment::ZERO).most();
@@ -68,7 +67,7 @@ impl Checker for NeverTwice {
 }
 
 /// Instances that keep running and share their volumes need not have ended before others start.
-fn is_limited(descriptor: &Descriptor) -> bool {
+fn must_not_overlap(descriptor: &Descriptor) -> bool {
     let is_shared = descriptor.volumes.iter().all(|volume| volume.is_shared);
     descriptor.is_exclusive() && !(descriptor.keeps_running() && is_shared)
 }

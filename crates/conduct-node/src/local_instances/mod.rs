@@ -5,7 +5,11 @@
 //! starts a process. So a repeated order finds the same instance, even after a crash of the daemon.
 //! Instances without an assignment are ended once the node has synced.
 //!
-//! Without a quorum no owner decides. Then the node itself restarts the instances that keep running.
+//! `adoption.rs` finds the instances again after a restart of the daemon. `without_owner.rs` restarts
+//! them while the node has no quorum.
+
+mod adoption;
+mod without_owner;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
@@ -13,13 +17,13 @@ use std::sync::Arc;
 
 use conduct_membership::{Delivery, Input as MembershipInput};
 use conduct_model::{
-    BundleId, Digest, InstanceId, NodeKey, Resources, Restart, Span, SystemName, Time, Wall,
+    BundleId, Digest, InstanceId, NodeKey, Resources, Span, SystemName, Time, Wall,
 };
 use conduct_scheduler::{
     Action, Assignment, Cause, Closed, ComponentKinds, Copies, Decision, DecisionEvent, Epoch,
-    InstanceReport, InstanceState, LEASE_SPAN_MAX, Offer, Order, Phase, QUICK_END_SPAN, Rejection,
-    ReportedInstance, Requirements, Revision, SchedulerMessage, Seed, SeedEndpoint, SlotId,
-    Termination, Update, Updates, Version, VolumeOrder, epochs, restart_delay, shortage,
+    InstanceReport, InstanceState, LEASE_SPAN_MAX, Offer, Order, Rejection, ReportedInstance,
+    Revision, SchedulerMessage, Seed, SeedEndpoint, Termination, Update, Updates, Version,
+    VolumeOrder, shortage,
 };
 
 use crate::archives::Archives;
@@ -29,9 +33,7 @@ use crate::event::EventKind;
 use crate::local_volumes::LocalVolumes;
 use crate::messages::Message;
 use crate::persistence::{AfterWrite, Entry, InstanceRecord};
-use crate::runtime::{
-    Adopted, Exit, ExitStatus, Health, Ports, RuntimeEvent, RuntimeOrder, StartInstance,
-};
+use crate::runtime::{Exit, ExitStatus, Health, Ports, RuntimeEvent, RuntimeOrder, StartInstance};
 use crate::shared::Shared;
 
 /// Requests to a stopping instance have this long to end. A proxy on a busy machine needs seconds;
@@ -60,9 +62,6 @@ const ENDED_SPAN: Span = Span::secs(30);
 /// At most this many instances per node.
 const INSTANCES_MAX: usize = 1_024;
 
-/// From SIGTERM to SIGKILL, for unknown instances.
-const UNKNOWN_GRACE: Span = Span::secs(8);
-
 /// How often the supervisors of instances learn of contact with a quorum. Their leases are many
 /// times longer.
 const LEASE_RENEWAL_SPAN: Span = Span::millis(500);
@@ -72,9 +71,6 @@ const CONTACT_AGE_MAX: Span = Span::secs(8);
 
 /// A node without a quorum leaves restarts to the owners for this long: most quarantines are short.
 const OWNERS_SPAN: Span = Span::secs(5);
-
-/// Then it looks for instances to restart so often.
-const RESTARTS_LOOK_SPAN: Span = Span::millis(250);
 
 pub(crate) struct LocalInstances {
     instances: BTreeMap<InstanceId, LocalInstance>,
@@ -928,209 +924,6 @@ impl LocalInstances {
         }
     }
 
-    // Without a quorum.
-
-    /// Restarts instances that have ended, under their old names, and one at a time as the start gate does.
-    fn restart_without_owner(&mut self, shared: &mut Shared) {
-        if !self.instances.values().any(|local| local.record.requirements.keeps_running) {
-            return;
-        }
-        self.next_restarts = Some(shared.now.time + RESTARTS_LOOK_SPAN);
-        // An older disk may name instances and copies that were replaced long ago.
-        if self.is_adopting || self.shutdown.is_some() || shared.membership.has_forgotten() {
-            return;
-        }
-        for system in self.systems() {
-            let Some(assignment) = shared.cluster.assignments.get(&system).cloned() else {
-                continue;
-            };
-            let own = assignment.instances().map(|(_, it)| it);
-            let own = own.filter(|it| it.node == shared.me && it.phase == Phase::Running);
-            // This node may have been the owner, and have replaced an instance when its quorum was gone already.
-            let replaced =
-                assignment.unconfirmed.iter().filter(|it| assignment.find(**it).is_none());
-            let own =
-                own.map(|it| &it.instance).chain(replaced).filter_map(|it| self.instances.get(it));
-            // For each gate: the instance that is starting, or else the one that has waited longest.
-            let mut next: BTreeMap<_, (bool, Time, InstanceId)> = BTreeMap::new();
-            for local in own.filter(|local| local.record.requirements.keeps_running) {
-                use InstanceState::{Prepared, Preparing, Starting};
-                let is_starting = matches!(local.state(), Preparing | Prepared | Starting);
-                if is_starting || self.is_due(shared, &assignment, local) {
-                    let rank = (!is_starting, local.ended_at, local.record.instance.id);
-                    let gate = local.record.requirements.system.version.clone();
-                    next.entry(gate).and_modify(|it| *it = rank.min(*it)).or_insert(rank);
-                }
-            }
-            for (has_ended, _, id) in next.into_values() {
-                if has_ended {
-                    self.prepare_again(shared, id);
-                } else if *self.instances[&id].state() == InstanceState::Prepared {
-                    self.start(shared, id, seeds(shared, &assignment, id));
-                }
-            }
-        }
-    }
-
-    /// Whether an instance has ended, and its owner would restart it now.
-    fn is_due(&self, shared: &Shared, assignment: &Assignment, local: &LocalInstance) -> bool {
-        let (record, InstanceState::Ended(end)) = (&local.record, local.state()) else {
-            return false;
-        };
-        let delay = restart_delay(local.quick_ends(), record.instance.id);
-        // A later decision may have stopped it, or sent its volumes to another node.
-        let obeyed = self.systems.get(&record.system).and_then(|it| it.obeyed);
-        let may_be_decided = end.cause == Cause::Stopped || !record.volumes.is_empty();
-        let is_undecided = match assignment.find(record.instance.id) {
-            Some(_) => !may_be_decided || obeyed <= Some(assignment.version),
-            None => obeyed < Some(assignment.version) && end.cause != Cause::Stopped,
-        };
-        record.requirements.restart != Restart::Never
-            && (end.cause == Cause::Stopped || !end.is_completion(record.requirements.restart))
-            && local.ended_at + delay <= shared.now.time
-            && is_undecided
-            && self.lack(&shared.config, record).is_none()
-    }
-
-    fn prepare_again(&mut self, shared: &mut Shared, id: InstanceId) {
-        let Some(local) = self.instances.get_mut(&id) else { return };
-        let (mut record, own_restarts) = (local.record.clone(), local.quick_ends());
-        let (state, address, is_outdated) = (InstanceState::Preparing, None, false);
-        record.instance = ReportedInstance { state, address, is_outdated, ..record.instance };
-        *local = LocalInstance { own_restarts, ..LocalInstance::admitted(record) };
-        self.due.retain(|(_, instance)| *instance != id);
-        self.publish(shared, id, EventKind::Scheduling(Decision::RestartedLocally));
-        self.note(shared, id);
-        shared.persistence.after_writes(AfterWrite::Prepare(id));
-    }
-
-    // After a restart of the daemon.
-
-    /// Compares the records on disk with the instances that the runtime found.
-    fn adopt(
-        &mut self,
-        shared: &mut Shared,
-        archives: &mut Archives,
-        mut found: BTreeMap<InstanceId, Adopted>,
-    ) {
-        self.is_adopting = false;
-        self.has_changed = true;
-        let mut unreadable = take(&mut self.unreadable);
-        unreadable.retain(|instance| !self.restore_from_assignment(shared, *instance));
-        if shared.cluster.unreadable.is_empty() {
-            // No assignment has these instances, that is certain now.
-            for instance in take(&mut unreadable) {
-                shared.persistence.write(Entry::Instance(instance), None::<&InstanceRecord>);
-            }
-        }
-        for instance in self.instances.keys().copied().collect::<Vec<_>>() {
-            self.adopt_one(shared, archives, instance, found.remove(&instance));
-            self.note(shared, instance);
-            self.report(instance);
-        }
-        let alive = found.iter().filter(|(_, it)| matches!(it, Adopted::Alive { .. }));
-        self.strays = alive.map(|(instance, _)| *instance).collect();
-        // No record has these instances, so they are not needed.
-        for instance in found.into_keys().filter(|instance| !unreadable.contains(instance)) {
-            order(shared, RuntimeOrder::Stop { instance, grace: UNKNOWN_GRACE });
-        }
-        for system in self.systems() {
-            self.end_surplus(shared, &system);
-        }
-    }
-
-    /// Makes a new record for an instance whose own one is unreadable. Returns whether an
-    /// assignment has the instance.
-    fn restore_from_assignment(&mut self, shared: &Shared, id: InstanceId) -> bool {
-        let record = shared.cluster.assignments.iter().find_map(|(system, assignment)| {
-            let (slot, assigned) = assignment.find(id).filter(|(_, it)| it.node == shared.me)?;
-            let known = shared.cluster.bundles.get(&slot.bundle)?;
-            let state = match assigned.phase {
-                Phase::Running => InstanceState::Ready,
-                Phase::Stopping(_) => InstanceState::Stopping,
-                Phase::Pending | Phase::HoldsGate | Phase::Overdue => InstanceState::Starting,
-            };
-            let (revision, address) = (Revision::default(), None);
-            Some(InstanceRecord {
-                system: system.clone(),
-                version: assignment.version,
-                requirements: Arc::clone(&known.requirements),
-                volumes: epochs(assignment, &known.requirements),
-                instance: ReportedInstance {
-                    id,
-                    bundle: slot.bundle,
-                    state,
-                    revision,
-                    address,
-                    is_outdated: false,
-                },
-            })
-        });
-        let Some(record) = record else {
-            return false;
-        };
-        let system = self.systems.entry(record.system.clone()).or_default();
-        system.obey_epoch(record.version.epoch);
-        system.instances.insert(id);
-        self.instances.insert(id, LocalInstance::restored(record));
-        true
-    }
-
-    fn adopt_one(
-        &mut self,
-        shared: &mut Shared,
-        archives: &mut Archives,
-        instance: InstanceId,
-        found: Option<Adopted>,
-    ) {
-        if let Some(Adopted::Ended(exit)) = found {
-            self.publish(shared, instance, EventKind::Exited { exit });
-        }
-        let Some(local) = self.instances.get_mut(&instance) else {
-            return;
-        };
-        let now = shared.now.time;
-        let Requirements { start_timeout, stop_grace, .. } = *local.record.requirements;
-        local.record.instance.state = match (found, local.state().clone()) {
-            (_, ended @ InstanceState::Ended(_)) => ended,
-            (Some(Adopted::Alive { pid, ports, started }), state) => {
-                let since =
-                    shared.cluster.started_at(&shared.me, instance).unwrap_or(shared.now.wall);
-                local.launched(shared, (pid, since), ports);
-                local.was_ready |= started;
-                local.may_have_signalled = shared.membership.has_forgotten();
-                local.started_at = Some(now);
-                match state {
-                    InstanceState::Stopping => {
-                        local.order_stop(shared, stop_grace);
-                        state
-                    }
-                    InstanceState::Unhealthy => state,
-                    _ if local.was_ready => InstanceState::Ready,
-                    _ => {
-                        self.due.insert((now + start_timeout, instance));
-                        InstanceState::Starting
-                    }
-                }
-            }
-            (Some(Adopted::Ended(exit)), _) => local.ended(now, cause(&exit)),
-            (Some(Adopted::Prepared), InstanceState::Stopping) => {
-                local.order_stop(shared, Span::ZERO);
-                InstanceState::Stopping
-            }
-            // It never had a process, even if its record says that it was starting.
-            (Some(Adopted::Prepared), _) => {
-                local.prepared_at = Some(now);
-                InstanceState::Prepared
-            }
-            (None, InstanceState::Preparing | InstanceState::Prepared) => {
-                local.record.instance.state = InstanceState::Preparing;
-                return self.prepare(shared, archives, instance);
-            }
-            (None, _) => local.ended(now, Cause::Lost),
-        };
-    }
-
     // Instances without an assignment.
 
     /// The assignment of a system changed, and this node is synced. `None` if
@@ -1151,6 +944,7 @@ impl LocalInstances {
                 KnownAssignment::Known(assignment)
             }
         };
+        self.recall_start_signals(shared, system);
         self.end_surplus(shared, system);
         self.forget_system(shared, system);
     }
@@ -1172,13 +966,7 @@ impl LocalInstances {
             let Some(here) = self.instances.get(&instance) else {
                 continue;
             };
-            let is_running = |it: &Arc<Assignment>| {
-                it.find(instance).is_some_and(|(_, assigned)| assigned.phase == Phase::Running)
-            };
             match () {
-                () if here.may_have_signalled && assignment.as_ref().is_some_and(is_running) => {
-                    self.signalled(shared, instance);
-                }
                 () if tolerated.contains(&instance) => {}
                 () if named.contains(&instance) => self.stop(shared, instance),
                 // An order may arrive before its assignment.
@@ -1335,23 +1123,6 @@ fn order(shared: &mut Shared, order: RuntimeOrder) {
     shared.effects.push(Effect::Runtime(order));
 }
 
-/// The other running instances of the same version of the system, as far as this node knows them.
-fn seeds(shared: &Shared, assignment: &Assignment, instance: InstanceId) -> Vec<Seed> {
-    let system = |id: SlotId| shared.cluster.descriptor(&id.bundle).map(|it| &it.system);
-    let own = assignment.find(instance).and_then(|(id, _)| system(id));
-    let others = assignment.instances().filter(|(id, it)| {
-        it.instance != instance && it.phase == Phase::Running && system(*id) == own
-    });
-    let mut others: Vec<_> = others.map(|(_, it)| it).collect();
-    others.sort_by_key(|it| it.since);
-    let addresses = others.into_iter().filter_map(|assigned| {
-        let mut listed = shared.cluster.instances_on(&assigned.node);
-        let listed = listed.find(|it| it.id() == assigned.instance && it.is_ready())?;
-        listed.scheduled.address.as_deref().cloned()
-    });
-    addresses.collect()
-}
-
 fn cause(exit: &Exit) -> Cause {
     match exit.status {
         _ if exit.out_of_memory => Cause::OutOfMemory,
@@ -1421,17 +1192,6 @@ impl LocalInstance {
         }
     }
 
-    /// An instance of an earlier generation of the daemon.
-    fn restored(record: InstanceRecord) -> LocalInstance {
-        let mut local = LocalInstance::admitted(record);
-        local.was_ready = local.serves();
-        local.daemon_away = !local.was_ready;
-        local.is_handed_over = true;
-        let is_stopping = *local.state() == InstanceState::Stopping;
-        local.stopped_for = is_stopping.then_some(Cause::Stopped);
-        local
-    }
-
     const fn state(&self) -> &InstanceState {
         &self.record.instance.state
     }
@@ -1442,16 +1202,6 @@ impl LocalInstance {
 
     const fn serves(&self) -> bool {
         matches!(self.state(), InstanceState::Ready | InstanceState::Unhealthy)
-    }
-
-    /// How many runs in a row were short, if it has ended. The last one counts in any case.
-    fn quick_ends(&self) -> u32 {
-        match self.state() {
-            InstanceState::Ended(end) if end.lasted < QUICK_END_SPAN => {
-                self.own_restarts.saturating_add(1)
-            }
-            _ => 1,
-        }
     }
 
     const fn has_ended(&self) -> bool {
