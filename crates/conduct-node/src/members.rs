@@ -25,6 +25,9 @@ const DRAIN_SPAN_MAX: Span = Span::secs(60);
 /// How often the node checks whether its drain is done.
 const LOOK_SPAN: Span = Span::millis(200);
 
+/// How long a node that departs waits for its disk, so that it can report the ends of its instances.
+const LAST_REPORTS_SPAN_MAX: Span = Span::secs(5);
+
 impl Node {
     pub(crate) fn perform_membership(&mut self, effect: MembershipEffect) {
         let shared = &mut self.shared;
@@ -348,22 +351,36 @@ impl Node {
         let Some(departure) = due else {
             return;
         };
-        let DepartureStage::Draining(deadline) = departure.stage else {
-            departure.next_look = Time::NEVER;
-            return;
-        };
-        departure.next_look = now + LOOK_SPAN;
-        let is_final = now >= deadline || !can_move_instances(&self.shared);
-        self.instances.continue_shutdown(&mut self.shared, is_final);
-        if self.instances.is_busy() && now < deadline + departure.stops_span {
-            return;
+        match departure.stage {
+            DepartureStage::Draining(deadline) => {
+                departure.next_look = now + LOOK_SPAN;
+                let is_final = now >= deadline || !can_move_instances(&self.shared);
+                self.instances.continue_shutdown(&mut self.shared, is_final);
+                if !self.instances.is_busy() || now >= deadline + departure.stops_span {
+                    // Without these reports the owners would wait until the node is down, and longer.
+                    departure.stage = DepartureStage::Reporting;
+                    departure.next_look = now + LAST_REPORTS_SPAN_MAX;
+                    self.shared.persistence.after_writes(AfterWrite::LastReports);
+                }
+            }
+            DepartureStage::Reporting => {
+                let (stage, input) = match departure.leaves {
+                    true => (DepartureStage::Leaving, Input::Leave),
+                    false => (DepartureStage::Over(End::Stopped), Input::Stop),
+                };
+                (departure.stage, departure.next_look) = (stage, Time::NEVER);
+                self.shared.step_membership(input);
+            }
+            DepartureStage::Leaving | DepartureStage::Over(_) => departure.next_look = Time::NEVER,
         }
-        let (stage, input) = match departure.leaves {
-            true => (DepartureStage::Leaving, Input::Leave),
-            false => (DepartureStage::Over(End::Stopped), Input::Stop),
-        };
-        departure.stage = stage;
-        self.shared.step_membership(input);
+    }
+
+    /// The connections end with the daemon, so it stays for a moment.
+    pub(crate) fn last_reports_sent(&mut self) {
+        if let Some(it) = self.departure.as_mut().filter(|it| it.stage == DepartureStage::Reporting)
+        {
+            it.next_look = it.next_look.min(self.shared.now.time + LOOK_SPAN);
+        }
     }
 
     /// At the end of the last step: answers the client, and ends.

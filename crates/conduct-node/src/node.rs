@@ -132,6 +132,8 @@ pub(crate) struct Departure {
 pub(crate) enum DepartureStage {
     /// Its instances move to other nodes, until this time at the latest.
     Draining(Time),
+    /// Its instances have ended. The reports of that wait for the disk, and then travel.
+    Reporting,
     /// Its vote is given up.
     Leaving,
     /// The last messages are sent; the node ends after this step.
@@ -400,6 +402,7 @@ impl Node {
             }
             AfterWrite::OwnRecords(version) => self.own_records_stored(version),
             AfterWrite::Synced(epoch) => shared.step_membership(MembershipInput::Synced { epoch }),
+            AfterWrite::LastReports => self.last_reports_sent(),
             AfterWrite::Confirm(id) => self.confirmations.stored(shared, archives, id),
         }
     }

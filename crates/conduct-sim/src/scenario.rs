@@ -193,6 +193,11 @@ impl Sim {
         reply.expect("the reply was just there")
     }
 
+    /// The same without waiting for the reply.
+    pub fn begin_command(&mut self, node: usize, command: Command) {
+        self.world.send_command(node, millis(1), ClientKind::Driver, command);
+    }
+
     // Faults of machines.
 
     /// Stops a daemon for a while.

@@ -2,7 +2,7 @@
 
 use conduct_model::{BundleId, Span};
 use conduct_node::{Command, Reply};
-use conduct_sim::{BundleSpec, Sim, bundle, secs};
+use conduct_sim::{BundleSpec, DiskFault, Sim, bundle, secs};
 
 /// A service of the project `shop` that needs 14 s to end, longer than a lease lasts.
 fn service(name: &str, depends_on: &[&str]) -> BundleSpec {
@@ -56,4 +56,24 @@ fn a_database_serves_until_its_dependant_on_the_same_node_has_ended() {
     sim.power_on(home);
     sim.until_ready(db, 1, secs(20));
     sim.until_ready(web, 3, secs(20));
+}
+
+#[test]
+fn a_node_with_a_slow_disk_reports_the_end_of_its_instance_before_it_goes() {
+    let mut sim = Sim::with_seed(5).start();
+    let db = sim.load(service("db", &[]).volume("data"));
+    let home = sim.starts(db)[0];
+    let id = sim.instances_on(&[home], db)[0].1;
+    sim.begin_command(home, Command::Shutdown);
+    sim.until(secs(70), "a signal", |world| {
+        world.running_of(db).all(|(_, it)| it.stopping.is_some())
+    });
+    sim.run(secs(13));
+    let until = sim.now + secs(3);
+    sim.break_disk(home, DiskFault::Stalled(until));
+    sim.until(secs(5), "the end of the daemon", |world| world.node(home).is_none());
+    sim.run(secs(1));
+    for node in sim.others(&[home]) {
+        assert!(!sim.views.of(node).instances.contains_key(&id), "{}", sim.timeline());
+    }
 }
