@@ -271,6 +271,8 @@ pub enum VolumeFailure {
     NotCreated,
     /// By the bundle with this name.
     InUse(Arc<str>),
+    /// The bundle with this name is stopped, and an instance may still run.
+    Stopping(Arc<str>),
     NoSuchCopy(VolumeEpoch),
     /// With the reasons against the first few nodes.
     NoNode(Vec<(NodeKey, Arc<str>)>),

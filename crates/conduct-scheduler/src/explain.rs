@@ -323,6 +323,9 @@ impl VolumeFailure {
             VolumeFailure::Exists => "it exists already".to_owned(),
             VolumeFailure::NotCreated => "it has no data yet".to_owned(),
             VolumeFailure::InUse(bundle) => format!("{bundle} uses it"),
+            VolumeFailure::Stopping(bundle) => format!(
+                "{bundle} is still stopping, which takes up to 20 s on a node that is down; try again"
+            ),
             VolumeFailure::UnknownCopy(other) => format!(
                 "{other} has a copy that the cluster does not know; use or delete that first"
             ),

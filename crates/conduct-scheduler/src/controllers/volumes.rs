@@ -332,10 +332,12 @@ impl VolumeStep<'_> {
         deleted: Option<Location>,
     ) -> Result<(), VolumeFailure> {
         let running = users(self.desired, name).into_iter().find(|(_, it)| it.scale > 0);
-        let user = running.map(|(bundle, _)| bundle);
-        if let Some(bundle) = user.or(self.instances_using(name).next().map(|(id, _)| id.bundle)) {
+        if let Some((_, user)) = running {
+            return Err(VolumeFailure::InUse(Arc::clone(&user.requirements.name)));
+        }
+        if let Some((SlotId { bundle, .. }, _)) = self.instances_using(name).next() {
             let known = self.desired.get(&bundle).map(|it| Arc::clone(&it.requirements.name));
-            return Err(VolumeFailure::InUse(known.unwrap_or_else(|| bundle.short().into())));
+            return Err(VolumeFailure::Stopping(known.unwrap_or_else(|| bundle.short().into())));
         }
         match deleted {
             Some(copy) => self.make_obsolete(name, copy.epoch),

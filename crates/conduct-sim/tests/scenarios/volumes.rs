@@ -296,3 +296,20 @@ fn a_crash_loop_is_tried_again_at_once_when_its_volume_has_room_or_is_restored()
     ask(&mut sim, home, restore());
     assert_eq!(starts_after_a_while(&mut sim), 9);
 }
+
+#[test]
+fn a_volume_on_a_lost_node_is_given_up_only_when_its_instance_has_surely_ended() {
+    let mut sim = Sim::with_seed(5).start();
+    let db = sim.load(bundle("db").volume("data"));
+    let home = sim.starts(db)[0];
+    let other = sim.others(&[home])[0];
+    sim.power_off(home);
+    sim.run(secs(8));
+    sim.ok(other, db, Request::Scale(0));
+    for (wait, failure) in [(1, Some(VolumeFailure::Stopping("db".into()))), (20, None)] {
+        sim.run(secs(wait));
+        ask(&mut sim, other, VolumeAction::Abandon);
+        sim.run(secs(1));
+        assert_eq!(volume(&sim, other).decided.and_then(|it| it.failure), failure);
+    }
+}
