@@ -12,8 +12,8 @@ use conduct_model::{NodeKey, Span, Time};
 
 use crate::members::Status;
 use crate::membership::{
-    DiskKey, DiskRecord, Effect, Exit, Membership, Purpose, Quarantine, QuarantineReason, Quorum,
-    SyncAttempt,
+    DiskKey, DiskRecord, Effect, Exit, Membership, Phase, Purpose, Quarantine, QuarantineReason,
+    Quorum, SyncAttempt,
 };
 use crate::messages::{Body, ContactAge, Delivery, State};
 use crate::peers::Topic;
@@ -240,6 +240,11 @@ impl Membership {
             && !answered.is_empty()
             && self.quorum.has_contact_within(self.now, window);
         if self.is_quorum_with_own(&answered) || has_contact_through_voter {
+            // Later voters may have missed the verdict of earlier ones, who never take it back.
+            let is_shunned = self.quorum.declared_down_by.iter().any(|it| self.voters.counts(it));
+            if is_shunned && self.phase == Phase::Member {
+                self.begin_next_generation();
+            }
             return;
         }
         self.quarantine(QuarantineReason::QuorumCheckFailed);
@@ -416,8 +421,8 @@ impl Membership {
 
     // When voters have declared this node down.
 
-    /// Only the votes of a quorum end a generation. If this is not the last of them, a quorum check
-    /// finds out whether there are more.
+    /// The votes of a quorum end a generation at once. Fewer end it after a quorum check, if that
+    /// shows that the node is not cut off.
     pub(crate) fn handle_vote_against_self(&mut self, voter: NodeKey) {
         if !self.is_member() {
             return;
