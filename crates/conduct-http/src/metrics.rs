@@ -322,6 +322,7 @@ impl Metrics {
                 Cause::Stopped | Cause::Shutdown => "stopped",
                 Cause::LeaseEnded => "lease_ended",
                 Cause::OrderExpired => "order_expired",
+                Cause::DiskFailing => "disk_failing",
                 Cause::Lost => "lost",
             },
             _ => return,

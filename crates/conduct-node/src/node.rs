@@ -30,7 +30,7 @@ use conduct_membership::{
     Timing,
 };
 use conduct_model::{Digest, Generation, NodeKey, Now, RequestId, Span, Time, Uid, ZONE, label};
-use conduct_scheduler::{Closed, Scheduler, SchedulerInput, SchedulerMessage};
+use conduct_scheduler::{Scheduler, SchedulerInput, SchedulerMessage};
 use conduct_state::codec::{self, CodecError, DATAGRAM_BYTES_MAX};
 use conduct_state::{Pool, State, WriterId};
 
@@ -500,7 +500,7 @@ impl Node {
             self.own_records_changed();
         }
         self.update_scheduler_participation();
-        self.instances.set_closed(Closed::DiskFailing, is_failing);
+        self.instances.set_disk_failing(is_failing);
     }
 
     fn handle_link_event(&mut self, peer: NodeKey, event: LinkEvent) {

@@ -500,6 +500,8 @@ pub enum Cause {
     OrderExpired,
     /// Its machine shut down.
     Shutdown,
+    /// The disk of its node failed during its start, so no other node could learn that it is ready.
+    DiskFailing,
 }
 
 /// What follows from a [`Termination`].
@@ -942,6 +944,7 @@ impl Termination {
             Cause::Stopped
             | Cause::LeaseEnded
             | Cause::OrderExpired
+            | Cause::DiskFailing
             | Cause::Lost
             | Cause::Shutdown => Outcome::Interrupted,
             Cause::ArchiveDamaged => Outcome::Failed,

@@ -419,6 +419,7 @@ impl fmt::Display for Termination {
                 f,
                 "was not started: its node took more than 3 s to write the order to its disk"
             ),
+            Cause::DiskFailing => write!(f, "was given up: its node cannot write to its disk"),
             Cause::Shutdown => write!(f, "was stopped because its node shut down"),
             Cause::Lost => write!(f, "is gone, and nobody knows how it ended"),
             Cause::ArchiveDamaged => {

@@ -6,9 +6,10 @@
 //! Instances without an assignment are ended once the node has synced.
 //!
 //! `adoption.rs` finds the instances again after a restart of the daemon. `without_owner.rs` restarts
-//! them while the node has no quorum.
+//! them while the node has no quorum. `failing_disk.rs` has what the node still does without its disk.
 
 mod adoption;
+mod failing_disk;
 mod without_owner;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -889,6 +890,7 @@ impl LocalInstances {
     }
 
     pub(crate) fn tick(&mut self, shared: &mut Shared) {
+        self.give_up_starts(shared);
         if self.next_restarts.take_if(|at| *at <= shared.now.time).is_some() {
             self.restart_without_owner(shared);
         }
@@ -1097,7 +1099,17 @@ impl LocalInstances {
             }
         }
         for (to, (instances, mut updates)) in take(&mut self.owner_updates) {
+            let (revision, free) = (self.revision, self.free());
             let here = instances.iter().filter_map(|instance| self.instances.get(instance));
+            if to != shared.me && shared.persistence.is_failing() {
+                // No crash undoes the end of a process.
+                let ended = here.clone().filter(|local| local.has_ended());
+                let updates: Vec<_> = ended.map(|local| self.update(local)).collect();
+                if !updates.is_empty() {
+                    let message = SchedulerMessage::Updates(Updates { revision, free, updates });
+                    shared.send(to, Delivery::Stream, &Message::Scheduling(message));
+                }
+            }
             updates.extend(here.map(|local| self.update(local)));
             // A rejection changes nothing here. An owner on this node gets reports before they are
             // on disk, except that an instance will never exist: after that it starts another one
@@ -1107,7 +1119,6 @@ impl LocalInstances {
                 InstanceReport::Unknown | InstanceReport::Orphaned => true,
                 _ => to != shared.me,
             });
-            let (revision, free) = (self.revision, self.free());
             let message = SchedulerMessage::Updates(Updates { revision, free, updates });
             match has_to_wait {
                 true => shared.send_after_writes(to, Message::Scheduling(message)),

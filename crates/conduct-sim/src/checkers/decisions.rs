@@ -6,9 +6,10 @@ use conduct_model::{BundleId, InstanceId, SystemName};
 use conduct_node::{Cause, Decision, EventKind, QuarantineReason};
 
 use super::Rules;
+use crate::disk::DiskFault;
 use crate::fact::Fact;
 use crate::history::Request;
-use crate::time::Moment;
+use crate::time::{Moment, secs};
 use crate::world::{Checker, World};
 
 pub(super) fn rules(rules: &mut Rules) {
@@ -21,6 +22,8 @@ pub(super) fn rules(rules: &mut Rules) {
 struct NoLostDecision {
     /// The instances that an owner has ordered to start, and when, until any owner gives them up.
     wanted: BTreeMap<InstanceId, Moment>,
+    /// When an owner learned that each was ready.
+    started: BTreeMap<InstanceId, Moment>,
     /// The daemon under which each instance was started. The next one does not know why an instance
     /// was stopping.
     daemons: BTreeMap<InstanceId, (BundleId, usize, u32)>,
@@ -40,6 +43,7 @@ impl Checker for NoLostDecision {
             && world.instance(node, *id)?.lease.is_none()
             && world.instance(node, *id)?.ready.is_some()
             && world.machines[node].lost_records.is_none()
+            && !is_unreported(world, node, self.started.get(id))
             && world.view(node)?.quarantine.is_none_or(|it| it.reason != QuarantineReason::Leaving)
         {
             return Some(format!("n{node} ends {}, which no owner has given up", id.short()));
@@ -76,10 +80,8 @@ impl Checker for NoLostDecision {
                     format!("n{on} has stopped {}, and the owner n{node} expects it", id.short())
                 });
             }
-            Decision::Placed { .. }
-            | Decision::Started { .. }
-            | Decision::Overdue
-            | Decision::Moving => {}
+            Decision::Started { .. } => _ = self.started.insert(id, world.now),
+            Decision::Placed { .. } | Decision::Overdue | Decision::Moving => {}
             _ => _ = self.wanted.remove(&id),
         }
         None
@@ -90,4 +92,13 @@ impl Checker for NoLostDecision {
 fn is_unloaded(world: &World, node: usize, bundle: BundleId) -> bool {
     world.history.effective(bundle, Request::Unload).next().is_some()
         && world.view(node).is_some_and(|view| !view.bundles.contains_key(&bundle))
+}
+
+/// A node whose disk fails gives up a start until it knows that the owner has seen its end.
+fn is_unreported(world: &World, node: usize, started: Option<&Moment>) -> bool {
+    let machine = &world.machines[node];
+    // It notices only at its next write that the disk works again.
+    let is_failing =
+        machine.disk.fault != DiskFault::None || world.now.since(machine.disturbed) < secs(2);
+    is_failing && started.is_none_or(|at| world.now.since(*at) < secs(5))
 }

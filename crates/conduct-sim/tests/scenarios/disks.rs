@@ -145,3 +145,26 @@ fn of_five_nodes_three_have_an_archive_and_a_lost_copy_is_replaced() {
         replicas.len() == 3 && !replicas.contains(&world.machines[lost].config.key)
     });
 }
+
+#[test]
+fn a_start_and_a_crash_on_a_node_with_a_full_disk_are_made_up_for_elsewhere() {
+    for (victim, is_ready) in (0..3).flat_map(|node| [(node, false), (node, true)]) {
+        let mut sim = Sim::with_seed(15).start();
+        let web = sim.load(bundle("web").scale(0).per_node(3));
+        sim.request(0, web, Request::Scale(3));
+        sim.until(secs(5), "a start", |world| {
+            world.running_of(web).any(|(_, it)| it.node == victim)
+        });
+        if is_ready {
+            sim.run(secs(5));
+        }
+        sim.break_disk(victim, DiskFault::Full);
+        if is_ready {
+            let id = sim.instances_on(&[victim], web)[0].1;
+            sim.kill_instance(victim, id);
+        }
+        sim.run(secs(8));
+        assert_eq!(sim.ready_on(&sim.others(&[victim]), web), 3, "{}", sim.timeline());
+        assert_eq!(sim.processes_on(&[victim], web), 0);
+    }
+}
