@@ -8,7 +8,7 @@ use conduct_node::{Decision, Descriptor, EventKind};
 
 use super::{Rules, down_within};
 use crate::fact::Fact;
-use crate::history::Bundle;
+use crate::history::{Bundle, Request};
 use crate::instance::Instance;
 use crate::time::{Moment, secs};
 use crate::world::{Checker, Recovery, World};
@@ -166,7 +166,10 @@ fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
     let is_open = |node: &&usize| !world.history.may_be_drained(**node, world.now, Moment::ZERO);
     let open = core.iter().filter(is_open).count() as u32;
     world.history.scaled().find_map(|(id, bundle)| {
-        if !bundle.descriptor.volumes.is_empty() || may_wait(world, *id, bundle) {
+        if !bundle.descriptor.volumes.is_empty()
+            || may_wait(world, *id, bundle)
+            || was_just_scaled(world, *id)
+        {
             return None;
         }
         let instances = world.running_of(*id).filter(|(_, i)| i.is_ready());
@@ -182,6 +185,16 @@ fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
         let is_met = allowed.any(|scale| running + restarting + elsewhere >= scale.min(capacity));
         let name = &bundle.descriptor.name;
         (!is_met).then(|| format!("{running} of {name} run in the core, {scales} were asked for"))
+    })
+}
+
+/// A client that tried paused nodes first gets through long after the faults. Starts take their time then, too.
+fn was_just_scaled(world: &World, bundle: BundleId) -> bool {
+    world.history.about(bundle).any(|it| {
+        let tried = it.tries.last().map_or(Moment::ZERO, |(_, at)| *at);
+        matches!(it.request, Request::Scale(_) | Request::Offset(_))
+            && it.may_have_effect()
+            && world.now.since(tried) < REPLACED_WITHIN
     })
 }
 
