@@ -23,6 +23,8 @@ pub enum Bug {
     NoKill,
     /// A command is acknowledged and thrown away.
     LostCommand,
+    /// A node sets a higher scale than was asked for.
+    WrongScale,
     /// An event is lost on its way to a stream.
     StreamGap,
     /// Instances are reported as ready before they are.

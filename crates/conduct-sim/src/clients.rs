@@ -92,7 +92,7 @@ impl World {
         let client = self.clients.wait(node, ClientKind::Operator(id));
         self.fact(node, &Fact::Sent(id));
         let is_lost = match request {
-            Request::Scale(_) => self.bugs.has(Bug::LostCommand),
+            Request::Scale(_) | Request::Unload => self.bugs.has(Bug::LostCommand),
             Request::Offset(_) => self.bugs.has(Bug::TwoMajorities),
             _ => false,
         };
@@ -124,7 +124,10 @@ impl World {
                 configuration_bytes: 0,
             })),
             Request::Unload => Command::Unload { bundle },
-            Request::Scale(scale) => Command::Scale { bundle, scale, affinity: None },
+            Request::Scale(scale) => {
+                let scale = scale + u32::from(self.bugs.has(Bug::WrongScale));
+                Command::Scale { bundle, scale, affinity: None }
+            }
             Request::Offset(by) => Command::Offset { bundle, by },
             Request::Drain(node) => Command::Drain { node: key(node), is_forced: false },
             Request::Undrain(node) => Command::Undrain { node: key(node) },

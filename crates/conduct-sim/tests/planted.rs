@@ -3,6 +3,7 @@
 use conduct_model::{BundleId, Span};
 use conduct_sim::checkers::compare_decisions;
 use conduct_sim::run::run;
+use conduct_sim::world::Recovery;
 use conduct_sim::{Bug, Moment, Pause, Recording, Request, Sim, bundle, secs};
 
 use crate::scenarios::policies::{become_due, schedule_job};
@@ -298,5 +299,49 @@ fn a_decision_that_is_lost_with_the_disks_of_a_quorum_is_noticed() {
         (0..3).for_each(|node| _ = sim.kill_daemon(node));
         (0..3).for_each(|node| sim.start_daemon(node));
         sim.run(secs(10));
+    });
+}
+
+#[test]
+fn a_lost_unload_is_noticed_although_its_load_was_sent_twice() {
+    let rule = &["an acknowledged change is on the disks of a quorum"];
+    assert_caught_by(rule, Bug::LostCommand, |sim| {
+        let web = sim.add_bundle(bundle("web"));
+        let load = sim.ok(0, web, Request::Load);
+        sim.repeat(load, 1);
+        sim.run(secs(20));
+        sim.request(0, web, Request::Unload);
+        sim.run(secs(1));
+    });
+}
+
+#[test]
+fn a_scale_that_nobody_asked_for_is_noticed_although_most_disks_were_lost() {
+    assert_caught_by(&["nothing that was acknowledged is lost"], Bug::WrongScale, |sim| {
+        run_two(sim);
+        for node in [1, 2] {
+            sim.kill_daemon(node);
+            sim.wipe_disk(node);
+            sim.start_daemon(node);
+        }
+        sim.run(secs(20));
+        sim.recovery = Some(Recovery { since: sim.now, core: vec![0] });
+        sim.finish();
+    });
+}
+
+#[test]
+fn an_endpoint_that_stays_on_an_agent_is_noticed_although_a_voter_is_cut_off() {
+    let rule = &["requests go only to instances that are ready"];
+    assert_caught_by(rule, Bug::StaleEndpoint, |sim| {
+        let agent = sim.add_agent();
+        sim.until_gathered(secs(20));
+        let web = sim.load(bundle("web").scale(4));
+        sim.run(secs(15));
+        sim.cut(&[2], &[0, 1]);
+        sim.run(secs(1));
+        let id = sim.instances_on(&[agent], web)[0].1;
+        sim.kill_instance(agent, id);
+        sim.run(secs(3));
     });
 }

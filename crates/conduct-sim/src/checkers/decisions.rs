@@ -8,7 +8,7 @@ use conduct_node::{Cause, Decision, EventKind, QuarantineReason};
 use super::Rules;
 use crate::disk::DiskFault;
 use crate::fact::Fact;
-use crate::history::Request;
+use crate::history::{Operation, Request};
 use crate::time::{Moment, secs};
 use crate::world::{Checker, World};
 
@@ -52,7 +52,12 @@ impl Checker for NoLostDecision {
         // The assignment goes with the last bundle of its system. An older one may then return from
         // a node that was cut off.
         if matches!(event.kind, EventKind::BundleRemoved) {
-            self.daemons.retain(|_, (bundle, ..)| Some(*bundle) != event.bundle);
+            let system =
+                |id: &BundleId| world.history.bundles.get(id).map(|it| &it.descriptor.system.name);
+            let emptied = system(&event.bundle?);
+            if !world.view(node)?.bundles.keys().any(|id| system(id) == emptied) {
+                self.daemons.retain(|_, (bundle, ..)| system(bundle) != emptied);
+            }
         }
         if let EventKind::Scheduling(Decision::Owned { system, epoch }) = &event.kind {
             let owner = self.owners.entry(system.clone()).or_default();
@@ -65,7 +70,8 @@ impl Checker for NoLostDecision {
             Decision::StartOrdered { .. } => _ = self.wanted.insert(id, world.now),
             Decision::Surplus => {
                 let ordered = self.wanted.remove(&id)?;
-                if is_unloaded(world, node, event.bundle?) || world.majority_forgot >= Some(ordered)
+                if is_unloaded(world, node, event.bundle?, ordered)
+                    || world.majority_forgot >= Some(ordered)
                 {
                     return None;
                 }
@@ -88,9 +94,14 @@ impl Checker for NoLostDecision {
     }
 }
 
-/// An unload can race with a run. It ends the instances without their owner.
-fn is_unloaded(world: &World, node: usize, bundle: BundleId) -> bool {
-    world.history.effective(bundle, Request::Unload).next().is_some()
+/// An unload can race with a run. It ends the instances without their owner, unless the bundle was
+/// loaded again before their start.
+fn is_unloaded(world: &World, node: usize, bundle: BundleId, ordered: Moment) -> bool {
+    let is_undone = |unload: &Operation| {
+        let mut loads = world.history.effective(bundle, Request::Load);
+        loads.any(|load| unload.is_before(load) && load.is_ok() && load.settled < ordered)
+    };
+    !world.history.effective(bundle, Request::Unload).all(is_undone)
         && world.view(node).is_some_and(|view| !view.bundles.contains_key(&bundle))
 }
 

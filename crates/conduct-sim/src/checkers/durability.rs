@@ -49,13 +49,16 @@ struct AcknowledgedIsDurable {
 /// All nodes know a load after this, unless something is wrong.
 const HEARD_WITHIN: Moment = secs(1);
 
+/// After the last fault all nodes know each other's records within this.
+const SYNCED_WITHIN: Moment = secs(10);
+
 impl Checker for AcknowledgedIsDurable {
     fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
         let Fact::Answered(id, Reply::Acknowledged { .. }) = fact else {
             return None;
         };
         let asked = world.history.get(*id);
-        if world.is_poison(asked.bundle) || !is_alone(&world.history, asked) {
+        if world.is_poison(asked.bundle) || !is_alone(world, asked) {
             return None;
         }
         // The disk of the answering node counts first. Once there are enough disks, no other is
@@ -144,11 +147,13 @@ fn is_quorum(world: &World, (node, asked): (usize, &Operation), disks: &[usize])
 
 /// Whether no other concurrent request can have changed the same bundle. An unload removes only the
 /// loads that its node knows, and a try without an answer may have left one on a node that is cut off.
-fn is_alone(history: &History, asked: &Operation) -> bool {
-    history.about(asked.bundle).all(|other| {
+fn is_alone(world: &World, asked: &Operation) -> bool {
+    let is_calm = asked.begun.since(world.disturbed) >= SYNCED_WITHIN;
+    world.history.about(asked.bundle).all(|other| {
         let is_unheard = asked.request == Request::Unload
             && other.request == Request::Load
-            && (asked.begun.since(other.settled) < HEARD_WITHIN || other.may_have_worked);
+            && (asked.begun.since(other.settled) < HEARD_WITHIN
+                || other.may_have_worked && !is_calm);
         other.id == asked.id
             || !other.may_have_effect()
             || (other.is_before(asked) && !is_unheard)
@@ -242,11 +247,16 @@ fn contradicts(
     scale: Option<u32>,
 ) -> Option<String> {
     let history = &world.history;
-    let scales = history.scales(bundle, world.now, Moment::ZERO);
     let mut scaled = history.about(bundle).filter(|it| matches!(it.request, Request::Scale(_)));
     let is_on_disks =
         world.majority_forgot.is_none_or(|forgot| scaled.any(|it| it.is_ok() && it.begun > forgot));
-    if let Some(scale) = scale.filter(|scale| is_on_disks && !scales.contains(*scale)) {
+    // With the last scale lost, an earlier one may count again. Offsets may also have lost their base.
+    let scales =
+        history.scales(bundle, world.now, if is_on_disks { Moment::ZERO } else { world.now });
+    let lacks_base =
+        !is_on_disks && history.about(bundle).any(|it| matches!(it.request, Request::Offset(_)));
+    let is_allowed = |scale: &u32| scales.contains(*scale) || lacks_base && *scale <= scales.most();
+    if let Some(scale) = scale.filter(|scale| !is_allowed(scale)) {
         return Some(format!("has the scale {scale}, and the history allows {scales}"));
     }
     let loads = || history.effective(bundle, Request::Load);

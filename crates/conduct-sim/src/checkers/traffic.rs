@@ -112,10 +112,12 @@ fn still_sends(world: &World, ended: Moment, on: usize, id: InstanceId) -> Optio
     let node = nodes.find(|(node, view)| {
         // An agent hears of changes from one voter, and first has to notice that that one is gone.
         let is_unaware = world.is_agent(*node) && world.now.since(world.disturbed) < COULD_TALK_FOR;
-        // Its own reports go through one voter, too.
+        // Its own reports go through one voter, too, which may keep the news behind a cut.
         let mut voters = view.voters.keys.iter().map(|key| index_of(*key));
         let is_cut_off = |voter: usize| {
-            world.machines[voter].is_awake() && !world.were_joined(*node, voter, since)
+            world.machines[voter].is_awake()
+                && !world.views.of(voter).serves(id)
+                && !world.were_joined(*node, voter, since)
         };
         view.serves(id)
             && !(world.is_agent(on) && voters.any(is_cut_off))
