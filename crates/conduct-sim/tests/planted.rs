@@ -4,7 +4,7 @@ use conduct_model::{BundleId, Span};
 use conduct_sim::checkers::compare_decisions;
 use conduct_sim::run::run;
 use conduct_sim::world::Recovery;
-use conduct_sim::{Bug, Moment, Pause, Recording, Request, Sim, bundle, secs};
+use conduct_sim::{Bug, Ending, Moment, Pause, Recording, Request, Sim, bundle, millis, secs};
 
 use crate::scenarios::policies::{become_due, schedule_job};
 use crate::seeds::jumping_clocks;
@@ -336,12 +336,14 @@ fn an_endpoint_that_stays_on_an_agent_is_noticed_although_a_voter_is_cut_off() {
     assert_caught_by(rule, Bug::StaleEndpoint, |sim| {
         let agent = sim.add_agent();
         sim.until_gathered(secs(20));
-        let web = sim.load(bundle("web").scale(4));
-        sim.run(secs(15));
+        let crash = Some((secs(20)..secs(20) + millis(1), Ending::Code(1)));
+        let web = sim.load(bundle("web").scale(0).program(|it| it.exits = crash));
+        (0..3).for_each(|core| _ = sim.ok(0, web, Request::Drain(core)));
+        sim.ok(0, web, Request::Scale(1));
+        sim.until_ready(web, 1, secs(5));
+        assert_eq!(sim.starts(web), [agent]);
+        sim.run(secs(19));
         sim.cut(&[2], &[0, 1]);
-        sim.run(secs(1));
-        let id = sim.instances_on(&[agent], web)[0].1;
-        sim.kill_instance(agent, id);
-        sim.run(secs(3));
+        sim.run(secs(4));
     });
 }

@@ -10,10 +10,16 @@ use crate::shared::Shared;
 impl LocalInstances {
     pub(crate) fn set_disk_failing(&mut self, is_failing: bool) {
         self.set_closed(Closed::DiskFailing, is_failing);
-        // The reports of these may wait for the disk already.
-        let ended = self.instances.iter().filter(|(_, it)| is_failing && it.has_ended());
-        for instance in ended.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.report(instance);
+        self.repeat_ends();
+    }
+
+    /// The reports of ends may wait for the disk already, or have gone to an earlier owner.
+    pub(super) fn repeat_ends(&mut self) {
+        if self.closed.contains(&Closed::DiskFailing) {
+            let ended = self.instances.iter().filter(|(_, it)| it.has_ended());
+            for instance in ended.map(|(id, _)| *id).collect::<Vec<_>>() {
+                self.report(instance);
+            }
         }
     }
 

@@ -946,6 +946,7 @@ impl LocalInstances {
                 KnownAssignment::Known(assignment)
             }
         };
+        self.repeat_ends();
         self.recall_start_signals(shared, system);
         self.end_surplus(shared, system);
         self.forget_system(shared, system);

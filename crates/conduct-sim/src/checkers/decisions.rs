@@ -1,12 +1,11 @@
 //! Nodes act only on decisions that a quorum has, and no later owner loses such a decision.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use conduct_model::{BundleId, InstanceId, SystemName};
 use conduct_node::{Cause, Decision, EventKind, QuarantineReason};
 
 use super::Rules;
-use crate::disk::DiskFault;
 use crate::fact::Fact;
 use crate::history::{Operation, Request};
 use crate::time::{Moment, secs};
@@ -29,6 +28,16 @@ struct NoLostDecision {
     daemons: BTreeMap<InstanceId, (BundleId, usize, u32)>,
     /// The highest epoch of each system, and its owner.
     owners: BTreeMap<SystemName, (u64, usize)>,
+    /// The daemons that cannot write to their disks.
+    failing: BTreeSet<(usize, u32)>,
+}
+
+impl NoLostDecision {
+    /// A node whose disk fails gives up a start, until it knows that the owner has seen it succeed.
+    fn is_unreported(&self, world: &World, node: usize, id: InstanceId) -> bool {
+        self.failing.contains(&(node, world.machines[node].generation))
+            && self.started.get(&id).is_none_or(|at| world.now.since(*at) < secs(5))
+    }
 }
 
 impl Checker for NoLostDecision {
@@ -43,12 +52,18 @@ impl Checker for NoLostDecision {
             && world.instance(node, *id)?.lease.is_none()
             && world.instance(node, *id)?.ready.is_some()
             && world.machines[node].lost_records.is_none()
-            && !is_unreported(world, node, self.started.get(id))
+            && !self.is_unreported(world, node, *id)
             && world.view(node)?.quarantine.is_none_or(|it| it.reason != QuarantineReason::Leaving)
         {
             return Some(format!("n{node} ends {}, which no owner has given up", id.short()));
         }
         let Fact::Published(event) = fact else { return None };
+        let daemon = (node, world.machines[node].generation);
+        match event.kind {
+            EventKind::DiskFailing => _ = self.failing.insert(daemon),
+            EventKind::DiskRecovered => _ = self.failing.remove(&daemon),
+            _ => {}
+        }
         // The assignment goes with the last bundle of its system. An older one may then return from
         // a node that was cut off.
         if matches!(event.kind, EventKind::BundleRemoved) {
@@ -103,13 +118,4 @@ fn is_unloaded(world: &World, node: usize, bundle: BundleId, ordered: Moment) ->
     };
     !world.history.effective(bundle, Request::Unload).all(is_undone)
         && world.view(node).is_some_and(|view| !view.bundles.contains_key(&bundle))
-}
-
-/// A node whose disk fails gives up a start until it knows that the owner has seen its end.
-fn is_unreported(world: &World, node: usize, started: Option<&Moment>) -> bool {
-    let machine = &world.machines[node];
-    // It notices only at its next write that the disk works again.
-    let is_failing =
-        machine.disk.fault != DiskFault::None || world.now.since(machine.disturbed) < secs(2);
-    is_failing && started.is_none_or(|at| world.now.since(*at) < secs(5))
 }
