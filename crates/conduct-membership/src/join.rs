@@ -141,7 +141,7 @@ impl Membership {
         self.effects.push(Effect::GenerationBegan(generation));
     }
 
-    /// A quorum declared this generation down: the next one begins.
+    /// Voters declared this generation down: the next one begins.
     pub(crate) fn begin_next_generation(&mut self) {
         self.begin_generation_after(self.generation().number);
     }

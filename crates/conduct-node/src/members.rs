@@ -26,7 +26,8 @@ const DRAIN_SPAN_MAX: Span = Span::secs(60);
 const LOOK_SPAN: Span = Span::millis(200);
 
 /// How long a node that departs waits for its disk, so that it can report the ends of its instances.
-const LAST_REPORTS_SPAN_MAX: Span = Span::secs(5);
+/// Before this is over a silent disk counts as failing, and the reports leave without it.
+const LAST_REPORTS_SPAN_MAX: Span = Span::secs(7);
 
 impl Node {
     pub(crate) fn perform_membership(&mut self, effect: MembershipEffect) {
@@ -379,7 +380,7 @@ impl Node {
     pub(crate) fn last_reports_sent(&mut self) {
         if let Some(it) = self.departure.as_mut().filter(|it| it.stage == DepartureStage::Reporting)
         {
-            it.next_look = it.next_look.min(self.shared.now.time + LOOK_SPAN);
+            it.next_look = self.shared.now.time + LOOK_SPAN;
         }
     }
 

@@ -500,7 +500,7 @@ impl Node {
             self.own_records_changed();
         }
         self.update_scheduler_participation();
-        self.instances.set_disk_failing(is_failing);
+        self.instances.set_disk_failing(self.shared.now.time, is_failing);
     }
 
     fn handle_link_event(&mut self, peer: NodeKey, event: LinkEvent) {

@@ -1,31 +1,56 @@
 //! A node whose disk fails publishes no records. Its running instances go on, and their owners still
 //! learn when one ends. A start would keep its gate and never get a request, so it is given up.
 
-use conduct_model::{InstanceId, Restart};
-use conduct_scheduler::{Cause, Closed, InstanceState, Phase};
+use conduct_membership::Delivery;
+use conduct_model::{InstanceId, Restart, Span, Time};
+use conduct_scheduler::{Cause, Closed, InstanceState, Phase, SchedulerMessage, Updates};
 
 use super::{LocalInstance, LocalInstances};
+use crate::messages::Message;
 use crate::shared::Shared;
 
+/// One failed write costs no start.
+const PATIENCE_SPAN: Span = Span::secs(2);
+
+/// Ends are repeated so often: a connection may break, or an owner be replaced.
+const REPEAT_SPAN: Span = Span::millis(500);
+
+/// These times need no timer, because membership wakes the node more often.
+pub(super) struct FailingDisk {
+    since: Time,
+    next_ends: Time,
+}
+
 impl LocalInstances {
-    pub(crate) fn set_disk_failing(&mut self, is_failing: bool) {
+    pub(crate) fn set_disk_failing(&mut self, now: Time, is_failing: bool) {
         self.set_closed(Closed::DiskFailing, is_failing);
-        self.repeat_ends();
+        self.failing_disk = is_failing.then_some(FailingDisk { since: now, next_ends: now });
     }
 
-    /// The reports of ends may wait for the disk already, or have gone to an earlier owner.
-    pub(super) fn repeat_ends(&mut self) {
-        if self.closed.contains(&Closed::DiskFailing) {
-            let ended = self.instances.iter().filter(|(_, it)| it.has_ended());
-            for instance in ended.map(|(id, _)| *id).collect::<Vec<_>>() {
-                self.report(instance);
+    /// Reports ends before they are on disk: no crash undoes the end of a process.
+    pub(super) fn send_unwritten_ends(&mut self, shared: &mut Shared) {
+        let now = shared.now.time;
+        let Some(disk) = self.failing_disk.as_mut().filter(|it| it.next_ends <= now) else {
+            return;
+        };
+        disk.next_ends = now + REPEAT_SPAN;
+        for system in self.systems.values() {
+            let owner = system.obeyed.map(|it| it.epoch.owner).filter(|it| *it != shared.me);
+            let here = system.instances.iter().filter_map(|id| self.instances.get(id));
+            let updates: Vec<_> =
+                here.filter(|it| it.has_ended()).map(|it| self.update(it)).collect();
+            if let Some(owner) = owner.filter(|_| !updates.is_empty()) {
+                let updates = Updates { revision: self.revision, free: self.free(), updates };
+                let message = Message::Scheduling(SchedulerMessage::Updates(updates));
+                shared.send(owner, Delivery::Stream, &message);
             }
         }
     }
 
     /// Ends the starts that an owner can make elsewhere.
     pub(super) fn give_up_starts(&mut self, shared: &mut Shared) {
-        let is_failing = self.closed.contains(&Closed::DiskFailing);
+        let lasts = |it: &FailingDisk| shared.now.time.since(it.since) >= PATIENCE_SPAN;
+        let is_failing = self.failing_disk.as_ref().is_some_and(lasts);
         if !is_failing || self.is_adopting || shared.is_quarantined() || shared.is_only_node() {
             return;
         }
@@ -45,8 +70,11 @@ fn is_stuck(shared: &Shared, id: InstanceId, local: &LocalInstance) -> bool {
     let assigned = shared.cluster.assignments.get(&local.record.system).and_then(|it| it.find(id));
     let is_awaited =
         assigned.is_some_and(|(_, it)| matches!(it.phase, Phase::Pending | Phase::HoldsGate));
+    let gets_requests =
+        || shared.cluster.instances_on(&shared.me).any(|it| it.id() == id && it.is_ready());
     can_move
         && is_awaited
+        && !gets_requests()
         && match local.state() {
             // Unpacking may be what makes the disk slow.
             InstanceState::Preparing => !local.is_handed_over,

@@ -27,6 +27,7 @@ use conduct_scheduler::{
     VolumeOrder, shortage,
 };
 
+use self::failing_disk::FailingDisk;
 use crate::archives::Archives;
 use crate::cluster::{Descriptor, ListedInstance, digests};
 use crate::driver::{Config, Effect, Refusal, Reply};
@@ -87,6 +88,7 @@ pub(crate) struct LocalInstances {
     capacity: Resources,
     /// Why this node takes no instances.
     closed: BTreeSet<Closed>,
+    failing_disk: Option<FailingDisk>,
     /// The daemon has just started, and the runtime has not reported its instances yet.
     is_adopting: bool,
     due: BTreeSet<(Time, InstanceId)>,
@@ -197,6 +199,7 @@ impl LocalInstances {
             revision: Revision { generation, change: 0 },
             capacity: config.capacity,
             closed,
+            failing_disk: None,
             is_adopting: true,
             due: BTreeSet::new(),
             lease_renewed: Time::ZERO,
@@ -946,7 +949,6 @@ impl LocalInstances {
                 KnownAssignment::Known(assignment)
             }
         };
-        self.repeat_ends();
         self.recall_start_signals(shared, system);
         self.end_surplus(shared, system);
         self.forget_system(shared, system);
@@ -1099,18 +1101,9 @@ impl LocalInstances {
                 shared.step_membership(MembershipInput::NeedsLeases(needs_leases));
             }
         }
+        self.send_unwritten_ends(shared);
         for (to, (instances, mut updates)) in take(&mut self.owner_updates) {
-            let (revision, free) = (self.revision, self.free());
             let here = instances.iter().filter_map(|instance| self.instances.get(instance));
-            if to != shared.me && shared.persistence.is_failing() {
-                // No crash undoes the end of a process.
-                let ended = here.clone().filter(|local| local.has_ended());
-                let updates: Vec<_> = ended.map(|local| self.update(local)).collect();
-                if !updates.is_empty() {
-                    let message = SchedulerMessage::Updates(Updates { revision, free, updates });
-                    shared.send(to, Delivery::Stream, &Message::Scheduling(message));
-                }
-            }
             updates.extend(here.map(|local| self.update(local)));
             // A rejection changes nothing here. An owner on this node gets reports before they are
             // on disk, except that an instance will never exist: after that it starts another one
@@ -1120,6 +1113,7 @@ impl LocalInstances {
                 InstanceReport::Unknown | InstanceReport::Orphaned => true,
                 _ => to != shared.me,
             });
+            let (revision, free) = (self.revision, self.free());
             let message = SchedulerMessage::Updates(Updates { revision, free, updates });
             match has_to_wait {
                 true => shared.send_after_writes(to, Message::Scheduling(message)),

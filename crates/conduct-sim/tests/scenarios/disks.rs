@@ -163,7 +163,7 @@ fn a_start_and_a_crash_on_a_node_with_a_full_disk_are_made_up_for_elsewhere() {
             let id = sim.instances_on(&[victim], web)[0].1;
             sim.kill_instance(victim, id);
         }
-        sim.run(secs(8));
+        sim.run(secs(10));
         assert_eq!(sim.ready_on(&sim.others(&[victim]), web), 3, "{}", sim.timeline());
         assert_eq!(sim.processes_on(&[victim], web), 0);
     }
