@@ -153,6 +153,12 @@ impl Membership {
         }
     }
 
+    /// An agent lets the only voter take a verdict back. That voter may have lost its disk, and nobody
+    /// believes the agent that still knows the verdict.
+    pub(crate) fn is_told_by_only_voter(&self, from: Option<NodeKey>) -> bool {
+        !self.own().is_core && from.is_some_and(|from| self.voters().keys.iter().eq([&from]))
+    }
+
     /// The state of a member changed. No agent passes that on, so the voters send it to all of them.
     pub(crate) fn note_change_for_agents(&mut self, key: NodeKey) {
         if self.is_voter() && self.members.has_agents() {

@@ -178,6 +178,13 @@ impl Membership {
         if claim.generation != known.generation {
             return;
         }
+        if known.state == State::Down
+            && claim.state.is_present()
+            && self.is_told_by_only_voter(from)
+        {
+            self.forget_failure(about);
+            return self.handle_claim(from, about, claim);
+        }
         if !overrides(&claim, &known) {
             // The last refutation of the member may have reached this node alone. Then the verdicts
             // of the others are too old to count, but they confirm its own suspicion.
@@ -434,12 +441,16 @@ impl Membership {
         let failed =
             self.members.iter().filter(|it| !it.state.is_present() && it.state != State::Left);
         for key in failed.map(|member| member.key).collect::<Vec<_>>() {
-            self.members.change(&key, |it| (it.state, it.incarnation) = (State::Remembered, 0));
-            self.failures.remove(&key);
-            self.note_presence(key, State::Remembered);
-            self.write_member(&key);
-            self.report_status(&key);
+            self.forget_failure(key);
         }
+    }
+
+    fn forget_failure(&mut self, key: NodeKey) {
+        self.members.change(&key, |it| (it.state, it.incarnation) = (State::Remembered, 0));
+        self.failures.remove(&key);
+        self.note_presence(key, State::Remembered);
+        self.write_member(&key);
+        self.report_status(&key);
     }
 
     pub(crate) fn forget_old_members(&mut self) {
