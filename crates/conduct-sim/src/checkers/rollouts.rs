@@ -53,12 +53,15 @@ impl Checker for KeepsCapacity {
                     let minimum = self.minimums.get(&node).copied().min(known)?;
                     // A node that has lost its records ends its instances by itself.
                     let id = event.instance?;
-                    if !world
-                        .machines
-                        .iter()
-                        .filter_map(|it| it.instances.get(&id))
-                        .any(|it| it.stopping.is_some())
-                    {
+                    let ends_anyway = world.machines.iter().any(|machine| {
+                        let lost = machine.lost_records.as_ref().map(|(at, _)| *at);
+                        let is_adopting = lost.is_some_and(|at| world.now.since(at) < secs(1));
+                        machine
+                            .instances
+                            .get(&id)
+                            .is_some_and(|it| it.stopping.is_some() || is_adopting)
+                    });
+                    if !ends_anyway {
                         self.stopped.insert(id, minimum);
                     }
                 }
