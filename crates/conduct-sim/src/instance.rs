@@ -115,8 +115,6 @@ pub struct Instance {
     pub(crate) prepared_by: u32,
     /// Its node has started it again by itself.
     pub(crate) is_restarted: bool,
-    /// Before that.
-    pub(crate) was_ready_before: bool,
     pub forked: Moment,
     /// When the instance became ready.
     pub ready: Option<Moment>,
@@ -163,7 +161,6 @@ impl Instance {
             pid: 0,
             prepared_by,
             is_restarted: false,
-            was_ready_before: false,
             forked: Moment::ZERO,
             ready: None,
             is_ready_known: false,
@@ -184,10 +181,6 @@ impl Instance {
 
     pub const fn is_ready(&self) -> bool {
         self.is_running() && self.ready.is_some() && self.stopping.is_none()
-    }
-
-    pub(crate) const fn was_ever_ready(&self) -> bool {
-        self.ready.is_some() || self.was_ready_before
     }
 
     pub fn has_lease(&self) -> bool {

@@ -62,7 +62,6 @@ impl World {
     fn prepare(&mut self, node: usize, id: InstanceId, mut instance: Instance) {
         let earlier = self.machines[node].instances.get(&id);
         instance.is_restarted = earlier.is_some_and(|it| it.ended.is_some());
-        instance.was_ready_before = earlier.is_some_and(Instance::was_ever_ready);
         if let Some(known) = earlier.filter(|it| it.ended.is_none()) {
             if known.phase == Phase::Prepared {
                 self.report_instance(node, RuntimeEvent::Prepared { instance: id });

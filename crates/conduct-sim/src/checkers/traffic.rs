@@ -5,7 +5,7 @@
 //! until the daemon had its 15 s to restart, even if the machine loses power meanwhile. A node in
 //! quarantine may lack events of other nodes, so only its own instances are checked.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use conduct_model::InstanceId;
 use conduct_node::{EventKind, Status};
@@ -13,7 +13,6 @@ use conduct_node::{EventKind, Status};
 use super::Rules;
 use crate::disk::DiskFault;
 use crate::fact::Fact;
-use crate::instance::Instance;
 use crate::machine::index_of;
 use crate::time::{Moment, millis, secs};
 use crate::world::{Checker, World};
@@ -24,6 +23,8 @@ pub(super) fn rules(rules: &mut Rules) {
 
 #[derive(Default)]
 struct ReadyMeansReady {
+    /// With their nodes. A machine forgets that when a restart under the same name fails.
+    were_ready: BTreeSet<(usize, InstanceId)>,
     /// Instances that ended, with their nodes.
     ended: VecDeque<(Moment, usize, InstanceId)>,
     /// How often the sides had changed at the last check of unreachable machines, and how long
@@ -49,9 +50,13 @@ impl Checker for ReadyMeansReady {
                     return None;
                 };
                 let (id, on) = (event.instance?, index_of(on));
-                let is_ready = world.instance(on, id).is_some_and(Instance::was_ever_ready);
+                let is_ready = self.were_ready.contains(&(on, id));
                 let id = id.short();
                 (!is_ready).then(|| format!("n{node} sends requests to {id} on n{on}, never ready"))
+            }
+            Fact::Ready(id) => {
+                self.were_ready.insert((node, *id));
+                None
             }
             Fact::Ended(id, _) => {
                 if world.views.iter().any(|(_, view)| view.serves(*id)) {
