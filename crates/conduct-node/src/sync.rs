@@ -149,6 +149,11 @@ impl Sync {
         for peer in self.take_repeats(time) {
             ask(shared, peer);
         }
+        // An agent compares with any core node, but it takes two pulls from this one to see a lost write.
+        self.unknown_writes.retain(|_, it| time.since(it.asked) < LOST_WRITE_SPAN);
+        for agent in self.unknown_writes.keys() {
+            compare(shared, *agent);
+        }
         if std::mem::take(&mut self.members_changed) {
             self.nodes = shared.membership.members().filter(|member| member.is_core).count();
         }
@@ -276,7 +281,6 @@ impl Sync {
     fn has_lost_write(&mut self, shared: &Shared, agent: NodeKey, theirs: &Digest) -> bool {
         let (now, own) = (shared.now.time, shared.state.digest());
         let is_unknown = |(writer, number): &(WriterId, u64)| own.vector().get(*writer) < *number;
-        self.unknown_writes.retain(|_, it| now.since(it.asked) < LOST_WRITE_SPAN);
         let earlier = self.unknown_writes.remove(&agent).filter(|it| is_unknown(&it.write));
         let Some(write) = theirs.vector().iter().find(is_unknown) else { return false };
         // A core node that is away for a moment may have it.
