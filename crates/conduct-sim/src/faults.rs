@@ -646,6 +646,7 @@ impl World {
 
     /// A machine whose daemon is not running gets a new, empty disk.
     pub fn wipe_disk(&mut self, node: usize) {
+        self.replace_lost_seeds(node);
         let machine = &mut self.machines[node];
         let before = machine.disk.copy();
         machine.disk.wipe();
@@ -661,6 +662,16 @@ impl World {
         self.lose_volumes(node);
         self.disturb(node);
         self.fact(node, &Fact::DiskReplaced);
+    }
+
+    /// A node without its state knows only its seeds. If all are gone for good, the operator names others.
+    fn replace_lost_seeds(&mut self, node: usize) {
+        let cores = self.staying().into_iter().filter(|it| *it != node && !self.is_agent(*it));
+        let cores: Vec<_> = cores.map(address_of).collect();
+        let seeds = &mut self.machines[node].config.seeds;
+        if !seeds.is_empty() && !seeds.iter().any(|seed| cores.contains(seed)) {
+            seeds.extend(cores);
+        }
     }
 
     /// A disk lacks some of the records that it had `before`.
