@@ -346,6 +346,8 @@ pub(crate) struct Packet {
 #[derive(Debug)]
 pub(crate) struct Attacker {
     pub(crate) is_active: bool,
+    /// When it last carried a packet across a cut, which the receiver had not got before.
+    pub(crate) bridged: Moment,
     dice: Dice,
     recorded: Vec<Packet>,
 }
@@ -354,7 +356,12 @@ const RECORDED_PACKETS_MAX: usize = 64;
 
 impl Attacker {
     fn new(seed: u64) -> Attacker {
-        Attacker { is_active: false, dice: Dice::of(seed, "attacker", 0), recorded: Vec::new() }
+        Attacker {
+            is_active: false,
+            bridged: Moment::ZERO,
+            dice: Dice::of(seed, "attacker", 0),
+            recorded: Vec::new(),
+        }
     }
 
     /// Sees a packet. Sometimes returns a recorded one to send, and when.

@@ -168,6 +168,9 @@ impl World {
         if !self.can_read(node, &packet) {
             return;
         }
+        if packet.is_replay && !self.network.passes(peer, node) {
+            self.network.attacker.bridged = self.now;
+        }
         let here = &mut self.network.connections[packet.to];
         here.last_packet = self.now;
         self.machines[node].sent_bytes += here.bytes_to_receive(self.now);

@@ -27,9 +27,8 @@ struct ReadyMeansReady {
     were_ready: BTreeSet<(usize, InstanceId)>,
     /// Instances that ended, with their nodes.
     ended: VecDeque<(Moment, usize, InstanceId)>,
-    /// How often the sides had changed at the last check of unreachable machines, and how long
-    /// after that change the check was.
-    looked: (usize, Moment),
+    /// The quiet time at the last check of unreachable machines: when it began, and how long it was.
+    looked: (Moment, Moment),
 }
 
 /// All nodes know the end of an instance after this.
@@ -79,9 +78,9 @@ impl Checker for ReadyMeansReady {
                 ));
             }
         }
-        let sides = &world.network.sides;
-        let long =
-            world.now.since(sides.unchanged_since()).since(world.noticed_within(UNREACHABLE_SLACK));
+        // A node whose packet has just crossed the cut is alive, whoever has carried that.
+        let quiet = world.network.sides.unchanged_since().max(world.network.attacker.bridged);
+        let long = world.now.since(quiet).since(world.noticed_within(UNREACHABLE_SLACK));
         let unreachable_after = match world.machines.len() {
             0..=10 => secs(3),
             11..=100 => millis(4_500),
@@ -89,14 +88,14 @@ impl Checker for ReadyMeansReady {
         };
         let unreachable_after = world.noticed_within(unreachable_after);
         let one_way_after = world.noticed_within(ONE_WAY_AFTER);
-        let (changes, looked_after) = self.looked;
-        let was_passed = |after: Moment| changes == sides.changes && looked_after > after;
+        let (began, looked_after) = self.looked;
+        let was_passed = |after: Moment| began == quiet && looked_after > after;
         let is_new = |after: Moment| long > after && !was_passed(after);
         let is_due = is_new(unreachable_after) || is_new(one_way_after);
         if !is_due {
             return None;
         }
-        self.looked = (sides.changes, long);
+        self.looked = (quiet, long);
         sends_to_unreachable(world, long > one_way_after)
     }
 }
