@@ -800,13 +800,18 @@ impl VolumeOwner {
             _ => Some(*copy) != volume.present && Some(copy.epoch) != target,
         });
         // A report can be late: the copy may be complete by now, and the only one with its data.
-        let is_known = |copy: &Location| {
-            volume.obsolete.contains(&copy.epoch)
+        let is_known = |(copy, state): &(Location, &CopyState)| {
+            // The source of a finished move has only a note, also after a restore has replaced that copy.
+            let mut all = cluster.copies(&self.system, name);
+            let has_arrived = matches!(state, CopyState::Sent { .. })
+                && all.any(|(it, state)| it.epoch == copy.epoch && state.is_complete());
+            has_arrived
+                || volume.obsolete.contains(&copy.epoch)
                 || volume.present.is_some_and(|it| it.epoch == copy.epoch)
         };
         let delete = |Location { node, epoch }| {
             (node, VolumeOrder::Delete { copy: VolumeCopy { volume: self.id(name), epoch } })
         };
-        unneeded.map(|(copy, _)| copy).filter(is_known).map(delete).collect()
+        unneeded.filter(is_known).map(|(copy, _)| delete(copy)).collect()
     }
 }
