@@ -226,8 +226,8 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
     let users = view.bundles.iter().filter_map(|(bundle_id, bundle)| {
         let descriptor = bundle.descriptor.as_ref().filter(|it| it.system.name == id.system)?;
         descriptor.volumes.iter().find(|it| it.name == id.name)?;
-        let node = decided.present.map(|it| it.node);
-        let ready = bundle.instances.values().filter(|it| it.active && Some(it.node) == node);
+        let ready =
+            bundle.instances.iter().filter(|(id, it)| it.active && volume.assigned.contains(id));
         Some(VolumeUser {
             bundle_id: bundle_id.to_string(),
             name: descriptor.name.clone(),

@@ -241,6 +241,9 @@ pub struct VolumeView {
     pub decided: Option<Volume>,
     /// What the members report, also those that are down.
     pub copies: BTreeMap<Location, CopyState>,
+    /// The instances that the same decision has on the node of the volume. That node's own report can be
+    /// older, and still name an instance of the copy before.
+    pub assigned: Vec<InstanceId>,
 }
 
 impl VolumeView {
@@ -367,7 +370,11 @@ impl Node {
         for (system, assignment) in &self.shared.cluster.assignments {
             for (name, volume) in &assignment.volumes {
                 let id = VolumeId { system: system.clone(), name: name.clone() };
-                volumes.entry(id).or_default().decided = Some(volume.clone());
+                let view = volumes.entry(id).or_default();
+                view.decided = Some(volume.clone());
+                let node = volume.present.map(|it| it.node);
+                let there = assignment.instances().filter(|(_, it)| Some(it.node) == node);
+                view.assigned = there.map(|(_, it)| it.instance).collect();
             }
         }
         for Member { key: node, .. } in self.shared.membership.members() {
