@@ -1,14 +1,19 @@
 //! Daemons that are stopped, killed or upgraded while their instances run.
 
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use conduct_tests::strace::Tracer;
-use conduct_tests::tools::have;
+use conduct_tests::tools::{have, have_root, skip};
 use conduct_tests::{
     Bundle, Cluster, eventually, holds, is_alive, kill, run, runs_long_tests, wait_ended,
 };
+use nix::errno::Errno;
+use nix::libc;
+use nix::sys::signal;
+use nix::sys::wait::waitpid;
+use nix::unistd::Pid;
 
 const INSTANCES: usize = 10;
 
@@ -152,31 +157,61 @@ fn the_instances_of_a_restarted_machine_are_replaced() {
     assert!(now.iter().all(|it| is_alive(it.pid)), "{now:?}");
 }
 
-/// Starts a process with this id. `None` if the system does not allow it.
-fn start_with_pid(pid: u64) -> Option<Child> {
-    // Other programs start processes too, so this can need several attempts.
-    for _ in 0..1000 {
-        std::fs::write("/proc/sys/kernel/ns_last_pid", (pid - 1).to_string()).ok()?;
-        let mut child = Command::new("sleep").arg("1000").spawn().expect("sleep starts");
-        if u64::from(child.id()) == pid {
-            return Some(child);
-        }
-        child.kill().expect("a child of this process");
-        child.wait().expect("a child of this process");
+/// A process that has nothing to do with the cluster, and waits until it is dropped.
+struct Bystander(Pid);
+
+impl Bystander {
+    /// The kernel gives the id in one step. Setting its counter back would let any other program take the
+    /// id first, and would give other tests ids again that they take for ended.
+    #[expect(unsafe_code, reason = "neither nix nor the standard library has clone3")]
+    fn with_pid(pid: u64) -> nix::Result<Bystander> {
+        let wanted = [pid as libc::pid_t];
+        let words = [c"/bin/sleep".as_ptr(), c"1000".as_ptr(), std::ptr::null()];
+        // `struct clone_args` up to `set_tid` and `set_tid_size`. The fifth field is `exit_signal`.
+        let args: [u64; 10] =
+            [0, 0, 0, 0, libc::SIGCHLD as u64, 0, 0, 0, wanted.as_ptr() as u64, 1];
+        // SAFETY: the call works like fork, and the child only calls what is allowed after a fork.
+        let child = unsafe {
+            let child = libc::syscall(libc::SYS_clone3, args.as_ptr(), size_of_val(&args));
+            if child == 0 {
+                libc::execv(words[0], words.as_ptr());
+                libc::_exit(127);
+            }
+            child
+        };
+        Errno::result(child).map(|child| Bystander(Pid::from_raw(child as libc::pid_t)))
     }
-    None
+}
+
+impl Drop for Bystander {
+    fn drop(&mut self) {
+        // Errors mean that it has ended already.
+        let _ = signal::kill(self.0, signal::SIGKILL);
+        let _ = waitpid(self.0, None);
+    }
 }
 
 #[test]
-fn a_process_that_has_the_old_pid_of_an_instance_is_not_killed() {
+fn processes_that_have_the_old_pids_of_an_instance_and_its_shim_are_not_killed() {
+    if !have_root() {
+        return;
+    }
     let (mut cluster, id) = Cluster::running(1, 1);
     let before = cluster[0].instances(&id).unwrap()[0].clone();
-    cluster[0].processes().into_iter().for_each(|pid| kill(pid, "KILL"));
     cluster[0].kill();
-    wait_ended(before.pid);
-    let Some(mut other) = start_with_pid(before.pid) else {
-        conduct_tests::tools::skip("process ids cannot be chosen here");
-        return;
+    let old = cluster[0].processes();
+    assert!(old.len() > 1 && old.contains(&(before.pid as u32)), "{old:?}");
+    old.iter().for_each(|pid| kill(*pid, "KILL"));
+    let take = |pid: &u32| {
+        // An id is free only when its process has been reaped.
+        eventually(&format!("the id {pid} is free"), || match Bystander::with_pid((*pid).into()) {
+            Err(Errno::EEXIST) => Err("it is in use".to_owned()),
+            result => Ok(result),
+        })
+    };
+    let bystanders = match old.iter().map(take).collect::<nix::Result<Vec<_>>>() {
+        Ok(bystanders) => bystanders,
+        Err(why) => return skip(format!("process ids cannot be chosen here: {why}")),
     };
     cluster.start_node(0);
     cluster.settle();
@@ -185,7 +220,7 @@ fn a_process_that_has_the_old_pid_of_an_instance_is_not_killed() {
     assert_ne!(now.pid, before.pid);
     cluster.run(0, &id, 0);
     wait_ended(now.pid);
-    assert_eq!(other.try_wait().unwrap(), None, "it was killed");
-    other.kill().unwrap();
-    other.wait().unwrap();
+    for Bystander(pid) in &bystanders {
+        assert!(is_alive(pid.as_raw() as u64), "{pid} was killed");
+    }
 }
