@@ -241,8 +241,9 @@ impl Membership {
             && self.quorum.has_contact_within(self.now, window);
         if self.is_quorum_with_own(&answered) || has_contact_through_voter {
             // Later voters may have missed the verdict of earlier ones, who never take it back.
-            let is_shunned = self.quorum.declared_down_by.iter().any(|it| self.voters.counts(it));
-            if is_shunned && self.phase == Phase::Member {
+            let is_declared_down =
+                self.quorum.declared_down_by.iter().any(|it| self.voters.counts(it));
+            if is_declared_down && self.phase == Phase::Member {
                 self.begin_next_generation();
             }
             return;

@@ -1,5 +1,6 @@
-//! A node whose disk fails publishes no records. Its running instances go on, and their owners still
-//! learn when one ends. A start would keep its gate and never get a request, so it is given up.
+//! A core node whose disk fails publishes no records; an agent still does. Its running instances go on,
+//! and their owners still learn when one ends. A start that would keep its gate and never get a request
+//! is given up.
 
 use conduct_membership::Delivery;
 use conduct_model::{InstanceId, Restart, Span, Time};
