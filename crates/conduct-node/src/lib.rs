@@ -61,7 +61,7 @@ pub use driver::{
 pub use event::{Event, EventKind, QuarantineReason};
 pub use node::Node;
 pub use persistence::{
-    Crash, Fingerprint, Restored, Settled, SettledMember, entries_of, state_on_disk,
+    Crash, Fingerprint, Restored, Settled, SettledMember, entries_of, key_of, state_on_disk,
 };
 pub use view::{
     BundleView, DesiredView, InstanceView, MemberView, View, ViewMark, VolumeView, Why,

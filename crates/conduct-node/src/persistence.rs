@@ -408,6 +408,11 @@ pub fn entries_of(known: &State) -> Vec<(Bytes, Bytes)> {
     entries.collect()
 }
 
+/// The key of an instance's record on the disk: for simulations that damage disks.
+pub fn key_of(instance: InstanceId) -> Bytes {
+    Entry::Instance(instance).key()
+}
+
 /// The state of a node with these entries on its disk: simulations use it to check disks.
 pub fn state_on_disk<'a>(
     me: NodeKey,

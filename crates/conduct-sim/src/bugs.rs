@@ -43,6 +43,8 @@ pub enum Bug {
     EarlyEnd,
     /// The transport takes the certificate of an agent for that of a core node.
     TrustedAgent,
+    /// The runtime sends SIGTERM to every instance that has been ready for 10 s.
+    UnaskedStop,
 }
 
 /// The planted bugs of one simulation.

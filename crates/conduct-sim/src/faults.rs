@@ -677,6 +677,13 @@ impl World {
     /// A disk lacks some of the records that it had `before`.
     fn note_loss(&mut self, node: usize, before: Records) {
         let machine = &mut self.machines[node];
+        let after = machine.disk.copy();
+        for (id, instance) in &mut machine.instances {
+            let key = conduct_node::key_of(*id);
+            if before.get(&key) != after.get(&key) {
+                instance.lost_record = Some(self.now);
+            }
+        }
         (machine.lost_records, machine.has_forgotten) = (Some((self.now, before)), true);
         let voters = &self.views.newest_voters().keys;
         let forgotten = voters.iter().filter(|key| self.machines[index_of(**key)].has_forgotten);

@@ -122,6 +122,8 @@ pub struct Instance {
     pub(crate) is_ready_known: bool,
     /// One of its secrets has changed since its start.
     pub(crate) is_outdated: bool,
+    /// When the disk of its node lost its record, or got an older one.
+    pub(crate) lost_record: Option<Moment>,
     /// When SIGTERM was sent.
     pub stopping: Option<Moment>,
     /// When all processes had ended.
@@ -165,6 +167,7 @@ impl Instance {
             ready: None,
             is_ready_known: false,
             is_outdated: false,
+            lost_record: None,
             stopping: None,
             ended: None,
         }

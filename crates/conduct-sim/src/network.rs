@@ -346,8 +346,8 @@ pub(crate) struct Packet {
 #[derive(Debug)]
 pub(crate) struct Attacker {
     pub(crate) is_active: bool,
-    /// When it last carried a packet across a cut, which the receiver had not got before.
-    pub(crate) bridged: Moment,
+    /// When it last carried a packet of each sender across a cut, which the receiver had not got before.
+    pub(crate) bridged: BTreeMap<usize, Moment>,
     dice: Dice,
     recorded: Vec<Packet>,
 }
@@ -358,7 +358,7 @@ impl Attacker {
     fn new(seed: u64) -> Attacker {
         Attacker {
             is_active: false,
-            bridged: Moment::ZERO,
+            bridged: BTreeMap::new(),
             dice: Dice::of(seed, "attacker", 0),
             recorded: Vec::new(),
         }

@@ -208,6 +208,9 @@ impl World {
         {
             instance.ready = Some(self.now);
             self.fact(node, &Fact::Ready(id));
+            if self.bugs.has(Bug::UnaskedStop) {
+                self.instance_event_in(node, secs(10), move |world| world.send_sigterm(node, id));
+            }
         }
         if is_checked {
             self.report_instance(node, RuntimeEvent::Started { instance: id });

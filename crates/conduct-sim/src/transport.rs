@@ -169,7 +169,7 @@ impl World {
             return;
         }
         if packet.is_replay && !self.network.passes(peer, node) {
-            self.network.attacker.bridged = self.now;
+            self.network.attacker.bridged.insert(peer, self.now);
         }
         let here = &mut self.network.connections[packet.to];
         here.last_packet = self.now;

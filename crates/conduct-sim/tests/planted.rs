@@ -4,7 +4,9 @@ use conduct_model::{BundleId, Span};
 use conduct_sim::checkers::compare_decisions;
 use conduct_sim::run::run;
 use conduct_sim::world::Recovery;
-use conduct_sim::{Bug, Ending, Moment, Pause, Recording, Request, Sim, bundle, millis, secs};
+use conduct_sim::{
+    Bug, DiskFault, Ending, Moment, Pause, Recording, Request, Sim, bundle, millis, secs,
+};
 
 use crate::scenarios::policies::{become_due, schedule_job};
 use crate::seeds::jumping_clocks;
@@ -292,8 +294,7 @@ fn an_exclusive_instance_that_outlives_its_sigterm_is_noticed() {
 
 #[test]
 fn a_decision_that_is_lost_with_the_disks_of_a_quorum_is_noticed() {
-    let only = &["a decision that a node has acted on is never lost"];
-    assert_caught_by(only, Bug::LostWrite, |sim| {
+    assert_caught_by(NO_LOST_DECISION, Bug::LostWrite, |sim| {
         sim.load(bundle("web").scale(3).kept_in_quarantine());
         sim.run(secs(1));
         (0..3).for_each(|node| _ = sim.kill_daemon(node));
@@ -346,4 +347,87 @@ fn an_endpoint_that_stays_on_an_agent_is_noticed_although_a_voter_is_cut_off() {
         sim.cut(&[2], &[0, 1]);
         sim.run(secs(4));
     });
+}
+
+const NO_LOST_DECISION: &[&str; 1] = &["a decision that a node has acted on is never lost"];
+
+#[test]
+fn a_stop_without_a_decision_is_noticed_although_the_node_once_lost_its_disk() {
+    assert_caught_by(NO_LOST_DECISION, Bug::UnaskedStop, |sim| {
+        for node in 0..3 {
+            sim.kill_daemon(node);
+            sim.wipe_disk(node);
+            sim.start_daemon(node);
+            sim.run(secs(20));
+        }
+        sim.load(bundle("web").kept_in_quarantine());
+        sim.run(secs(11));
+    });
+}
+
+#[test]
+fn a_stop_without_a_decision_is_noticed_although_the_disk_fails() {
+    assert_caught_by(NO_LOST_DECISION, Bug::UnaskedStop, |sim| {
+        let web = sim.load(bundle("web").kept_in_quarantine());
+        sim.run(secs(1));
+        let node = sim.starts(web)[0];
+        sim.break_disk(node, DiskFault::Full);
+        let other = sim.add_bundle(bundle("other"));
+        sim.request(node, other, Request::Load);
+        sim.run(secs(10));
+        assert_eq!(sim.events("diskFailing"), [node]);
+    });
+}
+
+#[test]
+fn too_many_instances_are_noticed_although_the_scale_is_new() {
+    assert_caught_by(&["as many instances run as were asked for"], Bug::WrongScale, |sim| {
+        let web = sim.add_bundle(bundle("web"));
+        sim.ok(0, web, Request::Load);
+        sim.run(secs(60));
+        sim.ok(0, web, Request::Scale(2));
+        sim.run(secs(4));
+        sim.recovery = Some(Recovery { since: Moment::ZERO, core: vec![0, 1, 2] });
+        sim.run(secs(1));
+    });
+}
+
+#[test]
+fn an_endpoint_on_a_dead_machine_is_noticed_although_packets_of_another_cross_a_cut() {
+    assert_caught_by(
+        &["requests go only to instances that are ready"],
+        Bug::StaleEndpoint,
+        |sim| {
+            let agents = [(); 3].map(|()| sim.add_agent());
+            sim.until_gathered(secs(20));
+            let web = sim.load(bundle("web"));
+            sim.run(secs(20));
+            let dead = sim.starts(web)[0];
+            sim.attack(true);
+            for agent in agents.into_iter().filter(|it| *it != dead) {
+                let others = sim.others(&[agent]);
+                sim.cut(&[agent], &others);
+            }
+            sim.power_off(dead);
+            sim.run(secs(5));
+        },
+    );
+}
+
+#[test]
+fn a_rollout_that_stops_too_many_instances_is_noticed() {
+    for bug in [None, Some(Bug::EarlyReady)] {
+        let only = &["a rollout keeps the minimum of ready instances"];
+        let mut sim = Sim::with_seed(23).only_rules(only).start().allowing_violations();
+        let old = sim.load(bundle("web").scale(3).per_node(10));
+        let new = sim.load(bundle("web").scale(0).per_node(10));
+        sim.releases.all = vec![old, new];
+        sim.run(secs(1));
+        bug.inspect(|bug| sim.plant(*bug));
+        let view = sim.view(0).expect("the node runs");
+        let (command, _) = sim.rollout_command(&view, new, |_| ());
+        sim.command(0, command);
+        sim.run(secs(60));
+        assert_eq!(sim.violations.is_empty(), bug.is_none(), "{bug:?}\n{}", sim.timeline());
+    }
 }

@@ -51,7 +51,7 @@ impl Checker for NoLostDecision {
             && self.wanted.contains_key(id)
             && world.instance(node, *id)?.lease.is_none()
             && world.instance(node, *id)?.ready.is_some()
-            && world.machines[node].lost_records.is_none()
+            && world.instance(node, *id)?.lost_record.is_none()
             && !self.is_unreported(world, node, *id)
             && world.view(node)?.quarantine.is_none_or(|it| it.reason != QuarantineReason::Leaving)
         {

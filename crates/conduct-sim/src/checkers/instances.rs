@@ -166,10 +166,7 @@ fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
     let is_open = |node: &&usize| !world.history.may_be_drained(**node, world.now, Moment::ZERO);
     let open = core.iter().filter(is_open).count() as u32;
     world.history.scaled().find_map(|(id, bundle)| {
-        if !bundle.descriptor.volumes.is_empty()
-            || may_wait(world, *id, bundle)
-            || was_just_scaled(world, *id)
-        {
+        if !bundle.descriptor.volumes.is_empty() || may_wait(world, *id, bundle) {
             return None;
         }
         let instances = world.running_of(*id).filter(|(_, i)| i.is_ready());
@@ -179,8 +176,14 @@ fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
         // Instances may also run on machines outside the core that the core can reach.
         let per_node = bundle.descriptor.max_per_node;
         let (capacity, elsewhere) = ((open + others) * per_node, others * per_node);
-        let scales = world.history.scales(*id, world.now, Moment::ZERO);
-        let mut allowed = (staying..=scales.most()).filter(|scale| scales.contains(*scale));
+        let is_scaling = was_just_scaled(world, *id);
+        let grace = if is_scaling { REPLACED_WITHIN } else { Moment::ZERO };
+        let scales = world.history.scales(*id, world.now, grace);
+        // On the way from one scale to the next, all numbers between them are right.
+        let is_allowed = |scale: &u32| {
+            scales.contains(*scale) || is_scaling && (0..*scale).any(|it| scales.contains(it))
+        };
+        let mut allowed = (staying..=scales.most()).filter(is_allowed);
         let restarting = u32::from(restarts_for_a_secret(world, *id));
         let is_met = allowed.any(|scale| running + restarting + elsewhere >= scale.min(capacity));
         let name = &bundle.descriptor.name;

@@ -51,15 +51,12 @@ impl Checker for KeepsCapacity {
                     // Another owner may have begun the rollout.
                     let known = world.view(node)?.rollouts.get(system).map(Rollout::minimum);
                     let minimum = self.minimums.get(&node).copied().min(known)?;
-                    // A node that has lost its records ends its instances by itself.
+                    // A node ends an instance by itself when it finds that the record is lost.
                     let id = event.instance?;
-                    let ends_anyway = world.machines.iter().any(|machine| {
-                        let lost = machine.lost_records.as_ref().map(|(at, _)| *at);
-                        let is_adopting = lost.is_some_and(|at| world.now.since(at) < secs(1));
-                        machine
-                            .instances
-                            .get(&id)
-                            .is_some_and(|it| it.stopping.is_some() || is_adopting)
+                    let mut copies = world.machines.iter().filter_map(|it| it.instances.get(&id));
+                    let ends_anyway = copies.any(|it| {
+                        it.stopping.is_some()
+                            || it.lost_record.is_some_and(|at| world.now.since(at) < secs(1))
                     });
                     if !ends_anyway {
                         self.stopped.insert(id, minimum);

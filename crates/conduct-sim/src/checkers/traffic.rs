@@ -27,8 +27,7 @@ struct ReadyMeansReady {
     were_ready: BTreeSet<(usize, InstanceId)>,
     /// Instances that ended, with their nodes.
     ended: VecDeque<(Moment, usize, InstanceId)>,
-    /// The quiet time at the last check of unreachable machines: when it began, and how long it was.
-    looked: (Moment, Moment),
+    looked: Moment,
 }
 
 /// All nodes know the end of an instance after this.
@@ -78,26 +77,26 @@ impl Checker for ReadyMeansReady {
                 ));
             }
         }
-        // A node whose packet has just crossed the cut is alive, whoever has carried that.
-        let quiet = world.network.sides.unchanged_since().max(world.network.attacker.bridged);
-        let long = world.now.since(quiet).since(world.noticed_within(UNREACHABLE_SLACK));
-        let unreachable_after = match world.machines.len() {
-            0..=10 => secs(3),
-            11..=100 => millis(4_500),
-            _ => secs(6),
-        };
-        let unreachable_after = world.noticed_within(unreachable_after);
-        let one_way_after = world.noticed_within(ONE_WAY_AFTER);
-        let (began, looked_after) = self.looked;
-        let was_passed = |after: Moment| began == quiet && looked_after > after;
-        let is_new = |after: Moment| long > after && !was_passed(after);
-        let is_due = is_new(unreachable_after) || is_new(one_way_after);
-        if !is_due {
-            return None;
-        }
-        self.looked = (quiet, long);
-        sends_to_unreachable(world, long > one_way_after)
+        // Looks once at each moment from which a machine must be known as unreachable.
+        let looked = std::mem::replace(&mut self.looked, world.now);
+        let bridged = world.network.attacker.bridged.values().copied();
+        let mut silences = bridged.chain([world.network.sides.unchanged_since()]);
+        let is_new = |due: Moment| (looked..world.now).contains(&due);
+        silences
+            .any(|since| [false, true].into_iter().any(|it| is_new(since + limit(world, it))))
+            .then(|| sends_to_unreachable(world))?
     }
+}
+
+/// How long a node may send requests to a machine that it cannot reach.
+fn limit(world: &World, is_one_way: bool) -> Moment {
+    let unreachable_after = match world.machines.len() {
+        _ if is_one_way => ONE_WAY_AFTER,
+        0..=10 => secs(3),
+        11..=100 => millis(4_500),
+        _ => secs(6),
+    };
+    world.noticed_within(unreachable_after) + world.noticed_within(UNREACHABLE_SLACK)
 }
 
 /// Finds a node that still sends requests to an instance that ended a while ago.
@@ -134,7 +133,7 @@ fn still_sends(world: &World, ended: Moment, on: usize, id: InstanceId) -> Optio
 }
 
 /// Finds a node that sends requests to a machine that is paused or cut off.
-fn sends_to_unreachable(world: &World, is_one_way_due: bool) -> Option<String> {
+fn sends_to_unreachable(world: &World) -> Option<String> {
     let sides = &world.network.sides;
     let since = sides.unchanged_since();
     if world.good_network_for() < GOOD_NETWORK_FOR {
@@ -150,7 +149,11 @@ fn sends_to_unreachable(world: &World, is_one_way_due: bool) -> Option<String> {
             let there = &world.machines[seen.node];
             let may_be_gone = there.daemon.is_some() || !there.is_powered;
             let is_awaited = view.verdict(seen.node) == Some(Status::Restarting);
-            let is_active = !world.network.cut.contains(seen.node, node) && !is_one_way_due;
+            // A node whose packet has just crossed the cut is alive, whoever has carried that.
+            let bridged = world.network.attacker.bridged.get(&seen.node);
+            let silent = world.now.since(bridged.map_or(since, |at| since.max(*at)));
+            let is_one_way = there.is_awake() && !world.network.cut.contains(seen.node, node);
+            let is_active = silent <= limit(world, is_one_way);
             let is_gone = may_be_gone && !is_awaited && !is_active;
             let is_joined = sides.now().are_joined(node, seen.node);
             seen.serves && seen.node != node && is_gone && !is_joined
