@@ -122,8 +122,12 @@ fn still_sends(world: &World, ended: Moment, on: usize, id: InstanceId) -> Optio
                 && !world.views.of(voter).serves(id)
                 && !world.were_joined(*node, voter, since)
         };
+        // And that voter needs its disk to publish them.
+        let can_write = |voter: usize| {
+            world.machines[voter].is_awake() && world.machines[voter].disk.fault == DiskFault::None
+        };
         view.serves(id)
-            && !(world.is_agent(on) && voters.any(is_cut_off))
+            && (!world.is_agent(on) || voters.clone().any(can_write) && !voters.any(is_cut_off))
             && !is_unaware
             && (!view.quarantined || *node == on)
             && world.machines[*node].was_awake_since(since)
