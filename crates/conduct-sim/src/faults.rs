@@ -201,9 +201,14 @@ fn disk(target: &mut Target<'_>) -> Fault {
 fn rot(target: &mut Target<'_>) -> Fault {
     let node = target.node;
     match target.dice.below(3) {
-        0 => Fault::new(format!("a record of n{node} rots"))
-            .on(node)
-            .begin(move |world| world.rot_record(node)),
+        0 => Fault::new(format!("a record of n{node} rots")).on(node).begin(move |world| {
+            // The record may be that of the voters. Then the node needs another core node, unless it
+            // founds a cluster.
+            let founds = world.machines[node].config.seeds.is_empty();
+            if founds || world.is_remembered_without(node) {
+                world.rot_record(node);
+            }
+        }),
         _ => Fault::new(format!("an archive of n{node} rots"))
             .on(node)
             .begin(move |world| world.rot_archive(node)),
