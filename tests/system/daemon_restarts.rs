@@ -1,6 +1,5 @@
 //! Daemons that are stopped, killed or upgraded while their instances run.
 
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
