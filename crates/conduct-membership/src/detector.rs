@@ -14,7 +14,7 @@ use crate::membership::{
 use crate::messages::{
     Body, ContactAge, Delivery, DownVote, Header, IndirectAck, ShortKey, State, tag,
 };
-use crate::peers::{LinkChange, ProbeContext, Topic};
+use crate::peers::{LinkChange, Peer, ProbeContext, Topic};
 use crate::timing::Timing;
 
 /// At most this many probes of a node are under way at one moment.
@@ -294,8 +294,10 @@ impl Membership {
         for reporter in [self.me].into_iter().chain(reporters) {
             self.suspect(target, reporter);
         }
-        if (suspects, self.own_suspect_count()) == (1, 2) {
-            self.probe_other_peers();
+        match (suspects, self.own_suspect_count()) {
+            (0, 1) if self.voters.counts(&target) => self.probe_other_peers(|it| it.is_voter),
+            (1, 2) => self.probe_other_peers(|_| true),
+            _ => {}
         }
         self.stop_waiting_for_suspects();
     }
@@ -325,14 +327,14 @@ impl Membership {
     }
 
     /// Two peers that fail together may be part of a rack or a zone, so the others do not wait for
-    /// their turn.
-    fn probe_other_peers(&mut self) {
+    /// their turn. Voters are few, so one of them is enough to check the others.
+    fn probe_other_peers(&mut self, is_wanted: fn(&Peer) -> bool) {
         let is_unchecked = |key: &NodeKey| {
             self.members.is_present(key)
                 && !self.detector.is_probing(key, Purpose::Regular)
                 && !self.is_own_suspect(key)
         };
-        let peers = self.peers.iter().filter(|peer| is_unchecked(&peer.key));
+        let peers = self.peers.iter().filter(|peer| is_wanted(peer) && is_unchecked(&peer.key));
         for peer in peers.copied().collect::<Vec<_>>() {
             let timeout_factor = 1 + self.detector.health_score;
             self.begin_probe(peer.key, Purpose::Regular, timeout_factor, peer.is_chosen);

@@ -111,3 +111,20 @@ fn an_agent_names_a_core_node_for_changes_and_can_leave() {
     sim.run(secs(1));
     assert!((0..3).all(|core| sim.events("memberLeft").contains(&core)), "{}", sim.timeline());
 }
+
+#[test]
+fn half_of_the_voters_and_their_agents_notice_a_cut_within_3_s_nine_times_of_ten() {
+    let took = |seed| {
+        let mut sim = Sim::with_seed(seed).nodes(4).start();
+        add_agents(&mut sim, 2);
+        sim.run(millis(seed * 70));
+        let (side, far) = ([0, 3, 4, 5], [1, 2]);
+        sim.cut(&side, &far);
+        sim.until(secs(10), "all call the far side unreachable", |world| {
+            side.iter().all(|node| far.iter().all(|it| !world.views.of(*node).is_reachable(*it)))
+        })
+    };
+    let mut times: Vec<Moment> = (0..100).map(took).collect();
+    times.sort();
+    assert!(times[89] <= secs(3) && times[99] <= millis(3_500), "{times:?}");
+}
