@@ -321,6 +321,8 @@ impl Node {
         if self.membership_timer <= self.shared.now.time {
             self.membership_timer = Time::NEVER;
             self.shared.step_membership(MembershipInput::Timer);
+            // The other parts learn of a quarantine before their own timers let them decide.
+            self.perform_all();
         }
     }
 
@@ -352,9 +354,7 @@ impl Node {
     fn finish_step(&mut self) {
         self.check_disk();
         loop {
-            while let Some(work) = self.shared.work.pop_front() {
-                self.perform(work);
-            }
+            self.perform_all();
             if self.instances.send_reports(&mut self.shared) {
                 self.own_records.report = ReportIs::Outdated;
             }
@@ -376,12 +376,14 @@ impl Node {
         self.arm();
     }
 
-    fn perform(&mut self, work: Work) {
-        match work {
-            Work::Membership(effect) => self.perform_membership(effect),
-            Work::Scheduler(effect) => self.perform_scheduler(effect),
-            Work::RequestConfirmed(request, disks) => self.request_confirmed(request, disks),
-            Work::RequestTimedOut(request, disks) => self.request_timed_out(request, disks),
+    fn perform_all(&mut self) {
+        while let Some(work) = self.shared.work.pop_front() {
+            match work {
+                Work::Membership(effect) => self.perform_membership(effect),
+                Work::Scheduler(effect) => self.perform_scheduler(effect),
+                Work::RequestConfirmed(request, disks) => self.request_confirmed(request, disks),
+                Work::RequestTimedOut(request, disks) => self.request_timed_out(request, disks),
+            }
         }
     }
 

@@ -5,7 +5,7 @@ use conduct_node::runtime::ExitStatus;
 use conduct_node::{
     Command, EndedRollout, RolloutFailure, RolloutRequest, RolloutResult, rollout_name,
 };
-use conduct_sim::{Moment, Request, Sim, Start, World, bundle, millis, secs};
+use conduct_sim::{Moment, Pause, Request, Sim, Start, World, bundle, millis, secs};
 
 fn system() -> SystemName {
     "web".parse().expect("a name")
@@ -61,6 +61,20 @@ fn ten_instances_are_replaced_in_five_seconds_without_a_gap() {
         [old, new].map(|it| (sim.ready(it), sim.desired_scale(1, it))),
         [(0, Some(0)), (10, Some(10))]
     );
+}
+
+#[test]
+fn an_owner_that_wakes_after_the_deadline_does_not_report_a_rollback() {
+    let (mut sim, old, new) = releases(3, ready_after(2_000));
+    let id = deploy(&mut sim, new, |it| it.plan.deadline = Span::secs(20));
+    sim.run(secs(1));
+    let owner = *sim.events("owning").last().expect("an owner");
+    sim.pause(owner, Pause::Daemon);
+    sim.run(secs(40));
+    sim.resume(owner);
+    sim.run(secs(10));
+    assert_eq!(sim.events("rolloutFailed"), []);
+    assert_eq!((result(&sim, id), sim.ready(old)), (Some(RolloutResult::Succeeded), 0));
 }
 
 #[test]
