@@ -199,7 +199,7 @@ impl History {
             .filter(|setting| !is_replaced(setting))
             .map(|setting| with_offsets(Some(setting), &history, settled_by))
             .collect();
-        if !settings().any(|setting| setting.is_ok()) {
+        if !settings().any(|setting| setting.is_ok() && is_over(setting)) {
             ranges.push(with_offsets(None, &history, settled_by));
         }
         Scales(ranges)

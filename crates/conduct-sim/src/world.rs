@@ -13,7 +13,7 @@ use crate::bugs::{Bug, Bugs};
 use crate::disk::DiskFault;
 use crate::fact::{Coverage, Decision, Fact, Fingerprint, Line, Recording, Violation};
 use crate::folders::VolumeHistory;
-use crate::history::{Clients, History, Outcome, Releases};
+use crate::history::{Clients, History, Outcome, Releases, Request, Scales};
 use crate::instance::{Instance, Phase};
 use crate::machine::{Machine, index_of};
 use crate::network::{Conditions, LinkSet, Network};
@@ -504,6 +504,23 @@ impl World {
         self.lost_archives.contains(&bundle.bundle)
             && copies >= ARCHIVE_COPIES_MIN
             && self.good_archives(bundle) == 0
+    }
+
+    /// Whether the last scale of a bundle must be on disks: most voters have not forgotten since.
+    pub(crate) fn keeps_scale(&self, bundle: BundleId) -> bool {
+        let mut scaled =
+            self.history.about(bundle).filter(|it| matches!(it.request, Request::Scale(_)));
+        self.majority_forgot.is_none_or(|forgot| scaled.any(|it| it.is_ok() && it.begun > forgot))
+    }
+
+    /// The scales that nodes may act on, as [`History::scales`]. If the last one was lost with most
+    /// disks, an earlier one counts again.
+    pub(crate) fn scales(&self, bundle: BundleId, grace: Moment) -> Scales {
+        self.history.scales(
+            bundle,
+            self.now,
+            if self.keeps_scale(bundle) { grace } else { self.now },
+        )
     }
 
     /// Whether nodes crash on the record of this bundle until they skip it. Nodes that skip it do

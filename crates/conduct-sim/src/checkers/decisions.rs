@@ -6,6 +6,7 @@ use conduct_model::{BundleId, InstanceId, SystemName};
 use conduct_node::{Cause, Decision, EventKind, QuarantineReason};
 
 use super::Rules;
+use crate::disk::DiskFault;
 use crate::fact::Fact;
 use crate::history::{Operation, Request};
 use crate::time::{Moment, secs};
@@ -101,6 +102,8 @@ impl Checker for NoLostDecision {
                     format!("n{on} has stopped {}, and the owner n{node} expects it", id.short())
                 });
             }
+            // An owner that cannot write tells no other node of it.
+            Decision::Started { .. } if world.machines[node].disk.fault != DiskFault::None => {}
             Decision::Started { .. } => _ = self.started.insert(id, world.now),
             Decision::Placed { .. } | Decision::Overdue | Decision::Moving => {}
             _ => _ = self.wanted.remove(&id),

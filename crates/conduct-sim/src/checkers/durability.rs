@@ -247,14 +247,10 @@ fn contradicts(
     scale: Option<u32>,
 ) -> Option<String> {
     let history = &world.history;
-    let mut scaled = history.about(bundle).filter(|it| matches!(it.request, Request::Scale(_)));
-    let is_on_disks =
-        world.majority_forgot.is_none_or(|forgot| scaled.any(|it| it.is_ok() && it.begun > forgot));
-    // With the last scale lost, an earlier one may count again. Offsets may also have lost their base.
-    let scales =
-        history.scales(bundle, world.now, if is_on_disks { Moment::ZERO } else { world.now });
-    let lacks_base =
-        !is_on_disks && history.about(bundle).any(|it| matches!(it.request, Request::Offset(_)));
+    let scales = world.scales(bundle, Moment::ZERO);
+    // Offsets may have lost their base.
+    let lacks_base = !world.keeps_scale(bundle)
+        && history.about(bundle).any(|it| matches!(it.request, Request::Offset(_)));
     let is_allowed = |scale: &u32| scales.contains(*scale) || lacks_base && *scale <= scales.most();
     if let Some(scale) = scale.filter(|scale| !is_allowed(scale)) {
         return Some(format!("has the scale {scale}, and the history allows {scales}"));

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use conduct_model::NodeKey;
 use conduct_node::{EventKind, Reply};
 
 use super::{Rules, one_view_within};
@@ -33,7 +32,8 @@ struct OneMajority {
     /// How often the sides had changed when these nodes acknowledged a request.
     changes: usize,
     accepted: Vec<usize>,
-    voters: BTreeMap<u64, Vec<NodeKey>>,
+    /// The voters of each epoch, as each node has adopted them, and when.
+    voters: BTreeMap<u64, BTreeMap<usize, (Vec<usize>, Moment)>>,
 }
 
 impl Checker for OneMajority {
@@ -61,15 +61,19 @@ impl Checker for OneMajority {
                 let EventKind::VotersChanged { epoch, voters } = &event.kind else {
                     return None;
                 };
-                let mut voters = voters.clone();
+                let mut voters: Vec<usize> = voters.iter().map(|key| index_of(*key)).collect();
                 voters.sort_unstable();
-                let known = self.voters.entry(*epoch).or_insert_with(|| voters.clone());
-                let nodes =
-                    |keys: &[NodeKey]| keys.iter().map(|key| index_of(*key)).collect::<Vec<_>>();
-                let (known, voters) = (nodes(known), nodes(&voters));
-                let is_wrong = known != voters;
-                is_wrong
-                    .then(|| format!("the voters of epoch {epoch} are {known:?} and {voters:?}"))
+                let adopted = self.voters.entry(*epoch).or_default();
+                // An epoch that every disk has lost can be decided again.
+                let is_lost = |(node, (_, at)): (&usize, &(Vec<usize>, Moment))| {
+                    world.machines[*node].lost_records.as_ref().is_some_and(|(lost, _)| lost > at)
+                };
+                let mut rivals = adopted.iter().filter(|(_, (known, _))| *known != voters);
+                let rival = rivals.find(|it| !is_lost(*it)).map(|(_, (known, _))| known);
+                let wrong = rival
+                    .map(|it| format!("the voters of epoch {epoch} are {it:?} and {voters:?}"));
+                adopted.insert(node, (voters, world.now));
+                wrong
             }
             _ => None,
         }

@@ -16,7 +16,7 @@ use crate::world::{Checker, Recovery, World};
 pub(super) fn rules(rules: &mut Rules) {
     rules.always("a rollout keeps the minimum of ready instances", KeepsCapacity::default());
     rules.always("each rollout replaces the release of the one before", OneAtATime);
-    rules.after_faults("every rollout ends with one release", |_| secs(70), unfinished);
+    rules.always("every rollout ends with one release", Ends::default());
 }
 
 /// Faults take instances too. An owner may not know that for so long.
@@ -118,15 +118,32 @@ impl Checker for OneAtATime {
     }
 }
 
-/// Every request has a result, unless an operator has paused the rollout. Then exactly the instances of
-/// the release with a scale run.
+/// The time counts from the last fault, or from the end of a pause: other rollouts wait behind a
+/// paused one.
+#[derive(Default)]
+struct Ends {
+    paused: Moment,
+}
+
+impl Checker for Ends {
+    fn look(&mut self, world: &World) -> Option<String> {
+        let recovery = world.recovery.as_ref().filter(|_| world.looks.is_multiple_of(10))?;
+        world.releases.all.first()?;
+        if world.view(*recovery.core.first()?)?.rollouts.values().any(|it| it.is_paused) {
+            self.paused = world.now;
+        }
+        let long = world.now.since(recovery.since.max(self.paused));
+        let wrong =
+            (long >= secs(70) + world.profile_delay()).then(|| unfinished(world, recovery))??;
+        Some(format!("{long} s after the last fault or pause: {wrong}"))
+    }
+}
+
+/// Every request has a result. Then exactly the instances of the release with a scale run.
 fn unfinished(world: &World, recovery: &Recovery) -> Option<String> {
-    world.releases.all.first()?;
     let view = world.view(*recovery.core.first()?)?;
     let is_whole = recovery.core == world.staying();
-    if view.rollouts.values().any(|it| it.is_paused)
-        || world.releases.all.iter().any(|it| world.is_lost(*it))
-    {
+    if world.releases.all.iter().any(|it| world.is_lost(*it)) {
         return None;
     }
     if let Some(open) = view.objects.rollouts().iter().find(|it| it.ended.is_none()) {

@@ -151,6 +151,8 @@ struct SameState {
 }
 
 const SPREAD_TIME: Moment = secs(2);
+/// A daemon has 15 s to restart, is down 4 s later, and an agent drops its last write after 6 s more.
+const GIVEN_UP_AFTER: Moment = secs(15 + 4 + 6);
 
 impl SameState {
     fn difference(&mut self, world: &World, recovery: &Recovery) -> Option<String> {
@@ -164,7 +166,9 @@ impl SameState {
             return None;
         }
         let summary = |node: &usize| state(world, *node).map(State::summary);
-        let (first, rest) = recovery.core.split_first()?;
+        let mut compared = recovery.core.clone();
+        compared.retain(|node| !keeps_last_write(world, recovery, *node));
+        let (first, rest) = compared.split_first()?;
         let other = rest.iter().find(|other| summary(other) != summary(first))?;
         let difference = match (state(world, *first), state(world, *other)) {
             (Some(one), Some(other)) => difference(one, other),
@@ -172,6 +176,25 @@ impl SameState {
         };
         Some(format!("n{first} and n{other} differ in their state: {difference}"))
     }
+}
+
+/// Whether an agent is ahead of the core nodes, and a daemon that may have told only the agent can
+/// still return. Agents pass nothing on.
+fn keeps_last_write(world: &World, recovery: &Recovery, agent: usize) -> bool {
+    let vector = |node| state(world, node).map(|it| content(it).0).unwrap_or_default();
+    let is_awaited = |node: usize| {
+        let machine = &world.machines[node];
+        !world.is_agent(node)
+            && !machine.is_awake()
+            && world.now.since(machine.disturbed) < GIVEN_UP_AFTER + world.profile_delay()
+    };
+    let is_behind = |core: &usize| {
+        let known = vector(*core);
+        vector(agent).iter().any(|(writer, version)| known.get(writer) < Some(version))
+    };
+    world.is_agent(agent)
+        && world.everyone().into_iter().any(is_awaited)
+        && recovery.core.iter().filter(|it| !world.is_agent(**it)).all(is_behind)
 }
 
 /// The size of state and digests depends only on the present machines, bundles and instances. Until

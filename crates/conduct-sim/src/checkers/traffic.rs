@@ -136,6 +136,12 @@ fn still_sends(world: &World, ended: Moment, on: usize, id: InstanceId) -> Optio
     node.map(|(node, _)| node)
 }
 
+/// Such a node is heard of through others, or doubts its own probes and waits longer for them.
+fn has_one_way_link(world: &World, node: usize) -> bool {
+    let cut = &world.network.cut;
+    world.everyone().into_iter().any(|other| cut.contains(node, other) != cut.contains(other, node))
+}
+
 /// Finds a node that sends requests to a machine that is paused or cut off.
 fn sends_to_unreachable(world: &World) -> Option<String> {
     let sides = &world.network.sides;
@@ -156,7 +162,8 @@ fn sends_to_unreachable(world: &World) -> Option<String> {
             // A node whose packet has just crossed the cut is alive, whoever has carried that.
             let bridged = world.network.attacker.bridged.get(&seen.node);
             let silent = world.now.since(bridged.map_or(since, |at| since.max(*at)));
-            let is_one_way = there.is_awake() && !world.network.cut.contains(seen.node, node);
+            let is_one_way = there.is_awake() && !world.network.cut.contains(seen.node, node)
+                || [node, seen.node].into_iter().any(|it| has_one_way_link(world, it));
             let is_active = silent <= limit(world, is_one_way);
             let is_gone = may_be_gone && !is_awaited && !is_active;
             let is_joined = sides.now().are_joined(node, seen.node);
