@@ -567,15 +567,24 @@ fn a_cluster_of_500_nodes_is_shown_fast_with_steady_memory_and_hostile_texts_sta
     // 7,200 replacements are an hour in which two instances end every second.
     go(browser, "/events", "No events");
     let mut replaced = 0;
-    let [before, after] = [1_000, 7_200].map(|count| {
+    let mut size_after = |count: u32| {
         replaced += count;
         http::request(address, "GET", &format!("/replace?count={count}"), &[], b"").unwrap();
         drawn("", &format!("replacement {replaced}."));
         browser.devtools("HeapProfiler.collectGarbage", &json!({}));
         (metric("JSHeapUsedSize"), metric("Nodes"))
+    };
+    // The heap also holds the code that the browser compiles, at a time of its choice. That grows
+    // once, and a leak grows in every hour.
+    let first = size_after(1_000);
+    let mut sizes = vec![first];
+    let is_steady = (0..3).any(|hour| {
+        let (before, after) = (sizes[hour], size_after(7_200));
+        sizes.push(after);
+        after.0 - before.0 <= first.0 * 0.2 && after.1 <= first.1 * 1.2
     });
-    println!("bytes and elements before and after an hour of events: {before:?}, {after:?}");
-    assert!(after.0 <= before.0 * 1.2 && after.1 <= before.1 * 1.2, "{before:?} {after:?}");
+    println!("bytes and elements, from one hour of events to the next: {sizes:?}");
+    assert!(is_steady, "{sizes:?}");
 
     let hostile = "<img src=x onerror=\"document.title='hacked'\">␛[2J\u{fffd}";
     for address in ["/events", "/nodes", "/nodes/10.0.0.0", "/bundles", "/"] {

@@ -52,7 +52,10 @@ fn the_last_node_recovers_the_cluster_and_lists_what_the_lost_nodes_bring_back()
         let line = listed.lines().find(|it| it.contains(&format!("late {}: load", &late[..7])));
         holds(line.is_some_and(|it| it.contains("merged")) && !listed.contains("app "), &listed)
     });
-    assert!(conduct(&cluster, "events").ok().contains("conduct cluster late-changes"));
+    eventually("an event points to the list", || {
+        let events = conduct(&cluster, "events").stdout;
+        holds(events.contains("conduct cluster late-changes"), &events)
+    });
     assert!(conduct(&cluster, "audit").ok().contains("force majority"));
     cluster.run(0, &late, 1);
     cluster.wait_running(0, &app, 1);

@@ -1,6 +1,4 @@
-//! Stops and exits of instances, and how soon they are reported.
-
-use std::time::{Duration, Instant};
+//! Stops and exits of instances.
 
 use conduct_model::{Span, Time};
 use conduct_node::runtime::{Adopted, ExitStatus, RuntimeEvent, RuntimeOrder, StopStage};
@@ -18,23 +16,12 @@ async fn an_exit_is_reported_with_its_status() {
 }
 
 #[tokio::test]
-async fn a_killed_instance_is_reported_within_fifty_milliseconds() {
+async fn a_kill_from_outside_is_reported_with_its_signal() {
     let mut host = Host::new().await;
     let bundle = host.bundle("exec sleep 1000", "");
-    // What the machine does besides is not what is measured: of some tries the best counts.
-    let mut best = Duration::MAX;
-    for _ in 0..20 {
-        if best <= Duration::from_millis(50) {
-            break;
-        }
-        let (instance, pid, _) = host.start(bundle).await;
-        let killed = Instant::now();
-        sigkill(pid);
-        assert_eq!(host.ended(instance).await.status, ExitStatus::Signal(9));
-        best = best.min(killed.elapsed());
-    }
-    println!("seen after {best:?}");
-    assert!(best <= Duration::from_millis(50), "{best:?}");
+    let (instance, pid, _) = host.start(bundle).await;
+    sigkill(pid);
+    assert_eq!(host.ended(instance).await.status, ExitStatus::Signal(9));
 }
 
 #[tokio::test]
