@@ -45,7 +45,7 @@ fn services_grow_by_requests_by_cpu_and_by_a_query_and_spread_without_a_failed_r
         assert!(all.contains(&format!("scaled from 1 to 2: {reason}")), "{all}");
     }
     assert!(
-        conduct(&cluster[0], "events blind")
+        conduct(&cluster[0], "events blind -n 100")
             .ok()
             .contains("the query for autoscaling fails: it has no result")
     );

@@ -296,7 +296,7 @@ fn of_two_bundles_of_a_system_with_the_same_path_the_first_gets_it_and_the_confl
     assert!(why.ok().contains(conflict), "{why:?}");
     assert!(!run(&mut node.conduct(&["why", "web"])).ok().contains(conflict));
     eventually("the second bundle has an event", || {
-        let events = run(&mut node.conduct(&["events", "copycat"]));
+        let events = run(&mut node.conduct(&["events", "copycat", "-n", "100"]));
         holds(events.ok().contains(conflict), &events)
     });
     let routes = node.json("/v2/routes").unwrap();

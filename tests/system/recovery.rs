@@ -53,7 +53,7 @@ fn the_last_node_recovers_the_cluster_and_lists_what_the_lost_nodes_bring_back()
         holds(line.is_some_and(|it| it.contains("merged")) && !listed.contains("app "), &listed)
     });
     eventually("an event points to the list", || {
-        let events = conduct(&cluster, "events").stdout;
+        let events = conduct(&cluster, "events -n 100").stdout;
         holds(events.contains("conduct cluster late-changes"), &events)
     });
     assert!(conduct(&cluster, "audit").ok().contains("force majority"));

@@ -34,7 +34,7 @@ fn an_instance_waits_for_its_node_and_never_starts_on_an_empty_folder() {
     let down = format!("the volume db/data is on {}, which is down", cluster[2].ip());
     eventually("why, info and an event name the volume", || {
         let [why, info] = ["why db", "info"].map(|line| conduct(&cluster, 0, line));
-        let events = conduct(&cluster, 0, "events db");
+        let events = conduct(&cluster, 0, "events db -n 100");
         let texts = [why.stdout, info.stderr];
         let helps = |it: &String| {
             it.contains(&down) && it.contains("volume remove db/data") && !it.contains("restore")
