@@ -584,7 +584,7 @@ fn a_cluster_of_500_nodes_is_shown_fast_with_steady_memory_and_hostile_texts_sta
         after.0 - before.0 <= first.0 * 0.2 && after.1 <= first.1 * 1.2
     });
     println!("bytes and elements, from one hour of events to the next: {sizes:?}");
-    assert!(is_steady, "{sizes:?}");
+    assert!(is_steady && sizes.iter().all(|it| it.0 <= first.0 * 1.4), "{sizes:?}");
 
     let hostile = "<img src=x onerror=\"document.title='hacked'\">␛[2J\u{fffd}";
     for address in ["/events", "/nodes", "/nodes/10.0.0.0", "/bundles", "/"] {

@@ -3,7 +3,8 @@
 //! [`Node::step`] passes its input to the handler in the table below. Membership and the scheduler
 //! return effects of their own, which wait as [`Work`] and are executed one after the other. Then
 //! all records of the step go to the disk as one write, effects that need no write are returned,
-//! and the timer is set.
+//! and the timer is set. The timer of membership and its work come before the input: a node that was
+//! paused has to know that first.
 //!
 //! | event | handler |
 //! |---|---|
@@ -321,7 +322,7 @@ impl Node {
         if self.membership_timer <= self.shared.now.time {
             self.membership_timer = Time::NEVER;
             self.shared.step_membership(MembershipInput::Timer);
-            // The other parts learn of a quarantine before their own timers let them decide.
+            // The scheduler handles its due timers with any input, so a quarantine has to be the first.
             self.perform_all();
         }
     }

@@ -90,7 +90,7 @@ impl Operation {
     }
 
     /// A new scale replaces the previous one; so does an unload, which ends all instances.
-    fn sets_scale(&self) -> bool {
+    pub(crate) fn sets_scale(&self) -> bool {
         matches!(self.request, Request::Scale(_) | Request::Unload)
     }
 }
@@ -336,6 +336,11 @@ impl Clients {
 pub struct Scales(Vec<(u32, u32)>);
 
 impl Scales {
+    pub(crate) fn with(mut self, scale: u32) -> Scales {
+        self.0.push((scale, scale));
+        self
+    }
+
     pub fn most(&self) -> u32 {
         self.0.iter().map(|(_, most)| *most).max().unwrap_or(0)
     }

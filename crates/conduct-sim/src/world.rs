@@ -13,7 +13,7 @@ use crate::bugs::{Bug, Bugs};
 use crate::disk::DiskFault;
 use crate::fact::{Coverage, Decision, Fact, Fingerprint, Line, Recording, Violation};
 use crate::folders::VolumeHistory;
-use crate::history::{Clients, History, Outcome, Releases, Request, Scales};
+use crate::history::{Clients, History, Outcome, Releases, Scales};
 use crate::instance::{Instance, Phase};
 use crate::machine::{Machine, index_of};
 use crate::network::{Conditions, LinkSet, Network};
@@ -506,21 +506,29 @@ impl World {
             && self.good_archives(bundle) == 0
     }
 
-    /// Whether the last scale of a bundle must be on disks: most voters have not forgotten since.
-    pub(crate) fn keeps_scale(&self, bundle: BundleId) -> bool {
-        let mut scaled =
-            self.history.about(bundle).filter(|it| matches!(it.request, Request::Scale(_)));
-        self.majority_forgot.is_none_or(|forgot| scaled.any(|it| it.is_ok() && it.begun > forgot))
+    /// Whether most voters have forgotten, and no request has set the scale of this bundle since then,
+    /// up to `grace` ago. An earlier scale may then count again.
+    pub(crate) fn may_have_lost_scale(&self, bundle: BundleId, grace: Moment) -> bool {
+        let mut settings = self.history.about(bundle).filter(|it| it.sets_scale() && it.is_ok());
+        self.majority_forgot.is_some_and(|forgot| {
+            !settings.any(|it| it.begun > forgot && self.now.since(it.settled) >= grace)
+        })
     }
 
-    /// The scales that nodes may act on, as [`History::scales`]. If the last one was lost with most
-    /// disks, an earlier one counts again.
-    pub(crate) fn scales(&self, bundle: BundleId, grace: Moment) -> Scales {
-        self.history.scales(
-            bundle,
-            self.now,
-            if self.keeps_scale(bundle) { grace } else { self.now },
-        )
+    /// The scales that must be reached: those that were asked for, or those that nodes hold after a loss.
+    pub(crate) fn due_scales(&self, bundle: BundleId, grace: Moment) -> Scales {
+        let asked = self.history.scales(bundle, self.now, grace);
+        let core = self.recovery.iter().flat_map(|it| &it.core);
+        let held = core.filter(|_| self.may_have_lost_scale(bundle, grace)).filter_map(|node| {
+            Some(self.node(*node)?.state().scale(bundle).map_or(0, |it| it.desired))
+        });
+        held.fold(asked, Scales::with)
+    }
+
+    /// The scales that nodes may hold or act on.
+    pub(crate) fn possible_scales(&self, bundle: BundleId, grace: Moment) -> Scales {
+        let grace = if self.may_have_lost_scale(bundle, grace) { self.now } else { grace };
+        self.history.scales(bundle, self.now, grace)
     }
 
     /// Whether nodes crash on the record of this bundle until they skip it. Nodes that skip it do

@@ -129,12 +129,10 @@ impl World {
 
     /// Nothing runs in this world any more, and nothing waits to be found.
     pub(crate) fn assert_empty(&self) {
-        // A daemon that was killed may have just asked a program for its version.
-        let begun = Instant::now();
-        while let left @ [_, ..] = &self.processes()[..] {
-            assert!(begun.elapsed() < PATIENCE, "still there: {left:#?}");
-            std::thread::sleep(LOOK);
-        }
+        // A daemon that was killed may have just asked for the version of Docker. That ends by itself.
+        let mut left = self.processes();
+        left.retain(|it| !it.contains("docker version"));
+        assert!(left.is_empty(), "still there: {left:#?}");
         let pointer = self.path(".conductr/tmp/sandbox.json");
         assert!(!pointer.exists(), "conduct still finds a sandbox");
         let sockets = sockets(self.home.path());

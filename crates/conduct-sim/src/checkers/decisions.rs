@@ -24,6 +24,8 @@ struct NoLostDecision {
     wanted: BTreeMap<InstanceId, Moment>,
     /// When an owner learned that each was ready.
     started: BTreeMap<InstanceId, Moment>,
+    /// The same for owners that cannot write, and so tell no other node of it yet.
+    unwritten: BTreeMap<InstanceId, usize>,
     /// The daemon under which each instance was started. The next one does not know why an instance
     /// was stopping.
     daemons: BTreeMap<InstanceId, (BundleId, usize, u32)>,
@@ -42,6 +44,13 @@ impl NoLostDecision {
 }
 
 impl Checker for NoLostDecision {
+    fn look(&mut self, world: &World) -> Option<String> {
+        let can_write = |owner: usize| world.machines[owner].disk.fault == DiskFault::None;
+        let written = self.unwritten.extract_if(.., |_, owner| can_write(*owner));
+        self.started.extend(written.map(|(id, _)| (id, world.now)));
+        None
+    }
+
     fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
         if let Fact::Forked(id) = fact {
             let bundle = world.instance(node, *id)?.bundle;
@@ -102,8 +111,9 @@ impl Checker for NoLostDecision {
                     format!("n{on} has stopped {}, and the owner n{node} expects it", id.short())
                 });
             }
-            // An owner that cannot write tells no other node of it.
-            Decision::Started { .. } if world.machines[node].disk.fault != DiskFault::None => {}
+            Decision::Started { .. } if world.machines[node].disk.fault != DiskFault::None => {
+                self.unwritten.insert(id, node);
+            }
             Decision::Started { .. } => _ = self.started.insert(id, world.now),
             Decision::Placed { .. } | Decision::Overdue | Decision::Moving => {}
             _ => _ = self.wanted.remove(&id),

@@ -247,9 +247,9 @@ fn contradicts(
     scale: Option<u32>,
 ) -> Option<String> {
     let history = &world.history;
-    let scales = world.scales(bundle, Moment::ZERO);
+    let scales = world.possible_scales(bundle, Moment::ZERO);
     // Offsets may have lost their base.
-    let lacks_base = !world.keeps_scale(bundle)
+    let lacks_base = world.may_have_lost_scale(bundle, Moment::ZERO)
         && history.about(bundle).any(|it| matches!(it.request, Request::Offset(_)));
     let is_allowed = |scale: &u32| scales.contains(*scale) || lacks_base && *scale <= scales.most();
     if let Some(scale) = scale.filter(|scale| !is_allowed(scale)) {

@@ -11,7 +11,6 @@ use crate::disk::DiskFault;
 use crate::fact::Fact;
 use crate::history::{Bundle, Request};
 use crate::instance::Instance;
-use crate::machine::Machine;
 use crate::time::{Moment, secs};
 use crate::world::{Checker, Recovery, World};
 
@@ -46,7 +45,7 @@ impl Checker for NeverTwice {
                 })?;
                 // The owner may not know the latest request yet.
                 let known = world.node(node)?.state().scale(*bundle).map_or(0, |it| it.desired);
-                let asked = world.scales(*bundle, Moment::ZERO).most();
+                let asked = world.history.scales(*bundle, world.now, Moment::ZERO).most();
                 self.placed.insert(event.instance?, (world.now, known.max(asked)));
                 None
             }
@@ -118,7 +117,7 @@ impl NotTooMany {
         running.first()?;
         let is_calm = world.now.since(world.disturbed) >= STEADY;
         let grace = if is_calm { GRACE } else { STEADY + GRACE };
-        let most = world.scales(bundle, grace).most() as usize;
+        let most = world.possible_scales(bundle, grace).most() as usize;
         if running.len() <= most {
             return None;
         }
@@ -180,7 +179,7 @@ fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
         let (capacity, elsewhere) = ((open + others) * per_node, others * per_node);
         let is_scaling = was_just_scaled(world, *id);
         let grace = if is_scaling { REPLACED_WITHIN } else { Moment::ZERO };
-        let scales = world.scales(*id, grace);
+        let scales = world.due_scales(*id, grace);
         // On the way from one scale to the next, all numbers between them are right.
         let is_allowed = |scale: &u32| {
             scales.contains(*scale) || is_scaling && (0..*scale).any(|it| scales.contains(it))
@@ -263,8 +262,12 @@ fn endless_stop(world: &World, recovery: &Recovery) -> Option<String> {
             && world.views.of(node).quarantined
             && recovery.core.iter().any(|core| sides.are_joined(node, *core))
     };
-    let is_mute = |it: &Machine| it.is_awake() && it.disk.fault != DiskFault::None;
-    let drain = if world.machines.iter().any(is_mute) { DRAIN_TIMEOUT } else { Moment::ZERO };
+    let is_mute = |node: usize| {
+        world.machines[node].disk.fault != DiskFault::None
+            && recovery.core.iter().any(|core| sides.are_joined(node, *core))
+    };
+    let drain =
+        if world.everyone().into_iter().any(is_mute) { DRAIN_TIMEOUT } else { Moment::ZERO };
     world.history.scaled().find_map(|(id, bundle)| {
         let running = world.running_of(*id).filter(|(id, instance)| {
             let node = instance.node;
@@ -276,7 +279,7 @@ fn endless_stop(world: &World, recovery: &Recovery) -> Option<String> {
         if running == 0 || shares_gate_with_poison(world, bundle) {
             return None;
         }
-        let scales = world.scales(*id, drain + STOP_TIMEOUT);
+        let scales = world.possible_scales(*id, drain + STOP_TIMEOUT);
         let name = &bundle.descriptor.name;
         let is_wrong = running > scales.most() as usize;
         is_wrong.then(|| format!("{running} of {name} run, {scales} were asked for"))

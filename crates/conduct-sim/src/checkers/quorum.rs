@@ -64,9 +64,10 @@ impl Checker for OneMajority {
                 let mut voters: Vec<usize> = voters.iter().map(|key| index_of(*key)).collect();
                 voters.sort_unstable();
                 let adopted = self.voters.entry(*epoch).or_default();
-                // An epoch that every disk has lost can be decided again.
+                // An epoch can be decided again if most voters, and all that had adopted it, have forgotten.
                 let is_lost = |(node, (_, at)): (&usize, &(Vec<usize>, Moment))| {
-                    world.machines[*node].lost_records.as_ref().is_some_and(|(lost, _)| lost > at)
+                    let lost = world.machines[*node].lost_records.as_ref();
+                    world.majority_forgot > Some(*at) && lost.is_some_and(|(lost, _)| lost > at)
                 };
                 let mut rivals = adopted.iter().filter(|(_, (known, _))| *known != voters);
                 let rival = rivals.find(|it| !is_lost(*it)).map(|(_, (known, _))| known);

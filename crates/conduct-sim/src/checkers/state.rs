@@ -151,7 +151,8 @@ struct SameState {
 }
 
 const SPREAD_TIME: Moment = secs(2);
-/// A daemon has 15 s to restart, is down 4 s later, and an agent drops its last write after 6 s more.
+/// A daemon has 15 s to restart, and is down 4 s later. An agent then needs 3 s to drop its last write,
+/// and some comparisons before and after.
 const GIVEN_UP_AFTER: Moment = secs(15 + 4 + 6);
 
 impl SameState {
@@ -189,8 +190,8 @@ fn keeps_last_write(world: &World, recovery: &Recovery, agent: usize) -> bool {
             && world.now.since(machine.disturbed) < GIVEN_UP_AFTER + world.profile_delay()
     };
     let is_behind = |core: &usize| {
-        let known = vector(*core);
-        vector(agent).iter().any(|(writer, version)| known.get(writer) < Some(version))
+        let (less, more) = (vector(*core), vector(agent));
+        less != more && less.iter().all(|(writer, version)| Some(version) <= more.get(writer))
     };
     world.is_agent(agent)
         && world.everyone().into_iter().any(is_awaited)

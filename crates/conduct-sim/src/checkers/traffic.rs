@@ -139,7 +139,9 @@ fn still_sends(world: &World, ended: Moment, on: usize, id: InstanceId) -> Optio
 /// Such a node is heard of through others, or doubts its own probes and waits longer for them.
 fn has_one_way_link(world: &World, node: usize) -> bool {
     let cut = &world.network.cut;
-    world.everyone().into_iter().any(|other| cut.contains(node, other) != cut.contains(other, node))
+    let mut awake = world.everyone().into_iter().filter(|it| world.machines[*it].is_awake());
+    world.machines[node].is_awake()
+        && awake.any(|other| cut.contains(node, other) != cut.contains(other, node))
 }
 
 /// Finds a node that sends requests to a machine that is paused or cut off.

@@ -7,7 +7,7 @@ use super::Rules;
 use super::instances::{can_be_ended, may_wait};
 use crate::fact::Fact;
 use crate::folders::Data;
-use crate::instance::Instance;
+use crate::instance::{Instance, Phase};
 use crate::machine::index_of;
 use crate::time::{Moment, secs};
 use crate::world::{Checker, Recovery, World};
@@ -145,7 +145,7 @@ fn idle_volume(world: &World, recovery: &Recovery) -> Option<String> {
         let is_excused = volumes.is_empty()
             || !is_whole(world, recovery)
             || volumes.iter().any(|volume| world.volumes.lost.contains(volume))
-            || world.scales(*id, Moment::ZERO).contains(0)
+            || world.due_scales(*id, Moment::ZERO).contains(0)
             || may_wait(world, *id, bundle)
             || world.everyone().into_iter().all(is_drained);
         let uses = |it: &Instance| it.volumes.iter().any(|copy| volumes.contains(&copy.volume));
@@ -160,19 +160,15 @@ fn idle_volume(world: &World, recovery: &Recovery) -> Option<String> {
         // When one user ends, another takes its turn.
         let is_recent = |it: &Instance| it.ended.is_some_and(|at| world.now.since(at) < secs(3));
         // A user has its turn from its placement on, also while another start holds its gate.
-        let holds_gate = |it: &Instance| {
-            it.is_starting()
-                && world.history.scaled().any(|(other, user)| {
-                    let mut used = user.descriptor.volumes.iter().map(|it| id_of(it.name.clone()));
-                    user.descriptor.system == it.descriptor.system
-                        && user.descriptor.system.name == descriptor.system.name
-                        && used.any(|volume| volumes.contains(&volume))
-                        && world.scales(*other, Moment::ZERO).most() > 0
-                })
+        let awaits_gate = |it: &Instance| {
+            let holds_gate = |other: &Instance| {
+                other.is_starting() && other.descriptor.system == it.descriptor.system
+            };
+            it.phase == Phase::Prepared && world.running().any(|(_, other)| holds_gate(other))
         };
         let mut all = world.machines.iter().flat_map(|it| it.instances.values());
         (!is_excused
-            && !all.any(|it| uses(it) && (it.is_running() || is_recent(it)) || holds_gate(it))
+            && !all.any(|it| uses(it) && (it.is_running() || is_recent(it) || awaits_gate(it)))
             && !is_apart())
         .then(|| format!("{} does not run", descriptor.name))
     })
