@@ -1,6 +1,6 @@
 //! Which nodes get the instances of a service.
 
-use conduct_model::{BundleId, RolloutPlan};
+use conduct_model::{BundleId, Restart, RolloutPlan};
 use conduct_node::Config;
 use conduct_sim::{BundleSpec, Request, Sim, Start, World, bundle, secs};
 
@@ -150,6 +150,21 @@ fn a_global_service_has_one_instance_on_every_node_that_can_run_it() {
     wait_for_counts(&mut sim, agent, &[1, 1, 1, 0, 1], 10);
     sim.ok(0, agent, Request::Scale(0));
     wait_for_counts(&mut sim, agent, &[0; 5], 10);
+}
+
+#[test]
+fn a_global_service_without_restarts_loses_only_the_instance_of_a_lost_node() {
+    let mut sim = Sim::with_seed(5).start();
+    let agent = sim.load(service("agent", 3).describe(|it| {
+        (it.spread.is_global, it.restart) = (true, Restart::Never);
+    }));
+    sim.history.deployed.insert("agent".to_owned());
+    sim.power_off(2);
+    sim.run(secs(30));
+    assert_eq!(counts(&sim, agent), [1, 1, 0]);
+    sim.power_on(2);
+    sim.run(secs(30));
+    assert_eq!((counts(&sim, agent), sim.starts(agent).len()), (vec![1, 1, 0], 3));
 }
 
 #[test]
