@@ -52,6 +52,12 @@ impl Instances {
         Instances { endpoint, promptness, instances, next, releases, is_sticky: false, requests }
     }
 
+    /// Whether there are instances, and no packet gets through to the machine of any of them.
+    pub(crate) fn are_cut_off(&self) -> bool {
+        let is_cut_off = |it: &Arc<Instance>| it.is_cut_off.load(Ordering::SeqCst);
+        !self.instances.is_empty() && self.instances.iter().all(is_cut_off)
+    }
+
     /// A number from 0 to 99. Any hundred calls in a row return each once, in a mixed order.
     pub(crate) fn next_number(&self) -> u8 {
         (self.requests.fetch_add(1, Ordering::Relaxed) % 100 * 61 % 100) as u8
@@ -122,6 +128,11 @@ pub(crate) struct Instance {
     known_since: Instant,
     /// Milliseconds after `known_since`.
     avoided_until: AtomicU64,
+    /// A connection got no answer at all, and no probe has had one since.
+    is_unreachable: AtomicBool,
+    is_probed: AtomicBool,
+    /// Its machine does not answer either.
+    is_cut_off: AtomicBool,
     /// Cancelled when its machine is gone.
     lost: CancellationToken,
     silent_since: Mutex<Option<Instant>>,
@@ -142,6 +153,9 @@ impl Instance {
             is_removed: AtomicBool::new(false),
             known_since: Instant::now(),
             avoided_until: AtomicU64::new(0),
+            is_unreachable: AtomicBool::new(false),
+            is_probed: AtomicBool::new(false),
+            is_cut_off: AtomicBool::new(false),
             lost: CancellationToken::new(),
             silent_since: Mutex::default(),
         }
@@ -150,6 +164,7 @@ impl Instance {
     fn is_avoided(&self) -> bool {
         let until = self.avoided_until.load(Ordering::Relaxed);
         self.is_removed.load(Ordering::Relaxed)
+            || self.is_unreachable.load(Ordering::Relaxed)
             || (until > 0 && u128::from(until) > self.known_since.elapsed().as_millis())
     }
 
@@ -165,13 +180,31 @@ impl Instance {
     /// Breaks all connections to the instance if its machine is gone. A machine that is switched off
     /// resets none of them. If only its daemon is silent, they go on.
     pub(crate) async fn probe_machine(self: Arc<Instance>) {
-        match self.connect(PROBE_TIME_MAX).await {
-            Err(error) if error.kind() != io::ErrorKind::ConnectionRefused => {
-                tracing::info!(%error, instance = %self.address, "machine lost, connections closed");
-                self.lost.cancel();
-            }
-            _ => {}
+        if !answers(self.address).await {
+            tracing::info!(instance = %self.address, "machine lost, connections closed");
+            self.lost.cancel();
         }
+    }
+
+    /// Probes an unreachable instance until it answers, so that no caller has to find that out. The
+    /// status port of its node tells a broken link from an instance that accepts no more connections.
+    pub(crate) fn probe_if_unreachable(self: &Arc<Instance>, status_port: u16) {
+        if !self.is_unreachable.load(Ordering::SeqCst)
+            || self.is_probed.swap(true, Ordering::SeqCst)
+        {
+            return;
+        }
+        let (instance, node) = (Arc::clone(self), SocketAddr::new(self.address.ip(), status_port));
+        spawn_once("ingress-probe", async move {
+            let is_back = answers(instance.address).await;
+            let is_cut_off = !is_back && !answers(node).await;
+            if is_cut_off && !instance.is_cut_off.load(Ordering::SeqCst) {
+                tracing::warn!(instance = %instance.address, "the machine of an instance does not answer");
+            }
+            instance.is_cut_off.store(is_cut_off, Ordering::SeqCst);
+            instance.is_unreachable.store(!is_back, Ordering::SeqCst);
+            instance.is_probed.store(false, Ordering::SeqCst);
+        });
     }
 
     pub(crate) fn has_requests(&self) -> bool {
@@ -189,7 +222,8 @@ impl Instance {
             .retain(|unused| unused.since.elapsed() < time_max && !unused.sender.is_closed());
     }
 
-    /// A new connection. If there is none, the instance is avoided for a moment.
+    /// A new connection. An instance that refuses it is avoided for a moment, and one that does not
+    /// answer until a probe reaches it.
     pub(crate) async fn connect(&self, time_max: Duration) -> io::Result<InstanceStream> {
         let connect = async {
             // With a token of its own, a connection shares no lock with the others.
@@ -202,7 +236,8 @@ impl Instance {
             Ok(InstanceStream { socket, lost })
         };
         let connected = connect.await;
-        if connected.is_err() {
+        if let Err(error) = &connected {
+            self.is_unreachable.fetch_or(is_silence(error), Ordering::SeqCst);
             let until = (self.known_since.elapsed() + AVOID_TIME).as_millis();
             self.avoided_until.store(until as u64, Ordering::Relaxed);
         }
@@ -253,6 +288,17 @@ impl Instance {
         // Every change leaves the queue complete, so a panic elsewhere does no harm.
         self.unused.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn is_silence(error: &io::Error) -> bool {
+    use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
+    matches!(error.kind(), TimedOut | HostUnreachable | NetworkUnreachable)
+}
+
+/// Whether a connection is accepted or refused.
+async fn answers(address: SocketAddr) -> bool {
+    let connected = timeout(PROBE_TIME_MAX, TcpStream::connect(address)).await;
+    connected.is_ok_and(|it| !it.is_err_and(|error| is_silence(&error)))
 }
 
 /// A connection to an instance. Reading fails when the machine of the instance is lost.
@@ -375,6 +421,31 @@ mod tests {
             *counts.entry(chosen.address).or_insert(0) += 1;
         }
         assert_eq!(counts.into_values().collect::<Vec<_>>(), [10, 10, 10]);
+    }
+
+    #[tokio::test]
+    async fn an_instance_that_does_not_answer_is_avoided_until_a_probe_reaches_it() {
+        // Once its queue is full, this socket answers no packet.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let full = socket.listen(1).unwrap();
+        let instance = Arc::new(Instance::new(full.local_addr().unwrap()));
+        let mut queue = Vec::new();
+        for _ in 0..2 {
+            queue.push(instance.connect(Duration::from_secs(60)).await.unwrap());
+        }
+        instance.connect(Duration::from_millis(10)).await.unwrap_err();
+        instance.avoided_until.store(0, Ordering::Relaxed);
+        let is_avoided_after_probe = async || {
+            instance.probe_if_unreachable(1);
+            while instance.is_probed.load(Ordering::SeqCst) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            instance.is_avoided()
+        };
+        assert!(is_avoided_after_probe().await);
+        drop(full);
+        assert!(!is_avoided_after_probe().await);
     }
 
     #[tokio::test]

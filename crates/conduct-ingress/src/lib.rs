@@ -116,9 +116,11 @@ pub fn serve(
 
     let state = (routing, routes_in, applied_in, Arc::clone(&metrics), shutdown.clone());
     let limits = settings.limits;
+    // Nodes have the same status port. Without one, the refusal of another port is an answer too.
+    let status_port = sockets.status.local_addr().map_or(1, |it| it.port());
     tasks.spawn(supervised("ingress-routes", move || {
         let (routing, routes, applied, metrics, shutdown) = state.clone();
-        routes::follow(routing, routes, applied, limits, metrics, shutdown)
+        routes::follow(routing, routes, applied, (limits, status_port), metrics, shutdown)
     }));
     let status_routes = routes.clone();
     tasks.spawn(serve_status_page(sockets.status, shutdown.clone(), move || {
@@ -173,7 +175,13 @@ pub fn serve(
 fn status(routes: &Routes, ports: &OpenPorts) -> (bool, Vec<u8>) {
     let none = Routing::default();
     let Routing { version, table, problem, .. } = routes.routing.as_deref().unwrap_or(&none);
-    let problem = problem.as_deref().or(routes.routing.is_none().then_some("the node is starting"));
+    let cut_off = routes.http.iter().chain(routes.tcp.values()).find(|it| it.are_cut_off());
+    let problem = match (&routes.routing, cut_off) {
+        (None, _) => Some("the node is starting".to_owned()),
+        _ if problem.is_some() => problem.clone(),
+        (_, cut_off) => cut_off
+            .map(|it| format!("the node reaches no machine that runs {}", it.endpoint.bundle)),
+    };
     let failed = ports.failed.iter().map(|(port, error)| json!({ "port": port, "error": error }));
     let status = json!({
         "configured": routes.routing.is_some(),

@@ -10,7 +10,7 @@ use conduct_model::{BundleName, RateLimit};
 use conduct_routing::{EndpointId, Limiter, Router, RoutingTable};
 use conduct_tasks::spawn_once;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::instances::{Instance, Instances, Promptness};
@@ -19,7 +19,7 @@ use crate::settings::Limits;
 
 /// Between two looks at whether removed instances have answered their last requests.
 const DRAIN_CHECK: Duration = Duration::from_millis(5);
-/// Between two looks for connections that were unused for too long.
+/// Between two looks for connections that were unused for too long, and for unreachable instances.
 const UNUSED_CHECK: Duration = Duration::from_secs(1);
 
 /// Where requests go from now on.
@@ -69,7 +69,7 @@ pub(crate) async fn follow(
     mut routing: watch::Receiver<Option<Arc<Routing>>>,
     routes: watch::Sender<Arc<Routes>>,
     applied: watch::Sender<u64>,
-    limits: Limits,
+    (limits, status_port): (Limits, u16),
     metrics: Arc<Metrics>,
     shutdown: CancellationToken,
 ) {
@@ -78,8 +78,9 @@ pub(crate) async fn follow(
     let mut draining: Vec<(Arc<Instance>, Instant)> = Vec::new();
     let mut version = 0;
     routing.mark_changed();
+    let mut looks = tokio::time::interval(UNUSED_CHECK);
+    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let pause = if draining.is_empty() { UNUSED_CHECK } else { DRAIN_CHECK };
         tokio::select! {
             changed = routing.changed() => {
                 if changed.is_err() {
@@ -109,9 +110,11 @@ pub(crate) async fn follow(
                     stays
                 });
             }
-            () = tokio::time::sleep(pause) => {
+            () = tokio::time::sleep(DRAIN_CHECK), if !draining.is_empty() => {}
+            _ = looks.tick() => {
                 for instance in instances.values() {
                     instance.close_unused(limits.unused_time_max);
+                    instance.probe_if_unreachable(status_port);
                 }
             }
             () = shutdown.cancelled() => return,

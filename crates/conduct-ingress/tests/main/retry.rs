@@ -1,7 +1,7 @@
 //! Instances that go away, and time that runs out.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -15,6 +15,57 @@ use crate::client::{ask, connect_when_open, get, raw, within};
 use crate::instance::Instance;
 use crate::proxy::{both_proxies, embedded, embedded_proxy, free_port, settings};
 use crate::samples::endpoint;
+
+/// A socket that answers no packet, because its queue is full. It answers again when it is dropped.
+async fn black_hole(at: SocketAddr) -> (TcpListener, Vec<TcpStream>) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(at).unwrap();
+    let listener = socket.listen(1).unwrap();
+    let mut queue = Vec::new();
+    for _ in 0..2 {
+        queue.push(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+    }
+    (listener, queue)
+}
+
+#[tokio::test]
+async fn the_status_fails_while_a_broken_link_hides_all_instances_of_a_service() {
+    let far = Ipv4Addr::new(127, 0, 0, 2);
+    let (hole, shop) = (black_hole((far, 0).into()).await, Instance::start("shop").await);
+    let lost = hole.0.local_addr().unwrap();
+    let mut settings = settings();
+    settings.limits.connect_time_max = Duration::from_secs(1);
+    let replicas = endpoint("shop", &["path-beg=/"], &[lost, shop.at]);
+    let ingress = embedded(std::slice::from_ref(&replicas), settings).await;
+    let status = async || get(ingress.status, "/status").await;
+    let ask_shop =
+        async || assert_eq!(get(ingress.http, "/").await.line("instance "), Some("shop"));
+    for _ in 0..2 {
+        ask_shop().await;
+    }
+
+    // So far only the instance is full: its machine refuses connections to other ports.
+    ingress.publish(2, &[replicas, endpoint("db", &["path-beg=/db"], &[lost])]);
+    ingress.wait_until_applied(2).await;
+    for _ in 0..2 {
+        assert!(get(ingress.http, "/db").await.status.is_server_error());
+        assert_eq!(status().await.status, 200);
+    }
+
+    let machine = black_hole((far, ingress.status.port()).into()).await;
+    let wait_for_status = async |code: u16| {
+        within(async {
+            while status().await.status != code {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        })
+        .await;
+    };
+    wait_for_status(503).await;
+    assert!(status().await.text.contains("reaches no machine that runs db"));
+    drop((hole, machine));
+    wait_for_status(200).await;
+}
 
 /// A server that reads a request and goes away without an answer; and how many it has read.
 async fn deserter() -> (SocketAddr, Arc<AtomicUsize>) {
