@@ -435,6 +435,19 @@ fn postgresql_from_a_plain_compose_file_comes_back_after_its_node_is_lost() {
 }
 
 #[test]
+fn a_volume_gets_its_first_snapshot_although_no_instance_lives_long() {
+    if !have("restic", "restic") {
+        return;
+    }
+    let cluster = Cluster::with(1, &["conduct.snapshots.first-after=10s"]);
+    let program = COUNTER.replace("while True:", "time.sleep(4)\nexit(1)\nwhile True:");
+    let volume = "components.web.volumes.data {}";
+    let id = cluster.load(0, &Bundle::python(cluster.folder(), "shop", &program, volume));
+    cluster[0].scale(&id, 1);
+    wait_said(&cluster[0], "volume snapshots shop/data", "scheduled");
+}
+
+#[test]
 fn snapshots_follow_a_growing_cluster_and_a_move_and_what_is_missing_is_said() {
     if !have("restic", "restic") {
         return;

@@ -52,7 +52,7 @@ impl Snapshots {
 
     /// Ends when the copy is not the present one any more.
     async fn follow_schedule(self: Arc<Self>, copy: VolumeCopy) {
-        let (volume, seen_at) = (&copy.volume, clock::wall());
+        let (volume, seen_at, mut used_since) = (&copy.volume, clock::wall(), None);
         // The counter must exist before its first failure, or an alert on its increase misses that.
         drop(self.failures.get_or_create(&labels(volume)));
         // A listing can take long, and `conduct apply` waits for the status.
@@ -80,7 +80,7 @@ impl Snapshots {
                     tracing::warn!(%volume, error, "could not copy snapshots to another node");
                 }
                 spread_at = Some(Instant::now());
-            } else if self.is_due(&copy, seen_at) {
+            } else if self.is_due(&copy, seen_at, &mut used_since) {
                 let _permit = self.scheduled.acquire().await;
                 let progress = watch::Sender::default();
                 // It has reported its outcome.
@@ -103,8 +103,9 @@ impl Snapshots {
     }
 
     /// The schedule waits while instances start or fail: `before` could not run, and snapshots of a
-    /// broken database would push out the good ones.
-    fn is_due(&self, copy: &VolumeCopy, seen_at: Wall) -> bool {
+    /// broken database would push out the good ones. `used_since` remembers when the first instance was
+    /// ready, because each may be too short-lived for the first snapshot.
+    fn is_due(&self, copy: &VolumeCopy, seen_at: Wall, used_since: &mut Option<Wall>) -> bool {
         let (view, state) = (self.view(), self.update(&copy.volume, |it| it.clone()));
         let Some((_, bundle, SnapshotPolicy { every: Some(every), .. })) =
             snapshot_policy(&view, &copy.volume)
@@ -112,7 +113,7 @@ impl Snapshots {
             return false;
         };
         let ready = bundle.instances.values().filter(|it| it.state == InstanceState::Ready);
-        let started_at = ready.map(|it| it.since).min();
+        let started_at = ready.map(|it| it.since).min().map(|it| *used_since.get_or_insert(it));
         let is_stopped = bundle.scale() <= bundle.completed;
         let Some(since) = started_at.or(is_stopped.then_some(seen_at)) else { return false };
         let status = self.update_status(copy, |it| it.clone());
