@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep};
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Repeats a request while the node accepts none (503) or cannot confirm it (504). So the request must
-/// do no harm if it takes effect twice.
+/// Repeats a request while the node is busy (429), accepts none (503) or cannot confirm it (504). So the
+/// request must do no harm if it takes effect twice.
 pub(crate) async fn retry<T, F>(request: impl Fn() -> F) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
@@ -17,7 +17,8 @@ where
     let mut first_failure = None;
     loop {
         let result = request().await;
-        let is_temporary = result.as_ref().is_err_and(|it| matches!(it.status(), Some(503 | 504)));
+        let is_temporary =
+            result.as_ref().is_err_and(|it| matches!(it.status(), Some(429 | 503 | 504)));
         if !is_temporary
             || first_failure.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIME_MAX
         {
@@ -35,7 +36,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_temporary_errors_are_retried() {
-        let statuses = RefCell::new([503, 504, 403].into_iter());
+        let statuses = RefCell::new([429, 503, 504, 403].into_iter());
         let request = || async {
             let status = statuses.borrow_mut().next().expect("no request after a refusal");
             let (url, phrase, code, body) = Default::default();

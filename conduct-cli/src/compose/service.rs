@@ -472,6 +472,10 @@ impl Service {
             ("tmpfs", _) => return self.mount_tmpfs(target, field(&tmpfs, "size"), volume),
             ("volume", None) => {
                 keys.set(&["per-node"], true);
+                let message = format!(
+                    "{target} is empty on each new node and has no snapshots; to keep its data, give the volume a name"
+                );
+                reader.problems.warn(volume, message);
                 return self.mount_volume(&volume_name(&self.name, target), target, keys, volume);
             }
             ("volume", Some(_)) => {
