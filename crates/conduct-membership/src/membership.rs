@@ -530,7 +530,8 @@ impl Membership {
         matches!(self.phase, Phase::Joining { .. })
     }
 
-    pub(crate) fn is_member(&self) -> bool {
+    /// Whether the others have admitted the present generation of this node.
+    pub fn is_member(&self) -> bool {
         matches!(self.phase, Phase::Member | Phase::Leaving { .. })
     }
 

@@ -28,10 +28,12 @@ impl LocalInstances {
         self.failing_disk = is_failing.then_some(FailingDisk { since: now, next_ends: now });
     }
 
-    /// Reports ends before they are on disk: no crash undoes the end of a process.
+    /// Reports ends before they are on disk: no crash undoes the end of a process. A generation that is
+    /// not admitted stays silent, because owners would take it for the one that goes down.
     pub(super) fn send_unwritten_ends(&mut self, shared: &mut Shared) {
         let now = shared.now.time;
-        let Some(disk) = self.failing_disk.as_mut().filter(|it| it.next_ends <= now) else {
+        let is_due = |it: &&mut FailingDisk| it.next_ends <= now && shared.membership.is_member();
+        let Some(disk) = self.failing_disk.as_mut().filter(is_due) else {
             return;
         };
         disk.next_ends = now + REPEAT_SPAN;
