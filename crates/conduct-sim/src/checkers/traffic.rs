@@ -136,12 +136,18 @@ fn still_sends(world: &World, ended: Moment, on: usize, id: InstanceId) -> Optio
     node.map(|(node, _)| node)
 }
 
-/// Such a node is heard of through others, or doubts its own probes and waits longer for them.
-fn has_one_way_link(world: &World, node: usize) -> bool {
-    let cut = &world.network.cut;
-    let mut awake = world.everyone().into_iter().filter(|it| world.machines[*it].is_awake());
-    world.machines[node].is_awake()
-        && awake.any(|other| cut.contains(node, other) != cut.contains(other, node))
+/// Whether a link of the node works in one direction only, or only by way of a third node. Such a node
+/// is heard of through others, or lacks confirmations and waits longer for its own probes.
+fn has_broken_link(world: &World, node: usize) -> bool {
+    let (network, mut awake) = (&world.network, world.everyone());
+    awake.retain(|it| world.machines[*it].is_awake());
+    let is_broken = |other: &usize| {
+        let links =
+            |third: &usize| network.are_linked(node, *third) && network.are_linked(*third, *other);
+        network.cut.contains(node, *other) != network.cut.contains(*other, node)
+            || !network.are_linked(node, *other) && awake.iter().any(links)
+    };
+    awake.contains(&node) && awake.iter().any(is_broken)
 }
 
 /// Finds a node that sends requests to a machine that is paused or cut off.
@@ -165,7 +171,7 @@ fn sends_to_unreachable(world: &World) -> Option<String> {
             let bridged = world.network.attacker.bridged.get(&seen.node);
             let silent = world.now.since(bridged.map_or(since, |at| since.max(*at)));
             let is_one_way = there.is_awake() && !world.network.cut.contains(seen.node, node)
-                || [node, seen.node].into_iter().any(|it| has_one_way_link(world, it));
+                || [node, seen.node].into_iter().any(|it| has_broken_link(world, it));
             let is_active = silent <= limit(world, is_one_way);
             let is_gone = may_be_gone && !is_awaited && !is_active;
             let is_joined = sides.now().are_joined(node, seen.node);
