@@ -40,7 +40,9 @@ pub use addresses::{Addresses, free_port};
 pub use bundle::Bundle;
 pub use cluster::Cluster;
 pub use load::{Load, Tally};
-pub use node::{Instance, Node, host_pid, is_alive, kill, unmount_below, variable_of, wait_ended};
+pub use node::{
+    Instance, Node, child_names, host_pid, is_alive, kill, unmount_below, variable_of, wait_ended,
+};
 pub use programs::{Ran, lock, program, root, run};
 
 use std::fmt::Debug;

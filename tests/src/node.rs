@@ -480,6 +480,17 @@ pub fn is_alive(pid: u64) -> bool {
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
 }
 
+/// The names of the children of a process, whichever of its threads has started them.
+pub fn child_names(parent: u32) -> Vec<String> {
+    let entries = fs::read_dir("/proc").expect("/proc is mounted").flatten();
+    let stats = entries.filter_map(|entry| fs::read_to_string(entry.path().join("stat")).ok());
+    let name = |stat: String| {
+        let (name, rest) = stat.split_once(" (")?.1.rsplit_once(") ")?;
+        (rest.split(' ').nth(1)?.parse() == Ok(parent)).then(|| name.to_owned())
+    };
+    stats.filter_map(name).collect()
+}
+
 /// Waits until a process has ended.
 #[track_caller]
 pub fn wait_ended(pid: u64) {

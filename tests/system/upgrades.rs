@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Bundle, Cluster, Load, Node, Ran, eventually, holds, is_alive, previous, program, run,
-    runs_long_tests, within,
+    Bundle, Cluster, Load, Node, Ran, child_names, eventually, holds, is_alive, previous, program,
+    run, runs_long_tests, within,
 };
 use serde_json::Value;
 
@@ -240,9 +240,7 @@ fn a_slow_new_version_gets_its_time_and_the_way_back_from_its_hang_costs_no_inst
     check_builds(&cluster, &[&old]);
     node.wait_instances(&id, &instances);
     eventually("the lease keeper is gone", || {
-        let children = sh(node.folder(), &format!("cat /proc/{}/task/*/children", node.pid()));
-        let names = children.split(' ').map(|it| fs::read_to_string(format!("/proc/{it}/comm")));
-        let names: Vec<String> = names.flatten().collect();
+        let names = child_names(node.pid());
         holds(!names.concat().contains("conduct-leases"), names)
     });
 }
