@@ -10,7 +10,7 @@ use conduct_scheduler::{
 
 use super::{LocalInstance, LocalInstances};
 use crate::event::EventKind;
-use crate::persistence::AfterWrite;
+use crate::persistence::{AfterWrite, InstanceRecord};
 use crate::shared::Shared;
 
 /// How often the node looks for instances to restart.
@@ -53,7 +53,8 @@ impl LocalInstances {
                 if has_ended {
                     self.prepare_again(shared, id);
                 } else if *self.instances[&id].state() == InstanceState::Prepared {
-                    self.start(shared, id, seeds(shared, &assignment, id));
+                    let seeds = seeds(shared, &assignment, &self.instances[&id].record);
+                    self.start(shared, id, seeds);
                 }
             }
         }
@@ -105,11 +106,12 @@ impl LocalInstance {
 }
 
 /// The other running instances of the same version of the system, as far as this node knows them.
-fn seeds(shared: &Shared, assignment: &Assignment, instance: InstanceId) -> Vec<Seed> {
+fn seeds(shared: &Shared, assignment: &Assignment, own: &InstanceRecord) -> Vec<Seed> {
     let system = |id: SlotId| shared.cluster.descriptor(&id.bundle).map(|it| &it.system);
-    let own = assignment.find(instance).and_then(|(id, _)| system(id));
     let others = assignment.instances().filter(|(id, it)| {
-        it.instance != instance && it.phase == Phase::Running && system(*id) == own
+        it.instance != own.instance.id
+            && it.phase == Phase::Running
+            && system(*id) == Some(&own.requirements.system)
     });
     let mut others: Vec<_> = others.map(|(_, it)| it).collect();
     others.sort_by_key(|it| it.since);
