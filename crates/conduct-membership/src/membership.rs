@@ -81,6 +81,8 @@ pub enum Input {
         attempt: SyncAttempt,
         from: NodeKey,
     },
+    /// The node has dropped its state, and with it what it had pulled.
+    StateDropped,
     /// This node has on disk what [`Membership::unsynced_epoch`] asked for.
     Synced {
         epoch: u64,

@@ -82,6 +82,7 @@ impl Membership {
                 Then::SendBallot(to, message) => self.send_synced_response(to, *message),
             },
             Input::StatePulled { attempt, from } => self.handle_pulled_state(attempt, from),
+            Input::StateDropped => self.restart_quarantine_exit(),
             Input::Synced { epoch } => self.handle_synced(epoch),
             Input::NeedsLeases(needs) => {
                 self.quorum.needs_leases = needs;

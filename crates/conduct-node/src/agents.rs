@@ -67,12 +67,14 @@ impl Node {
             Message::Compare { summary, wall } => {
                 self.sync.handle_agent_compare(&mut self.shared, from, (summary, wall));
             }
-            Message::Pull(digest) => self.sync.handle_agent_pull(&mut self.shared, from, &digest),
+            Message::Pull(number, digest) => {
+                self.sync.handle_agent_pull(&mut self.shared, from, (number, &digest));
+            }
             Message::Scheduling(message) => self.handle_agent_scheduling(from, message),
             // An agent sends this when its disk is full, but keeps no copies for the cluster.
             Message::Declined(_) => {}
             Message::Gossip(_)
-            | Message::Pulled(_)
+            | Message::Pulled(..)
             | Message::Outdated
             | Message::ConfirmRequest(_)
             | Message::ConfirmAnswer(_)

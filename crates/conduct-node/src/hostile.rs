@@ -67,8 +67,8 @@ impl Node {
             messages.extend([
                 Message::Gossip(delta.clone()),
                 Message::Compare { summary: state.summary(), wall: far },
-                Message::Pull(state.digest()),
-                Message::Pulled(Some(delta.clone())),
+                Message::Pull(0, state.digest()),
+                Message::Pulled(0, Some(delta.clone())),
                 Message::Read { read: 1, known: state.digest() },
                 Message::ReadAnswer { read: 1, voters: 0, delta: Some(delta.clone()) },
                 Message::ConfirmRequest(ConfirmRequest { id, write, delta: Some(delta), subject }),

@@ -29,6 +29,9 @@ impl Report {
     }
 }
 
+/// How often a daemon has dropped its state.
+pub(crate) type StateNumber = u32;
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
     Membership(conduct_membership::Message),
@@ -41,9 +44,9 @@ pub(crate) enum Message {
         wall: Wall,
     },
     /// Requests the writes that the sender lacks.
-    Pull(conduct_state::Digest),
-    /// A part of them; `None` if the receiver lacks nothing.
-    Pulled(Option<Delta>),
+    Pull(StateNumber, conduct_state::Digest),
+    /// A part of them; `None` if that state of the receiver lacks nothing.
+    Pulled(StateNumber, Option<Delta>),
     /// The receiver's state is from before its node was removed. It must begin with an empty one.
     Outdated,
     /// Asks a voter to have a write on its disk.

@@ -601,19 +601,20 @@ impl Node {
             Message::Compare { summary, wall } => {
                 self.sync.handle_compare(&mut self.shared, from, (summary, wall));
             }
-            Message::Pull(digest) => {
-                if let Err(error) = self.sync.handle_pull(&mut self.shared, from, &digest) {
+            Message::Pull(number, digest) => {
+                if let Err(error) = self.sync.handle_pull(&mut self.shared, from, (number, &digest))
+                {
                     self.state_refused(from, &error);
                 }
             }
-            Message::Pulled(delta) => self.handle_pulled(from, delta),
+            Message::Pulled(number, delta) => self.handle_pulled(from, number, delta),
             Message::Read { read, known } => self.handle_read(from, read, &known),
             Message::ReadAnswer { read, voters, delta } => {
                 self.handle_read_answer(from, (read, voters), delta);
             }
             Message::Outdated => {
                 self.begin_state_anew();
-                self.sync.begin_anew(&mut self.shared, from);
+                self.sync.pull(&mut self.shared, from, None);
             }
             Message::ConfirmRequest(confirm) => self.handle_confirm_request(from, confirm),
             Message::ConfirmAnswer(confirmed) => {

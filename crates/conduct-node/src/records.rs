@@ -27,7 +27,7 @@ use crate::cluster::{
 };
 use crate::confirmations::Purpose;
 use crate::event::EventKind;
-use crate::messages::{Answer, ConfirmAnswer, ConfirmRequest, Message, Subject};
+use crate::messages::{Answer, ConfirmAnswer, ConfirmRequest, Message, StateNumber, Subject};
 use crate::node::{Node, OwnRecords, ReportIs};
 use crate::persistence::{AfterWrite, Entry};
 use crate::quorum_reads::Reader;
@@ -105,8 +105,13 @@ impl Node {
     }
 
     /// A peer answers a pull.
-    pub(crate) fn handle_pulled(&mut self, from: NodeKey, delta: Option<Delta>) {
-        if !self.sync.is_answered(self.shared.now.time, from) {
+    pub(crate) fn handle_pulled(
+        &mut self,
+        from: NodeKey,
+        number: StateNumber,
+        delta: Option<Delta>,
+    ) {
+        if !self.sync.is_answered(self.shared.now.time, from, number) {
             return;
         }
         let has_more = delta.is_some_and(|delta| self.merge(from, delta));
@@ -259,6 +264,8 @@ impl Node {
         self.update_scheduler_quotas();
         self.revision += 1;
         self.own_records_changed();
+        self.sync.state_dropped();
+        self.shared.step_membership(MembershipInput::StateDropped);
         self.shared.publish(EventKind::StateBegunAnew);
     }
 

@@ -12,7 +12,7 @@ use conduct_state::{
 };
 
 use crate::event::EventKind;
-use crate::messages::Message;
+use crate::messages::{Message, StateNumber};
 use crate::shared::Shared;
 
 /// How often gossip is sent, and to how many peers.
@@ -71,6 +71,7 @@ pub(crate) struct Sync {
     nodes: usize,
     members_changed: bool,
     differences: u32,
+    state_number: StateNumber,
     pulls: BTreeMap<NodeKey, Pull>,
     /// The peer that is sending a state in several parts. Other peers would send the same records,
     /// so their pulls wait.
@@ -112,6 +113,7 @@ impl Sync {
             nodes: 1,
             members_changed: true,
             differences: 0,
+            state_number: 0,
             pulls: BTreeMap::new(),
             unknown_writes: BTreeMap::new(),
             sender: None,
@@ -147,7 +149,7 @@ impl Sync {
         }
         self.pulls.retain(|_, pull| time.since(pull.answered) < PULL_SPAN_MAX);
         for peer in self.take_repeats(time) {
-            ask(shared, peer);
+            self.ask(shared, peer);
         }
         // An agent compares with any core node, but it takes two pulls from this one to see a lost write.
         self.unknown_writes.retain(|_, it| time.since(it.asked) < LOST_WRITE_SPAN);
@@ -261,14 +263,14 @@ impl Sync {
         &mut self,
         shared: &mut Shared,
         from: NodeKey,
-        theirs: &Digest,
+        (number, theirs): (StateNumber, &Digest),
     ) {
         self.tidy.received(from, theirs);
         if self.has_lost_write(shared, from, theirs) {
             return shared.send(from, Delivery::Stream, &Message::Outdated);
         }
         match shared.state.delta(theirs, PART_BYTES) {
-            Ok(delta) => shared.send(from, Delivery::Stream, &Message::Pulled(delta)),
+            Ok(delta) => shared.send(from, Delivery::Stream, &Message::Pulled(number, delta)),
             Err(StateError::PeerOutdated) => {
                 shared.send(from, Delivery::Stream, &Message::Outdated);
             }
@@ -298,14 +300,10 @@ impl Sync {
         is_lost
     }
 
-    /// The state is empty, and this peer has the present one.
-    pub(crate) fn begin_anew(&mut self, shared: &mut Shared, peer: NodeKey) {
-        self.forget_pull(&peer);
-        // Answers to earlier pulls lack what it has dropped, and must not end a quarantine.
-        if !shared.config.duty.is_core() {
-            self.pulls.clear();
-        }
-        self.pull(shared, peer, None);
+    /// The state is empty. Answers to earlier pulls lack what it has dropped, and must not end a quarantine.
+    pub(crate) fn state_dropped(&mut self) {
+        self.state_number = self.state_number.wrapping_add(1);
+        self.pulls.clear();
     }
 
     fn check_clock(&mut self, shared: &mut Shared, peer: NodeKey, wall: Wall) {
@@ -368,8 +366,13 @@ impl Sync {
         attempt: Option<SyncAttempt>,
     ) {
         if self.begin_pull(shared.now.time, peer, attempt) {
-            ask(shared, peer);
+            self.ask(shared, peer);
         }
+    }
+
+    fn ask(&self, shared: &mut Shared, peer: NodeKey) {
+        let pull = Message::Pull(self.state_number, shared.state.digest());
+        shared.send(peer, Delivery::Stream, &pull);
     }
 
     /// Answers the pull of a peer.
@@ -377,12 +380,12 @@ impl Sync {
         &mut self,
         shared: &mut Shared,
         from: NodeKey,
-        theirs: &Digest,
+        (number, theirs): (StateNumber, &Digest),
     ) -> Result<(), StateError> {
         self.tidy.received(from, theirs);
         let lacks = shared.state.lacks_any_of(theirs)?;
         let answer = match shared.state.delta(theirs, PART_BYTES) {
-            Ok(delta) => Message::Pulled(delta),
+            Ok(delta) => Message::Pulled(number, delta),
             Err(StateError::PeerOutdated) => Message::Outdated,
             Err(error) => return Err(error),
         };
@@ -394,8 +397,8 @@ impl Sync {
     }
 
     /// Whether this node has a pull from this peer. Call it before merging the answer.
-    pub(crate) fn is_answered(&mut self, now: Time, from: NodeKey) -> bool {
-        let pull = self.pulls.get_mut(&from);
+    pub(crate) fn is_answered(&mut self, now: Time, from: NodeKey, number: StateNumber) -> bool {
+        let pull = self.pulls.get_mut(&from).filter(|_| number == self.state_number);
         pull.map(|pull| (pull.answered, pull.asked) = (now, now)).is_some()
     }
 
@@ -410,13 +413,13 @@ impl Sync {
         let time = shared.now.time;
         if has_more {
             if self.goes_on(time, from) {
-                ask(shared, from);
+                self.ask(shared, from);
             }
             return None;
         }
         let waited = self.has_sent_all(time, from);
         for peer in &waited {
-            ask(shared, *peer);
+            self.ask(shared, *peer);
         }
         match waited.contains(&from) {
             true => None,
@@ -531,10 +534,6 @@ impl Sync {
 fn compare(shared: &mut Shared, peer: NodeKey) {
     let compare = Message::Compare { summary: shared.state.summary(), wall: shared.now.wall };
     shared.send(peer, Delivery::Datagram, &compare);
-}
-
-fn ask(shared: &mut Shared, peer: NodeKey) {
-    shared.send(peer, Delivery::Stream, &Message::Pull(shared.state.digest()));
 }
 
 #[cfg(test)]
