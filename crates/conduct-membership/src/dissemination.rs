@@ -387,7 +387,7 @@ impl Membership {
     }
 
     /// A known member restarted.
-    fn begin_generation_of(&mut self, record: &MemberRecord) {
+    pub(crate) fn begin_generation_of(&mut self, record: &MemberRecord) {
         let (key, generation) = (record.key, record.generation);
         self.end_suspicion(&key, false);
         self.detector.probes.retain(|probe| probe.target != key);

@@ -367,7 +367,16 @@ impl Membership {
             return self.report_invalid(from);
         }
         let generation = record.generation.number;
-        if let Err(why) = self.admits(cluster, &record, wants_members) {
+        let mut verdict = self.admits(cluster, &record, wants_members);
+        // The core nodes have admitted it, and know of no later generation. They would not believe an agent.
+        if matches!(verdict, Err(Refusal::Superseded { .. }))
+            && !self.own().is_core
+            && record.state != State::Joining
+        {
+            self.begin_generation_of(&record);
+            verdict = Ok(());
+        }
+        if let Err(why) = verdict {
             if !matches!(why, Refusal::NoCluster | Refusal::Superseded { .. }) {
                 self.notice(Notice::NotAdmitted { key: from, why });
             }
