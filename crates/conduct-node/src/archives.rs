@@ -351,6 +351,9 @@ const DECLINED_SPAN: Span = Span::secs(60);
 /// At most this many copies are under way at the request of one node.
 const COPIES_MAX: usize = 8;
 
+/// A node leaves when so many others have each of its archives. More copies can be made later.
+const HANDED_OVER_COPIES: usize = 2;
+
 /// For each bundle one node, chosen by hashing, keeps enough copies of the archives on core nodes.
 #[derive(Debug)]
 pub(crate) struct Copies {
@@ -521,6 +524,33 @@ fn ask(shared: &mut Shared, archives: &mut Archives, to: NodeKey, copy: Copy) {
         true => handle_copy_request(shared, archives, copy),
         false => shared.send(to, Delivery::Stream, &Message::Copy(copy)),
     }
+}
+
+/// A core node that leaves asks others for copies of the archives that would be scarce without it.
+/// Returns whether it has to wait for any.
+pub(crate) fn hand_over(shared: &mut Shared, archives: &Archives) -> bool {
+    let me = shared.me;
+    let others: Vec<NodeKey> =
+        shared.answering_cores().filter(|it| *it != me && shared.stays(it)).collect();
+    let wanted = HANDED_OVER_COPIES.min(shared.config.nr_of_replicas as usize);
+    let requests = shared.cluster.bundles.iter().filter_map(|(&bundle, known)| {
+        let needed = known.loaded.archives(&bundle);
+        let replicas = shared.cluster.nodes_with_archives(&bundle);
+        let replicas: Vec<NodeKey> = replicas.filter(|it| others.contains(it)).collect();
+        if replicas.len() >= wanted || !needed.iter().all(|(digest, _)| archives.has(digest)) {
+            return None;
+        }
+        let is_full = |node| shared.cluster.nodes.get(node).is_some_and(NodeState::is_full);
+        let takers = others.iter().filter(|it| !replicas.contains(it) && !is_full(it));
+        let to = takers.min_by_key(|node| preference([node.digest(), &bundle.bundle]))?;
+        Some((*to, Copy { bundle, archives: needed, from: me }))
+    });
+    let requests: Vec<_> = requests.take(COPIES_MAX).collect();
+    let waits = !requests.is_empty();
+    for (to, copy) in requests {
+        shared.send(to, Delivery::Stream, &Message::Copy(copy));
+    }
+    waits
 }
 
 /// Another node asks this one to keep a copy.

@@ -5,6 +5,7 @@ use conduct_membership::{Effect as MembershipEffect, Input, Member, Notice, Stat
 use conduct_model::{Generation, NodeKey, RequestId, Span, Time, VolumeCopy, Voters};
 use conduct_scheduler::{Closed, Location, Participation, SchedulerInput};
 
+use crate::archives::hand_over;
 use crate::cluster::keys_of;
 use crate::driver::{
     ClientHandle, Command, Effect, End, ForceMajority, LinkOrder, Quarantined, Refusal, Reply,
@@ -357,7 +358,13 @@ impl Node {
                 departure.next_look = now + LOOK_SPAN;
                 let is_final = now >= deadline || !can_move_instances(&self.shared);
                 self.instances.continue_shutdown(&mut self.shared, is_final);
-                if !self.instances.is_busy() || now >= deadline + departure.stops_span {
+                let hands_over = departure.leaves
+                    && self.shared.config.duty.is_core()
+                    && !is_final
+                    && hand_over(&mut self.shared, &self.archives);
+                if !self.instances.is_busy() && !hands_over
+                    || now >= deadline + departure.stops_span
+                {
                     // Without these reports the owners would wait until the node is down, and longer.
                     departure.stage = DepartureStage::Reporting;
                     departure.next_look = now + LAST_REPORTS_SPAN_MAX;
@@ -400,8 +407,6 @@ impl Node {
 /// Whether another voter can decide where the instances of this node go. When all machines shut down
 /// together, none can.
 fn can_move_instances(shared: &Shared) -> bool {
-    let stays = |voter: &NodeKey| {
-        shared.report_of(*voter).is_some_and(|it| it.offer.closed != Some(Closed::Emptying))
-    };
-    !shared.is_quarantined() && shared.answering_voters().any(|it| *it != shared.me && stays(it))
+    !shared.is_quarantined()
+        && shared.answering_voters().any(|it| *it != shared.me && shared.stays(it))
 }

@@ -8,7 +8,7 @@ use conduct_membership::{
     Delivery, Effect as MembershipEffect, Input as MembershipInput, Member, Membership, Status,
 };
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Now, RequestId, SystemName};
-use conduct_scheduler::{Scheduler, SchedulerEffect, SchedulerInput, SchedulerMessage};
+use conduct_scheduler::{Closed, Scheduler, SchedulerEffect, SchedulerInput, SchedulerMessage};
 use conduct_state::{OfNode, Record, RecordKey, State, WriteId};
 use serde::de::DeserializeOwned;
 
@@ -207,6 +207,11 @@ impl Shared {
     /// Whether the instances and archives of a node count.
     pub(crate) fn counts(&self, node: &NodeKey) -> bool {
         *node == self.me || self.membership.status(node).is_some_and(is_there)
+    }
+
+    /// Whether a node has reported, and neither leaves nor shuts down.
+    pub(crate) fn stays(&self, node: &NodeKey) -> bool {
+        self.report_of(*node).is_some_and(|it| it.offer.closed != Some(Closed::Emptying))
     }
 
     /// The voters that answer, this node among them.
