@@ -22,12 +22,18 @@ const LOOK_SPAN: Span = Span::secs(3);
 const FAILURE_SPAN: Span = Span::secs(300);
 const DOUBLINGS_MAX: u32 = 6;
 
+/// The pause before a return to a node of crashes grows to four hours.
+const RETURN_DOUBLINGS_MAX: u32 = 9;
+
 #[derive(Debug, Default)]
 pub(crate) struct Spreading {
     /// The next decision of the owner, and [`ClusterView::new_offers`], at the last step.
     seen: Option<(Version, u64)>,
     next_look: Option<Time>,
     failures: u32,
+    /// When an instance may go back to a node on which it crashed again and again.
+    return_at: Option<Time>,
+    returns: u32,
 }
 
 impl Controller for Spreading {
@@ -42,7 +48,10 @@ impl Controller for Spreading {
         } else if is_due {
             let found = slots.desired.iter().filter_map(|it| better_node(slots, cluster, it));
             let found: Vec<_> = found.collect();
-            slots.move_back = found.iter().find_map(|(instance, node)| Some((*instance, (*node)?)));
+            let moves = found.iter().filter_map(|(instance, node)| Some((*instance, (*node)?)));
+            let first = moves.min_by_key(|(instance, _)| has_fled(slots, *instance));
+            slots.move_back =
+                first.filter(|(it, _)| !has_fled(slots, *it) || self.may_return(slots.now));
             slots.replan |= slots.move_back.is_some();
             may_improve |= !found.is_empty();
         }
@@ -57,6 +66,14 @@ impl Controller for Spreading {
 }
 
 impl Spreading {
+    /// The node may be the cause of the crashes, so each return waits twice as long as the one before.
+    fn may_return(&mut self, now: Time) -> bool {
+        self.return_at.get_or_insert(now + STABLE_SPAN.times(1 << self.returns));
+        let is_due = self.return_at.take_if(|at| *at <= now).is_some();
+        self.returns = (self.returns + u32::from(is_due)).min(RETURN_DOUBLINGS_MAX);
+        is_due
+    }
+
     fn follow_move(&mut self, slots: &mut Slots, moved: (InstanceId, NodeKey), is_due: bool) {
         let (instance, target) = moved;
         let is_rejected = |bundle| {
@@ -83,6 +100,14 @@ impl Spreading {
     }
 }
 
+/// Whether an instance of the same bundle has left a node because it crashed there.
+fn has_fled(slots: &Slots, instance: InstanceId) -> bool {
+    slots.assignment.find(instance).is_some_and(|(id, _)| {
+        let mut all = slots.assignment.bundles[&id.bundle].slots.values();
+        all.any(|slot| slot.quick_ends >= QUICK_ENDS_MAX)
+    })
+}
+
 fn may_spread(slots: &Slots, desired: &Desired) -> bool {
     let own = &desired.requirements;
     let is_apart = || slots.desired.values().any(|it| own.is_apart_from(&it.requirements));
@@ -97,12 +122,11 @@ fn better_node(
     (&bundle, desired): (&BundleId, &Desired),
 ) -> Option<(InstanceId, Option<NodeKey>)> {
     let assigned = slots.assignment.bundles.get(&bundle).filter(|_| may_spread(slots, desired))?;
-    // An instance that has left a node where it crashed would go back there.
     let is_settled = assigned.failed_starts == 0
         && assigned.slots.len() == desired.scale as usize
         && assigned.slots.values().all(|slot| {
             let is_movable = |it| can_move(&slots.assignment, it, desired) && cluster.is_ready(it);
-            slot.quick_ends < QUICK_ENDS_MAX && slot.assigned().is_some_and(is_movable)
+            slot.assigned().is_some_and(is_movable)
         });
     let is_followed = slots.desired.values().any(|it| it.affinity == Some(bundle));
     if !is_settled || is_followed {
