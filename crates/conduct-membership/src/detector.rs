@@ -362,6 +362,14 @@ impl Membership {
             return;
         };
         let took = self.now.since(probe.sent);
+        self.end_mute_refutations(&probe.target);
+        // Other nodes forget the failures of a cut when they leave their quarantine.
+        if probe.purpose == Purpose::Missing
+            && self.is_only_voter()
+            && took <= self.timing.probe_fails_after
+        {
+            self.detector.health_score = 0;
+        }
         if probe.purpose == Purpose::Regular
             && self.detector.count_ack(took, probe.timeout_factor, &self.timing)
         {
@@ -571,6 +579,9 @@ impl Membership {
         let Some(suspicion) = failures.and_then(|failures| failures.suspicion.take()) else {
             return;
         };
+        if is_refuted && suspicion.own_probe_failed {
+            self.count_mute_refutation(*key);
+        }
         for reporter in suspicion.reporters {
             if !is_refuted || reporter == self.me {
                 continue;

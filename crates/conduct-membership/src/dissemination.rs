@@ -29,6 +29,8 @@ const COMPARE_AFTER: Span = Span::millis(600);
 const DIFFERENCE_FORGOTTEN_AFTER: Span = Span::secs(3);
 /// In a cluster of up to this many core nodes one report is enough: there may be no second reporter.
 const ONE_REPORTER_MEMBERS_MAX: usize = 3;
+/// A member that refutes so often in a row, and answers no probe, is unreachable.
+const MUTE_REFUTATIONS_MAX: u8 = 3;
 
 impl Membership {
     // Sending updates.
@@ -576,6 +578,32 @@ impl Membership {
         let is_alive = flaps.count <= timing.flaps_free;
         flaps.alive_at = (!is_alive).then_some(now + timing.flap_quiet);
         is_alive
+    }
+
+    /// Links that work in one direction can carry suspicions and refutations, and no probe. Then the
+    /// member is alive, and unreachable for this node.
+    pub(crate) fn count_mute_refutation(&mut self, key: NodeKey) {
+        let (now, quiet) = (self.now, self.timing.flap_quiet);
+        let failures = self.failures.entry(key).or_default();
+        failures.mute_refutations = failures.mute_refutations.saturating_add(1);
+        if failures.mute_refutations < MUTE_REFUTATIONS_MAX {
+            return;
+        }
+        let flaps = failures.flaps.get_or_insert(Flaps { since: now, count: 0, alive_at: None });
+        flaps.alive_at = Some(now + quiet);
+        if self.status(&key) == Some(Status::Alive) {
+            self.change_status(key, Status::Unreachable);
+        }
+    }
+
+    /// The member has answered a probe.
+    pub(crate) fn end_mute_refutations(&mut self, key: &NodeKey) {
+        if let Some(failures) = self.failures.get_mut(key)
+            && std::mem::take(&mut failures.mute_refutations) >= MUTE_REFUTATIONS_MAX
+            && let Some(alive_at) = failures.flaps.as_mut().and_then(|it| it.alive_at.as_mut())
+        {
+            *alive_at = self.now;
+        }
     }
 
     /// This node's own probe of the member failed. Failed probes of other members do not count

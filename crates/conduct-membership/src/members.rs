@@ -315,6 +315,8 @@ pub(crate) struct Failures {
     /// Voters that report that a quorum declared this generation down.
     pub(crate) reported_down_by: BTreeSet<NodeKey>,
     pub(crate) flaps: Option<Flaps>,
+    /// How many suspicions of this node it has refuted since it last answered a probe.
+    pub(crate) mute_refutations: u8,
     /// How many members this member suspected that then refuted, and since when they are counted.
     pub(crate) false_suspicions: Option<(Time, u32)>,
 }
@@ -379,6 +381,7 @@ impl Failures {
         !self.is_open()
             && self.own_vote == OwnVote::None
             && self.votes.is_empty()
+            && self.mute_refutations == 0
             && self.reported_down_by.is_empty()
             && self.flaps.is_none_or(|flaps| is_old(flaps.since))
             && self.false_suspicions.is_none_or(|(since, _)| is_old(since))
