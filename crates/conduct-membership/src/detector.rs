@@ -363,13 +363,6 @@ impl Membership {
         };
         let took = self.now.since(probe.sent);
         self.end_mute_refutations(&probe.target);
-        // Other nodes forget the failures of a cut when they leave their quarantine.
-        if probe.purpose == Purpose::Missing
-            && self.is_only_voter()
-            && took <= self.timing.probe_fails_after
-        {
-            self.detector.health_score = 0;
-        }
         if probe.purpose == Purpose::Regular
             && self.detector.count_ack(took, probe.timeout_factor, &self.timing)
         {

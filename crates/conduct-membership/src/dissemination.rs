@@ -275,9 +275,14 @@ impl Membership {
     fn note_presence(&mut self, key: NodeKey, state: State) {
         let now = self.now;
         if state.is_present() {
-            if let Some(failures) = self.failures.get_mut(&key) {
-                failures.missing = None;
-                failures.pre_votes.clear();
+            let Some(failures) = self.failures.get_mut(&key) else { return };
+            failures.pre_votes.clear();
+            // This node was cut off, and had no quarantine, at whose end others forget their failures.
+            if failures.missing.take().is_some()
+                && self.members.present() == 2
+                && self.is_quorum_alone()
+            {
+                self.detector.health_score = 0;
             }
             return;
         }
@@ -395,7 +400,8 @@ impl Membership {
         self.detector.probes.retain(|probe| probe.target != key);
         if let Some(failures) = self.failures.get_mut(&key) {
             let false_suspicions = failures.false_suspicions;
-            *failures = Failures { false_suspicions, ..Failures::default() };
+            let missing = failures.missing.filter(|_| record.state.is_present());
+            *failures = Failures { false_suspicions, missing, ..Failures::default() };
         }
         let mut next = Member::from(record);
         let state = next.state;

@@ -132,7 +132,7 @@ impl Membership {
     }
 
     /// Whether this node is a quorum by itself. Every step asks this, so the common case is fast.
-    fn is_quorum_alone(&self) -> bool {
+    pub(crate) fn is_quorum_alone(&self) -> bool {
         self.voters().keys.len() < 3 && self.voters.is_quorum(|key| *key == self.me)
     }
 
