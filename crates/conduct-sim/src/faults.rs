@@ -789,8 +789,10 @@ impl World {
         self.plan(self.now + self.noticed_within(secs(5)), node, Needs::Nothing, |world, node| {
             if let Some(view) = world.view(node).filter(|_| world.machines[node].is_awake()) {
                 if view.quarantine.is_none() {
-                    // An earlier state knows only the lost voters, and would need another recovery.
-                    world.machines[node].backup = None;
+                    return world.survivor = None;
+                }
+                // An empty folder was put back, so no machine has a state to recover.
+                if view.voters_epoch == 0 && world.machines[node].has_forgotten {
                     return world.survivor = None;
                 }
                 let force =
@@ -801,6 +803,8 @@ impl World {
                     ClientKind::Changer,
                     Command::ForceMajority(force),
                 );
+                // An earlier state knows only the lost voters, and would need another recovery.
+                world.machines[node].backup = None;
                 world.coverage.count("voters forced");
             }
             world.force_voters_later(node);

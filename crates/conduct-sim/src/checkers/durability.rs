@@ -48,6 +48,8 @@ struct AcknowledgedIsDurable {
 
 /// All nodes know a load after this, unless something is wrong.
 const HEARD_WITHIN: Moment = secs(1);
+/// The same on a network that loses packets.
+const RESENT_WITHIN: Moment = secs(10);
 
 /// After the last fault all nodes know each other's records within this.
 const SYNCED_WITHIN: Moment = secs(10);
@@ -197,7 +199,11 @@ impl Checker for NoResurrection {
                 let (at, witnesses) = self.gone.get(&bundle)?;
                 let mut loads = world.history.effective(bundle, Request::Load);
                 // A load that was unloaded at once is still on its way to some nodes.
-                if loads.any(|load| load.settled + secs(1) >= *at) {
+                let is_on_its_way = |load: &Operation| {
+                    let is_good = world.good_network_for() >= world.now.since(load.begun);
+                    load.settled + if is_good { HEARD_WITHIN } else { RESENT_WITHIN } >= *at
+                };
+                if loads.any(is_on_its_way) {
                     self.gone.remove(&bundle);
                     return None;
                 }
@@ -287,7 +293,13 @@ fn missing_copies(world: &World, recovery: &Recovery) -> Option<String> {
     bundles.iter().find_map(|bundle| {
         let machines = world.machines.iter().filter(|m| m.is_awake() && m.config.duty.is_core());
         let copies = machines.filter(|m| m.has_good_archive(bundle.bundle)).count();
-        let is_wrong = copies < wanted && !world.is_poison(*bundle) && !world.is_lost(*bundle);
+        let mut sources = world.machines.iter().filter(|m| m.has_good_archive(bundle.bundle));
+        let is_out_of_reach =
+            world.good_archives(*bundle) > 0 && sources.all(|m| !m.is_awake() && !m.has_left);
+        let is_wrong = copies < wanted
+            && !is_out_of_reach
+            && !world.is_poison(*bundle)
+            && !world.is_lost(*bundle);
         let name = world.bundle_name(*bundle);
         is_wrong.then(|| format!("{name} has {copies} good copies of {wanted}"))
     })

@@ -177,8 +177,9 @@ fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
         // Instances may also run on machines outside the core that the core can reach.
         let per_node = bundle.descriptor.max_per_node;
         let (capacity, elsewhere) = ((open + others) * per_node, others * per_node);
-        let is_scaling = was_just_scaled(world, *id);
-        let grace = if is_scaling { REPLACED_WITHIN } else { Moment::ZERO };
+        let within = REPLACED_WITHIN + drain_time(world, recovery);
+        let is_scaling = was_just_scaled(world, *id, within);
+        let grace = if is_scaling { within } else { Moment::ZERO };
         let scales = world.due_scales(*id, grace);
         // On the way from one scale to the next, all numbers between them are right.
         let is_allowed = |scale: &u32| {
@@ -193,12 +194,12 @@ fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
 }
 
 /// A client that tried paused nodes first gets through long after the faults. Starts take their time then, too.
-fn was_just_scaled(world: &World, bundle: BundleId) -> bool {
+fn was_just_scaled(world: &World, bundle: BundleId, within: Moment) -> bool {
     world.history.about(bundle).any(|it| {
         let tried = it.tries.last().map_or(Moment::ZERO, |(_, at)| *at);
         matches!(it.request, Request::Scale(_) | Request::Offset(_))
             && it.may_have_effect()
-            && world.now.since(tried) < REPLACED_WITHIN
+            && world.now.since(tried) < within
     })
 }
 
@@ -252,6 +253,15 @@ const STOP_TIMEOUT: Moment = secs(12);
 /// A stop waits so long for a node that cannot write that it sends no more requests.
 const DRAIN_TIMEOUT: Moment = secs(10);
 
+fn drain_time(world: &World, recovery: &Recovery) -> Moment {
+    let sides = world.network.sides.now();
+    let is_mute = |node: usize| {
+        world.machines[node].disk.fault != DiskFault::None
+            && recovery.core.iter().any(|core| sides.are_joined(node, *core))
+    };
+    if world.everyone().into_iter().any(is_mute) { DRAIN_TIMEOUT } else { Moment::ZERO }
+}
+
 /// Every stop and every unload ends: there are no surplus instances.
 fn endless_stop(world: &World, recovery: &Recovery) -> Option<String> {
     let sides = world.network.sides.now();
@@ -262,12 +272,7 @@ fn endless_stop(world: &World, recovery: &Recovery) -> Option<String> {
             && world.views.of(node).quarantined
             && recovery.core.iter().any(|core| sides.are_joined(node, *core))
     };
-    let is_mute = |node: usize| {
-        world.machines[node].disk.fault != DiskFault::None
-            && recovery.core.iter().any(|core| sides.are_joined(node, *core))
-    };
-    let drain =
-        if world.everyone().into_iter().any(is_mute) { DRAIN_TIMEOUT } else { Moment::ZERO };
+    let drain = drain_time(world, recovery);
     world.history.scaled().find_map(|(id, bundle)| {
         let running = world.running_of(*id).filter(|(id, instance)| {
             let node = instance.node;
