@@ -84,6 +84,21 @@ fn a_node_that_leaves_hands_its_instances_over_and_is_no_longer_a_voter() {
     assert!((0..4).all(|node| sim.views.of(node).voters.keys.len() == 4));
 }
 
+#[test]
+fn a_bundle_keeps_its_archive_when_the_nodes_that_have_it_leave_one_after_the_other() {
+    let mut sim = Sim::with_seed(6).nodes(5).config(|_, it| it.nr_of_replicas = 2).start();
+    let web = sim.load(bundle("web").scale(0));
+    let has_it = |node: &usize| sim.machines[*node].has_good_archive(web.bundle);
+    let keepers: Vec<usize> = (0..5).filter(has_it).collect();
+    assert!(keepers.len() < 4, "{keepers:?}");
+    for node in &keepers {
+        let leave = sim.request(*node, web, Request::Leave);
+        sim.wait_for(leave);
+    }
+    let others = sim.others(&keepers).into_iter();
+    assert_eq!(others.filter(|it| sim.machines[*it].has_good_archive(web.bundle)).count(), 2);
+}
+
 fn remove(sim: &mut Sim, through: usize, node: usize) -> Reply {
     let node = sim.machines[node].config.key;
     sim.command(through, Command::RemoveNode { node })

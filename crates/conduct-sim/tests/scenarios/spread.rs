@@ -98,6 +98,22 @@ fn replicas_move_to_a_node_that_has_been_back_for_a_while_and_none_is_missing_me
 }
 
 #[test]
+fn a_replica_returns_to_a_node_where_it_has_crashed_and_waits_longer_each_time() {
+    let mut sim = Sim::with_seed(3).start();
+    let web = sim.load(service("web", 3));
+    sim.run(secs(30));
+    for pause in [30, 60] {
+        while let [(node, instance)] = sim.instances_on(&[2], web)[..] {
+            sim.kill_instance(node, instance);
+            sim.until_ready(web, 3, secs(10));
+        }
+        sim.run(secs(pause));
+        assert_eq!(counts(&sim, web)[2], 0);
+        wait_for_counts(&mut sim, web, &[1, 1, 1], 10);
+    }
+}
+
+#[test]
 fn a_replica_stays_if_its_successor_does_not_start() {
     let mut sim = Sim::with_seed(4).nodes(2).start();
     let web = sim.load(service("web", 3));
