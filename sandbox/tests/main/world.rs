@@ -129,10 +129,16 @@ impl World {
 
     /// Nothing runs in this world any more, and nothing waits to be found.
     pub(crate) fn assert_empty(&self) {
-        // A daemon that was killed may have just asked for the version of Docker. That ends by itself.
-        let mut left = self.processes();
-        left.retain(|it| !it.contains("docker version"));
-        assert!(left.is_empty(), "still there: {left:#?}");
+        // A program that was killed may have just begun a short command. That ends by itself.
+        let is_short = |it: &String| {
+            it.contains("docker version") || it.ends_with(" config ") || it.contains(" init ")
+        };
+        let begun = Instant::now();
+        while let left @ [_, ..] = &self.processes()[..] {
+            let may_end = left.iter().all(is_short) && begun.elapsed() < PATIENCE;
+            assert!(may_end, "still there: {left:#?}");
+            std::thread::sleep(LOOK);
+        }
         let pointer = self.path(".conductr/tmp/sandbox.json");
         assert!(!pointer.exists(), "conduct still finds a sandbox");
         let sockets = sockets(self.home.path());
