@@ -44,8 +44,8 @@ const QUIET_SPAN: Span = Span::millis(500);
 /// A pull without progress ends after this span. The next comparison begins another.
 const PULL_SPAN_MAX: Span = Span::secs(10);
 
-/// A pull that membership waits for is repeated after this: it may have been lost with a
-/// connection.
+/// A pull may have been lost with a connection. After this it is repeated: at once if membership
+/// waits for it, else at the next difference.
 const PULL_REPEAT_SPAN: Span = Span::secs(1);
 
 /// At most this many pulls are under way, beside those that membership waits for.
@@ -441,7 +441,11 @@ impl Sync {
     /// Begins a pull. Returns whether to send the request now: not if one is under way, other pulls
     /// are enough, or a peer is sending a long state.
     fn begin_pull(&mut self, now: Time, peer: NodeKey, attempt: Option<SyncAttempt>) -> bool {
-        if attempt.is_none() && (self.pulls.contains_key(&peer) || self.pulls.len() >= PULLS_MAX) {
+        let is_enough = match self.pulls.get(&peer) {
+            Some(pull) => pull.waits || now.since(pull.asked) < PULL_REPEAT_SPAN,
+            None => self.pulls.len() >= PULLS_MAX,
+        };
+        if attempt.is_none() && is_enough {
             return false;
         }
         let before = self.pulls.get(&peer).and_then(|pull| pull.attempt);
