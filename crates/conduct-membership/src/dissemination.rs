@@ -609,6 +609,7 @@ impl Membership {
             && let Some(alive_at) = failures.flaps.as_mut().and_then(|it| it.alive_at.as_mut())
         {
             *alive_at = self.now;
+            self.end_flapping();
         }
     }
 
