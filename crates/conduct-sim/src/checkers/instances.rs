@@ -177,7 +177,9 @@ fn wrong_scale(world: &World, recovery: &Recovery) -> Option<String> {
         // Instances may also run on machines outside the core that the core can reach.
         let per_node = bundle.descriptor.max_per_node;
         let (capacity, elsewhere) = ((open + others) * per_node, others * per_node);
-        let within = REPLACED_WITHIN + drain_time(world, recovery);
+        let has_surplus = running > world.due_scales(*id, Moment::ZERO).most();
+        let drain = if has_surplus { drain_time(world, recovery) } else { Moment::ZERO };
+        let within = REPLACED_WITHIN + drain;
         let is_scaling = was_just_scaled(world, *id, within);
         let grace = if is_scaling { within } else { Moment::ZERO };
         let scales = world.due_scales(*id, grace);
@@ -253,6 +255,7 @@ const STOP_TIMEOUT: Moment = secs(12);
 /// A stop waits so long for a node that cannot write that it sends no more requests.
 const DRAIN_TIMEOUT: Moment = secs(10);
 
+/// How much longer a stop takes, because the disk of a node fails.
 fn drain_time(world: &World, recovery: &Recovery) -> Moment {
     let sides = world.network.sides.now();
     let is_mute = |node: usize| {
