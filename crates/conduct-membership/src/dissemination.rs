@@ -277,7 +277,8 @@ impl Membership {
         if state.is_present() {
             let Some(failures) = self.failures.get_mut(&key) else { return };
             failures.pre_votes.clear();
-            // This node was cut off, and had no quarantine, at whose end others forget their failures.
+            // The first member is back after a cut, so this node was not slow. Other nodes reset the
+            // score when they leave quarantine, which a quorum of one never enters.
             if failures.missing.take().is_some()
                 && self.members.present() == 2
                 && self.is_quorum_alone()

@@ -368,7 +368,8 @@ impl Membership {
         }
         let generation = record.generation.number;
         let mut verdict = self.admits(cluster, &record, wants_members);
-        // The core nodes have admitted it, and know of no later generation. They would not believe an agent.
+        // Only this agent remembers the later generation. Its refusal would be ignored for ever, so it
+        // accepts the generation that the core nodes have admitted.
         if matches!(verdict, Err(Refusal::Superseded { .. }))
             && !self.own().is_core
             && record.state != State::Joining

@@ -131,7 +131,8 @@ pub(crate) struct Departure {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum DepartureStage {
-    /// Its instances move to other nodes, and if it leaves its archives, until this time at the latest.
+    /// Its instances move to other nodes, until this time at the latest. A node that leaves also hands
+    /// over its archives.
     Draining(Time),
     /// Its instances have ended. The reports of that wait for the disk, and then travel.
     Reporting,

@@ -22,7 +22,7 @@ const LOOK_SPAN: Span = Span::secs(3);
 const FAILURE_SPAN: Span = Span::secs(300);
 const DOUBLINGS_MAX: u32 = 6;
 
-/// The pause before a return to a node of crashes grows to four hours.
+/// The pause before a replica returns to a node where it crashed grows to four hours.
 const RETURN_DOUBLINGS_MAX: u32 = 9;
 
 #[derive(Debug, Default)]
@@ -49,9 +49,9 @@ impl Controller for Spreading {
             let found = slots.desired.iter().filter_map(|it| better_node(slots, cluster, it));
             let found: Vec<_> = found.collect();
             let moves = found.iter().filter_map(|(instance, node)| Some((*instance, (*node)?)));
-            let first = moves.min_by_key(|(instance, _)| has_fled(slots, *instance));
-            slots.move_back =
-                first.filter(|(it, _)| !has_fled(slots, *it) || self.may_return(slots.now));
+            let first = moves.min_by_key(|(instance, _)| moved_after_crashes(slots, *instance));
+            slots.move_back = first
+                .filter(|(it, _)| !moved_after_crashes(slots, *it) || self.may_return(slots.now));
             slots.replan |= slots.move_back.is_some();
             may_improve |= !found.is_empty();
         }
@@ -101,7 +101,7 @@ impl Spreading {
 }
 
 /// Whether an instance of the same bundle has left a node because it crashed there.
-fn has_fled(slots: &Slots, instance: InstanceId) -> bool {
+fn moved_after_crashes(slots: &Slots, instance: InstanceId) -> bool {
     slots.assignment.find(instance).is_some_and(|(id, _)| {
         let mut all = slots.assignment.bundles[&id.bundle].slots.values();
         all.any(|slot| slot.quick_ends >= QUICK_ENDS_MAX)
