@@ -32,7 +32,7 @@ pub(crate) fn forward() {
     });
     let (node, pid) = (&cluster[0], cluster[0].pid());
     let memory = figures::resident_bytes(pid);
-    run(&mut node.conduct(&["log-target", "add", "sink", "syslog", &url])).ok();
+    run(&mut node.conduct(&["monitor", "log-target", "set", "sink", "syslog", &url])).ok();
     let sent = || {
         node.json("/v2/log-targets").expect("a list")[0]["nodes"][node.ip().to_string()]["sent"]
             .as_f64()

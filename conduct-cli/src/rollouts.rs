@@ -174,7 +174,7 @@ impl FollowOptions {
                 (format!("The rollout of {service} is paused.\n"), Some(("Go on", "resume")))
             }
             _ if self.no_wait => {
-                (format!("The rollout of {service} is accepted.\n"), Some(("Follow it", "status")))
+                (format!("The rollout of {service} is accepted.\n"), Some(("Follow it", "show")))
             }
             _ => {
                 session.show("", &json!(rollout))?;
@@ -262,7 +262,7 @@ pub(crate) async fn follow(
 fn goes_on(rollout: &Rollout, session: &Session<'_>) -> String {
     format!(
         "The rollout goes on. See it: {}",
-        session.command(&format!("rollout status {}", plain(&rollout.service)))
+        session.command(&format!("rollout show {}", plain(&rollout.service)))
     )
 }
 

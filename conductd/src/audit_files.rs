@@ -428,7 +428,10 @@ impl AuditFiles {
         let new = known.and_then(|it| lines.as_bytes().get(it as usize..)).unwrap_or_default();
         if !new.is_empty() {
             let continues = digest.is_some_and(|it| parse_lines(it, new).all(|it| it.is_some()));
-            anyhow::ensure!(continues, "the copies of {file} differ; see: conduct audit verify");
+            anyhow::ensure!(
+                continues,
+                "the copies of {file} differ; see: conduct cluster audit verify"
+            );
             self.write(*file, bytes, new)?;
         }
         drop(writing);

@@ -197,7 +197,7 @@ pub(crate) enum IsolationMode {
     Off,
 }
 
-/// Which programs a node accepts from `conduct upgrade`.
+/// Which programs a node accepts from `conduct cluster upgrade`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RemoteUpgrades {
     Signed,

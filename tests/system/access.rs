@@ -247,7 +247,7 @@ fn a_scope_hides_and_protects_the_bundles_of_others() {
     assert!(!streamed.contains(&billing) && !events.contains(&billing), "{streamed} {events}");
     cluster[0].get("/metrics").unwrap().check_error(403, "scope", "what concerns all bundles");
     conduct("token create wider --role deploy").failed(5, "this needs the role admin");
-    conduct("drain nobody").failed(3, "no node matches");
+    conduct("node drain nobody").failed(3, "no node matches");
     conduct("token list").failed(5, "this needs the role admin, and anna has the role deploy");
 
     cluster[0].log_in(&admin);
@@ -300,7 +300,7 @@ fn a_person_logs_in_to_any_node_with_one_line_and_no_certificate() {
     let mut rows = contexts.ok().lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let expected = ["second", "yes", &format!("{second}:9005")];
     assert!(rows.any(|row| row == expected), "{contexts:?}");
-    sh(&format!("conduct context use {ip} && conduct token revoke anna")).ok();
+    sh(&format!("conduct context use {ip} && conduct token remove anna")).ok();
     sh("conduct context use second; conduct members").failed(5, "the token is not valid");
     assert_eq!(sh("conduct logout").ok(), "Logged out of second.\n");
     sh("conduct context use second").failed(3, "there is no context second");
@@ -311,7 +311,7 @@ fn administrators_of_a_node_need_no_login_and_can_replace_a_lost_one() {
     let cluster = Cluster::with(1, WITH_LOGIN);
     let folder = cluster[0].folder().display();
     let sh = |line: &str| shell(&cluster[0], &format!("export CONDUCT_STATE_DIR={folder}; {line}"));
-    sh("conduct token revoke admin").ok();
+    sh("conduct token remove admin").ok();
     sh("conduct token create ops --role admin > ops").ok();
     let listed = sh("unset CONDUCT_STATE_DIR; conduct login < ops && conduct token list");
     assert!(listed.ok().contains("ops") && !listed.stdout.contains("conductd init"), "{listed:?}");

@@ -15,7 +15,7 @@ fn conduct(node: &Node, words: &str) -> Ran {
 }
 
 fn entries(node: &Node, options: &str) -> Vec<Value> {
-    let ran = conduct(node, format!("audit -o json {options}").trim_end());
+    let ran = conduct(node, format!("cluster audit -o json {options}").trim_end());
     ran.ok().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
@@ -88,7 +88,7 @@ fn changes_are_recorded_with_their_authors_and_outlive_their_node() {
     cluster[1].kill();
     cluster.start_node(2);
     eventually("a node without a quorum warns", || {
-        let ran = conduct(&cluster[2], "audit");
+        let ran = conduct(&cluster[2], "cluster audit");
         holds(ran.stdout.contains(&scale) && ran.stderr.contains("may be missing"), ran)
     });
     cluster.start_node(1);
@@ -112,11 +112,12 @@ fn changes_are_recorded_with_their_authors_and_outlive_their_node() {
     let text = fs::read_to_string(&file).unwrap();
     let line = text.lines().position(|line| line.contains("\"anna\"")).unwrap() + 1;
     fs::write(&file, text.replace("\"anna\"", "\"bert\"")).unwrap();
-    conduct(&cluster[2], "audit verify").failed(1, &format!("line {line} of audit/changes-"));
+    conduct(&cluster[2], "cluster audit verify")
+        .failed(1, &format!("line {line} of audit/changes-"));
     fs::remove_file(file).unwrap();
-    assert!(conduct(&cluster[2], "audit verify").ok().contains("is intact"));
+    assert!(conduct(&cluster[2], "cluster audit verify").ok().contains("is intact"));
     wait_entry(&cluster[2], &[("by", "anna"), ("change", &scale)]);
-    println!("{}", conduct(&cluster[2], "audit").ok());
+    println!("{}", conduct(&cluster[2], "cluster audit").ok());
 }
 
 #[test]

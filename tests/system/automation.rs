@@ -31,11 +31,12 @@ fn services_grow_by_requests_by_cpu_and_by_a_query_and_spread_without_a_failed_r
     ] {
         let id = cluster.load(0, &Bundle::answerer(cluster.folder(), name, "1"));
         cluster.run(0, &id, if name == "blind" { 2 } else { 1 });
-        conduct(&cluster[0], &format!("autoscale set {name} --max 2 --calm 0 {target}")).ok();
+        conduct(&cluster[0], &format!("service autoscale set {name} --max 2 --calm 0 {target}"))
+            .ok();
     }
     let loads = [start_load(&cluster[0]), Load::start(cluster[0].ingress(), "/busy", 200)];
     let all = eventually("each service has two instances", || {
-        let all = json(&cluster[0], "autoscale list");
+        let all = json(&cluster[0], "service autoscale list");
         holds(all.as_array().into_iter().flatten().all(|it| it["scale"] == 2), &all)
             .map(|()| all.to_string())
     });
@@ -54,10 +55,10 @@ fn services_grow_by_requests_by_cpu_and_by_a_query_and_spread_without_a_failed_r
     cluster.start_node(new);
     cluster.settle();
     eventually("one instance of each service would move", || {
-        let moves = json(&cluster[0], "rebalance --dry-run");
+        let moves = json(&cluster[0], "cluster rebalance --dry-run");
         holds(moves.as_array().is_some_and(|it| it.len() == 4), moves)
     });
-    conduct(&cluster[0], "rebalance").ok();
+    conduct(&cluster[0], "cluster rebalance").ok();
     let web = json(&cluster[new], "info web");
     assert!(web["instances"].to_string().contains(&format!("\"{}\"", cluster[new].ip())), "{web}");
     loads.into_iter().for_each(|load| drop(check_no_failures(load)));
@@ -68,7 +69,7 @@ fn services_grow_by_requests_by_cpu_and_by_a_query_and_spread_without_a_failed_r
 pub(crate) fn check_rate_limits(node: &Node) {
     let ask = || http::request(node.ingress(), "GET", "/web", &[], b"");
     for (limit, allowed) in [("--per-client 3/h", 3), ("--per-client 100/s --per-service 2/h", 2)] {
-        conduct(node, &format!("rate-limit set web {limit}")).ok();
+        conduct(node, &format!("service rate-limit set web {limit}")).ok();
         let refused = eventually("a request is refused", || {
             let response = ask()?;
             holds(response.status == 429, response.status).map(|()| response)
@@ -76,7 +77,7 @@ pub(crate) fn check_rate_limits(node: &Node) {
         let wait: u32 =
             refused.header("retry-after").and_then(|it| it.parse().ok()).expect("seconds");
         assert!((3_600 / allowed - 120..=3_600 / allowed).contains(&wait), "{wait}");
-        conduct(node, "rate-limit remove web").ok();
+        conduct(node, "service rate-limit remove web").ok();
         eventually("no request is refused", || {
             (0..10).try_for_each(|_| ask().and_then(|it| holds(it.status == 200, it.status)))
         });
@@ -126,10 +127,10 @@ fn triggers_notifiers_and_schedules_go_on_when_their_node_dies() {
     };
     let wait_tag = |node: &Node, tag: &str| {
         eventually("the release runs", || {
-            let last = json(node, "rollout status web");
+            let last = json(node, "rollout show web");
             holds(
                 last["tag"] == tag && last["state"] == "succeeded",
-                (last, json(node, "trigger list")),
+                (last, json(node, "rollout trigger list")),
             )
         });
     };
@@ -138,7 +139,8 @@ fn triggers_notifiers_and_schedules_go_on_when_their_node_dies() {
         &format!("deploy {} --monitor 0 --env COLOUR=red", releases[0].archive().display()),
     )
     .ok();
-    let notifier = json(&cluster[0], &format!("notify add team {}", receiver.url("/T0/password")));
+    let notifier =
+        json(&cluster[0], &format!("monitor notifier set team {}", receiver.url("/T0/password")));
     let job = Bundle::answerer(cluster.folder(), "tick", "1");
     run(&mut cluster[0].conduct(&[
         "schedule",
@@ -156,7 +158,8 @@ fn triggers_notifiers_and_schedules_go_on_when_their_node_dies() {
         push(release, tag);
     }
     let set = |node: &Node, poll: &str| {
-        let line = format!("trigger set web {image}:1.* --with-login {poll}-q -- --monitor 0");
+        let line =
+            format!("rollout trigger set web {image}:1.* --with-login {poll}-q -- --monitor 0");
         run(node.conduct(&line.split(' ').collect::<Vec<_>>()).env("DOCKER_CONFIG", &docker))
             .ok()
             .trim()
@@ -164,13 +167,13 @@ fn triggers_notifiers_and_schedules_go_on_when_their_node_dies() {
     };
     let secret = set(&cluster[0], "--poll 1s ");
     wait_tag(&cluster[0], "1.10.0");
-    let last = json(&cluster[0], "rollout status web");
+    let last = json(&cluster[0], "rollout show web");
     assert_eq!(
         (&last["by"], last["new"].as_str().map(str::len)),
         (&Value::from("trigger-web"), Some(65)),
         "{last}"
     );
-    let audit = run(&mut cluster[0].conduct(&["audit", "--by", "trigger"]));
+    let audit = run(&mut cluster[0].conduct(&["cluster", "audit", "--by", "trigger"]));
     assert!(audit.ok().contains("create token trigger-web with the role deploy"), "{audit:?}");
     assert_eq!(set(&cluster[0], ""), secret);
 
@@ -201,14 +204,14 @@ fn triggers_notifiers_and_schedules_go_on_when_their_node_dies() {
     ] {
         assert_eq!(call(&format!(r#"{{"tag":"{tag}"}}"#), &secret).status, 202);
         eventually("the call is handled", || {
-            let triggers = json(node, "trigger list");
+            let triggers = json(node, "rollout trigger list");
             holds(triggers[0]["message"] == message, triggers)
         });
     }
-    assert_eq!(json(node, "rollout status web")["tag"], "1.10.0");
+    assert_eq!(json(node, "rollout show web")["tag"], "1.10.0");
 
     eventually("the failed delivery is shown", || {
-        let all = conduct(node, "notify list").ok().to_owned();
+        let all = conduct(node, "monitor notifier list").ok().to_owned();
         holds(all.contains("answered 503") && !all.contains("password"), all)
     });
     receiver.answer_with(200);

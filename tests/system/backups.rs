@@ -131,11 +131,11 @@ fn all_bundles_come_back_on_three_new_nodes_within_a_minute() {
     assert_eq!(token_names(node), ["anna"]);
     assert!(conduct(node, "quota list").ok().contains("0 of 7"));
     assert!(conduct(&new[0], &restore).ok().contains("has this state already"));
-    let audit = conduct(&new[2], "audit");
+    let audit = conduct(&new[2], "cluster audit");
     let created: Vec<&str> = audit.ok().lines().filter(|it| it.contains("create token")).collect();
     assert!(matches!(created[..], [line] if line.ends_with("(from a backup)")), "{created:?}");
     assert!(audit.ok().contains("restore secret app0/password"), "{audit:?}");
-    conduct(&new[2], "audit verify").ok();
+    conduct(&new[2], "cluster audit verify").ok();
 }
 
 /// Keeps the body of each `PUT`, and answers each `GET` with it. Sends the head of each request.
@@ -230,7 +230,7 @@ fn a_backup_goes_through_pipes_and_urls_and_changes_a_used_cluster_only_on_reque
     }
     conduct(from, "backup nightly").failed(3, "If a file is meant, write ./nightly");
     conduct(from, "backup missing/a.zip").failed(1, "could not write missing/a.zip");
-    assert!(conduct(from, "audit").ok().contains("back up the cluster with its secrets"));
+    assert!(conduct(from, "cluster audit").ok().contains("back up the cluster with its secrets"));
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn an_undo_brings_back_unloaded_bundles_but_no_revoked_token_and_can_be_undone()
     let before = bundles(node);
 
     set_secret(node, "shop/password", "second");
-    conduct(node, "token revoke anna").ok();
+    conduct(node, "token remove anna").ok();
     let other = Bundle::ready(cluster.folder(), "other", service);
     conduct(node, &format!("load {} --take-over", other.archive().display())).ok();
     for line in ["run other --take-over", "stop shop", "unload shop"] {

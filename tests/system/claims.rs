@@ -84,7 +84,7 @@ fn only_an_administrator_takes_over_a_name() {
     wait_owner(&cluster, "pay", "next");
     for (by, entry) in [("eve", "name-taken"), ("admin", "take over the names of eve-early")] {
         eventually("the audit log has the entry", || {
-            let audit = conduct(admin, &format!("audit -o json --by {by}"));
+            let audit = conduct(admin, &format!("cluster audit -o json --by {by}"));
             holds(audit.ok().contains(entry), &audit)
         });
     }

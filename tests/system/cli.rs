@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use conduct_tests::tools::have;
-use conduct_tests::{Bundle, Cluster, eventually, program, root, run};
+use conduct_tests::{Bundle, Cluster, eventually, holds, program, root, run};
 use serde_json::Value;
 
 #[test]
@@ -180,23 +180,31 @@ fn followed_logs_continue_when_an_instance_moves_to_another_node() {
         |host: &str| lines.find(|line| line.contains(host) && line.contains("listening"));
     assert!(next_of(&before).is_some());
 
-    let drained = run(&mut cluster[1].conduct(&["drain", &before]));
+    let drained = run(&mut cluster[1].conduct(&["node", "drain", &before]));
     assert!(drained.ok().contains("is drained"), "{drained:?}");
     let after = host(&cluster.wait_running(1, &id, 1));
+    eventually("the list of nodes shows where the instance is", || {
+        let listed = run(&mut cluster[1].conduct(&["node", "ls"]));
+        let has =
+            |row: [&str; 4]| listed.ok().lines().any(|it| it.split_whitespace().take(4).eq(row));
+        let is_shown = has([&before, "draining", "core+agent", "0"])
+            && has([&after, "alive", "core+agent", "1"]);
+        holds(is_shown, &listed)
+    });
     assert_ne!(after, before);
     assert!(next_of(&after).is_some(), "the log of the new instance is missing");
     following.kill().expect("it runs");
     following.wait().expect("it ends");
-    let given = run(&mut cluster[0].conduct(&["undrain", &before]));
+    let given = run(&mut cluster[0].conduct(&["node", "undrain", &before]));
     assert_eq!(given.ok(), format!("{before} gets instances again.\n"));
-    run(&mut cluster[0].conduct(&["drain", "nobody"])).failed(3, "no node matches nobody");
+    run(&mut cluster[0].conduct(&["node", "drain", "nobody"])).failed(3, "no node matches nobody");
 }
 
 /// The names of all commands in the help.
 fn commands(help: &str) -> Vec<&str> {
-    let (_, list) = help.split_once("Commands:\n").unwrap();
-    let lines = list.lines().take_while(|line| !line.is_empty());
-    lines.filter_map(|line| line.split_whitespace().next()).collect()
+    let (list, _) = help.split_once("Options:\n").unwrap();
+    let rows = list.lines().filter_map(|line| line.strip_prefix("  ")?.split("  ").next());
+    rows.flat_map(|names| names.split(", ")).collect()
 }
 
 #[test]
@@ -222,7 +230,7 @@ fn completion_scripts_contain_all_commands_and_are_valid() {
     let mut bash = Command::new("bash");
     let offered = run(bash.args(["-c", asked]).arg(folder.path().join("bash")));
     let offered: Vec<&str> = offered.ok().split_whitespace().collect();
-    assert!(offered.starts_with(&["load", "logs"]), "{offered:?}");
+    assert!(offered.contains(&"load") && offered.contains(&"logs"), "{offered:?}");
     assert!(offered.iter().all(|it| it.starts_with("lo")), "{offered:?}");
     run(conduct().args(["completions", "tcsh"])).failed(2, "tcsh");
 }
@@ -261,7 +269,9 @@ fn a_command_ends_without_an_error_when_its_output_is_closed() {
     let cluster = Cluster::start(1);
     let app = Bundle::ready(cluster.folder(), "app", "");
     let id = cluster.load(0, &app);
-    for arguments in [&["events", "-f"][..], &["events", "-f", "--output", "json"], &["watch"]] {
+    for arguments in
+        [&["events", "-f"][..], &["events", "-f", "--output", "json"], &["cluster", "watch"]]
+    {
         let mut conduct = cluster[0].conduct(arguments);
         conduct.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut conduct = conduct.spawn().unwrap();
@@ -306,13 +316,13 @@ fn ids_and_hints_that_commands_print_work_when_a_bundle_has_a_configuration() {
         follow_hint(conduct(&format!("exec {id} true")), "See why: ");
         follow_hint(conduct(&format!("run {id} --scale 2")), "Details: ");
         for command in
-            ["run", "info", "why", "logs", "events", "restart", "history", "rollout status"]
+            ["run", "info", "why", "logs", "events", "restart", "history", "rollout show"]
         {
             conduct(&format!("{command} {id}")).ok();
         }
         assert!(conduct(&format!("top {id}")).ok().contains("app"));
-        conduct(&format!("rate-limit set {id} --per-client 9/s")).ok();
-        conduct(&format!("rate-limit remove {id}")).ok();
+        conduct(&format!("service rate-limit set {id} --per-client 9/s")).ok();
+        conduct(&format!("service rate-limit remove {id}")).ok();
         cluster[0].json(&format!("/v2/bundles/{id}/events")).unwrap();
         conduct(&format!("stop {id}")).ok();
     }
@@ -325,7 +335,7 @@ fn ids_and_hints_that_commands_print_work_when_a_bundle_has_a_configuration() {
 #[test]
 fn watch_prints_the_list_after_each_change() {
     let cluster = Cluster::start(1);
-    let mut watch = cluster[0].conduct(&["watch", "--output", "json"]);
+    let mut watch = cluster[0].conduct(&["cluster", "watch", "--output", "json"]);
     let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
     let mut lists = BufReader::new(watch.stdout.take().unwrap()).lines();
     let mut next = || -> Value { serde_json::from_str(&lists.next().unwrap().unwrap()).unwrap() };
@@ -392,7 +402,8 @@ fn json_output_has_exactly_the_documented_names() {
         (&["unload", "hello"], "unload"),
         (&["token", "create", "anna", "--role", "view"], "token create"),
         (&["token", "list"], "token list"),
-        (&["audit", "verify"], "audit verify"),
+        (&["node", "list"], "node list"),
+        (&["cluster", "audit", "verify"], "cluster audit verify"),
     ] {
         let mut all = arguments.to_vec();
         all.extend(["--output", "json"]);

@@ -392,8 +392,8 @@ fn people_see_and_change_a_cluster_as_far_as_their_roles_allow() {
     check_view(browser, "bundle");
     go(browser, &format!("/nodes/{}", cluster[2].ip()), "at most");
     check_view(browser, "node");
-    act(browser, "Drain", &format!("conduct drain {}", cluster[2].ip()));
-    act(browser, "Undrain", &format!("conduct undrain {}", cluster[2].ip()));
+    act(browser, "Drain", &format!("conduct node drain {}", cluster[2].ip()));
+    act(browser, "Undrain", &format!("conduct node undrain {}", cluster[2].ip()));
     go(browser, "/bundles/reports-worker", "ready");
     act(browser, "Stop", "conduct stop");
     browser.wait_for_text("stopped");

@@ -45,7 +45,7 @@ fn a_daemon_whose_log_nobody_reads_starts_a_panicked_task_again_and_tells_of_bot
     let id = cluster.load(0, &Bundle::ready(cluster.folder(), "app", ""));
     cluster.run(0, &id, 1);
     eventually("both alerts fire", || {
-        let alerts = run(&mut node.conduct(&["alerts", "--output", "json"])).stdout;
+        let alerts = run(&mut node.conduct(&["monitor", "alerts", "--output", "json"])).stdout;
         let names = ["TaskPanicked", "cut-file", "DaemonLogDropped"];
         holds(names.iter().all(|it| alerts.contains(it)), alerts)
     });

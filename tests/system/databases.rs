@@ -336,7 +336,7 @@ impl Site {
         // The node still writes changes to its own store.
         for command in ["drain", "undrain"] {
             let ip = self.ip((home + 1) % 3);
-            run(&mut self.cluster[home].conduct(&[command, &ip])).ok();
+            run(&mut self.cluster[home].conduct(&["node", command, &ip])).ok();
         }
         // This comes last, because it also takes the space that the node had in reserve.
         self.expect_no_space(folders);
@@ -501,14 +501,14 @@ fn databases_survive_drains_moves_and_full_volumes() {
     let Some(mut site) = Site::start(Storage::Sized) else { return };
     site.repeat("drain", |site, _, home| {
         let (pids, ip) = (site.processes(), site.ip(home));
-        site.conduct(&format!("drain {ip}")).failed(4, "--move-volumes");
+        site.conduct(&format!("node drain {ip}")).failed(4, "--move-volumes");
         assert_eq!(site.processes(), pids);
         // With one node left, the databases stay together.
         let other = site.ip((home + 2) % 3);
-        site.change(&format!("drain {other}"));
-        site.change(&format!("drain {ip} --move-volumes"));
+        site.change(&format!("node drain {other}"));
+        site.change(&format!("node drain {ip} --move-volumes"));
         assert!(site.databases.iter().all(|it| site.node_of(it) == (home + 1) % 3));
-        [ip, other].iter().for_each(|ip| site.change(&format!("undrain {ip}")));
+        [ip, other].iter().for_each(|ip| site.change(&format!("node undrain {ip}")));
     });
     site.repeat("move", |site, _, home| {
         site.change_volumes("move", &format!("--to {}", site.ip((home + 1) % 3)));

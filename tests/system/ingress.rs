@@ -179,9 +179,9 @@ fn a_node_without_a_quorum_serves_what_it_reaches_and_fails_its_status_only_if_o
     let status = |node: &Node, code, text| get((node.ip(), 9009).into(), "/status", code, text);
 
     let host = cluster[0].ip().to_string();
-    run(&mut cluster[0].conduct(&["drain", &host])).ok();
+    run(&mut cluster[0].conduct(&["node", "drain", &host])).ok();
     status(&cluster[0], 503, "the node is drained");
-    run(&mut cluster[0].conduct(&["undrain", &host])).ok();
+    run(&mut cluster[0].conduct(&["node", "undrain", &host])).ok();
     status(&cluster[0], 200, "");
 
     let keep = "on-quarantine = keep, max-per-node = 1";

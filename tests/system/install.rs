@@ -104,8 +104,8 @@ fn cluster(count: u8) -> Machines {
     for number in 1..=count {
         machines.run(number, BE_PATIENT).ok();
     }
-    let readme = commands("README.md", "machine add");
-    assert!(readme.contains(&commands(GUIDE, "machine add")));
+    let readme = commands("README.md", "node add");
+    assert!(readme.contains(&commands(GUIDE, "node add")));
     let added = machines.on_laptop(&format!("{WITH_KEY}\n{readme}"));
     assert!(added.ok().contains("Added 3 machines"), "{added:?}");
     let bundle = Bundle::answerer(&machines.laptop(), "shop", "1").with("max-per-node = 1");
@@ -134,11 +134,11 @@ fn the_service_survives_restarts_and_boots_and_stays_stopped_after_a_drain() {
 }
 
 fn check_refusals(machines: &Machines) {
-    let again = machines.on_laptop("conduct machine add anna@10.0.0.2");
+    let again = machines.on_laptop("conduct node add anna@10.0.0.2");
     assert!(again.ok().contains("Added 0") && again.stderr.contains("a node already"), "{again:?}");
     let changed =
         "mkdir changed; cp release/SHA256SUMS* changed; echo 'touch /root/ran' > changed/install.sh
-        conduct machine add root@10.0.0.4 --from changed";
+        conduct node add root@10.0.0.4 --from changed";
     machines.on_laptop(&format!("{WITH_KEY}; {changed}")).failed(1, "install.sh is not signed");
     machines.run(4, "test ! -e /root/ran").ok();
     for (command, code, text) in [
@@ -146,9 +146,9 @@ fn check_refusals(machines: &Machines) {
         ("add root@10.0.0.4 --from http://10.0.0.254", 2, "has no key to check it"),
         ("add nobody@10.0.0.4", 6, "Permission denied"),
         ("add root@10.0.0.2 --new", 5, "is a node of another cluster"),
-        ("remove root@10.0.0.2", 2, "add --yes"),
+        ("remove --ssh root@10.0.0.2", 2, "add --yes"),
     ] {
-        machines.on_laptop(&format!("conduct machine {command}")).failed(code, text);
+        machines.on_laptop(&format!("conduct node {command}")).failed(code, text);
     }
     machines.run(2, "conductd init").failed(78, "has the keys of a node already");
     machines.run(2, "runuser -u anna conductd init").failed(78, "with sudo");
@@ -297,9 +297,9 @@ fn check_without_root(machines: &Machines) {
     check_goes_back(machines, 4, "exit 1", "install a working version");
     machines.run(4, "mv /usr/lib/real /usr/local/bin/conductd").ok();
     wait_for_members(machines, 4, 4);
-    machines.on_laptop("conduct machine remove anna@10.0.0.4 --yes").ok();
+    machines.on_laptop("conduct node remove --ssh anna@10.0.0.4 --yes").ok();
     assert_eq!(property(machines, 4, "UnitFileState"), "disabled");
-    machines.on_laptop("conduct machine add anna@10.0.0.4").failed(5, "has left a cluster");
+    machines.on_laptop("conduct node add anna@10.0.0.4").failed(5, "has left a cluster");
 
     // As the first node it has two addresses, and a person chooses the second.
     let empty = "rm -r /var/lib/conduct/* /etc/conduct.conf; ip address add 10.1.0.4/24 dev eth0";
@@ -379,8 +379,8 @@ fn the_recipes_for_ansible_cloud_init_and_firewalls_work() {
         assert_ne!(error.kind(), std::io::ErrorKind::ConnectionRefused);
     }
 
-    // This login did not come from `conduct machine add`.
-    let add = "conduct machine add root@10.0.0.4 --from http://10.0.0.254/release";
+    // This login did not come from `conduct node add`.
+    let add = "conduct node add root@10.0.0.4 --from http://10.0.0.254/release";
     machines.on_laptop(&format!("{WITH_KEY}; {add}")).ok();
     wait_for_members(&machines, 4, 4);
 }

@@ -49,7 +49,7 @@ fn a_token_works_at_any_core_node_until_it_is_used_up_or_revoked() {
     let (cluster, addresses) = (Cluster::with(3, &[WITH_LOGIN]), Addresses::reserve());
     let node = |number| new_node(&cluster, addresses.ip(number), &[]);
     let list = || {
-        let listed = run(&mut cluster[1].conduct(&["join-token", "list", "--output", "json"]));
+        let listed = run(&mut cluster[1].conduct(&["node", "token", "list", "--output", "json"]));
         serde_json::from_str::<Vec<Value>>(listed.ok()).unwrap()
     };
     let token = create_token(&cluster[0], &["--nodes", "2"]);
@@ -74,7 +74,7 @@ fn a_token_works_at_any_core_node_until_it_is_used_up_or_revoked() {
 
     let token = create_token(&cluster[0], &[]);
     let [listed] = &list()[..] else { panic!("{:?}", list()) };
-    run(&mut cluster[1].conduct(&["join-token", "revoke", listed["id"].as_str().unwrap()])).ok();
+    run(&mut cluster[1].conduct(&["node", "token", "remove", listed["id"].as_str().unwrap()])).ok();
     assert!(list().is_empty());
     for _ in 0..4 {
         join(&late, &cluster[2], &token).failed(78, "was revoked");
@@ -88,8 +88,9 @@ fn a_token_works_at_any_core_node_until_it_is_used_up_or_revoked() {
 fn an_access_token_and_a_token_for_agents_yield_no_keys_and_no_names_of_other_nodes() {
     let cluster = Cluster::with(1, &[WITH_LOGIN, "conduct.certificates.life=3s"]);
     let (core, addresses) = (&cluster[0], Addresses::reserve());
-    let create =
-        |options: &str| run(core.conduct(&["join-token", "create", "-q"]).args(options.split(' ')));
+    let create = |options: &str| {
+        run(core.conduct(&["node", "token", "create", "-q"]).args(options.split(' ')))
+    };
     create("--duty core").failed(5, "an access token cannot admit one");
     create("--duty agent --name core.conduct").failed(2, "is no name for an agent");
     create("--duty agent --name CORE.CONDUCT").failed(2, "is no name for an agent");

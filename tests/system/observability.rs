@@ -79,7 +79,7 @@ fn rsyslog_gets_every_line_although_the_daemon_is_killed() {
     let mut cluster = Cluster::start(1);
     let (folder, address) = (cluster.folder().to_owned(), (cluster[0].ip(), 6514).into());
     let _server = Rsyslog::start(&folder, address);
-    let add = format!("log-target add all syslog tls://{address}");
+    let add = format!("monitor log-target set all syslog tls://{address}");
     conduct(&cluster[0], &add).failed(4, "invalid peer certificate");
     conduct(&cluster[0], &format!("{add} --authority {}/cert.pem", folder.display())).ok();
 
@@ -285,9 +285,9 @@ fn logs_events_and_traces_reach_their_targets_and_what_is_dropped_is_counted() {
         format!("hook webhook {url}/events"),
         format!("dead loki {} --bundle flood --only logs", dead.url("")),
     ] {
-        conduct(node, &format!("log-target add {target}")).ok();
+        conduct(node, &format!("monitor log-target set {target}")).ok();
     }
-    conduct(node, &format!("log-target add bad syslog {url}"))
+    conduct(node, &format!("monitor log-target set bad syslog {url}"))
         .failed(2, "begins with tls:// or tcp://");
     let code = r#"print('{"level":"warn","msg":"cart is empty","user":7}\nError: no stock\n    at order (shop.js:1)\npassword hunter2-marker')"#;
     let shop = cluster.load(0, &writer(&cluster, "shop", code));
@@ -356,7 +356,7 @@ fn logs_events_and_traces_reach_their_targets_and_what_is_dropped_is_counted() {
         cluster.folder().join("support.tar.gz"),
     );
     assert_eq!(secret.map(|it| it.status), Ok(200));
-    conduct(node, &format!("support-bundle {}", file.display())).ok();
+    conduct(node, &format!("cluster support {}", file.display())).ok();
     let unpack = |option| run(Command::new("tar").arg(option).arg(&file)).ok().to_owned();
     assert!(unpack("-tf").contains(&format!("nodes/{}/daemon.log", cluster[agent].ip())));
     let all = unpack("-xOf");
@@ -367,7 +367,7 @@ fn logs_events_and_traces_reach_their_targets_and_what_is_dropped_is_counted() {
             && !all.contains("target-password")
     );
 
-    conduct(node, "log-target remove es").ok();
+    conduct(node, "monitor log-target remove es").ok();
     let spool = cluster[agent].folder().join("log-targets/es");
     eventually("the spool is removed", || holds(!spool.exists(), &spool));
     cluster[agent].kill();
@@ -412,8 +412,10 @@ fn check_dropped_lines(cluster: &Cluster, dead: &Receiver) {
     let flood = cluster.load(0, &writer(cluster, "flood", code).with(&on_agent));
     cluster.run(0, &flood, 1);
     eventually("conduct info tells of dropped lines", || {
-        let (info, targets) =
-            (conduct(&cluster[0], "info").stderr, conduct(&cluster[0], "log-target list").stdout);
+        let (info, targets) = (
+            conduct(&cluster[0], "info").stderr,
+            conduct(&cluster[0], "monitor log-target list").stdout,
+        );
         holds(
             info.contains("lines for the log target dead") && targets.contains("answered 503"),
             (info, targets),
@@ -469,7 +471,7 @@ fn events_survive_restarts_and_the_loss_of_their_node() {
     eventually("the node is back", || cluster[0].get("/healthz"));
     assert_eq!([ids(&cluster[0], &first), ids(&cluster[0], &second)], before);
     wait_for_load(&cluster[0]);
-    assert_eq!(json(&cluster[0], "alerts")[0]["name"], "NoQuorum");
+    assert_eq!(json(&cluster[0], "monitor alerts")[0]["name"], "NoQuorum");
 }
 
 /// Accepts one mail, and returns the whole conversation.
@@ -571,7 +573,7 @@ fn metrics_rules_and_the_dashboard_are_valid_for_prometheus() {
 
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let add = format!(
-        "notify add ops smtp://{} --from cluster@example.org --to ops@example.org",
+        "monitor notifier set ops smtp://{} --from cluster@example.org --to ops@example.org",
         listener.local_addr().expect("an address")
     );
     let mail = std::thread::spawn(move || receive_mail(&listener));

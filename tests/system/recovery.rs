@@ -56,7 +56,7 @@ fn the_last_node_recovers_the_cluster_and_lists_what_the_lost_nodes_bring_back()
         let events = conduct(&cluster, "events -n 100").stdout;
         holds(events.contains("conduct cluster late-changes"), &events)
     });
-    assert!(conduct(&cluster, "audit").ok().contains("force majority"));
+    assert!(conduct(&cluster, "cluster audit").ok().contains("force majority"));
     cluster.run(0, &late, 1);
     cluster.wait_running(0, &app, 1);
 }

@@ -102,7 +102,7 @@ fn the_password_for_a_registry_is_read_from_a_file_and_never_printed() {
     let home = cluster[0].folder().join("home/.lightbend");
     fs::create_dir_all(&home).expect("a folder");
     let name = format!("docker.credentials-{}", registry.address());
-    assert!(refused.stderr.contains("conduct login-registry"), "{refused:?}");
+    assert!(refused.stderr.contains("conduct registry login"), "{refused:?}");
     // This file names no registry, so only Docker Hub gets its password.
     fs::write(home.join("docker.credentials"), "user = me\npassword = secret\n").expect("a file");
     load(&cluster, &[&image]).failed(3, "an anonymous user");

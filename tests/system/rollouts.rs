@@ -38,7 +38,7 @@ fn running(node: &Node) -> (String, BTreeSet<u64>) {
 
 fn wait_percent(node: &Node, percent: u8) {
     eventually("the canary has its share", || {
-        let status = json(node, "rollout status web");
+        let status = json(node, "rollout show web");
         holds(status["percent"] == percent && status["newReady"].as_u64() > Some(0), status)
     });
 }
@@ -175,7 +175,7 @@ fn a_rollout_ends_with_one_release_when_its_client_and_a_daemon_are_killed() {
         let mut client =
             client.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
         eventually("the rollout has reached the step", || {
-            let status = json(&cluster[witness], "rollout status web");
+            let status = json(&cluster[witness], "rollout show web");
             holds(
                 status["old"] == old
                     && status["state"] != "queued"
@@ -185,7 +185,7 @@ fn a_rollout_ends_with_one_release_when_its_client_and_a_daemon_are_killed() {
         });
         client.kill().and_then(|()| client.wait()).expect("it ends");
         cluster[victim].kill();
-        let ended = conduct(&cluster[witness], "rollout status web --wait --output json");
+        let ended = conduct(&cluster[witness], "rollout show web --wait --output json");
         let ended: Value = serde_json::from_str(&ended.stdout).expect("JSON");
         let winner = if ended["state"] == "succeeded" { &ended["new"] } else { &ended["old"] };
         cluster.start_node(victim);

@@ -154,7 +154,7 @@ fn a_snapshot_is_consistent_readable_by_restic_and_outlives_the_node_of_its_volu
     let thief =
         Bundle::ready(cluster.folder(), "_cluster", "secrets.snapshot-password.env = STOLEN");
     run(&mut node.conduct(&["run", &node.load(&thief)])).failed(5, "_cluster/snapshot-password");
-    let audit = run(&mut node.conduct(&["audit"])).ok().to_owned();
+    let audit = run(&mut node.conduct(&["cluster", "audit"])).ok().to_owned();
     assert!(
         audit.contains("snapshot volume shop/data") && audit.contains("read snapshot password")
     );
@@ -412,7 +412,7 @@ fn postgresql_from_a_plain_compose_file_comes_back_after_its_node_is_lost() {
     if runs_long_tests() {
         sql(&cluster[0], "CREATE TABLE orders AS SELECT 'tea' item");
     }
-    let host = json(&cluster[0], &["inspect", "shop/data"])["copy"]["host"].clone();
+    let host = json(&cluster[0], &["show", "shop/data"])["copy"]["host"].clone();
     let home = (0..3).find(|it| host == cluster[*it].ip().to_string()).unwrap();
     let other = (home + 1) % 3;
     conduct_tests::within(Duration::from_secs(180), "the volume has a snapshot", || {
@@ -458,15 +458,15 @@ fn snapshots_follow_a_growing_cluster_and_a_move_and_what_is_missing_is_said() {
     let mut cluster = Cluster::with(1, &settings);
     let bundle = Bundle::ready(cluster.folder(), "shop", "components.ready.volumes.data {}");
     cluster.run(0, &cluster.load(0, &bundle), 1);
-    wait_said(&cluster[0], "volume inspect shop/data", "until restic is installed");
+    wait_said(&cluster[0], "volume show shop/data", "until restic is installed");
     let doctor = run(&mut cluster[0].conductd(&["doctor"])).stdout;
     assert!(doctor.contains("volumes on this node get none"), "{doctor}");
-    wait_said(&cluster[0], "alerts", "ResticMissing");
+    wait_said(&cluster[0], "monitor alerts", "ResticMissing");
 
     let installed = run(Command::new("sh").args(["-c", "command -v restic"]));
     std::os::unix::fs::symlink(installed.ok().trim(), &restic).unwrap();
     wait_said(&cluster[0], "volume snapshots shop/data", "scheduled");
-    wait_said(&cluster[0], "volume inspect shop/data", "No other node keeps its snapshots");
+    wait_said(&cluster[0], "volume show shop/data", "No other node keeps its snapshots");
     wait_said(&cluster[0], "status", "shop/data loses all its data");
     assert!(!cluster[0].get("/metrics").unwrap().text().contains("conduct_member_loss_risk{"));
 

@@ -321,7 +321,7 @@ fn a_team_without_a_quota_leaves_room_for_the_secrets_and_the_history_of_others(
             let response = eve.ask(node, method, path, body);
             assert!(response.status < 300, "{path}: {}", response.text());
         }
-        let audit = admin.conduct("audit --by eve");
+        let audit = admin.conduct("cluster audit --by eve");
         assert_eq!(audit.ok().matches(entry).count(), 1, "{entry}: {audit:?}");
     }
 
@@ -345,7 +345,7 @@ fn a_team_without_a_quota_leaves_room_for_the_secrets_and_the_history_of_others(
     let before = files("changes");
     assert_eq!(set(1).status, 200);
     assert_eq!(files("changes"), before);
-    admin.conduct("token revoke eve").ok();
+    admin.conduct("token remove eve").ok();
     assert!(files("changes").contains("revoke token eve"));
-    admin.conduct("audit verify").ok();
+    admin.conduct("cluster audit verify").ok();
 }

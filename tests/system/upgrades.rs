@@ -103,7 +103,7 @@ fn digest(file: &Path) -> String {
 }
 
 fn upgrade(node: &Node, nodes: &str, to: &Path) -> Ran {
-    run(node.conduct(&["upgrade", nodes, "--to"]).arg(to))
+    run(node.conduct(&["cluster", "upgrade", nodes, "--to"]).arg(to))
 }
 
 /// Runs the command in the line of stderr that begins with `To go back`.
@@ -290,7 +290,8 @@ fn a_node_refuses_versions_that_it_was_not_told_to_take_and_a_token_cannot_go_be
         path
     };
     let to = |number: usize, version: &str, options: &[&str]| {
-        let mut conduct = cluster[0].conduct(&["upgrade", &cluster[number].ip().to_string()]);
+        let mut conduct =
+            cluster[0].conduct(&["cluster", "upgrade", &cluster[number].ip().to_string()]);
         run(conduct.args(options).arg("--to").arg(file_of(version)))
     };
     let all = ["--allow-downgrade", "--allow-skip", "--force"];
@@ -358,7 +359,7 @@ fn a_package_whose_daemon_crashes_after_its_start_is_replaced_by_the_old_program
     let file = build(&program("conductd"), cluster.folder(), "new");
     let new = digest(&file);
     fs::rename(file, node.program()).unwrap();
-    run(&mut node.conduct(&["upgrade", "--all"])).ok();
+    run(&mut node.conduct(&["cluster", "upgrade", "--all"])).ok();
     check_builds(&cluster, &[&new]);
     assert!(node.is_running(), "the daemon has another process");
 }
@@ -410,7 +411,8 @@ fn a_node_runs_nothing_that_its_settings_do_not_accept() {
     let mut server = server.spawn().unwrap();
     eventually("the server listens", || TcpStream::connect(address).map_err(|it| it.to_string()));
     let download = |version: &str, key: &str| {
-        let mut conduct = cluster[0].conduct(&["upgrade", &address.0.to_string(), "--to", version]);
+        let mut conduct =
+            cluster[0].conduct(&["cluster", "upgrade", &address.0.to_string(), "--to", version]);
         conduct.env("CONDUCT_RELEASE_URL", format!("http://{}:8099", address.0));
         run(conduct.env("CONDUCT_RELEASE_KEY", key))
     };
@@ -426,7 +428,7 @@ fn a_node_runs_nothing_that_its_settings_do_not_accept() {
     assert!(download(VERSION, &key).ok().contains("already runs it"));
     server.kill().unwrap();
     server.wait().unwrap();
-    let audit = run(&mut cluster[0].conduct(&["audit", "--output", "json"]));
+    let audit = run(&mut cluster[0].conduct(&["cluster", "audit", "--output", "json"]));
     assert!(audit.ok().contains(&format!("to the file {}", &checksums[..64])), "{audit:?}");
 }
 

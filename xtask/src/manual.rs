@@ -37,16 +37,37 @@ pub(crate) fn pages(folder: &Path, program: &str) -> Result<Vec<Page>, String> {
         let mut help = Command::new(folder.join(program));
         // Clap would show the values of variables.
         help.args(command.split(' ').skip(1)).arg("--help").env_clear();
-        let mut page = Page::parse(&command, &output(&mut help)?)?;
+        let page = Page::parse(&command, &output(&mut help)?)?;
         waiting.extend(page.subcommands().into_iter().rev());
-        if let Some(first) = pages.first() {
-            let count = page.sections.len();
-            page.sections.retain(|section| !first.sections.contains(section));
-            page.has_common_options = page.sections.len() < count;
-        }
         pages.push(page);
     }
+    share_options(&mut pages);
     Ok(pages)
+}
+
+/// Keeps the options of all commands only on the first page, that of the program. Its own help may just
+/// summarise them.
+fn share_options(pages: &mut [Page]) {
+    let Some((program, commands)) = pages.split_first_mut() else { return };
+    for section in commands.iter().flat_map(|it| &it.sections) {
+        let count = commands.iter().filter(|it| it.sections.contains(section)).count();
+        let is_common = count > 1 && count * 2 > commands.len();
+        if is_common && program.sections.iter().all(|it| it.title != section.title) {
+            program.sections.push(section.clone());
+        }
+    }
+    for page in commands {
+        let count = page.sections.len();
+        page.sections.retain(|section| !program.sections.contains(section));
+        page.has_common_options = page.sections.len() < count;
+    }
+}
+
+impl Section {
+    /// Such as `Commands` or `Daily commands`. An item can name several, with commas between them.
+    fn has_commands(&self) -> bool {
+        self.title.to_lowercase().contains("commands")
+    }
 }
 
 impl Page {
@@ -88,8 +109,9 @@ impl Page {
     }
 
     fn subcommands(&self) -> Vec<String> {
-        let lists = self.sections.iter().filter(|section| section.title == "Commands");
-        let names = lists.flat_map(|section| &section.items).map(|(name, _)| name);
+        let lists = self.sections.iter().filter(|section| section.has_commands());
+        let names =
+            lists.flat_map(|section| &section.items).flat_map(|(names, _)| names.split(", "));
         names
             .filter(|name| *name != "help")
             .map(|name| format!("{} {name}", self.command))
@@ -148,12 +170,14 @@ impl Page {
         let (description, usage) = (prose(&self.description), self.usage.join("\n"));
         let mut text =
             format!("{level} {}\n\n{description}\n\n```text\n{usage}\n```\n", self.command);
-        for Section { title, items } in &self.sections {
+        for section @ Section { title, items } in &self.sections {
             text += &format!("\n| {title} | |\n|---|---|\n");
             for (name, lines) in items {
                 let mut cell = format!("`{}`", name.replace('|', "\\|"));
-                if title == "Commands" && name != "help" {
-                    cell = format!("[{cell}](#{}-{name})", self.name());
+                if section.has_commands() && name != "help" {
+                    let links =
+                        name.split(", ").map(|it| format!("[`{it}`](#{}-{it})", self.name()));
+                    cell = links.collect::<Vec<_>>().join(", ");
                 }
                 let lines: Vec<String> = lines.iter().map(|line| prose(line)).collect();
                 text += &format!("| {cell} | {} |\n", lines.join("<br>"));
@@ -226,6 +250,22 @@ Example: conduct volume list
         ] {
             assert!(roff.contains(part), "{part} is not in {roff}");
         }
+    }
+
+    #[test]
+    fn groups_of_commands_are_followed_and_the_program_gets_their_common_options() {
+        let overview = "Run\n\nUsage: conduct\n\nDaily commands:\n  apply, down  Run or remove\n\n\
+                        Commands of ConductR:\n  info, load\n\nOptions:\n  -h  Help\n";
+        let help = "Do\n\nUsage: conduct it\n\nCluster:\n  --host <HOST>  Node to ask\n";
+        let mut pages = [("conduct", overview), ("conduct apply", help), ("conduct down", help)]
+            .map(|(command, help)| Page::parse(command, help).unwrap());
+        share_options(&mut pages);
+        let names = ["apply", "down", "info", "load"];
+        assert_eq!(pages[0].subcommands(), names.map(|it| format!("conduct {it}")));
+        let text = pages[0].markdown();
+        assert!(text.contains("[`apply`](#conduct-apply), [`down`](#conduct-down)"), "{text}");
+        assert!(text.contains("`--host <HOST>`"), "{text}");
+        assert!(pages[1].sections.is_empty() && pages[1].has_common_options);
     }
 
     #[test]

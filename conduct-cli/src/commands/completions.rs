@@ -1,9 +1,8 @@
 //! `conduct completions`
 
-use clap::CommandFactory as _;
 use clap_complete::Shell;
 
-use super::Cli;
+use super::command_line;
 use crate::Exit;
 use crate::errors::Error;
 use crate::session::Session;
@@ -19,7 +18,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "conduct", &mut script);
+    clap_complete::generate(args.shell, &mut command_line(), "conduct", &mut script);
     session.output.print(&String::from_utf8_lossy(&script))?;
     Ok(Exit::Done)
 }

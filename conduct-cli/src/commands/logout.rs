@@ -22,6 +22,6 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
     remove(session, &name)?;
     let text = format!("Logged out of {}.\n", plain(&name));
     session.show(if session.output.quiet { "" } else { &text }, &json!({"id": name}))?;
-    session.hint("The token stays valid until it expires or is revoked: conduct token revoke NAME");
+    session.hint("The token stays valid until it expires or is revoked: conduct token remove NAME");
     Ok(Exit::Done)
 }

@@ -1,12 +1,9 @@
-//! The commands of `conduct`. Each is a file with its options, its help and its work. To add one, write
-//! the file and add a line to the list below.
+//! The commands of `conduct`. Each is a file with its options, its help and its work; a noun with larger
+//! commands is a folder. To add one, write the file and add a line to the list below, or to that of its noun.
 
 mod acls;
 mod agents;
-mod alerts;
 mod apply;
-mod audit;
-mod autoscale;
 mod backup;
 mod cluster;
 mod completions;
@@ -15,32 +12,24 @@ mod cp;
 mod deploy;
 mod diff;
 mod down;
-mod drain;
 mod events;
 mod exec;
 mod export;
 mod history;
 mod info;
 mod init;
-mod join_token;
 mod load;
 mod load_license;
-mod log_target;
 mod login;
-mod login_registry;
 mod logout;
-mod logout_registry;
 mod logs;
-mod machine;
 mod members;
-mod monitoring;
+mod monitor;
 mod node;
-mod notify;
+mod overview;
 mod port_forward;
-mod promote;
 mod quota;
-mod rate_limit;
-mod rebalance;
+mod registry;
 mod restart;
 mod restore;
 mod rollback;
@@ -48,122 +37,116 @@ mod rollout;
 mod run;
 mod schedule;
 mod secret;
+mod service;
 mod service_names;
-mod snapshots;
 mod status;
 mod stop;
-mod support_bundle;
 mod token;
 mod top;
-mod trigger;
-mod undrain;
+mod tree;
 mod unload;
-mod upgrade;
 mod version;
 mod volume;
-mod watch;
 mod why;
 
-use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use conduct_model::AccessRole;
+use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
-use crate::errors::Error;
+use self::monitor::alerts;
+use self::overview::Row::{NamesOnly, OneEach, Shared};
+use self::tree::{Needs as _, subcommands};
 use crate::session::{GlobalOptions, Session};
 use crate::{Exit, Failure, OrFail as _, Output};
 
-/// Makes the subcommands of these modules, in the order in which `conduct --help` lists them. Behind
-/// `needs` is the role that a caller must have in the cluster.
+/// [`subcommands!`], in the groups and rows of `conduct --help`.
 macro_rules! commands {
-    ($($(#[$attribute:meta])* $name:ident => $module:ident $(needs $role:ident)?,)*) => {
-        /// The modules of the commands that need a role.
-        const ROLES: &[(&str, AccessRole)] = &[
-            $($((stringify!($module), AccessRole::$role),)?)*
-        ];
+    ($($title:literal {
+        $($row:expr => {
+            $($(#[$attribute:meta])* $name:ident => $module:ident $(needs $role:ident)?,)*
+        })*
+    })*) => {
+        const GROUPS: &[overview::Group] = &[$(($title, &[$(($row, &[$(stringify!($module)),*])),*])),*];
 
-        #[derive(Debug, Subcommand)]
-        enum Command {
-            $($(#[$attribute])* $name(Box<$module::Args>),)*
-        }
-
-        impl Command {
-            async fn run(self, session: &mut Session<'_>) -> Result<Exit, Error> {
-                match self {
-                    $(Command::$name(args) => Box::pin($module::run(&args, session)).await,)*
-                }
-            }
-        }
+        subcommands! { $($($($(#[$attribute])* $name => $module $(needs $role)?,)*)*)* }
     };
 }
 
 commands! {
-    Init => init,
-    Apply => apply needs Deploy,
-    Diff => diff needs Deploy,
-    Export => export needs Deploy,
-    Down => down needs Deploy,
-    Deploy => deploy needs Deploy,
-    Rollout => rollout needs Deploy,
-    Rollback => rollback needs Deploy,
-    History => history needs View,
-    Promote => promote needs Deploy,
-    Trigger => trigger needs Admin,
-    Notify => notify needs Admin,
-    Load => load needs Deploy,
-    #[command(visible_alias = "start")]
-    Run => run needs Deploy,
-    Stop => stop needs Deploy,
-    Restart => restart needs Deploy,
-    Unload => unload needs Deploy,
-    Autoscale => autoscale needs Deploy,
-    RateLimit => rate_limit needs Deploy,
-    Schedule => schedule needs Deploy,
-    Secret => secret needs Deploy,
-    Volume => volume needs Deploy,
-    Status => status needs View,
-    Info => info needs View,
-    Why => why needs View,
-    Logs => logs needs Logs,
-    Top => top needs View,
-    Exec => exec needs Deploy,
-    Cp => cp needs Deploy,
-    PortForward => port_forward needs Deploy,
-    Events => events needs View,
-    Alerts => alerts needs View,
-    LogTarget => log_target needs Admin,
-    Monitoring => monitoring needs Admin,
-    SupportBundle => support_bundle needs Admin,
-    Audit => audit needs Admin,
-    Watch => watch needs View,
-    Members => members needs View,
-    Agents => agents needs View,
-    Drain => drain needs Admin,
-    Undrain => undrain needs Admin,
-    Rebalance => rebalance needs Admin,
-    Machine => machine,
-    Node => node needs Admin,
-    JoinToken => join_token needs Admin,
-    Upgrade => upgrade needs Admin,
-    Cluster => cluster needs Admin,
-    Backup => backup needs Admin,
-    Restore => restore needs Admin,
-    ServiceNames => service_names needs View,
-    Acls => acls needs View,
-    Login => login,
-    Logout => logout,
-    LoginRegistry => login_registry,
-    LogoutRegistry => logout_registry,
-    Context => context,
-    Token => token needs Admin,
-    Quota => quota needs Admin,
-    Version => version,
-    Completions => completions,
-    #[command(hide = true)]
-    LoadLicense => load_license,
+    "Daily commands" {
+        Shared("Write a Compose file, or print the one that runs") => {
+            Init => init,
+            Export => export needs Deploy,
+        }
+        Shared("Run a Compose file, preview its changes, or remove its project") => {
+            Apply => apply needs Deploy,
+            Diff => diff needs Deploy,
+            Down => down needs Deploy,
+        }
+        Shared("See what services do, and why one does not run") => {
+            Logs => logs needs Logs,
+            Top => top needs View,
+            Why => why needs View,
+        }
+        Shared("Change which instances of a service run") => {
+            Restart => restart needs Deploy,
+            Stop => stop needs Deploy,
+        }
+        Shared("Run a command or a job, copy files, or reach a port") => {
+            Exec => exec needs Deploy,
+            #[command(visible_alias = "start")]
+            Run => run needs Deploy,
+            Cp => cp needs Deploy,
+            PortForward => port_forward needs Deploy,
+        }
+        Shared("List releases, or go back to an earlier one") => {
+            History => history needs View,
+            Rollback => rollback needs Deploy,
+        }
+        OneEach => {
+            Status => status needs View,
+        }
+        Shared("Log in to a cluster, log out, or set up completion in a shell") => {
+            Login => login,
+            Logout => logout,
+            Completions => completions,
+        }
+    }
+    "Management commands" {
+        OneEach => {
+            Service => service needs Deploy,
+            Rollout => rollout needs Deploy,
+            Volume => volume needs Deploy,
+            Secret => secret needs Deploy,
+            Schedule => schedule needs Deploy,
+            Node => node,
+            Cluster => cluster needs Admin,
+            Monitor => monitor needs Admin,
+            Token => token needs Admin,
+            Quota => quota needs Admin,
+            Context => context,
+            Registry => registry,
+        }
+    }
+    "Commands of ConductR" {
+        NamesOnly => {
+            Info => info needs View,
+            Load => load needs Deploy,
+            Unload => unload needs Deploy,
+            Deploy => deploy needs Deploy,
+            Events => events needs View,
+            ServiceNames => service_names needs View,
+            Acls => acls needs View,
+            Members => members needs View,
+            Agents => agents needs View,
+            Backup => backup needs Admin,
+            Restore => restore needs Admin,
+            Version => version,
+            #[command(hide = true)]
+            LoadLicense => load_license,
+        }
+    }
 }
 
-/// Run bundles on a cluster, and see their state
-///
-/// BUNDLE is an id or the beginning of one, a name, NAME:TAG, or the beginning of a name.
+/// Run Compose files on a cluster of machines
 #[derive(Debug, Parser)]
 #[command(
     name = "conduct",
@@ -171,44 +154,32 @@ commands! {
     disable_help_subcommand = true,
     subcommand_required = true,
     arg_required_else_help = true,
-    after_help = "Example: conduct load shop.zip && conduct run shop --scale 3",
     max_term_width = 100
 )]
-struct Cli {
+pub(crate) struct Args {
     #[command(subcommand)]
     command: Command,
     #[command(flatten)]
     options: GlobalOptions,
 }
 
-/// The command line, with the roles in the help.
 fn command_line() -> clap::Command {
-    Cli::command().mut_subcommands(|command| {
-        let Some(role) = role_for(&command) else {
-            return command;
-        };
-        let example = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-        command.after_help(format!("{example}\n\nNeeds the role {role} in the cluster."))
-    })
-}
-
-fn role_for(command: &clap::Command) -> Option<AccessRole> {
-    let mut roles = ROLES.iter();
-    let role = roles.find(|(module, _)| module.replace('_', "-") == command.get_name());
-    role.map(|(_, role)| *role)
+    let command = tree::with_short_verbs(Args::command());
+    let help = overview::text(&command, GROUPS);
+    command.override_help(help)
 }
 
 pub fn main(output: &mut Output) -> Result<Exit, Failure> {
     let command = command_line();
     let arguments = backup::rename_output_option(&command, std::env::args_os().collect());
-    let cli = Cli::from_arg_matches(&command.get_matches_from(arguments));
+    let cli = Args::from_arg_matches(&command.get_matches_from(arguments));
     let cli = cli.unwrap_or_else(|error| error.exit());
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .or_fail(Exit::Failed, "could not set up the network")?;
-    let mut session = Session::new(cli.options, output);
-    let done = runtime.block_on(cli.command.run(&mut session));
+    let mut session = Session::new(cli.options.clone(), output);
+    let done = runtime.block_on(run(&cli, &mut session));
     session.follow_new_authority();
     // A thread may still wait for standard input.
     runtime.shutdown_background();
@@ -219,15 +190,43 @@ pub fn main(output: &mut Output) -> Result<Exit, Failure> {
 mod tests {
     use super::*;
 
+    /// All commands below this one that the help shows, with their words.
+    fn below<'c>(command: &'c clap::Command, words: &str) -> Vec<(String, &'c clap::Command)> {
+        let shown = command.get_subcommands().filter(|it| !it.is_hide_set());
+        let with_inner = shown.flat_map(|it| {
+            let words = format!("{words} {}", it.get_name()).trim().to_owned();
+            let inner = below(it, &words);
+            [(words, it)].into_iter().chain(inner)
+        });
+        with_inner.collect()
+    }
+
     #[test]
-    fn the_help_of_every_command_ends_with_an_example() {
+    fn the_help_fits_on_one_screen_and_names_every_command() {
+        let mut cli = command_line();
+        let help = cli.render_long_help().to_string();
+        assert_eq!(help, cli.render_help().to_string());
+        assert!(help.lines().count() <= 40, "{help}");
+        assert!(help.lines().all(|line| line.chars().count() <= 100), "{help}");
+        let rows = help.lines().filter_map(|line| line.strip_prefix("  ")?.split("  ").next());
+        let names: Vec<&str> = rows.flat_map(|it| it.split(", ")).collect();
+        for command in cli.get_subcommands().filter(|it| !it.is_hide_set()) {
+            assert!(names.contains(&command.get_name()), "{}: {help}", command.get_name());
+        }
+    }
+
+    #[test]
+    fn a_command_has_at_most_three_words_and_its_example_begins_with_them() {
         let mut cli = command_line();
         cli.build();
         cli.clone().debug_assert();
-        for command in cli.get_subcommands().filter(|it| !it.is_hide_set()) {
-            let example = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-            let expected = format!("Example: conduct {}", command.get_name());
-            assert!(example.starts_with(&expected), "conduct {}: {example:?}", command.get_name());
+        for (words, command) in below(&cli, "") {
+            assert!(words.split(' ').count() <= 3, "conduct {words}");
+            let end = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            // The example of a noun can stand for its subcommands.
+            if end.contains("Example") || !words.contains(' ') {
+                assert!(end.starts_with(&format!("Example: conduct {words}")), "{words}: {end:?}");
+            }
         }
     }
 
@@ -239,18 +238,11 @@ mod tests {
                         | command | what it does | role |\n|---|---|---|\n"
             .to_owned();
         let cli = command_line();
-        for command in cli.get_subcommands().filter(|it| !it.is_hide_set()) {
-            let role = role_for(command).map_or(String::new(), |role| format!("`{role}`"));
-            let mut add = |name: &str, command: &clap::Command| {
-                let about = command.get_about().expect("every command has a description");
-                page += &format!("| `{name}` | {about} | {role} |\n");
-            };
-            let name = command.get_name();
+        for (words, command) in below(&cli, "") {
             if !command.is_subcommand_required_set() {
-                add(name, command);
-            }
-            for action in command.get_subcommands() {
-                add(&format!("{name} {}", action.get_name()), action);
+                let about = command.get_about().expect("every command has a description");
+                let role = tree::role_of(command).map(|it| format!("`{it}`")).unwrap_or_default();
+                page += &format!("| `{words}` | {about} | {role} |\n");
             }
         }
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/commands.md");
@@ -269,9 +261,10 @@ mod tests {
         for line in [
             "conduct --host a --host b -q run x",
             "conduct start x --host a --host b -q",
+            "conduct node -q token list --host a,b",
             "conduct load a.zip conf --version 2 --env A=b --endpoint web --acl /x --host a,b -q --offline",
         ] {
-            let cli = Cli::try_parse_from(line.split(' ')).expect(line);
+            let cli = Args::try_parse_from(line.split(' ')).expect(line);
             assert!(cli.options.output.quiet, "{line}");
             assert_eq!(cli.options.cluster.hosts, ["a", "b"], "{line}");
         }

@@ -1,8 +1,10 @@
 //! `conduct quota`
 
 use conduct_api::{Cpus, Quota, QuotaAmounts, paths};
+use conduct_model::AccessRole;
 use serde_json::json;
 
+use crate::commands::tree::Needs as _;
 use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, Table, binary_size, plain};
@@ -26,7 +28,8 @@ enum Action {
         #[command(flatten)]
         limits: Limits,
     },
-    /// List the quotas with what is in use; needs only the role view
+    /// List the quotas with what is in use
+    #[command(needs = AccessRole::View)]
     List,
     /// Remove all limits of a quota
     Remove {

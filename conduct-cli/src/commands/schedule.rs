@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use conduct_api::{JobRunState, Schedule, ScheduleAction, ScheduleChange, SchedulePolicy, paths};
+use conduct_model::AccessRole;
 use conduct_model::BundleName;
 use serde_json::json;
 
+use crate::commands::tree::Needs as _;
 use crate::errors::Error;
 use crate::job::{self, JobSettings};
 use crate::rollouts::millis;
@@ -31,8 +33,10 @@ enum Action {
     /// Create or replace a schedule
     Set(Box<Set>),
     /// List the schedules with their next and last runs
+    #[command(needs = AccessRole::View)]
     List(Shown),
     /// List the last 10 runs of a schedule
+    #[command(needs = AccessRole::View)]
     History {
         #[command(flatten)]
         named: Named,

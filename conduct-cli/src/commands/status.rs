@@ -31,8 +31,8 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
     text.extend(quorum_note(&losses).map(|it| plain(&it) + "\n"));
     session.show(&text, &json!(losses))?;
     if losses.iter().flat_map(|it| &it.volumes).any(|it| it.snapshot_at.is_none()) {
-        let inspect = session.command("volume inspect VOLUME");
-        session.hint(format_args!("Why a volume has no snapshot on another node: {inspect}"));
+        let show = session.command("volume show VOLUME");
+        session.hint(format_args!("Why a volume has no snapshot on another node: {show}"));
     }
     Ok(Exit::Done)
 }

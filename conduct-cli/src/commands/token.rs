@@ -25,7 +25,7 @@ enum Action {
     /// List all tokens
     List,
     /// Revoke a token: all nodes refuse it from now on
-    Revoke {
+    Remove {
         /// Name of the token
         name: String,
     },
@@ -52,7 +52,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     match &args.action {
         Action::Create(wanted) => create(wanted, session).await?,
         Action::List => list(session).await?,
-        Action::Revoke { name } => {
+        Action::Remove { name } => {
             let client = session.client()?;
             session.answer(client.revoke_token(name)).await?;
             let text = format!("Revoked the token of {}.\n", plain(name));

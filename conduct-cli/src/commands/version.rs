@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::upgrade::{build, name};
+use super::cluster::upgrade::{build, name};
 use crate::bundles::by_address;
 use crate::errors::Error;
 use crate::session::Session;

@@ -84,7 +84,7 @@ pub(crate) fn parse_name(text: &str) -> Result<ImageName, Failure> {
     name.parse().or_fail(Exit::Usage, format_args!("invalid name {shown}"))
 }
 
-/// Parses the argument of `conduct login-registry`.
+/// Parses the argument of `conduct registry login`.
 pub(crate) fn parse_registry(text: &str) -> Result<&str, Failure> {
     let message = "REGISTRY is not a host such as registry.example or localhost:5000";
     registry_name(text).ok_or_else(|| Failure::new(Exit::Usage, message))
@@ -101,7 +101,7 @@ pub(crate) async fn find_login(registry: &str, output: &mut Output) -> Option<Cr
 }
 
 pub(crate) fn login_hint(registry: &str) -> String {
-    format!("If it needs a login: conduct login-registry {registry} --username NAME")
+    format!("If it needs a login: conduct registry login {registry} --username NAME")
 }
 
 pub(crate) fn no_bundle_registry(name: &str) -> Failure {

@@ -115,8 +115,8 @@ fn logins_are_kept_in_dockers_file_or_by_its_credential_helper() {
     }
     let (user, registry) = (User::new(), Registry::with_password());
     let host = registry.address();
-    let login = |password| format!("echo {password} | conduct login-registry {host} -u me");
-    let logout = format!("conduct logout-registry {host}");
+    let login = |password| format!("echo {password} | conduct registry login {host} -u me");
+    let logout = format!("conduct registry logout {host}");
     let push = format!("bndl push {host}/web:1 shop.zip");
     user.world.write(".docker/config.json", r#"{"detachKeys": "ctrl-x"}"#);
     user.run(&login("canary")).failed(5, "refuses this password");

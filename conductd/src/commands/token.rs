@@ -19,7 +19,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Make a token with which more machines can join. Run it on any core node
 ///
-/// All core nodes accept it. `conduct join-token` lists and revokes tokens.
+/// All core nodes accept it. `conduct node token` lists and revokes tokens.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// core, or agent for machines that must not get the keys of the cluster

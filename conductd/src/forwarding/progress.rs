@@ -1,4 +1,4 @@
-//! [`Progress`]: what `conduct log-target list` and `/metrics` say about each log target.
+//! [`Progress`]: what `conduct monitor log-target list` and `/metrics` say about each log target.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -304,7 +304,7 @@ impl Upgrades {
             (UpgradeSource::Installed, _) => return Ok(self.program.clone()),
             (_, RemoteUpgrades::Off) => anyhow::bail!(
                 "conduct.upgrade.accept is none\ninstall the new version on the node, then run \
-                 conduct upgrade without --to"
+                 conduct cluster upgrade without --to"
             ),
             (UpgradeSource::Previous(digest), _) => {
                 let is_kept = previous.is_some_and(|it| it.digest == *digest);

@@ -102,7 +102,7 @@ export const toggleDrain = ({ key, host, isDraining }) => ({
     ? "The node gets new instances again."
     : "Its instances move to other nodes, and it gets no new ones. Instances that can run nowhere else stay.",
   role: "admin",
-  command: () => `conduct ${isDraining ? "undrain" : "drain"} ${host}`,
+  command: () => `conduct node ${isDraining ? "undrain" : "drain"} ${host}`,
   run: () => api.setDrain(key, !isDraining),
 });
 

@@ -2,7 +2,7 @@
 //!
 //! Each node checks its own `/metrics` against the same conditions as the rules for Prometheus
 //! (`conduct-cli`, `monitoring/alerts.yml`). It records its alerts in the replicated state, where
-//! `conduct alerts` and notifiers find them. The first voter also checks what concerns the whole cluster.
+//! `conduct monitor alerts` and notifiers find them. The first voter also checks what concerns the whole cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

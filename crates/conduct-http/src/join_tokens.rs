@@ -233,7 +233,7 @@ async fn revoke(
     app.send(Command::ReadQuorum).await?;
     if app.view().await?.objects.version::<KnownJoinToken>(&id).is_none() {
         let text =
-            format!("there is no join token {}\nsee all: conduct join-token list", quoted(&id));
+            format!("there is no join token {}\nsee all: conduct node token list", quoted(&id));
         return Err(ApiError::new(StatusCode::NOT_FOUND, "unknown-token", text));
     }
     change(&app, caller, "revoke join token", &id, Command::delete::<KnownJoinToken>(&id)).await

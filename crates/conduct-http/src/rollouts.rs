@@ -137,7 +137,7 @@ pub(crate) async fn start(
         let other = &other.request.service;
         let advice = if asked.queue { "the queue is full" } else { "to wait for it, add --queue" };
         let text = format!(
-            "a rollout of {other} is running in the system {system}\n{advice}\nsee it: conduct rollout status {other}"
+            "a rollout of {other} is running in the system {system}\n{advice}\nsee it: conduct rollout show {other}"
         );
         return Err(ApiError::new(StatusCode::CONFLICT, "rollout-running", text));
     }

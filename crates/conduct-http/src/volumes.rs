@@ -116,7 +116,7 @@ async fn change(
             "undecided",
             format!(
                 "no node has decided about {id} in time, or its system has too many volumes\nsee \
-                 whether it has changed: conduct volume inspect {id}"
+                 whether it has changed: conduct volume show {id}"
             ),
         )),
         Some(volume) if volume.request != Some(request) => {

@@ -497,7 +497,7 @@ pub enum Refusal {
     #[error("a bundle that is exclusive or has volumes cannot keep running in quarantine")]
     ExclusiveKept,
     #[error(
-        "the volume {0} is on this node\nmove all volumes first: conduct drain NODE --move-volumes"
+        "the volume {0} is on this node\nmove all volumes first: conduct node drain NODE --move-volumes"
     )]
     HasVolume(VolumeId),
     #[error("the value takes {bytes} bytes, at most {max} fit into a record")]

@@ -49,5 +49,5 @@ function Entries() {
       { title: "From", isMinor: true, cell: (it) => html`<span class="nowrap">${name(it.from)}</span>` },
     ])}
     ${value.total > ENTRIES_MAX && html`<p class="muted">These are the newest ${ENTRIES_MAX} of ${value.total} entries. The command lists all.</p>`}
-    <${Command} text="conduct audit --since ${hours}h" />`;
+    <${Command} text="conduct cluster audit --since ${hours}h" />`;
 }

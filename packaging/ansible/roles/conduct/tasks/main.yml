@@ -1,4 +1,4 @@
-# Machines that are nodes stay as they are. Upgrade them with: conduct upgrade --all
+# Machines that are nodes stay as they are. Upgrade them with: conduct cluster upgrade --all
 - name: Check the settings
   ansible.builtin.assert:
     that: "'conduct.state-dir' not in conduct_settings"

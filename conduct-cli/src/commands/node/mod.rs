@@ -1,0 +1,28 @@
+//! `conduct node`
+
+mod add;
+mod drain;
+mod list;
+mod remove;
+mod ssh;
+mod token;
+mod undrain;
+
+use super::tree::{Needs as _, subcommands};
+
+/// List, add, drain and remove the machines of the cluster
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: conduct node add root@10.0.0.1 root@10.0.0.2 root@10.0.0.3")]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+subcommands! {
+    List => list needs View,
+    Add => add,
+    Remove => remove needs Admin,
+    Drain => drain needs Admin,
+    Undrain => undrain needs Admin,
+    Token => token needs Admin,
+}
