@@ -74,6 +74,7 @@ fn errors_have_an_exit_code_and_a_hint() {
     near.failed(3, "error: no bundle matches helo\nDid you mean hello?\n");
     conduct(&["info", "nothing"]).failed(3, "no bundle matches nothing");
     conduct(&["runn", "hello"]).failed(2, "'run'");
+    conduct(&["cordon", "a"]).failed(2, "conduct node drain NODE");
     conduct(&["load", "missing.zip"]).failed(3, "missing.zip");
     conduct(&["deploy", "hello", "--steps", "5"]).failed(2, "need the strategy canary");
     let nobody = conduct(&["info", "--host", "127.0.0.1", "--port", "1"]);

@@ -12,6 +12,7 @@ mod cp;
 mod deploy;
 mod diff;
 mod down;
+mod equivalents;
 mod events;
 mod exec;
 mod export;
@@ -172,8 +173,10 @@ fn command_line() -> clap::Command {
 pub fn main(output: &mut Output) -> Result<Exit, Failure> {
     let command = command_line();
     let arguments = backup::rename_output_option(&command, std::env::args_os().collect());
-    let cli = Args::from_arg_matches(&command.get_matches_from(arguments));
-    let cli = cli.unwrap_or_else(|error| error.exit());
+    let cli = command.try_get_matches_from(&arguments).and_then(|it| Args::from_arg_matches(&it));
+    let cli = cli.map_err(|error| {
+        equivalents::explain(&command_line(), &arguments, &error).unwrap_or_else(|| error.exit())
+    })?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

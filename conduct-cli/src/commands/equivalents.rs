@@ -1,0 +1,174 @@
+//! Our names for commands that people know from Docker, Kubernetes and Nomad, or type without their noun.
+
+use std::ffi::OsString;
+
+use clap::Command;
+use clap::error::{ContextKind, ContextValue};
+
+use crate::{Exit, Failure, plain};
+
+/// Commands that we do not have, and the hint for them. A command in several rows gets all their hints.
+const EQUIVALENTS: &[(&[&str], &str)] = &[
+    (
+        &[
+            "ls",
+            "list",
+            "get",
+            "container",
+            "pod",
+            "pods",
+            "alloc",
+            "job",
+            "service ls",
+            "service list",
+            "service ps",
+            "node ps",
+        ],
+        "List services and their instances: conduct ps",
+    ),
+    (&["ls", "list", "get", "stack", "namespace"], "List projects: conduct project list"),
+    (&["get", "nodes", "server", "node status", "node inspect"], "List nodes: conduct node list"),
+    (
+        &[
+            "compose",
+            "stack",
+            "create",
+            "update",
+            "edit",
+            "patch",
+            "set",
+            "job",
+            "service create",
+            "service update",
+        ],
+        "Run a Compose file, or bring its project up to date: conduct apply",
+    ),
+    (&["pull", "build"], "Images are pulled and built when needed by: conduct apply"),
+    (&["push"], "Build images and send them to the cluster, without a registry: conduct apply"),
+    (&["plan"], "Show what would change: conduct diff"),
+    (&["validate", "convert"], "Check a Compose file: conduct config"),
+    (&["kill", "pause"], "Stop a service: conduct stop SERVICE"),
+    (&["unpause"], "Start a service: conduct start SERVICE"),
+    (
+        &["rm", "remove", "delete", "destroy", "service rm", "service remove"],
+        "Remove a project: conduct down",
+    ),
+    (
+        &["rm", "remove", "delete", "service rm", "service remove"],
+        "To remove one service, delete it from the Compose file, then: conduct apply --prune",
+    ),
+    (
+        &["inspect", "describe", "show", "port", "service inspect"],
+        "Show everything about a service: conduct info SERVICE",
+    ),
+    (&["describe", "eval"], "Explain why instances are missing: conduct why SERVICE"),
+    (
+        &["images", "image", "rollout history"],
+        "List the releases of a service: conduct history SERVICE",
+    ),
+    (&["revert", "rollout undo", "service rollback"], "Go back: conduct rollback SERVICE"),
+    (
+        &["rollout restart", "service restart"],
+        "Replace the instances of a service: conduct restart SERVICE",
+    ),
+    (&["service scale"], "Change the number of instances: conduct scale SERVICE=NUMBER"),
+    (
+        &["rollout status", "deployment", "wait"],
+        "Follow a rollout: conduct rollout show SERVICE --wait",
+    ),
+    (&["promote"], "End a canary: conduct rollout promote SERVICE"),
+    (
+        &["promote"],
+        "Deploy a release to another cluster: conduct rollout copy SERVICE --to CONTEXT",
+    ),
+    (&["stats"], "Show the use of CPU and memory: conduct top"),
+    (&["attach", "log", "service logs"], "Follow the output of a service: conduct logs -f SERVICE"),
+    (&["attach", "debug"], "Run a command in an instance: conduct exec SERVICE COMMAND"),
+    (
+        &["cordon", "taint", "node cordon"],
+        "Move the instances of a node away: conduct node drain NODE",
+    ),
+    (&["uncordon", "node uncordon"], "End a drain: conduct node undrain NODE"),
+    (
+        &["swarm", "join", "machine", "node join"],
+        "Create a cluster, or add machines: conduct node add USER@HOST",
+    ),
+    (&["volumes"], "List volumes: conduct volume list"),
+    (&["volume inspect"], "Show a volume: conduct volume show VOLUME"),
+    (&["var", "secret create"], "Store a secret: conduct secret set PROJECT/NAME"),
+    (&["cronjob"], "List the jobs that run at fixed times: conduct schedule list"),
+    (&["acl"], "List access tokens: conduct token list"),
+    (&["token revoke"], "Revoke a token: conduct token remove NAME"),
+    (&["help"], "List all commands: conduct --help"),
+];
+
+/// Explains an unknown command. `None` if clap's message, which knows similar words, is better.
+pub(super) fn explain(
+    conduct: &Command,
+    arguments: &[OsString],
+    error: &clap::Error,
+) -> Option<Failure> {
+    let ContextValue::String(word) = error.get(ContextKind::InvalidSubcommand)? else {
+        return None;
+    };
+    let (mut parent, mut words) = (conduct, Vec::new());
+    for argument in arguments.iter().skip(1).take_while(|it| *it != word.as_str()) {
+        if let Some(inner) = parent.find_subcommand(argument) {
+            words.push(inner.get_name());
+            parent = inner;
+        }
+    }
+    words.push(word);
+    let typed = words.join(" ");
+    let known = EQUIVALENTS.iter().filter(|(commands, _)| commands.contains(&typed.as_str()));
+    let mut hints: Vec<String> = known.map(|(_, hint)| (*hint).to_owned()).collect();
+    if hints.is_empty() && words.len() == 1 {
+        hints.extend(conduct.get_subcommands().filter_map(|noun| {
+            let about = noun.find_subcommand(word)?.get_about()?;
+            Some(format!("{about}: conduct {} {word}", noun.get_name()))
+        }));
+    }
+    let failure =
+        Failure::new(Exit::Usage, format_args!("conduct has no command {}", plain(&typed)));
+    (!hints.is_empty()).then(|| hints.into_iter().fold(failure, Failure::hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::command_line;
+
+    fn hints(line: &str) -> Option<String> {
+        let arguments: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+        let error = command_line().try_get_matches_from(&arguments).expect_err(line);
+        let failure = explain(&command_line(), &arguments, &error)?;
+        assert_eq!(failure.exit, Exit::Usage);
+        Some(failure.hints.join("\n"))
+    }
+
+    #[test]
+    fn every_hint_is_shown_and_names_a_command_that_exists() {
+        const FOR_PROJECTS: [&str; 5] = ["ps", "scale", "start", "config", "project"];
+        let conduct = command_line();
+        for (commands, hint) in EQUIVALENTS {
+            for command in *commands {
+                let shown = hints(&format!("conduct {command}")).unwrap_or_default();
+                assert!(shown.contains(hint), "conduct {command}: {shown}");
+            }
+            let (_, ours) = hint.split_once(": conduct ").expect(hint);
+            let mut words = ours.split(' ').take_while(|it| it.starts_with(char::is_lowercase));
+            let is_for_projects = words.clone().next().is_some_and(|it| FOR_PROJECTS.contains(&it));
+            let found = words.try_fold(&conduct, |parent, word| parent.find_subcommand(word));
+            assert!(found.is_some() || is_for_projects, "{hint}");
+        }
+    }
+
+    #[test]
+    fn a_verb_without_its_noun_gets_the_noun_and_a_typing_mistake_is_left_to_clap() {
+        assert!(hints("conduct --host a drain b").unwrap().ends_with(": conduct node drain"));
+        assert!(hints("conduct upgrade --all").unwrap().ends_with(": conduct cluster upgrade"));
+        for line in ["conduct aply", "conduct secret kill", "conduct secret drain", "conduct cp"] {
+            assert_eq!(hints(line), None, "{line}");
+        }
+    }
+}
