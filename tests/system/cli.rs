@@ -208,32 +208,69 @@ fn commands(help: &str) -> Vec<&str> {
     rows.flat_map(|names| names.split(", ")).collect()
 }
 
-#[test]
-fn completion_scripts_contain_all_commands_and_are_valid() {
-    let folder = tempfile::tempdir().unwrap();
-    let conduct = || Command::new(program("conduct"));
-    let help = run(conduct().arg("--help"));
-    let commands = commands(help.ok());
-    assert!(commands.contains(&"load"), "{commands:?}");
-    for shell in ["bash", "zsh", "fish"] {
-        let script = run(conduct().args(["completions", shell]));
-        for command in &commands {
-            assert!(script.ok().contains(command), "{shell}: {command}");
+/// What a shell offers at the end of a line. `None` if the shell is missing.
+fn completions(shell: &str, line: &str) -> Option<Vec<String>> {
+    let script = match shell {
+        "bash" => {
+            r#"source <(conduct completions bash); COMP_LINE=$LINE COMP_POINT=${#LINE}
+            _conduct conduct; printf '%s\n' "${COMPREPLY[@]}""#
         }
-        let file = folder.path().join(shell);
-        std::fs::write(&file, script.ok()).unwrap();
-        if have(shell, shell) {
-            run(Command::new(shell).arg("-n").arg(&file)).ok();
+        // Its own functions for completion work only at a prompt.
+        "zsh" => {
+            r#"compdef() { : }; _files() { : }; _describe() { print -l -- ${${(P)2}%%:*} }
+            source <(conduct completions zsh); words=("${(@s/ /)LINE}"); CURRENT=$#words; _conduct"#
+        }
+        _ => r#"conduct completions fish | source; complete -C "$LINE""#,
+    };
+    if shell != "bash" && !have(shell, shell) {
+        return None;
+    }
+    let (home, empty) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let path = format!("{}:{}", program("").display(), std::env::var("PATH").unwrap());
+    let mut command = Command::new(shell);
+    command.args(["-c", script]).env_clear().current_dir(&empty);
+    let ran = run(command.env("HOME", home.path()).env("PATH", path).env("LINE", line));
+    assert!(!ran.stderr.contains("error"), "{shell}: {line}: {ran:?}");
+    Some(
+        ran.ok().lines().filter_map(|it| it.split_whitespace().next()).map(str::to_owned).collect(),
+    )
+}
+
+#[test]
+fn shells_complete_commands_options_services_and_nodes() {
+    let cluster = Cluster::start(1);
+    cluster.load(0, &Bundle::ready(cluster.folder(), "shop", ""));
+    let (ip, host) = (cluster[0].ip().to_string(), format!("--host {}", cluster[0].control()));
+    let help = run(Command::new(program("conduct")).arg("--help"));
+    let mut commands = commands(help.ok());
+    commands.sort_unstable();
+    // It accepts connections and never answers.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    for shell in ["bash", "zsh", "fish"] {
+        for (line, expected) in [
+            (String::new(), commands.as_slice()),
+            ("node un".to_owned(), &["undrain"]),
+            ("node drain --mo".to_owned(), &["--move-volumes"]),
+            ("status -o j".to_owned(), &["json"]),
+            (format!("{host} node drain "), &[ip.as_str()]),
+            (format!("volume move shop/data {host} --to "), &[ip.as_str()]),
+            (format!("logs {host} -n 5 sh"), &["shop"]),
+            (format!("top -v {host} "), &["shop"]),
+            (format!("load {host} sh"), &[]),
+            (format!("logs --host {} ", silent.local_addr().unwrap()), &[]),
+        ] {
+            eventually(&format!("{shell} completes conduct {line}"), || {
+                let Some(mut found) = completions(shell, &format!("conduct {line}")) else {
+                    return Ok(());
+                };
+                found.sort_unstable();
+                holds(found == expected, found)
+            });
         }
     }
-    let asked = "source \"$0\"; COMP_WORDS=(conduct lo); COMP_CWORD=1; _conduct conduct lo; \
-                 echo \"${COMPREPLY[@]}\"";
-    let mut bash = Command::new("bash");
-    let offered = run(bash.args(["-c", asked]).arg(folder.path().join("bash")));
-    let offered: Vec<&str> = offered.ok().split_whitespace().collect();
-    assert!(offered.contains(&"load") && offered.contains(&"logs"), "{offered:?}");
-    assert!(offered.iter().all(|it| it.starts_with("lo")), "{offered:?}");
-    run(conduct().args(["completions", "tcsh"])).failed(2, "tcsh");
+    let conduct = |shell| run(Command::new(program("conduct")).args(["completions", shell]));
+    assert!(conduct("powershell").ok().contains("undrain"));
+    conduct("tcsh").failed(2, "tcsh");
 }
 
 #[test]

@@ -23,6 +23,7 @@ use crate::{Exit, Failure, OrFail as _, bundles, plain, upload};
 #[command(after_help = "Example: conduct deploy shop.zip --strategy canary")]
 pub(crate) struct Args {
     /// The new release: a file or an image as for conduct load, or a loaded bundle
+    #[arg(value_hint = clap::ValueHint::AnyPath)]
     bundle: String,
     #[command(flatten)]
     deployment: Deployment,

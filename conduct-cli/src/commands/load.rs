@@ -21,6 +21,7 @@ use crate::{Exit, Failure, count, decimal_size, plain, seconds, upload};
 #[command(after_help = "Example: conduct load shop.zip --env DATABASE_URL=postgres://db/shop")]
 pub(crate) struct Args {
     /// Bundle to load; without it stdin is read
+    #[arg(value_hint = clap::ValueHint::AnyPath)]
     bundle: Option<String>,
     /// Configuration to load with it: a file, a folder, a URL or a name in a registry
     configuration: Option<String>,

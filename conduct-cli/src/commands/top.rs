@@ -22,6 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 #[command(after_help = "Example: conduct top --watch")]
 pub(crate) struct Args {
     /// Only instances of bundles whose name begins with this, or of the bundle with this id
+    #[arg(value_name = "SERVICE")]
     name: Option<String>,
     /// Show new numbers every second, until Ctrl-C
     #[arg(short, long)]
