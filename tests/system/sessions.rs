@@ -121,7 +121,7 @@ fn enter_in_all_ways(cluster: &Cluster, id: &str) {
             &top,
         )
     });
-    let audit = conduct(node, &["audit", "-o", "json"]);
+    let audit = conduct(node, &["cluster", "audit", "-o", "json"]);
     assert!(audit.ok().contains("exec sh in web") && !audit.ok().contains("warning"), "{audit:?}");
 
     // An open session does not keep its instance alive.
