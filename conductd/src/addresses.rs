@@ -5,11 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use conduct_server::{Settings, notify_service_manager};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
-
-use crate::process::notify_service_manager;
-use crate::settings::Settings;
 
 /// Shorter than the 90 s that systemd gives a start.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(80);

@@ -2,48 +2,9 @@
 //! `commands/run.rs`.
 
 mod addresses;
-mod admin;
-mod archives;
-mod audit;
-mod audit_files;
-mod autoscaling;
-mod client_program;
-mod clock;
-mod cuts;
-mod diagnostics;
-mod dns;
-mod event_copies;
-mod first_login;
-mod first_voter;
-mod forwarding;
-mod identity;
-mod ingress;
-mod joining;
-mod key_rotation;
-mod log;
-mod node_loop;
-mod notifiers;
-mod peer_access;
-mod peer_server;
-mod peers;
-mod process;
-mod records;
-mod runtime;
-mod secrets;
-mod secrets_key;
-mod servers;
 mod service;
-mod service_addresses;
 mod settings;
-mod shutdown;
-mod snapshots;
-mod state_dir;
-mod state_snapshots;
 mod suspicious_settings;
-mod trace;
-mod transfers;
-mod triggers;
-mod upgrades;
 
 mod commands {
     pub(crate) mod config;
@@ -64,11 +25,11 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use conduct_server::{EXIT_CONFIG, report_error};
 
 use crate::commands::{
     config, doctor, drain, init, join, leave, run, token, undrain, unit, upgrade,
 };
-use crate::process::EXIT_CONFIG;
 use crate::settings::SettingsArgs;
 
 /// The allocator of musl has one lock for all threads, and the proxy allocates on each of them.
@@ -113,7 +74,7 @@ fn main() -> ExitCode {
     let cli = Cli::parse_from(move_settings(words));
     let settings = &cli.settings;
     let outcome = match cli.command.unwrap_or(Command::Run(run::Args::default())) {
-        Command::Run(args) => run::run(&args, settings).inspect_err(upgrades::report_error),
+        Command::Run(args) => run::run(&args, settings).inspect_err(report_error),
         Command::Init(args) => init::run(&args, settings),
         Command::Token(args) => token::run(&args, settings),
         Command::Join(args) => join::run(&args, settings),

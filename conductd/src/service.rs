@@ -12,13 +12,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use conduct_api::paths;
+use conduct_server::{
+    Keys, Settings, create_folder, get_from_daemon, is_first_login_pending, refuse_left,
+};
 use nix::unistd::{User, geteuid};
 
-use crate::first_login;
-use crate::identity::Keys;
-use crate::servers::get_from_daemon;
-use crate::settings::{MACHINE_FILE, Settings, SettingsArgs, Sources};
-use crate::state_dir::{create_folder, refuse_left};
+use crate::settings::{MACHINE_FILE, SettingsArgs, Sources};
 
 const UNIT: &str = "conductd.service";
 const UNIT_FILE: &str = "/etc/systemd/system/conductd.service";
@@ -233,7 +232,7 @@ fn check_ready(state_dir: &Path) -> anyhow::Result<()> {
     let has_quorum = get_from_daemon(state_dir, "/metrics")?.contains("\nconduct_quarantined 0\n");
     anyhow::ensure!(has_quorum, "the node reaches no majority of the voters");
     get_from_daemon(state_dir, paths::READY)?;
-    anyhow::ensure!(!first_login::is_pending(state_dir), "the cluster has not stored the login");
+    anyhow::ensure!(!is_first_login_pending(state_dir), "the cluster has not stored the login");
     Ok(())
 }
 

@@ -1,21 +1,21 @@
 //! The settings of the daemon: `reference.conf`, then a file, the environment, the command line.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::collections::BTreeMap;
 use std::num::NonZeroU16;
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
 use conduct_client::ReleaseKey;
 use conduct_hocon::{Document, HoconError, Limits, Object, Source, Value, nearest_name};
-use conduct_http::ExternalAddress;
-use conduct_model::{Role, Roles, Span, ZONE};
+use conduct_model::{Role, Span, ZONE};
 use conduct_node::{Duty, Profile, RoleMatching};
 use conduct_runtime::{IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, Uplink};
-use conduct_tls::{CORE_NAME, TlsFiles};
-use nix::ifaddrs::getifaddrs;
+use conduct_server::{
+    Capacity, ExternalAddress, INGRESS_ROLE, IngressSettings, IsolationMode, LogFormat,
+    RemoteUpgrades, Settings,
+};
+use conduct_tls::TlsFiles;
 
 /// Every setting with its default, and what it is for. `docs/reference/settings.md` is made of it.
 const REFERENCE: &str = include_str!("reference.conf");
@@ -28,193 +28,7 @@ const FILE_BYTES_MAX: usize = 1024 * 1024;
 /// Dates in certificates are whole seconds.
 const CERTIFICATE_LIFE_MIN: Span = Span::secs(1);
 
-/// A node with this role has an ingress, unless its settings say otherwise.
-pub(crate) const INGRESS_ROLE: &str = "proxy";
-
 const DEFAULTS: &str = "the defaults";
-
-/// A reload does not change these. Other nodes, open sockets or running instances depend on them.
-pub(crate) const NEED_RESTART: [&str; 9] = [
-    "conduct.ip",
-    "conduct.state-dir",
-    "conduct.duty",
-    "conduct.cluster.port",
-    "conduct.control.ip",
-    "conduct.control.port",
-    "conduct.status.port",
-    "conduct.locator.port",
-    "conduct.ingress.ip",
-];
-
-#[derive(Debug, Clone)]
-pub(crate) struct Settings {
-    pub(crate) ip: IpAddr,
-    /// Absolute.
-    pub(crate) state_dir: PathBuf,
-    pub(crate) seeds: Vec<SocketAddr>,
-    pub(crate) duty: Duty,
-    pub(crate) roles: Roles,
-    pub(crate) role_matching: RoleMatching,
-    pub(crate) profile: Profile,
-    pub(crate) cluster_port: u16,
-    pub(crate) control_ip: IpAddr,
-    pub(crate) control_port: u16,
-    pub(crate) status_port: u16,
-    pub(crate) locator_port: u16,
-    dns_ip: Option<IpAddr>,
-    pub(crate) dns_port: u16,
-    pub(crate) network_mode: NetworkMode,
-    /// Names by which callers may address this node.
-    pub(crate) control_names: Vec<String>,
-    /// Callers of the control API need no token.
-    pub(crate) is_anonymous: bool,
-    /// The certificate of the control API, unless the cluster's authority signs it.
-    pub(crate) control_tls: Vec<TlsFiles>,
-    pub(crate) annotations: Vec<String>,
-    pub(crate) locator_max_age: Duration,
-    pub(crate) external_services: BTreeMap<String, Vec<ExternalAddress>>,
-    pub(crate) ingress: Option<IngressSettings>,
-    pub(crate) capacity: Capacity,
-    pub(crate) endpoint_ports: RangeInclusive<u16>,
-    pub(crate) replicas: u32,
-    pub(crate) archive_bytes_max: u64,
-    pub(crate) retain: Span,
-    pub(crate) certificate_life: Span,
-    pub(crate) start_timeout: Span,
-    pub(crate) stop_grace: Span,
-    pub(crate) remote_upgrades: RemoteUpgrades,
-    pub(crate) release_key: Option<ReleaseKey>,
-    pub(crate) upgrade_start_timeout: Duration,
-    /// `None`: the version that the node ran before.
-    pub(crate) upgrade_min_version: Option<semver::Version>,
-    pub(crate) restic: PathBuf,
-    pub(crate) volume_undo_span: Span,
-    pub(crate) first_snapshot_span: Span,
-    pub(crate) runc: PathBuf,
-    pub(crate) docker: PathBuf,
-    pub(crate) limits: LimitPolicy,
-    pub(crate) isolation_mode: IsolationMode,
-    pub(crate) isolation: IsolationPolicy,
-    pub(crate) cut_file: Option<PathBuf>,
-    pub(crate) log_level: &'static str,
-    pub(crate) log_format: LogFormat,
-    pub(crate) spool_bytes_max: u64,
-    pub(crate) statsd_address: Option<SocketAddr>,
-}
-
-impl Settings {
-    /// Where peers reach this node.
-    pub(crate) fn cluster_address(&self) -> SocketAddr {
-        SocketAddr::new(self.ip, self.cluster_port)
-    }
-
-    /// Where clients reach the control API.
-    pub(crate) fn control_address(&self) -> SocketAddr {
-        let ip = if self.control_ip.is_unspecified() { self.ip } else { self.control_ip };
-        SocketAddr::new(ip, self.control_port)
-    }
-
-    /// The ports that the daemon listens on, which no bundle gets.
-    pub(crate) fn own_ports(&self) -> BTreeSet<u16> {
-        let ingress = self.ingress.iter();
-        let ingress =
-            ingress.flat_map(|it| [it.port, it.status_port].into_iter().chain(it.https_port));
-        [self.cluster_port, self.control_port, self.status_port, self.locator_port, self.dns_port]
-            .into_iter()
-            .chain(ingress)
-            .chain(self.statsd_address.map(|it| it.port()))
-            .filter(|port| *port != 0)
-            .collect()
-    }
-
-    pub(crate) fn dns_address(&self) -> SocketAddr {
-        SocketAddr::new(self.dns_ip.unwrap_or(self.local_ip()), self.dns_port)
-    }
-
-    /// The address of the status service and the service locator, which have no login.
-    pub(crate) fn local_ip(&self) -> IpAddr {
-        match self.control_ip.is_loopback() {
-            true => self.control_ip,
-            false => Ipv4Addr::LOCALHOST.into(),
-        }
-    }
-
-    /// The names and addresses by which clients may call the control API.
-    pub(crate) fn certificate_names(&self) -> Vec<String> {
-        let mut ips = BTreeSet::from([self.ip, self.control_address().ip(), self.local_ip()]);
-        if self.control_ip.is_unspecified() {
-            ips.extend(machine_addresses());
-        }
-        let ips = ips.iter().map(IpAddr::to_string);
-        let core = self.duty.is_core().then(|| CORE_NAME.to_owned());
-        ips.chain(["localhost".to_owned()])
-            .chain(core)
-            .chain(self.control_names.iter().cloned())
-            .collect()
-    }
-}
-
-/// The addresses of all interfaces, without those that are valid on one network only.
-fn machine_addresses() -> impl Iterator<Item = IpAddr> {
-    let addresses = getifaddrs().into_iter().flatten().filter_map(|it| it.address);
-    let ips = addresses.filter_map(|address| {
-        let v4 = address.as_sockaddr_in().map(|it| IpAddr::from(it.ip()));
-        v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
-    });
-    ips.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))
-}
-
-#[derive(Debug, Clone)]
-pub(crate) struct IngressSettings {
-    pub(crate) ip: IpAddr,
-    pub(crate) port: u16,
-    pub(crate) status_port: u16,
-    /// Only with a certificate.
-    pub(crate) https_port: Option<u16>,
-    pub(crate) proxy: conduct_ingress::Settings,
-}
-
-/// What instances may use together. `None` is measured on the machine.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Capacity {
-    pub(crate) cpu_millis: Option<u64>,
-    pub(crate) memory_bytes: Option<u64>,
-    pub(crate) disk_bytes: Option<u64>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LogFormat {
-    Auto,
-    Human,
-    Json,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IsolationMode {
-    On,
-    /// On where the machine allows it.
-    Auto,
-    Off,
-}
-
-/// Which programs a node accepts from `conduct upgrade`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RemoteUpgrades {
-    Signed,
-    Any,
-    Off,
-}
-
-/// The settings that have different values in two [listings](Effective::listing). Those that only one
-/// version of the program knows are left out.
-pub(crate) fn changed_settings(old: &str, new: &str) -> Vec<String> {
-    fn values(listing: &str) -> impl Iterator<Item = (&str, &str)> {
-        listing.lines().filter_map(|line| line.rsplit_once("  # ")?.0.split_once(" = "))
-    }
-    let old: BTreeMap<&str, &str> = values(old).collect();
-    let changed = values(new).filter(|(path, value)| old.get(path).is_some_and(|it| it != value));
-    changed.map(|(path, _)| path.to_owned()).collect()
-}
 
 /// An entry of `reference.conf`.
 pub(crate) struct Setting {
@@ -766,6 +580,10 @@ impl Effective {
 
 #[cfg(test)]
 mod tests {
+    use conduct_server::NEED_RESTART;
+    use conduct_server::changed_settings;
+    use std::net::IpAddr;
+
     use super::*;
 
     fn settings(overrides: &[&str]) -> Result<Settings, String> {

@@ -8,8 +8,7 @@ use std::time::Duration;
 use conduct_model::Span;
 use conduct_node::RoleMatching;
 use conduct_runtime::{MemoryLimit, NetworkMode};
-
-use crate::settings::{RemoteUpgrades, Settings};
+use conduct_server::{RemoteUpgrades, Settings};
 
 const MIB: u64 = 1 << 20;
 const HOUR: Span = Span::secs(3600);

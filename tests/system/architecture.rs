@@ -1,6 +1,6 @@
 //! Checks `docs/architecture.md`: which crate uses which, and what the inner layers never use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -29,13 +29,13 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "conduct-net",
             "conduct-runtime",
-            "conduct-http",
             "conduct-client",
             "conduct-terminal",
             "conduct-ingress",
             "conduct-sim",
         ],
     ),
+    ("features", &["conduct-server"]),
     ("wiring", &["conductd", "conduct-cli", "conduct-haproxy", "sandbox"]),
 ];
 
@@ -192,7 +192,9 @@ const OUTSIDE_THE_DAEMON: &[&str] =
 fn the_daemon_starts_its_tasks_through_conduct_tasks() {
     let mut wrong = Vec::new();
     let all = dependencies();
-    let crates = all["conductd"].iter().filter(|it| *it != "conduct-tasks");
+    let crates = all["conductd"].iter().chain(&all["conduct-server"]);
+    let crates: BTreeSet<_> = crates.filter(|it| *it != "conduct-tasks").collect();
+    let crates = crates.into_iter();
     let folders = crates.map(|it| root().join("crates").join(it)).chain([root().join("conductd")]);
     for file in folders.flat_map(|it| sources(&it.join("src"))) {
         let code = std::fs::read_to_string(&file).expect("a source file is text");

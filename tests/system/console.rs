@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::access::{WITH_LOGIN, create_token};
 
 fn sources() -> PathBuf {
-    root().join("crates/conduct-http/console")
+    root().join("crates/conduct-server/console")
 }
 
 fn npm(arguments: &[&str]) {

@@ -1,8 +1,10 @@
 use std::io::Write;
 use std::process::ExitCode;
 
-use crate::process::stdout;
-use crate::settings::{self, NEED_RESTART, SettingsArgs};
+use conduct_server::{NEED_RESTART, stdout};
+
+use crate::settings;
+use crate::settings::SettingsArgs;
 
 /// Show the current settings, and where each was set
 #[derive(clap::Args)]

@@ -17,22 +17,18 @@ use conduct_runtime::{
     NetworkSupport, Uplink, detect_component_support, detect_network_support, test_limits,
     test_volume_sizes,
 };
+use conduct_server::{
+    Keys, KeysError, Settings, check_duty, daemon_pid, find_restic, free_bytes, get_from_daemon,
+    isolation_gap, read_seeds, stdout, wall,
+};
 use jiff::Timestamp;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::{Uid, geteuid};
 use serde::Serialize;
 
 use crate::addresses::missing_address;
-use crate::clock;
-use crate::identity::{Keys, KeysError, check_duty};
-use crate::process::stdout;
-use crate::runtime::isolation_gap;
-use crate::servers::get_from_daemon;
 use crate::service;
-use crate::settings::Settings;
 use crate::settings::SettingsArgs;
-use crate::snapshots::find_restic;
-use crate::state_dir::{daemon_pid, free_bytes, read_seeds};
 
 const GIB: u64 = 1 << 30;
 const DISK_BYTES_MIN: u64 = GIB;
@@ -214,7 +210,7 @@ fn check_keys(settings: &Settings) -> Vec<Finding> {
         None => format!("agent {node}"),
     };
     let validity = match own.authority_validity() {
-        Ok(authority) => check_validity(own.validity(), authority, clock::wall()),
+        Ok(authority) => check_validity(own.validity(), authority, wall()),
         Err(reason) => error("validity", reason.to_string()),
     };
     vec![ok("keys", found), validity]
@@ -357,7 +353,7 @@ fn check_disk(settings: &Settings) -> Finding {
 }
 
 fn check_clock() -> Finding {
-    match clock::wall().as_millis() < MILLIS_2025 {
+    match wall().as_millis() < MILLIS_2025 {
         true => error(
             "clock",
             "the date was never set, so certificates are not valid yet: set the clock",
@@ -598,7 +594,7 @@ fn clock_offset(control: SocketAddr) -> Option<i64> {
     let mut lines = BufReader::new(socket.take(HEAD_BYTES_MAX)).lines().map_while(Result::ok);
     let date = lines.find_map(|line| Some(line.strip_prefix("date: ")?.to_owned()))?;
     let date = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date).ok()?;
-    Some(date.as_second() - (clock::wall().as_millis() / 1000) as i64)
+    Some(date.as_second() - (wall().as_millis() / 1000) as i64)
 }
 
 fn judge_offset(peer: SocketAddr, seconds: i64) -> Finding {

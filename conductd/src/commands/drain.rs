@@ -2,8 +2,8 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::admin::{self, AdminRequest, Outcome};
-use crate::process::stdout;
+use conduct_server::{AdminRequest, Outcome, ask_daemon, stdout, wait_for_end};
+
 use crate::settings::SettingsArgs;
 
 /// Accepted, and not reached in time.
@@ -30,11 +30,11 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
         false => AdminRequest::Drain,
     };
     let time_max = Duration::from_secs(args.wait_timeout.into());
-    if let Outcome::TimedOut(left) = admin::request(&state_dir, request, time_max, print_left)? {
+    if let Outcome::TimedOut(left) = ask_daemon(&state_dir, request, time_max, print_left)? {
         return timed_out(left);
     }
     if args.stop {
-        admin::wait_for_end(&state_dir)?;
+        wait_for_end(&state_dir)?;
         writeln!(stdout(), "The daemon has stopped; its node is expected back.")?;
     } else {
         writeln!(stdout(), "This node has no instances and gets none.")?;

@@ -7,16 +7,12 @@ use anyhow::Context as _;
 use conduct_api::{JoinDuty, JoinTokenRequest};
 use conduct_backup::{Backup, Passphrase};
 use conduct_net::Authority;
+use conduct_server::{BootstrapPermit, Keys, as_owner, create_first_login, stdout};
 
 use super::{doctor, token};
 use crate::addresses::choose_address;
-use crate::first_login;
-use crate::identity::Keys;
-use crate::joining::BootstrapPermit;
-use crate::process::stdout;
 use crate::service::{Setup, SetupArgs};
 use crate::settings::SettingsArgs;
-use crate::state_dir::as_owner;
 
 /// Create a new cluster, with this machine as its first node
 ///
@@ -76,7 +72,7 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
         // A restore replaces no token, and the backup has an `admin` whose login should work again.
         let name = if args.from_backup.is_some() { "restore" } else { "admin" };
         let login = (is_new && !settings.is_anonymous)
-            .then(|| first_login::create(settings, name, identity.cluster()));
+            .then(|| create_first_login(settings, name, identity.cluster()));
         Ok((identity, login.transpose()?))
     })?;
     let (mut out, mut err) = (stdout(), std::io::stderr());

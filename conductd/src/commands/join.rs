@@ -6,14 +6,15 @@ use std::process::ExitCode;
 use anyhow::Context;
 use conduct_api::{JoinDuty, JoinToken};
 use conduct_net::{CertificateRequest, NetError};
+use conduct_server::{
+    JoinRequest, Keys, KeysError, Settings, Welcome, advise_on_names, as_owner, check_duty, stdout,
+    write_seeds,
+};
 
 use super::doctor;
 use crate::addresses::address_towards;
-use crate::identity::{JoinRequest, Keys, KeysError, Welcome, advise_on_names, check_duty};
-use crate::process::stdout;
 use crate::service::{Setup, SetupArgs};
-use crate::settings::{Settings, SettingsArgs};
-use crate::state_dir::{as_owner, write_seeds};
+use crate::settings::SettingsArgs;
 
 const CLUSTER_PORT: u16 = 9004;
 const TOKEN_BYTES_MAX: u64 = 4096;

@@ -2,11 +2,11 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use conduct_server::{AdminRequest, Outcome, Settings, ask_daemon, stdout, wait_for_end};
+
 use super::drain::{print_left, timed_out};
-use crate::admin::{self, AdminRequest, Outcome};
-use crate::process::stdout;
 use crate::service;
-use crate::settings::{Settings, SettingsArgs};
+use crate::settings::SettingsArgs;
 
 /// Leave the cluster for good: move all instances away, then end the daemon
 ///
@@ -21,10 +21,10 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
     let Settings { state_dir, duty, .. } = settings.read()?;
     let time_max = Duration::from_secs(args.wait_timeout.into());
-    match admin::request(&state_dir, AdminRequest::Leave, time_max, print_left)? {
+    match ask_daemon(&state_dir, AdminRequest::Leave, time_max, print_left)? {
         Outcome::TimedOut(left) => timed_out(left),
         Outcome::Done => {
-            admin::wait_for_end(&state_dir)?;
+            wait_for_end(&state_dir)?;
             if settings.means_this_machine() {
                 service::disable()?;
             }

@@ -7,11 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use conduct_api::{JoinDuty, JoinTokenRequest};
 use conduct_client::{Client, ClientError, Limits, Target};
+use conduct_server::{CONTROL_SOCKET, Settings, daemon_pid, stdout};
 
-use crate::process::stdout;
-use crate::servers::CONTROL_SOCKET;
-use crate::settings::{Settings, SettingsArgs};
-use crate::state_dir::daemon_pid;
+use crate::settings::SettingsArgs;
 
 /// A daemon that has just started gets so long to find its quorum.
 const TIME_MAX: Duration = Duration::from_secs(30);

@@ -2,8 +2,8 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use anyhow::Context;
+use conduct_server::stdout;
 
-use crate::process::stdout;
 use crate::service;
 use crate::settings::SettingsArgs;
 

@@ -5,13 +5,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use conduct_api::{AllowedVersions, Upgrade, UpgradeState};
+use conduct_server::{ALIVE, ProgramFolder, answers, as_owner, daemon_pid, stdout};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::process::stdout;
 use crate::settings::SettingsArgs;
-use crate::state_dir::{as_owner, daemon_pid};
-use crate::upgrades::{ALIVE, ProgramFolder, answers};
 
 /// For the checks and the stops of an upgrade, without its starts.
 const TIME_MAX: Duration = Duration::from_secs(300);

@@ -1,0 +1,456 @@
+//! Backups and state snapshots: the desired state is read as a whole, and restored item by item.
+//!
+//! The client makes the plan and moves the archives. Objects are copied as bytes, so a new kind of
+//! object is in backups without code here.
+
+use axum::body::{Body, to_bytes};
+use axum::extract::{Path, State};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use conduct_api::{
+    AuditEntry, BackupRequest, BackupResponse, Done, RestoreEffect, RestoreItem, RestoreRequest,
+    SavedBundle, SavedObject, SavedSecret, SavedSecrets, SavedState, SavedVolume, StateSnapshot,
+    Timestamp, paths, quoted,
+};
+use conduct_model::{BundleId, Digest, Restart, SECRET_BYTES_MAX, SecretId, VolumeId, VolumeUse};
+use conduct_node::{
+    AccessToken, BundleView, Claim, Command, Descriptor, Duty, Object, Objects, Schedule, Secret,
+    Status, View,
+};
+use serde::de::DeserializeOwned;
+use tokio_util::io::ReaderStream;
+
+use crate::access::check::{Caller, Connection, Role};
+use crate::access::secrets::{check_secrets_are_set, no_key};
+use crate::base::app::{App, loaded_at, name_of};
+use crate::base::clock::wall;
+use crate::base::error::ApiError;
+use crate::base::node::{SourceError, random_id};
+use crate::base::route::{BODY_TIME_MAX, Route};
+use crate::bundles::routes as bundles;
+use crate::services::claims;
+
+/// Objects of these kinds are about the nodes of one cluster, or ask for something to be done once,
+/// such as the deletion of snapshots.
+const UNSAVED_KINDS: &[&str] = &[
+    "drain",
+    "revocation",
+    "admission",
+    "join-token",
+    "join-token-use",
+    "key-rotation",
+    "recovery",
+    "late-changes",
+    "volume-request",
+    "removed-volume",
+    "snapshot-status",
+    "rollout",
+    "rollout-command",
+    "rollout-result",
+    "rebalancing",
+    "trigger-call",
+    "notifier-status",
+    "alerts",
+];
+
+const BODY_BYTES_MAX: usize = 1 << 20;
+const PIECE_BYTES: usize = 128 << 10;
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(Role::Admin, paths::STATE, state, "Returns the desired state, without secrets.")
+            .json::<SavedState>(),
+        Route::post(
+            Role::Admin,
+            paths::BACKUP,
+            backup,
+            "Returns the desired state for a backup, and records that in the audit log. A node \
+             without a quorum returns what it knows.",
+        )
+        .body::<BackupRequest>("application/json")
+        .json::<BackupResponse>(),
+        Route::get(
+            Role::Admin,
+            paths::ARCHIVE,
+            archive,
+            "Returns the archive of a bundle or configuration, also one that only state snapshots \
+             keep.",
+        )
+        .text("application/zip")
+        .error(404, "No node that answers has it"),
+        Route::post(
+            Role::Admin,
+            paths::RESTORE,
+            restore,
+            "Restores one item of a backup or state snapshot. Repeating it changes nothing. An access \
+             token is never replaced.",
+        )
+        .upload()
+        .body::<RestoreRequest>("application/json")
+        .json::<RestoreEffect>()
+        .error(400, "The item is not valid, or of a kind that is never restored"),
+        Route::post(
+            Role::Admin,
+            paths::RESTORE_AUDIT,
+            restore_audit,
+            "Adds a list of entries from a backup to the audit log, marked as restored.",
+        )
+        .upload()
+        .json::<Done>(),
+        Route::get(
+            Role::Admin,
+            paths::STATE_SNAPSHOTS,
+            list_snapshots,
+            "Lists the state snapshots of this node, oldest first.",
+        )
+        .json_list::<StateSnapshot>(),
+        Route::post(
+            Role::Admin,
+            paths::STATE_SNAPSHOTS,
+            take_snapshot,
+            "Takes a state snapshot on this node.",
+        )
+        .json::<StateSnapshot>(),
+        Route::get(
+            Role::Admin,
+            paths::STATE_SNAPSHOT,
+            read_snapshot,
+            "Returns a state snapshot of this node. Only this cluster can decrypt the secrets in it.",
+        )
+        .json::<SavedState>()
+        .error(404, "This node has no snapshot of this time"),
+    ]
+}
+
+/// The desired state. Secrets are among its objects, encrypted with the key of this cluster.
+pub(crate) fn saved_state(view: &View) -> SavedState {
+    let mut bundles: Vec<_> = view.bundles.iter().collect();
+    bundles.sort_by_key(|(_, bundle)| loaded_at(bundle));
+    let objects = view.objects.encoded().filter(|(kind, ..)| is_saved(kind));
+    let objects = objects.map(|(kind, name, value)| SavedObject {
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        value: BASE64_STANDARD.encode(saved_value(kind, value)),
+    });
+    let volumes = view.volumes.iter().filter_map(|(id, volume)| {
+        let decided = volume.decided.as_ref().filter(|it| it.present.is_some())?;
+        Some(SavedVolume { name: id.to_string(), size_bytes: decided.size_bytes })
+    });
+    SavedState {
+        taken_at: Timestamp(wall()),
+        bundles: bundles.into_iter().map(|(id, it)| saved_bundle(view, *id, it)).collect(),
+        objects: objects.collect(),
+        secrets: view.objects.iter::<Secret>().map(|(name, _)| name.to_owned()).collect(),
+        volumes: volumes.collect(),
+        removed_nodes: view.objects.revoked_nodes().iter().map(ToString::to_string).collect(),
+    }
+}
+
+/// A restore must not repeat the last request for a run of a schedule.
+fn saved_value(kind: &str, value: &[u8]) -> Vec<u8> {
+    let schedule = Some(value).filter(|_| kind == Schedule::KIND).and_then(Objects::decode);
+    let (triggered_at, cancelled_at) = Default::default();
+    schedule.map_or_else(
+        || value.to_vec(),
+        |it| Objects::encode(&Schedule { triggered_at, cancelled_at, ..it }),
+    )
+}
+
+/// A claim is saved with its bundle.
+fn is_saved(kind: &str) -> bool {
+    kind != Claim::KIND && !UNSAVED_KINDS.contains(&kind)
+}
+
+fn saved_bundle(view: &View, id: BundleId, bundle: &BundleView) -> SavedBundle {
+    let descriptor = bundle.descriptor.as_deref();
+    SavedBundle {
+        id,
+        name: name_of(bundle).to_owned(),
+        scale: bundle.desired.map(|it| it.scale),
+        affinity: bundle.desired.and_then(|it| it.affinity),
+        claim: view.objects.get(&id.to_string()).and_then(claims::epoch),
+        is_untrusted: descriptor.is_some_and(|it| !it.is_trusted),
+        is_scoped: descriptor.is_some_and(|it| it.is_scoped),
+        is_job: descriptor.is_some_and(|it| it.restart == Restart::Never),
+        secrets: descriptor.iter().flat_map(|it| &it.secrets).map(|it| it.id.to_string()).collect(),
+        volumes: descriptor.into_iter().flat_map(volumes).collect(),
+    }
+}
+
+fn volumes(bundle: &Descriptor) -> impl Iterator<Item = String> {
+    let system = &bundle.system.name;
+    let id = |it: &VolumeUse| VolumeId { system: system.clone(), name: it.name.clone() };
+    bundle.volumes.iter().map(move |it| id(it).to_string())
+}
+
+fn without_secrets(mut state: SavedState) -> SavedState {
+    state.objects.retain(|object| object.kind != Secret::KIND);
+    state
+}
+
+async fn state(State(app): State<App>) -> Result<Json<SavedState>, ApiError> {
+    app.send(Command::ReadQuorum).await?;
+    Ok(Json(without_secrets(saved_state(&*app.view().await?))))
+}
+
+async fn backup(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(connection): Extension<Connection>,
+    Json(request): Json<BackupRequest>,
+) -> Result<Json<BackupResponse>, ApiError> {
+    let is_current = app.send(Command::ReadQuorum).await.is_ok();
+    let view = app.view().await?;
+    let mut state = without_secrets(saved_state(&view));
+    let mut subject = "the cluster".to_owned();
+    if let Some(name) = &request.bundle {
+        let (_, id) = app.bundle(&caller, name).await?;
+        let bundle = state.bundles.into_iter().find(|it| it.id == id);
+        let bundle = bundle.ok_or_else(|| ApiError::conflict("the bundle is being loaded"))?;
+        subject = format!("{} {}", bundle.name, id.short());
+        state.secrets.retain(|name| bundle.secrets.contains(name));
+        state.volumes.retain(|volume| bundle.volumes.contains(&volume.name));
+        state.bundles = vec![bundle];
+        state.objects.clear();
+    }
+    let mut response = BackupResponse { is_current, ..BackupResponse::default() };
+    if request.with_secrets {
+        let secrets = view.objects.iter::<Secret>();
+        let secrets = secrets.filter(|(name, _)| state.secrets.iter().any(|it| it == name));
+        let secrets = secrets.map(|(name, secret)| decrypt(&app, name, secret));
+        // The key would outlast the revocation of an access token.
+        let has_authority = connection.is_socket() && request.bundle.is_none();
+        let secrets = SavedSecrets {
+            secrets: secrets.collect::<Result<_, _>>()?,
+            authority: app.keys.export_authority().filter(|_| has_authority),
+        };
+        response.has_authority = secrets.authority.is_some();
+        response.secrets = Some(secrets);
+        subject += " with its secrets";
+        subject += if response.has_authority { " and the authority" } else { "" };
+    }
+    app.audit.record_access(caller.author, format!("back up {subject}")).await?;
+    Ok(Json(BackupResponse { state, ..response }))
+}
+
+fn secret_id(name: &str) -> Result<SecretId, ApiError> {
+    name.parse().map_err(|_| ApiError::malformed(format!("{} is no secret", quoted(name))))
+}
+
+fn decrypt(app: &App, name: &str, secret: Secret) -> Result<SavedSecret, ApiError> {
+    let key = app.secrets_key.as_ref().ok_or_else(no_key)?;
+    let value = key.decrypt(&secret_id(name)?, &secret.encrypted).ok_or_else(|| {
+        ApiError::conflict(format!(
+            "the secret {name} was encrypted with another key: set it again"
+        ))
+    })?;
+    Ok(SavedSecret {
+        name: name.to_owned(),
+        value: BASE64_STANDARD.encode(value),
+        changed_at: Timestamp(secret.changed_at),
+        changed_by: secret.changed_by,
+    })
+}
+
+async fn archive(State(app): State<App>, Path(digest): Path<String>) -> Result<Response, ApiError> {
+    let digest: Digest = digest.parse().map_err(ApiError::malformed)?;
+    let view = app.view().await?;
+    let others = view.members.iter().filter(|(node, member)| {
+        **node != view.node
+            && member.status == Status::Alive
+            && member.duty.is_some_and(Duty::is_core)
+    });
+    let opened = app.archives.open(digest, others.map(|(node, _)| *node).collect()).await;
+    let archive = opened.map_err(|error| match error {
+        SourceError::Failed(_) => ApiError::unreadable("the archive", &error),
+        _ => {
+            ApiError::not_found(format!("no node that answers has the archive {}", digest.short()))
+        }
+    })?;
+    let bytes = ReaderStream::with_capacity(tokio::fs::File::from_std(archive.file), PIECE_BYTES);
+    let headers = [
+        (header::CONTENT_TYPE, "application/zip".to_owned()),
+        (header::CONTENT_LENGTH, archive.bytes.to_string()),
+    ];
+    Ok((headers, Body::from_stream(bytes)).into_response())
+}
+
+/// A secret of the largest size does not fit into the body of an ordinary request.
+async fn read_json<T: DeserializeOwned>(body: Body) -> Result<T, ApiError> {
+    let read = tokio::time::timeout(BODY_TIME_MAX, to_bytes(body, BODY_BYTES_MAX)).await;
+    let bytes = read.map_err(|_| ApiError::too_slow())?;
+    let bytes = bytes.map_err(|_| ApiError::too_large(BODY_BYTES_MAX as u64))?;
+    serde_json::from_slice(&bytes).map_err(ApiError::malformed)
+}
+
+fn from_base64(text: &str) -> Result<Vec<u8>, ApiError> {
+    BASE64_STANDARD.decode(text).map_err(|_| ApiError::malformed("a value is not in Base64"))
+}
+
+async fn restore(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> Result<Json<RestoreEffect>, ApiError> {
+    let RestoreRequest { item, dry_run } = read_json(body).await?;
+    let view = app.view().await?;
+    let (effect, command) = match item {
+        RestoreItem::Object(object) => plan_object(&app, &view, object)?,
+        RestoreItem::Secret(secret) => plan_secret(&app, &view, secret)?,
+        RestoreItem::Bundle(_) if dry_run => return Ok(Json(RestoreEffect::Replace)),
+        RestoreItem::Bundle(bundle) => {
+            return restore_bundle(&app, caller, &bundle).await.map(Json);
+        }
+    };
+    if let (RestoreEffect::Add | RestoreEffect::Replace, Command::Set { kind, name, .. }) =
+        (effect, &command)
+        && !dry_run
+    {
+        let subject = format!("{kind} {name}");
+        app.change(caller, "restore", &subject, command).await?;
+    }
+    Ok(Json(effect))
+}
+
+fn plan_object(
+    app: &App,
+    view: &View,
+    SavedObject { kind, name, value }: SavedObject,
+) -> Result<(RestoreEffect, Command), ApiError> {
+    const KIND_BYTES_MAX: usize = 64;
+    let refused = || ApiError::malformed(format!("this {} cannot be restored", quoted(&kind)));
+    if !is_saved(&kind) || !(1..=KIND_BYTES_MAX).contains(&kind.len()) {
+        return Err(refused());
+    }
+    let value = from_base64(&value)?;
+    if kind == Secret::KIND {
+        let secret = Objects::decode(&value).ok_or_else(refused)?;
+        return plan_secret(app, view, decrypt(app, &name, secret)?);
+    }
+    let mut effect = match view.objects.encoded().find(|it| (it.0, it.1) == (&kind, &name)) {
+        None => RestoreEffect::Add,
+        Some((.., present)) if saved_value(&kind, present) == value => RestoreEffect::None,
+        Some(_) => RestoreEffect::Replace,
+    };
+    if kind == AccessToken::KIND {
+        let token: AccessToken = Objects::decode(&value).ok_or_else(refused)?;
+        if token.expires_at <= wall() {
+            effect = RestoreEffect::None;
+        } else if effect == RestoreEffect::Replace {
+            // It may be the login of the person who restores.
+            effect = RestoreEffect::Keep;
+        }
+    }
+    Ok((effect, Command::Set { kind, name, value: Some(value) }))
+}
+
+fn plan_secret(
+    app: &App,
+    view: &View,
+    SavedSecret { name, value, changed_at, changed_by }: SavedSecret,
+) -> Result<(RestoreEffect, Command), ApiError> {
+    let (id, value) = (secret_id(&name)?, from_base64(&value)?);
+    if value.len() > SECRET_BYTES_MAX {
+        return Err(ApiError::too_large(SECRET_BYTES_MAX as u64));
+    }
+    let key = app.secrets_key.as_ref().ok_or_else(no_key)?;
+    let present = view.objects.get::<Secret>(&name).map(|it| key.decrypt(&id, &it.encrypted));
+    let effect = match present {
+        None => RestoreEffect::Add,
+        // With digests, the time does not tell how many bytes of a guess are right.
+        Some(Some(present)) if Digest::of(&present) == Digest::of(&value) => RestoreEffect::None,
+        // Another password or destination would hide the snapshots that the cluster has.
+        Some(_) if id.is_of_cluster() => RestoreEffect::Keep,
+        Some(_) => RestoreEffect::Replace,
+    };
+    let secret =
+        Secret { encrypted: key.encrypt(&id, &value), changed_at: changed_at.0, changed_by };
+    Ok((effect, Command::set(&name, &secret)))
+}
+
+async fn restore_bundle(
+    app: &App,
+    caller: Caller,
+    saved: &SavedBundle,
+) -> Result<RestoreEffect, ApiError> {
+    let (id, key) = (saved.id, saved.id.to_string());
+    let (view, _) = app.bundle(&caller, &key).await?;
+    let loaded = view.bundles.get(&id).ok_or(conduct_node::Refusal::NotLoaded(id))?;
+    let present = saved_bundle(&view, id, loaded);
+    let mut effect = RestoreEffect::None;
+    if present.claim != saved.claim {
+        let command = match saved.claim {
+            Some(epoch) => Command::set(&key, &Claim::Granted { epoch }),
+            None => Command::delete::<Claim>(&key),
+        };
+        // The id of the caller's request is for the command that scales.
+        let mut caller = caller.clone();
+        caller.author.request_id = random_id();
+        let subject = format!("{} {}", present.name, id.short());
+        app.change(caller, "restore the names of", &subject, command).await?;
+        effect = RestoreEffect::Replace;
+    }
+    let is_same = (present.scale, present.affinity) == (saved.scale, saved.affinity);
+    let Some(scale) = saved.scale.filter(|_| !is_same) else {
+        return Ok(effect);
+    };
+    if scale > 0 {
+        check_secrets_are_set(app, id).await?;
+        if saved.claim.is_none() {
+            let (view, _) = app.bundle(&caller, &key).await?;
+            claims::acquire(app, &view, &caller, id, false).await?;
+        }
+    }
+    let command = Command::Scale { bundle: id, scale, affinity: saved.affinity };
+    _ = bundles::change(app, caller, "restore the scale of", id, command).await?;
+    Ok(RestoreEffect::Replace)
+}
+
+async fn restore_audit(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> Result<Json<Done>, ApiError> {
+    let mut entries: Vec<AuditEntry> = read_json(body).await?;
+    app.check_quorum(&*app.view().await?)?;
+    // The log drops its oldest entries first, so entries from the future would outlast true ones.
+    if entries.iter().any(|entry| entry.timestamp.0 > wall()) {
+        return Err(ApiError::malformed("an entry is from the future: check the clocks"));
+    }
+    entries.iter_mut().for_each(|entry| entry.is_restored = true);
+    let change = format!("restore {} entries of an audit log", entries.len());
+    app.audit.record_access(caller.author, change).await?;
+    app.audit.import(entries).await?;
+    Ok(Json(Done { request_id: caller.request.to_string() }))
+}
+
+fn snapshot_error(error: &SourceError) -> ApiError {
+    match error {
+        SourceError::Absent => ApiError::not_found("this node has no such state snapshot"),
+        _ => ApiError::of(axum::http::StatusCode::INTERNAL_SERVER_ERROR, "failed", error),
+    }
+}
+
+async fn list_snapshots(State(app): State<App>) -> Result<Json<Vec<StateSnapshot>>, ApiError> {
+    app.state_snapshots.list().await.map(Json).map_err(|error| snapshot_error(&error))
+}
+
+async fn take_snapshot(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<StateSnapshot>, ApiError> {
+    app.send(Command::ReadQuorum).await?;
+    app.audit.record_access(caller.author, "take a state snapshot".to_owned()).await?;
+    let taken = app.state_snapshots.take(saved_state(&*app.view().await?)).await;
+    taken.map(Json).map_err(|error| snapshot_error(&error))
+}
+
+async fn read_snapshot(
+    State(app): State<App>,
+    Path(time): Path<String>,
+) -> Result<Json<SavedState>, ApiError> {
+    let time: Timestamp = time.parse().map_err(ApiError::malformed)?;
+    app.state_snapshots.read(time).await.map(Json).map_err(|error| snapshot_error(&error))
+}

@@ -1,0 +1,271 @@
+//! What a resource says about each of its routes: who may call it, the handler, and the description.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use axum::handler::Handler;
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::Response;
+use axum::routing::{self, MethodRouter};
+use serde_json::{Value, json};
+use utoipa::openapi::{RefOr, Schema};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::access::check::{AccessRules, Role, admit};
+use crate::base::app::App;
+use crate::base::error::ApiError;
+
+pub(crate) const JSON_LINES: &str = "application/x-ndjson";
+
+/// An entry of the table of routes.
+#[derive(Clone)]
+pub(crate) struct Route {
+    /// The least role with which it may be called.
+    pub(crate) role: Option<Role>,
+    pub(crate) method: &'static str,
+    pub(crate) path: &'static str,
+    handler: MethodRouter<App>,
+    /// The handler reads the body itself, and limits its size and speed.
+    is_upload: bool,
+    /// The description as an OpenAPI operation.
+    pub(crate) operation: Value,
+    pub(crate) schemas: Vec<(String, RefOr<Schema>)>,
+}
+
+/// The names in paths, and what a client writes there.
+const PATH_PARAMETERS: &[(&str, &str)] = &[
+    ("{digest}", "SHA-256 of the archive"),
+    ("{time}", "When the state snapshot was taken"),
+    ("{rollout}", "Id of the rollout"),
+    ("{*secret}", "System and name of the secret, such as shop/db-password"),
+    ("{bundle}", "Id, beginning of an id, name, or name:tag"),
+    ("{member}", "Key or its beginning, address, or URI"),
+    ("{token}", "Name of the access token"),
+    ("{proxy}", "Name that the proxy gives itself"),
+    ("{service}", "Name of the service"),
+    ("{name}", "Its name"),
+    ("{host}", "IP address"),
+    ("{*file}", "Path of the file"),
+    ("{*rest}", "Rest of the path, for the service"),
+];
+
+impl Route {
+    fn new(
+        role: Option<Role>,
+        method: &'static str,
+        path: &'static str,
+        handler: MethodRouter<App>,
+        purpose: &str,
+    ) -> Route {
+        let mut route = Route {
+            role,
+            method,
+            path,
+            handler,
+            is_upload: false,
+            operation: json!({
+                "description": purpose,
+                "x-role": role.map_or("anyone", Role::as_str),
+                // The names of the schemes in `routes.rs`.
+                "security": role.map_or_else(Vec::new, |_| vec![json!({"bearer": []}), json!({"basic": []})]),
+                "parameters": [],
+                "responses": {},
+            }),
+            schemas: Vec::new(),
+        };
+        for (name, description) in PATH_PARAMETERS {
+            if path.contains(name) {
+                let name = name.trim_matches(['{', '*', '}']);
+                route.push_parameter(json!({
+                    "name": name, "in": "path", "required": true, "description": description,
+                    "schema": {"type": "string"},
+                }));
+            }
+        }
+        if path.contains("{bundle}") {
+            route = route
+                .error(300, "Several bundles have this name")
+                .error(404, "No bundle has this name");
+        }
+        if matches!(method, "PUT" | "POST" | "DELETE") {
+            route = route
+                .error(503, "This node accepts no changes now")
+                .error(504, "Stored, but not confirmed in time: repeat the request");
+        }
+        route
+    }
+
+    pub(crate) fn get<H, T>(
+        role: impl Into<Option<Role>>,
+        path: &'static str,
+        handler: H,
+        purpose: &str,
+    ) -> Route
+    where
+        H: Handler<T, App>,
+        T: 'static,
+    {
+        Route::new(role.into(), "GET", path, routing::get(handler), purpose)
+    }
+
+    pub(crate) fn put<H, T>(
+        role: impl Into<Option<Role>>,
+        path: &'static str,
+        handler: H,
+        purpose: &str,
+    ) -> Route
+    where
+        H: Handler<T, App>,
+        T: 'static,
+    {
+        Route::new(role.into(), "PUT", path, routing::put(handler), purpose)
+    }
+
+    pub(crate) fn post<H, T>(
+        role: impl Into<Option<Role>>,
+        path: &'static str,
+        handler: H,
+        purpose: &str,
+    ) -> Route
+    where
+        H: Handler<T, App>,
+        T: 'static,
+    {
+        Route::new(role.into(), "POST", path, routing::post(handler), purpose)
+    }
+
+    pub(crate) fn delete<H, T>(
+        role: impl Into<Option<Role>>,
+        path: &'static str,
+        handler: H,
+        purpose: &str,
+    ) -> Route
+    where
+        H: Handler<T, App>,
+        T: 'static,
+    {
+        Route::new(role.into(), "DELETE", path, routing::delete(handler), purpose)
+    }
+
+    /// All methods.
+    pub(crate) fn any<H, T>(
+        role: impl Into<Option<Role>>,
+        path: &'static str,
+        handler: H,
+        purpose: &str,
+    ) -> Route
+    where
+        H: Handler<T, App>,
+        T: 'static,
+    {
+        Route::new(role.into(), "ANY", path, routing::any(handler), purpose).upload()
+    }
+
+    /// Without this, the whole body is read before the handler runs.
+    pub(crate) fn upload(mut self) -> Route {
+        self.is_upload = true;
+        self
+    }
+
+    /// The handler, for those of the router's callers that have the role.
+    pub(crate) fn admitting(&self, access: &Arc<AccessRules>) -> MethodRouter<App> {
+        let handler = match self.is_upload {
+            true => self.handler.clone(),
+            false => self.handler.clone().layer(from_fn(read_body)),
+        };
+        handler.layer(from_fn_with_state((Arc::clone(access), self.role), admit))
+    }
+
+    pub(crate) fn query<T: IntoParams>(mut self) -> Route {
+        for parameter in T::into_params(|| None) {
+            self.push_parameter(json!(parameter));
+        }
+        self
+    }
+
+    pub(crate) fn header(mut self, name: &str, description: &str) -> Route {
+        self.push_parameter(json!({
+            "name": name, "in": "header", "description": description, "schema": {"type": "string"},
+        }));
+        self
+    }
+
+    fn push_parameter(&mut self, parameter: Value) {
+        let parameters = self.operation["parameters"].as_array_mut();
+        parameters.expect("it was made as a list").push(parameter);
+    }
+
+    pub(crate) fn body<T: ToSchema>(mut self, content_type: &str) -> Route {
+        let schema = self.reference::<T>();
+        self.operation["requestBody"] = json!({"content": {content_type: {"schema": schema}}});
+        self
+    }
+
+    pub(crate) fn json<T: ToSchema>(mut self) -> Route {
+        let schema = self.reference::<T>();
+        self.content("application/json", &schema)
+    }
+
+    pub(crate) fn json_list<T: ToSchema>(mut self) -> Route {
+        let schema = json!({"type": "array", "items": self.reference::<T>()});
+        self.content("application/json", &schema)
+    }
+
+    pub(crate) fn json_lines<T: ToSchema>(mut self) -> Route {
+        let schema = self.reference::<T>();
+        self.content(JSON_LINES, &schema)
+    }
+
+    /// An event stream that continues after an event that the client names.
+    pub(crate) fn event_stream(self) -> Route {
+        self.header("Last-Event-ID", "Id of the last event that the client has seen")
+            .text("text/event-stream")
+            .error(429, "Too many streams are open")
+    }
+
+    /// An event stream whose data is JSON.
+    pub(crate) fn events<T: ToSchema>(mut self) -> Route {
+        let schema = self.reference::<T>();
+        self.content("text/event-stream", &schema)
+    }
+
+    pub(crate) fn text(self, content_type: &str) -> Route {
+        self.content(content_type, &json!({"type": "string"}))
+    }
+
+    fn content(mut self, content_type: &str, schema: &Value) -> Route {
+        let response = &mut self.operation["responses"]["200"];
+        response["description"] = json!("");
+        response["content"][content_type] = json!({"schema": schema});
+        self
+    }
+
+    /// Any response that has no body, or an error text.
+    pub(crate) fn error(mut self, status: u16, description: &str) -> Route {
+        let status = status.to_string();
+        self.operation["responses"][status] = json!({"description": description});
+        self
+    }
+
+    fn reference<T: ToSchema>(&mut self) -> Value {
+        self.schemas.push((T::name().into_owned(), T::schema()));
+        T::schemas(&mut self.schemas);
+        json!({"$ref": format!("#/components/schemas/{}", T::name())})
+    }
+}
+
+const BODY_BYTES_MAX: usize = 64 * 1024;
+/// A client that sends its body more slowly would hold the connection for ever.
+pub(crate) const BODY_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Reads the whole body before the handler runs.
+async fn read_body(request: Request, next: Next) -> Result<Response, ApiError> {
+    let (parts, body) = request.into_parts();
+    let read = tokio::time::timeout(BODY_TIME_MAX, to_bytes(body, BODY_BYTES_MAX)).await;
+    let body = read.map_err(|_| ApiError::too_slow())?;
+    let body = body.map_err(|_| ApiError::too_large(BODY_BYTES_MAX as u64))?;
+    let request = Request::from_parts(parts, Body::from(body));
+    Ok(next.run(request).await)
+}

@@ -1,0 +1,109 @@
+//! The key that encrypts secrets, with XChaCha20-Poly1305.
+//!
+//! Each authority of the cluster has its own key, which is derived from its private key. So the two are
+//! stored, handed to core nodes and replaced together. Agents never get either.
+
+use std::sync::{Arc, PoisonError, RwLock};
+
+use chacha20poly1305::aead::{Aead, Payload};
+use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
+use conduct_model::{Digest, SecretId};
+use conduct_net::Authority;
+use rand::TryRng as _;
+
+use crate::base::node::SecretCipher;
+
+const NONCE_BYTES: usize = 24;
+
+/// The keys that this node has now; clones follow a rotation. The first one encrypts. The others decrypt
+/// what nodes have stored that are ahead or behind. It has no `Debug`, so that no log line can show it.
+#[derive(Clone)]
+pub(crate) struct SecretsKey(Arc<RwLock<Vec<KeyBytes>>>);
+
+pub(crate) type KeyBytes = [u8; 32];
+
+pub(crate) fn key_of(authority: &Authority) -> KeyBytes {
+    let input = format!("conduct secrets 1\n{}", authority.key_pem());
+    *Digest::of(input.as_bytes()).as_bytes()
+}
+
+impl SecretsKey {
+    pub(crate) fn of(authority: &Authority) -> SecretsKey {
+        SecretsKey(Arc::new(RwLock::new(vec![key_of(authority)])))
+    }
+
+    pub(crate) fn replace(&self, present: KeyBytes, others: impl Iterator<Item = KeyBytes>) {
+        let keys = std::iter::once(present).chain(others.filter(|it| *it != present)).collect();
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = keys;
+    }
+
+    /// It cannot be guessed, and does not give away the key.
+    pub(crate) fn first_snapshot_password(&self) -> String {
+        Digest::of(&[b"conduct snapshots 1\n", &self.present()[..]].concat()).to_string()
+    }
+
+    /// The same value under the present key. `None` if it has that already, or no key opens it.
+    pub(crate) fn reencrypt(&self, id: &SecretId, encrypted: &[u8]) -> Option<Vec<u8>> {
+        if decrypt_with(self.present(), id, encrypted).is_some() {
+            return None;
+        }
+        let value = self.decrypt(id, encrypted);
+        if value.is_none() {
+            tracing::warn!(secret = %id, "no key of this node opens the secret; set it again");
+        }
+        Some(self.encrypt(id, &value?))
+    }
+
+    fn present(&self) -> KeyBytes {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)[0]
+    }
+
+    fn cipher(&self) -> XChaCha20Poly1305 {
+        XChaCha20Poly1305::new(&self.present().into())
+    }
+}
+
+fn decrypt_with(key: KeyBytes, id: &SecretId, encrypted: &[u8]) -> Option<Vec<u8>> {
+    let (nonce, msg) = encrypted.split_first_chunk::<NONCE_BYTES>()?;
+    let name = id.to_string();
+    let payload = Payload { msg, aad: name.as_bytes() };
+    XChaCha20Poly1305::new(&key.into()).decrypt(nonce.into(), payload).ok()
+}
+
+impl SecretCipher for SecretsKey {
+    fn decrypt(&self, id: &SecretId, encrypted: &[u8]) -> Option<Vec<u8>> {
+        let keys = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        keys.iter().find_map(|key| decrypt_with(*key, id, encrypted))
+    }
+
+    fn encrypt(&self, id: &SecretId, value: &[u8]) -> Vec<u8> {
+        let mut nonce = [0; NONCE_BYTES];
+        let filled = rand::rngs::SysRng.try_fill_bytes(&mut nonce);
+        filled.expect("the kernel has randomness as soon as processes run");
+        let name = id.to_string();
+        let payload = Payload { msg: value, aad: name.as_bytes() };
+        let encrypted = self.cipher().encrypt(&nonce.into(), payload);
+        [&nonce[..], &encrypted.expect("only values of many gigabytes fail")].concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_decrypted_only_unchanged_under_its_name_and_in_its_cluster() {
+        let authority = Authority::create().unwrap();
+        let (id, other) = ("shop/db".parse().unwrap(), "blog/db".parse().unwrap());
+        let mut encrypted = SecretsKey::of(&authority).encrypt(&id, b"value");
+        let restored = Authority::from_pem(&authority.certificate_pem(), &authority.key_pem());
+        let key = SecretsKey::of(&restored.unwrap());
+        assert_eq!(key.decrypt(&id, &encrypted).unwrap(), b"value");
+        assert_ne!(key.encrypt(&id, b"value"), encrypted);
+        assert_eq!(key.decrypt(&other, &encrypted), None);
+        assert_eq!(SecretsKey::of(&Authority::create().unwrap()).decrypt(&id, &encrypted), None);
+        encrypted[NONCE_BYTES] ^= 1;
+        assert_eq!(key.decrypt(&id, &encrypted), None);
+        assert_eq!(key.decrypt(&id, &[]), None);
+    }
+}

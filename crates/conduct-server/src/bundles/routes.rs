@@ -1,0 +1,554 @@
+//! Bundles: their desired and actual state, their files, and commands to change them.
+
+use std::path::Path as FilePath;
+
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use bytes::Bytes;
+use conduct_api::{
+    Accepted, Acl, Attributes, Bundle, BundleConfig, BundleEndpoint, Cpus, Execution,
+    ExecutionPorts, Installation, InstanceFailure, Scale, ScaleQuery, Timestamp, Variable, Why,
+    WhyNode, paths,
+};
+use conduct_bundle::archive::{Archive, ArchiveName, Limits};
+use conduct_bundle::conf::{Conf, ConfTexts};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Wall};
+use conduct_node::{
+    BundleView, Cause, Command, Descriptor, Duty, Endpoint, InstanceState, InstanceView, View,
+};
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use tokio::io::AsyncReadExt as _;
+use tokio_util::io::ReaderStream;
+
+use crate::access::check::{Caller, Role};
+use crate::access::quotas;
+use crate::access::secrets::check_secrets_are_set;
+use crate::base::app::{App, UNREADABLE, host_of, loaded_at, name_of, schedule_of};
+use crate::base::error::{ApiError, with_causes};
+use crate::base::node::{OpenArchive, random_id};
+use crate::base::route::Route;
+use crate::instances::usage::add_checks;
+use crate::nodes::members::unique_address;
+use crate::services::claims;
+use crate::services::proxies::{clashes_of, held_ports_of};
+use crate::volumes::snapshots::status::with_advice;
+
+/// Of an archive in a response.
+const PIECE_BYTES: usize = 128 * 1024;
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(
+            Role::View,
+            paths::BUNDLES,
+            list,
+            "Lists all bundles with their desired and actual state.",
+        )
+        .json_list::<Bundle>(),
+        Route::get(
+            Role::Deploy,
+            paths::BUNDLE,
+            get,
+            "Returns the files of a bundle. With `Accept: application/hocon` its `bundle.conf`, \
+             overridden by that of its configuration; with `Accept: multipart/form-data` its \
+             archives.",
+        )
+        .text("application/hocon")
+        .text("multipart/form-data")
+        .error(406, "The client accepts neither of the two"),
+        Route::get(
+            Role::Deploy,
+            paths::BUNDLE_ARCHIVE,
+            get_archive,
+            "Returns the archive of a bundle.",
+        )
+        .text("application/zip"),
+        Route::get(
+            Role::Deploy,
+            paths::BUNDLE_CONFIGURATION,
+            get_configuration,
+            "Returns the archive of a bundle's configuration.",
+        )
+        .text("application/zip"),
+        Route::put(
+            Role::Deploy,
+            paths::BUNDLE,
+            scale,
+            "Requests a number of instances; give either `scale` or `scaleOffset`. Answers as soon \
+             as the request is on the disks of a quorum. `/v2/bundles/events` reports when \
+             instances start and stop.",
+        )
+        .query::<ScaleQuery>()
+        .json::<Accepted>()
+        .error(400, "Not exactly one of scale and scaleOffset, or not a number")
+        .error(409, "A service name, path or port belongs to another system, or a quota has no room"),
+        Route::delete(
+            Role::Deploy,
+            paths::BUNDLE,
+            unload,
+            "Removes a bundle and its archives from all nodes. It must have no instances.",
+        )
+        .json::<Accepted>()
+        .error(409, "The bundle still has instances"),
+        Route::get(
+            Role::View,
+            paths::BUNDLE_WHY,
+            why,
+            "Explains why a bundle has fewer instances than requested: for each node the first \
+             condition that is not met. Also lists health checks that fail, and paths and ports that \
+             belong to other bundles.",
+        )
+        .json::<Why>(),
+        Route::get(Role::View, "/v2/bundles/{bundle}/environment", environment, "Lists the variables that a bundle and its configuration set. The values need the role deploy; those of secrets, and those that look like credentials, are left out.")
+            .json_list::<Variable>(),
+    ]
+}
+
+async fn list(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Response, ApiError> {
+    let view = app.view().await?;
+    let render = |view: &View| {
+        let bundles = view.bundles.iter().filter(|(_, it)| caller.sees_bundle(it));
+        let folder = &app.settings.archive_folder;
+        let spare = view.spare_releases();
+        let bundles = bundles.map(|(id, it)| Bundle {
+            is_spare: spare.contains(id),
+            ..bundle(view, *id, it, folder)
+        });
+        let bundles: Vec<Bundle> = bundles.collect();
+        Bytes::from(serde_json::to_vec(&bundles).expect("texts and numbers are JSON"))
+    };
+    let list = match caller.sees_all() {
+        true => (*app.bundle_list.get(&view, render)).clone(),
+        false => render(&view),
+    };
+    let json = [(header::CONTENT_TYPE, "application/json")];
+    Ok((json, Body::from(list)).into_response())
+}
+
+/// Finds a bundle, and records that the caller reads a `part` of it, which can contain passwords.
+async fn download(
+    app: &App,
+    caller: Caller,
+    name: &str,
+    part: &str,
+) -> Result<(std::sync::Arc<View>, BundleId), ApiError> {
+    let (view, id) = app.bundle(&caller, name).await?;
+    let what = format!("download the {part} of {} {}", name_of(&view.bundles[&id]), id.short());
+    app.audit.record_use(caller.author, what).await;
+    Ok((view, id))
+}
+
+async fn get(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let (view, bundle) = download(&app, caller, &name, "files").await?;
+    let accepts = |kind: &str| {
+        let accepted = headers.get_all(header::ACCEPT).iter();
+        let mut accepted = accepted.filter_map(|value| value.to_str().ok());
+        accepted.any(|value| value.contains(kind))
+    };
+    if accepts("application/hocon") {
+        let conf = conf(&app, &view, bundle).await?;
+        let hocon = [(header::CONTENT_TYPE, "application/hocon")];
+        return Ok((hocon, conf).into_response());
+    }
+    if accepts("multipart/form-data") {
+        return archives(&app, &view, bundle).await;
+    }
+    let text = "send Accept: application/hocon for the bundle.conf, or Accept: \
+                multipart/form-data for the archives";
+    Err(ApiError::new(StatusCode::NOT_ACCEPTABLE, "not-acceptable", text))
+}
+
+async fn get_archive(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Response, ApiError> {
+    let (view, bundle) = download(&app, caller, &name, "archive").await?;
+    Ok(zip(open(&app, &view, bundle, bundle.bundle).await?))
+}
+
+async fn get_configuration(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Response, ApiError> {
+    let (view, bundle) = download(&app, caller, &name, "configuration").await?;
+    let digest = bundle
+        .configuration
+        .ok_or_else(|| ApiError::not_found("the bundle has no configuration"))?;
+    Ok(zip(open(&app, &view, bundle, digest).await?))
+}
+
+fn zip(archive: OpenArchive) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, "application/zip".to_owned()),
+        (header::CONTENT_LENGTH, archive.bytes.to_string()),
+    ];
+    let file = tokio::fs::File::from_std(archive.file).take(archive.bytes);
+    (headers, Body::from_stream(ReaderStream::with_capacity(file, PIECE_BYTES))).into_response()
+}
+
+async fn scale(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    Query(query): Query<ScaleQuery>,
+) -> Result<Json<Accepted>, ApiError> {
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    let affinity = match &query.affinity {
+        Some(other) => Some(app.bundle(&caller, other).await?.1),
+        None => None,
+    };
+    let is_autoscaled = view.bundles.get(&bundle).is_some_and(|it| it.autoscaled.is_some());
+    let command = match (query.scale, query.scale_offset) {
+        (Some(scale), None) => Command::Scale { bundle, scale, affinity },
+        (None, Some(by)) if affinity.is_none() && !is_autoscaled => Command::Offset { bundle, by },
+        // A command for an offset cannot change the affinity, and does not know of autoscaling.
+        (None, Some(by)) => {
+            let desired = view.bundles.get(&bundle).and_then(|it| it.desired);
+            let scale = desired.map_or(0, |desired| desired.scale).saturating_add_signed(by);
+            Command::Scale { bundle, scale, affinity }
+        }
+        _ => return Err(ApiError::malformed("give either scale or scaleOffset")),
+    };
+    if matches!(command, Command::Scale { scale: 1.., .. } | Command::Offset { by: 1.., .. }) {
+        // A request that is repeated has been counted already.
+        if app.audit.author(caller.request).is_none() {
+            quotas::check_scale(&view, bundle, &command)?;
+        }
+        check_secrets_are_set(&app, bundle).await?;
+        claims::acquire(&app, &view, &caller, bundle, query.take_over).await?;
+    }
+    change(&app, caller, "scale", bundle, command).await
+}
+
+async fn unload(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<Accepted>, ApiError> {
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    if let Some(name) = schedule_of(&view, bundle) {
+        return Err(ApiError::conflict(format_args!(
+            "a schedule runs this job\nremove both: conduct schedule remove {name}"
+        )));
+    }
+    change(&app, caller, "unload", bundle, Command::Unload { bundle }).await
+}
+
+pub(crate) async fn change(
+    app: &App,
+    caller: Caller,
+    action: &'static str,
+    bundle: BundleId,
+    command: Command,
+) -> Result<Json<Accepted>, ApiError> {
+    let (bundle_id, request_id) = (bundle.to_string(), caller.request.to_string());
+    let subject = describe(&*app.view().await?, bundle, &command);
+    let durability = app.change(caller, action, &subject, command).await?;
+    Ok(Json(Accepted { request_id, bundle_id, durability }))
+}
+
+/// The bundle and what a command changes of it, for the audit log.
+fn describe(view: &View, id: BundleId, command: &Command) -> String {
+    let bundle = view.bundles.get(&id);
+    let named = format!("{} {}", bundle.map_or(UNREADABLE, name_of), id.short());
+    let before = bundle.and_then(|it| it.desired).map_or(0, |desired| desired.scale);
+    match command {
+        Command::Load(load) => format!("{} {}", load.descriptor.name, id.short()),
+        Command::Scale { scale, affinity, .. } => {
+            let beside = affinity.map(|other| format!(" beside {}", other.short()));
+            format!("{named} from {before} to {scale}{}", beside.unwrap_or_default())
+        }
+        Command::Offset { by, .. } => format!("{named} from {before} by {by:+}"),
+        _ => named,
+    }
+}
+
+async fn why(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<Why>, ApiError> {
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    let descriptor = view.bundles.get(&bundle).and_then(|it| it.descriptor.as_deref());
+    let clashes = descriptor.map(|it| clashes_of(&view, it, &app.settings.reserved_ports));
+    let mut answer = Why {
+        bundle_id: bundle.to_string(),
+        clashes: clashes.unwrap_or_default(),
+        ..Why::default()
+    };
+    if let Some(descriptor) = descriptor {
+        answer.clashes.extend(held_ports_of(&app, &view, descriptor).await);
+    }
+    add_checks(&app, &caller, &view, bundle, &mut answer).await;
+    if let Some(why) = app.node.why(bundle).await? {
+        let on_node = |(node, reason): (NodeKey, String)| WhyNode {
+            node: node.to_string(),
+            host: host_of(&view, node),
+            reason,
+        };
+        answer.nodes = why.nodes.into_iter().map(on_node).collect();
+        answer.stays = why.stays.into_iter().map(on_node).collect();
+        answer.missing = why.missing;
+        answer.overall = why.overall;
+        let advised = |wait| match view.bundles.get(&bundle) {
+            Some(bundle) => with_advice(&view, bundle, wait),
+            None => wait,
+        };
+        answer.waits = why.waits.into_iter().map(advised).collect();
+        answer.unplaceable = why.unplaceable;
+        answer.archive = why.archive;
+    }
+    Ok(Json(answer))
+}
+
+async fn environment(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<Vec<Variable>>, ApiError> {
+    let (view, bundle) = app.bundle(&caller, &name).await?;
+    // Only a configuration can have all keys.
+    let read = conduct_bundle::conf::read("", Some(&conf(&app, &view, bundle).await?));
+    let descriptor =
+        read.descriptor.ok_or_else(|| ApiError::internal("could not read bundle.conf"))?;
+    let mut variables = Vec::new();
+    for (component, it) in &descriptor.components {
+        variables.extend(it.environment.iter().map(|(name, value)| {
+            Variable {
+                name: name.clone(),
+                component: Some(component.to_string()),
+                value: (caller.person.role >= Role::Deploy && !looks_like_credential(name, value))
+                    .then(|| value.clone()),
+                secret: None,
+            }
+        }));
+    }
+    variables.extend(descriptor.secrets.iter().filter_map(|it| {
+        let (name, secret) = (it.env.as_ref()?.to_string(), Some(it.id.to_string()));
+        Some(Variable { name, component: None, value: None, secret })
+    }));
+    Ok(Json(variables))
+}
+
+/// People put passwords into plain variables, and others can see their screens.
+fn looks_like_credential(name: &str, value: &str) -> bool {
+    const WORDS: [&str; 10] =
+        ["auth", "credential", "dsn", "key", "pass", "private", "pw", "salt", "secret", "token"];
+    let (name, value) = (name.to_lowercase(), value.to_lowercase());
+    let has_login = value.split_once("://").is_some_and(|(_, rest)| rest.contains('@'));
+    let has_parameter =
+        value.rsplit_once('=').is_some_and(|(keys, _)| WORDS.iter().any(|it| keys.contains(it)));
+    has_login || has_parameter || WORDS.iter().any(|it| name.contains(it))
+}
+
+/// The `bundle.conf` of a bundle, overridden by that of its configuration.
+async fn conf(app: &App, view: &View, bundle: BundleId) -> Result<String, ApiError> {
+    // The archives were read when they were loaded, so an error now is one of this machine.
+    fn unreadable(error: &dyn std::error::Error) -> ApiError {
+        ApiError::internal(format!("could not read bundle.conf: {}", with_causes(error)))
+    }
+    let archive = open(app, view, bundle, bundle.bundle).await?;
+    let configuration = match bundle.configuration {
+        Some(digest) => Some(open(app, view, bundle, digest).await?),
+        None => None,
+    };
+    let merge = move || {
+        let read = |it: OpenArchive| Archive::open(it.file, Limits::default());
+        let texts = read(archive).and_then(|bundle| {
+            ConfTexts::of_archives(&bundle, configuration.map(read).transpose()?.as_ref())
+        });
+        let texts = texts.map_err(|error| unreadable(&error))?;
+        let merged = Conf::parse(&texts.bundle, texts.overlay.as_deref());
+        Ok(merged.map_err(|error| unreadable(&error))?.render())
+    };
+    let merged = tokio::task::spawn_blocking(merge).await;
+    merged.map_err(|error| unreadable(&error))?
+}
+
+/// Opens one of the archives of a bundle.
+pub(crate) async fn open(
+    app: &App,
+    view: &View,
+    bundle: BundleId,
+    digest: Digest,
+) -> Result<OpenArchive, ApiError> {
+    let replicas = view.bundles.get(&bundle).map(|it| it.installations.clone());
+    let opened = app.archives.open(digest, replicas.unwrap_or_default()).await;
+    opened.map_err(|error| ApiError::unreadable(format!("archive {}", digest.short()), &error))
+}
+
+/// A multipart response with the archives of a bundle.
+async fn archives(app: &App, view: &View, bundle: BundleId) -> Result<Response, ApiError> {
+    let descriptor = view.bundles.get(&bundle).and_then(|it| it.descriptor.as_ref());
+    let label = descriptor.map_or("bundle", |it| &it.name);
+    let boundary = random_id().to_string();
+    let mut length = 0;
+    let mut pieces: Vec<BoxStream<'static, std::io::Result<Bytes>>> = Vec::new();
+    let digests = [("bundle", Some(bundle.bundle)), ("configuration", bundle.configuration)];
+    for (name, digest) in digests {
+        let Some(digest) = digest else { continue };
+        let file_name = ArchiveName::new(label, digest).to_string();
+        let archive = open(app, view, bundle, digest).await?;
+        let line_end = if pieces.is_empty() { "" } else { "\r\n" };
+        let head = format!(
+            "{line_end}--{boundary}\r\n\
+             Content-Disposition: form-data; name=\"{name}\"; filename=\"{}\"\r\n\
+             Content-Type: application/octet-stream\r\n\r\n",
+            file_name.replace(['"', '\\', '\r', '\n'], "_")
+        );
+        length += head.len() as u64 + archive.bytes;
+        let file = tokio::fs::File::from_std(archive.file).take(archive.bytes);
+        pieces.push(stream::iter([Ok(Bytes::from(head))]).boxed());
+        pieces.push(ReaderStream::with_capacity(file, PIECE_BYTES).boxed());
+    }
+    let end = format!("\r\n--{boundary}--\r\n");
+    length += end.len() as u64;
+    pieces.push(stream::iter([Ok(Bytes::from(end))]).boxed());
+    let content_type = format!("multipart/form-data; boundary={boundary}");
+    let headers =
+        [(header::CONTENT_TYPE, content_type), (header::CONTENT_LENGTH, length.to_string())];
+    let body = Body::from_stream(stream::iter(pieces).flatten());
+    Ok((headers, body).into_response())
+}
+
+pub(crate) fn error_of(bundle: &BundleView) -> Option<String> {
+    let unreadable = || "this node cannot read the bundle's record".to_owned();
+    bundle.error.clone().or_else(|| bundle.descriptor.is_none().then(unreadable))
+}
+
+/// The nodes that store a bundle. An agent has a copy only for its own instances.
+pub(crate) fn replicas<'v>(
+    view: &'v View,
+    bundle: &'v BundleView,
+) -> impl Iterator<Item = &'v NodeKey> {
+    let duty = |node| view.members.get(node).and_then(|it| it.duty);
+    bundle.installations.iter().filter(move |node| duty(*node).is_none_or(Duty::is_core))
+}
+
+pub(crate) fn bundle(view: &View, id: BundleId, bundle: &BundleView, folder: &FilePath) -> Bundle {
+    let descriptor = bundle.descriptor.as_deref();
+    let error = error_of(bundle).map(|it| with_advice(view, bundle, it));
+    // Only the node itself knows where its archives are.
+    let file = |is_here: bool, digest: Digest| match is_here {
+        true => format!("file://{}/{digest}.zip", folder.display()),
+        false => format!("file:{digest}.zip"),
+    };
+    let installations = replicas(view, bundle).map(|node| Installation {
+        unique_address: unique_address(view, *node),
+        bundle_file: file(*node == view.node, id.bundle),
+        configuration_file: id.configuration.map(|it| file(*node == view.node, it)),
+    });
+    // Backups restore bundles in the order in which their first instances were started.
+    let mut executions: Vec<_> = bundle.instances.iter().collect();
+    executions.sort_by_key(|(id, it)| (it.since, **id));
+    let with_process = executions.iter().filter(|(_, it)| it.state.has_process());
+    Bundle {
+        bundle_id: id.to_string(),
+        bundle_digest: id.bundle.to_string(),
+        configuration_digest: id.configuration.map(|digest| digest.to_string()),
+        attributes: attributes(descriptor),
+        bundle_config: descriptor.map(bundle_config).unwrap_or_default(),
+        bundle_scale: bundle.desired.map(|desired| Scale {
+            scale: desired.scale,
+            affinity: desired.affinity.map(|bundle| bundle.to_string()),
+            nr_of_reschedules: bundle.restarts,
+        }),
+        bundle_executions: with_process.map(|(id, it)| execution(**id, it)).collect(),
+        bundle_installations: installations.collect(),
+        has_error: error.is_some(),
+        error,
+        preparing: executions.iter().filter(|(_, it)| is_preparing(it)).count() as u32,
+        loaded_at: loaded_at(bundle).map(Timestamp),
+        completed: bundle.completed,
+        is_spare: false,
+        is_global: descriptor.is_some_and(|it| it.spread.is_global),
+        last_failure: bundle.last_failure.as_ref().map(|end| InstanceFailure {
+            reason: end.to_string(),
+            exit_status: match end.cause {
+                Cause::Exited(status) => Some(status),
+                Cause::Killed(signal) => Some(signal.saturating_add(128)),
+                _ => None,
+            },
+        }),
+    }
+}
+
+fn attributes(descriptor: Option<&Descriptor>) -> Attributes {
+    let Some(descriptor) = descriptor else {
+        return Attributes { bundle_name: UNREADABLE.to_owned(), ..Attributes::default() };
+    };
+    Attributes {
+        bundle_name: descriptor.name.clone(),
+        compatibility_version: descriptor.compatibility_version.clone(),
+        system: descriptor.system.name.to_string(),
+        system_version: descriptor.system.version.to_string(),
+        nr_of_cpus: Cpus { millis: descriptor.needs.cpu_millis },
+        memory: descriptor.needs.memory_bytes,
+        disk_space: descriptor.needs.disk_bytes,
+        roles: descriptor.roles.iter().map(ToString::to_string).collect(),
+        tags: descriptor.tags.clone(),
+        // A node of another version may have written something else.
+        annotations: serde_json::from_str(&descriptor.annotations).unwrap_or_default(),
+    }
+}
+
+fn bundle_config(descriptor: &Descriptor) -> BundleConfig {
+    let endpoint = |(name, it): (&String, &Endpoint)| {
+        let acls: Option<Vec<Acl>> = serde_json::from_str(&it.acls).ok();
+        let endpoint = BundleEndpoint {
+            bind_protocol: it.protocol.clone(),
+            service_name: it.service_name.clone(),
+            acls,
+        };
+        (name.clone(), endpoint)
+    };
+    BundleConfig { endpoints: descriptor.endpoints.iter().map(endpoint).collect() }
+}
+
+fn is_preparing(execution: &InstanceView) -> bool {
+    use InstanceState as S;
+    matches!(execution.state, S::Preparing | S::Prepared)
+}
+
+pub(crate) const fn state_name(state: &InstanceState) -> &'static str {
+    match state {
+        InstanceState::Preparing => "preparing",
+        InstanceState::Prepared => "prepared",
+        InstanceState::Starting => "starting",
+        InstanceState::Ready => "running",
+        InstanceState::Unhealthy => "unhealthy",
+        InstanceState::Stopping => "stopping",
+        InstanceState::Ended(_) => "ended",
+    }
+}
+
+fn execution(id: InstanceId, execution: &InstanceView) -> Execution {
+    let ports = execution.endpoints.iter().map(|(name, ports)| {
+        let ports = ExecutionPorts { bind_port: ports.bind, host_port: ports.host };
+        (name.clone(), ports)
+    });
+    Execution {
+        host: execution.host.map(|it| it.to_string()).unwrap_or_default(),
+        pid: execution.pid,
+        start_time: (execution.since > Wall::default()).then_some(Timestamp(execution.since)),
+        endpoints: ports.collect(),
+        is_started: execution.active,
+        is_active: execution.active,
+        instance: id.to_string(),
+        node: execution.node.to_string(),
+        state: state_name(&execution.state).to_owned(),
+    }
+}

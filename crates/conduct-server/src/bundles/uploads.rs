@@ -1,0 +1,586 @@
+//! Loading bundles: from the body of a request to a record that the cluster keeps.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use axum::extract::{Query, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::{Extension, Json};
+use bytes::{Bytes, BytesMut};
+use conduct_api::{Accepted, Acl, LoadQuery, paths};
+use conduct_bundle::archive::{Archive, ArchiveName, Limits, find_trailer};
+use conduct_bundle::conf::{self, ConfTexts};
+use conduct_model::{
+    Annotation, Annotations, BundleId, Descriptor as Conf, Digest, FileSystemType,
+};
+use conduct_node::{AccessToken, Command, ComponentKind, Descriptor, Endpoint, Load, View};
+use serde_json::{Map, Number, Value};
+use tokio::sync::{SemaphorePermit, mpsc};
+use tokio::task::spawn_blocking;
+use utoipa::ToSchema;
+
+use crate::access::check::{Caller, Role};
+use crate::base::app::{App, UPLOADS_MAX};
+use crate::base::error::{ApiError, with_causes};
+use crate::base::node::{Author, Upload, UploadError};
+use crate::base::route::Route;
+use crate::bundles::multipart::Form;
+use crate::bundles::routes as bundles;
+use crate::services::claims;
+use crate::services::claims::Grant;
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::post(
+            Role::Deploy, paths::BUNDLES,
+            load,
+            "Loads a bundle. Answers when a quorum has stored the record of the bundle, and two nodes \
+             have its archives. The parts must come in the order of `LoadForm`. Loading a bundle \
+             again does no harm.",
+        )
+        .upload()
+        .query::<LoadQuery>()
+        .header(
+            "Idempotency-Key",
+            "Names the request, so that it has no second effect when it is repeated",
+        )
+        .body::<LoadForm>("multipart/form-data")
+        .json::<Accepted>()
+        .error(400, "A part is missing, misplaced, or malformed")
+        .error(403, "No node has enough disk space, or a container needs the role admin")
+        .error(408, "The body comes too slowly")
+        .error(409, "A service name, path or port belongs to another system")
+        .error(413, "The archives are too large")
+        .error(429, "Too many uploads are in progress; see `Retry-After`"),
+    ]
+}
+
+#[derive(ToSchema)]
+#[schema(rename_all = "camelCase")]
+#[expect(dead_code, reason = "it only describes the request")]
+struct LoadForm {
+    /// The `bundle.conf` of the bundle.
+    bundle_conf: String,
+    /// The `bundle.conf` of the configuration. May be empty or missing.
+    bundle_conf_overlay: Option<String>,
+    /// The archive. Its file name ends in its SHA-256: `shop-<64 hex digits>.zip`.
+    #[schema(value_type = String, format = Binary)]
+    bundle: Vec<u8>,
+    /// The archive of the configuration, named likewise.
+    #[schema(value_type = Option<String>, format = Binary)]
+    configuration: Option<Vec<u8>>,
+}
+
+/// When not all nodes have confirmed a bundle yet, the others most likely know it after this time.
+/// Clients may continue at any of them.
+const SPREAD_TIME: Duration = Duration::from_millis(100);
+
+async fn load(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<LoadQuery>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<Accepted>, ApiError> {
+    let mut form = Form::new(&headers, body, app.settings.archive_bytes_max)?;
+    let loaded = receive(&app, caller, query, &mut form).await;
+    if loaded.is_err() {
+        form.linger(&headers);
+    }
+    loaded
+}
+
+async fn receive(
+    app: &App,
+    caller: Caller,
+    query: LoadQuery,
+    form: &mut Form,
+) -> Result<Json<Accepted>, ApiError> {
+    let _slot = reserve(app)?;
+    let view = app.view().await?;
+    app.check_quorum(&view)?;
+    form.check_length()?;
+
+    let described = read_confs(form, app.settings.conf_bytes_max).await?;
+    if let Some(conf) = &described {
+        check_rights(&view, &caller, conf, query)?;
+        check_room(&view, conf)?;
+    }
+    let archives = receive_archives(app, form).await?;
+    let (accepted, _) = store(app, caller, query, archives, described).await?;
+    if (accepted.durability as usize) < view.members.len() {
+        tokio::time::sleep(SPREAD_TIME).await;
+    }
+    Ok(accepted)
+}
+
+pub(crate) fn reserve(app: &App) -> Result<SemaphorePermit<'_>, ApiError> {
+    app.upload_slots.try_acquire().map_err(|_| {
+        let text = format!("{UPLOADS_MAX} uploads are in progress, which is the most");
+        ApiError::too_many("uploads-busy", text)
+    })
+}
+
+/// Archives with the right digests, which no bundle uses yet.
+pub(crate) struct Archives {
+    pub(crate) bundle: Box<dyn Upload>,
+    pub(crate) configuration: Option<Box<dyn Upload>>,
+}
+
+impl Archives {
+    pub(crate) fn descriptor(&self) -> Result<Descriptor, ApiError> {
+        Ok(descriptor(&parse(&read_archives(&*self.bundle, self.configuration.as_deref())?)?, &[]))
+    }
+}
+
+/// Reads the last parts of a form: `bundle`, and perhaps `configuration`.
+pub(crate) async fn receive_archives(app: &App, form: &mut Form) -> Result<Archives, ApiError> {
+    let bundle = receive_archive(app, form, "bundle").await?;
+    let configuration = match form.next_name().await? {
+        None => None,
+        Some(_) => Some(receive_archive(app, form, "configuration").await?),
+    };
+    if let Some(name) = form.next_name().await? {
+        return Err(misplaced("the end", Some(name)));
+    }
+    let complete = move || {
+        let bundle = bundle.complete()?;
+        Ok(Archives { bundle, configuration: configuration.map(Arrived::complete).transpose()? })
+    };
+    spawn_blocking(complete).await.map_err(ApiError::internal)?
+}
+
+/// Loads archives as a bundle. `described` is what the client has said about them.
+pub(crate) async fn store(
+    app: &App,
+    caller: Caller,
+    query: LoadQuery,
+    Archives { bundle, configuration }: Archives,
+    described: Option<Conf>,
+) -> Result<(Json<Accepted>, BundleId), ApiError> {
+    let id = BundleId {
+        bundle: bundle.digest(),
+        configuration: configuration.as_ref().map(|it| it.digest()),
+    };
+    let (owner, latest) = (caller.clone(), app.view().await?);
+    // Loading the same bundle again takes no rights away.
+    let known = latest.bundles.get(&id).and_then(|it| it.descriptor.as_deref());
+    let is_trusted = trusts(&caller, query) || known.is_some_and(|it| it.is_trusted);
+    let is_scoped =
+        (is_team(&latest, &caller) || query.scoped) && known.is_none_or(|it| it.is_scoped);
+    let finish = move || {
+        let texts = read_archives(&*bundle, configuration.as_deref())?;
+        let conf = parse(&texts)?;
+        if described.is_some_and(|described| described != conf) {
+            let text = "bundleConf and bundleConfOverlay differ from those in the archives";
+            return Err(ApiError::malformed(text));
+        }
+        check_rights(&latest, &owner, &conf, query)?;
+        let bundle_bytes = bundle.finish()?;
+        let configuration_bytes = configuration.map(Upload::finish).transpose()?;
+        Ok((conf, texts.digest(), bundle_bytes, configuration_bytes.unwrap_or(0)))
+    };
+    let finished = spawn_blocking(finish).await.map_err(ApiError::internal)?;
+    let (conf, conf_digest, bundle_bytes, configuration_bytes) = finished?;
+
+    let load = Load {
+        bundle: id,
+        descriptor: Arc::new(Descriptor {
+            conf_digest: Some(conf_digest),
+            is_trusted,
+            is_scoped,
+            ..descriptor(&conf, &app.settings.annotation_paths)
+        }),
+        bundle_bytes,
+        configuration_bytes,
+    };
+    let command = Command::Load(Box::new(load));
+    Ok((bundles::change(app, caller, "load", id, command).await?, id))
+}
+
+fn trusts(caller: &Caller, query: LoadQuery) -> bool {
+    caller.person.role >= Role::Admin && !query.untrusted
+}
+
+/// Whether the caller has a scope. The token of a trigger stands for the administrator who has set it.
+fn is_team(view: &View, caller: &Caller) -> bool {
+    let token = view.objects.get::<AccessToken>(&caller.person.name);
+    !caller.sees_all() && token.is_none_or(|it| it.created_by != Author::TRIGGER)
+}
+
+/// On the network of the node, a fixed port could be that of another system.
+fn check_fixed_ports(caller: &Caller, conf: &Conf) -> Result<(), ApiError> {
+    let grants = || caller.person.scopes.iter().filter_map(|it| Grant::parse(it));
+    let is_granted =
+        |port: &u16| grants().any(|it| matches!(it, Grant::Ports(it) if it.contains(port)));
+    let mut ports = conf.endpoints().map(|(_, it)| it.bind_port);
+    ports.find(|port| *port != 0 && !is_granted(port)).map_or(Ok(()), |port| {
+        let text = format!(
+            "port {port} of the node is outside the scope of {}\nuse bind-port = 0 or network = own, \
+             or a token that also has: --scope 'port:{port}'",
+            caller.person.name
+        );
+        Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text))
+    })
+}
+
+fn check_rights(
+    view: &View,
+    caller: &Caller,
+    conf: &Conf,
+    query: LoadQuery,
+) -> Result<(), ApiError> {
+    caller.check_bundle(conf.name.as_str())?;
+    caller.check_system(conf.system.name.as_str())?;
+    let privilege = conf.components.values().find_map(|it| conf::extra_privilege(&it.container));
+    if let Some(privilege) = privilege.filter(|_| !trusts(caller, query)) {
+        let text = match (&caller.person.name, caller.person.role) {
+            (_, Role::Admin) => format!("an untrusted bundle cannot have {privilege}"),
+            (name, role) => {
+                format!("{privilege} needs the role admin, and {name} has the role {role}")
+            }
+        };
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
+    }
+    if !caller.sees_all()
+        && conf.components.values().any(|it| it.file_system_type == FileSystemType::Docker)
+    {
+        let text = "a component of type docker needs a token without a scope, because all projects share \
+                    the images, volumes and networks of the Docker engine\nload it as an image instead";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
+    }
+    if is_team(view, caller) && !conf::wants_own_network(conf) {
+        check_fixed_ports(caller, conf)?;
+    }
+    claims::check(view, caller, &descriptor(conf, &[]), query.take_over)
+}
+
+/// What clients of version 1 send instead of `bundleConf`. The archive says the same.
+const FIELDS: [&str; 8] = [
+    "system",
+    "systemVersion",
+    "compatibilityVersion",
+    "bundleName",
+    "nrOfCpus",
+    "memory",
+    "diskSpace",
+    "roles",
+];
+
+/// Reads what comes before the archives.
+async fn read_confs(form: &mut Form, bytes_max: usize) -> Result<Option<Conf>, ApiError> {
+    let mut has_fields = false;
+    while form.next_name().await?.is_some_and(|name| FIELDS.contains(&name)) {
+        form.next_part().await?;
+        form.text(bytes_max).await?;
+        has_fields = true;
+    }
+    if has_fields {
+        return Ok(None);
+    }
+    begin(form, "bundleConf").await?;
+    let bundle = form.text(bytes_max).await?;
+    let mut overlay = None;
+    if form.next_name().await? == Some("bundleConfOverlay") {
+        form.next_part().await?;
+        overlay = Some(form.text(bytes_max).await?).filter(|text| !text.trim().is_empty());
+    }
+    parse(&ConfTexts { bundle, overlay }).map(Some)
+}
+
+/// Begins the next part, which must have this name. Returns the name of its file.
+async fn begin(form: &mut Form, name: &str) -> Result<String, ApiError> {
+    match form.next_part().await? {
+        Some(head) if head.name == name => Ok(head.file_name),
+        head => Err(misplaced(name, head.as_ref().map(|head| head.name.as_str()))),
+    }
+}
+
+fn misplaced(expected: &str, found: Option<&str>) -> ApiError {
+    let found = found.unwrap_or("the end").escape_debug();
+    ApiError::malformed(format!(
+        "expected {expected}, found {found}; the parts are bundleConf, bundleConfOverlay \
+         (optional), bundle, and configuration (optional), in this order"
+    ))
+}
+
+fn parse(texts: &ConfTexts) -> Result<Conf, ApiError> {
+    const PROBLEMS_MAX: usize = 10;
+    let reading = texts.read();
+    let mut problems: Vec<String> = reading.errors().map(ToString::to_string).collect();
+    match reading.descriptor {
+        Some(conf) if problems.is_empty() => Ok(conf),
+        _ => {
+            let more = problems.len().saturating_sub(PROBLEMS_MAX);
+            if more > 0 {
+                problems.truncate(PROBLEMS_MAX);
+                problems.push(format!("and {more} more"));
+            }
+            Err(ApiError::malformed(problems.join("\n")))
+        }
+    }
+}
+
+/// Refuses a bundle that no node could ever unpack. Everything else that is missing may come later.
+fn check_room(view: &View, conf: &Conf) -> Result<(), ApiError> {
+    let needed = conf.resources.disk_bytes;
+    // A member without a build has not reported its capacity yet.
+    let capacity = view.members.values().map(|member| match member.build.is_empty() {
+        false => member.capacity.disk_bytes,
+        true => u64::MAX,
+    });
+    let largest = capacity.max().unwrap_or(0);
+    if needed <= largest {
+        return Ok(());
+    }
+    let text =
+        format!("{} needs {needed} bytes of disk space, the largest node has {largest}", conf.name);
+    Err(ApiError::new(StatusCode::FORBIDDEN, "no-room", text))
+}
+
+/// Bytes that go to the disk at once. A socket delivers a sixteenth of this.
+const PIECE_BYTES: usize = 256 * 1024;
+/// When a client is slow, less than a piece goes to the disk: other nodes already read the archive.
+const PIECE_TIME_MAX: Duration = Duration::from_secs(1);
+/// Pieces that wait for the disk. When there are more, the client waits.
+const PIECES_MAX: usize = 8;
+/// The end of an archive may be a trailer that does not belong to it.
+const TRAILER_BYTES_MAX: usize = 100;
+
+/// An archive on the disk, except for its last bytes.
+struct Arrived {
+    upload: Box<dyn Upload>,
+    rest: Bytes,
+    digest: Digest,
+}
+
+async fn receive_archive(app: &App, form: &mut Form, part: &str) -> Result<Arrived, ApiError> {
+    let name = begin(form, part).await?;
+    let parsed = name.parse::<ArchiveName>().map_err(|error| {
+        let name: String = name.escape_debug().take(160).collect();
+        ApiError::malformed(format!(
+            "the name of an archive ends in its SHA-256, as in shop-<64 hex digits>.zip; this one \
+             is called '{name}': {error}"
+        ))
+    })?;
+    let digest = parsed.digest;
+    let store = Arc::clone(&app.uploads);
+    let (pieces, mut to_write) = mpsc::channel::<Bytes>(PIECES_MAX);
+    let writer = spawn_blocking(move || {
+        let mut upload = store.begin(digest)?;
+        while let Some(piece) = to_write.blocking_recv() {
+            upload.write(&piece)?;
+        }
+        Ok::<_, UploadError>(upload)
+    });
+    let mut arrived = BytesMut::new();
+    let mut sent_at = Instant::now();
+    while let Some(bytes) = form.bytes().await? {
+        if arrived.capacity() - arrived.len() < bytes.len() {
+            arrived.reserve(PIECE_BYTES + bytes.len());
+        }
+        arrived.extend_from_slice(&bytes);
+        let sure = arrived.len().saturating_sub(TRAILER_BYTES_MAX);
+        let is_late = sure > 0 && sent_at.elapsed() >= PIECE_TIME_MAX;
+        if sure >= PIECE_BYTES || is_late {
+            sent_at = Instant::now();
+            if pieces.send(arrived.split_to(sure).freeze()).await.is_err() {
+                // The writer has failed and says why.
+                break;
+            }
+        }
+    }
+    drop(pieces);
+    let upload = writer.await.map_err(ApiError::internal)??;
+    Ok(Arrived { upload, rest: arrived.freeze(), digest })
+}
+
+impl Arrived {
+    /// Writes the last bytes, and checks the digest. It may be that of the archive with its trailer
+    /// or without.
+    fn complete(self) -> Result<Box<dyn Upload>, UploadError> {
+        let Arrived { mut upload, rest, digest: expected } = self;
+        let trailer = find_trailer(&rest).map_or(0, |found| found.bytes as usize);
+        let (contents, trailer) = rest.split_at(rest.len() - trailer);
+        upload.write(contents)?;
+        let actual = upload.digest();
+        if actual != expected {
+            upload.write(trailer)?;
+            if upload.digest() != expected {
+                return Err(UploadError::Digest { expected, actual });
+            }
+        }
+        Ok(upload)
+    }
+}
+
+fn read_archives(bundle: &dyn Upload, overlay: Option<&dyn Upload>) -> Result<ConfTexts, ApiError> {
+    let refused = |which: &str, error: &dyn std::error::Error| {
+        ApiError::malformed(format!("{which} is invalid: {}", with_causes(error)))
+    };
+    let open = |upload: &dyn Upload, which: &str| {
+        Archive::open(upload.reader()?, Limits::default()).map_err(|error| refused(which, &error))
+    };
+    let bundle = open(bundle, "the bundle archive")?;
+    let overlay = overlay.map(|it| open(it, "the configuration archive")).transpose()?;
+    ConfTexts::of_archives(&bundle, overlay.as_ref()).map_err(|error| refused("the bundle", &error))
+}
+
+/// What the cluster keeps of a `bundle.conf`. Of the annotations it keeps only those at
+/// `annotation_paths`: every node has a copy.
+fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
+    let kinds = conf.main_components().map(|(_, it)| match it.file_system_type {
+        FileSystemType::Universal => ComponentKind::Universal,
+        FileSystemType::OciImage => ComponentKind::OciImage,
+        FileSystemType::OciBundle => ComponentKind::OciBundle,
+        FileSystemType::Docker => ComponentKind::Docker,
+    });
+    Descriptor {
+        name: conf.name.to_string(),
+        compatibility_version: conf.compatibility_version.to_string(),
+        system: conf.system.clone(),
+        needs: conf.resources,
+        roles: conf.roles.clone(),
+        tags: conf.tags.iter().map(ToString::to_string).collect(),
+        annotations: kept_annotations(&conf.annotations, annotation_paths),
+        kinds: kinds.collect(),
+        endpoints: endpoints(conf),
+        exclusive: conf.exclusive,
+        on_quarantine: conf.on_quarantine,
+        max_per_node: conf.max_per_node.get(),
+        start_timeout: conf.start_timeout,
+        stop_grace: conf.stop_grace,
+        secrets: conf.secrets.clone(),
+        restart: conf.restart,
+        constraints: conf.constraints.clone(),
+        spread: conf.spread.clone(),
+        volumes: conf.volume_uses(),
+        snapshots: conf.snapshot_policies(),
+        can_overlap: conf.can_overlap(),
+        burst: crate::access::quotas::burst(conf),
+        hostnames: conf.hostnames.iter().map(ToString::to_string).collect(),
+        conf_digest: None,
+        is_trusted: false,
+        is_scoped: false,
+        depends_on: depends_on(&conf.annotations).unwrap_or_default(),
+    }
+}
+
+/// `conduct apply` keeps the definition of a service in an annotation, as JSON.
+fn depends_on(annotations: &Annotations) -> Option<Vec<String>> {
+    let record = Annotation::find(annotations, &["conduct-compose"])?.as_text()?;
+    let record: Value = serde_json::from_str(record).ok()?;
+    Some(record["definition"]["depends_on"].as_object()?.keys().cloned().collect())
+}
+
+fn endpoints(conf: &Conf) -> BTreeMap<String, Endpoint> {
+    let endpoints = conf.endpoints().map(|(name, it)| {
+        let acls: Vec<Acl> = it.acls.iter().map(Acl::from).collect();
+        let acls = match acls.as_slice() {
+            [] => String::new(),
+            acls => serde_json::to_string(acls).expect("texts and numbers are JSON"),
+        };
+        let endpoint = Endpoint {
+            protocol: it.bind_protocol.to_string(),
+            bind_port: it.bind_port,
+            service_name: it.service_name.as_ref().map(ToString::to_string),
+            acls,
+        };
+        (name.to_string(), endpoint)
+    });
+    endpoints.collect()
+}
+
+/// A JSON object, or an empty text.
+fn kept_annotations(annotations: &Annotations, paths: &[String]) -> String {
+    let mut kept = Map::new();
+    for path in paths {
+        let names: Vec<&str> = path.split('.').collect();
+        if let Some(found) = Annotation::find(annotations, &names) {
+            insert(&mut kept, &names, json(found));
+        }
+    }
+    match kept.is_empty() {
+        true => String::new(),
+        false => Value::Object(kept).to_string(),
+    }
+}
+
+fn insert(object: &mut Map<String, Value>, path: &[&str], value: Value) {
+    let [name, rest @ ..] = path else { return };
+    if rest.is_empty() {
+        object.insert((*name).to_owned(), value);
+        return;
+    }
+    let inner = object.entry(*name).or_insert_with(|| Map::new().into());
+    if let Value::Object(inner) = inner {
+        insert(inner, rest, value);
+    }
+}
+
+fn json(annotation: &Annotation) -> Value {
+    match annotation {
+        Annotation::Null => Value::Null,
+        Annotation::Bool(yes) => Value::Bool(*yes),
+        // A number that JSON cannot express stays a text.
+        Annotation::Number(text) => match text.parse::<Number>() {
+            Ok(number) => Value::Number(number),
+            Err(_) => Value::String(text.clone()),
+        },
+        Annotation::Text(text) => Value::String(text.clone()),
+        Annotation::List(items) => items.iter().map(json).collect(),
+        Annotation::Map(fields) => {
+            fields.iter().map(|(name, value)| (name.clone(), json(value))).collect()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use conduct_model::Span;
+
+    const CONF: &str = r#"
+        version = "1", name = orders, compatibility-version = "2", system = shop
+        system-version = "3", nr-of-cpus = 0.5, memory = 256 MiB, disk-space = 50 MB
+        roles = [web], tags = ["2.4.0"], exclusive = true, max-per-node = 2, stop-grace = 7s
+        annotations { com.lightbend.conductr.application-ids = [shop], big = megabytes }
+        components.orders {
+            description = "", file-system-type = oci-image, start-command = []
+            endpoints {
+                web {
+                    bind-protocol = http, bind-port = 0, service-name = orders
+                    acls = [{ http { requests = [{ path-beg = "/orders" }] } }]
+                }
+                remote { bind-protocol = tcp, bind-port = 0 }
+            }
+        }
+    "#;
+
+    #[test]
+    fn the_cluster_keeps_what_nodes_decide_by() {
+        let paths = ["com.lightbend.conductr.application-ids".to_owned(), "absent".to_owned()];
+        let descriptor = descriptor(
+            &parse(&ConfTexts { bundle: CONF.to_owned(), overlay: None }).unwrap(),
+            &paths,
+        );
+
+        assert_eq!(descriptor.name, "orders");
+        assert_eq!(descriptor.system.to_string(), "shop@3");
+        assert_eq!(descriptor.needs.cpu_millis, 500);
+        assert_eq!(descriptor.kinds, [ComponentKind::OciImage].into());
+        assert!(descriptor.exclusive);
+        assert_eq!(descriptor.max_per_node, 2);
+        assert_eq!(descriptor.stop_grace, Some(Span::secs(7)));
+        assert_eq!(
+            descriptor.annotations,
+            r#"{"com":{"lightbend":{"conductr":{"application-ids":["shop"]}}}}"#
+        );
+        let web = &descriptor.endpoints["web"];
+        assert_eq!(web.service_name.as_deref(), Some("orders"));
+        assert_eq!(web.acls, r#"[{"http":{"requests":[{"pathBeg":"/orders"}]}}]"#);
+        assert_eq!(descriptor.endpoints["remote"].acls, "");
+    }
+}

@@ -1,0 +1,175 @@
+//! What `conduct-runtime` needs from the daemon, and what it tells others: the machine's resources,
+//! and which instance has sent a start signal.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::thread::available_parallelism;
+use std::time::Duration;
+
+use anyhow::Context;
+use conduct_listener::proxy_protocol::Ends;
+use conduct_model::{FileSystemType, InstanceId, NodeKey, Resources};
+use conduct_net::Net;
+use conduct_node::runtime::RuntimeEvent;
+use conduct_node::{ComponentKind, Duty};
+use conduct_runtime::{
+    IsolationPolicy, Runtime, RuntimeConfig, Service, can_run, connection_owner,
+    detect_component_support, test_isolation,
+};
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+
+use crate::access::secret_delivery::Secrets;
+use crate::base::node::Signals;
+use crate::base::peers::{StreamRequest, open_stream};
+use crate::base::settings::{Capacity, IsolationMode, Settings};
+use crate::base::state_dir::free_bytes;
+use crate::bundles::transfers::Transfers;
+use crate::volumes::snapshots::Snapshots;
+
+const KINDS: [(FileSystemType, ComponentKind); 4] = [
+    (FileSystemType::Universal, ComponentKind::Universal),
+    (FileSystemType::OciImage, ComponentKind::OciImage),
+    (FileSystemType::OciBundle, ComponentKind::OciBundle),
+    (FileSystemType::Docker, ComponentKind::Docker),
+];
+const KINDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(crate) fn config(
+    settings: &Settings,
+    transfers: Transfers,
+    secrets: Secrets,
+    (node, net): (NodeKey, Net),
+    snapshots: Arc<OnceLock<Arc<Snapshots>>>,
+) -> anyhow::Result<RuntimeConfig> {
+    let service = |port| Service { ip: settings.local_ip(), port };
+    let folder = |name| settings.state_dir.join(name);
+    let program = std::env::current_exe().context("this program has no path")?;
+    let is_off = match isolation_gap(settings, &program)? {
+        Some(why) => {
+            tracing::warn!("{why}");
+            true
+        }
+        None => false,
+    };
+    Ok(RuntimeConfig {
+        state: settings.state_dir.clone(),
+        runs: folder("runs"),
+        program,
+        host_ip: settings.ip,
+        ports: settings.endpoint_ports.clone(),
+        daemon_ports: settings.own_ports(),
+        network: settings.network_mode,
+        control: Service { ip: settings.control_address().ip(), port: settings.control_port },
+        status: service(settings.status_port),
+        locator: service(settings.locator_port),
+        archive: Box::new(move |digest| transfers.verified_path(digest)),
+        secrets: Box::new(move |bundle| Box::pin(secrets.clone().fetch_for_start(bundle))),
+        name: format!("{}-{}", settings.ip, settings.cluster_port),
+        node,
+        volumes: folder("volumes"),
+        restore_snapshot: Box::new(move |copy, snapshot, folder| {
+            let snapshots = Arc::clone(snapshots.get().expect("orders come after the start"));
+            Box::pin(async move {
+                let restored = snapshots.restore(&copy.volume, &snapshot, &folder).await;
+                restored.map_err(|error| format!("{error:#}"))
+            })
+        }),
+        open_volume_stream: Box::new(move |peer, copy| {
+            let net = net.clone();
+            Box::pin(async move {
+                let stream = open_stream(&net, peer, &StreamRequest::Volume(copy)).await;
+                let failed = |error| format!("{:#}", anyhow::Error::from(error));
+                Ok(Box::new(stream.map_err(failed)?) as _)
+            })
+        }),
+        runc: settings.runc.clone(),
+        docker: settings.docker.clone(),
+        images: folder("images"),
+        limits: settings.limits,
+        isolation: IsolationPolicy { is_off, ..settings.isolation.clone() },
+    })
+}
+
+/// Says why instances are not isolated, if the settings accept that. Otherwise it is an error.
+pub fn isolation_gap(settings: &Settings, program: &Path) -> anyhow::Result<Option<String>> {
+    let tested = match settings.isolation_mode {
+        _ if settings.duty == Duty::Core => Ok(()),
+        IsolationMode::Off => Err("conduct.isolation.mode is off".to_owned()),
+        IsolationMode::On | IsolationMode::Auto => test_isolation(program),
+    };
+    match tested {
+        Ok(()) => Ok(None),
+        Err(why) if settings.isolation_mode == IsolationMode::On => anyhow::bail!(
+            "instances cannot be isolated: {why}. If you trust all bundles, set \
+             conduct.isolation.mode = off"
+        ),
+        Err(why) => {
+            Ok(Some(format!("instances are not isolated and have the daemon's rights: {why}")))
+        }
+    }
+}
+
+/// The kinds of components that this machine can run. Logs why it cannot run others.
+pub(crate) fn component_kinds(settings: &Settings) -> BTreeSet<ComponentKind> {
+    let found = detect_component_support(&settings.runc, &settings.docker);
+    for note in found.warnings {
+        tracing::warn!("{note}");
+    }
+    KINDS.iter().filter(|(it, _)| found.kinds.contains(it)).map(|(_, kind)| *kind).collect()
+}
+
+/// Tells the node of programs that are installed or started later, such as a Docker engine after a
+/// boot. Ends when no kind is missing.
+pub(crate) async fn wait_for_missing_kinds(
+    settings: Settings,
+    mut known: BTreeSet<ComponentKind>,
+    events: mpsc::Sender<RuntimeEvent>,
+) {
+    while known.len() < KINDS.len() {
+        tokio::time::sleep(KINDS_CHECK_INTERVAL).await;
+        for (name, kind) in KINDS {
+            let (runc, docker) = (settings.runc.clone(), settings.docker.clone());
+            let check = move || can_run(name, &runc, &docker);
+            if !known.contains(&kind) && spawn_blocking(check).await.is_ok_and(|works| works) {
+                tracing::info!(kind = name.as_str(), "this node can run such components now");
+                known.insert(kind);
+                // Fails only when the daemon ends.
+                let _ = events.send(RuntimeEvent::KindAvailable(kind)).await;
+            }
+        }
+    }
+}
+
+/// What instances may use together. What the settings do not say is measured.
+pub(crate) fn capacity(given: Capacity, state_dir: &Path) -> Resources {
+    let cpus = || available_parallelism().map_or(1, std::num::NonZero::get) as u64;
+    Resources {
+        cpu_millis: given.cpu_millis.unwrap_or_else(|| cpus() * 1000),
+        memory_bytes: given.memory_bytes.unwrap_or_else(available_memory_bytes),
+        disk_bytes: given.disk_bytes.unwrap_or_else(|| free_bytes(state_dir).unwrap_or(0)),
+    }
+}
+
+/// What the kernel can give without swapping.
+fn available_memory_bytes() -> u64 {
+    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let mut lines = text.lines();
+    let line = lines.find_map(|line| line.strip_prefix("MemAvailable:"));
+    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
+    kib.unwrap_or(0) * 1024
+}
+
+/// Finds out which instance has sent a start signal, and lets its supervisor remember the signal.
+pub(crate) struct InstanceSignals(pub(crate) Runtime);
+
+impl Signals for InstanceSignals {
+    fn sender(&self, connection: Ends, instances: &[InstanceId]) -> Option<InstanceId> {
+        connection_owner(self.0.runs(), connection.source, connection.destination, instances)
+    }
+
+    fn remember(&self, instance: InstanceId) {
+        self.0.remember_start_signal(instance);
+    }
+}

@@ -1,0 +1,50 @@
+//! The daemon of a node. Each folder is one feature, with its routes, its tasks and its requests to peers.
+//! `base` is below all of them, and `daemon` starts them.
+
+mod access;
+mod audit;
+mod automation;
+mod backups;
+mod base;
+mod bundles;
+mod console;
+mod daemon;
+mod http;
+mod instances;
+mod nodes;
+mod observe;
+mod peer_server;
+mod projects;
+mod rollouts;
+mod routes;
+mod servers;
+mod services;
+mod upgrades;
+mod volumes;
+
+pub use access::first_login::{create_first_login, is_first_login_pending};
+pub use base::clock::wall;
+pub use base::log::{start_log, write_last_error};
+pub use base::node_loop::Ended;
+pub use base::process::{
+    EXIT_CONFIG, StopReason, forbid_core_dumps, notify_service_manager, stdout,
+};
+pub use base::settings::{
+    Capacity, INGRESS_ROLE, IngressSettings, IsolationMode, LogFormat, NEED_RESTART,
+    RemoteUpgrades, Settings, changed_settings,
+};
+pub use base::state_dir::{
+    as_owner, create_folder, daemon_pid, free_bytes, mark_left, read_seeds, refuse_left,
+    write_seeds,
+};
+pub use daemon::{Lasting, run_node};
+pub use instances::runtime::isolation_gap;
+pub use nodes::admin::{AdminRequest, Outcome, ask_daemon, wait_for_end};
+pub use nodes::identity::{JoinRequest, Keys, KeysError, Welcome, advise_on_names, check_duty};
+pub use nodes::joining::BootstrapPermit;
+pub use servers::{CONTROL_SOCKET, Sockets, get_from_daemon};
+pub use services::external::ExternalAddress;
+pub use upgrades::Upgrades;
+pub use upgrades::files::ProgramFolder;
+pub use upgrades::trial::{ALIVE, Handover, answers, go_back_after_crash, report_error};
+pub use volumes::snapshots::restic::find_restic;

@@ -1,0 +1,118 @@
+//! What an operator needs to know before and after forcing new voters.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use conduct_api::{Knowledge, LateChange, Survey, SurveyedNode, Timestamp, paths};
+use conduct_node::{Duty, LateChanges, LateOutcome, Secret, Status, View};
+use futures_util::future::join_all;
+
+use crate::access::check::Role;
+use crate::base::app::{App, host_of, name_of};
+use crate::base::error::ApiError;
+use crate::base::route::Route;
+
+const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(
+            Role::Admin,
+            paths::SURVEY,
+            survey,
+            "Asks all core nodes what they know, and lists what only nodes that do not answer have.",
+        )
+        .json::<Survey>(),
+        Route::get(
+            Role::Admin,
+            paths::LATE_CHANGES,
+            late_changes,
+            "Lists the changes that nodes brought back after a recovery, and that the survivors did \
+             not have. Oldest first.",
+        )
+        .json_list::<LateChange>(),
+    ]
+}
+
+/// What this node answers in a survey.
+pub(crate) fn knowledge(view: &View) -> Knowledge {
+    Knowledge {
+        has_quorum: view.quarantine.is_none(),
+        voters_epoch: view.voters_epoch,
+        bundles: view.bundles.len() as u32,
+        instances: view.bundles.values().filter_map(|it| it.desired).map(|it| it.scale).sum(),
+        secrets: view.objects.count::<Secret>() as u32,
+    }
+}
+
+async fn survey(State(app): State<App>) -> Result<Json<Survey>, ApiError> {
+    let view = app.view().await?;
+    let others = view.members.iter().filter(|(node, member)| {
+        **node != view.node
+            && member.status != Status::Left
+            && member.duty.is_none_or(Duty::is_core)
+    });
+    let app = &app;
+    let others = join_all(others.map(|(node, _)| async move {
+        let answer = tokio::time::timeout(ANSWER_TIME_MAX, app.journal.knowledge(*node)).await;
+        (*node, answer.ok().and_then(Result::ok))
+    }));
+    let mut nodes = vec![(view.node, Some(knowledge(&view)))];
+    nodes.extend(others.await);
+    nodes[1..].sort_by_key(|(node, _)| view.members[node].address);
+    let answers = |node| match nodes.iter().find(|(asked, _)| *asked == node) {
+        Some((_, knowledge)) => knowledge.is_some(),
+        None => view.members.get(&node).is_some_and(|agent| agent.status == Status::Alive),
+    };
+    let bundles = view.bundles.iter();
+    let lost = bundles.filter(|(_, it)| !it.installations.iter().any(|node| answers(*node)));
+    let volumes = view.volumes.iter();
+    let volumes = volumes.filter(|(_, it)| it.present().is_some_and(|at| !answers(at.node)));
+    Ok(Json(Survey {
+        voters_epoch: view.voters_epoch,
+        bundles_without_archive: lost
+            .map(|(id, it)| format!("{} {}", name_of(it), id.short()))
+            .collect(),
+        unreachable_volumes: volumes.map(|(id, _)| id.to_string()).collect(),
+        nodes: nodes
+            .iter()
+            .map(|(node, knowledge)| SurveyedNode {
+                key: node.to_string(),
+                host: host_of(&view, *node),
+                is_voter: view.voters.contains(node),
+                knowledge: knowledge.clone(),
+            })
+            .collect(),
+    }))
+}
+
+async fn late_changes(State(app): State<App>) -> Result<Json<Vec<LateChange>>, ApiError> {
+    let view = app.view().await?;
+    // Several nodes list the same change.
+    let mut all = BTreeMap::new();
+    for (_, late) in view.objects.iter::<LateChanges>() {
+        for change in late.changes {
+            let listed = all.entry((change.at, change.what.clone())).or_insert(LateChange {
+                requested_at: Timestamp(change.at),
+                change: change.what,
+                recovered_at: Timestamp(late.recovered_at),
+                ..LateChange::default()
+            });
+            // One node may have dropped what another has merged.
+            if listed.outcome.is_empty() || change.outcome != LateOutcome::Dropped {
+                listed.outcome = match change.outcome {
+                    LateOutcome::Merged => "merged",
+                    LateOutcome::Overridden => "overridden",
+                    LateOutcome::Dropped => "dropped",
+                }
+                .to_owned();
+            }
+            listed.hosts.push(host_of(&view, late.node));
+            listed.hosts.sort();
+            listed.may_lack_older |= late.may_lack_older;
+        }
+    }
+    Ok(Json(all.into_values().collect()))
+}

@@ -1,0 +1,103 @@
+//! Sends the events of this node to the core nodes, so that the history survives the loss of this one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conduct_model::NodeKey;
+use conduct_net::Net;
+use conduct_node::View;
+use conduct_tasks::supervise;
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::base::first_voter::LOOK_INTERVAL;
+use crate::base::node::NodeHandle;
+use crate::base::peers::{PeerRequest, ask};
+use crate::observe::event_store::{EventStore, StoredEvent};
+use crate::observe::events::is_reported_by_all;
+
+/// Voters come first.
+const RECIPIENTS_MAX: usize = 16;
+const BATCH_EVENTS_MAX: usize = 256;
+/// A request to a peer has at most 128 KiB.
+const BATCH_BYTES_MAX: usize = 96 * 1024;
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+pub(crate) async fn run(store: Arc<EventStore>, node: NodeHandle, net: Net) {
+    let (mut views, mut tasks) = (node.views(), BTreeMap::new());
+    loop {
+        let view = Arc::clone(&views.borrow_and_update());
+        let recipients = recipients(&view);
+        tasks.retain(|peer, _| recipients.contains(peer));
+        for peer in recipients {
+            tasks.entry(peer).or_insert_with(|| {
+                let state = (view.node, Arc::clone(&store), net.clone());
+                let copy = move |(own, store, net)| copy_to(peer, own, store, net);
+                AbortOnDropHandle::new(supervise("event-copy", state, copy))
+            });
+        }
+        sleep(LOOK_INTERVAL).await;
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn recipients(view: &View) -> Vec<NodeKey> {
+    let mut cores = view.alive_cores();
+    cores.truncate(RECIPIENTS_MAX);
+    cores
+}
+
+async fn copy_to(peer: NodeKey, own: NodeKey, store: Arc<EventStore>, net: Net) {
+    // The last event that the peer has, and how far the store was searched for others.
+    let (mut positions, mut progress) = (store.positions(), None);
+    loop {
+        positions.mark_unchanged();
+        let step = async {
+            let Some((after, searched)) = progress else {
+                let known =
+                    ask(&net, peer, &PeerRequest::StoreEvents { after: 0, events: Vec::new() })
+                        .await?;
+                return anyhow::Ok(Some((known, known)));
+            };
+            let (events, searched) =
+                next_batch(store.after(searched, BATCH_EVENTS_MAX).await?, own, searched);
+            let Some(last) = events.last().map(|it| it.position) else {
+                return Ok(Some((after, searched)));
+            };
+            let known: u64 = ask(&net, peer, &PeerRequest::StoreEvents { after, events }).await?;
+            Ok(Some((known, if known == last { searched } else { known })))
+        };
+        match step.await {
+            Ok(next) if next != progress => progress = next,
+            Ok(_) if positions.changed().await.is_err() => return,
+            Ok(_) => sleep(BATCH_PAUSE).await,
+            Err(error) => {
+                tracing::debug!(peer = %peer.short(), "could not copy events: {error:#}");
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+}
+
+/// The events to send, and the last position that was looked at.
+fn next_batch(found: Vec<StoredEvent>, own: NodeKey, mut searched: u64) -> (Vec<StoredEvent>, u64) {
+    let (mut events, mut bytes) = (Vec::new(), 0);
+    for stored in found {
+        let position = stored.position;
+        if stored.event.node == own && !is_reported_by_all(&stored.event) {
+            bytes += serde_json::to_vec(&stored).map_or(0, |it| it.len());
+            match bytes <= BATCH_BYTES_MAX {
+                true => events.push(stored),
+                // An event that fills a request alone stays on this node.
+                false if events.is_empty() => bytes = 0,
+                false => break,
+            }
+        }
+        searched = position;
+    }
+    (events, searched)
+}

@@ -1,0 +1,571 @@
+//! Health and metrics of this node, and the targets for Prometheus.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::extract::{MatchedPath, Query, Request, State};
+use axum::http::{StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use conduct_api::{NodeUsage, ScrapeQuery, ScrapeTarget, Usage, paths};
+use conduct_model::{BundleId, InstanceId};
+use conduct_node::{BundleView, Cause, Decision, Event, EventKind, InstanceState, Status, View};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::{Registry, Unit};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{broadcast, watch};
+
+use crate::access::check::{ANYONE, Caller, Role};
+use crate::base::app::{App, Shared, UPLOADS_MAX, host_of, name_of};
+use crate::base::error::ApiError;
+use crate::base::route::Route;
+use crate::bundles::routes::state_name;
+use crate::nodes::losses::risks;
+use crate::nodes::members::verdict_name;
+use crate::observe::series::{CONTENT_TYPE, Page, labels};
+use crate::observe::statsd::Statsd;
+use crate::volumes::snapshots::status::{interval, present_status};
+
+/// A scrape gets the use of CPU and memory that was read after the scrape before, unless that is older.
+const USAGE_AGE_MAX: Duration = Duration::from_secs(90);
+const USAGE_PAUSE: Duration = Duration::from_secs(1);
+const DISK_USE_PAUSE: Duration = Duration::from_secs(5 * 60);
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(ANYONE, "/healthz", healthz, "Answers 200 when the node works.")
+            .text("text/plain")
+            .error(503, "It does not answer"),
+        Route::get(
+            ANYONE,
+            paths::READY,
+            readyz,
+            "Answers 200 when the node accepts changes: it has a quorum and knows its instances.",
+        )
+        .text("text/plain")
+        .error(503, "It accepts no changes, with the reason"),
+        Route::get(
+            Role::View,
+            "/metrics",
+            metrics,
+            "Returns the metrics of the node for Prometheus.",
+        )
+        .text(CONTENT_TYPE),
+        Route::get(Role::View, paths::SCRAPE_TARGETS, scrape_targets, "Lists all nodes, and the ready instances of all bundles that declare metrics, for `http_sd_configs` of Prometheus.")
+            .query::<ScrapeQuery>()
+            .json_list::<ScrapeTarget>(),
+    ]
+}
+
+async fn healthz(State(app): State<App>) -> Result<&'static str, ApiError> {
+    // A node answers within microseconds.
+    let answer = tokio::time::timeout(Duration::from_secs(2), app.view()).await;
+    let text = "the node does not answer in time";
+    answer.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", text))??;
+    Ok("ok\n")
+}
+
+async fn readyz(State(app): State<App>) -> Result<&'static str, ApiError> {
+    let view = app.view().await?;
+    app.check_quorum(&view)?;
+    if view.members.get(&view.node).is_some_and(|it| it.adopting) {
+        let text = "the node has just started and does not know its instances yet";
+        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "starting", text));
+    }
+    Ok("ok\n")
+}
+
+async fn metrics(
+    State(app): State<App>,
+    Extension(metrics): Extension<Arc<Metrics>>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Response, ApiError> {
+    caller.check_sees_all()?;
+    Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], metrics.scrape(&app).await?).into_response())
+}
+
+async fn scrape_targets(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Query(ScrapeQuery { kind }): Query<ScrapeQuery>,
+) -> Result<Json<Vec<ScrapeTarget>>, ApiError> {
+    let (has_nodes, has_bundles) = match kind.as_deref() {
+        None => (true, true),
+        Some("nodes") => (true, false),
+        Some("bundles") => (false, true),
+        Some(_) => return Err(ApiError::malformed("kind is nodes or bundles")),
+    };
+    let (view, mut all) = (app.view().await?, Vec::new());
+    let mut add = |address: SocketAddr, labels: &[(&str, &str)]| {
+        let node = ("node".to_owned(), address.ip().to_string());
+        let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        all.push(ScrapeTarget {
+            targets: vec![address.to_string()],
+            labels: labels.chain([node]).collect(),
+        });
+    };
+    // Members do not tell each other this port.
+    let port = app.settings.login_host.rsplit(':').next().and_then(|it| it.parse().ok());
+    let members = view.members.values().filter(|it| has_nodes && it.status != Status::Left);
+    for (address, port) in members.filter_map(|it| it.address.zip(port)) {
+        add((address.ip(), port).into(), &[]);
+    }
+    for (id, bundle) in view.bundles.iter().filter(|(_, it)| has_bundles && caller.sees_bundle(it))
+    {
+        let Some(descriptor) = &bundle.descriptor else { continue };
+        let annotations: serde_json::Value =
+            serde_json::from_str(&descriptor.annotations).unwrap_or_default();
+        let endpoint = annotations["prometheus"]["endpoint"].as_str().unwrap_or("metrics");
+        let path = annotations["prometheus"]["path"].as_str().unwrap_or("/metrics");
+        for (instance, it) in bundle.instances.iter().filter(|(_, it)| it.active) {
+            let Some((host, ports)) = it.host.zip(it.endpoints.get(endpoint)) else { continue };
+            add(
+                (host, ports.host).into(),
+                &[
+                    ("__metrics_path__", path),
+                    ("bundle", &descriptor.name),
+                    ("digest", &id.short()),
+                    ("system", descriptor.system.name.as_str()),
+                    ("instance_id", &instance.short()),
+                ],
+            );
+        }
+    }
+    Ok(Json(all))
+}
+
+/// Measures how long the answer to each request takes.
+pub(crate) async fn measure(
+    State(metrics): State<Arc<Metrics>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let begun = Instant::now();
+    // The pattern of the route: there is no end of paths that clients can ask for.
+    let route = request.extensions().get::<MatchedPath>();
+    let route = route.map_or("other", MatchedPath::as_str).to_owned();
+    let method = match request.method().as_str() {
+        known @ ("GET" | "HEAD" | "PUT" | "POST" | "DELETE" | "OPTIONS" | "PATCH") => known,
+        _ => "other",
+    };
+    let by = ByRoute { route, method: method.to_owned() };
+    tracing::debug!(method, path = request.uri().path(), "request");
+    let response = next.run(request).await;
+    metrics.count_answer(by, response.status(), begun.elapsed());
+    response
+}
+
+/// Counts events until the node is gone.
+pub(crate) async fn count_events(
+    metrics: Arc<Metrics>,
+    mut events: broadcast::Receiver<Arc<Event>>,
+) {
+    loop {
+        match events.recv().await {
+            Ok(event) => metrics.count_event(&event),
+            Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return,
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
+struct ByRoute {
+    route: String,
+    method: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
+struct ByStatus {
+    route: String,
+    method: String,
+    status: u16,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
+struct ByKind {
+    kind: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
+struct ByState {
+    state: String,
+}
+
+type ReadGauge = fn(&Shared, &View) -> usize;
+
+/// Numbers that are read from the node when somebody asks for them.
+const GAUGES: [(&str, &str, ReadGauge); 9] = [
+    ("bundles", "Loaded bundles", |_, view| view.bundles.len()),
+    ("missing_instances", "Requested instances that do not run", |_, view| {
+        view.bundles.values().map(missing_instances).sum()
+    }),
+    ("copies", "Copies of bundles on the disks of nodes", |_, view| copies(view).sum()),
+    ("unprotected_bundles", "Bundles with fewer than two copies", |_, view| {
+        copies(view).filter(|count| *count < 2).count()
+    }),
+    ("voters", "Nodes that count for a quorum", |_, view| view.voters.len()),
+    ("quarantined", "1 when this node accepts no changes", |_, view| {
+        usize::from(view.quarantine.is_some())
+    }),
+    ("event_streams", "Open event streams", |app, _| app.feed.open_streams()),
+    ("waiting_requests", "Requests that wait for the node", |app, _| app.node.waiting_requests()),
+    ("uploads", "Running uploads", |app, _| UPLOADS_MAX - app.upload_slots.available_permits()),
+];
+
+fn missing_instances(bundle: &BundleView) -> usize {
+    let running = bundle.instances.values();
+    let running = running.filter(|it| it.state == InstanceState::Ready).count();
+    (bundle.scale().saturating_sub(bundle.completed) as usize).saturating_sub(running)
+}
+
+/// The number of copies of each bundle.
+fn copies(view: &View) -> impl Iterator<Item = usize> {
+    view.bundles.values().map(|bundle| crate::bundles::routes::replicas(view, bundle).count())
+}
+
+/// Seconds. Requests that take longer wait for a quorum or a body.
+const LATENCY_BUCKETS: [f64; 10] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.05, 0.1, 0.5, 2.0, 10.0];
+/// Seconds.
+const START_BUCKETS: [f64; 9] = [0.1, 0.25, 0.5, 1.0, 2.0, 5.0, 15.0, 60.0, 600.0];
+
+pub(crate) struct Metrics {
+    registry: Registry,
+    answers: Family<ByStatus, Counter>,
+    latency: Family<ByRoute, Histogram, fn() -> Histogram>,
+    events: Family<ByKind, Counter>,
+    starts: Histogram,
+    members: Family<ByState, Gauge>,
+    instances: Family<ByState, Gauge>,
+    gauges: [Gauge; GAUGES.len()],
+    /// By reason. Only the owner of a system counts them.
+    failures: Mutex<BTreeMap<(BundleId, &'static str), u64>>,
+    usage: watch::Sender<Option<(Instant, Arc<NodeUsage>)>>,
+    disk_use: watch::Sender<BTreeMap<InstanceId, u64>>,
+    scrapes: watch::Sender<()>,
+    pub(crate) statsd: Statsd,
+}
+
+impl Metrics {
+    /// `registry` has the metrics of the rest of the daemon.
+    pub(crate) fn new(mut registry: Registry) -> Metrics {
+        let answers = Family::default();
+        let latency =
+            Family::new_with_constructor((|| Histogram::new(LATENCY_BUCKETS)) as fn() -> _);
+        let events = Family::default();
+        let starts = Histogram::new(START_BUCKETS);
+        let (members, instances) = (Family::default(), Family::default());
+        let own = registry.sub_registry_with_prefix("conduct");
+        own.register("http_answers", "Answers by route and status", answers.clone());
+        let help = "Time from the head of a request to the head of its answer";
+        own.register_with_unit("http_latency", help, Unit::Seconds, latency.clone());
+        own.register("events", "Events of this node by name", events.clone());
+        let help = "Time from the start of an instance until it is ready";
+        own.register_with_unit("start", help, Unit::Seconds, starts.clone());
+        own.register("members", "Members by their state", members.clone());
+        own.register("instances", "Instances by their state", instances.clone());
+        let gauges = GAUGES.map(|(name, help, _)| {
+            let gauge = Gauge::default();
+            own.register(name, help, gauge.clone());
+            gauge
+        });
+        Metrics {
+            registry,
+            answers,
+            latency,
+            events,
+            starts,
+            members,
+            instances,
+            gauges,
+            failures: Mutex::default(),
+            usage: watch::Sender::default(),
+            disk_use: watch::Sender::default(),
+            scrapes: watch::Sender::default(),
+            statsd: Statsd::default(),
+        }
+    }
+
+    fn count_answer(&self, by: ByRoute, status: StatusCode, took: Duration) {
+        self.latency.get_or_create(&by).observe(took.as_secs_f64());
+        let ByRoute { route, method } = by;
+        let by = ByStatus { route, method, status: status.as_u16() };
+        self.answers.get_or_create(&by).inc();
+    }
+
+    fn count_event(&self, event: &Event) {
+        let kind = event.kind.name().to_owned();
+        self.events.get_or_create(&ByKind { kind }).inc();
+        let EventKind::Scheduling(decision) = &event.kind else { return };
+        let reason = match decision {
+            Decision::Started { took } => {
+                return self.starts.observe(took.as_millis() as f64 / 1000.0);
+            }
+            Decision::NodeDown => "node_down",
+            Decision::StartFailed { termination, .. }
+            | Decision::Failed { termination, .. }
+            | Decision::Interrupted(termination) => match termination.cause {
+                Cause::Exited(_) => "exited",
+                Cause::Killed(_) => "killed",
+                Cause::OutOfMemory => "out_of_memory",
+                Cause::OutOfDisk => "out_of_disk",
+                Cause::StartTimedOut => "start_timeout",
+                Cause::NotLaunched(_) | Cause::ArchiveDamaged => "not_launched",
+                Cause::Stopped | Cause::Shutdown => "stopped",
+                Cause::LeaseEnded => "lease_ended",
+                Cause::OrderExpired => "order_expired",
+                Cause::DiskFailing => "disk_failing",
+                Cause::Lost => "lost",
+            },
+            _ => return,
+        };
+        if let Some(bundle) = event.bundle {
+            *self
+                .failures
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .entry((bundle, reason))
+                .or_default() += 1;
+        }
+    }
+
+    /// Reads what instances use after each scrape, so that no scrape has to wait for that.
+    pub(crate) async fn follow_scrapes(&self, app: &Shared) {
+        let usage = async {
+            let mut scrapes = self.scrapes.subscribe();
+            while scrapes.changed().await.is_ok() {
+                self.read_usage(app).await;
+                tokio::time::sleep(USAGE_PAUSE).await;
+            }
+        };
+        let disk_use = async {
+            let mut scrapes = self.scrapes.subscribe();
+            while scrapes.changed().await.is_ok() {
+                match app.instances.disk_use().await {
+                    Ok(read) => _ = self.disk_use.send_replace(read),
+                    Err(error) => {
+                        tracing::warn!(?error, "could not measure the disk space of instances");
+                    }
+                }
+                tokio::time::sleep(DISK_USE_PAUSE).await;
+            }
+        };
+        tokio::join!(usage, disk_use);
+    }
+
+    pub(crate) async fn read_usage(&self, app: &Shared) {
+        let own = app.node.views().borrow().node;
+        match app.instances.usage(own).await {
+            Ok(usage) => _ = self.usage.send_replace(Some((Instant::now(), Arc::new(usage)))),
+            Err(error) => tracing::warn!(?error, "could not measure what instances use"),
+        }
+    }
+
+    pub(crate) async fn scrape(&self, app: &Shared) -> Result<String, ApiError> {
+        if self.usage.borrow().as_ref().is_none_or(|(at, _)| at.elapsed() > USAGE_AGE_MAX) {
+            self.read_usage(app).await;
+        }
+        let mut page = self.page(app, &*app.view().await?).map_err(ApiError::internal)?;
+        self.statsd.write(&mut page);
+        self.scrapes.send_replace(());
+        Ok(page.0)
+    }
+
+    pub(crate) fn page(&self, app: &Shared, view: &View) -> Result<Page, std::fmt::Error> {
+        let members = view.members.values();
+        set_states(
+            &self.members,
+            &["reachable", "unreachable", "restarting", "down", "left"],
+            members.map(|it| verdict_name(it.status)),
+        );
+        let bundles = view.bundles.values();
+        set_states(
+            &self.instances,
+            &["preparing", "prepared", "starting", "running", "unhealthy", "stopping"],
+            bundles.flat_map(|it| it.instances.values()).map(|it| state_name(&it.state)),
+        );
+        for (gauge, (_, _, read)) in self.gauges.iter().zip(GAUGES) {
+            gauge.set(read(app, view) as i64);
+        }
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &self.registry)?;
+        let mut page = Page::from_open_metrics(&text);
+        let usage = self.usage.borrow().as_ref().map(|(_, it)| Arc::clone(it)).unwrap_or_default();
+        add_cluster(&mut page, view);
+        add_instances(&mut page, view, &usage, &self.disk_use.borrow());
+        add_volumes(&mut page, view, &usage);
+        let panics = conduct_tasks::panics().into_iter();
+        let panics = panics.map(|(task, count)| (labels(&[("task", task)]), count as f64));
+        page.add("conduct_task_panics_total", "Panics in the daemon, by task", panics);
+        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        failures.retain(|(bundle, _), _| view.bundles.contains_key(bundle));
+        let failures = failures.iter().map(|((id, reason), count)| {
+            (format!("{},reason=\"{reason}\"", bundle_labels(id, &view.bundles[id])), *count as f64)
+        });
+        page.add(
+            "conduct_instance_failures_total",
+            "Instances that ended without being asked to. One node counts each.",
+            failures,
+        );
+        Ok(page)
+    }
+}
+
+fn bundle_labels(id: &BundleId, bundle: &BundleView) -> String {
+    labels(&[("bundle", name_of(bundle)), ("digest", &id.short())])
+}
+
+/// All nodes report the same.
+fn add_cluster(page: &mut Page, view: &View) {
+    let down = view.members.iter().filter(|(_, it)| it.status == Status::Down);
+    let down: BTreeSet<_> =
+        down.map(|(key, _)| labels(&[("member", &host_of(view, *key))])).collect();
+    page.add(
+        "conduct_member_down",
+        "1 for each member that is down.",
+        down.iter().map(|it| (it, 1.0)),
+    );
+    let risks = risks(view).into_iter();
+    page.add(
+        "conduct_member_loss_risk",
+        "1 for each member whose loss would cost the quorum, all data of a volume, or all replicas.",
+        risks.map(|(host, risk)| (labels(&[("member", &host), ("risk", risk.label())]), 1.0)),
+    );
+    let running = view.bundles.iter().filter(|(_, it)| it.scale() > 0 || !it.instances.is_empty());
+    let running: Vec<_> = running.map(|(id, it)| (bundle_labels(id, it), it)).collect();
+    let mut add = |name, help, read: fn(&BundleView) -> f64| {
+        page.add(name, help, running.iter().map(|(labels, it)| (labels, read(it))));
+    };
+    add("conduct_bundle_desired_instances", "The desired scale.", |it| it.scale().into());
+    add("conduct_bundle_missing_instances", "Desired instances that are not ready.", |it| {
+        missing_instances(it) as f64
+    });
+    add("conduct_bundle_restarts_total", "Instances that replaced a failed one.", |it| {
+        it.restarts as f64
+    });
+    add(
+        "conduct_bundle_crash_loop",
+        "1 while the starts of a bundle fail again and again.",
+        |it| it.is_crash_loop.into(),
+    );
+    let mut rollouts: BTreeMap<String, f64> = BTreeMap::new();
+    for kept in view.objects.rollouts() {
+        let state = match kept.ended {
+            None => "active",
+            Some(_) if kept.has_succeeded() => "succeeded",
+            Some(_) => "failed",
+        };
+        *rollouts
+            .entry(labels(&[("bundle", &kept.request.service), ("state", state)]))
+            .or_default() += 1.0;
+    }
+    page.add("conduct_rollouts", "Rollouts that are active, or in the history.", rollouts);
+}
+
+/// Those on this node.
+fn add_instances(
+    page: &mut Page,
+    view: &View,
+    usage: &NodeUsage,
+    disk_use: &BTreeMap<InstanceId, u64>,
+) {
+    let usage: BTreeMap<&str, &Usage> =
+        usage.instances.iter().map(|it| (&*it.instance, &it.usage)).collect();
+    let (mut states, mut instances) = (BTreeMap::<String, f64>::new(), Vec::new());
+    for (id, bundle) in &view.bundles {
+        let of_bundle = LazyCell::new(|| bundle_labels(id, bundle));
+        for (instance, it) in bundle.instances.iter().filter(|(_, it)| it.node == view.node) {
+            *states
+                .entry(format!("{},state=\"{}\"", *of_bundle, state_name(&it.state)))
+                .or_default() += 1.0;
+            let labels = format!("{},instance_id=\"{}\"", *of_bundle, instance.short());
+            instances.push((
+                labels,
+                usage.get(&*instance.to_string()).copied(),
+                disk_use.get(instance),
+            ));
+        }
+    }
+    page.add("conduct_bundle_instances", "Instances on this node by their state.", states);
+    let mut add = |name, help, read: fn(&Usage) -> Option<f64>| {
+        page.add(
+            name,
+            help,
+            instances.iter().filter_map(|(labels, it, _)| Some((labels, read((*it)?)?))),
+        );
+    };
+    add("conduct_instance_cpu_seconds_total", "Processor time.", |it| Some(it.cpu_ms as f64 / 1e3));
+    add("conduct_instance_memory_bytes", "Memory, without caches.", |it| {
+        Some(it.memory_bytes as f64)
+    });
+    add("conduct_instance_memory_limit_bytes", "The limit of the memory.", |it| {
+        Some(it.memory_limit_bytes? as f64)
+    });
+    add(
+        "conduct_instance_network_bytes_total",
+        "Traffic of an own network, in both directions.",
+        |it| Some(it.network_bytes? as f64),
+    );
+    let disks = instances.iter().filter_map(|(labels, _, bytes)| Some((labels, *(*bytes)? as f64)));
+    page.add("conduct_instance_disk_bytes", "Files that it has written, without volumes.", disks);
+}
+
+/// Those on this node.
+fn add_volumes(page: &mut Page, view: &View, usage: &NodeUsage) {
+    let (mut used, mut free, mut full) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut intervals, mut without_restic) = (Vec::new(), Vec::new());
+    for (id, volume) in &view.volumes {
+        let Some(present) = volume.present().filter(|it| it.node == view.node) else { continue };
+        let (name, epoch) = (id.to_string(), present.epoch.to_string());
+        let labels = labels(&[("volume", &name)]);
+        if let Some(it) = usage.volumes.iter().find(|it| it.volume == name && it.epoch == epoch) {
+            let size = volume.decided.as_ref().and_then(|it| it.size_bytes).unwrap_or(u64::MAX);
+            used.push((labels.clone(), it.used_bytes as f64));
+            free.push((
+                labels.clone(),
+                size.saturating_sub(it.used_bytes).min(usage.disk_free_bytes) as f64,
+            ));
+        }
+        if let Some(every) = interval(view, id) {
+            intervals.push((labels.clone(), every.as_millis() as f64 / 1e3));
+            let lacks_restic = present_status(view, id).is_some_and(|it| it.lacks_restic);
+            without_restic.push((labels.clone(), lacks_restic.into()));
+        }
+        full.push((labels, volume.is_full().into()));
+    }
+    page.add("conduct_volume_used_bytes", "Data in a volume.", used);
+    page.add("conduct_volume_free_bytes", "Room that is left in a volume, and on its disk.", free);
+    page.add("conduct_volume_full", "1 while a volume is nearly full.", full);
+    page.add(
+        "conduct_snapshot_interval_seconds",
+        "The time between two snapshots of a volume.",
+        intervals,
+    );
+    page.add(
+        "conduct_snapshot_restic_missing",
+        "1 while a volume gets no snapshots because its node has no restic.",
+        without_restic,
+    );
+}
+
+/// Counts how often each state was found. States that were not found are 0.
+fn set_states<'a>(
+    family: &Family<ByState, Gauge>,
+    states: &[&'a str],
+    found: impl Iterator<Item = &'a str>,
+) {
+    let mut counts: BTreeMap<&str, i64> = states.iter().map(|state| (*state, 0)).collect();
+    found.for_each(|state| *counts.entry(state).or_default() += 1);
+    for (state, count) in counts {
+        let state = state.to_owned();
+        family.get_or_create(&ByState { state }).set(count);
+    }
+}

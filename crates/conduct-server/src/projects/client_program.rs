@@ -1,0 +1,126 @@
+//! Runs the program `conduct` against this node, for triggers and for the console. So the daemon never
+//! reads an image or a Compose file from outside. If the daemon is root, the program runs as another user.
+
+use std::fs::{self, File};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use conduct_api::{ComposeRequest, ComposeResult, Login};
+use conduct_model::Span;
+use futures_util::future::BoxFuture;
+use nix::unistd::geteuid;
+
+use crate::base::node::ComposeRunner;
+use crate::nodes::identity::Keyring;
+
+/// The user and group of the program. No account and no instance has this id.
+const UNPRIVILEGED_ID: u32 = 65_533;
+
+#[derive(Clone)]
+pub(crate) struct ClientProgram {
+    path: PathBuf,
+    /// How it reaches this node. The token is missing.
+    login: Login,
+    keyring: Arc<Keyring>,
+}
+
+impl ClientProgram {
+    pub(crate) fn beside(daemon: &Path, login: Login, keyring: Arc<Keyring>) -> ClientProgram {
+        ClientProgram { path: daemon.with_file_name("conduct"), login, keyring }
+    }
+
+    /// Runs it in a new home folder with these files, each at the top or in one folder.
+    pub(crate) async fn run(
+        &self,
+        arguments: Vec<String>,
+        files: Vec<(PathBuf, String)>,
+        token: String,
+        limit: Span,
+    ) -> anyhow::Result<Output> {
+        // The other user cannot enter the state folder, and /tmp may be too small for an image.
+        let home = tempfile::Builder::new()
+            .prefix("conduct-client-")
+            .permissions(fs::Permissions::from_mode(0o700))
+            .tempdir_in("/var/tmp")
+            .context("could not make a folder in /var/tmp")?;
+        let (is_root, mut made) = (geteuid().is_root(), Vec::new());
+        for (name, text) in files {
+            let path = home.path().join(name);
+            let folder = path.parent().context("a file has no name")?.to_owned();
+            fs::create_dir_all(&folder)
+                .and_then(|()| fs::write(&path, text))
+                .context("could not write to /var/tmp")?;
+            made.extend([path, folder]);
+        }
+        // Through the open file, the other user needs no access to the folders above the program.
+        let program = File::open(&self.path)
+            .with_context(|| format!("this needs the program {}", self.path.display()))?;
+        let mut command =
+            tokio::process::Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
+        let is_for_network = |name: &str| {
+            ["https_proxy", "no_proxy", "ssl_cert_file", "ssl_cert_dir"]
+                .contains(&name.to_lowercase().as_str())
+        };
+        command.arg0("conduct").args(arguments).env_clear();
+        command.envs(
+            std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_for_network)),
+        );
+        // With this PATH it finds no program that builds images.
+        command.envs(["HOME", "TMPDIR", "DOCKER_CONFIG", "PATH"].map(|name| (name, home.path())));
+        // The keys may have been rotated since the start.
+        let authority = self.login.authority.map(|_| self.keyring.identity().cluster());
+        command.env("CONDUCT_TOKEN", Login { token, authority, ..self.login.clone() }.to_string());
+        command.current_dir(home.path()).stdin(Stdio::null()).kill_on_drop(true);
+        if is_root {
+            // The home comes last, so that the other user cannot replace a file by a link before.
+            made.retain(|it| it != home.path());
+            for path in made.iter().map(PathBuf::as_path).chain([home.path()]) {
+                chown(path, Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID))?;
+            }
+            command.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
+        }
+        let output =
+            tokio::time::timeout(Duration::from_millis(limit.as_millis()), command.output()).await;
+        Ok(output.with_context(|| format!("it took longer than {limit}"))??)
+    }
+}
+
+impl ComposeRunner for ClientProgram {
+    fn run(
+        &self,
+        request: ComposeRequest,
+        token: Option<String>,
+        limit: Span,
+    ) -> BoxFuture<'_, Result<ComposeResult, String>> {
+        const FOLDER: &str = "project";
+        let command = if request.dry_run { "diff" } else { "apply" };
+        // Otherwise `${CONDUCT_TOKEN}` in a file would hand the token to a container.
+        let mut arguments = vec![
+            command.to_owned(),
+            "--ignore-environment".to_owned(),
+            format!("--project={}", request.project),
+        ];
+        arguments
+            .extend(request.compose_files.iter().map(|name| format!("--file={FOLDER}/{name}")));
+        let files =
+            request.files.into_iter().map(|(name, text)| (Path::new(FOLDER).join(name), text));
+        // A node that needs no token accepts any.
+        let token = token.unwrap_or_else(|| Login::token("anyone", 0));
+        Box::pin(async move {
+            let output = ClientProgram::run(self, arguments, files.collect(), token, limit).await;
+            let output =
+                output.map_err(|error| format!("could not run conduct {command}: {error:#}"))?;
+            let text = |bytes| String::from_utf8_lossy(bytes).replace(&format!(" {FOLDER}/"), " ");
+            Ok(ComposeResult {
+                has_succeeded: output.status.success(),
+                stdout: text(&output.stdout),
+                stderr: text(&output.stderr),
+            })
+        })
+    }
+}

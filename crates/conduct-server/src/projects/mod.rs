@@ -1,0 +1,3 @@
+//! Projects: what one Compose file describes.
+
+pub(crate) mod client_program;

@@ -1,0 +1,404 @@
+//! Proxies: which endpoints they lead requests to, and which version of that each has applied.
+//!
+//! An instance is stopped only when no proxy sends requests to it any more. For this the node is told
+//! which version of the routes all proxies have applied.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Path, Query, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use axum::{Extension, Json};
+use conduct_api::{Acl, Frame, Routes, ServerAddress, Timestamp, paths};
+use conduct_model::{BundleId, Strategy};
+use conduct_node::{Command, Descriptor, Endpoint, View};
+use conduct_routing::{EndpointId, ExposedEndpoint, RoutingTable, Share};
+use serde::Deserialize;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use crate::access::check::{Caller, Role};
+use crate::base::app::{App, host_of, loaded_at};
+use crate::base::error::ApiError;
+use crate::base::feed::Change;
+use crate::base::node::{NodeHandle, random_id};
+use crate::base::route::Route;
+use crate::observe::events::{ask_nodes, reachable};
+use crate::services::claims::{Name, Owners, acls_of, read_acls};
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(
+            Role::View,
+            paths::ROUTES,
+            list,
+            "Lists all endpoints with rules for proxies, their ready instances, and what several \
+             bundles claim. `routing` is the version of the list.",
+        )
+        .json::<Routes>(),
+        Route::get(
+            Role::View,
+            paths::ROUTE_CHANGES,
+            events,
+            "Reports `routesChanged` when the list has changed; `data` is its new version.",
+        )
+        .event_stream(),
+        Route::put(
+            Role::Deploy,
+            paths::PROXY,
+            apply,
+            "A proxy on this node reports the version of the routes that it has applied. Instances \
+             that are not in it any more are stopped after that, or after ten seconds. A proxy \
+             reports at least every five seconds; after ten it counts as gone.",
+        )
+        .query::<AppliedQuery>()
+        .error(204, "Accepted")
+        .error(400, "Not a valid name for a proxy")
+        .error(409, "This node does not know this version: read the routes again")
+        .error(429, "There are too many proxies"),
+    ]
+}
+
+async fn list(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(proxies): Extension<Arc<Proxies>>,
+) -> Result<Json<Routes>, ApiError> {
+    app.settled.cancelled().await;
+    let view = app.view().await?;
+    let mut endpoints = exposed_endpoints(&view);
+    let mut table = RoutingTable::new(&endpoints, &app.settings.reserved_ports);
+    if !caller.sees_all() {
+        endpoints.retain(|it| caller.sees(it.id.bundle.as_str()));
+        table.clashes.retain(|it| endpoints.iter().any(|own| it.affects(own.id.bundle.as_str())));
+    }
+    let owners = Owners::of_all(&view);
+    let running = view.bundles.values().filter(|it| !it.instances.is_empty());
+    let running = running.filter_map(|it| it.descriptor.as_deref());
+    let lost =
+        running.filter(|it| caller.sees(&it.name)).flat_map(|it| owners.describe_conflicts(it));
+    let lost: BTreeSet<String> = lost.collect();
+    Ok(Json(Routes {
+        routing: proxies.name_of(view.routing_version),
+        endpoints: endpoints.iter().map(render).collect(),
+        clashes: table.clashes.iter().map(ToString::to_string).chain(lost).collect(),
+    }))
+}
+
+fn render(exposed: &ExposedEndpoint) -> conduct_api::ExposedEndpoint {
+    let servers = exposed
+        .instances
+        .iter()
+        .map(|address| ServerAddress { host: address.ip(), port: address.port() });
+    conduct_api::ExposedEndpoint {
+        bundle_id: exposed.bundle_id.clone(),
+        bundle_name: exposed.id.bundle.to_string(),
+        system: exposed.system.name.to_string(),
+        system_version: exposed.system.version.to_string(),
+        loaded_at: Timestamp(exposed.loaded_at),
+        endpoint: exposed.id.endpoint.to_string(),
+        acls: exposed.acls.iter().map(Acl::from).collect(),
+        servers: servers.collect(),
+        is_wanted: exposed.is_wanted,
+        rate_limit: exposed.rate_limit.map(|it| conduct_api::RateLimit {
+            id: String::new(),
+            per_client: it.per_client,
+            per_service: it.per_service,
+        }),
+        share: exposed.share.as_ref().map(|it| conduct_api::Share {
+            numbers: it.numbers.as_ref().map(|it| [it.start, it.end]),
+            is_sticky: it.is_sticky,
+        }),
+    }
+}
+
+async fn events(
+    State(app): State<App>,
+    Extension(proxies): Extension<Arc<Proxies>>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    app.feed.follow(&headers, move |change| match change {
+        Change::Routing(version) => {
+            vec![Frame::event("routesChanged", proxies.name_of(*version))]
+        }
+        _ => Vec::new(),
+    })
+}
+
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+struct AppliedQuery {
+    /// The version that the proxy has applied
+    routing: String,
+}
+
+async fn apply(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Extension(proxies): Extension<Arc<Proxies>>,
+    Path(proxy): Path<String>,
+    Query(applied): Query<AppliedQuery>,
+) -> Result<StatusCode, ApiError> {
+    caller.check_sees_all()?;
+    let newest = app.view().await?.routing_version;
+    proxies.report(&proxy, &applied.routing, newest)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// All endpoints that callers outside the cluster can reach, without rules that other systems own.
+pub(crate) fn exposed_endpoints(view: &View) -> Vec<ExposedEndpoint> {
+    let owners = Owners::of_all(view);
+    let mut exposed = Vec::new();
+    for (id, bundle) in &view.bundles {
+        let Some(descriptor) = bundle.descriptor.as_deref() else {
+            continue;
+        };
+        let endpoints = descriptor.endpoints.iter();
+        for (name, endpoint) in endpoints.filter(|(_, it)| !it.acls.is_empty()) {
+            match exposed_endpoint((view, *id), descriptor, name, endpoint) {
+                Ok(mut endpoint) => {
+                    for acl in &mut endpoint.acls {
+                        acl.http.retain(|rule| owners.allow(&Name::of_rule(rule), descriptor));
+                        acl.tcp.retain(|port| owners.allow(&Name::Port(*port), descriptor));
+                    }
+                    exposed.push(endpoint);
+                }
+                // A node of another version has loaded the bundle.
+                Err(error) => tracing::warn!(
+                    bundle = id.short(),
+                    endpoint = name,
+                    "could not expose an endpoint: {error}"
+                ),
+            }
+        }
+    }
+    exposed
+}
+
+fn exposed_endpoint(
+    (view, id): (&View, BundleId),
+    descriptor: &Descriptor,
+    name: &str,
+    endpoint: &Endpoint,
+) -> Result<ExposedEndpoint, Box<dyn std::error::Error>> {
+    let instances = view.serving(id).filter_map(|(_, it)| {
+        let port = it.endpoints.get(name)?.host;
+        let ip = it.host?.to_canonical();
+        (port > 0).then_some(SocketAddr::new(ip, port))
+    });
+    Ok(ExposedEndpoint {
+        id: EndpointId { bundle: descriptor.name.parse()?, endpoint: name.parse()? },
+        bundle_id: id.to_string(),
+        system: descriptor.system.clone(),
+        loaded_at: loaded_at(&view.bundles[&id]).unwrap_or_default(),
+        acls: read_acls(endpoint)?,
+        instances: instances.collect(),
+        is_wanted: view.bundles[&id].scale() > 0,
+        share: share(view, id)
+            .or_else(|| view.autoscaling(descriptor)?.request_millis.map(|_| Share::default())),
+        rate_limit: view.objects.get(&descriptor.name),
+    })
+}
+
+/// The new release gets the low numbers. So a caller that keeps its number changes the release once.
+fn share(view: &View, bundle: BundleId) -> Option<Share> {
+    let rollout = view.rollout_of(bundle)?;
+    let numbers = view.traffic_percent(bundle).map(|percent| match bundle == rollout.new {
+        true => 0..percent,
+        false => 100_u8.saturating_sub(percent)..100,
+    });
+    let is_sticky = numbers.is_some()
+        && matches!(rollout.plan.strategy, Strategy::Canary { is_sticky: true, .. });
+    Some(Share { numbers, is_sticky })
+}
+
+/// What a bundle claims and other bundles have, in sentences.
+pub(crate) fn clashes_of(
+    view: &View,
+    bundle: &Descriptor,
+    reserved: &BTreeSet<NonZeroU16>,
+) -> Vec<String> {
+    let table = RoutingTable::new(&exposed_endpoints(view), reserved);
+    let clashes = table.clashes.iter().filter(|clash| clash.affects(&bundle.name));
+    clashes
+        .map(ToString::to_string)
+        .chain(Owners::of_all(view).describe_conflicts(bundle))
+        .collect()
+}
+
+/// The public ports of a bundle that other programs hold, in sentences.
+pub(crate) async fn held_ports_of(app: &App, view: &View, bundle: &Descriptor) -> Vec<String> {
+    let ports: Vec<u16> = acls_of(bundle).flat_map(|acl| acl.tcp).map(NonZeroU16::get).collect();
+    let nodes = reachable(view, |_, _| !ports.is_empty());
+    let mut sentences = Vec::new();
+    // Of a node that does not answer, nothing can be said.
+    for (node, held) in ask_nodes(nodes, |node| app.journal.held_ports(node, ports.clone())).await {
+        let host = host_of(view, node);
+        sentences.extend(held.into_iter().flatten().map(|(port, program)| {
+            format!("port {port} on {host} is held by {program}; stop that program, or publish another port")
+        }));
+    }
+    sentences
+}
+
+/// After this time without a report, nobody waits for a proxy any more.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+const PROXIES_MAX: usize = 16;
+const NAME_CHARS_MAX: usize = 64;
+
+/// The proxies of this node, and the version of the routes that each has applied.
+#[derive(Debug)]
+pub(crate) struct Proxies {
+    /// Another one after each start of the daemon, so that its versions have other names.
+    run: u32,
+    reports: watch::Sender<BTreeMap<String, Report>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Report {
+    version: u64,
+    /// `None` for a proxy that is part of the daemon.
+    valid_until: Option<Instant>,
+}
+
+impl Report {
+    fn is_valid(self, now: Instant) -> bool {
+        self.valid_until.is_none_or(|until| until > now)
+    }
+}
+
+impl Default for Proxies {
+    fn default() -> Proxies {
+        Proxies { run: random_id().as_u128() as u32, reports: watch::Sender::default() }
+    }
+}
+
+impl Proxies {
+    /// The proxy that is part of the daemon has applied the view with this routing version.
+    pub(crate) fn ingress_applied(&self, version: u64) {
+        let report = Report { version, valid_until: None };
+        let insert = |reports: &mut BTreeMap<String, Report>| {
+            reports.insert("ingress".to_owned(), report) != Some(report)
+        };
+        self.reports.send_if_modified(insert);
+    }
+
+    /// The name of a version for other proxies.
+    fn name_of(&self, version: u64) -> String {
+        format!("{:08x}-{version}", self.run)
+    }
+
+    /// Another proxy reports what it has applied. `newest` is the present version.
+    fn report(&self, proxy: &str, routing: &str, newest: u64) -> Result<(), ApiError> {
+        let is_valid = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+        if !(1..=NAME_CHARS_MAX).contains(&proxy.len()) || !proxy.chars().all(is_valid) {
+            return Err(ApiError::malformed(format!(
+                "a proxy is called by 1 to {NAME_CHARS_MAX} letters, digits, dots, dashes and \
+                 underscores"
+            )));
+        }
+        let version = routing.rsplit('-').next().and_then(|it| it.parse().ok());
+        let version = version.filter(|it| *it <= newest && self.name_of(*it) == routing);
+        let Some(version) = version else {
+            let routing: String = routing.chars().take(64).collect();
+            let text = format!("this node knows no routing {routing:?}: ask for the routes again");
+            return Err(ApiError::conflict(text));
+        };
+        let now = Instant::now();
+        let is_accepted = self.reports.send_if_modified(|reports| {
+            reports.retain(|_, report| report.is_valid(now));
+            let is_accepted = reports.len() < PROXIES_MAX || reports.contains_key(proxy);
+            if is_accepted {
+                let valid_until = Some(now + SILENCE_MAX);
+                let report = Report { version, valid_until };
+                reports.insert(proxy.to_owned(), report);
+            }
+            is_accepted
+        });
+        let text = format!("{PROXIES_MAX} proxies are here already, which is the most");
+        match is_accepted {
+            true => Ok(()),
+            false => Err(ApiError::too_many("proxies-busy", text)),
+        }
+    }
+
+    /// Tells the node which version all proxies have applied, as long as there is a node.
+    pub(crate) async fn report_to(self: Arc<Self>, node: NodeHandle) {
+        let mut reports = self.reports.subscribe();
+        let mut views = node.views();
+        let mut reported = None;
+        loop {
+            let newest = views.borrow_and_update().routing_version;
+            let (applied, next_end) = {
+                let reports = reports.borrow_and_update();
+                let now = Instant::now();
+                let valid = || reports.values().filter(|report| report.is_valid(now));
+                let oldest = valid().map(|report| report.version).min();
+                // When all proxies are gone, nobody has to be waited for. When there never was one,
+                // nothing is reported.
+                let applied = oldest.or((!reports.is_empty()).then_some(newest));
+                (applied, valid().filter_map(|it| it.valid_until).min())
+            };
+            if reported != applied
+                && let Some(version) = applied
+            {
+                reported = applied;
+                let command = Command::RoutingApplied { version };
+                if node.command(random_id(), command).await.is_err() {
+                    return;
+                }
+            }
+            let next_end = async {
+                match next_end {
+                    Some(time) => sleep_until(time).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                changed = reports.changed() => if changed.is_err() { return },
+                changed = views.changed() => if changed.is_err() { return },
+                () = next_end => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn code(result: Result<(), ApiError>) -> &'static str {
+        result.map_or_else(|error| error.code, |()| "")
+    }
+
+    #[test]
+    fn only_versions_of_this_daemon_are_accepted() {
+        let proxies = Proxies::default();
+        let own = proxies.name_of(7);
+        assert_eq!(code(proxies.report("haproxy", &own, 7)), "");
+        let other = Proxies { run: proxies.run ^ 1, ..Proxies::default() };
+        let (later, other) = (proxies.name_of(8), other.name_of(7));
+        for routing in ["", "7", "-7", "x-7", &later, &other] {
+            let refused = proxies.report("haproxy", routing, 7);
+            assert_eq!(code(refused), "conflict", "{routing}");
+        }
+    }
+
+    #[test]
+    fn proxies_have_valid_names_and_a_limit() {
+        let proxies = Proxies::default();
+        let routing = proxies.name_of(0);
+        let report = |name: &str| code(proxies.report(name, &routing, 0));
+        for name in ["", "a/b", "one more", &"x".repeat(65)] {
+            assert_eq!(report(name), "malformed");
+        }
+        for number in 0..PROXIES_MAX {
+            assert_eq!(report(&number.to_string()), "");
+        }
+        assert_eq!((report("more"), report("0")), ("proxies-busy", ""));
+    }
+}

@@ -1,0 +1,136 @@
+//! The versions of nodes, and upgrades of their programs. The node that is upgraded decides which
+//! programs it accepts; this node only checks the caller, writes the audit log and passes the file on.
+
+use std::io;
+
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use conduct_api::{
+    NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource, paths,
+};
+use conduct_model::{Digest, NodeKey};
+use conduct_node::{Duty, Status, View};
+use futures_util::TryStreamExt as _;
+use futures_util::future::join_all;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
+use tokio::time::timeout;
+use tokio_util::io::StreamReader;
+
+use crate::access::check::{Caller, Role};
+use crate::base::app::{App, host_of};
+use crate::base::error::{ApiError, with_causes};
+use crate::base::node::SourceError;
+use crate::base::route::{BODY_TIME_MAX, Route};
+use crate::nodes::members::{find, verdict_name};
+
+const NODES_AT_ONCE: usize = 64;
+
+pub(crate) fn routes() -> Vec<Route> {
+    let upgrade_purpose = "Replaces the program of a node; its instances keep running. The body is \
+        one line of JSON, followed by the bytes of the file that it describes. Answers when the node \
+        has checked the program, with `null` if it runs that program already. The version of the \
+        node shows how the upgrade ends.";
+    vec![
+        Route::get(Role::View, paths::VERSIONS, list, "Lists the versions of all nodes.")
+            .json_list::<NodeVersion>(),
+        Route::get(Role::View, paths::VERSION, get, "Returns the version of a node.")
+            .json::<NodeVersion>()
+            .error(404, "No node has this name"),
+        Route::post(Role::Admin, paths::UPGRADE, upgrade, upgrade_purpose)
+            .upload()
+            .body::<UpgradeRequest>("application/octet-stream")
+            .json::<Upgrade>()
+            .error(404, "No node has this name")
+            .error(409, "The node refuses the program")
+            .error(502, "The node does not answer"),
+    ]
+}
+
+async fn list(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<Vec<NodeVersion>>, ApiError> {
+    let view = app.view().await?;
+    let members = view.members.iter().filter(|(_, it)| it.status != Status::Left);
+    let nodes: Vec<NodeKey> = members.map(|(key, _)| *key).collect();
+    let mut versions = Vec::new();
+    for part in nodes.chunks(NODES_AT_ONCE) {
+        versions
+            .extend(join_all(part.iter().map(|node| version(&app, &caller, &view, *node))).await);
+    }
+    Ok(Json(versions))
+}
+
+async fn get(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<NodeVersion>, ApiError> {
+    let view = app.view().await?;
+    Ok(Json(version(&app, &caller, &view, find(&view, &name)?).await))
+}
+
+async fn version(app: &App, caller: &Caller, view: &View, node: NodeKey) -> NodeVersion {
+    let member = &view.members[&node];
+    let answer = match node == view.node || member.status == Status::Alive {
+        true => app.programs.version(node).await.map_err(|error| match error {
+            SourceError::Silent(_) => "not answering".to_owned(),
+            error => with_causes(&error),
+        }),
+        false => Err(verdict_name(member.status).to_owned()),
+    };
+    let mut own = answer.unwrap_or_else(|problem| NodeVersion {
+        problem: Some(problem),
+        running: Program { version: member.build.clone(), digest: String::new() },
+        ..NodeVersion::default()
+    });
+    // A reason can quote the settings of the node, which may contain passwords.
+    if let Some(upgrade) = own.last_upgrade.as_mut().filter(|_| caller.person.role < Role::Admin) {
+        upgrade.reason.clear();
+    }
+    let is_core = member.duty.is_none_or(Duty::is_core);
+    NodeVersion { id: node.to_string(), host: host_of(view, node), is_core, ..own }
+}
+
+async fn upgrade(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    body: Body,
+) -> Result<Json<Option<Upgrade>>, ApiError> {
+    caller.check_sees_all()?;
+    let view = app.view().await?;
+    let node = find(&view, &name)?;
+    let mut body = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
+    let (mut line, mut head) = (String::new(), (&mut body).take(UpgradeRequest::LINE_BYTES_MAX));
+    let read = timeout(BODY_TIME_MAX, head.read_line(&mut line)).await;
+    read.map_err(|_| ApiError::too_slow())?.map_err(ApiError::malformed)?;
+    let request: UpgradeRequest = serde_json::from_str(&line).map_err(|error| {
+        ApiError::malformed(format_args!("the first line is not a valid request: {error}"))
+    })?;
+    if request.file_bytes() > UpgradeFile::BYTES_MAX {
+        return Err(ApiError::too_large(UpgradeFile::BYTES_MAX));
+    }
+    let parsed = |digest: &str| digest.parse::<Digest>().map_err(ApiError::malformed);
+    let program = match &request.source {
+        UpgradeSource::Installed => "the installed program".to_owned(),
+        UpgradeSource::Previous(digest) => format!("the previous program {}", parsed(digest)?),
+        UpgradeSource::File(file) => format!("the file {}", parsed(&file.digest)?),
+    };
+    let host = host_of(&view, node);
+    let entry = format!("upgrade {host} {} to {program}", node.short());
+    app.audit.record_access(caller.author, entry).await?;
+    match app.programs.upgrade(node, request, Box::new(body)).await {
+        Ok(Ok(upgrade)) => Ok(Json(upgrade)),
+        Ok(Err(reason)) => {
+            let text = format!("{host} refuses the upgrade: {reason}");
+            Err(ApiError::new(StatusCode::CONFLICT, "upgrade-refused", text))
+        }
+        Err(error) => {
+            let text = format!("could not send the upgrade to {host}: {error}");
+            Err(ApiError::new(StatusCode::BAD_GATEWAY, "silent", text))
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! Volumes and their snapshots.
+
+pub(crate) mod routes;
+pub(crate) mod snapshots;
