@@ -14,6 +14,7 @@ mod error;
 mod export;
 mod files;
 mod layout;
+mod platform;
 mod spec;
 mod streams;
 
@@ -25,8 +26,6 @@ pub use error::ImageError;
 pub use export::{Export, ExportFile, Image};
 pub use files::{FileReader, Files, Kind, TarEntry, TarIndex};
 pub use layout::{Layer, Layout, LayoutImage};
-pub use spec::{
-    Descriptor, Healthcheck, ImageConfig, Index, Manifest, Platform, PlatformError, Reference,
-    RunConfig,
-};
+pub use platform::{Platform, PlatformError};
+pub use spec::{Descriptor, Healthcheck, ImageConfig, Index, Manifest, Reference, RunConfig};
 pub use streams::{StoredGzip, Verified, decode};

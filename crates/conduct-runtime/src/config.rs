@@ -8,10 +8,10 @@ use std::pin::Pin;
 
 use conduct_bundle::conf::MEMORY_LIMIT_BYTES_MIN;
 use conduct_model::{BundleId, Descriptor, Digest, NodeKey, VolumeCopy};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::cgroup::Limits;
-use crate::network::NetworkMode;
 use crate::secrets::SecretValue;
 
 /// Work that the daemon does for the runtime. The error is a reason for people.
@@ -165,4 +165,22 @@ impl MemoryLimit {
 pub struct Service {
     pub ip: IpAddr,
     pub port: u16,
+}
+
+/// What the operator of a node has chosen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NetworkMode {
+    Auto,
+    Own(Uplink),
+    Host,
+}
+
+/// How outgoing connections leave an own network.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Uplink {
+    Veth,
+    Pasta,
+    /// Instances reach only services.
+    None,
 }

@@ -18,11 +18,11 @@ use conduct_model::ComponentName;
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Limits;
-use crate::container::wait;
 use crate::error::{RuntimeError, with_causes};
 use crate::expansion::{Expansion, ExpansionError, memory_file};
 use crate::folder::{RunFolder, read_json};
 use crate::processes::INSTANCE_VARIABLE;
+use crate::programs::wait;
 use crate::secrets::{CONTAINER_SECRETS, SECRETS_VARIABLE};
 
 /// Time limit for building an image.

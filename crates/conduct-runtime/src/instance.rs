@@ -26,7 +26,10 @@ use crate::disk::remove_tree;
 use crate::disk_limit::{DISK_CHECK_INTERVAL, DiskLimit};
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, Stage, boot_id, read_json};
-use crate::launch::{Launched, Launcher, PortPool, Prepared, prepare, release_ports};
+use crate::launch::ports::{PortPool, release_ports};
+use crate::launch::prepared::Prepared;
+use crate::launch::unpack::prepare;
+use crate::launch::{Launched, Launcher};
 use crate::processes::supervised;
 use crate::protocol::{CONNECT_TIMEOUT, ExitRecord, FromShim, ToShim};
 use crate::secrets::{Rotation, SecretValue, remove_secrets, rotate_secrets};
@@ -427,7 +430,7 @@ async fn watch_disk(folder: RunFolder) -> String {
 }
 
 /// The exit status is unknown if the shim left no record.
-pub(crate) fn exit_from(record: Option<ExitRecord>, while_away: bool) -> Exit {
+fn exit_from(record: Option<ExitRecord>, while_away: bool) -> Exit {
     match record {
         Some(record) => Exit {
             status: record.status,
@@ -442,14 +445,14 @@ pub(crate) fn exit_from(record: Option<ExitRecord>, while_away: bool) -> Exit {
     }
 }
 
-pub(crate) fn wall_clock() -> Wall {
+fn wall_clock() -> Wall {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     Wall::from_millis(since.unwrap_or_default().as_millis() as u64)
 }
 
 pub(crate) type ShimReader = Lines<BufReader<OwnedReadHalf>>;
 
-pub(crate) fn split_connection(stream: UnixStream) -> (ShimReader, OwnedWriteHalf) {
+fn split_connection(stream: UnixStream) -> (ShimReader, OwnedWriteHalf) {
     let (read, write) = stream.into_split();
     (BufReader::new(read).lines(), write)
 }

@@ -31,6 +31,7 @@ mod network;
 mod pause;
 mod port_guard;
 mod processes;
+mod programs;
 mod protocol;
 mod runtime;
 mod seccomp;
@@ -46,7 +47,8 @@ mod volumes;
 pub use cgroup::test_limits;
 pub use cleanup::stop_all;
 pub use config::{
-    Hook, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig, Service, VolumeStream,
+    Hook, IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, RuntimeConfig, Service, Uplink,
+    VolumeStream,
 };
 pub use container::{ComponentSupport, can_run, detect_component_support};
 pub use error::RuntimeError;
@@ -54,8 +56,8 @@ pub use instance::renew_leases;
 pub use isolation::test_isolation;
 pub use logs::read_logs;
 pub use network::{
-    DOMAIN, Destination, NetworkMode, NetworkSupport, ServiceCall, ServiceListener, ServiceRequest,
-    Uplink, detect_network_support,
+    DOMAIN, Destination, NetworkSupport, ServiceCall, ServiceListener, ServiceRequest,
+    detect_network_support,
 };
 pub use pause::Pause;
 pub use processes::{connection_owner, listed_children, other_listener};

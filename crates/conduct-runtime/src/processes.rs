@@ -1,5 +1,6 @@
 //! Finds processes in `/proc`: those of an instance, its shim, and the owner of a connection.
 
+use std::ffi::CStr;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
@@ -11,7 +12,6 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
 use crate::folder::{RunFolder, read_json};
-use crate::network::RELAY_NAME;
 
 /// Variable that marks all processes of an instance, so that they can be found. It proves nothing: any
 /// process can set it.
@@ -259,3 +259,10 @@ fn is_address(text: &str, address: SocketAddr) -> bool {
     let port = format!("{:04X}", address.port());
     text == format!("{plain}:{port}") || text == format!("{mapped}:{port}")
 }
+
+/// When memory runs out, the kernel should kill instances before shims, and shims before the
+/// daemon. Without root a shim keeps its score.
+pub(crate) const INSTANCE_OOM_SCORE: i32 = 300;
+
+/// The name of the process.
+pub(crate) const RELAY_NAME: &CStr = c"conduct-relay";

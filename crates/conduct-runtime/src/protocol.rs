@@ -18,7 +18,7 @@ use crate::error::with_causes;
 use crate::health::Probing;
 use crate::isolation::IsolationSpec;
 use crate::network::NetworkSpec;
-use crate::volumes::VolumeLock;
+use crate::volumes::folder::VolumeLock;
 
 /// Maximum length of a message.
 pub(crate) const LINE_BYTES_MAX: usize = 64 * 1024;

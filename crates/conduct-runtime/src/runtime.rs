@@ -28,15 +28,15 @@ use crate::folder::RunFolder;
 use crate::health::probe_main;
 use crate::instance::{COMMANDS_MAX, Command, InstanceTask, Shared, State, adopt_instances};
 use crate::isolation::test_isolation_main;
-use crate::launch::PortPool;
-use crate::network::{self, Origin, relay_main};
+use crate::launch::ports::PortPool;
+use crate::network::{Origin, relay_main};
 use crate::pause::Pause;
 use crate::secrets::SecretValue;
-use crate::session;
 use crate::shim::shim_main;
 use crate::tool::tool_main;
 use crate::usage::{read_disk_use, read_usage};
 use crate::volumes::Volumes;
+use crate::{network, session};
 
 /// Clones share the same state. Instances keep running when it is dropped.
 #[derive(Clone)]

@@ -13,7 +13,7 @@ use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json};
 use crate::processes::supervised;
 use crate::protocol::{Engine, ShimSpec};
-use crate::shim::boot_millis;
+use crate::shim::clock::boot_millis;
 
 /// `/proc` counts processor time in these steps on all architectures that we support.
 const TICK_MILLIS: u64 = 10;

@@ -12,8 +12,8 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use crate::archive::error::{ArchiveError, Defect, Limits, Meter, Rule};
-use crate::archive::path::{EntryPath, Named, check_names};
+use crate::archive::error::{ArchiveError, Defect, Limits, Meter};
+use crate::archive::path::{EntryPath, Named, Rule, check_names};
 
 pub(crate) const LOCAL_SIGNATURE: u32 = 0x0403_4b50;
 pub(crate) const CENTRAL_SIGNATURE: u32 = 0x0201_4b50;

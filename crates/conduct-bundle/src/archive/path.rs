@@ -6,8 +6,6 @@ use std::str::FromStr;
 
 use conduct_model::{Digest, DigestError};
 
-use crate::archive::error::Rule;
-
 /// The path of an entry: relative, UTF-8, separated by `/`. It leads out of the target folder on no
 /// system.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -222,6 +220,91 @@ impl fmt::Display for ArchiveName {
 pub const CONF_NAME: &str = "bundle.conf";
 /// The script that runs before a start.
 pub const SCRIPT_NAME: &str = "runtime-config.sh";
+
+/// Rules for entries. Attacks with archives have used each of them.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Rule {
+    #[error("its name is empty")]
+    NameEmpty,
+    #[error("its name is too long: {bytes} bytes, at most {max}")]
+    NameLong {
+        bytes: usize,
+        /// The limit for a path or one of its parts.
+        max: usize,
+    },
+    #[error("its name is not UTF-8")]
+    NameEncoding,
+    #[error("its name contains the control character {0:?}")]
+    NameControl(char),
+    /// `/etc/passwd`.
+    #[error("its name is absolute")]
+    Absolute,
+    /// `C:\Windows`.
+    #[error("its name begins with a drive letter")]
+    Drive,
+    /// `a\b`: one name on Linux, a path on Windows.
+    #[error("its name contains a backslash")]
+    Backslash,
+    /// `a/../../b`.
+    #[error("its name contains ..")]
+    Outside,
+    /// `a//b` or `./a`: other spellings of a path.
+    #[error("its name has an empty part or a lone dot")]
+    EmptyPart,
+    #[error("it is {depth} levels deep, at most {max} are allowed")]
+    Deep { depth: usize, max: usize },
+    #[error("its name occurs twice")]
+    Twice,
+    /// `README` and `readme`: the same file on some file systems.
+    #[error("its name differs from {0} only in upper and lower case")]
+    Twin(String),
+    /// The file `a` and the file `a/b`.
+    #[error("it is a file and a folder at once")]
+    FileAndFolder,
+    /// `bundle.conf` after `a/bundle.conf`.
+    #[error("it is outside of the folder of {0}, which comes first; remove one of the two")]
+    SecondRoot(String),
+    /// A symbolic or hard link.
+    #[error("it is a link, and links are not allowed in bundles")]
+    Link,
+    /// A folder that contains itself through a link.
+    #[error("it is a link to a folder that contains it")]
+    Loop,
+    #[error("it is a {0}, only files and folders are allowed in bundles")]
+    Special(&'static str),
+    #[error("it is a folder with content")]
+    FolderContent,
+    #[error("it is encrypted")]
+    Encrypted,
+    /// Only uncompressed and deflated entries are supported.
+    #[error("its compression method {0} is not supported")]
+    Method(u16),
+    /// Bytes that several entries share. Such archives can unpack to any size.
+    #[error("its content overlaps another entry")]
+    Overlap,
+    /// An entry is described in two places, which must agree.
+    #[error("its header and the directory disagree about its {0}")]
+    Disagree(&'static str),
+    /// The directory states another size.
+    #[error("it has {found} than the {stated} bytes that the directory states")]
+    Size {
+        /// `more` or `fewer`.
+        found: &'static str,
+        stated: u64,
+    },
+    #[error("its checksum is wrong")]
+    Checksum,
+    #[error("its compressed content is damaged")]
+    Damaged,
+    #[error("it unpacks to more than {0} times its size")]
+    Ratio(u64),
+    /// The total size of the unpacked archive, up to this entry.
+    #[error("the archive unpacks to more than {0} bytes")]
+    Total(u64),
+    /// More than the caller reads into memory.
+    #[error("it has more than {0} bytes")]
+    Large(u64),
+}
 
 #[cfg(test)]
 mod tests {

@@ -9,12 +9,12 @@ use conduct_model::Digest;
 use flate2::bufread::DeflateDecoder;
 use sha2::{Digest as _, Sha256};
 
-use crate::archive::error::{ArchiveError, Defect, Limits, Meter, Rule, quoted};
+use crate::archive::error::{ArchiveError, Defect, Limits, Meter, quoted};
 use crate::archive::format::{
     DEFLATED, END64_BYTES, Entry, LOCAL_BYTES, TAIL_BYTES, check_end, check_local, find_end,
     local_lens, read_directory, read_end64,
 };
-use crate::archive::path::{CONF_NAME, SCRIPT_NAME};
+use crate::archive::path::{CONF_NAME, Rule, SCRIPT_NAME};
 use crate::archive::trailer::find_trailer_in;
 
 /// An archive with a valid directory. The content of an entry is checked while it is read.

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use conduct_model::Digest;
 
-use crate::archive::error::{ArchiveError, Defect, Limits, Rule, quoted};
+use crate::archive::error::{ArchiveError, Defect, Limits, quoted};
 use crate::archive::format::{End, Mode, Record, Stamp};
-use crate::archive::path::{CONF_NAME, EntryPath, Named, check_names};
+use crate::archive::path::{CONF_NAME, EntryPath, Named, Rule, check_names};
 use crate::archive::reader::{
     Archive, Content, CrcMeter, FileContent, Hashing, Measure, each_chunk,
 };

@@ -44,7 +44,7 @@ impl ConfTexts {
     }
 
     pub fn read(&self) -> Reading {
-        crate::conf::read(&self.bundle, self.overlay.as_deref())
+        read(&self.bundle, self.overlay.as_deref())
     }
 }
 
@@ -165,5 +165,13 @@ fn level(span: &Span, overlay: Option<&Source>) -> u8 {
         Some(source) if is_same(source, overlay) => 1,
         Some(_) => 0,
         None => 2,
+    }
+}
+
+/// Reads a `bundle.conf`, with the text of a configuration laid over it.
+pub fn read(conf: &str, overlay: Option<&str>) -> Reading {
+    match Conf::parse(conf, overlay) {
+        Ok(conf) => conf.read(&Rules::default()),
+        Err(error) => Reading::refused(error.into()),
     }
 }

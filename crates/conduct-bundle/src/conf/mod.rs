@@ -14,14 +14,6 @@ mod volumes;
 
 pub use container::{MEMORY_LIMIT_BYTES_MIN, capabilities, extra_privilege, wants_own_network};
 pub use docker::{DOCKER_ARGS, docker_host_options};
-pub use document::{CONF_SOURCE, CONFIGURATION_SOURCE, Conf, ConfTexts};
+pub use document::{CONF_SOURCE, CONFIGURATION_SOURCE, Conf, ConfTexts, read};
 pub use values::{ConfKind, Reading, Rules, SECRET_KEYS};
 pub use volumes::{IMAGE_VOLUME_PREFIX, VOLUME_KEYS};
-
-/// Reads a `bundle.conf`, with the text of a configuration laid over it.
-pub fn read(conf: &str, overlay: Option<&str>) -> Reading {
-    match Conf::parse(conf, overlay) {
-        Ok(conf) => conf.read(&Rules::default()),
-        Err(error) => Reading::refused(error.into()),
-    }
-}

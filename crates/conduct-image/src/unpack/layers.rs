@@ -15,9 +15,8 @@ use nix::unistd::{Gid, Uid, fchown, fchownat, linkat, symlinkat};
 use tar::{Entry, EntryType};
 
 use crate::streams::{Allowance, HeaderLimit};
-use crate::unpack::IdRange;
 use crate::unpack::root::{
-    EntryName, Folder, Keep, Root, Written, remove, remove_content, split_path,
+    EntryName, Folder, IdRange, Keep, Root, Written, remove, remove_content, split_path,
 };
 use crate::{ImageError, Layer, decode};
 

@@ -10,36 +10,29 @@
 
 mod layers;
 mod root;
+
+pub use root::IdRange;
 #[cfg(test)]
 mod tests;
 
-use std::io::Read as _;
+use std::fs;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use conduct_model::Digest;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
 use nix::unistd::syncfs;
+use root::open_in_root;
 use serde::{Deserialize, Serialize};
 
 use crate::{Files, ImageError, Layer, Layout, Platform, RunConfig};
-use root::open_in_root;
 
 pub use layers::{Limits, unpack_layers};
 pub use root::find_folder;
 
 /// The largest `/etc/passwd` or `/etc/group` that is read.
 const ACCOUNTS_BYTES_MAX: u64 = 1 << 20;
-
-/// User and group ids of the host that the users of a container are mapped to.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct IdRange {
-    /// Host id of user 0 in the container.
-    pub first: u32,
-    /// 1 without root: then all files belong to the user who unpacks them.
-    pub count: u32,
-}
 
 #[derive(Clone, Copy, Debug)]
 pub struct ImageRequest<'a> {

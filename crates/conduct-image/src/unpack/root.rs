@@ -14,8 +14,8 @@ use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat2, readlink, 
 use nix::sys::stat::{Mode, SFlag, fchmod, fstat, fstatat, futimens, mkdirat};
 use nix::sys::time::{TimeSpec, TimeValLike as _};
 use nix::unistd::{UnlinkatFlags, fchown, unlinkat};
+use serde::{Deserialize, Serialize};
 
-use super::IdRange;
 use crate::ImageError;
 
 /// Links that are followed on the way to a folder that must be created.
@@ -374,6 +374,15 @@ fn names(folder: &Folder) -> Result<Vec<OsString>, Errno> {
         }
     }
     Ok(names)
+}
+
+/// User and group ids of the host that the users of a container are mapped to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct IdRange {
+    /// Host id of user 0 in the container.
+    pub first: u32,
+    /// 1 without root: then all files belong to the user who unpacks them.
+    pub count: u32,
 }
 
 #[cfg(test)]

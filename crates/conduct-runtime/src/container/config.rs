@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use crate::cgroup::CPU_PERIOD_MICROS;
 use crate::container::plan::{ContainerRoot, MountSource, Plan};
 use crate::error::ImageFailure;
+use crate::processes::INSTANCE_OOM_SCORE;
 use crate::seccomp;
-use crate::shim::INSTANCE_OOM_SCORE;
 
 /// Maximum size of a temporary folder. It is in memory and counts towards the instance's memory.
 const TEMPORARY_BYTES_MAX: u64 = 64 << 20;

@@ -12,13 +12,13 @@ use conduct_model::{ComponentName, Mount};
 
 use crate::config::RuntimeConfig;
 use crate::container::plan::{CONTAINER_INIT, ContainerRoot, MountSource};
-use crate::container::runc::find_program;
 use crate::disk::change_owner;
 use crate::disk_limit::CopyBudget;
 use crate::error::ImageFailure;
 use crate::folder::RunFolder;
 use crate::isolation::{SYSTEM_PATHS, step};
-use crate::launch::Prepared;
+use crate::launch::prepared::Prepared;
+use crate::programs::find_program;
 use crate::secrets::CONTAINER_SECRETS;
 
 /// Static programs that can be the first process of a container.

@@ -3,14 +3,13 @@
 //! this machine can run.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
 use std::fmt;
 use std::io::{self, Read};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, ExitStatus, Stdio};
 use std::str::FromStr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conduct_model::FileSystemType;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -22,6 +21,7 @@ use crate::container::plan::{CONTAINER_INIT, Plan};
 use crate::container::rootfs::{mount_rootfs, mount_sys};
 use crate::expansion::{Expansion, ExpansionError};
 use crate::folder::{RunFolder, read_json};
+use crate::programs::{PATH_DEFAULT, find_program, wait};
 use crate::secrets::{CONTAINER_SECRETS, SECRETS_VARIABLE};
 
 /// Time limit for creating and for starting a container. Usually `start-timeout` ends a start earlier.
@@ -29,9 +29,6 @@ pub(crate) const CREATE_MAX: Duration = Duration::from_secs(300);
 
 /// Time limit for removing a container.
 const DELETE_MAX: Duration = Duration::from_secs(10);
-
-/// Time between two checks whether a command has ended.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// `runc` with the state folder of one instance.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -103,7 +100,7 @@ impl Runc {
 }
 
 /// Runs a program with a time limit and returns its output.
-pub(crate) fn output_of(
+fn output_of(
     program: &Path,
     args: &[&str],
     limit: Duration,
@@ -142,25 +139,6 @@ fn run(
     status.ok_or(RuncError::Slow { what, limit })
 }
 
-/// Kills the process after `limit`, and then returns `None`.
-pub(crate) fn wait(
-    child: &mut std::process::Child,
-    limit: Duration,
-) -> io::Result<Option<ExitStatus>> {
-    let started_at = Instant::now();
-    loop {
-        if let Some(status) = child.try_wait()? {
-            return Ok(Some(status));
-        }
-        if started_at.elapsed() > limit {
-            child.kill()?;
-            child.wait()?;
-            return Ok(None);
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-}
-
 /// Turns a failed command into an error with the last message of runc's log.
 fn check_status(status: ExitStatus, what: &'static str, log: &Path) -> Result<(), RuncError> {
     if status.success() {
@@ -183,19 +161,6 @@ fn last_error(log: &str) -> Option<String> {
         .find(|line| matches!(line.level.as_str(), "error" | "fatal"))
         .map(|line| line.msg)
 }
-
-/// Searches a program in `PATH` if it has no folder.
-pub(crate) fn find_program(program: &Path) -> Option<PathBuf> {
-    let is_program = |path: &PathBuf| path.is_file();
-    if program.components().count() > 1 {
-        return Some(program.to_owned()).filter(is_program);
-    }
-    let folders = std::env::var_os("PATH").unwrap_or_else(|| PATH_DEFAULT.into());
-    std::env::split_paths(OsStr::new(&folders)).map(|folder| folder.join(program)).find(is_program)
-}
-
-/// `PATH` if neither the environment nor the image sets it.
-const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 #[derive(Debug, thiserror::Error)]
 enum CreateError {
@@ -559,6 +524,8 @@ impl FromStr for Version {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use super::*;
 
     #[test]

@@ -16,13 +16,13 @@ mod protocol;
 mod relay;
 mod spec;
 
-pub use namespace::{NetworkMode, NetworkSupport, detect_network_support};
+pub use namespace::{NetworkSupport, detect_network_support};
 pub use protocol::{Destination, ServiceCall, ServiceListener, ServiceRequest};
-pub use spec::{DOMAIN, Uplink};
+pub use spec::DOMAIN;
 
 pub(crate) use namespace::{Namespaces, OwnNetwork, choose_uplink};
 pub(crate) use protocol::{Origin, connect};
-pub(crate) use relay::{RELAY_NAME, relay_main};
+pub(crate) use relay::relay_main;
 pub(crate) use spec::{
     INSTANCE_IP, NAME_FILES, NODE_IP, NetworkSpec, is_private, write_name_files,
 };

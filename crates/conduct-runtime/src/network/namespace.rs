@@ -23,13 +23,13 @@ use nix::sys::signal::Signal;
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::{Pid, geteuid};
 
-use crate::config::RuntimeConfig;
-use crate::container::find_program;
+use crate::config::{NetworkMode, RuntimeConfig, Uplink};
 use crate::error::RuntimeError;
 use crate::expansion::memory_file;
 use crate::folder::RunFolder;
-use crate::network::spec::{GATEWAY_IP, INSTANCE_IP, NetworkSpec, PREFIX_BITS, Uplink};
+use crate::network::spec::{GATEWAY_IP, INSTANCE_IP, NetworkSpec, PREFIX_BITS};
 use crate::processes::{INSTANCE_VARIABLE, signal};
+use crate::programs::find_program;
 
 /// The node knows the network behind the interface `conductN` as this address plus N.
 const OUTSIDE_IPS: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 0);
@@ -52,14 +52,6 @@ add rule ip conduct forward oifname "conduct*" ct state != { established, relate
 add rule ip conduct forward iifname "conduct*" tcp flags syn tcp option maxseg size set rt mtu
 add rule ip conduct postrouting iifname "conduct*" masquerade
 "#;
-
-/// What the operator of a node has chosen.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NetworkMode {
-    Auto,
-    Own(Uplink),
-    Host,
-}
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NetworkSupport {

@@ -4,7 +4,6 @@
 //! all work. A second thread stays in the node's network, and only creates sockets.
 
 use std::collections::BTreeMap;
-use std::ffi::CStr;
 use std::fs;
 use std::io::{self, ErrorKind, PipeReader, PipeWriter, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr};
@@ -44,11 +43,8 @@ use crate::network::spec::{
     CALLER_IP, DNS_PORT, DOMAIN, INSTANCE_IP, NODE_IP, NetworkSpec, RELAY_PORT, RESOLV_CONF,
     read_node_file,
 };
+use crate::processes::{INSTANCE_OOM_SCORE, RELAY_NAME};
 use crate::protocol::ShimSpec;
-use crate::shim::INSTANCE_OOM_SCORE;
-
-/// The name of the process.
-pub(crate) const RELAY_NAME: &CStr = c"conduct-relay";
 
 /// Connections to one host port, and from the instance to all services. More wait in the kernel.
 const INCOMING_CONNECTIONS_MAX: usize = 16_384;

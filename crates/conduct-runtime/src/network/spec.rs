@@ -13,7 +13,7 @@ use conduct_model::{BindProtocol, Descriptor, Endpoint, InstanceId};
 use conduct_node::runtime::Ports;
 use serde::{Deserialize, Serialize};
 
-use crate::config::RuntimeConfig;
+use crate::config::{RuntimeConfig, Uplink};
 use crate::error::RuntimeError;
 use crate::folder::RunFolder;
 
@@ -44,16 +44,6 @@ pub(crate) const NAME_FILES: &[&str] = &[RESOLV_CONF, HOSTS];
 
 /// The daemon's socket for relays, in its state folder.
 pub(super) const SERVICES_SOCKET: &str = "services.sock";
-
-/// How outgoing connections leave an own network.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Uplink {
-    Veth,
-    Pasta,
-    /// Instances reach only services.
-    None,
-}
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct NetworkSpec {

@@ -14,8 +14,9 @@ use crate::folder::{RunFolder, read_json, write_json};
 use crate::health::{CheckKind, Probing, Report};
 use crate::protocol::ShimSpec;
 use crate::shim::children::Starter;
+use crate::shim::clock::boot_millis;
+use crate::shim::connection::Connection;
 use crate::shim::output::Output;
-use crate::shim::{Connection, boot_millis};
 
 /// A start check fails at first. Its reason is logged when this takes long.
 const START_LOG_MILLIS: u64 = 15_000;

@@ -20,9 +20,10 @@ use crate::check::EXIT_NOT_ALIVE;
 use crate::error::RuntimeError;
 use crate::folder::RunFolder;
 use crate::isolation::Isolation;
-use crate::processes::{INSTANCE_VARIABLE, handles_signal, signal, signal_by_number};
+use crate::processes::{
+    INSTANCE_OOM_SCORE, INSTANCE_VARIABLE, handles_signal, signal, signal_by_number,
+};
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ProberSpec, ShimSpec};
-use crate::shim::INSTANCE_OOM_SCORE;
 use crate::shim::output::Output;
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{ErrorKind, Read, Write};
+use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -17,10 +17,7 @@ use conduct_node::runtime::{ExitStatus, Health, StopStage};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::time::{ClockId, clock_gettime};
 use output::Output;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::cgroup::Cgroups;
 use crate::error::RuntimeError;
@@ -30,13 +27,18 @@ use crate::isolation::Isolation;
 use crate::network::OwnNetwork;
 use crate::pause::Paused;
 use crate::processes::supervised;
-use crate::protocol::{ExitRecord, FromShim, LINE_BYTES_MAX, ShimSpec, ShimStart, ToShim};
+use crate::protocol::{ExitRecord, FromShim, ShimSpec, ShimStart, ToShim};
 use crate::secrets::remove_secrets;
+use crate::shim::clock::{boot_millis, wall_millis};
+use crate::shim::connection::Connection;
 use crate::socket;
-use crate::volumes::{CopyLock, VolumeLock};
+use crate::volumes::CopyLock;
+use crate::volumes::folder::VolumeLock;
 
 mod checks;
 mod children;
+pub(crate) mod clock;
+mod connection;
 mod output;
 
 pub use checks::read_checks;
@@ -45,9 +47,6 @@ pub(crate) use children::limit_process;
 /// Time between two checks of the kernel's count of out-of-memory kills.
 const MEMORY_CHECK_MILLIS: u64 = 1000;
 
-/// When memory runs out, the kernel should kill instances before shims, and shims before the
-/// daemon. Without root a shim keeps its score.
-pub(crate) const INSTANCE_OOM_SCORE: i32 = 300;
 const SHIM_OOM_SCORE: i32 = -800;
 
 /// Time between two SIGKILLs, until all processes have ended.
@@ -512,11 +511,6 @@ impl Shim {
     }
 }
 
-fn wall_millis() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    since.unwrap_or_default().as_millis() as u64
-}
-
 /// Turns signals into a readable file. SIGTERM and the like do not end the shim, which ends with its
 /// instance.
 fn block_signals() -> std::io::Result<SignalFd> {
@@ -564,20 +558,8 @@ impl Lease {
     }
 }
 
-/// Milliseconds since boot, including suspend.
-pub(super) fn boot_millis() -> u64 {
-    clock_gettime(ClockId::CLOCK_BOOTTIME)
-        .or_else(|_| clock_gettime(ClockId::CLOCK_MONOTONIC))
-        .map_or(0, |time| time.tv_sec() as u64 * 1000 + time.tv_nsec() as u64 / 1_000_000)
-}
-
 /// Maximum number of connections: a daemon, its successor, and some reserve.
 const CONNECTIONS_MAX: usize = 4;
-
-struct Connection<S = UnixStream> {
-    stream: S,
-    received: Vec<u8>,
-}
 
 pub(super) struct DaemonConnections {
     listener: UnixListener,
@@ -635,41 +617,6 @@ impl DaemonConnections {
     /// Sends a message to all daemons. A connection that does not accept it is closed.
     pub(super) fn send(&mut self, message: &FromShim) {
         self.connections.retain_mut(|connection| connection.send(message));
-    }
-}
-
-impl Connection {
-    fn send(&mut self, message: &impl Serialize) -> bool {
-        let Ok(mut line) = serde_json::to_vec(message) else {
-            return true;
-        };
-        line.push(b'\n');
-        self.stream.write_all(&line).is_ok()
-    }
-}
-
-impl<S: Read> Connection<S> {
-    /// Reads messages. Returns whether the connection is still open.
-    fn receive<T: DeserializeOwned>(&mut self, messages: &mut Vec<T>) -> bool {
-        let mut chunk = [0; 4096];
-        let is_open = loop {
-            match self.stream.read(&mut chunk) {
-                Ok(0) => break false,
-                Ok(read) => self.received.extend_from_slice(&chunk[..read]),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => break true,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(_) => break false,
-            }
-            if self.received.len() > LINE_BYTES_MAX {
-                break false;
-            }
-        };
-        while let Some(end) = self.received.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = self.received.drain(..=end).collect();
-            // A newer daemon can send unknown messages.
-            messages.extend(serde_json::from_slice::<T>(&line).ok());
-        }
-        is_open
     }
 }
 

@@ -12,7 +12,7 @@ use nix::unistd::pipe2;
 
 use crate::error::RuntimeError;
 use crate::logs::{FILE_BYTES_MAX, FILES_MAX, file_name, format_line, last_number};
-use crate::shim::boot_millis;
+use crate::shim::clock::boot_millis;
 
 /// Longer lines are split.
 const LINE_BYTES_MAX: usize = 16 * 1024;

@@ -15,7 +15,6 @@ use conduct_model::{
 };
 use conduct_node::runtime::StartInstance;
 use nix::unistd::geteuid;
-use serde::{Deserialize, Serialize};
 
 use crate::config::RuntimeConfig;
 use crate::container::ContainerRoot;
@@ -24,45 +23,11 @@ use crate::disk_limit::{CopyBudget, MeasuredVolume};
 use crate::error::{ImageFailure, RuntimeError};
 use crate::folder::{RunFolder, read_json};
 use crate::ids::{CONTAINER_IDS, container_ids};
-use crate::launch::Prepared;
-use crate::volumes::folder::{CopyFolder, CopyLock, CopyRecord, sync};
-
-/// Time for the processes of a killed instance to end, and so to give up their lock.
-const LOCK_TIME_MAX: Duration = Duration::from_secs(2);
+use crate::launch::prepared::{Attached, Prepared};
+use crate::volumes::folder::{CopyFolder, CopyLock, CopyRecord, VolumeLock, failed, sync};
 
 /// Instances of one system can start at the same time. Only one may create or fill a volume.
 static FILLING: Mutex<()> = Mutex::new(());
-
-/// A volume that is ready for an instance.
-pub(crate) struct Attached {
-    /// What the instance sees.
-    pub(crate) data: PathBuf,
-    pub(crate) lock: VolumeLock,
-    /// `None` if a file system of its own limits it.
-    pub(crate) measured: Option<MeasuredVolume>,
-}
-
-/// Keeps a second writer out, whatever the cluster believes.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct VolumeLock {
-    volume: VolumeId,
-    file: PathBuf,
-    is_shared: bool,
-}
-
-impl VolumeLock {
-    pub(crate) fn take(&self) -> Result<CopyLock, RuntimeError> {
-        let in_use = "another instance uses it, or it is being moved or removed; only instances \
-                      with shared = true can use a volume together";
-        CopyLock::take(&self.file, self.is_shared, LOCK_TIME_MAX)
-            .and_then(|lock| lock.ok_or_else(|| io::Error::other(in_use)))
-            .map_err(|error| failed(&self.volume, error))
-    }
-}
-
-fn failed(volume: &VolumeId, source: impl Into<ImageFailure>) -> RuntimeError {
-    RuntimeError::Volume { volume: volume.clone(), source: source.into() }
-}
 
 /// Never creates a copy that the cluster keeps track of: a database must not start empty because its
 /// folder is gone.

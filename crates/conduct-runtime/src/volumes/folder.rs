@@ -26,9 +26,10 @@ use nix::sys::statvfs::statvfs;
 use nix::unistd::{geteuid, syncfs};
 use serde::{Deserialize, Serialize};
 
-use crate::container::{find_program, wait};
 use crate::disk::{mebibytes, remove_tree};
+use crate::error::{ImageFailure, RuntimeError};
 use crate::isolation::step;
+use crate::programs::{find_program, wait};
 
 /// Only the daemon may enter the folders above the data.
 const FOLDER_MODE: u32 = 0o700;
@@ -323,6 +324,31 @@ pub fn test_volume_sizes() -> Result<(), String> {
 /// Unmounts all volumes in the folder of volumes. Their data stays. No daemon may use the folder.
 pub fn unmount_volumes(top: &Path) -> io::Result<()> {
     CopyFolder::all(top)?.iter().try_for_each(CopyFolder::unmount)
+}
+
+/// Keeps a second writer out, whatever the cluster believes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct VolumeLock {
+    pub(crate) volume: VolumeId,
+    pub(crate) file: PathBuf,
+    pub(crate) is_shared: bool,
+}
+
+impl VolumeLock {
+    pub(crate) fn take(&self) -> Result<CopyLock, RuntimeError> {
+        let in_use = "another instance uses it, or it is being moved or removed; only instances \
+                      with shared = true can use a volume together";
+        CopyLock::take(&self.file, self.is_shared, LOCK_TIME_MAX)
+            .and_then(|lock| lock.ok_or_else(|| io::Error::other(in_use)))
+            .map_err(|error| failed(&self.volume, error))
+    }
+}
+
+/// Time for the processes of a killed instance to end, and so to give up their lock.
+pub(crate) const LOCK_TIME_MAX: Duration = Duration::from_secs(2);
+
+pub(crate) fn failed(volume: &VolumeId, source: impl Into<ImageFailure>) -> RuntimeError {
+    RuntimeError::Volume { volume: volume.clone(), source: source.into() }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! complete copy only by an order.
 
 mod attach;
-mod folder;
+pub(crate) mod folder;
 mod transfer;
 mod wire;
 
@@ -18,21 +18,21 @@ use conduct_api::VolumeUsage;
 use conduct_model::{NodeKey, VolumeCopy, VolumeEpoch};
 use conduct_node::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
 use conduct_tasks::{spawn_once, supervise};
+use folder::{CopyFolder, CopyRecord, Space};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
-
-pub(crate) use attach::{Attached, VolumeLock, attach};
-pub(crate) use folder::CopyLock;
-pub use folder::{test_volume_sizes, unmount_volumes};
+use transfer::{SentFiles, receive_tree, send_tree};
+use wire::{Message, PassId, Wire, cancelled, unexpected};
 
 use crate::config::{RuntimeConfig, VolumeStream};
 use crate::disk::{map_owners, tree_bytes};
 use crate::error::RuntimeError;
 use crate::ids::OwnerMap;
-use folder::{CopyFolder, CopyRecord, Space};
-use transfer::{SentFiles, receive_tree, send_tree};
-use wire::{Message, PassId, Wire, cancelled, unexpected};
+
+pub(crate) use attach::attach;
+pub(crate) use folder::CopyLock;
+pub use folder::{test_volume_sizes, unmount_volumes};
 
 /// Time for an instance to end, before a final pass or a deletion fails.
 const LOCK_TIME_MAX: Duration = Duration::from_secs(20);

@@ -6,8 +6,9 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
 use proptest::prelude::*;
 
-use super::super::{IdRange, Limits};
+use super::super::Limits;
 use super::{World, gzip};
+use crate::unpack::root::IdRange;
 
 #[test]
 fn later_layers_replace_files_whatever_their_compression() {

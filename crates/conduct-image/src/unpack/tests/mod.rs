@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use conduct_model::Digest;
 use tempfile::TempDir;
 
-use super::{IdRange, Limits, unpack_layers};
+use super::{Limits, unpack_layers};
+use crate::unpack::root::IdRange;
 use crate::{Descriptor, Files, ImageError, Layer};
 
 /// The files belong to the user who runs the test.

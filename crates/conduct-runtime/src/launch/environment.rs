@@ -1,0 +1,108 @@
+//! The environment variables of an instance.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use conduct_model::{BundleId, Descriptor, FileSystemType};
+use conduct_node::runtime::{Ports, Seed};
+
+use crate::config::{RuntimeConfig, Service};
+use crate::network::{INSTANCE_IP, NODE_IP};
+
+/// Variables that instances inherit from the daemon. They inherit no others.
+const INHERITED: &[&str] = &["HOME", "LANG", "LC_ALL", "PATH", "TMPDIR", "TZ", "USER", "JAVA_HOME"];
+
+/// `PATH` if the daemon has none.
+const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+pub(crate) struct Instance<'a> {
+    pub(crate) bundle: BundleId,
+    pub(crate) descriptor: &'a Descriptor,
+    pub(crate) ports: &'a BTreeMap<String, Ports>,
+    pub(crate) has_own_network: bool,
+    pub(crate) seeds: &'a [Seed],
+}
+
+/// The environment variables of an instance.
+pub(crate) fn environment(
+    config: &RuntimeConfig,
+    instance: &Instance<'_>,
+) -> BTreeMap<String, String> {
+    let mut all: BTreeMap<String, String> = BTreeMap::new();
+    let mut set = |name: &str, value: String| {
+        all.insert(name.to_owned(), value);
+    };
+    let descriptor = instance.descriptor;
+    set("BUNDLE_ID", instance.bundle.to_string());
+    set("BUNDLE_NAME", descriptor.name.to_string());
+    set("BUNDLE_COMPATIBILITY_VERSION", descriptor.compatibility_version.to_string());
+    set("BUNDLE_SYSTEM", descriptor.system.name.to_string());
+    set("BUNDLE_SYSTEM_VERSION", descriptor.system.version.to_string());
+    let tags: Vec<String> = descriptor.tags.iter().map(ToString::to_string).collect();
+    set("BUNDLE_TAGS", tags.join(","));
+    set("BUNDLE_HOST_IP", config.host_ip.to_string());
+    set_service(&mut set, "CONDUCTR_CONTROL", config.control, "");
+    let reachable = |service: Service| match instance.has_own_network {
+        true => Service { ip: NODE_IP.into(), ..service },
+        false => service,
+    };
+    set_service(&mut set, "CONDUCTR_STATUS", reachable(config.status), "");
+    set_service(&mut set, "SERVICE_LOCATOR", reachable(config.locator), "/services");
+    set("SERVICE_PROXY_IP", config.host_ip.to_string());
+    let endpoints = descriptor.components.values().flat_map(|component| {
+        let kind = component.file_system_type;
+        let endpoints = component.endpoints.iter();
+        endpoints.map(move |(name, endpoint)| (kind, name, endpoint))
+    });
+    for (kind, name, endpoint) in endpoints {
+        // The node's address does not exist in another network.
+        let bind_ip = match instance.has_own_network || kind == FileSystemType::Docker {
+            true => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            false => config.host_ip,
+        };
+        let prefix = name.env_prefix();
+        let ports = instance.ports.get(name.as_str()).copied();
+        let ports = ports.unwrap_or(Ports { bind: 0, host: 0 });
+        let protocol = endpoint.bind_protocol.as_str();
+        set(&format!("{prefix}_PROTOCOL"), protocol.to_owned());
+        let host = match ports.host {
+            0 => SocketAddr::from((INSTANCE_IP, ports.bind)),
+            port => SocketAddr::new(config.host_ip, port),
+        };
+        set(&format!("{prefix}_HOST"), format!("{protocol}://{host}"));
+        set(&format!("{prefix}_HOST_PORT"), host.port().to_string());
+        set(&format!("{prefix}_BIND_IP"), bind_ip.to_string());
+        set(&format!("{prefix}_BIND_PORT"), ports.bind.to_string());
+        set_others(&mut set, &prefix, name.as_str(), instance.seeds);
+    }
+    // Containers get all variables of the instance, but not those of the host.
+    let names: Vec<&str> = all.keys().map(String::as_str).collect();
+    let container = names.join(":");
+    all.insert("CONTAINER_ENV".to_owned(), container);
+    for name in INHERITED {
+        if let Ok(value) = std::env::var(name) {
+            all.entry((*name).to_owned()).or_insert(value);
+        }
+    }
+    all.entry("PATH".to_owned()).or_insert_with(|| PATH_DEFAULT.to_owned());
+    all
+}
+
+fn set_service(set: &mut impl FnMut(&str, String), name: &str, service: Service, suffix: &str) {
+    set(name, format!("http://{}{suffix}", SocketAddr::new(service.ip, service.port)));
+    set(&format!("{name}_PROTOCOL"), "http".to_owned());
+    set(&format!("{name}_IP"), service.ip.to_string());
+    set(&format!("{name}_PORT"), service.port.to_string());
+}
+
+/// Addresses of the same endpoint at other instances of the system. If there are none, this
+/// instance is the first.
+fn set_others(set: &mut impl FnMut(&str, String), prefix: &str, endpoint: &str, seeds: &[Seed]) {
+    let found: Vec<_> =
+        seeds.iter().filter_map(|seed| Some((seed.host, seed.endpoints.get(endpoint)?))).collect();
+    let list =
+        |part: &dyn Fn(usize) -> String| (0..found.len()).map(part).collect::<Vec<_>>().join(":");
+    set(&format!("{prefix}_OTHER_PROTOCOLS"), list(&|at| found[at].1.protocol.clone()));
+    set(&format!("{prefix}_OTHER_IPS"), list(&|at| found[at].0.to_string()));
+    set(&format!("{prefix}_OTHER_PORTS"), list(&|at| found[at].1.port.to_string()));
+}

@@ -1,0 +1,155 @@
+//! The ports of this node that instances get.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::RangeInclusive;
+use std::sync::{Mutex, PoisonError};
+
+use conduct_model::BindProtocol;
+use conduct_node::runtime::Ports;
+
+use crate::error::RuntimeError;
+
+pub(crate) fn release_ports(pool: &PortPool, ports: &BTreeMap<String, Ports>) {
+    for port in ports.values() {
+        pool.release(port.host);
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct PortPool {
+    ip: IpAddr,
+    range: RangeInclusive<u16>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    next: u16,
+    used: BTreeSet<u16>,
+}
+
+impl PortPool {
+    pub(crate) fn new(ip: IpAddr, range: RangeInclusive<u16>) -> PortPool {
+        let state = Mutex::new(State { next: *range.start(), used: BTreeSet::new() });
+        PortPool { ip, range, state }
+    }
+
+    /// Returns the next free port.
+    pub(crate) fn allocate(&self) -> Result<u16, RuntimeError> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        for _ in self.range.clone() {
+            let port = state.next;
+            state.next = if port == *self.range.end() { *self.range.start() } else { port + 1 };
+            if !state.used.contains(&port) && self.is_free(port) {
+                state.used.insert(port);
+                return Ok(port);
+            }
+        }
+        let (first, last) = (*self.range.start(), *self.range.end());
+        Err(RuntimeError::NoPort { first, last, ip: self.ip })
+    }
+
+    /// Reserves a port that the bundle prescribes.
+    pub(crate) fn reserve(
+        &self,
+        port: u16,
+        protocol: BindProtocol,
+        endpoint: &str,
+    ) -> Result<(), RuntimeError> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.used.contains(&port) {
+            return Err(RuntimeError::PortTaken { port, endpoint: endpoint.to_owned() });
+        }
+        self.probe(port, protocol, endpoint)?;
+        state.used.insert(port);
+        Ok(())
+    }
+
+    /// Checks that a port can be opened for this protocol.
+    pub(crate) fn probe(
+        &self,
+        port: u16,
+        protocol: BindProtocol,
+        endpoint: &str,
+    ) -> Result<(), RuntimeError> {
+        let (address, endpoint) = (SocketAddr::new(self.ip, port), endpoint.to_owned());
+        let bound = match protocol {
+            BindProtocol::Udp => UdpSocket::bind(address).map(drop),
+            // Without listening: a copy of the socket in a process that starts now blocks nobody.
+            BindProtocol::Http | BindProtocol::Tcp => bind_without_listening(address),
+        };
+        bound.map_err(|source| match source.kind() {
+            io::ErrorKind::AddrInUse => RuntimeError::PortTaken { port, endpoint },
+            _ => RuntimeError::PortClosed { port, endpoint, source },
+        })
+    }
+
+    /// Marks the port of an adopted instance as used.
+    pub(crate) fn mark_used(&self, port: u16) {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).used.insert(port);
+    }
+
+    pub(crate) fn release(&self, port: u16) {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).used.remove(&port);
+    }
+
+    fn is_free(&self, port: u16) -> bool {
+        TcpListener::bind((self.ip, port)).is_ok() && UdpSocket::bind((self.ip, port)).is_ok()
+    }
+}
+
+fn bind_without_listening(address: SocketAddr) -> io::Result<()> {
+    let socket = match address {
+        SocketAddr::V4(_) => tokio::net::TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => tokio::net::TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use conduct_tests::eventually;
+
+    const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 88, 0, 1));
+
+    #[test]
+    fn ports_are_allocated_in_turn_and_only_once() {
+        let pool = PortPool::new(LOOPBACK, 20000..=20002);
+        let first = pool.allocate().unwrap();
+        pool.release(first);
+        let second = pool.allocate().unwrap();
+        let third = pool.allocate().unwrap();
+        assert_eq!((first, second, third), (20000, 20001, 20002));
+        let again = eventually("a port is free", || pool.allocate().map_err(|it| it.to_string()));
+        assert_eq!(again, 20000);
+        let why = pool.allocate().unwrap_err().to_string();
+        assert_eq!(why, "no port from 20000 to 20002 is free on 127.88.0.1");
+    }
+
+    #[test]
+    fn ports_of_other_programs_are_skipped_or_refused() {
+        let other_program = TcpListener::bind((LOOPBACK, 20010)).unwrap();
+        let pool = PortPool::new(LOOPBACK, 20010..=20011);
+        assert_eq!(pool.allocate().unwrap(), 20011);
+        let why = pool.reserve(20010, BindProtocol::Tcp, "web").unwrap_err().to_string();
+        assert!(
+            why.starts_with("port 20010 for endpoint web is taken by another program"),
+            "{why}"
+        );
+        pool.probe(20010, BindProtocol::Udp, "dns").unwrap();
+        let elsewhere = PortPool::new(Ipv4Addr::new(192, 0, 2, 1).into(), 1..=1);
+        let why = elsewhere.reserve(20010, BindProtocol::Tcp, "web").unwrap_err().to_string();
+        assert_eq!(why, "could not open port 20010 for endpoint web");
+        drop(other_program);
+        // A process that another test starts has a copy of the socket until its `exec`.
+        eventually("the port is free", || {
+            pool.reserve(20010, BindProtocol::Tcp, "web").map_err(|it| it.to_string())
+        });
+    }
+}

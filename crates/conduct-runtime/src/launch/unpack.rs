@@ -1,0 +1,135 @@
+//! Unpacks a bundle into its run folder, and attaches its volumes.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+
+use conduct_bundle::archive::{self, Archive, extract};
+use conduct_bundle::conf::{ConfTexts, extra_privilege};
+use conduct_model::{BundleId, Descriptor, Digest, InstanceId};
+use conduct_node::runtime::StartInstance;
+
+use crate::config::RuntimeConfig;
+use crate::container::prepare_containers;
+use crate::disk::change_owner;
+use crate::disk_limit::DiskLimit;
+use crate::error::RuntimeError;
+use crate::folder::{Record, RunFolder, Stage, boot_id, read_json, write_json};
+use crate::launch::prepared::Prepared;
+use crate::launch::script::make_readable;
+use crate::volumes::attach;
+
+/// Unpacks the archives of a bundle into its run folder, and prepares its containers. The record is
+/// written last, so a folder without one is incomplete.
+pub(crate) fn prepare(
+    config: &RuntimeConfig,
+    folder: &RunFolder,
+    instance: InstanceId,
+    bundle: BundleId,
+    admitted: &conduct_node::Descriptor,
+) -> Result<Prepared, RuntimeError> {
+    // An earlier attempt may have left an incomplete folder, or an earlier run its files.
+    folder.create()?;
+    folder.remove_all_but_logs()?;
+    let prepared = unpack(config, folder, bundle, admitted)?;
+    for path in [folder.bin(), folder.temporary(), folder.home()] {
+        std::fs::create_dir(&path).map_err(RuntimeError::file("create", &path))?;
+        make_readable(&path)?;
+    }
+    let check = folder.bin().join("check");
+    symlink(&config.program, &check).map_err(RuntimeError::file("link", &check))?;
+    prepare_containers(config, folder, bundle, &prepared)?;
+    if let Some(user) = prepared.user(config)? {
+        for path in folder.writable() {
+            change_owner(&path, (user, user)).map_err(RuntimeError::file("give away", &path))?;
+        }
+    }
+    DiskLimit::begin(&config.limits, folder, &prepared.descriptor)?;
+    Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared }.write(folder)?;
+    Ok(prepared)
+}
+
+fn store_disk_limit(folder: &RunFolder, limit: &DiskLimit) -> Result<(), RuntimeError> {
+    match limit.violation(folder, &[]).map_err(RuntimeError::file("measure", folder.path()))? {
+        Some(why) => Err(RuntimeError::DiskSpace(why)),
+        None => write_json(&folder.disk_limit(), limit),
+    }
+}
+
+/// The descriptor comes from the archives, never from the files that the instance will own.
+fn unpack(
+    config: &RuntimeConfig,
+    folder: &RunFolder,
+    bundle: BundleId,
+    admitted: &conduct_node::Descriptor,
+) -> Result<Prepared, RuntimeError> {
+    let open = |digest: Digest| {
+        let path =
+            (config.archive)(digest).ok_or_else(|| RuntimeError::NoArchive(digest.short()))?;
+        let file = File::open(&path).map_err(RuntimeError::file("open", &path))?;
+        Archive::open(file, archive::Limits::default()).map_err(RuntimeError::Unpack)
+    };
+    let (archive, overlay) = (open(bundle.bundle)?, bundle.configuration.map(open).transpose()?);
+    let texts = ConfTexts::of_archives(&archive, overlay.as_ref()).map_err(RuntimeError::Unpack)?;
+    let descriptor = read_admitted(&texts, admitted).map_err(RuntimeError::Descriptor)?;
+    let root_in = |archive, target: PathBuf| {
+        extract(archive, &target).map(|it| it.root).map_err(RuntimeError::Unpack)
+    };
+    let root = root_in(&archive, folder.bundle())?;
+    let configuration =
+        overlay.as_ref().map(|it| root_in(it, folder.configuration())).transpose()?;
+    let scripts =
+        std::iter::once(&root).chain(&configuration).map(|it| it.join(archive::SCRIPT_NAME));
+    let trusted_name = admitted.is_trusted.then_some(descriptor.name.as_str());
+    Ok(Prepared {
+        runtime_configs: scripts.filter(|path| path.is_file()).collect(),
+        is_isolated: config.isolation.applies_to(bundle, trusted_name),
+        descriptor,
+        root,
+        configuration,
+        volumes: BTreeMap::new(),
+    })
+}
+
+/// Reads a descriptor, unless it differs from the one that the cluster has admitted.
+fn read_admitted(
+    texts: &ConfTexts,
+    admitted: &conduct_node::Descriptor,
+) -> Result<Descriptor, String> {
+    let differs =
+        |what: &str| Err(format!("{what} is not what the cluster has admitted; load it again"));
+    if admitted.conf_digest != Some(texts.digest()) {
+        return differs("its bundle.conf");
+    }
+    let (descriptor, _) = texts.read().into_result().map_err(|wrong| {
+        wrong.first().map(|diagnostic| diagnostic.message().to_owned()).unwrap_or_default()
+    })?;
+    // A node of another version has admitted these texts, and may have read them differently.
+    if descriptor.name.as_str() != admitted.name || descriptor.system != admitted.system {
+        return differs("its name or system");
+    }
+    match descriptor.components.values().find_map(|it| extra_privilege(&it.container)) {
+        Some(privilege) if !admitted.is_trusted => differs(&privilege),
+        _ => Ok(descriptor),
+    }
+}
+
+impl Prepared {
+    /// The last step before the launch. It blocks, and fails if the volumes hold too much.
+    pub(crate) fn with_volumes(
+        self,
+        config: &RuntimeConfig,
+        folder: &RunFolder,
+        start: &StartInstance,
+    ) -> Result<Prepared, RuntimeError> {
+        let volumes = attach(config, folder, &self, start)?;
+        let measured: Vec<_> = volumes.values().filter_map(|it| it.measured.clone()).collect();
+        if !measured.is_empty()
+            && let Some(limit) = read_json(&folder.disk_limit())?
+        {
+            store_disk_limit(folder, &DiskLimit { volumes: measured, ..limit })?;
+        }
+        Ok(Prepared { volumes, ..self })
+    }
+}
