@@ -9,11 +9,10 @@ mod base;
 mod bundles;
 mod console;
 mod daemon;
-mod http;
 mod instances;
 mod nodes;
 mod observe;
-mod peer_server;
+
 mod projects;
 mod rollouts;
 mod routes;
@@ -30,9 +29,10 @@ pub use base::process::{
     EXIT_CONFIG, StopReason, forbid_core_dumps, notify_service_manager, stdout,
 };
 pub use base::settings::{
-    Capacity, INGRESS_ROLE, IngressSettings, IsolationMode, LogFormat, NEED_RESTART,
-    RemoteUpgrades, Settings, changed_settings,
+    Capacity, ExternalAddress, INGRESS_ROLE, IngressSettings, IsolationMode, LogFormat,
+    NEED_RESTART, RemoteUpgrades, Settings, changed_settings,
 };
+pub use base::sockets::{CONTROL_SOCKET, Sockets, get_from_daemon};
 pub use base::state_dir::{
     as_owner, create_folder, daemon_pid, free_bytes, mark_left, read_seeds, refuse_left,
     write_seeds,
@@ -42,8 +42,7 @@ pub use instances::runtime::isolation_gap;
 pub use nodes::admin::{AdminRequest, Outcome, ask_daemon, wait_for_end};
 pub use nodes::identity::{JoinRequest, Keys, KeysError, Welcome, advise_on_names, check_duty};
 pub use nodes::joining::BootstrapPermit;
-pub use servers::{CONTROL_SOCKET, Sockets, get_from_daemon};
-pub use services::external::ExternalAddress;
+
 pub use upgrades::Upgrades;
 pub use upgrades::files::ProgramFolder;
 pub use upgrades::trial::{ALIVE, Handover, answers, go_back_after_crash, report_error};

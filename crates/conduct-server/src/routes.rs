@@ -16,26 +16,15 @@ use axum::{Extension, Router};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use crate::access::check::{ANYONE, AccessRules, admit, allow_consoles};
-use crate::access::{quotas, secrets, tokens};
-use crate::audit::routes as audit;
-use crate::automation::{policies, schedules, webhooks};
-use crate::backups::routes as backups;
+use crate::access::check::{AccessRules, admit, allow_consoles};
 use crate::base::app::App;
+use crate::base::caller::ANYONE;
 use crate::base::error::ApiError;
 use crate::base::route::Route;
-use crate::bundles::{routes as bundles, uploads};
-use crate::console::{overview, page as console};
-use crate::instances::{logs, start_signal as status, usage as instances};
-use crate::nodes::{join_tokens, keys, losses as node_losses, members, recovery};
-use crate::observe::log_targets::routes as log_targets;
-use crate::observe::{alerts, events, metrics, support};
-use crate::rollouts;
-use crate::rollouts::deployments;
-use crate::services::{locator as services, proxies};
-use crate::upgrades::routes as upgrades;
-use crate::volumes::routes as volumes;
-use crate::volumes::snapshots::routes as snapshots;
+use crate::{
+    access, audit, automation, backups, bundles, console, instances, nodes, observe, projects,
+    rollouts, services, upgrades, volumes,
+};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Port {
@@ -56,46 +45,78 @@ struct Section {
 
 fn sections() -> Vec<Section> {
     let section = |title, port, routes| Section { title, port, routes };
-    let bundles = [bundles::routes(), uploads::routes(), logs::routes()].concat();
+    let bundles =
+        [bundles::routes::routes(), bundles::uploads::routes(), instances::logs::routes()].concat();
     let purpose = "Returns this description as an OpenAPI document.";
     let description = Route::get(ANYONE, "/v2/openapi.json", openapi, purpose);
-    let mut others = services::license_routes();
+    let mut others = services::locator::license_routes();
     others.push(description.text("application/json"));
     vec![
         section("Bundles", Port::Control, bundles),
-        section("Rollouts", Port::Control, [rollouts::routes(), deployments::routes()].concat()),
-        section("Triggers and notifiers", Port::Control, webhooks::routes()),
-        section("Autoscaling, rate limits and rebalancing", Port::Control, policies::routes()),
-        section("Schedules", Port::Control, schedules::routes()),
-        section("Instances", Port::Control, instances::routes()),
-        section("Members and agents", Port::Control, members::routes()),
-        section("Versions and upgrades", Port::Control, upgrades::routes()),
-        section("Events", Port::Control, events::routes()),
-        section("Access", Port::Control, tokens::routes()),
-        section("Quotas", Port::Control, quotas::routes()),
+        section(
+            "Rollouts",
+            Port::Control,
+            [rollouts::routes(), rollouts::deployments::routes()].concat(),
+        ),
+        section(
+            "Triggers and notifiers",
+            Port::Control,
+            [automation::webhooks::routes(), automation::notifiers::routes()].concat(),
+        ),
+        section(
+            "Autoscaling, rate limits and rebalancing",
+            Port::Control,
+            [
+                automation::autoscaling::routes(),
+                services::rate_limits::routes(),
+                nodes::rebalancing::routes(),
+            ]
+            .concat(),
+        ),
+        section("Schedules", Port::Control, automation::schedules::routes()),
+        section(
+            "Instances",
+            Port::Control,
+            [instances::usage::routes(), instances::sessions::routes()].concat(),
+        ),
+        section("Members and agents", Port::Control, nodes::members::routes()),
+        section("Versions and upgrades", Port::Control, upgrades::routes::routes()),
+        section("Events", Port::Control, observe::events::routes()),
+        section("Access", Port::Control, access::tokens::routes()),
+        section("Quotas", Port::Control, access::quotas::routes()),
         section(
             "Join tokens and keys",
             Port::Control,
-            [join_tokens::routes(), keys::routes()].concat(),
+            [nodes::joining::routes(), nodes::keys::routes()].concat(),
         ),
-        section("Audit log", Port::Control, audit::routes()),
-        section("Secrets", Port::Control, secrets::routes()),
-        section("Volumes", Port::Control, volumes::routes()),
-        section("Snapshots", Port::Control, snapshots::routes()),
-        section("Backups", Port::Control, backups::routes()),
-        section("Recovery", Port::Control, recovery::routes()),
-        section("Routes for proxies", Port::Control, proxies::routes()),
-        section("Log targets", Port::Control, log_targets::routes()),
+        section("Audit log", Port::Control, audit::routes::routes()),
+        section("Secrets", Port::Control, access::secrets::routes()),
+        section("Volumes", Port::Control, volumes::routes::routes()),
+        section("Snapshots", Port::Control, volumes::snapshots::routes::routes()),
+        section("Backups", Port::Control, backups::routes::routes()),
+        section("Recovery", Port::Control, nodes::recovery::routes()),
+        section("Routes for proxies", Port::Control, services::proxies::routes()),
+        section("Log targets", Port::Control, observe::log_targets::routes::routes()),
         section(
             "Health",
             Port::Control,
-            [metrics::routes(), alerts::routes(), node_losses::routes(), support::routes()]
+            [
+                observe::metrics::routes(),
+                observe::alerts::routes(),
+                nodes::losses::routes(),
+                observe::support::routes(),
+            ]
+            .concat(),
+        ),
+        section(
+            "Console",
+            Port::Control,
+            [console::page::routes(), projects::compose::routes(), console::overview::routes()]
                 .concat(),
         ),
-        section("Console", Port::Control, [console::routes(), overview::routes()].concat()),
         section("Other", Port::Control, others),
-        section("Status service", Port::Status, status::routes()),
-        section("Service locator", Port::Locator, services::routes()),
+        section("Status service", Port::Status, instances::start_signal::routes()),
+        section("Service locator", Port::Locator, services::locator::routes()),
     ]
 }
 
@@ -105,7 +126,7 @@ pub(crate) fn router(port: Port, access: AccessRules) -> Router<App> {
     let for_anyone = from_fn_with_state((Arc::clone(&access), ANYONE), admit);
     let mut router = match port {
         // Callers of the locator write its paths in many ways.
-        Port::Locator => Router::new().fallback(services::answer.layer(for_anyone)),
+        Port::Locator => Router::new().fallback(services::locator::answer.layer(for_anyone)),
         Port::Control | Port::Status => Router::new().fallback(unknown_path.layer(for_anyone)),
     };
     for section in sections() {
@@ -115,7 +136,8 @@ pub(crate) fn router(port: Port, access: AccessRules) -> Router<App> {
             continue;
         }
         for route in section.routes {
-            let handler = route.admitting(&access);
+            let handler =
+                route.handler().layer(from_fn_with_state((Arc::clone(&access), route.role), admit));
             if let Some(short) = route.path.strip_prefix("/v2") {
                 router = router.route(short, handler.clone());
             }

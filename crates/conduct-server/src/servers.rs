@@ -1,403 +1,280 @@
-//! The servers of this node: their sockets, which outlive an upgrade of the program, the HTTP services
-//! on them, the ingress, and the sockets for administrators.
+//! The servers of this node: its three HTTP ports, the ingress, and the sockets for administrators.
 
-use std::collections::BTreeSet;
-use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener};
-use std::num::NonZeroU16;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
-use std::path::{Path, PathBuf};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
-use conduct_ingress::{Ingress, PortSockets, Tracer};
-use conduct_tasks::supervise;
-use futures_util::FutureExt as _;
-use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use axum::body::Body;
+use axum::middleware::{from_fn_with_state, map_response, map_response_with_state};
+use axum::{Extension, Router};
+use conduct_api::SESSION_PROTOCOL;
+use conduct_listener::proxy_protocol::Ends;
+use conduct_listener::{
+    ConnectionError, HttpSettings, Listener, SlowRequest, WhenFull, serve_http,
+};
+use conduct_tasks::supervised;
+use conduct_tls::{Tls, speaks_tls};
+use futures_util::TryFutureExt as _;
+use hyper::body::Incoming;
 use nix::unistd::geteuid;
-use tokio::sync::watch;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tower::Service;
 
+use crate::access::check::{AccessRules, protect_response};
+use crate::access::sessions::Sessions;
 use crate::audit::log::Audit;
-use crate::base::node::Services;
-use crate::base::process::{store_socket, take_stored_sockets};
+use crate::base::app::{App, Shared};
+use crate::base::caller::{Author, Connection, Transport};
+use crate::base::error::complete_error;
+use crate::base::node::random_id;
+use crate::base::peer_server::PeerServer;
 use crate::base::settings::Settings;
-use crate::http::AdminSocket;
+use crate::base::setup::Setup;
+use crate::base::sockets::{CONTROL_SOCKET, Sockets, async_listener};
 use crate::nodes::admin;
 use crate::nodes::admin::AdminServer;
-use crate::services::ingress::{feed_ingress, report_applied, report_traffic};
+use crate::nodes::identity::Keyring;
+use crate::nodes::keys::name_authorities;
+use crate::observe::metrics::{Metrics, measure};
+use crate::routes::{Port, router};
+use crate::services::ingress;
 
 /// How long callers may take to get their answers when the daemon ends.
 const ANSWERS_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// The socket through which `conduct` reaches the daemon on the same machine.
-pub const CONTROL_SOCKET: &str = "control.sock";
-
-/// How long systemd may take to close its copy of a socket that the new settings replace.
-const RELEASE_TIME_MAX: Duration = Duration::from_secs(3);
-
 pub(crate) struct Servers {
-    http: Arc<crate::http::Server>,
-    ingress: Option<Ingress>,
+    pub(crate) app: App,
+    tasks: TaskTracker,
     admin: AdminServer,
-    control_socket: PathBuf,
-    stop: CancellationToken,
 }
 
 impl Servers {
+    /// Also starts the tasks of the features.
     pub(crate) fn start(
-        settings: &Settings,
+        mut setup: Setup,
+        peer_server: &PeerServer,
         sockets: &Sockets,
-        mut services: Services,
-        node_tls: conduct_tls::Tls,
-        audit: Audit,
     ) -> anyhow::Result<Servers> {
-        let stop = CancellationToken::new();
-        let reserved_ports = reserved_ports(settings);
-        let admin = admin::serve(&settings.state_dir, services.node.clone(), audit, stop.clone())?;
-        let ingress = match (&settings.ingress, &sockets.ingress) {
-            (Some(settings), Some(sockets)) => {
-                let (routing, received) = watch::channel(None);
-                let proxy = settings.proxy.clone();
-                let ingress = conduct_ingress::serve(proxy, sockets.open()?, received, &stop)?;
-                ingress.register_metrics(&mut services.registry);
-                let state = (services.node.clone(), routing, reserved_ports.clone(), stop.clone());
-                supervise("ingress-routing", state, |(node, routing, ports, stop)| {
-                    stop.run_until_cancelled_owned(feed_ingress(node, routing, ports)).map(drop)
-                });
-                Some(ingress)
-            }
-            _ => None,
-        };
+        let admin = admin::serve(&setup.app)?;
+        ingress::start(&mut setup, sockets)?;
+        let Shared { settings, stopping, .. } = &setup.app;
         let tls = match settings.control_tls.as_slice() {
-            [] => node_tls,
-            files => {
-                // It ends with the daemon, and nobody has to wait for it.
-                let tasks = TaskTracker::new();
-                conduct_tls::watch(files, &[], &tasks, stop.clone())?
-            }
+            [] => setup.app.part::<Keyring>().tls(),
+            // It ends with the daemon, and nobody has to wait for it.
+            files => conduct_tls::watch(files, &[], &TaskTracker::new(), stopping.clone())?,
         };
-        let control_socket = settings.state_dir.join(CONTROL_SOCKET);
-        let listener = admin::listen(&control_socket)
-            .with_context(|| format!("could not open {}", control_socket.display()))?;
-        let http = crate::base::node::Settings {
-            names: settings.control_names.clone(),
-            is_anonymous: settings.is_anonymous,
-            login_host: settings.control_address().to_string(),
-            has_own_certificate: !settings.control_tls.is_empty(),
-            annotation_paths: settings.annotations.clone(),
-            external: settings.external_services.clone(),
-            locator_max_age: settings.locator_max_age,
-            reserved_ports,
-            ingress_port: settings.ingress.as_ref().map(|it| it.port),
-            sessions_file: Some(settings.state_dir.join("console-sessions")),
-            archive_bytes_max: settings.archive_bytes_max,
-            archive_folder: settings.state_dir.join("archives"),
-            ..crate::base::node::Settings::default()
-        };
-        let listeners = crate::http::Listeners {
-            control: async_listener(&sockets.control)?,
-            tls,
-            admin: AdminSocket { listener, user: geteuid().as_raw() },
-            status: async_listener(&sockets.status)?,
-            locator: async_listener(&sockets.locator)?,
-            statsd: settings.statsd_address.and_then(open_statsd),
-        };
-        let (node, history) = (services.node.clone(), Arc::clone(&services.history));
-        let http = Arc::new(crate::http::serve(services, http, listeners, &stop));
-        if let Some(ingress) = &ingress {
-            let state = (ingress.applied(), Arc::clone(&http), stop.clone());
-            supervise("ingress-applied", state, |(applied, http, stop)| {
-                stop.run_until_cancelled_owned(report_applied(applied, http)).map(drop)
-            });
-            let state = (ingress.traffic(), node, history, stop.clone());
-            supervise("ingress-traffic", state, |(counter, node, history, stop)| {
-                stop.run_until_cancelled_owned(report_traffic(counter, node, history)).map(drop)
-            });
+        let path = settings.state_dir.join(CONTROL_SOCKET);
+        let for_admins =
+            admin::listen(&path).with_context(|| format!("could not open {}", path.display()))?;
+        let control = async_listener(&sockets.control)?;
+        let status = async_listener(&sockets.status)?;
+        let locator = async_listener(&sockets.locator)?;
+
+        let (app, tasks) = (setup.finish(peer_server), TaskTracker::new());
+        let (node, settled) = (app.node.clone(), app.settled.clone());
+        tasks.spawn(async move {
+            node.settled().await;
+            settled.cancel();
+        });
+        let api = make_router(&app, Port::Control)
+            .layer(map_response_with_state(Arc::clone(&app), name_authorities));
+        let (audit, stopping) = (app.audit(), &app.stopping);
+        tasks.spawn(serve_admins(
+            for_admins,
+            api.clone(),
+            audit.clone(),
+            tasks.clone(),
+            stopping.clone(),
+        ));
+        for (socket, tls, router) in [
+            (control, Some(tls), api),
+            (status, None, make_router(&app, Port::Status)),
+            (locator, None, make_router(&app, Port::Locator)),
+        ] {
+            tasks.spawn(serve_port(
+                socket,
+                tls,
+                router,
+                audit.clone(),
+                tasks.clone(),
+                stopping.clone(),
+            ));
         }
-        Ok(Servers { http, ingress, admin, control_socket, stop })
-    }
-
-    pub(crate) fn http(&self) -> Arc<crate::http::Server> {
-        Arc::clone(&self.http)
-    }
-
-    pub(crate) fn tracer(&self) -> Arc<Tracer> {
-        self.ingress.as_ref().map(Ingress::tracer).unwrap_or_default()
+        Ok(Servers { app, tasks, admin })
     }
 
     /// Accepts no more callers, and waits until the others have their answers.
     pub(crate) async fn stop(&self) {
-        self.stop.cancel();
+        self.app.stopping.cancel();
         let answered = async {
-            self.http.ended().await;
-            if let Some(ingress) = &self.ingress {
+            self.tasks.close();
+            self.tasks.wait().await;
+            if let Some(ingress) = ingress::ingress_of(&self.app) {
                 ingress.ended().await;
             }
         };
-        let answered = tokio::time::timeout(ANSWERS_TIME_MAX, answered);
-        if answered.await.is_err() {
+        if timeout(ANSWERS_TIME_MAX, answered).await.is_err() {
             tracing::warn!("some callers got no answer within the {ANSWERS_TIME_MAX:?} of a stop");
         }
     }
 
     /// After the node has ended: administrators are told how.
     pub(crate) async fn finish(self) {
-        self.stop.cancel();
-        admin::remove_socket(&self.control_socket);
+        self.app.stopping.cancel();
+        admin::remove_socket(&self.app.settings.state_dir.join(CONTROL_SOCKET));
         self.admin.finish().await;
     }
 }
 
-/// Calls the control API of the daemon of a state folder. Returns the body of a successful response.
-pub fn get_from_daemon(state_dir: &Path, path: &str) -> anyhow::Result<String> {
-    const TIME_MAX: Duration = Duration::from_secs(5);
-    let socket = conduct_runtime::socket::connect(&state_dir.join(CONTROL_SOCKET));
-    let mut socket = socket.context("the daemon does not answer")?;
-    socket.set_read_timeout(Some(TIME_MAX))?;
-    write!(socket, "GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n")?;
-    let mut response = String::new();
-    socket.read_to_string(&mut response).context("the daemon does not answer")?;
-    let (head, body) = response.split_once("\r\n\r\n").context("the daemon does not answer")?;
-    anyhow::ensure!(head.split(' ').nth(1) == Some("200"), "{}", body.trim());
-    Ok(body.to_owned())
+fn make_router(app: &App, port: Port) -> Router {
+    let Settings { control_names, is_anonymous, .. } = &app.settings;
+    let mut access = AccessRules::new(control_names.clone(), *is_anonymous, app.node.views());
+    access.sessions = (port == Port::Control).then(|| Arc::clone(app.part::<Sessions>()));
+    router(port, access)
+        .layer(Extension(app.audit().clone()))
+        .layer(map_response(complete_error))
+        .layer(map_response(protect_response))
+        .layer(from_fn_with_state(Arc::clone(app.part::<Metrics>()), measure))
+        .with_state(Arc::clone(app))
 }
 
-/// The cluster does not need this server, so a port in use must not fail an upgrade.
-fn open_statsd(address: SocketAddr) -> Option<tokio::net::UdpSocket> {
-    let socket =
-        std::net::UdpSocket::bind(address).and_then(|it| it.set_nonblocking(true).and(Ok(it)));
-    let socket = socket.and_then(tokio::net::UdpSocket::from_std);
-    socket.inspect_err(|error| tracing::error!(%address, %error, "could not listen for StatsD; change conduct.statsd")).ok()
-}
+/// Connections to one port.
+const CONNECTIONS_MAX: usize = 10_000;
+const CONNECTION_SETTINGS: HttpSettings = HttpSettings {
+    is_proxy: false,
+    session_protocol: None,
+    head_bytes_max: 16 * 1024,
+    headers_max: 64,
+    head_time_max: Duration::from_secs(10),
+    stall_time_max: Duration::from_secs(14),
+    shutdown_time_max: Duration::from_secs(5),
+};
+const CONTROL_SETTINGS: HttpSettings =
+    HttpSettings { session_protocol: Some(SESSION_PROTOCOL), ..CONNECTION_SETTINGS };
 
-/// Ports of this node, which no bundle gets. Only an ingress opens ports for bundles.
-fn reserved_ports(settings: &Settings) -> BTreeSet<NonZeroU16> {
-    let own = settings.own_ports().into_iter().filter(|_| settings.ingress.is_some());
-    own.filter_map(NonZeroU16::new).collect()
-}
+/// Until a caller has said whether it speaks TLS, and until both have agreed on a key.
+const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The environment variable in which a program finds the sockets of the one before it, as in
-/// `PID:control=5,status=6,locator=7`. The process number shows that they are meant for this process.
-pub(crate) const SOCKETS_VARIABLE: &str = "CONDUCT_SOCKETS";
-
-/// The names of sockets for TCP ports of bundles begin with this.
-const PORT: &str = "port-";
-
-/// The sockets that callers connect to. During an upgrade, and a restart by systemd, they stay open, and
-/// callers wait in the kernel's queue until the next program accepts them.
-#[derive(Debug)]
-pub struct Sockets {
-    control: TcpListener,
-    status: TcpListener,
-    locator: TcpListener,
-    ingress: Option<IngressSockets>,
-}
-
-#[derive(Debug)]
-struct IngressSockets {
-    http: TcpListener,
-    https: Option<TcpListener>,
-    status: TcpListener,
-    ports: PortSockets,
-}
-
-impl IngressSockets {
-    fn open(&self) -> std::io::Result<conduct_ingress::Sockets> {
-        Ok(conduct_ingress::Sockets {
-            http: async_listener(&self.http)?,
-            https: self.https.as_ref().map(async_listener).transpose()?,
-            status: async_listener(&self.status)?,
-            ports: self.ports.clone(),
+/// Answers the requests to one port until the shutdown begins.
+async fn serve_port(
+    socket: TcpListener,
+    tls: Option<Tls>,
+    router: Router,
+    audit: Audit,
+    tasks: TaskTracker,
+    shutdown: CancellationToken,
+) {
+    let listener = Listener {
+        socket,
+        connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        when_full: WhenFull::Refuse,
+        tasks,
+        shutdown: shutdown.clone(),
+    };
+    let serve = |socket: TcpStream, source| {
+        let (router, tls, shutdown) = (router.clone(), tls.clone(), shutdown.clone());
+        async move {
+            let ends = Ends { source, destination: socket.local_addr()? };
+            let Some(tls) = tls else {
+                let connection = Connection { ends, transport: Transport::Plain };
+                return answer(socket, &CONNECTION_SETTINGS, connection, router, shutdown).await;
+            };
+            // When the daemon stops, a caller that has said nothing yet gets the time for one request.
+            let first = shutdown.run_until_cancelled(speaks_tls(&socket));
+            if let Some(Ok(true)) = timeout(HANDSHAKE_TIME_MAX, first).await? {
+                let socket = timeout(HANDSHAKE_TIME_MAX, tls.acceptor().accept(socket)).await;
+                let socket = socket.map_err(|_| SlowRequest)??;
+                let connection = Connection { ends, transport: Transport::Tls };
+                return answer(socket, &CONTROL_SETTINGS, connection, router, shutdown).await;
+            }
+            let connection = Connection { ends, transport: Transport::Plain };
+            answer(socket, &CONTROL_SETTINGS, connection, router, shutdown).await
+        }
+    };
+    let serve_and_record = |socket, source: SocketAddr| {
+        let audit = audit.clone();
+        serve(socket, source).inspect_err(move |error: &ConnectionError| {
+            if error.is::<SlowRequest>() {
+                let from = source.ip().to_canonical();
+                let author = Author::anyone(from, "incomplete request", random_id());
+                audit.record_refusal(author, "slow", error.to_string());
+            }
         })
-    }
+    };
+    listener.run(serve_and_record).await;
 }
 
-fn async_listener(listener: &TcpListener) -> std::io::Result<tokio::net::TcpListener> {
-    let listener = listener.try_clone()?;
-    listener.set_nonblocking(true)?;
-    tokio::net::TcpListener::from_std(listener)
-}
+/// Connections of administrators of this machine.
+const ADMIN_CONNECTIONS_MAX: usize = 100;
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-impl Sockets {
-    /// Takes over the sockets of the program before, and opens the others.
-    pub fn open(settings: &Settings) -> anyhow::Result<Sockets> {
-        let variable = std::env::var(SOCKETS_VARIABLE).unwrap_or_default();
-        // After an upgrade, the variables of systemd are left over from the first program.
-        let mut inherited = Inherited::parse(&variable, std::process::id())
-            .unwrap_or_else(|| Inherited(take_stored_sockets()));
-        let patience = if inherited.0.is_empty() { Duration::ZERO } else { RELEASE_TIME_MAX };
-        let mut open = |name: &str, purpose: &str, ip: IpAddr, port: u16| {
-            let address = SocketAddr::new(ip, port);
-            if let Some(listener) = inherited.take(name).filter(|it| is_at(it, address)) {
-                return Ok(listener);
+/// Answers administrators of this machine until the shutdown begins.
+async fn serve_admins(
+    socket: UnixListener,
+    router: Router,
+    audit: Audit,
+    tasks: TaskTracker,
+    shutdown: CancellationToken,
+) {
+    // Such a connection has no addresses.
+    let here = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let ends = Ends { source: here, destination: here };
+    let connections = Arc::new(Semaphore::new(ADMIN_CONNECTIONS_MAX));
+    let accept_all = || async {
+        loop {
+            let permit = Arc::clone(&connections).acquire_owned().await;
+            let permit = permit.expect("the semaphore of connections is never closed");
+            let accepted = socket.accept().await;
+            let accepted = accepted.and_then(|(caller, _)| Ok((caller.peer_cred()?.uid(), caller)));
+            let (user, caller) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::warn!(%error, "could not accept an administrator, trying again");
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    continue;
+                }
+            };
+            if user != 0 && user != geteuid().as_raw() {
+                let author = Author::local(user, "connection to the socket", random_id());
+                let reason = "the socket is only for root and the user of the daemon";
+                audit.record_refusal(author, "socket", reason.to_owned());
+                continue;
             }
-            let bound = conduct_listener::bind(address).or_else(|_| {
-                // The port may have had another purpose before.
-                inherited.close_all();
-                bind_within(address, patience)
+            let connection = Connection { ends, transport: Transport::Socket { user } };
+            let answered =
+                answer(caller, &CONTROL_SETTINGS, connection, router.clone(), shutdown.clone());
+            tasks.spawn(async move {
+                if let Err(error) = answered.await {
+                    tracing::debug!(error, user, "connection ended early");
+                }
+                drop(permit);
             });
-            bound.with_context(|| format!("could not open {address} for the {purpose}"))
-        };
-        let control = open("control", "control API", settings.control_ip, settings.control_port)?;
-        let ip = settings.local_ip();
-        let status = open("status", "status service", ip, settings.status_port)?;
-        let locator = open("locator", "service locator", ip, settings.locator_port)?;
-        let ingress = match &settings.ingress {
-            Some(ingress) => {
-                let mut open = |name: &str, port| open(name, "ingress", ingress.ip, port);
-                let https = ingress.https_port.map(|port| open("ingress-tls", port));
-                Some(IngressSockets {
-                    http: open("ingress", ingress.port)?,
-                    https: https.transpose()?,
-                    status: open("ingress-status", ingress.status_port)?,
-                    ports: PortSockets::default(),
-                })
-            }
-            None => None,
-        };
-        if let Some(ingress) = &ingress {
-            inherited.take_ports(&ingress.ports);
         }
-        inherited.close_all();
-        Ok(Sockets { control, status, locator, ingress })
-    }
-
-    /// Keeps the sockets open for the next program in this process. Returns the value of
-    /// [`SOCKETS_VARIABLE`] for it.
-    pub fn keep_open(&self) -> nix::Result<String> {
-        let mut parts = Vec::new();
-        self.each(|name, listener| {
-            fcntl(listener, FcntlArg::F_SETFD(FdFlag::empty()))?;
-            parts.push(format!("{name}={}", listener.as_raw_fd()));
-            Ok::<(), nix::Error>(())
-        })?;
-        Ok(format!("{}:{}", std::process::id(), parts.join(",")))
-    }
-
-    /// Keeps the sockets open for the next process, if systemd restarts the service.
-    pub fn store(&self) {
-        if let Err(error) = self.each(|name, listener| store_socket(name, listener.as_raw_fd())) {
-            tracing::warn!(%error, "ports not handed to the service manager");
-        }
-    }
-
-    fn each<E>(&self, mut keep: impl FnMut(&str, &TcpListener) -> Result<(), E>) -> Result<(), E> {
-        keep("control", &self.control)?;
-        keep("status", &self.status)?;
-        keep("locator", &self.locator)?;
-        if let Some(ingress) = &self.ingress {
-            keep("ingress", &ingress.http)?;
-            keep("ingress-status", &ingress.status)?;
-            if let Some(https) = &ingress.https {
-                keep("ingress-tls", https)?;
-            }
-            let ports = &ingress.ports;
-            ports.each(|port, listener| keep(&format!("{PORT}{port}"), listener))?;
-        }
-        Ok(())
-    }
+    };
+    shutdown.run_until_cancelled(supervised("control-socket", accept_all)).await;
 }
 
-fn bind_within(address: SocketAddr, patience: Duration) -> std::io::Result<TcpListener> {
-    let deadline = Instant::now() + patience;
-    loop {
-        match conduct_listener::bind(address) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            bound => return bound,
-        }
-    }
-}
-
-fn is_at(listener: &TcpListener, address: SocketAddr) -> bool {
-    listener.local_addr().is_ok_and(|local| {
-        local.ip() == address.ip() && (address.port() == 0 || local.port() == address.port())
-    })
-}
-
-/// Names and descriptors of the sockets that the program before has kept open.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Inherited(Vec<(String, RawFd)>);
-
-impl Inherited {
-    fn parse(text: &str, own_pid: u32) -> Option<Inherited> {
-        let (pid, parts) = text.split_once(':')?;
-        if pid.parse::<u32>().ok()? != own_pid {
-            return None;
-        }
-        let part = |part: &str| {
-            let (name, descriptor) = part.split_once('=')?;
-            Some((name.to_owned(), descriptor.parse().ok()?))
-        };
-        let parts = parts.split(',').map(part);
-        parts.collect::<Option<_>>().map(Inherited)
-    }
-
-    fn take_ports(&mut self, ports: &PortSockets) {
-        let names: Vec<String> = self.0.iter().map(|(name, _)| name.clone()).collect();
-        for name in names {
-            let port = name.strip_prefix(PORT).and_then(|port| port.parse().ok());
-            if let Some((port, listener)) = port.zip(self.take(&name)) {
-                ports.put(port, listener);
-            }
-        }
-    }
-
-    fn close_all(&mut self) {
-        while let Some((name, _)) = self.0.first().cloned() {
-            self.take(&name);
-        }
-    }
-
-    fn take(&mut self, name: &str) -> Option<TcpListener> {
-        let at = self.0.iter().position(|(inherited, _)| inherited == name)?;
-        let (_, descriptor) = self.0.remove(at);
-        #[expect(
-            unsafe_code,
-            reason = "a program can pass its sockets to the next only by their numbers"
-        )]
-        // SAFETY: the variable has the number of this process, so it was written before the exec that
-        // started this program, for a socket that was kept open for it. Nothing else here knows the
-        // descriptor, and it is removed from the list, so it has one owner.
-        let socket = unsafe { OwnedFd::from_raw_fd(descriptor) };
-        if let Err(error) = fcntl(&socket, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC)) {
-            tracing::warn!(%error, name, "inherited socket not usable");
-            // It is not open, so it must not be closed.
-            std::mem::forget(socket);
-            return None;
-        }
-        Some(TcpListener::from(socket))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_sockets_for_this_process_are_inherited() {
-        let parsed = |text| Inherited::parse(text, 7);
-        let both = vec![("control".to_owned(), 5), ("status".to_owned(), 6)];
-        assert_eq!(parsed("7:control=5,status=6"), Some(Inherited(both)));
-        for text in ["8:control=5", "control=5", "7:control", "7:control=x", ""] {
-            assert_eq!(parsed(text), None, "{text}");
-        }
-    }
-
-    #[test]
-    fn an_inherited_socket_still_listens() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        let descriptor = std::os::fd::IntoRawFd::into_raw_fd(listener);
-        let mut inherited = Inherited(vec![("control".to_owned(), descriptor)]);
-        let taken = inherited.take("control").unwrap();
-        assert!(is_at(&taken, address));
-        assert!(inherited.take("control").is_none());
-        std::net::TcpStream::connect(address).unwrap();
-        taken.accept().unwrap();
-    }
+/// Answers the requests of one connection.
+async fn answer<S>(
+    socket: S,
+    settings: &'static HttpSettings,
+    connection: Connection,
+    router: Router,
+    shutdown: CancellationToken,
+) -> Result<(), ConnectionError>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let handler = |mut request: hyper::Request<Incoming>| {
+        request.extensions_mut().insert(connection);
+        let response = router.clone().call(request.map(Body::new));
+        async move { response.await.unwrap_or_else(|never| match never {}) }
+    };
+    serve_http(socket, settings, shutdown, handler).await
 }

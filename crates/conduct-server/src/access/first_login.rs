@@ -10,13 +10,14 @@ use anyhow::Context;
 use conduct_api::Login;
 use conduct_model::{AccessRole, Digest};
 use conduct_node::{AccessToken, Command, Reply};
-use conduct_tasks::supervise;
 use nix::unistd::geteuid;
 
 use crate::access::tokens::{TOKEN_LIFE, new_token};
-use crate::audit::log::Audit;
-use crate::base::node::{Author, NodeHandle, random_id};
+use crate::base::app::App;
+use crate::base::caller::Author;
+use crate::base::node::random_id;
 use crate::base::settings::Settings;
+use crate::base::setup::Setup;
 use crate::base::state_dir::{DiskError, replace_file};
 
 /// Short, because scripts log in as soon as the node is ready.
@@ -55,28 +56,21 @@ fn read(path: &Path) -> anyhow::Result<Option<(String, AccessToken)>> {
 }
 
 /// Tells the cluster of the first administrator, if that is still to be done.
-pub(crate) fn store(state_dir: &Path, node: &NodeHandle, audit: &Audit) -> anyhow::Result<()> {
-    let path = path(state_dir);
+pub(super) fn start(setup: &mut Setup) -> anyhow::Result<()> {
+    let path = path(&setup.app.settings.state_dir);
     let token = read(&path).with_context(|| format!("could not read {}", path.display()))?;
     if let Some((name, token)) = token {
-        let state = (path, name, token, node.clone(), audit.clone());
-        supervise("first-login", state, |(path, name, token, node, audit)| {
-            store_token(path, name, token, node, audit)
+        setup.task("first-login", move |app| {
+            store_token(app, path.clone(), name.clone(), token.clone())
         });
     }
     Ok(())
 }
 
-async fn store_token(
-    path: PathBuf,
-    name: String,
-    token: AccessToken,
-    node: NodeHandle,
-    audit: Audit,
-) {
+async fn store_token(app: App, path: PathBuf, name: String, token: AccessToken) {
     let id = random_id();
     loop {
-        match node.command(id, Command::set(&name, &token)).await {
+        match app.node.command(id, Command::set(&name, &token)).await {
             Ok(Reply::Acknowledged { .. } | Reply::Done) => break,
             // The next start tries again.
             Err(_) => return,
@@ -89,7 +83,7 @@ async fn store_token(
     // Recorded afterwards, so that the tries while the node starts leave no entries.
     let author = Author::local(geteuid().as_raw(), "conductd init", id);
     let change = format!("create token {name} with the role {}", token.role);
-    if let Err(error) = audit.record(author, change).await {
+    if let Err(error) = app.audit().record(author, change).await {
         tracing::error!(?error, "first token not recorded in the audit log");
     }
 }

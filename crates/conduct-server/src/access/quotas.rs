@@ -8,12 +8,11 @@ use conduct_api::{self as api, Cpus, Done, QuotaAmounts, paths, quoted};
 use conduct_model::{BundleId, Descriptor as Conf, Resources, SystemName, VolumeAccess};
 use conduct_node::{Amounts, Command, Descriptor, Measure, Quota, View, covers};
 
-use crate::access::check::{Caller, Role, is_pattern};
-use crate::automation::policies::current_view;
-use crate::base::app::App;
+use crate::audit::changes::change;
+use crate::base::app::{App, current_view};
+use crate::base::caller::{Caller, Role, is_pattern};
 use crate::base::error::ApiError;
 use crate::base::route::Route;
-use crate::nodes::members::change;
 
 /// Owners look at all of them for each decision.
 const QUOTAS_MAX: usize = 1_024;

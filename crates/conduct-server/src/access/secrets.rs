@@ -1,23 +1,39 @@
 //! Secrets: values that instances get, and that no route returns.
+//!
+//! Every node has the encrypted values. A core node decrypts them itself. An agent asks a core node,
+//! which answers only for bundles that are assigned to that agent. It keeps them in memory as long as
+//! they are, so that it can restart instances while it is cut off. The runtime gets the values before each
+//! start, and again whenever one of them changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use anyhow::Context as _;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use bytes::Bytes;
 use conduct_api::{Done, SecretInfo, Timestamp, paths, quoted};
-use conduct_model::{BundleId, Digest, SecretId};
-use conduct_node::{Command, Secret, View};
+use conduct_model::{BundleId, Digest, InstanceId, RequestId, SecretId, SecretUse};
+use conduct_net::{Net, Sender};
+use conduct_node::{Command, Duty, InstanceState, Secret, Status, View};
+use conduct_runtime::{Runtime, SecretValue};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::access::check::{Caller, Role};
 use crate::access::quotas;
-use crate::automation::policies::current_view;
-use crate::base::app::{App, name_of, schedule_of};
+use crate::audit::changes::change;
+use crate::base::app::{App, current_view, name_of, no_key, schedule_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
+use crate::base::peer_access::Need;
+use crate::base::peers;
+use crate::base::peers::PeerRequest;
 use crate::base::route::Route;
-use crate::nodes::members::change;
+use crate::base::secrets_key::SecretsKey;
 
 /// Every node has all secrets in memory, encrypted.
 const SECRETS_MAX: usize = 4_096;
@@ -147,7 +163,7 @@ async fn compare(
     };
     match view.objects.get::<Secret>(&name).filter(is_equal) {
         Some(secret) => {
-            app.audit
+            app.audit()
                 .record_use(caller.author, format!("confirm the value of the secret {id}"))
                 .await;
             Ok(Json(describe(&view, &id, secret)))
@@ -158,11 +174,6 @@ async fn compare(
             format!("{id} does not have this value"),
         )),
     }
-}
-
-pub(crate) fn no_key() -> ApiError {
-    let text = "this node has no key for secrets: use a core node";
-    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no-key", text)
 }
 
 async fn remove(
@@ -188,7 +199,7 @@ async fn remove(
 /// Refuses to start a bundle while one of its secrets has no value.
 pub(crate) async fn check_secrets_are_set(app: &App, bundle: BundleId) -> Result<(), ApiError> {
     /// A secret that was set through another node arrives within this time.
-    const GOSSIP_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(1);
+    const GOSSIP_TIME_MAX: Duration = Duration::from_secs(1);
     let missing = |view: &View| {
         let descriptor = view.bundles.get(&bundle)?.descriptor.as_ref()?;
         let id = descriptor.secrets.iter().map(|it| &it.id).find(|id| !exists(view, id))?;
@@ -202,7 +213,7 @@ pub(crate) async fn check_secrets_are_set(app: &App, bundle: BundleId) -> Result
     };
     let mut views = app.node.views();
     let arrived = views.wait_for(|it| it.bundles.contains_key(&bundle) && missing(it).is_none());
-    match tokio::time::timeout(GOSSIP_TIME_MAX, arrived).await {
+    match timeout(GOSSIP_TIME_MAX, arrived).await {
         Ok(Ok(_)) => Ok(()),
         _ => Err(ApiError::conflict(text)),
     }
@@ -243,5 +254,188 @@ fn describe(view: &View, id: &SecretId, secret: Secret) -> SecretInfo {
         used_by: BTreeSet::from_iter(users(view, id).map(|(_, name)| name.to_owned()))
             .into_iter()
             .collect(),
+    }
+}
+
+/// How long a start waits for gossip that brings a secret or an assignment.
+const START_WAIT_MAX: Duration = Duration::from_secs(5);
+const START_RETRY_PAUSE: Duration = Duration::from_millis(50);
+const UPDATE_RETRY_PAUSE: Duration = Duration::from_secs(1);
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub(crate) struct Secrets {
+    /// `None` on an agent.
+    pub(crate) key: Option<SecretsKey>,
+    pub(crate) views: watch::Receiver<Arc<View>>,
+    pub(crate) net: Net,
+    pub(crate) received: Arc<Mutex<Received>>,
+}
+
+/// What an agent got from core nodes, with the version of each value.
+type Received = BTreeMap<SecretId, (RequestId, Vec<u8>)>;
+
+impl Secrets {
+    fn received(&self) -> MutexGuard<'_, Received> {
+        self.received.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The values for an instance that starts.
+    pub(crate) async fn fetch_for_start(
+        self,
+        bundle: BundleId,
+    ) -> Result<Vec<SecretValue>, String> {
+        let deadline = Instant::now() + START_WAIT_MAX;
+        loop {
+            let view = self.views.borrow().clone();
+            match self.fetch(&view, &bundle).await {
+                Err(_) if Instant::now() < deadline => sleep(START_RETRY_PAUSE).await,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Gives the runtime the present values for each ready instance, until the daemon stops. An
+    /// instance that is still starting may not handle signals yet.
+    pub(crate) async fn keep_current(mut self, runtime: Runtime) {
+        let mut delivered: BTreeMap<InstanceId, Vec<Option<RequestId>>> = BTreeMap::new();
+        loop {
+            let view = self.views.borrow_and_update().clone();
+            self.received().retain(|id, _| is_needed(&view, id));
+            let before = std::mem::take(&mut delivered);
+            let mut has_failed = false;
+            for (bundle, instance) in ready_with_secrets(&view) {
+                let secrets = secrets_of(&view, bundle).iter();
+                let versions: Vec<_> = secrets.map(|it| version_of(&view, &it.id)).collect();
+                // An instance keeps the value of a secret that was removed.
+                if before.get(&instance) != Some(&versions) && !versions.contains(&None) {
+                    match self.fetch(&view, bundle).await {
+                        Ok(values) => runtime.update_secrets(instance, values).await,
+                        Err(why) => {
+                            tracing::warn!(instance = %instance.short(), why, "secrets not updated yet");
+                            has_failed = true;
+                            continue;
+                        }
+                    }
+                }
+                delivered.insert(instance, versions);
+            }
+            if has_failed {
+                sleep(UPDATE_RETRY_PAUSE).await;
+            } else if self.views.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn fetch(&self, view: &View, bundle: &BundleId) -> Result<Vec<SecretValue>, String> {
+        if !view.bundles.contains_key(bundle) {
+            return Err(format!("the bundle {} is not loaded", bundle.short()));
+        }
+        let mut values = Vec::new();
+        for secret in secrets_of(view, bundle) {
+            let id = &secret.id;
+            let version = version_of(view, id);
+            let version = version.ok_or_else(|| format!("the secret {id} is not set"))?;
+            let value = match &self.key {
+                Some(key) => decrypt(key, &Arc::clone(&self.views.borrow()), id, version),
+                None => self.ask_core_nodes(view, id, version).await,
+            };
+            let value = value.map_err(|why| format!("could not get the secret {id}: {why}"))?;
+            values.push(SecretValue { secret: secret.clone(), value });
+        }
+        Ok(values)
+    }
+
+    async fn ask_core_nodes(
+        &self,
+        view: &View,
+        id: &SecretId,
+        version: RequestId,
+    ) -> Result<Vec<u8>, String> {
+        if let Some((_, value)) = self.received().get(id).filter(|it| it.0 == version) {
+            return Ok(value.clone());
+        }
+        let request = DecryptSecret { id: id.clone(), version };
+        let mut why = "no core node answers".to_owned();
+        for (node, member) in &view.members {
+            if member.status == Status::Alive && member.duty.is_some_and(Duty::is_core) {
+                match timeout(PEER_TIMEOUT, peers::ask(&self.net, *node, &request)).await {
+                    Ok(Ok(value)) => {
+                        self.received().insert(id.clone(), (version, value.clone()));
+                        return Ok(value);
+                    }
+                    Ok(Err(error)) => why = error.to_string(),
+                    Err(_) => {
+                        why =
+                            format!("node {} did not answer within {PEER_TIMEOUT:?}", node.short());
+                    }
+                }
+            }
+        }
+        Err(why)
+    }
+}
+
+fn secrets_of<'a>(view: &'a View, bundle: &BundleId) -> &'a [SecretUse] {
+    let descriptor = view.bundles.get(bundle).and_then(|bundle| bundle.descriptor.as_ref());
+    descriptor.map_or(&[], |descriptor| &descriptor.secrets)
+}
+
+fn is_needed(view: &View, id: &SecretId) -> bool {
+    let mut own = view.bundles.iter().filter(|(_, it)| it.assigned.contains(&view.node));
+    own.any(|(bundle, _)| secrets_of(view, bundle).iter().any(|it| it.id == *id))
+}
+
+fn version_of(view: &View, id: &SecretId) -> Option<RequestId> {
+    view.objects.version::<Secret>(&id.to_string())
+}
+
+/// The ready instances on this node that have secrets.
+fn ready_with_secrets(view: &View) -> Vec<(&BundleId, InstanceId)> {
+    let bundles = view.bundles.iter().filter(|(id, _)| !secrets_of(view, id).is_empty());
+    let instances = bundles.flat_map(|(id, bundle)| {
+        let own = bundle.instances.iter().filter(|(_, it)| it.node == view.node);
+        own.filter(|(_, it)| it.state == InstanceState::Ready).map(move |(it, _)| (id, *it))
+    });
+    instances.collect()
+}
+
+fn decrypt(
+    key: &SecretsKey,
+    view: &View,
+    id: &SecretId,
+    version: RequestId,
+) -> Result<Vec<u8>, String> {
+    if id.is_of_cluster() {
+        return Err("it belongs to the cluster".to_owned());
+    }
+    let secret = view.objects.get::<Secret>(&id.to_string());
+    let secret = secret.filter(|_| version_of(view, id) == Some(version));
+    let secret = secret.ok_or("its value is changing")?;
+    Ok(key.decrypt(id, &secret.encrypted).ok_or("it was encrypted with another key")?)
+}
+
+/// Asks for the value of a secret, for an instance of the sender.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct DecryptSecret {
+    id: SecretId,
+    version: RequestId,
+}
+
+impl PeerRequest for DecryptSecret {
+    const NAME: &'static str = "secret";
+    type Response = Vec<u8>;
+
+    fn need(&self) -> Need<'_> {
+        Need::Secret(&self.id)
+    }
+
+    async fn answer(self, app: &App, from: Sender) -> anyhow::Result<Self::Response> {
+        let key = app.secrets_key.as_ref().context("the node has no key for secrets")?;
+        let view = app.node.views().borrow().clone();
+        let value = decrypt(key, &view, &self.id, self.version).map_err(anyhow::Error::msg)?;
+        tracing::info!(secret = %self.id, node = %from.key.short(), "secret sent to an agent");
+        Ok(value)
     }
 }

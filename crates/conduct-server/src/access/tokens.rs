@@ -1,4 +1,4 @@
-//! Access tokens: who may use the control API, and for what. `access` checks them.
+//! Access tokens: who may use the control API, and for what. `check.rs` checks them.
 
 use std::sync::Arc;
 
@@ -13,17 +13,18 @@ use conduct_model::{Digest, Span, Wall};
 use conduct_node::{AccessToken, Command};
 use tokio::task::spawn_blocking;
 
-use crate::access::check::{
-    ANYONE, AccessRules, Caller, Connection, Person, Role, Transport, is_pattern,
-};
-use crate::access::sessions::{KEY_HEADER, SESSION_LIFE, cookie_name};
+use crate::access::check::AccessRules;
+use crate::access::sessions::{KEY_HEADER, SESSION_LIFE, Sessions, cookie_name};
+use crate::audit::changes::change;
 use crate::base::app::App;
+use crate::base::caller::{
+    ANYONE, Author, Caller, Connection, Person, Role, Transport, is_pattern,
+};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
-use crate::base::node::{Author, random_id};
+use crate::base::node::random_id;
 use crate::base::route::Route;
 use crate::nodes::keys::published_authority;
-use crate::nodes::members::change;
 use crate::services::claims::Grant;
 
 /// Unless the request says something else.
@@ -116,9 +117,10 @@ async fn log_in(
             "a login needs an access token, and a random key of at least 16 bytes in the header Conduct-Console",
         ));
     };
-    app.audit.record_use(caller.author, "log in to the console".to_owned()).await;
+    app.audit().record_use(caller.author, "log in to the console".to_owned()).await;
     let name = caller.person.name.clone();
-    let begun = spawn_blocking(move || app.sessions.begin(&name, token, key.as_bytes())).await;
+    let begun =
+        spawn_blocking(move || app.part::<Sessions>().begin(&name, token, key.as_bytes())).await;
     let cookie =
         set_cookie(connection, &headers, &begun.map_err(ApiError::internal)?, SESSION_LIFE);
     Ok((cookie, Json(LoginState { access: Some(describe(caller.person)) })).into_response())
@@ -129,8 +131,8 @@ async fn log_out(
     Extension(connection): Extension<Connection>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    if let Some(id) = app.sessions.find(&headers, connection.ends.destination.port()) {
-        spawn_blocking(move || app.sessions.end(id)).await.map_err(ApiError::internal)?;
+    if let Some(id) = app.part::<Sessions>().find(&headers, connection.ends.destination.port()) {
+        spawn_blocking(move || app.part::<Sessions>().end(id)).await.map_err(ApiError::internal)?;
     }
     Ok((set_cookie(connection, &headers, "", Span::secs(0)), Json(LoginState { access: None }))
         .into_response())
@@ -158,12 +160,13 @@ fn set_cookie(
 }
 
 async fn authority(State(app): State<App>) -> Result<Response, ApiError> {
-    if app.settings.has_own_certificate {
+    if app.settings.has_own_certificate() {
         let text = "the certificate of this node is not from the cluster's authority";
         return Err(ApiError::not_found(text));
     }
+    let (_, certificate_pem) = published_authority(&app);
     let pem = [(header::CONTENT_TYPE, "application/x-pem-file")];
-    Ok((pem, published_authority(&app).certificate_pem).into_response())
+    Ok((pem, certificate_pem).into_response())
 }
 
 async fn list(State(app): State<App>) -> Result<Json<Vec<Token>>, ApiError> {
@@ -230,8 +233,8 @@ async fn create(
     }
     let login = Login {
         token: secret,
-        host: Some(app.settings.login_host.clone()),
-        authority: (!app.settings.has_own_certificate).then(|| published_authority(&app).digest),
+        host: Some(app.settings.control_address().to_string()),
+        authority: (!app.settings.has_own_certificate()).then(|| published_authority(&app).0),
     };
     Ok(Json(NewToken { login: login.to_string(), expires_at: Timestamp(token.expires_at) }))
 }

@@ -2,7 +2,7 @@
 //!
 //! A change is made only when its entry is on the disks of a quorum of the voters. Its result follows
 //! in a second line, for whose copies nobody waits. Core nodes fetch from the voters what they have
-//! missed. `audit_files` has the files; `docs/decisions/0005-audit-log.md` has the reasons.
+//! missed. `files.rs` has the files; `docs/decisions/0005-audit-log.md` has the reasons.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -10,24 +10,27 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context;
+use axum::http::StatusCode;
 use conduct_api::{AuditEntry, AuditQuery, AuditResult, AuditVerification, Timestamp};
 use conduct_model::{AccessRole, BundleId, NodeKey, RequestId, Voters};
 use conduct_net::{Net, Sender};
 use conduct_node::{AccessToken, Command, Duty, Reply, Status, View};
-use conduct_tasks::{spawn_once, supervise};
-use futures_util::future::BoxFuture;
-use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
-use serde::de::DeserializeOwned;
+use conduct_tasks::spawn_once;
+use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt as _};
+use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
-use crate::audit::files::{AuditFiles, Chunk, FileName, Kind, Listing, Position, missing};
-use crate::base::app::host_of;
-use crate::base::node::{
-    AuditEntries, AuditLog, Author, ChangeError, NodeGone, NodeHandle, SourceError, random_id,
+use crate::audit::files::{
+    AuditFiles, Chunk, FileName, Kind, Listing, Position, has_room_for_agent, missing,
 };
+use crate::base::app::{App, host_of};
+use crate::base::caller::Author;
+use crate::base::error::{ApiError, SourceError};
+use crate::base::node::{NodeGone, NodeHandle, random_id};
+use crate::base::peer_access::Need;
 use crate::base::peers::PeerRequest;
 use crate::base::{clock, peers};
 
@@ -57,9 +60,9 @@ const USE_WINDOW: Duration = Duration::from_secs(10 * 60);
 const USES_MAX: usize = 4_096;
 
 #[derive(Clone)]
-pub(crate) struct Audit(Arc<Shared>);
+pub(crate) struct Audit(Arc<Inner>);
 
-struct Shared {
+struct Inner {
     files: Arc<AuditFiles>,
     node: NodeHandle,
     host: IpAddr,
@@ -112,7 +115,7 @@ fn is_durable(view: &View, others: &BTreeSet<NodeKey>) -> bool {
 
 impl Audit {
     pub(crate) fn new(files: AuditFiles, node: NodeHandle, host: IpAddr, duty: Duty) -> Audit {
-        Audit(Arc::new(Shared {
+        Audit(Arc::new(Inner {
             files: Arc::new(files),
             node,
             host,
@@ -131,7 +134,6 @@ impl Audit {
 
     pub(crate) fn connect(&self, net: Net) {
         assert!(self.0.net.set(net).is_ok(), "the audit log is connected once");
-        supervise("audit", self.clone(), Audit::maintain);
     }
 
     /// Waits a moment for entries that are still being written or copied.
@@ -172,13 +174,95 @@ impl Audit {
             .with_context(|| format!("the disk does not answer within {RECORD_TIME_MAX:?}"))?
     }
 
-    async fn ask<T: DeserializeOwned>(
-        &self,
-        peer: NodeKey,
-        request: PeerRequest,
-    ) -> anyhow::Result<T> {
+    async fn ask<R: PeerRequest>(&self, peer: NodeKey, request: R) -> anyhow::Result<R::Response> {
         let net = self.0.net.get().context("this node is starting")?;
         peers::ask(net, peer, &request).await.with_context(|| host_of(&self.view(), peer))
+    }
+
+    /// Records a command, sends it to the node, and records the result. `change` describes it.
+    pub(crate) async fn change(
+        &self,
+        author: Author,
+        change: String,
+        bundle: Option<BundleId>,
+        command: Command,
+    ) -> Result<Reply, ChangeError> {
+        // A caller that hangs up must not keep the result out of the log.
+        let task = self.spawn(|audit| audit.make_change(author, change, bundle, command));
+        task.await.map_err(|_| NodeGone)?
+    }
+
+    /// Records that a caller has logged in, has learned something confidential, or influences decisions.
+    /// It waits for no other node. Repetitions within some minutes have one entry.
+    pub(crate) async fn record_use(&self, author: Author, what: String) {
+        let is_new = {
+            let mut uses = lock(&self.0.uses);
+            let uses = uses.current(USE_WINDOW);
+            if uses.len() >= USES_MAX {
+                uses.clear();
+            }
+            uses.insert([author.by.clone(), author.from.clone(), what.clone()])
+        };
+        if is_new {
+            let kind = self.kind_for(&author.by);
+            let entry =
+                AuditEntry { change: Some(what), result: AuditResult::Done, ..self.entry(author) };
+            self.write_and_copy(entry, move |files, entry| files.append(kind, entry)).await;
+        }
+    }
+
+    /// Never waits. Of many refusals with the same address and `code`, only the number is recorded.
+    pub(crate) fn record_refusal(&self, author: Author, code: &'static str, reason: String) {
+        let mut limit = lock(&self.0.refusals);
+        if limit.recorded == 0 {
+            let audit = self.clone();
+            self.0.runtime.spawn(async move {
+                sleep(REFUSAL_WINDOW).await;
+                audit.end_refusal_window();
+            });
+        }
+        if limit.admit(&author.from, code) {
+            self.write_refusal(author, reason);
+        }
+    }
+
+    /// Adds entries of a backup, oldest first.
+    pub(crate) async fn import(&self, entries: Vec<AuditEntry>) -> Result<(), ChangeError> {
+        let import = async {
+            for end in self.on_disk(|files| files.import(entries)).await? {
+                self.copy_to_quorum(end).await?;
+            }
+            anyhow::Ok(())
+        };
+        import.await.map_err(|error| ChangeError::NotRecorded(format!("{error:#}")))
+    }
+
+    /// Who sent a recent command through this node.
+    pub(crate) fn author(&self, request: RequestId) -> Option<Author> {
+        lock(&self.0.authors).iter().find(|author| author.request_id == request).cloned()
+    }
+
+    pub(crate) async fn read(&self, query: AuditQuery) -> Result<AuditEntries, SourceError> {
+        let fetched = self.catch_up().await;
+        let sources = fetched.iter().filter(|it| it.is_complete).map(|it| it.voter).collect();
+        let is_complete = is_durable(&self.view(), &sources);
+        let reader = self.on_disk(|files| files.read(query)).await.map_err(unreadable)?;
+        let batches = stream::try_unfold(reader, |mut reader| async move {
+            spawn_blocking(move || Ok(reader.next_entries()?.map(|it| (it, reader)))).await?
+        });
+        let batches = batches.map(|batch| batch.map_err(unreadable)).boxed();
+        Ok(AuditEntries { is_complete, batches })
+    }
+
+    pub(crate) async fn verify(&self) -> Result<AuditVerification, SourceError> {
+        let (fetched, view) = (self.catch_up().await, self.view());
+        let others = fetched.into_iter().map(|it| (host_of(&view, it.voter), it.listing));
+        let mut others: Vec<(String, Listing)> = others.collect();
+        others.sort_by(|one, other| one.0.cmp(&other.0));
+        let compared_with = others.iter().map(|(host, _)| host.clone()).collect();
+        let problems = self.on_disk(move |files| files.verify(&others)).await;
+        let problems = problems.map_err(unreadable)?;
+        Ok(AuditVerification { host: self.0.host.to_string(), compared_with, problems })
     }
 
     // Writing.
@@ -250,7 +334,8 @@ impl Audit {
         self.write_and_copy(entry, move |files, entry| files.amend(pending.position, entry)).await;
     }
 
-    /// Records a change that has been made.
+    /// Records a change that has been made, or that a caller enters an instance or makes a backup. After an
+    /// error, such a caller must be refused.
     pub(crate) async fn record(&self, author: Author, change: String) -> Result<(), ChangeError> {
         let pending = self.begin(author, change, None).await?;
         self.finish(pending, AuditResult::Done, None).await;
@@ -392,14 +477,14 @@ impl Audit {
         while *synced < end {
             let offset = *synced;
             let chunk = self.on_disk(move |files| files.read_chunk(file, offset)).await?;
-            *synced = self.ask(voter, PeerRequest::StoreAudit(chunk)).await?;
+            *synced = self.ask(voter, chunk).await?;
         }
         Ok(())
     }
 
     // Fetching from the voters.
 
-    async fn maintain(self) {
+    pub(crate) async fn maintain(self) {
         let mut views = self.0.node.views();
         let contact = |view: &View| (alive_voters(view), view.quarantine.is_some());
         loop {
@@ -433,14 +518,14 @@ impl Audit {
     }
 
     async fn fetch(&self, voter: NodeKey) -> anyhow::Result<Fetched> {
-        let listing: Listing = self.ask(voter, PeerRequest::ListAudit).await?;
+        let listing: Listing = self.ask(voter, ListAudit).await?;
         let _fetching = self.0.fetching.lock().await;
         let own = self.on_disk(|files| files.list()).await?;
         let mut is_complete = true;
         for (file, tail) in missing(&own, &listing, clock::wall()).into_iter().rev() {
             let mut offset = own.get(&file).map_or(0, |it| it.bytes);
             while offset < tail.bytes {
-                let chunk: Chunk = self.ask(voter, PeerRequest::ReadAudit { file, offset }).await?;
+                let chunk: Chunk = self.ask(voter, ReadAudit { file, offset }).await?;
                 match self.on_disk(move |files| files.store_chunk(&chunk)).await {
                     Ok(bytes) if bytes > offset => offset = bytes,
                     // One damaged file does not hold up the others.
@@ -464,37 +549,6 @@ impl Audit {
         }
         all
     }
-
-    // Requests of other nodes.
-
-    pub(crate) async fn store_for(&self, peer: Sender, chunk: Chunk) -> anyhow::Result<u64> {
-        anyhow::ensure!(chunk.file.writer == peer.key, "a node may send only its own entries");
-        if !peer.is_core {
-            let listing = self.on_disk(|files| files.list()).await?;
-            let has_room = crate::audit::files::has_room_for_agent(&listing, chunk.file);
-            anyhow::ensure!(has_room, "the entries of this agent fill its share of the audit log");
-        }
-        self.on_disk(move |files| files.store_chunk(&chunk)).await
-    }
-
-    pub(crate) async fn list_for_peer(&self) -> anyhow::Result<Listing> {
-        self.on_disk(|files| files.list()).await
-    }
-
-    pub(crate) async fn read_for_peer(&self, file: FileName, offset: u64) -> anyhow::Result<Chunk> {
-        self.on_disk(move |files| files.read_chunk(file, offset)).await
-    }
-
-    /// Records the drain of this agent, and asks a core node for it.
-    pub(crate) async fn drain_agent(
-        &self,
-        author: Author,
-        change: String,
-    ) -> Result<Result<(), String>, ChangeError> {
-        self.record(author, format!("ask to {change}")).await?;
-        let net = self.0.net.get().expect("it is set before anybody asks");
-        Ok(peers::ask_core_nodes(net, &self.view(), &PeerRequest::Drain).await)
-    }
 }
 
 struct Fetched {
@@ -506,107 +560,6 @@ struct Fetched {
 
 fn unreadable(error: anyhow::Error) -> SourceError {
     SourceError::Failed(error.into())
-}
-
-impl AuditLog for Audit {
-    fn change(
-        &self,
-        author: Author,
-        change: String,
-        bundle: Option<BundleId>,
-        command: Command,
-    ) -> BoxFuture<'_, Result<Reply, ChangeError>> {
-        // A caller that hangs up must not keep the result out of the log.
-        let task = self.spawn(|audit| audit.make_change(author, change, bundle, command));
-        Box::pin(async { task.await.map_err(|_| NodeGone)? })
-    }
-
-    fn record_access(
-        &self,
-        author: Author,
-        access: String,
-    ) -> BoxFuture<'_, Result<(), ChangeError>> {
-        Box::pin(self.record(author, access))
-    }
-
-    fn record_use(&self, author: Author, what: String) -> BoxFuture<'_, ()> {
-        let is_new = {
-            let mut uses = lock(&self.0.uses);
-            let uses = uses.current(USE_WINDOW);
-            if uses.len() >= USES_MAX {
-                uses.clear();
-            }
-            uses.insert([author.by.clone(), author.from.clone(), what.clone()])
-        };
-        Box::pin(async move {
-            if is_new {
-                let kind = self.kind_for(&author.by);
-                let entry = AuditEntry {
-                    change: Some(what),
-                    result: AuditResult::Done,
-                    ..self.entry(author)
-                };
-                self.write_and_copy(entry, move |files, entry| files.append(kind, entry)).await;
-            }
-        })
-    }
-
-    fn import(&self, entries: Vec<AuditEntry>) -> BoxFuture<'_, Result<(), ChangeError>> {
-        Box::pin(async move {
-            let import = async {
-                for end in self.on_disk(|files| files.import(entries)).await? {
-                    self.copy_to_quorum(end).await?;
-                }
-                anyhow::Ok(())
-            };
-            import.await.map_err(|error| ChangeError::NotRecorded(format!("{error:#}")))
-        })
-    }
-
-    fn record_refusal(&self, author: Author, code: &'static str, reason: String) {
-        let mut limit = lock(&self.0.refusals);
-        if limit.recorded == 0 {
-            let audit = self.clone();
-            self.0.runtime.spawn(async move {
-                sleep(REFUSAL_WINDOW).await;
-                audit.end_refusal_window();
-            });
-        }
-        if limit.admit(&author.from, code) {
-            self.write_refusal(author, reason);
-        }
-    }
-
-    fn author(&self, request: RequestId) -> Option<Author> {
-        lock(&self.0.authors).iter().find(|author| author.request_id == request).cloned()
-    }
-
-    fn read(&self, query: AuditQuery) -> BoxFuture<'_, Result<AuditEntries, SourceError>> {
-        Box::pin(async move {
-            let fetched = self.catch_up().await;
-            let sources = fetched.iter().filter(|it| it.is_complete).map(|it| it.voter).collect();
-            let is_complete = is_durable(&self.view(), &sources);
-            let reader = self.on_disk(|files| files.read(query)).await.map_err(unreadable)?;
-            let batches = stream::try_unfold(reader, |mut reader| async move {
-                spawn_blocking(move || Ok(reader.next_entries()?.map(|it| (it, reader)))).await?
-            });
-            let batches = batches.map(|batch| batch.map_err(unreadable)).boxed();
-            Ok(AuditEntries { is_complete, batches })
-        })
-    }
-
-    fn verify(&self) -> BoxFuture<'_, Result<AuditVerification, SourceError>> {
-        Box::pin(async move {
-            let (fetched, view) = (self.catch_up().await, self.view());
-            let others = fetched.into_iter().map(|it| (host_of(&view, it.voter), it.listing));
-            let mut others: Vec<(String, Listing)> = others.collect();
-            others.sort_by(|one, other| one.0.cmp(&other.0));
-            let compared_with = others.iter().map(|(host, _)| host.clone()).collect();
-            let problems = self.on_disk(move |files| files.verify(&others)).await;
-            let problems = problems.map_err(unreadable)?;
-            Ok(AuditVerification { host: self.0.host.to_string(), compared_with, problems })
-        })
-    }
 }
 
 /// A value that begins anew from time to time.
@@ -658,6 +611,91 @@ impl RefusalLimit {
     fn omitted(self) -> impl Iterator<Item = (String, u64)> {
         let counts = self.addresses.into_iter().map(|(from, address)| (from, address.omitted));
         counts.filter(|(_, count)| *count > 0)
+    }
+}
+
+pub(crate) struct AuditEntries {
+    /// This node has all entries that a quorum has.
+    pub(crate) is_complete: bool,
+    /// Oldest first.
+    pub(crate) batches: BoxStream<'static, Result<Vec<AuditEntry>, SourceError>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ChangeError {
+    #[error("nothing was changed, because the audit log could not record it: {0}")]
+    NotRecorded(String),
+    #[error(transparent)]
+    NodeGone(#[from] NodeGone),
+}
+
+impl From<ChangeError> for ApiError {
+    fn from(error: ChangeError) -> ApiError {
+        match error {
+            ChangeError::NodeGone(gone) => gone.into(),
+            ChangeError::NotRecorded(_) => {
+                let text = format!("{error}\ncheck the disks of the core nodes: conductd doctor");
+                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not-recorded", text)
+            }
+        }
+    }
+}
+
+/// Adds lines of the sender to the audit log. The response is how much of their file is on disk.
+impl PeerRequest for Chunk {
+    const NAME: &'static str = "storeAudit";
+    type Response = u64;
+
+    fn need(&self) -> Need<'_> {
+        Need::Room
+    }
+
+    async fn answer(self, app: &App, from: Sender) -> anyhow::Result<Self::Response> {
+        let audit = app.part::<Audit>();
+        anyhow::ensure!(self.file.writer == from.key, "a node may send only its own entries");
+        if !from.is_core {
+            let listing = audit.on_disk(|files| files.list()).await?;
+            let has_room = has_room_for_agent(&listing, self.file);
+            anyhow::ensure!(has_room, "the entries of this agent fill its share of the audit log");
+        }
+        audit.on_disk(move |files| files.store_chunk(&self)).await
+    }
+}
+
+/// Asks for the files of the audit log.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ListAudit;
+
+impl PeerRequest for ListAudit {
+    const NAME: &'static str = "listAudit";
+    type Response = Listing;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        app.part::<Audit>().on_disk(|files| files.list()).await
+    }
+}
+
+/// Asks for lines of one file.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReadAudit {
+    file: FileName,
+    offset: u64,
+}
+
+impl PeerRequest for ReadAudit {
+    const NAME: &'static str = "readAudit";
+    type Response = Chunk;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        app.part::<Audit>().on_disk(move |files| files.read_chunk(self.file, self.offset)).await
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reading the audit log. `Shared::change` records changes in it, and `access` refusals.
+//! Reading the audit log. `changes.rs` records changes in it, and `access/check.rs` refusals.
 
 use axum::Json;
 use axum::body::Body;
@@ -9,8 +9,8 @@ use conduct_api::{AuditEntry, AuditQuery, AuditVerification, INCOMPLETE_HEADER, 
 use conduct_node::Refusal;
 use futures_util::TryStreamExt as _;
 
-use crate::access::check::Role;
 use crate::base::app::App;
+use crate::base::caller::Role;
 use crate::base::error::{ApiError, with_causes};
 use crate::base::route::{JSON_LINES, Route};
 
@@ -55,7 +55,7 @@ async fn list(
     Query(query): Query<AuditQuery>,
 ) -> Result<Response, ApiError> {
     check_core(&app).await?;
-    let entries = app.audit.read(query).await;
+    let entries = app.audit().read(query).await;
     let entries = entries.map_err(|error| ApiError::unreadable("the audit log", &error))?;
     let line = |entry: &AuditEntry| serde_json::to_string(entry).expect("an entry is JSON") + "\n";
     let lines = entries.batches.map_ok(move |batch| batch.iter().map(line).collect::<String>());
@@ -68,6 +68,6 @@ async fn list(
 
 async fn verify(State(app): State<App>) -> Result<Json<AuditVerification>, ApiError> {
     check_core(&app).await?;
-    let verified = app.audit.verify().await;
+    let verified = app.audit().verify().await;
     verified.map(Json).map_err(|error| ApiError::unreadable("the audit log", &error))
 }

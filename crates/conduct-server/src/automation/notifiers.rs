@@ -1,34 +1,294 @@
-//! Delivers notifications in their order, each at least once. `conduct-server`, `webhooks.rs`, says
-//! which there are.
+//! Notifiers report alerts, rollouts and failed jobs. The first voter delivers the notifications in their
+//! order, each at least once.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use axum::extract::{Path, State};
+use axum::{Extension, Json};
 use conduct_api::{
-    Alert, DELIVERY_HEADER, Notification, SIGNATURE_HEADER, TIMESTAMP_HEADER, Timestamp,
+    self as api, Alert, DELIVERY_HEADER, Done, Notification, NotifierRequest, RolloutState,
+    SIGNATURE_HEADER, TIMESTAMP_HEADER, Timestamp, Webhook, paths,
 };
 use conduct_client::Web;
-use conduct_node::{Command, Status, View};
+use conduct_model::{Digest, Span, Wall};
+use conduct_node::{Command, Object, RunState, Schedule, Status, View};
 use futures_util::future::join_all;
 use lettre::message::header::ContentType;
 use lettre::{AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::automation::webhooks::{
-    Notifier, NotifierSecret, NotifierStatus, WithSecret as _, signature,
-};
+use crate::access::with_secret::{WithSecret, check_name, origin, remove, store_secret};
+use crate::automation::schedules;
+use crate::automation::webhooks::{new_secret, signature};
+use crate::base::app::{App, current_view, no_key};
+use crate::base::caller::{Caller, Role};
+use crate::base::clock::wall;
+use crate::base::error::ApiError;
+use crate::base::first_voter;
 use crate::base::first_voter::{LOOK_INTERVAL, retry_delay};
 use crate::base::node::NodeHandle;
+use crate::base::route::Route;
 use crate::base::secrets_key::SecretsKey;
-use crate::base::{clock, first_voter};
-use crate::observe::alerts::no_quorum;
+use crate::observe::alerts::{AlertLog, no_quorum};
+use crate::rollouts;
 
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 const MAIL_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// A shorter loss of the quorum is not reported.
 const NO_QUORUM_TIME: Duration = Duration::from_secs(30);
+
+const NOTIFIERS_MAX: usize = 16;
+
+/// Older notifications are not sent any more, nor more than the newest so many.
+const NOTIFICATION_AGE_MAX: Span = Span::secs(24 * 60 * 60);
+const NOTIFICATIONS_MAX: usize = 1_000;
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(Role::Admin, paths::NOTIFIERS, list_notifiers, "Lists the notifiers.")
+            .json_list::<api::Notifier>(),
+        Route::put(
+            Role::Admin,
+            paths::NOTIFIER,
+            set_notifier,
+            "Sends notifications to a URL from now on, beginning with a greeting.",
+        )
+        .body::<NotifierRequest>("application/json")
+        .json::<Webhook>(),
+        Route::delete(Role::Admin, paths::NOTIFIER, remove_notifier, "Removes a notifier.")
+            .json::<Done>()
+            .error(404, "There is no such notifier"),
+    ]
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Notifier {
+    target: String,
+    since: Wall,
+}
+
+/// The URLs of chat services are passwords.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct NotifierSecret {
+    pub(crate) url: String,
+    pub(crate) signing: String,
+    /// The sender of mail.
+    pub(crate) from: Option<String>,
+    /// Empty for a webhook.
+    pub(crate) to: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct NotifierStatus {
+    /// Those of [`Notifier::notifications`] that have arrived.
+    pub(crate) delivered: BTreeSet<String>,
+    pub(crate) problem: Option<String>,
+}
+
+impl Object for Notifier {
+    const KIND: &'static str = "notifier";
+}
+
+impl WithSecret for Notifier {
+    type Secret = NotifierSecret;
+}
+
+impl Object for NotifierStatus {
+    const KIND: &'static str = "notifier-status";
+}
+
+impl Notifier {
+    /// What it should have delivered, oldest first. They follow from the replicated state, so any node
+    /// can take over.
+    pub(crate) fn notifications(&self, view: &View) -> Vec<Notification> {
+        let mut all = Vec::new();
+        let mut add = |subject: &str, event: &str, time: Timestamp, text: String, data: Value| {
+            all.push(Notification {
+                id: format!("{subject}/{event}"),
+                event: event.to_owned(),
+                time,
+                text,
+                data,
+            });
+        };
+        let greeting = "This cluster sends its notifications here from now on.".to_owned();
+        add(
+            &self.since.as_millis().to_string(),
+            "notifierAdded",
+            Timestamp(self.since),
+            greeting,
+            Value::Null,
+        );
+        for kept in view.objects.rollouts() {
+            let rollout = rollouts::describe(view, &kept);
+            let api::Rollout { id, service, by, message, started_at, .. } = &rollout;
+            let release = rollout.tag.clone().unwrap_or_else(|| kept.release().short());
+            add(
+                id,
+                "rolloutStarted",
+                *started_at,
+                format!("{by} deploys {service} {release}."),
+                json!(rollout),
+            );
+            let (event, text) = match rollout.state {
+                RolloutState::Succeeded => ("rolloutSucceeded", "has succeeded".to_owned()),
+                RolloutState::RolledBack => {
+                    ("rolloutRolledBack", format!("was rolled back: {message}"))
+                }
+                RolloutState::Refused => ("rolloutRefused", format!("was {message}")),
+                RolloutState::Paused => ("rolloutPaused", format!("is {message}")),
+                RolloutState::Queued | RolloutState::Running | RolloutState::RollingBack => {
+                    continue;
+                }
+            };
+            let time = rollout.ended_at.unwrap_or(*started_at).max(*started_at);
+            add(
+                id,
+                event,
+                time,
+                format!("The rollout of {service} {release} {text}."),
+                json!(rollout),
+            );
+        }
+        for (key, runs) in &view.schedules {
+            let name = key.rsplit('/').next().unwrap_or(key);
+            for run in &runs.runs {
+                let lasted = match run.state {
+                    RunState::Failed { lasted, .. } => lasted,
+                    RunState::TimedOut => view
+                        .objects
+                        .get::<Schedule>(key)
+                        .and_then(|it| it.time_limit)
+                        .unwrap_or_default(),
+                    RunState::Missed => Span::ZERO,
+                    RunState::Active
+                    | RunState::Succeeded { .. }
+                    | RunState::Cancelled
+                    | RunState::Skipped => continue,
+                };
+                let due = run.due.as_millis();
+                let ended = Timestamp(Wall::from_millis(due.saturating_add(lasted.as_millis())));
+                let text = format!("Run {} of {name} {run}.", run.number);
+                add(
+                    &format!("{name}/{due}"),
+                    "jobFailed",
+                    ended,
+                    text,
+                    json!(schedules::describe_run(run)),
+                );
+            }
+        }
+        for (source, AlertLog(alerts)) in view.objects.iter() {
+            for (alert, ended) in alerts {
+                // Subjects can have characters that a header cannot.
+                let id = format!(
+                    "{source:.7}/{}/{}",
+                    Digest::of(format!("{} {}", alert.name, alert.subject).as_bytes()).short(),
+                    alert.since.0.as_millis()
+                );
+                add(
+                    &id,
+                    "alertFiring",
+                    alert.since,
+                    format!("{}: {}", alert.name, alert.message),
+                    json!(alert),
+                );
+                if let Some(ended) = ended {
+                    add(
+                        &id,
+                        "alertResolved",
+                        Timestamp(ended),
+                        format!("Resolved: {} {}.", alert.name, alert.subject),
+                        json!(alert),
+                    );
+                }
+            }
+        }
+        let oldest = wall()
+            .as_millis()
+            .saturating_sub(NOTIFICATION_AGE_MAX.as_millis())
+            .max(self.since.as_millis());
+        all.retain(|it| it.time.0.as_millis() >= oldest);
+        all.sort_by_key(|it| it.time);
+        all.split_off(all.len().saturating_sub(NOTIFICATIONS_MAX))
+    }
+}
+
+async fn list_notifiers(State(app): State<App>) -> Result<Json<Vec<api::Notifier>>, ApiError> {
+    let view = app.view().await?;
+    let describe = |(name, notifier): (&str, Notifier)| {
+        let NotifierStatus { delivered, problem } = view.objects.get(name).unwrap_or_default();
+        let pending =
+            notifier.notifications(&view).iter().filter(|it| !delivered.contains(&it.id)).count()
+                as u32;
+        api::Notifier { id: name.to_owned(), target: notifier.target, pending, problem }
+    };
+    Ok(Json(view.objects.iter().map(describe).collect()))
+}
+
+async fn set_notifier(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    Json(NotifierRequest { url, from, to }): Json<NotifierRequest>,
+) -> Result<Json<Webhook>, ApiError> {
+    check_name(&name)?;
+    let target = origin(&url, &["https", "http", "smtps", "smtp"]).ok_or_else(|| {
+        ApiError::malformed("the URL begins with https://, http://, smtps:// or smtp://")
+    })?;
+    let is_mail = target.starts_with("smtp");
+    if from.is_some() != is_mail
+        || to.is_empty() == is_mail
+        || from.iter().chain(&to).any(|it| !it.contains('@'))
+    {
+        return Err(ApiError::malformed(
+            "mail needs the addresses --from and --to, and a webhook has none",
+        ));
+    }
+    let view = current_view(&app).await?;
+    if view.objects.version::<Notifier>(&name).is_none()
+        && view.objects.count::<Notifier>() >= NOTIFIERS_MAX
+    {
+        return Err(ApiError::conflict(format_args!(
+            "a cluster has at most {NOTIFIERS_MAX} notifiers"
+        )));
+    }
+    let known = Notifier::secret(&view, app.secrets_key.as_ref().ok_or_else(no_key)?, &name);
+    let signing = known.map_or_else(new_secret, |it| it.signing);
+    store_secret::<Notifier>(
+        &app,
+        &caller,
+        &name,
+        &NotifierSecret { url, signing: signing.clone(), from, to },
+    )
+    .await?;
+    app.send(Command::delete::<NotifierStatus>(&name)).await?;
+    let notifier = Notifier { target: target.clone(), since: wall() };
+    app.change(
+        caller,
+        "set the notifier",
+        &format!("{name} to {target}"),
+        Command::set(&name, &notifier),
+    )
+    .await?;
+    Ok(Json(Webhook { id: name, url: target, secret: signing }))
+}
+
+async fn remove_notifier(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<Done>, ApiError> {
+    let done = remove::<Notifier>(&app, caller, "remove the notifier", &name).await?;
+    app.send(Command::delete::<NotifierStatus>(&name)).await?;
+    Ok(done)
+}
 
 pub(crate) async fn run(node: NodeHandle, key: SecretsKey) {
     let lost_quorum = report_lost_quorum(node.clone(), key.clone());
@@ -50,7 +310,7 @@ async fn report_lost_quorum(node: NodeHandle, key: SecretsKey) -> Option<()> {
     };
     loop {
         views.wait_for(|it| no_quorum(it).is_some()).await.map(drop).ok()?;
-        let since = Timestamp(clock::wall());
+        let since = Timestamp(wall());
         if timeout(NO_QUORUM_TIME, views.wait_for(|it| it.quarantine.is_none())).await.is_ok() {
             continue;
         }
@@ -65,9 +325,9 @@ async fn report_lost_quorum(node: NodeHandle, key: SecretsKey) -> Option<()> {
             let notification = Notification {
                 id,
                 event: event.to_owned(),
-                time: Timestamp(clock::wall()),
+                time: Timestamp(wall()),
                 text,
-                data: serde_json::json!(alert),
+                data: json!(alert),
             };
             let secrets = view
                 .objects
@@ -146,7 +406,7 @@ async fn deliver(
     // Slack reads these three as markup, with which a text could alert a whole channel.
     let text = notification.text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     let body = serde_json::to_vec(&Notification { text, ..notification.clone() })?;
-    let time = (clock::now().wall.as_millis() / 1_000).to_string();
+    let time = (wall().as_millis() / 1_000).to_string();
     let signed = signature(&secret.signing, &time, &body);
     let headers = [
         ("content-type", "application/json"),

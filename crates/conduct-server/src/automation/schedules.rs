@@ -16,15 +16,14 @@ use croner::Cron;
 use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
 
-use crate::access::check::{Caller, Role};
 use crate::access::secrets::check_secrets_are_set;
-use crate::automation::policies::current_view;
-use crate::base::app::App;
+use crate::audit::changes::change;
+use crate::base::app::{App, current_view};
+use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
 use crate::base::node::{NodeHandle, random_id};
 use crate::base::route::Route;
-use crate::nodes::members::change;
 
 const RETRIES_MAX: u32 = 100;
 const CRON_BYTES_MAX: usize = 200;

@@ -17,12 +17,12 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::access::tokens::new_token;
+use crate::access::with_secret::WithSecret as _;
 use crate::audit::log::Audit;
-use crate::automation::webhooks::{
-    TagPattern, Trigger, TriggerCall, TriggerStatus, WithSecret as _,
-};
+use crate::automation::webhooks::{TagPattern, Trigger, TriggerCall, TriggerStatus};
+use crate::base::caller::Author;
 use crate::base::first_voter::{LOOK_INTERVAL, retry_delay};
-use crate::base::node::{AuditLog as _, Author, NodeHandle, random_id};
+use crate::base::node::{NodeHandle, random_id};
 use crate::base::secrets_key::SecretsKey;
 use crate::base::{clock, first_voter};
 use crate::projects::client_program::ClientProgram;

@@ -1,50 +1,39 @@
-//! Triggers, which deploy new images, and notifiers, which report alerts, rollouts and failed jobs.
+//! Triggers, which deploy new images, and their webhooks. All objects of a trigger have the name of its
+//! service.
 //!
-//! This file stores them, and accepts webhooks. One daemon acts on them for the whole cluster:
-//! `conductd`, `triggers.rs` and `notifiers.rs`.
+//! [`receive`] checks the signature of a webhook and stores a [`TriggerCall`]. The first voter sees that,
+//! and looks for the image and deploys it: `triggers.rs`.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use axum::extract::{Path, RawQuery, State};
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{HeaderMap, StatusCode};
 use axum::{Extension, Json};
 use bytes::Bytes;
 use conduct_api::{
-    self as api, DELIVERY_HEADER, Done, Notification, NotifierRequest, RegistryLogin, RolloutState,
-    SIGNATURE_HEADER, TIMESTAMP_HEADER, Timestamp, TriggerRequest, Webhook, paths, quoted,
+    self as api, DELIVERY_HEADER, Done, RegistryLogin, SIGNATURE_HEADER, TIMESTAMP_HEADER,
+    Timestamp, TriggerRequest, Webhook, paths,
 };
-use conduct_model::{Digest, RequestId, SecretId, Span, Wall};
-use conduct_node::{Command, Object, RunState, Schedule, Secret, View, matches};
+use conduct_model::{Digest, RequestId, Span, Wall};
+use conduct_node::{Command, Object, matches};
 use ring::hmac;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::access::check::{ANYONE, Caller, Role, hashed};
-use crate::access::secrets::no_key;
-use crate::automation::policies::{current_view, service};
-use crate::automation::schedules;
-use crate::base::app::App;
+use crate::access::check::hashed;
+use crate::access::with_secret::{WithSecret, remove, store_secret};
+use crate::base::app::{App, current_view, find_service, no_key};
+use crate::base::caller::{ANYONE, Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
-use crate::base::node::{SecretCipher, random_id};
+use crate::base::node::random_id;
 use crate::base::route::Route;
-use crate::nodes::members::change;
-use crate::observe::alert_log::AlertLog;
-use crate::rollouts;
 
 /// A signed request may be so much older or newer than the clock of this node.
 const SIGNATURE_AGE_SECONDS_MAX: u64 = 300;
 const POLL_MIN: Span = Span::secs(1);
 const TRIGGERS_MAX: usize = 256;
-const NOTIFIERS_MAX: usize = 16;
-
-/// Older notifications are not sent any more, nor more than the newest so many.
-const NOTIFICATION_AGE_MAX: Span = Span::secs(24 * 60 * 60);
-const NOTIFICATIONS_MAX: usize = 1_000;
-
 pub(crate) fn routes() -> Vec<Route> {
     vec![
         Route::get(Role::View, paths::TRIGGERS, list_triggers, "Lists the triggers, and what each did last.").json_list::<api::Trigger>(),
@@ -66,11 +55,6 @@ pub(crate) fn routes() -> Vec<Route> {
         .header("X-Gitlab-Token", "The secret. It may also be a Bearer token, or the parameter `token`")
         .error(202, "Stored, or not meant for this trigger; the text says which")
         .error(401, "The signature or the secret is wrong, or the service has no trigger"),
-        Route::get(Role::Admin, paths::NOTIFIERS, list_notifiers, "Lists the notifiers.").json_list::<api::Notifier>(),
-        Route::put(Role::Admin, paths::NOTIFIER, set_notifier, "Sends notifications to a URL from now on, beginning with a greeting.")
-            .body::<NotifierRequest>("application/json")
-            .json::<Webhook>(),
-        Route::delete(Role::Admin, paths::NOTIFIER, remove_notifier, "Removes a notifier.").json::<Done>().error(404, "There is no such notifier"),
     ]
 }
 
@@ -87,59 +71,9 @@ fn sign(secret: &str, message: &[u8]) -> String {
     })
 }
 
-fn new_secret() -> String {
+pub(crate) fn new_secret() -> String {
     format!("{:032x}{:032x}", random_id().as_u128(), random_id().as_u128())
 }
-
-/// An object whose confidential part is a secret of the cluster. So backups have that part only with a
-/// passphrase.
-pub(crate) trait WithSecret: Object {
-    type Secret: Serialize + DeserializeOwned;
-
-    /// Names of bundles can have characters that those of secrets cannot.
-    fn secret_id(name: &str) -> SecretId {
-        SecretId::of_cluster(&format!(
-            "{}-{}",
-            Self::KIND,
-            &Digest::of(name.as_bytes()).to_string()[..16]
-        ))
-    }
-
-    fn secret(view: &View, key: &dyn SecretCipher, name: &str) -> Option<Self::Secret> {
-        let id = Self::secret_id(name);
-        let stored: Secret = view.objects.get(&id.to_string())?;
-        serde_json::from_slice(&key.decrypt(&id, &stored.encrypted)?).ok()
-    }
-}
-
-pub(crate) async fn store_secret<T: WithSecret>(
-    app: &App,
-    caller: &Caller,
-    name: &str,
-    secret: &T::Secret,
-) -> Result<(), ApiError> {
-    let (id, key) = (T::secret_id(name), app.secrets_key.as_ref().ok_or_else(no_key)?);
-    let encrypted = key.encrypt(&id, &serde_json::to_vec(secret).expect("texts are JSON"));
-    let secret = Secret { encrypted, changed_at: wall(), changed_by: caller.person.name.clone() };
-    app.send(Command::set(&id.to_string(), &secret)).await.map(drop)
-}
-
-/// Removes an object and its secret.
-pub(crate) async fn remove<T: WithSecret>(
-    app: &App,
-    caller: Caller,
-    action: &'static str,
-    name: &str,
-) -> Result<Json<Done>, ApiError> {
-    if current_view(app).await?.objects.version::<T>(name).is_none() {
-        return Err(ApiError::not_found(format_args!("there is no {} {}", T::KIND, quoted(name))));
-    }
-    let done = change(app, caller, action, name, Command::delete::<T>(name)).await?;
-    app.send(Command::delete::<Secret>(&T::secret_id(name).to_string())).await?;
-    Ok(done)
-}
-
-// Triggers. All their objects have the name of the service.
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Trigger {
@@ -255,7 +189,7 @@ async fn set_trigger(
     Json(TriggerRequest { image, poll_ms, options, login }): Json<TriggerRequest>,
 ) -> Result<Json<Webhook>, ApiError> {
     let view = current_view(&app).await?;
-    service(&view, &caller, &name)?;
+    find_service(&view, &caller, &name)?;
     let parts = image.rsplit_once(':').filter(|(repository, pattern)| {
         !repository.contains('@') && is_tag(&pattern.replace('*', "0"))
     });
@@ -287,7 +221,7 @@ async fn set_trigger(
             "a cluster has at most {TRIGGERS_MAX} triggers"
         )));
     }
-    let known = Trigger::secret(&view, &**app.secrets_key.as_ref().ok_or_else(no_key)?, &name);
+    let known = Trigger::secret(&view, app.secrets_key.as_ref().ok_or_else(no_key)?, &name);
     let webhook = known.map_or_else(new_secret, |it| it.webhook);
     store_secret::<Trigger>(
         &app,
@@ -308,8 +242,11 @@ async fn set_trigger(
         Command::set(&name, &trigger),
     )
     .await?;
-    let url =
-        format!("https://{}{}", app.settings.login_host, paths::HOOK.replace("{service}", &name));
+    let url = format!(
+        "https://{}{}",
+        app.settings.control_address(),
+        paths::HOOK.replace("{service}", &name)
+    );
     Ok(Json(Webhook { id: name, url, secret: webhook }))
 }
 
@@ -339,7 +276,7 @@ async fn receive(
     body: Bytes,
 ) -> Result<(StatusCode, String), ApiError> {
     let view = app.view().await?;
-    let secret = Trigger::secret(&view, &**app.secrets_key.as_ref().ok_or_else(no_key)?, &name);
+    let secret = Trigger::secret(&view, app.secrets_key.as_ref().ok_or_else(no_key)?, &name);
     let is_proven =
         secret.is_some_and(|it| proves(&it.webhook, wall(), &headers, query.as_deref(), &body));
     let Some(trigger) = view.objects.get::<Trigger>(&name).filter(|_| is_proven) else {
@@ -370,7 +307,7 @@ async fn receive(
     {
         caller.author.request_id = hashed(&format!("{name} {delivery}"));
     }
-    crate::base::node::Author::WEBHOOK.clone_into(&mut caller.author.by);
+    crate::base::caller::Author::WEBHOOK.clone_into(&mut caller.author.by);
     let subject = format!("{name} {}", tag.as_deref().unwrap_or(&trigger.pattern.0));
     // There is room for one call. After two, the registry tells which version is the highest.
     let handled = view.objects.get::<TriggerStatus>(&name).and_then(|it| it.call);
@@ -437,249 +374,10 @@ fn pushed_tags(body: &[u8], repository: &str) -> Option<Vec<String>> {
     PLACES.iter().find_map(|it| Some(vec![body.pointer(it)?.as_str()?.to_owned()]))
 }
 
-// Notifiers.
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Notifier {
-    target: String,
-    since: Wall,
-}
-
-/// The URLs of chat services are passwords.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct NotifierSecret {
-    pub(crate) url: String,
-    pub(crate) signing: String,
-    /// The sender of mail.
-    pub(crate) from: Option<String>,
-    /// Empty for a webhook.
-    pub(crate) to: Vec<String>,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct NotifierStatus {
-    /// Those of [`Notifier::notifications`] that have arrived.
-    pub(crate) delivered: BTreeSet<String>,
-    pub(crate) problem: Option<String>,
-}
-
-impl Object for Notifier {
-    const KIND: &'static str = "notifier";
-}
-
-impl WithSecret for Notifier {
-    type Secret = NotifierSecret;
-}
-
-impl Object for NotifierStatus {
-    const KIND: &'static str = "notifier-status";
-}
-
-impl Notifier {
-    /// What it should have delivered, oldest first. They follow from the replicated state, so any node
-    /// can take over.
-    pub(crate) fn notifications(&self, view: &View) -> Vec<Notification> {
-        let mut all = Vec::new();
-        let mut add = |subject: &str, event: &str, time: Timestamp, text: String, data: Value| {
-            all.push(Notification {
-                id: format!("{subject}/{event}"),
-                event: event.to_owned(),
-                time,
-                text,
-                data,
-            });
-        };
-        let greeting = "This cluster sends its notifications here from now on.".to_owned();
-        add(
-            &self.since.as_millis().to_string(),
-            "notifierAdded",
-            Timestamp(self.since),
-            greeting,
-            Value::Null,
-        );
-        for kept in view.objects.rollouts() {
-            let rollout = rollouts::describe(view, &kept);
-            let api::Rollout { id, service, by, message, started_at, .. } = &rollout;
-            let release = rollout.tag.clone().unwrap_or_else(|| kept.release().short());
-            add(
-                id,
-                "rolloutStarted",
-                *started_at,
-                format!("{by} deploys {service} {release}."),
-                json!(rollout),
-            );
-            let (event, text) = match rollout.state {
-                RolloutState::Succeeded => ("rolloutSucceeded", "has succeeded".to_owned()),
-                RolloutState::RolledBack => {
-                    ("rolloutRolledBack", format!("was rolled back: {message}"))
-                }
-                RolloutState::Refused => ("rolloutRefused", format!("was {message}")),
-                RolloutState::Paused => ("rolloutPaused", format!("is {message}")),
-                RolloutState::Queued | RolloutState::Running | RolloutState::RollingBack => {
-                    continue;
-                }
-            };
-            let time = rollout.ended_at.unwrap_or(*started_at).max(*started_at);
-            add(
-                id,
-                event,
-                time,
-                format!("The rollout of {service} {release} {text}."),
-                json!(rollout),
-            );
-        }
-        for (key, runs) in &view.schedules {
-            let name = key.rsplit('/').next().unwrap_or(key);
-            for run in &runs.runs {
-                let lasted = match run.state {
-                    RunState::Failed { lasted, .. } => lasted,
-                    RunState::TimedOut => view
-                        .objects
-                        .get::<Schedule>(key)
-                        .and_then(|it| it.time_limit)
-                        .unwrap_or_default(),
-                    RunState::Missed => Span::ZERO,
-                    RunState::Active
-                    | RunState::Succeeded { .. }
-                    | RunState::Cancelled
-                    | RunState::Skipped => continue,
-                };
-                let due = run.due.as_millis();
-                let ended = Timestamp(Wall::from_millis(due.saturating_add(lasted.as_millis())));
-                let text = format!("Run {} of {name} {run}.", run.number);
-                add(
-                    &format!("{name}/{due}"),
-                    "jobFailed",
-                    ended,
-                    text,
-                    json!(schedules::describe_run(run)),
-                );
-            }
-        }
-        for (source, AlertLog(alerts)) in view.objects.iter() {
-            for (alert, ended) in alerts {
-                // Subjects can have characters that a header cannot.
-                let id = format!(
-                    "{source:.7}/{}/{}",
-                    Digest::of(format!("{} {}", alert.name, alert.subject).as_bytes()).short(),
-                    alert.since.0.as_millis()
-                );
-                add(
-                    &id,
-                    "alertFiring",
-                    alert.since,
-                    format!("{}: {}", alert.name, alert.message),
-                    json!(alert),
-                );
-                if let Some(ended) = ended {
-                    add(
-                        &id,
-                        "alertResolved",
-                        Timestamp(ended),
-                        format!("Resolved: {} {}.", alert.name, alert.subject),
-                        json!(alert),
-                    );
-                }
-            }
-        }
-        let oldest = wall()
-            .as_millis()
-            .saturating_sub(NOTIFICATION_AGE_MAX.as_millis())
-            .max(self.since.as_millis());
-        all.retain(|it| it.time.0.as_millis() >= oldest);
-        all.sort_by_key(|it| it.time);
-        all.split_off(all.len().saturating_sub(NOTIFICATIONS_MAX))
-    }
-}
-
-async fn list_notifiers(State(app): State<App>) -> Result<Json<Vec<api::Notifier>>, ApiError> {
-    let view = app.view().await?;
-    let describe = |(name, notifier): (&str, Notifier)| {
-        let NotifierStatus { delivered, problem } = view.objects.get(name).unwrap_or_default();
-        let pending =
-            notifier.notifications(&view).iter().filter(|it| !delivered.contains(&it.id)).count()
-                as u32;
-        api::Notifier { id: name.to_owned(), target: notifier.target, pending, problem }
-    };
-    Ok(Json(view.objects.iter().map(describe).collect()))
-}
-
-/// The scheme and host of a URL, if it has one of these schemes.
-pub(crate) fn origin(url: &str, schemes: &[&str]) -> Option<String> {
-    let url: Uri = url.parse().ok()?;
-    let (scheme, authority) =
-        (url.scheme_str().filter(|it| schemes.contains(it))?, url.authority()?.as_str());
-    Some(format!("{scheme}://{}", authority.rsplit('@').next()?))
-}
-
-pub(crate) fn check_name(name: &str) -> Result<(), ApiError> {
-    let is_valid = (1..=64).contains(&name.len())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
-    is_valid.then_some(()).ok_or_else(|| {
-        ApiError::malformed("a name has 1 to 64 letters, digits, dashes and underscores")
-    })
-}
-
-async fn set_notifier(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    Path(name): Path<String>,
-    Json(NotifierRequest { url, from, to }): Json<NotifierRequest>,
-) -> Result<Json<Webhook>, ApiError> {
-    check_name(&name)?;
-    let target = origin(&url, &["https", "http", "smtps", "smtp"]).ok_or_else(|| {
-        ApiError::malformed("the URL begins with https://, http://, smtps:// or smtp://")
-    })?;
-    let is_mail = target.starts_with("smtp");
-    if from.is_some() != is_mail
-        || to.is_empty() == is_mail
-        || from.iter().chain(&to).any(|it| !it.contains('@'))
-    {
-        return Err(ApiError::malformed(
-            "mail needs the addresses --from and --to, and a webhook has none",
-        ));
-    }
-    let view = current_view(&app).await?;
-    if view.objects.version::<Notifier>(&name).is_none()
-        && view.objects.count::<Notifier>() >= NOTIFIERS_MAX
-    {
-        return Err(ApiError::conflict(format_args!(
-            "a cluster has at most {NOTIFIERS_MAX} notifiers"
-        )));
-    }
-    let known = Notifier::secret(&view, &**app.secrets_key.as_ref().ok_or_else(no_key)?, &name);
-    let signing = known.map_or_else(new_secret, |it| it.signing);
-    store_secret::<Notifier>(
-        &app,
-        &caller,
-        &name,
-        &NotifierSecret { url, signing: signing.clone(), from, to },
-    )
-    .await?;
-    app.send(Command::delete::<NotifierStatus>(&name)).await?;
-    let notifier = Notifier { target: target.clone(), since: wall() };
-    app.change(
-        caller,
-        "set the notifier",
-        &format!("{name} to {target}"),
-        Command::set(&name, &notifier),
-    )
-    .await?;
-    Ok(Json(Webhook { id: name, url: target, secret: signing }))
-}
-
-async fn remove_notifier(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    Path(name): Path<String>,
-) -> Result<Json<Done>, ApiError> {
-    let done = remove::<Notifier>(&app, caller, "remove the notifier", &name).await?;
-    app.send(Command::delete::<NotifierStatus>(&name)).await?;
-    Ok(done)
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

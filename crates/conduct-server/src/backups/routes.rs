@@ -1,7 +1,6 @@
 //! Backups and state snapshots: the desired state is read as a whole, and restored item by item.
 //!
-//! The client makes the plan and moves the archives. Objects are copied as bytes, so a new kind of
-//! object is in backups without code here.
+//! The client makes the plan and moves the archives.
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{Path, State};
@@ -11,49 +10,27 @@ use axum::{Extension, Json};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{
     AuditEntry, BackupRequest, BackupResponse, Done, RestoreEffect, RestoreItem, RestoreRequest,
-    SavedBundle, SavedObject, SavedSecret, SavedSecrets, SavedState, SavedVolume, StateSnapshot,
-    Timestamp, paths, quoted,
+    SavedBundle, SavedObject, SavedSecret, SavedSecrets, SavedState, StateSnapshot, Timestamp,
+    paths, quoted,
 };
-use conduct_model::{BundleId, Digest, Restart, SECRET_BYTES_MAX, SecretId, VolumeId, VolumeUse};
-use conduct_node::{
-    AccessToken, BundleView, Claim, Command, Descriptor, Duty, Object, Objects, Schedule, Secret,
-    Status, View,
-};
+use conduct_model::{Digest, SECRET_BYTES_MAX, SecretId};
+use conduct_node::{AccessToken, Claim, Command, Duty, Object, Objects, Secret, Status, View};
 use serde::de::DeserializeOwned;
 use tokio_util::io::ReaderStream;
 
-use crate::access::check::{Caller, Connection, Role};
-use crate::access::secrets::{check_secrets_are_set, no_key};
-use crate::base::app::{App, loaded_at, name_of};
+use crate::access::secrets::check_secrets_are_set;
+use crate::backups::saved_state::{is_saved, saved_bundle, saved_state, saved_value};
+use crate::backups::state_snapshots::StateSnapshots;
+use crate::base::app::{App, no_key};
+use crate::base::caller::{Caller, Connection, Role};
 use crate::base::clock::wall;
-use crate::base::error::ApiError;
-use crate::base::node::{SourceError, random_id};
+use crate::base::error::{ApiError, SourceError};
+use crate::base::node::random_id;
 use crate::base::route::{BODY_TIME_MAX, Route};
-use crate::bundles::routes as bundles;
+use crate::bundles::routes::change_bundle;
+use crate::bundles::transfers::Transfers;
+use crate::nodes::identity::Keyring;
 use crate::services::claims;
-
-/// Objects of these kinds are about the nodes of one cluster, or ask for something to be done once,
-/// such as the deletion of snapshots.
-const UNSAVED_KINDS: &[&str] = &[
-    "drain",
-    "revocation",
-    "admission",
-    "join-token",
-    "join-token-use",
-    "key-rotation",
-    "recovery",
-    "late-changes",
-    "volume-request",
-    "removed-volume",
-    "snapshot-status",
-    "rollout",
-    "rollout-command",
-    "rollout-result",
-    "rebalancing",
-    "trigger-call",
-    "notifier-status",
-    "alerts",
-];
 
 const BODY_BYTES_MAX: usize = 1 << 20;
 const PIECE_BYTES: usize = 128 << 10;
@@ -124,67 +101,6 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-/// The desired state. Secrets are among its objects, encrypted with the key of this cluster.
-pub(crate) fn saved_state(view: &View) -> SavedState {
-    let mut bundles: Vec<_> = view.bundles.iter().collect();
-    bundles.sort_by_key(|(_, bundle)| loaded_at(bundle));
-    let objects = view.objects.encoded().filter(|(kind, ..)| is_saved(kind));
-    let objects = objects.map(|(kind, name, value)| SavedObject {
-        kind: kind.to_owned(),
-        name: name.to_owned(),
-        value: BASE64_STANDARD.encode(saved_value(kind, value)),
-    });
-    let volumes = view.volumes.iter().filter_map(|(id, volume)| {
-        let decided = volume.decided.as_ref().filter(|it| it.present.is_some())?;
-        Some(SavedVolume { name: id.to_string(), size_bytes: decided.size_bytes })
-    });
-    SavedState {
-        taken_at: Timestamp(wall()),
-        bundles: bundles.into_iter().map(|(id, it)| saved_bundle(view, *id, it)).collect(),
-        objects: objects.collect(),
-        secrets: view.objects.iter::<Secret>().map(|(name, _)| name.to_owned()).collect(),
-        volumes: volumes.collect(),
-        removed_nodes: view.objects.revoked_nodes().iter().map(ToString::to_string).collect(),
-    }
-}
-
-/// A restore must not repeat the last request for a run of a schedule.
-fn saved_value(kind: &str, value: &[u8]) -> Vec<u8> {
-    let schedule = Some(value).filter(|_| kind == Schedule::KIND).and_then(Objects::decode);
-    let (triggered_at, cancelled_at) = Default::default();
-    schedule.map_or_else(
-        || value.to_vec(),
-        |it| Objects::encode(&Schedule { triggered_at, cancelled_at, ..it }),
-    )
-}
-
-/// A claim is saved with its bundle.
-fn is_saved(kind: &str) -> bool {
-    kind != Claim::KIND && !UNSAVED_KINDS.contains(&kind)
-}
-
-fn saved_bundle(view: &View, id: BundleId, bundle: &BundleView) -> SavedBundle {
-    let descriptor = bundle.descriptor.as_deref();
-    SavedBundle {
-        id,
-        name: name_of(bundle).to_owned(),
-        scale: bundle.desired.map(|it| it.scale),
-        affinity: bundle.desired.and_then(|it| it.affinity),
-        claim: view.objects.get(&id.to_string()).and_then(claims::epoch),
-        is_untrusted: descriptor.is_some_and(|it| !it.is_trusted),
-        is_scoped: descriptor.is_some_and(|it| it.is_scoped),
-        is_job: descriptor.is_some_and(|it| it.restart == Restart::Never),
-        secrets: descriptor.iter().flat_map(|it| &it.secrets).map(|it| it.id.to_string()).collect(),
-        volumes: descriptor.into_iter().flat_map(volumes).collect(),
-    }
-}
-
-fn volumes(bundle: &Descriptor) -> impl Iterator<Item = String> {
-    let system = &bundle.system.name;
-    let id = |it: &VolumeUse| VolumeId { system: system.clone(), name: it.name.clone() };
-    bundle.volumes.iter().map(move |it| id(it).to_string())
-}
-
 fn without_secrets(mut state: SavedState) -> SavedState {
     state.objects.retain(|object| object.kind != Secret::KIND);
     state
@@ -224,14 +140,14 @@ async fn backup(
         let has_authority = connection.is_socket() && request.bundle.is_none();
         let secrets = SavedSecrets {
             secrets: secrets.collect::<Result<_, _>>()?,
-            authority: app.keys.export_authority().filter(|_| has_authority),
+            authority: app.part::<Keyring>().export_authority().filter(|_| has_authority),
         };
         response.has_authority = secrets.authority.is_some();
         response.secrets = Some(secrets);
         subject += " with its secrets";
         subject += if response.has_authority { " and the authority" } else { "" };
     }
-    app.audit.record_access(caller.author, format!("back up {subject}")).await?;
+    app.audit().record(caller.author, format!("back up {subject}")).await?;
     Ok(Json(BackupResponse { state, ..response }))
 }
 
@@ -262,7 +178,8 @@ async fn archive(State(app): State<App>, Path(digest): Path<String>) -> Result<R
             && member.status == Status::Alive
             && member.duty.is_some_and(Duty::is_core)
     });
-    let opened = app.archives.open(digest, others.map(|(node, _)| *node).collect()).await;
+    let opened =
+        app.part::<Transfers>().open(digest, others.map(|(node, _)| *node).collect()).await;
     let archive = opened.map_err(|error| match error {
         SourceError::Failed(_) => ApiError::unreadable("the archive", &error),
         _ => {
@@ -404,7 +321,7 @@ async fn restore_bundle(
         }
     }
     let command = Command::Scale { bundle: id, scale, affinity: saved.affinity };
-    _ = bundles::change(app, caller, "restore the scale of", id, command).await?;
+    _ = change_bundle(app, caller, "restore the scale of", id, command).await?;
     Ok(RestoreEffect::Replace)
 }
 
@@ -421,8 +338,8 @@ async fn restore_audit(
     }
     entries.iter_mut().for_each(|entry| entry.is_restored = true);
     let change = format!("restore {} entries of an audit log", entries.len());
-    app.audit.record_access(caller.author, change).await?;
-    app.audit.import(entries).await?;
+    app.audit().record(caller.author, change).await?;
+    app.audit().import(entries).await?;
     Ok(Json(Done { request_id: caller.request.to_string() }))
 }
 
@@ -434,7 +351,7 @@ fn snapshot_error(error: &SourceError) -> ApiError {
 }
 
 async fn list_snapshots(State(app): State<App>) -> Result<Json<Vec<StateSnapshot>>, ApiError> {
-    app.state_snapshots.list().await.map(Json).map_err(|error| snapshot_error(&error))
+    app.part::<StateSnapshots>().list().await.map(Json).map_err(|error| snapshot_error(&error))
 }
 
 async fn take_snapshot(
@@ -442,8 +359,8 @@ async fn take_snapshot(
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<StateSnapshot>, ApiError> {
     app.send(Command::ReadQuorum).await?;
-    app.audit.record_access(caller.author, "take a state snapshot".to_owned()).await?;
-    let taken = app.state_snapshots.take(saved_state(&*app.view().await?)).await;
+    app.audit().record(caller.author, "take a state snapshot".to_owned()).await?;
+    let taken = app.part::<StateSnapshots>().take(saved_state(&*app.view().await?)).await;
     taken.map(Json).map_err(|error| snapshot_error(&error))
 }
 
@@ -452,5 +369,5 @@ async fn read_snapshot(
     Path(time): Path<String>,
 ) -> Result<Json<SavedState>, ApiError> {
     let time: Timestamp = time.parse().map_err(ApiError::malformed)?;
-    app.state_snapshots.read(time).await.map(Json).map_err(|error| snapshot_error(&error))
+    app.part::<StateSnapshots>().read(time).await.map(Json).map_err(|error| snapshot_error(&error))
 }

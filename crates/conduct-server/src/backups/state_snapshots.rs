@@ -16,12 +16,12 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{SavedBundle, SavedObject, SavedState, StateSnapshot, Timestamp};
 use conduct_model::{Digest, Span, Wall};
 use conduct_node::{Object as _, Objects, Secret};
-use futures_util::future::BoxFuture;
 use tokio::task::spawn_blocking;
 
-use crate::backups::routes::saved_state;
+use crate::backups::saved_state::saved_state;
 use crate::base::clock;
-use crate::base::node::{NodeHandle, SourceError};
+use crate::base::error::SourceError;
+use crate::base::node::NodeHandle;
 use crate::base::secrets_key::SecretsKey;
 use crate::base::state_dir::{create_folder, free_bytes, replace_file, sync_folder};
 use crate::bundles::archives::{KEPT_FOLDER, archive_path, list, remove};
@@ -71,6 +71,26 @@ impl StateSnapshots {
         }
     }
 
+    pub(crate) async fn take(&self, state: SavedState) -> Result<StateSnapshot, SourceError> {
+        let take = move |files: &Files| {
+            let taken = files.write(&state, false)?;
+            files.remove_surplus().map(|()| taken)
+        };
+        self.on_disk(take).await
+    }
+
+    /// Oldest first.
+    pub(crate) async fn list(&self) -> Result<Vec<StateSnapshot>, SourceError> {
+        self.on_disk(Files::list).await
+    }
+
+    pub(crate) async fn read(&self, time: Timestamp) -> Result<SavedState, SourceError> {
+        let read = self.on_disk(move |files| {
+            files.list()?.iter().find(|it| it.taken_at == time).map(|it| files.read(it)).transpose()
+        });
+        read.await?.ok_or(SourceError::Absent)
+    }
+
     /// Gives the secrets in all snapshots the present key.
     pub(crate) async fn reencrypt(&self, key: SecretsKey) -> Result<(), SourceError> {
         let reencrypt = move |object: &SavedObject| {
@@ -102,26 +122,6 @@ impl StateSnapshots {
             spawn_blocking(move || work(&files.lock().unwrap_or_else(PoisonError::into_inner)));
         let done = done.await.unwrap_or_else(|error| Err(error.into()));
         done.map_err(|error| SourceError::Failed(error.into()))
-    }
-}
-
-impl crate::base::node::StateSnapshots for StateSnapshots {
-    fn take(&self, state: SavedState) -> BoxFuture<'_, Result<StateSnapshot, SourceError>> {
-        Box::pin(self.on_disk(move |files| {
-            let taken = files.write(&state, false)?;
-            files.remove_surplus().map(|()| taken)
-        }))
-    }
-
-    fn list(&self) -> BoxFuture<'_, Result<Vec<StateSnapshot>, SourceError>> {
-        Box::pin(self.on_disk(Files::list))
-    }
-
-    fn read(&self, time: Timestamp) -> BoxFuture<'_, Result<SavedState, SourceError>> {
-        let read = self.on_disk(move |files| {
-            files.list()?.iter().find(|it| it.taken_at == time).map(|it| files.read(it)).transpose()
-        });
-        Box::pin(async { read.await?.ok_or(SourceError::Absent) })
     }
 }
 

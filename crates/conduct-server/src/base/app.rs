@@ -1,64 +1,55 @@
-//! What all handlers share: the node, what the daemon provides, and what people call nodes and bundles.
+//! What all handlers and tasks share: the node, its peers, its instances, and what people call nodes
+//! and bundles.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use axum::http::StatusCode;
-use bytes::Bytes;
-use conduct_api::{Named, resolve};
+use axum::http::{Extensions, StatusCode};
+use conduct_api::{Named, quoted, resolve};
 use conduct_model::{BundleId, NodeKey, RequestId, Wall};
-use conduct_node::{BundleView, Command, Quarantined, Reply, Schedule, View};
-use tokio::sync::Semaphore;
+use conduct_net::Net;
+use conduct_node::{BundleView, Command, Descriptor, Quarantined, Reply, Schedule, View};
+use conduct_runtime::Runtime;
+use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
-use crate::access::check::Caller;
-use crate::access::sessions::Sessions;
+use crate::base::caller::Caller;
 use crate::base::error::ApiError;
 use crate::base::feed::Feed;
-use crate::base::node::{
-    ArchiveSource, AuditLog, ComposeRunner, InstanceAccess, Journal, KeyStore, NodeHandle,
-    Programs, SecretCipher, Settings, Signals, SnapshotStore, StateSnapshots, UploadStore,
-    random_id,
-};
-use crate::instances::history::History;
-use crate::observe::event_store::EventStore;
-
-/// Uploads at a time. Each needs a disk and a processor for its digest.
-pub(crate) const UPLOADS_MAX: usize = 4;
-/// Compose projects that are applied at a time.
-pub(crate) const COMPOSE_RUNS_MAX: usize = 2;
+use crate::base::node::{NodeHandle, random_id};
+use crate::base::peer_access::PeerAccess;
+use crate::base::secrets_key::SecretsKey;
+use crate::base::settings::Settings;
 
 pub(crate) type App = Arc<Shared>;
 
-/// State that only one resource needs is in the file of that resource, and reaches its handlers as an
-/// extension of the request.
+/// State that belongs to one feature is not a field here, but a [part](Shared::part).
 pub(crate) struct Shared {
+    /// The key of this node.
+    pub(crate) own: NodeKey,
     pub(crate) node: NodeHandle,
-    pub(crate) audit: Arc<dyn AuditLog>,
-    pub(crate) secrets_key: Option<Arc<dyn SecretCipher>>,
-    pub(crate) keys: Arc<dyn KeyStore>,
-    pub(crate) state_snapshots: Arc<dyn StateSnapshots>,
-    pub(crate) uploads: Arc<dyn UploadStore>,
-    pub(crate) archives: Arc<dyn ArchiveSource>,
-    pub(crate) instances: Arc<dyn InstanceAccess>,
-    pub(crate) snapshots: Arc<dyn SnapshotStore>,
-    pub(crate) programs: Arc<dyn Programs>,
-    pub(crate) journal: Arc<dyn Journal>,
-    pub(crate) events: Arc<EventStore>,
-    pub(crate) history: Arc<History>,
-    pub(crate) compose: Arc<dyn ComposeRunner>,
-    pub(crate) sessions: Arc<Sessions>,
-    pub(crate) signals: Arc<dyn Signals>,
+    pub(crate) net: Net,
+    pub(crate) peer_access: PeerAccess,
+    pub(crate) runtime: Runtime,
+    /// Only core nodes have it.
+    pub(crate) secrets_key: Option<SecretsKey>,
+    pub(crate) settings: Settings,
+    /// The metrics that `/metrics` reports.
+    pub(crate) registry: Registry,
+    pub(crate) feed: Arc<Feed>,
     /// Cancelled once the node has [settled](NodeHandle::settled).
     pub(crate) settled: CancellationToken,
-    pub(crate) settings: Settings,
-    pub(crate) feed: Arc<Feed>,
-    pub(crate) upload_slots: Semaphore,
-    pub(crate) compose_slots: Arc<Semaphore>,
-    /// The response to `GET /v2/bundles`.
-    pub(crate) bundle_list: PerView<Bytes>,
+    /// Cancelled when the servers stop. The node ends after them.
+    pub(crate) stopping: CancellationToken,
+    pub(crate) parts: Extensions,
 }
 
 impl Shared {
+    /// The state of this type that a feature has given to `Setup::keep`.
+    pub(crate) fn part<T: Send + Sync + 'static>(&self) -> &Arc<T> {
+        let part = self.parts.get();
+        part.unwrap_or_else(|| panic!("no feature keeps a {}", std::any::type_name::<T>()))
+    }
+
     /// What the node knows now. It includes every command that was answered before.
     pub(crate) async fn view(&self) -> Result<Arc<View>, ApiError> {
         Ok(self.node.view().await?)
@@ -75,35 +66,6 @@ impl Shared {
         let bundle =
             resolve(name, named(&view).filter(|it| caller.sees_bundle(&view.bundles[&it.id])))?;
         Ok((view, bundle))
-    }
-
-    /// Sends a command to the node and records it in the audit log, as `action` and `subject`: they
-    /// must contain no secret. Returns the number of disks that have the change.
-    pub(crate) async fn change(
-        &self,
-        caller: Caller,
-        action: &'static str,
-        subject: &str,
-        command: Command,
-    ) -> Result<u32, ApiError> {
-        let view = self.view().await?;
-        // An upload can take longer than the revocation of its token.
-        caller.check_token(&view)?;
-        let bundle = match &command {
-            Command::Load(load) => Some(load.bundle),
-            Command::Scale { bundle, .. }
-            | Command::Offset { bundle, .. }
-            | Command::Unload { bundle } => Some(*bundle),
-            _ => None,
-        };
-        // People know nodes by their addresses.
-        let change = match subject.parse::<NodeKey>() {
-            Ok(node) => format!("{action} {} {}", host_of(&view, node), node.short()),
-            Err(_) => format!("{action} {subject}"),
-        };
-        let reply = self.audit.change(caller.author, change, bundle, command).await;
-        let outcome = reply.map_err(ApiError::from).and_then(|it| self.outcome(caller.request, it));
-        outcome.map_err(|error| ApiError { is_recorded: true, ..error })
     }
 
     /// Sends a command that is no change of a caller, and so has no entry in the audit log.
@@ -210,4 +172,34 @@ impl<T> PerView<T> {
             }
         }
     }
+}
+
+/// The releases of a service, a running one first.
+pub(crate) fn find_service<'v>(
+    view: &'v View,
+    caller: &Caller,
+    name: &str,
+) -> Result<&'v Descriptor, ApiError> {
+    caller.check_bundle(name)?;
+    let releases = view.bundles.values().filter(|it| name_of(it) == name);
+    let descriptor = releases.max_by_key(|it| it.scale()).and_then(|it| it.descriptor.as_deref());
+    let descriptor = descriptor.ok_or_else(|| {
+        ApiError::not_found(format_args!(
+            "no bundle is called {}\nsee all: conduct info",
+            quoted(name)
+        ))
+    })?;
+    caller.check_system(descriptor.system.name.as_str())?;
+    Ok(descriptor)
+}
+
+/// A view with all that other nodes have acknowledged, such as a load a moment ago.
+pub(crate) async fn current_view(app: &App) -> Result<Arc<View>, ApiError> {
+    app.send(Command::ReadQuorum).await?;
+    app.view().await
+}
+
+pub(crate) fn no_key() -> ApiError {
+    let text = "this node has no key for secrets: use a core node";
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "no-key", text)
 }

@@ -6,9 +6,10 @@ use std::fmt::Display;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use conduct_api::{ERROR_CODE_HEADER, Unresolved};
+use conduct_model::NodeKey;
 use conduct_node::Refusal;
 
-use crate::base::node::{ChangeError, NodeGone, SourceError, UploadError};
+use crate::base::node::NodeGone;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ApiError {
@@ -93,18 +94,6 @@ impl From<NodeGone> for ApiError {
     }
 }
 
-impl From<ChangeError> for ApiError {
-    fn from(error: ChangeError) -> ApiError {
-        match error {
-            ChangeError::NodeGone(gone) => gone.into(),
-            ChangeError::NotRecorded(_) => {
-                let text = format!("{error}\ncheck the disks of the core nodes: conductd doctor");
-                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not-recorded", text)
-            }
-        }
-    }
-}
-
 impl From<Unresolved> for ApiError {
     fn from(error: Unresolved) -> ApiError {
         let (status, code) = match error {
@@ -112,18 +101,6 @@ impl From<Unresolved> for ApiError {
             Unresolved::Ambiguous { .. } => (StatusCode::MULTIPLE_CHOICES, "ambiguous-bundle"),
         };
         ApiError::new(status, code, error)
-    }
-}
-
-impl From<UploadError> for ApiError {
-    fn from(error: UploadError) -> ApiError {
-        let (status, code) = match error {
-            UploadError::NoSpace => (StatusCode::FORBIDDEN, "no-room"),
-            UploadError::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "too-large"),
-            UploadError::Digest { .. } => (StatusCode::BAD_REQUEST, "digest"),
-            UploadError::Disk(_) => (StatusCode::SERVICE_UNAVAILABLE, "disk-failed"),
-        };
-        ApiError::of(status, code, &error)
     }
 }
 
@@ -212,4 +189,17 @@ pub(crate) async fn complete_error(mut response: Response) -> Response {
     headers.insert(ERROR_CODE_HEADER, HeaderValue::from_static("malformed"));
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PLAIN));
     response
+}
+
+pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
+
+/// Why something could not be read on this or another node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SourceError {
+    #[error("no node that answers has it")]
+    Absent,
+    #[error("node {} does not answer", .0.short())]
+    Silent(NodeKey),
+    #[error("it could not be read")]
+    Failed(#[source] BoxError),
 }

@@ -15,17 +15,15 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use conduct_api::{Frame, ServiceHost, UniqueAddress};
 use conduct_model::BundleId;
-use conduct_node::{Event, EventKind, View};
+use conduct_node::{Event, View};
 use futures_util::stream::{self, Stream, StreamExt as _};
 use serde::Serialize;
-use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::base::error::ApiError;
-use crate::base::node::{AuditLog, NodeHandle, random_id};
-use crate::observe::event_store::EventStore;
+use crate::base::node::random_id;
 
 /// Changes from which a client can continue.
 const CHANGES_MAX: usize = 4096;
@@ -87,7 +85,7 @@ impl Feed {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn push(&self, change: Change) {
+    pub(crate) fn push(&self, change: Change) {
         let mut log = self.log();
         log.changes.push_back(Arc::new(change));
         if log.changes.len() > CHANGES_MAX {
@@ -286,62 +284,6 @@ pub(crate) fn compare<T: Clone + Ord + Send + 'static>(
         before = now;
         changes
     })
-}
-
-/// Adds who requested a change. The node itself does not know callers.
-fn with_author(mut event: Arc<Event>, audit: &dyn AuditLog) -> Arc<Event> {
-    if let EventKind::Requested { what } = &event.kind
-        && let Some(author) = event.request.and_then(|request| audit.author(request))
-    {
-        let what = format!("{what}, by {} from {}", author.by, author.from);
-        Arc::make_mut(&mut event).kind = EventKind::Requested { what };
-    }
-    event
-}
-
-/// Fills the feed and the store of events until the daemon stops.
-pub(crate) async fn fill(
-    feed: Arc<Feed>,
-    store: Arc<EventStore>,
-    node: NodeHandle,
-    audit: Arc<dyn AuditLog>,
-    mut finders: Vec<FindChanges>,
-) {
-    let mut events = node.events();
-    let mut views = node.views();
-    let view = views.borrow_and_update().clone();
-    let mut routing = view.routing_version;
-    // Clients of a stream know the first view from their own requests.
-    finders.iter_mut().for_each(|find| drop(find(&view)));
-    loop {
-        tokio::select! {
-            event = events.recv() => match event {
-                Ok(event) => {
-                    let event = with_author(event, &*audit);
-                    store.add(Arc::clone(&event));
-                    feed.push(Change::Event(event));
-                }
-                Err(RecvError::Lagged(missed)) => {
-                    tracing::warn!(missed, "events came faster than they could be kept");
-                    feed.push(Change::Gap);
-                }
-                Err(RecvError::Closed) => return,
-            },
-            changed = views.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-                let view = views.borrow_and_update().clone();
-                let changes = finders.iter_mut().flat_map(|find| find(&view));
-                changes.for_each(|change| feed.push(change));
-                if view.routing_version != routing {
-                    routing = view.routing_version;
-                    feed.push(Change::Routing(routing));
-                }
-            }
-            () = feed.stopped() => return,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use conduct_model::Wall;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use tracing::{Level, Metadata};
@@ -19,9 +20,9 @@ use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use crate::base::clock;
 use crate::base::settings::{LogFormat, Settings};
 use crate::base::state_dir::open_file;
-use crate::observe::diagnostics::DaemonLog;
 
 /// A line is dropped if so much waits already.
 const QUEUE_BYTES_MAX: usize = 256 * 1024;
@@ -172,6 +173,58 @@ impl MakeWriter<'_> for Queued {
 impl Write for Queued {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(line);
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+const LINES_MAX: usize = 2_000;
+const BYTES_MAX: usize = 512 * 1024;
+const LINE_BYTES_MAX: usize = 4 * 1024;
+
+#[derive(Clone, Debug)]
+pub(crate) struct DaemonLine {
+    /// Counts from 1 since the start of the daemon.
+    pub(crate) number: u64,
+    pub(crate) at: Wall,
+    /// JSON.
+    pub(crate) text: String,
+}
+
+/// The newest lines of the daemon's own log. Each write is one line.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DaemonLog;
+
+impl DaemonLog {
+    /// With the sum of their lengths.
+    fn lines() -> MutexGuard<'static, (VecDeque<DaemonLine>, usize)> {
+        static LINES: Mutex<(VecDeque<DaemonLine>, usize)> = Mutex::new((VecDeque::new(), 0));
+        LINES.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn after(number: u64) -> Vec<DaemonLine> {
+        let (lines, _) = &*DaemonLog::lines();
+        lines.range(lines.partition_point(|it| it.number <= number)..).cloned().collect()
+    }
+}
+
+impl Write for DaemonLog {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let text =
+            String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES_MAX)]).trim_end().to_owned();
+        let (lines, bytes) = &mut *DaemonLog::lines();
+        *bytes += text.len();
+        lines.push_back(DaemonLine {
+            number: lines.back().map_or(1, |it| it.number + 1),
+            at: clock::wall(),
+            text,
+        });
+        while lines.len() > LINES_MAX || *bytes > BYTES_MAX {
+            *bytes -= lines.pop_front().map_or(0, |it| it.text.len());
+        }
         Ok(line.len())
     }
 

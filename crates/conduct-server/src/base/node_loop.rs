@@ -21,8 +21,9 @@ use conduct_model::{NodeKey, RequestId, Span, Wall};
 use conduct_net::{LinkState, Net, NetEvent};
 use conduct_node::runtime::RuntimeEvent;
 use conduct_node::{
-    ArchiveEvent, ClientHandle, Command, Config, Crash, Effect, End, Event, EventKind, Fingerprint,
-    Hint, Input, LinkEvent, LinkOrder, Node, Reply, Request, Restored, View, ViewMark, Write,
+    ArchiveEvent, ArchiveOrder, ClientHandle, Command, Config, Crash, Effect, End, Event,
+    EventKind, Fingerprint, Hint, Input, LinkEvent, LinkOrder, Node, Reply, Request, Restored,
+    View, ViewMark, Write,
 };
 use conduct_runtime::Runtime;
 use conduct_tasks::spawn_once;
@@ -43,7 +44,6 @@ use crate::base::process::Heartbeat;
 use crate::base::records::{Batch, Records, Written};
 use crate::base::state_dir::replace_file;
 use crate::base::trace::Trace;
-use crate::bundles::transfers::Transfers;
 
 /// Changes are shown to watchers at once, but not more often than this.
 const VIEW_INTERVAL: Duration = Duration::from_millis(20);
@@ -90,7 +90,10 @@ pub(crate) struct EffectHandlers {
     pub(crate) closed_ports: mpsc::Sender<NodeKey>,
     pub(crate) records: Records,
     pub(crate) runtime: Runtime,
-    pub(crate) transfers: Transfers,
+    /// Carries out an order about an archive, without waiting.
+    pub(crate) archives: Box<dyn Fn(&ArchiveOrder) + Send>,
+    /// Gets each event about an archive just before the node does.
+    pub(crate) confirm_archive: Box<dyn Fn(&ArchiveEvent) + Send>,
     pub(crate) events: broadcast::Sender<Arc<Event>>,
     pub(crate) views: watch::Sender<Arc<View>>,
 }
@@ -281,7 +284,7 @@ impl NodeLoop {
         }
         self.metrics.count_input(&input);
         if let Input::Archive(event) = &input {
-            self.handlers.transfers.confirm(event);
+            (self.handlers.confirm_archive)(event);
         }
         let Some(effects) = step(&mut self.node, &self.crashes, input) else {
             return false;
@@ -356,7 +359,7 @@ impl NodeLoop {
                 records.write(Batch { number: n, writes: writes.collect() });
             }
             Effect::Runtime(order) => self.handlers.runtime.order(order),
-            Effect::Archive(order) => self.handlers.transfers.perform(&order),
+            Effect::Archive(order) => (self.handlers.archives)(&order),
             Effect::Publish(event) => {
                 log(&event);
                 // Fails when nobody listens.

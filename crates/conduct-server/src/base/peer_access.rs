@@ -1,23 +1,18 @@
 //! Who may ask this node for what. Core nodes may ask for everything. An agent may run a changed
 //! program, so it gets only what the work that is assigned to it needs.
 //!
-//! The duty of a peer is that of its certificate. The tables have no wildcard, so that a new request
-//! needs a decision here.
+//! The duty of a peer is that of its certificate. Each request names its [`Need`], and there is no
+//! default, so that a new request needs a decision.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use conduct_model::{BundleId, Digest, NodeKey, SecretId, VolumeCopy, VolumeId};
-use conduct_net::{ArchiveBytes, ArchiveSource, Sender};
+use conduct_net::Sender;
 use conduct_node::{BundleView, Location, Status, View};
-use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
-
-use crate::base::peers::{PeerRequest, StreamRequest};
-use crate::bundles::transfers::Transfers;
 
 /// The order of an owner can reach an agent before its assignment reaches this node.
 const ASSIGNMENT_WAIT_MAX: Duration = Duration::from_millis(1_500);
@@ -51,56 +46,6 @@ pub(crate) enum Need<'a> {
     RoomForVolume(&'a VolumeId),
     /// The volume moves from the sender to this node, as this copy.
     Move(&'a VolumeCopy),
-}
-
-impl PeerRequest {
-    pub(crate) fn need(&self) -> Need<'_> {
-        match self {
-            PeerRequest::Logs(_)
-            | PeerRequest::Checks(_)
-            | PeerRequest::Events(_)
-            | PeerRequest::Forwarding
-            | PeerRequest::Diagnostics
-            | PeerRequest::ListAudit
-            | PeerRequest::ReadAudit { .. }
-            | PeerRequest::Usage
-            | PeerRequest::History(_)
-            | PeerRequest::Knowledge
-            | PeerRequest::Version
-            | PeerRequest::HeldPorts(_)
-            | PeerRequest::KeyReport
-            | PeerRequest::ClusterKeys
-            | PeerRequest::TakeArchive { .. } => Need::CoreDuty,
-            PeerRequest::StoreEvents { .. }
-            | PeerRequest::StoreAudit(_)
-            | PeerRequest::RecordAlerts(_)
-            | PeerRequest::Drain => Need::Room,
-            PeerRequest::Secret { id, .. } => Need::Secret(id),
-            PeerRequest::SnapshotCredentials { volume, .. } => Need::Volume(volume),
-            PeerRequest::RecordSnapshots { volume, .. } => Need::RoomForVolume(volume),
-        }
-    }
-}
-
-impl StreamRequest {
-    pub(crate) fn need(&self) -> Need<'_> {
-        match self {
-            StreamRequest::Session(_)
-            | StreamRequest::Snapshot { .. }
-            | StreamRequest::Upgrade(_) => Need::CoreDuty,
-            // Their handlers check every sender: a caller must run there and be allowed to call, and
-            // the receiver of the last waits only for the sender.
-            StreamRequest::Service { .. }
-            | StreamRequest::LogBatch { .. }
-            | StreamRequest::AwaitRestart { .. } => Need::Membership,
-            StreamRequest::Replica { volume, request }
-            | StreamRequest::Bucket { volume, request } => match request.is_change() {
-                true => Need::PresentVolume(volume),
-                false => Need::Volume(volume),
-            },
-            StreamRequest::Volume(copy) => Need::Move(copy),
-        }
-    }
 }
 
 impl Need<'_> {
@@ -224,24 +169,5 @@ impl PeerAccess {
 impl Default for Share {
     fn default() -> Share {
         Share { stored_until: Instant::now(), relays: Arc::new(Semaphore::new(RELAYS_MAX)) }
-    }
-}
-
-/// The archives of this node, for peers.
-pub(crate) struct PeerArchives(pub(crate) PeerAccess, pub(crate) Transfers);
-
-impl ArchiveSource for PeerArchives {
-    fn open(
-        &self,
-        from: Sender,
-        archive: Digest,
-        offset: u64,
-    ) -> BoxFuture<'_, io::Result<Option<ArchiveBytes>>> {
-        Box::pin(async move {
-            match self.0.check(from, &Need::Archive(archive), 0).await {
-                Ok(()) => self.1.open_for_peer(archive, offset).await,
-                Err(_) => Ok(None),
-            }
-        })
     }
 }

@@ -1,20 +1,19 @@
 //! What a resource says about each of its routes: who may call it, the handler, and the description.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::handler::Handler;
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use axum::routing::{self, MethodRouter};
 use serde_json::{Value, json};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::access::check::{AccessRules, Role, admit};
 use crate::base::app::App;
+use crate::base::caller::Role;
 use crate::base::error::ApiError;
 
 pub(crate) const JSON_LINES: &str = "application/x-ndjson";
@@ -169,13 +168,12 @@ impl Route {
         self
     }
 
-    /// The handler, for those of the router's callers that have the role.
-    pub(crate) fn admitting(&self, access: &Arc<AccessRules>) -> MethodRouter<App> {
-        let handler = match self.is_upload {
+    /// The handler, behind the limits for the body.
+    pub(crate) fn handler(&self) -> MethodRouter<App> {
+        match self.is_upload {
             true => self.handler.clone(),
             false => self.handler.clone().layer(from_fn(read_body)),
-        };
-        handler.layer(from_fn_with_state((Arc::clone(access), self.role), admit))
+        }
     }
 
     pub(crate) fn query<T: IntoParams>(mut self) -> Route {
@@ -268,4 +266,24 @@ async fn read_body(request: Request, next: Next) -> Result<Response, ApiError> {
     let body = body.map_err(|_| ApiError::too_large(BODY_BYTES_MAX as u64))?;
     let request = Request::from_parts(parts, Body::from(body));
     Ok(next.run(request).await)
+}
+
+pub(crate) const COUNT_MAX: u32 = 100;
+
+/// The number of lines or events that a client wants.
+pub(crate) fn count(wanted: Option<u32>, things: &str, subject: &str) -> Result<usize, ApiError> {
+    const COUNT_DEFAULT: u32 = 10;
+    match wanted.unwrap_or(COUNT_DEFAULT) {
+        count @ 1..=COUNT_MAX => Ok(count as usize),
+        count => Err(ApiError::malformed(format!(
+            "'{count}' {things} of {subject} were requested, count is a number from 1 to {COUNT_MAX}"
+        ))),
+    }
+}
+
+/// All values of a name that may be repeated in a query.
+pub(crate) fn query_values(query: Option<&str>, name: &str) -> impl Iterator<Item = String> {
+    let pairs = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
+    let values = pairs.filter(move |(key, _)| key == name);
+    values.map(|(_, value)| value.into_owned())
 }

@@ -11,8 +11,6 @@ use conduct_model::{Digest, SecretId};
 use conduct_net::Authority;
 use rand::TryRng as _;
 
-use crate::base::node::SecretCipher;
-
 const NONCE_BYTES: usize = 24;
 
 /// The keys that this node has now; clones follow a rotation. The first one encrypts. The others decrypt
@@ -70,13 +68,14 @@ fn decrypt_with(key: KeyBytes, id: &SecretId, encrypted: &[u8]) -> Option<Vec<u8
     XChaCha20Poly1305::new(&key.into()).decrypt(nonce.into(), payload).ok()
 }
 
-impl SecretCipher for SecretsKey {
-    fn decrypt(&self, id: &SecretId, encrypted: &[u8]) -> Option<Vec<u8>> {
+impl SecretsKey {
+    /// `None` if the bytes were changed, or belong to another secret or cluster.
+    pub(crate) fn decrypt(&self, id: &SecretId, encrypted: &[u8]) -> Option<Vec<u8>> {
         let keys = self.0.read().unwrap_or_else(PoisonError::into_inner);
         keys.iter().find_map(|key| decrypt_with(*key, id, encrypted))
     }
 
-    fn encrypt(&self, id: &SecretId, value: &[u8]) -> Vec<u8> {
+    pub(crate) fn encrypt(&self, id: &SecretId, value: &[u8]) -> Vec<u8> {
         let mut nonce = [0; NONCE_BYTES];
         let filled = rand::rngs::SysRng.try_fill_bytes(&mut nonce);
         filled.expect("the kernel has randomness as soon as processes run");

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU16;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
 use conduct_client::ReleaseKey;
@@ -12,8 +14,6 @@ use conduct_node::{Duty, Profile, RoleMatching};
 use conduct_runtime::{IsolationPolicy, LimitPolicy, NetworkMode};
 use conduct_tls::{CORE_NAME, TlsFiles};
 use nix::ifaddrs::getifaddrs;
-
-use crate::services::external::ExternalAddress;
 
 /// A node with this role has an ingress, unless its settings say otherwise.
 pub const INGRESS_ROLE: &str = "proxy";
@@ -112,6 +112,21 @@ impl Settings {
             .collect()
     }
 
+    /// Ports of this node, which no bundle gets. Only an ingress opens ports for bundles.
+    pub(crate) fn reserved_ports(&self) -> BTreeSet<NonZeroU16> {
+        let own = self.own_ports().into_iter().filter(|_| self.ingress.is_some());
+        own.filter_map(NonZeroU16::new).collect()
+    }
+
+    pub(crate) fn archive_folder(&self) -> PathBuf {
+        self.state_dir.join("archives")
+    }
+
+    /// The certificate of the control API is from files, and not from the cluster's authority.
+    pub(crate) fn has_own_certificate(&self) -> bool {
+        !self.control_tls.is_empty()
+    }
+
     pub fn dns_address(&self) -> SocketAddr {
         SocketAddr::new(self.dns_ip.unwrap_or(self.local_ip()), self.dns_port)
     }
@@ -199,4 +214,88 @@ pub fn changed_settings(old: &str, new: &str) -> Vec<String> {
     let old: BTreeMap<&str, &str> = values(old).collect();
     let changed = values(new).filter(|(path, value)| old.get(path).is_some_and(|it| it != value));
     changed.map(|(path, _)| path.to_owned()).collect()
+}
+
+/// For example `https://user:secret@name.example:9000/root` or `tcp://10.0.0.9:1883`. With `+srv` it
+/// names an SRV record, which has hosts and ports: `http+srv://_http._tcp.name.example`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ExternalAddress {
+    pub(crate) protocol: String,
+    pub(crate) is_srv: bool,
+    pub(crate) user_info: Option<String>,
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) path: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ExternalError {
+    #[error(
+        "an external service is reached by http, https, tcp or udp, with or without +srv, not by \
+         '{0}'"
+    )]
+    Scheme(String),
+    #[error("'{0}' is not a host")]
+    Host(String),
+    #[error("an external service of this kind needs a port: '{0}'")]
+    Port(String),
+    #[error("an address cannot contain {0:?}")]
+    Character(char),
+}
+
+impl FromStr for ExternalAddress {
+    type Err = ExternalError;
+
+    fn from_str(text: &str) -> Result<ExternalAddress, ExternalError> {
+        let is_refused = |c: char| !c.is_ascii_graphic() || "\"<>\\^`{|}".contains(c);
+        if let Some(found) = text.chars().find(|c| is_refused(*c)) {
+            return Err(ExternalError::Character(found));
+        }
+        let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
+        let scheme = scheme.to_ascii_lowercase();
+        let srv = scheme.strip_suffix("+srv");
+        let protocol = srv.unwrap_or(&scheme);
+        if !matches!(protocol, "http" | "https" | "tcp" | "udp") {
+            return Err(ExternalError::Scheme(scheme));
+        }
+        let path = rest.find(['/', '?', '#']).unwrap_or(rest.len());
+        let (authority, path) = rest.split_at(path);
+        let (user_info, authority) = match authority.rsplit_once('@') {
+            Some((user_info, authority)) => (Some(user_info.to_owned()), authority),
+            None => (None, authority),
+        };
+        let (host, port) = host_and_port(authority)?;
+        let port = match (port, protocol, srv.is_some()) {
+            (Some(port), _, false) => port,
+            // The record has the port.
+            (None, _, true) => 0,
+            (None, "http", false) => 80,
+            (None, "https", false) => 443,
+            _ => return Err(ExternalError::Port(authority.to_owned())),
+        };
+        let path = Some(path).filter(|path| path.starts_with('/') && *path != "/");
+        Ok(ExternalAddress {
+            protocol: protocol.to_owned(),
+            is_srv: srv.is_some(),
+            user_info,
+            host,
+            port,
+            path: path.map(str::to_owned),
+        })
+    }
+}
+
+fn host_and_port(authority: &str) -> Result<(String, Option<u16>), ExternalError> {
+    let (host, port) = match authority.rsplit_once(':') {
+        Some((host, port)) if !port.contains(']') => (host, Some(port)),
+        _ => (authority, None),
+    };
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let is_name = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    if host.is_empty() || (host.parse::<IpAddr>().is_err() && !host.chars().all(is_name)) {
+        return Err(ExternalError::Host(authority.to_owned()));
+    }
+    let port = port.map(str::parse).transpose();
+    let port = port.map_err(|_| ExternalError::Port(authority.to_owned()))?;
+    Ok((host.to_owned(), port))
 }

@@ -1,37 +1,30 @@
 //! Bundles: their desired and actual state, their files, and commands to change them.
 
-use std::path::Path as FilePath;
-
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
-use conduct_api::{
-    Accepted, Acl, Attributes, Bundle, BundleConfig, BundleEndpoint, Cpus, Execution,
-    ExecutionPorts, Installation, InstanceFailure, Scale, ScaleQuery, Timestamp, Variable, Why,
-    WhyNode, paths,
-};
+use conduct_api::{Accepted, Bundle, ScaleQuery, Variable, Why, WhyNode, paths};
 use conduct_bundle::archive::{Archive, ArchiveName, Limits};
 use conduct_bundle::conf::{Conf, ConfTexts};
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Wall};
-use conduct_node::{
-    BundleView, Cause, Command, Descriptor, Duty, Endpoint, InstanceState, InstanceView, View,
-};
+use conduct_model::{BundleId, Digest, NodeKey};
+use conduct_node::{Command, View};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::io::AsyncReadExt as _;
 use tokio_util::io::ReaderStream;
 
-use crate::access::check::{Caller, Role};
 use crate::access::quotas;
 use crate::access::secrets::check_secrets_are_set;
-use crate::base::app::{App, UNREADABLE, host_of, loaded_at, name_of, schedule_of};
+use crate::base::app::{App, PerView, UNREADABLE, host_of, name_of, schedule_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::error::{ApiError, with_causes};
-use crate::base::node::{OpenArchive, random_id};
+use crate::base::node::random_id;
 use crate::base::route::Route;
-use crate::instances::usage::add_checks;
-use crate::nodes::members::unique_address;
+use crate::bundles::describe::describe_bundle;
+use crate::bundles::transfers::{OpenArchive, Transfers};
+use crate::instances::checks::add_checks;
 use crate::services::claims;
 use crate::services::proxies::{clashes_of, held_ports_of};
 use crate::volumes::snapshots::status::with_advice;
@@ -107,6 +100,10 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
+/// The response to `GET /v2/bundles`.
+#[derive(Default)]
+pub(crate) struct BundleList(PerView<Bytes>);
+
 async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -114,17 +111,17 @@ async fn list(
     let view = app.view().await?;
     let render = |view: &View| {
         let bundles = view.bundles.iter().filter(|(_, it)| caller.sees_bundle(it));
-        let folder = &app.settings.archive_folder;
+        let folder = &app.settings.archive_folder();
         let spare = view.spare_releases();
         let bundles = bundles.map(|(id, it)| Bundle {
             is_spare: spare.contains(id),
-            ..bundle(view, *id, it, folder)
+            ..describe_bundle(view, *id, it, folder)
         });
         let bundles: Vec<Bundle> = bundles.collect();
         Bytes::from(serde_json::to_vec(&bundles).expect("texts and numbers are JSON"))
     };
     let list = match caller.sees_all() {
-        true => (*app.bundle_list.get(&view, render)).clone(),
+        true => (*app.part::<BundleList>().0.get(&view, render)).clone(),
         false => render(&view),
     };
     let json = [(header::CONTENT_TYPE, "application/json")];
@@ -140,7 +137,7 @@ async fn download(
 ) -> Result<(std::sync::Arc<View>, BundleId), ApiError> {
     let (view, id) = app.bundle(&caller, name).await?;
     let what = format!("download the {part} of {} {}", name_of(&view.bundles[&id]), id.short());
-    app.audit.record_use(caller.author, what).await;
+    app.audit().record_use(caller.author, what).await;
     Ok((view, id))
 }
 
@@ -175,7 +172,7 @@ async fn get_archive(
     Path(name): Path<String>,
 ) -> Result<Response, ApiError> {
     let (view, bundle) = download(&app, caller, &name, "archive").await?;
-    Ok(zip(open(&app, &view, bundle, bundle.bundle).await?))
+    Ok(zip(open_archive(&app, &view, bundle, bundle.bundle).await?))
 }
 
 async fn get_configuration(
@@ -187,7 +184,7 @@ async fn get_configuration(
     let digest = bundle
         .configuration
         .ok_or_else(|| ApiError::not_found("the bundle has no configuration"))?;
-    Ok(zip(open(&app, &view, bundle, digest).await?))
+    Ok(zip(open_archive(&app, &view, bundle, digest).await?))
 }
 
 fn zip(archive: OpenArchive) -> Response {
@@ -224,13 +221,13 @@ async fn scale(
     };
     if matches!(command, Command::Scale { scale: 1.., .. } | Command::Offset { by: 1.., .. }) {
         // A request that is repeated has been counted already.
-        if app.audit.author(caller.request).is_none() {
+        if app.audit().author(caller.request).is_none() {
             quotas::check_scale(&view, bundle, &command)?;
         }
         check_secrets_are_set(&app, bundle).await?;
         claims::acquire(&app, &view, &caller, bundle, query.take_over).await?;
     }
-    change(&app, caller, "scale", bundle, command).await
+    change_bundle(&app, caller, "scale", bundle, command).await
 }
 
 async fn unload(
@@ -244,10 +241,10 @@ async fn unload(
             "a schedule runs this job\nremove both: conduct schedule remove {name}"
         )));
     }
-    change(&app, caller, "unload", bundle, Command::Unload { bundle }).await
+    change_bundle(&app, caller, "unload", bundle, Command::Unload { bundle }).await
 }
 
-pub(crate) async fn change(
+pub(crate) async fn change_bundle(
     app: &App,
     caller: Caller,
     action: &'static str,
@@ -283,7 +280,7 @@ async fn why(
 ) -> Result<Json<Why>, ApiError> {
     let (view, bundle) = app.bundle(&caller, &name).await?;
     let descriptor = view.bundles.get(&bundle).and_then(|it| it.descriptor.as_deref());
-    let clashes = descriptor.map(|it| clashes_of(&view, it, &app.settings.reserved_ports));
+    let clashes = descriptor.map(|it| clashes_of(&view, it, &app.settings.reserved_ports()));
     let mut answer = Why {
         bundle_id: bundle.to_string(),
         clashes: clashes.unwrap_or_default(),
@@ -360,9 +357,9 @@ async fn conf(app: &App, view: &View, bundle: BundleId) -> Result<String, ApiErr
     fn unreadable(error: &dyn std::error::Error) -> ApiError {
         ApiError::internal(format!("could not read bundle.conf: {}", with_causes(error)))
     }
-    let archive = open(app, view, bundle, bundle.bundle).await?;
+    let archive = open_archive(app, view, bundle, bundle.bundle).await?;
     let configuration = match bundle.configuration {
-        Some(digest) => Some(open(app, view, bundle, digest).await?),
+        Some(digest) => Some(open_archive(app, view, bundle, digest).await?),
         None => None,
     };
     let merge = move || {
@@ -379,14 +376,14 @@ async fn conf(app: &App, view: &View, bundle: BundleId) -> Result<String, ApiErr
 }
 
 /// Opens one of the archives of a bundle.
-pub(crate) async fn open(
+pub(crate) async fn open_archive(
     app: &App,
     view: &View,
     bundle: BundleId,
     digest: Digest,
 ) -> Result<OpenArchive, ApiError> {
     let replicas = view.bundles.get(&bundle).map(|it| it.installations.clone());
-    let opened = app.archives.open(digest, replicas.unwrap_or_default()).await;
+    let opened = app.part::<Transfers>().open(digest, replicas.unwrap_or_default()).await;
     opened.map_err(|error| ApiError::unreadable(format!("archive {}", digest.short()), &error))
 }
 
@@ -401,7 +398,7 @@ async fn archives(app: &App, view: &View, bundle: BundleId) -> Result<Response, 
     for (name, digest) in digests {
         let Some(digest) = digest else { continue };
         let file_name = ArchiveName::new(label, digest).to_string();
-        let archive = open(app, view, bundle, digest).await?;
+        let archive = open_archive(app, view, bundle, digest).await?;
         let line_end = if pieces.is_empty() { "" } else { "\r\n" };
         let head = format!(
             "{line_end}--{boundary}\r\n\
@@ -422,133 +419,4 @@ async fn archives(app: &App, view: &View, bundle: BundleId) -> Result<Response, 
         [(header::CONTENT_TYPE, content_type), (header::CONTENT_LENGTH, length.to_string())];
     let body = Body::from_stream(stream::iter(pieces).flatten());
     Ok((headers, body).into_response())
-}
-
-pub(crate) fn error_of(bundle: &BundleView) -> Option<String> {
-    let unreadable = || "this node cannot read the bundle's record".to_owned();
-    bundle.error.clone().or_else(|| bundle.descriptor.is_none().then(unreadable))
-}
-
-/// The nodes that store a bundle. An agent has a copy only for its own instances.
-pub(crate) fn replicas<'v>(
-    view: &'v View,
-    bundle: &'v BundleView,
-) -> impl Iterator<Item = &'v NodeKey> {
-    let duty = |node| view.members.get(node).and_then(|it| it.duty);
-    bundle.installations.iter().filter(move |node| duty(*node).is_none_or(Duty::is_core))
-}
-
-pub(crate) fn bundle(view: &View, id: BundleId, bundle: &BundleView, folder: &FilePath) -> Bundle {
-    let descriptor = bundle.descriptor.as_deref();
-    let error = error_of(bundle).map(|it| with_advice(view, bundle, it));
-    // Only the node itself knows where its archives are.
-    let file = |is_here: bool, digest: Digest| match is_here {
-        true => format!("file://{}/{digest}.zip", folder.display()),
-        false => format!("file:{digest}.zip"),
-    };
-    let installations = replicas(view, bundle).map(|node| Installation {
-        unique_address: unique_address(view, *node),
-        bundle_file: file(*node == view.node, id.bundle),
-        configuration_file: id.configuration.map(|it| file(*node == view.node, it)),
-    });
-    // Backups restore bundles in the order in which their first instances were started.
-    let mut executions: Vec<_> = bundle.instances.iter().collect();
-    executions.sort_by_key(|(id, it)| (it.since, **id));
-    let with_process = executions.iter().filter(|(_, it)| it.state.has_process());
-    Bundle {
-        bundle_id: id.to_string(),
-        bundle_digest: id.bundle.to_string(),
-        configuration_digest: id.configuration.map(|digest| digest.to_string()),
-        attributes: attributes(descriptor),
-        bundle_config: descriptor.map(bundle_config).unwrap_or_default(),
-        bundle_scale: bundle.desired.map(|desired| Scale {
-            scale: desired.scale,
-            affinity: desired.affinity.map(|bundle| bundle.to_string()),
-            nr_of_reschedules: bundle.restarts,
-        }),
-        bundle_executions: with_process.map(|(id, it)| execution(**id, it)).collect(),
-        bundle_installations: installations.collect(),
-        has_error: error.is_some(),
-        error,
-        preparing: executions.iter().filter(|(_, it)| is_preparing(it)).count() as u32,
-        loaded_at: loaded_at(bundle).map(Timestamp),
-        completed: bundle.completed,
-        is_spare: false,
-        is_global: descriptor.is_some_and(|it| it.spread.is_global),
-        last_failure: bundle.last_failure.as_ref().map(|end| InstanceFailure {
-            reason: end.to_string(),
-            exit_status: match end.cause {
-                Cause::Exited(status) => Some(status),
-                Cause::Killed(signal) => Some(signal.saturating_add(128)),
-                _ => None,
-            },
-        }),
-    }
-}
-
-fn attributes(descriptor: Option<&Descriptor>) -> Attributes {
-    let Some(descriptor) = descriptor else {
-        return Attributes { bundle_name: UNREADABLE.to_owned(), ..Attributes::default() };
-    };
-    Attributes {
-        bundle_name: descriptor.name.clone(),
-        compatibility_version: descriptor.compatibility_version.clone(),
-        system: descriptor.system.name.to_string(),
-        system_version: descriptor.system.version.to_string(),
-        nr_of_cpus: Cpus { millis: descriptor.needs.cpu_millis },
-        memory: descriptor.needs.memory_bytes,
-        disk_space: descriptor.needs.disk_bytes,
-        roles: descriptor.roles.iter().map(ToString::to_string).collect(),
-        tags: descriptor.tags.clone(),
-        // A node of another version may have written something else.
-        annotations: serde_json::from_str(&descriptor.annotations).unwrap_or_default(),
-    }
-}
-
-fn bundle_config(descriptor: &Descriptor) -> BundleConfig {
-    let endpoint = |(name, it): (&String, &Endpoint)| {
-        let acls: Option<Vec<Acl>> = serde_json::from_str(&it.acls).ok();
-        let endpoint = BundleEndpoint {
-            bind_protocol: it.protocol.clone(),
-            service_name: it.service_name.clone(),
-            acls,
-        };
-        (name.clone(), endpoint)
-    };
-    BundleConfig { endpoints: descriptor.endpoints.iter().map(endpoint).collect() }
-}
-
-fn is_preparing(execution: &InstanceView) -> bool {
-    use InstanceState as S;
-    matches!(execution.state, S::Preparing | S::Prepared)
-}
-
-pub(crate) const fn state_name(state: &InstanceState) -> &'static str {
-    match state {
-        InstanceState::Preparing => "preparing",
-        InstanceState::Prepared => "prepared",
-        InstanceState::Starting => "starting",
-        InstanceState::Ready => "running",
-        InstanceState::Unhealthy => "unhealthy",
-        InstanceState::Stopping => "stopping",
-        InstanceState::Ended(_) => "ended",
-    }
-}
-
-fn execution(id: InstanceId, execution: &InstanceView) -> Execution {
-    let ports = execution.endpoints.iter().map(|(name, ports)| {
-        let ports = ExecutionPorts { bind_port: ports.bind, host_port: ports.host };
-        (name.clone(), ports)
-    });
-    Execution {
-        host: execution.host.map(|it| it.to_string()).unwrap_or_default(),
-        pid: execution.pid,
-        start_time: (execution.since > Wall::default()).then_some(Timestamp(execution.since)),
-        endpoints: ports.collect(),
-        is_started: execution.active,
-        is_active: execution.active,
-        instance: id.to_string(),
-        node: execution.node.to_string(),
-        state: state_name(&execution.state).to_owned(),
-    }
 }

@@ -12,20 +12,24 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use axum::http::StatusCode;
 use bytes::Bytes;
 use conduct_model::{Digest, NodeKey};
-use conduct_net::{ArchiveBytes, Net, NetError};
+use conduct_net::{ArchiveBytes, ArchiveSource, Net, NetError, Sender};
 use conduct_node::{ArchiveEvent, ArchiveOrder, FetchFailure, GoneWhy};
 use conduct_tasks::spawn_once;
 use futures_util::future::BoxFuture;
 use futures_util::stream;
+use serde::{Deserialize, Serialize};
 use tokio::io::AsyncRead;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
 
-use crate::base::node::{OpenArchive, ReadSeek, SourceError, Upload, UploadError, UploadStore};
+use crate::base::app::App;
+use crate::base::error::{ApiError, BoxError, SourceError};
+use crate::base::peer_access::{Need, PeerAccess};
 use crate::base::peers;
 use crate::base::peers::PeerRequest;
 use crate::base::state_dir::DiskError;
@@ -39,9 +43,9 @@ const VERIFY_PAUSE_FACTOR: u32 = 9;
 
 /// Clones share everything.
 #[derive(Clone)]
-pub(crate) struct Transfers(Arc<Shared>);
+pub(crate) struct Transfers(Arc<Inner>);
 
-struct Shared {
+struct Inner {
     archives: Archives,
     /// Set when the network is open.
     net: OnceLock<Net>,
@@ -53,7 +57,7 @@ struct Shared {
 
 impl Transfers {
     pub(crate) fn new(archives: Archives, events: mpsc::Sender<ArchiveEvent>) -> Transfers {
-        Transfers(Arc::new(Shared {
+        Transfers(Arc::new(Inner {
             archives,
             net: OnceLock::new(),
             events,
@@ -169,7 +173,7 @@ impl Transfers {
     }
 
     /// Fetches an archive that is arriving at a peer, if it is not here.
-    pub(crate) fn accept_offer(&self, digest: Digest, from: NodeKey) {
+    fn accept_offer(&self, digest: Digest, from: NodeKey) {
         let mut fetches = self.fetches();
         if self.0.archives.path(digest).is_none() && self.0.net.get().is_some() {
             fetches.entry(digest).or_insert_with(|| Fetch {
@@ -246,8 +250,8 @@ impl Transfers {
     fn offer(&self, digest: Digest, to: NodeKey) {
         let transfers = self.clone();
         spawn_once("archive-offer", async move {
-            let request = PeerRequest::TakeArchive { digest };
-            if let Err(error) = peers::ask::<()>(transfers.net(), to, &request).await {
+            let request = TakeArchive { digest };
+            if let Err(error) = peers::ask(transfers.net(), to, &request).await {
                 tracing::info!(peer = %to.short(), %error, "upload is copied when it is complete");
             }
         });
@@ -322,7 +326,7 @@ impl Transfers {
 }
 
 impl Transfers {
-    pub(crate) async fn open_for_peer(
+    async fn open_for_peer(
         &self,
         archive: Digest,
         offset: u64,
@@ -339,8 +343,9 @@ impl Transfers {
 }
 
 /// For clients that load a bundle.
-impl UploadStore for Transfers {
-    fn begin(&self, expected: Digest) -> Result<Box<dyn Upload>, UploadError> {
+impl Transfers {
+    /// Begins an archive that should have the digest `expected`, and tells the node of it. It blocks.
+    pub(crate) fn begin(&self, expected: Digest) -> Result<Upload, UploadError> {
         let incoming = self.0.archives.begin_upload().map_err(upload_error)?;
         let file =
             File::open(incoming.path()).map_err(|error| UploadError::Disk(Box::new(error)))?;
@@ -349,16 +354,13 @@ impl UploadStore for Transfers {
         let begun = ArchiveEvent::Arriving { digest: expected, bytes: None };
         // Fails only when the daemon ends.
         let _ = self.0.events.blocking_send(begun);
-        Ok(Box::new(ClientUpload {
-            incoming: Some(incoming),
-            progress,
-            expected,
-            transfers: self.clone(),
-        }))
+        Ok(Upload { incoming: Some(incoming), progress, expected, transfers: self.clone() })
     }
 }
 
-struct ClientUpload {
+/// An archive that is being uploaded. Its methods block. When it is dropped before
+/// [`finish`](Upload::finish), nothing of it stays on the disk.
+pub(crate) struct Upload {
     /// `None` when it is finished.
     incoming: Option<Incoming>,
     progress: Arc<Progress>,
@@ -368,14 +370,12 @@ struct ClientUpload {
 
 const UNFINISHED: &str = "only `finish` takes it, and that consumes the upload";
 
-impl ClientUpload {
+impl Upload {
     fn incoming(&self) -> &Incoming {
         self.incoming.as_ref().expect(UNFINISHED)
     }
-}
 
-impl Upload for ClientUpload {
-    fn write(&mut self, bytes: &[u8]) -> Result<(), UploadError> {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), UploadError> {
         let incoming = self.incoming.as_mut().expect(UNFINISHED);
         incoming.write(bytes).map_err(upload_error)?;
         let length = incoming.length_bytes();
@@ -383,18 +383,19 @@ impl Upload for ClientUpload {
         Ok(())
     }
 
-    fn digest(&self) -> Digest {
+    /// The digest of the bytes so far.
+    pub(crate) fn digest(&self) -> Digest {
         self.incoming().digest()
     }
 
-    fn reader(&self) -> Result<Box<dyn ReadSeek>, UploadError> {
-        match File::open(self.incoming().path()) {
-            Ok(file) => Ok(Box::new(file)),
-            Err(error) => Err(UploadError::Disk(Box::new(error))),
-        }
+    /// Reads the bytes so far.
+    pub(crate) fn reader(&self) -> Result<File, UploadError> {
+        File::open(self.incoming().path()).map_err(|error| UploadError::Disk(Box::new(error)))
     }
 
-    fn finish(mut self: Box<Self>) -> Result<u64, UploadError> {
+    /// Syncs the archive and makes it visible if its digest is right. Returns its length. The node
+    /// has been told of the archive before this returns, so a command that follows finds it.
+    pub(crate) fn finish(mut self) -> Result<u64, UploadError> {
         let incoming = self.incoming.take().expect(UNFINISHED);
         // Peers can sync their copies at the same time.
         self.progress.written.send_modify(|it| it.is_complete = true);
@@ -409,7 +410,7 @@ impl Upload for ClientUpload {
     }
 }
 
-impl Drop for ClientUpload {
+impl Drop for Upload {
     fn drop(&mut self) {
         self.progress.written.send_modify(|it| it.is_complete = true);
         let mut uploads = self.transfers.uploads();
@@ -436,37 +437,34 @@ fn upload_error(error: DiskError) -> UploadError {
 }
 
 /// For clients that download a bundle.
-impl crate::base::node::ArchiveSource for Transfers {
-    fn open(
+impl Transfers {
+    /// Opens an archive. When it is not on this node, it is fetched from one of these nodes.
+    pub(crate) async fn open(
         &self,
         digest: Digest,
         nodes: Vec<NodeKey>,
-    ) -> BoxFuture<'_, Result<OpenArchive, SourceError>> {
-        Box::pin(async move {
-            if let Some(open) = self.open_here(digest).await? {
-                return Ok(open);
-            }
-            let mut failed = None;
-            for node in nodes {
-                match self.copy_from(node, digest).await {
-                    Ok(()) => {
-                        if let Some(open) = self.open_here(digest).await? {
-                            return Ok(open);
-                        }
-                    }
-                    Err(error) => {
-                        tracing::info!(archive = %digest.short(), peer = %node.short(),
-                            error = format!("{error:#}"), "archive not copied");
-                        failed = Some(node);
+    ) -> Result<OpenArchive, SourceError> {
+        if let Some(open) = self.open_here(digest).await? {
+            return Ok(open);
+        }
+        let mut failed = None;
+        for node in nodes {
+            match self.copy_from(node, digest).await {
+                Ok(()) => {
+                    if let Some(open) = self.open_here(digest).await? {
+                        return Ok(open);
                     }
                 }
+                Err(error) => {
+                    tracing::info!(archive = %digest.short(), peer = %node.short(),
+                            error = format!("{error:#}"), "archive not copied");
+                    failed = Some(node);
+                }
             }
-            Err(failed.map_or(SourceError::Absent, SourceError::Silent))
-        })
+        }
+        Err(failed.map_or(SourceError::Absent, SourceError::Silent))
     }
-}
 
-impl Transfers {
     async fn open_here(&self, digest: Digest) -> Result<Option<OpenArchive>, SourceError> {
         let shared = Arc::clone(&self.0);
         let opened = spawn_blocking(move || shared.archives.read(digest, 0)).await;
@@ -541,6 +539,76 @@ fn damaged(digest: Digest) -> ArchiveEvent {
     tracing::error!(archive = %digest.short(), "archive damaged on disk and moved away");
     let why = GoneWhy::Damaged;
     ArchiveEvent::Gone { digest, why }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UploadError {
+    #[error("this node has no room left for the archive")]
+    NoSpace,
+    #[error("the archive has more than {max_bytes} bytes, which is the most")]
+    TooLarge { max_bytes: u64 },
+    #[error("the archive should be {expected}, its contents hash to {actual}")]
+    Digest { expected: Digest, actual: Digest },
+    #[error("this node could not write the archive")]
+    Disk(#[source] BoxError),
+}
+
+/// An archive, opened at its start.
+#[derive(Debug)]
+pub(crate) struct OpenArchive {
+    pub(crate) file: File,
+    pub(crate) bytes: u64,
+}
+
+impl From<UploadError> for ApiError {
+    fn from(error: UploadError) -> ApiError {
+        let (status, code) = match error {
+            UploadError::NoSpace => (StatusCode::FORBIDDEN, "no-room"),
+            UploadError::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "too-large"),
+            UploadError::Digest { .. } => (StatusCode::BAD_REQUEST, "digest"),
+            UploadError::Disk(_) => (StatusCode::SERVICE_UNAVAILABLE, "disk-failed"),
+        };
+        ApiError::of(status, code, &error)
+    }
+}
+
+/// The archives of this node, for peers.
+pub(crate) struct PeerArchives(pub(crate) PeerAccess, pub(crate) Transfers);
+
+impl ArchiveSource for PeerArchives {
+    fn open(
+        &self,
+        from: Sender,
+        archive: Digest,
+        offset: u64,
+    ) -> BoxFuture<'_, io::Result<Option<ArchiveBytes>>> {
+        Box::pin(async move {
+            match self.0.check(from, &Need::Archive(archive), 0).await {
+                Ok(()) => self.1.open_for_peer(archive, offset).await,
+                Err(_) => Ok(None),
+            }
+        })
+    }
+}
+
+/// Asks a node to fetch an archive that is arriving at the sender.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct TakeArchive {
+    digest: Digest,
+}
+
+impl PeerRequest for TakeArchive {
+    const NAME: &'static str = "takeArchive";
+    type Response = ();
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, from: Sender) -> anyhow::Result<Self::Response> {
+        app.part::<Transfers>().accept_offer(self.digest, from.key);
+        Ok(())
+    }
 }
 
 #[cfg(test)]

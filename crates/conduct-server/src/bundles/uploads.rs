@@ -17,19 +17,23 @@ use conduct_model::{
 };
 use conduct_node::{AccessToken, Command, ComponentKind, Descriptor, Endpoint, Load, View};
 use serde_json::{Map, Number, Value};
-use tokio::sync::{SemaphorePermit, mpsc};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
 use utoipa::ToSchema;
 
-use crate::access::check::{Caller, Role};
-use crate::base::app::{App, UPLOADS_MAX};
+use crate::base::app::App;
+use crate::base::caller::{Author, Caller, Role};
 use crate::base::error::{ApiError, with_causes};
-use crate::base::node::{Author, Upload, UploadError};
 use crate::base::route::Route;
 use crate::bundles::multipart::Form;
-use crate::bundles::routes as bundles;
+use crate::bundles::routes::change_bundle;
+use crate::bundles::transfers::{Transfers, Upload, UploadError};
 use crate::services::claims;
 use crate::services::claims::Grant;
+
+/// Uploads at a time. Each needs a disk and a processor for its digest.
+const UPLOADS_MAX: usize = 4;
+const CONF_BYTES_MAX: usize = 32 * 1024;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -103,7 +107,7 @@ async fn receive(
     app.check_quorum(&view)?;
     form.check_length()?;
 
-    let described = read_confs(form, app.settings.conf_bytes_max).await?;
+    let described = read_confs(form, CONF_BYTES_MAX).await?;
     if let Some(conf) = &described {
         check_rights(&view, &caller, conf, query)?;
         check_room(&view, conf)?;
@@ -116,8 +120,20 @@ async fn receive(
     Ok(accepted)
 }
 
+pub(crate) struct UploadSlots(Semaphore);
+
+impl Default for UploadSlots {
+    fn default() -> UploadSlots {
+        UploadSlots(Semaphore::new(UPLOADS_MAX))
+    }
+}
+
+pub(crate) fn running_uploads(app: &App) -> usize {
+    UPLOADS_MAX - app.part::<UploadSlots>().0.available_permits()
+}
+
 pub(crate) fn reserve(app: &App) -> Result<SemaphorePermit<'_>, ApiError> {
-    app.upload_slots.try_acquire().map_err(|_| {
+    app.part::<UploadSlots>().0.try_acquire().map_err(|_| {
         let text = format!("{UPLOADS_MAX} uploads are in progress, which is the most");
         ApiError::too_many("uploads-busy", text)
     })
@@ -125,13 +141,13 @@ pub(crate) fn reserve(app: &App) -> Result<SemaphorePermit<'_>, ApiError> {
 
 /// Archives with the right digests, which no bundle uses yet.
 pub(crate) struct Archives {
-    pub(crate) bundle: Box<dyn Upload>,
-    pub(crate) configuration: Option<Box<dyn Upload>>,
+    pub(crate) bundle: Upload,
+    pub(crate) configuration: Option<Upload>,
 }
 
 impl Archives {
     pub(crate) fn descriptor(&self) -> Result<Descriptor, ApiError> {
-        Ok(descriptor(&parse(&read_archives(&*self.bundle, self.configuration.as_deref())?)?, &[]))
+        Ok(descriptor(&parse(&read_archives(&self.bundle, self.configuration.as_ref())?)?, &[]))
     }
 }
 
@@ -162,7 +178,7 @@ pub(crate) async fn store(
 ) -> Result<(Json<Accepted>, BundleId), ApiError> {
     let id = BundleId {
         bundle: bundle.digest(),
-        configuration: configuration.as_ref().map(|it| it.digest()),
+        configuration: configuration.as_ref().map(Upload::digest),
     };
     let (owner, latest) = (caller.clone(), app.view().await?);
     // Loading the same bundle again takes no rights away.
@@ -171,7 +187,7 @@ pub(crate) async fn store(
     let is_scoped =
         (is_team(&latest, &caller) || query.scoped) && known.is_none_or(|it| it.is_scoped);
     let finish = move || {
-        let texts = read_archives(&*bundle, configuration.as_deref())?;
+        let texts = read_archives(&bundle, configuration.as_ref())?;
         let conf = parse(&texts)?;
         if described.is_some_and(|described| described != conf) {
             let text = "bundleConf and bundleConfOverlay differ from those in the archives";
@@ -191,13 +207,13 @@ pub(crate) async fn store(
             conf_digest: Some(conf_digest),
             is_trusted,
             is_scoped,
-            ..descriptor(&conf, &app.settings.annotation_paths)
+            ..descriptor(&conf, &app.settings.annotations)
         }),
         bundle_bytes,
         configuration_bytes,
     };
     let command = Command::Load(Box::new(load));
-    Ok((bundles::change(app, caller, "load", id, command).await?, id))
+    Ok((change_bundle(app, caller, "load", id, command).await?, id))
 }
 
 fn trusts(caller: &Caller, query: LoadQuery) -> bool {
@@ -351,7 +367,7 @@ const TRAILER_BYTES_MAX: usize = 100;
 
 /// An archive on the disk, except for its last bytes.
 struct Arrived {
-    upload: Box<dyn Upload>,
+    upload: Upload,
     rest: Bytes,
     digest: Digest,
 }
@@ -366,7 +382,7 @@ async fn receive_archive(app: &App, form: &mut Form, part: &str) -> Result<Arriv
         ))
     })?;
     let digest = parsed.digest;
-    let store = Arc::clone(&app.uploads);
+    let store = Arc::clone(app.part::<Transfers>());
     let (pieces, mut to_write) = mpsc::channel::<Bytes>(PIECES_MAX);
     let writer = spawn_blocking(move || {
         let mut upload = store.begin(digest)?;
@@ -400,7 +416,7 @@ async fn receive_archive(app: &App, form: &mut Form, part: &str) -> Result<Arriv
 impl Arrived {
     /// Writes the last bytes, and checks the digest. It may be that of the archive with its trailer
     /// or without.
-    fn complete(self) -> Result<Box<dyn Upload>, UploadError> {
+    fn complete(self) -> Result<Upload, UploadError> {
         let Arrived { mut upload, rest, digest: expected } = self;
         let trailer = find_trailer(&rest).map_or(0, |found| found.bytes as usize);
         let (contents, trailer) = rest.split_at(rest.len() - trailer);
@@ -416,11 +432,11 @@ impl Arrived {
     }
 }
 
-fn read_archives(bundle: &dyn Upload, overlay: Option<&dyn Upload>) -> Result<ConfTexts, ApiError> {
+fn read_archives(bundle: &Upload, overlay: Option<&Upload>) -> Result<ConfTexts, ApiError> {
     let refused = |which: &str, error: &dyn std::error::Error| {
         ApiError::malformed(format!("{which} is invalid: {}", with_causes(error)))
     };
-    let open = |upload: &dyn Upload, which: &str| {
+    let open = |upload: &Upload, which: &str| {
         Archive::open(upload.reader()?, Limits::default()).map_err(|error| refused(which, &error))
     };
     let bundle = open(bundle, "the bundle archive")?;

@@ -11,16 +11,16 @@ use conduct_api::{Bundle, ClusterSummary, NodeSummary, Overview};
 use conduct_node::{Duty, View};
 use futures_util::stream::{self, StreamExt as _};
 
-use crate::access::check::{Caller, Role};
 use crate::base::app::{App, host_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::feed::{event_stream, json_frame};
 use crate::base::route::Route;
-use crate::bundles::routes as bundles;
+use crate::bundles::describe::describe_bundle;
 use crate::nodes::members::{is_core, resources, verdict_name};
 use crate::observe::{alerts, events};
 use crate::rollouts;
-use crate::volumes::routes as volumes;
+use crate::volumes::routes::visible_volumes;
 
 /// Changes within this time are sent together.
 const PAUSE: Duration = Duration::from_millis(150);
@@ -67,10 +67,10 @@ pub(crate) fn routes() -> Vec<Route> {
 
 async fn follow(
     State(app): State<App>,
-    Extension(slots): Extension<Arc<OverviewSlots>>,
+
     Extension(caller): Extension<Caller>,
 ) -> Result<Response, ApiError> {
-    let slot = slots.reserve(&caller)?;
+    let slot = app.part::<OverviewSlots>().reserve(&caller)?;
     let events = events::from_now(&app, &caller)?;
     let stopped = app.clone();
     let state = (app.node.views(), None::<Overview>, slot);
@@ -116,7 +116,7 @@ fn overview(app: &App, caller: &Caller, view: &View) -> Overview {
         view.bundles.iter().filter(|(_, it)| caller.sees_bundle(it)).map(|(id, it)| Bundle {
             is_spare: spare.contains(id),
             bundle_installations: Vec::new(),
-            ..bundles::bundle(view, *id, it, &app.settings.archive_folder)
+            ..describe_bundle(view, *id, it, &app.settings.archive_folder())
         });
     Overview {
         cluster: ClusterSummary {
@@ -125,7 +125,7 @@ fn overview(app: &App, caller: &Caller, view: &View) -> Overview {
                 .check_quorum(view)
                 .err()
                 .and_then(|it| Some(it.text.lines().next()?.to_owned())),
-            ingress_port: app.settings.ingress_port,
+            ingress_port: app.settings.ingress.as_ref().map(|it| it.port),
             alerts: alerts::visible(view, caller),
         },
         nodes: nodes.map(|it| (it.key.clone(), it)).collect(),
@@ -134,7 +134,7 @@ fn overview(app: &App, caller: &Caller, view: &View) -> Overview {
             .into_iter()
             .map(|it| (it.id.clone(), it))
             .collect(),
-        volumes: volumes::visible(view, caller).into_iter().map(|it| (it.id.clone(), it)).collect(),
+        volumes: visible_volumes(view, caller).into_iter().map(|it| (it.id.clone(), it)).collect(),
         removed: Vec::new(),
     }
 }

@@ -1,34 +1,25 @@
-//! Serves the console, whose files are in the folder `console` of this crate, and applies the Compose
-//! files that people drop on it.
+//! Serves the console, whose files are in the folder `console` of this crate.
 
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 
-use axum::body::{Body, to_bytes};
+use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
-use axum::{Extension, Json};
 use bytes::Bytes;
-use conduct_api::{ComposeRequest, ComposeResult, quoted};
-use conduct_model::{Digest, Span};
-use conduct_tasks::spawn_once;
+use conduct_model::Digest;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use crate::access::check::{ANYONE, Caller, Connection, Role, Transport};
 use crate::base::app::App;
+use crate::base::caller::{ANYONE, Connection, Transport};
 use crate::base::error::ApiError;
-use crate::base::route::{BODY_TIME_MAX, Route};
+use crate::base::route::Route;
 
 /// Standby nodes are the other voters on which a page can continue.
 const STANDBY_NODES_MAX: usize = 4;
-
-const COMPOSE_BYTES_MAX: usize = 2 * 1024 * 1024;
-const COMPOSE_FILES_MAX: usize = 100;
-/// To pull the images, and to start or replace all services.
-const COMPOSE_SPAN_MAX: Span = Span::secs(30 * 60);
 
 macro_rules! files {
     ($($path:literal),* $(,)?) => {
@@ -74,17 +65,6 @@ pub(crate) fn routes() -> Vec<Route> {
         Route::get(ANYONE, "/console/{*file}", file, "Returns a file of the console.")
             .text("text/javascript")
             .error(404, "There is no such file"),
-        Route::post(
-            Role::Admin,
-            "/v2/compose",
-            compose,
-            "Runs `conduct diff` or `conduct apply` on this node, in the name of the caller. It goes on \
-             if the caller hangs up. Images are pulled, but not built.",
-        )
-        .upload()
-        .body::<ComposeRequest>("application/json")
-        .json::<ComposeResult>()
-        .error(429, "Too many uploads are in progress"),
     ]
 }
 
@@ -154,61 +134,9 @@ async fn file(Path(path): Path<String>, request: HeaderMap) -> Result<Response, 
     })
 }
 
-/// It needs the role admin, because the node fetches whatever the files name, from its own network.
-async fn compose(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    body: Body,
-) -> Result<Json<ComposeResult>, ApiError> {
-    let busy = |_| {
-        ApiError::too_many(
-            "uploads-busy",
-            "this node is applying other Compose files; try again later",
-        )
-    };
-    let slot = app.compose_slots.clone().try_acquire_owned().map_err(busy)?;
-    let body = tokio::time::timeout(BODY_TIME_MAX, to_bytes(body, COMPOSE_BYTES_MAX)).await;
-    let body = body
-        .map_err(|_| ApiError::too_slow())?
-        .map_err(|_| ApiError::too_large(COMPOSE_BYTES_MAX as u64))?;
-    let request: ComposeRequest = serde_json::from_slice(&body).map_err(ApiError::malformed)?;
-    check(&request).map_err(ApiError::malformed)?;
-    let work = spawn_once("compose", async move {
-        let person = caller.person;
-        let delegation =
-            person.token.map(|it| app.sessions.delegate(&person.name, it, COMPOSE_SPAN_MAX));
-        let token = delegation.as_ref().map(|it| it.token.clone());
-        let result = app.compose.run(request, token, COMPOSE_SPAN_MAX).await;
-        drop(slot);
-        result
-    });
-    work.await.map_err(ApiError::internal)?.map(Json).map_err(ApiError::internal)
-}
-
-fn check(request: &ComposeRequest) -> Result<(), String> {
-    let is_name = |name: &str| {
-        !["", ".", ".."].contains(&name) && !name.contains(['/', '\0']) && name.len() <= 255
-    };
-    if let Some(name) = request.files.keys().find(|it| !is_name(it)) {
-        return Err(format!(
-            "{} is not a valid file name; folders are not supported",
-            quoted(name)
-        ));
-    }
-    if request.files.len() > COMPOSE_FILES_MAX {
-        return Err(format!(
-            "a project has at most {COMPOSE_FILES_MAX} files here; use conduct apply"
-        ));
-    }
-    let are_sent = request.compose_files.iter().all(|it| request.files.contains_key(it));
-    match are_sent && (1..=request.files.len()).contains(&request.compose_files.len()) {
-        true => Ok(()),
-        false => Err("composeFiles must name one or more of the files".to_owned()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]
@@ -216,18 +144,5 @@ mod tests {
         let texts = FILES.iter().map(|(_, text)| *text).chain([PAGE]);
         let bytes: usize = texts.map(|it| compress(it).len()).sum();
         assert!(bytes <= 150_000, "{bytes}");
-    }
-
-    #[test]
-    fn a_file_of_a_project_cannot_be_written_outside_of_its_folder() {
-        for (name, is_valid) in
-            [(".env", true), ("../x", false), ("/etc/x", false), ("..", false), ("", false)]
-        {
-            let files = [name, "compose.yaml"].map(|it| (it.to_owned(), String::new())).into();
-            let compose_files = vec!["compose.yaml".to_owned()];
-            let request =
-                ComposeRequest { project: "shop".to_owned(), files, compose_files, dry_run: true };
-            assert_eq!(check(&request).is_ok(), is_valid, "{name}");
-        }
     }
 }

@@ -6,7 +6,12 @@ use std::sync::{Mutex, PoisonError};
 
 use conduct_api::NodeUsage;
 use conduct_model::{BundleId, Traffic, Wall};
+use conduct_net::Sender;
 use serde::{Deserialize, Serialize};
+
+use crate::base::app::App;
+use crate::base::peer_access::Need;
+use crate::base::peers::PeerRequest;
 
 pub(crate) const SLOT_MILLIS: u64 = 10_000;
 const SPAN_MILLIS: u64 = 3_600_000;
@@ -99,6 +104,19 @@ impl History {
         let slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let recent = slots.iter().filter(|(at, _)| *at >= slot_of(request.since));
         recent.filter_map(|(at, slot)| Some((*at, slot.get(&request.bundle)?.clone()))).collect()
+    }
+}
+
+impl PeerRequest for HistoryRequest {
+    const NAME: &'static str = "history";
+    type Response = Vec<(Wall, Sample)>;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        Ok(app.part::<History>().read(self))
     }
 }
 

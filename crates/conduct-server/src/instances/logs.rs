@@ -12,19 +12,22 @@ use conduct_api::{
     paths,
 };
 use conduct_model::{BundleId, NodeKey};
+use conduct_net::Sender;
 use conduct_node::{BundleView, Duty, View};
+use conduct_runtime::read_logs;
 use futures_util::stream;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::spawn_blocking;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::access::check::{Caller, Role};
 use crate::base::app::{App, host_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
-use crate::base::error::{ApiError, STOPPING};
+use crate::base::error::{ApiError, STOPPING, SourceError};
 use crate::base::feed::{event_stream, json_frame};
-use crate::base::node::SourceError;
-use crate::base::route::Route;
-use crate::observe::events::{Answers, ask_nodes, count, reachable, with_silent_nodes};
+use crate::base::peer_access::Need;
+use crate::base::peers::{Answers, PeerRequest, ask_nodes, reachable, with_silent_nodes};
+use crate::base::route::{Route, count};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -138,7 +141,7 @@ impl LogReader {
             *key == view.node || member.duty.is_none_or(Duty::runs_instances)
         });
         nodes.sort_by_key(|node| !runs(node));
-        let ask = |node| self.app.journal.logs(node, self.request_to(&node));
+        let ask = |node| self.app.call(node, self.request_to(&node));
         let mut answers = ask_nodes(nodes, ask).await;
         if answers.iter().all(|(_, answer)| answer.is_err()) {
             let error = answers.into_iter().find_map(|(_, answer)| answer.err());
@@ -242,4 +245,18 @@ impl Follower {
 /// Whether all instances have ended, and no others will start.
 fn is_finished(bundle: &BundleView) -> bool {
     bundle.desired.is_some_and(|desired| bundle.completed >= desired.scale)
+}
+
+impl PeerRequest for LogRequest {
+    const NAME: &'static str = "logs";
+    type Response = LogPage;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        let runs = app.runtime.runs().to_owned();
+        Ok(spawn_blocking(move || read_logs(&runs, &self)).await??)
+    }
 }

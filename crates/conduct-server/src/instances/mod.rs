@@ -1,7 +1,29 @@
 //! Running instances: their runtime, start signals, logs, usage and sessions.
 
+pub(crate) mod checks;
 pub(crate) mod history;
 pub(crate) mod logs;
 pub(crate) mod runtime;
+pub(crate) mod sessions;
 pub(crate) mod start_signal;
 pub(crate) mod usage;
+
+use std::sync::Arc;
+
+use conduct_api::{LogRequest, SessionRequest};
+
+use crate::base::setup::Setup;
+use crate::instances::checks::ReadChecks;
+use crate::instances::history::{History, HistoryRequest};
+use crate::instances::usage::ReadUsage;
+
+pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
+    setup.keep(Arc::new(History::default()));
+    setup.peers.answer::<LogRequest>();
+    setup.peers.answer::<ReadChecks>();
+    setup.peers.answer::<ReadUsage>();
+    setup.peers.answer::<HistoryRequest>();
+    setup.peers.serve::<SessionRequest>();
+    setup.server_task("usage-history", usage::record_usage);
+    Ok(())
+}

@@ -1,32 +1,28 @@
-//! What `conduct-runtime` needs from the daemon, and what it tells others: the machine's resources,
-//! and which instance has sent a start signal.
+//! What `conduct-runtime` needs from the daemon, and what it tells the node of the machine's resources.
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
 use std::thread::available_parallelism;
 use std::time::Duration;
 
 use anyhow::Context;
-use conduct_listener::proxy_protocol::Ends;
-use conduct_model::{FileSystemType, InstanceId, NodeKey, Resources};
+use conduct_model::{FileSystemType, NodeKey, Resources};
 use conduct_net::Net;
 use conduct_node::runtime::RuntimeEvent;
 use conduct_node::{ComponentKind, Duty};
 use conduct_runtime::{
-    IsolationPolicy, Runtime, RuntimeConfig, Service, can_run, connection_owner,
-    detect_component_support, test_isolation,
+    IsolationPolicy, RuntimeConfig, Service, can_run, detect_component_support, test_isolation,
 };
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use crate::access::secret_delivery::Secrets;
-use crate::base::node::Signals;
-use crate::base::peers::{StreamRequest, open_stream};
+use crate::access::secrets::Secrets;
+use crate::base::peer_server::PeerServer;
+use crate::base::peers::open_stream;
 use crate::base::settings::{Capacity, IsolationMode, Settings};
 use crate::base::state_dir::free_bytes;
 use crate::bundles::transfers::Transfers;
-use crate::volumes::snapshots::Snapshots;
+use crate::volumes::snapshots::store::Snapshots;
 
 const KINDS: [(FileSystemType, ComponentKind); 4] = [
     (FileSystemType::Universal, ComponentKind::Universal),
@@ -41,7 +37,7 @@ pub(crate) fn config(
     transfers: Transfers,
     secrets: Secrets,
     (node, net): (NodeKey, Net),
-    snapshots: Arc<OnceLock<Arc<Snapshots>>>,
+    peer_server: PeerServer,
 ) -> anyhow::Result<RuntimeConfig> {
     let service = |port| Service { ip: settings.local_ip(), port };
     let folder = |name| settings.state_dir.join(name);
@@ -70,8 +66,9 @@ pub(crate) fn config(
         node,
         volumes: folder("volumes"),
         restore_snapshot: Box::new(move |copy, snapshot, folder| {
-            let snapshots = Arc::clone(snapshots.get().expect("orders come after the start"));
+            let peer_server = peer_server.clone();
             Box::pin(async move {
+                let snapshots = peer_server.app().await.part::<Snapshots>();
                 let restored = snapshots.restore(&copy.volume, &snapshot, &folder).await;
                 restored.map_err(|error| format!("{error:#}"))
             })
@@ -79,7 +76,7 @@ pub(crate) fn config(
         open_volume_stream: Box::new(move |peer, copy| {
             let net = net.clone();
             Box::pin(async move {
-                let stream = open_stream(&net, peer, &StreamRequest::Volume(copy)).await;
+                let stream = open_stream(&net, peer, &copy).await;
                 let failed = |error| format!("{:#}", anyhow::Error::from(error));
                 Ok(Box::new(stream.map_err(failed)?) as _)
             })
@@ -159,17 +156,4 @@ fn available_memory_bytes() -> u64 {
     let line = lines.find_map(|line| line.strip_prefix("MemAvailable:"));
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     kib.unwrap_or(0) * 1024
-}
-
-/// Finds out which instance has sent a start signal, and lets its supervisor remember the signal.
-pub(crate) struct InstanceSignals(pub(crate) Runtime);
-
-impl Signals for InstanceSignals {
-    fn sender(&self, connection: Ends, instances: &[InstanceId]) -> Option<InstanceId> {
-        connection_owner(self.0.runs(), connection.source, connection.destination, instances)
-    }
-
-    fn remember(&self, instance: InstanceId) {
-        self.0.remember_start_signal(instance);
-    }
 }

@@ -6,10 +6,11 @@ use axum::http::StatusCode;
 use conduct_listener::proxy_protocol::Ends;
 use conduct_model::{BundleId, InstanceId};
 use conduct_node::{Command, InstanceState, View};
+use conduct_runtime::connection_owner;
 use serde::Deserialize;
 
-use crate::access::check::{ANYONE, Caller};
 use crate::base::app::App;
+use crate::base::caller::{ANYONE, Caller};
 use crate::base::error::ApiError;
 use crate::base::node::random_id;
 use crate::base::route::Route;
@@ -60,7 +61,8 @@ async fn signal(
     // Instances may send the same headers with every signal, so these name no request.
     let request = random_id();
     app.outcome(request, app.node.command(request, command).await?)?;
-    app.signals.remember(instance);
+    // Its supervisor remembers the signal, also for the next daemon.
+    app.runtime.remember_start_signal(instance);
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -85,7 +87,8 @@ fn find_sender(
     if instances.is_empty() {
         return Err(ApiError::not_found(format!("no instance of bundle {bundle} is on this node")));
     }
-    let sender = app.signals.sender(connection, &instances);
+    let sender =
+        connection_owner(app.runtime.runs(), connection.source, connection.destination, &instances);
     sender.filter(|sender| named.is_none_or(|it| it == *sender)).ok_or_else(|| {
         let text = "the caller is no instance of this bundle";
         ApiError::new(StatusCode::FORBIDDEN, "forbidden", text)

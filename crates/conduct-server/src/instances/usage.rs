@@ -1,36 +1,27 @@
-//! Running instances: what they use, their health checks, and sessions for `conduct exec`, `cp` and `port-forward`.
+//! What nodes and their instances use, now and in the last hour.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use axum::extract::{Path, Query, Request, State};
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::extract::{Path, State};
 use axum::{Extension, Json};
-use conduct_api::{
-    FailingCheck, NodeUsage, ReleaseTraffic, RolloutTraffic, SESSION_PROTOCOL, SessionAction,
-    SessionQuery, SessionRequest, Timestamp, UsagePoint, Why, paths,
-};
-use conduct_model::{BundleId, InstanceId, NodeKey, Span, Traffic, Wall};
-use conduct_node::{InstanceState, View};
-use conduct_tasks::spawn_once;
-use hyper_util::rt::TokioIo;
-use tokio::io::copy_bidirectional;
+use conduct_api::{NodeUsage, ReleaseTraffic, RolloutTraffic, Timestamp, UsagePoint, paths};
+use conduct_model::{BundleId, NodeKey, Span, Traffic, Wall};
+use conduct_net::Sender;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
 
-use crate::access::check::{Caller, Role};
-use crate::base::app::{App, host_of, name_of};
+use crate::base::app::{App, host_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::{ApiError, with_causes};
+use crate::base::peer_access::Need;
+use crate::base::peers::{PeerRequest, ask_nodes, reachable};
 use crate::base::route::Route;
-use crate::instances::history::{HistoryRequest, SLOT_MILLIS, Sample};
+use crate::instances::history::{History, HistoryRequest, SLOT_MILLIS, Sample};
 use crate::nodes::members;
-use crate::observe::events::{ask_nodes, reachable};
 use crate::rollouts;
 use crate::volumes::routes::allowed_id;
-
-const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Of the description of a session in the audit log.
-const ACTION_BYTES_MAX: usize = 200;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -49,18 +40,6 @@ pub(crate) fn routes() -> Vec<Route> {
         Route::get(Role::View, "/v2/rollouts/{rollout}/traffic", traffic, "Counts the requests to both releases during a rollout of the last hour.")
             .json::<RolloutTraffic>()
             .error(404, "There is no such rollout"),
-        Route::post(
-            Role::Deploy,
-            paths::SESSION,
-            session,
-            "Runs a command in an instance, copies files, or connects to one of its ports. The \
-             connection then carries the frames of a session, which `docs/protocol.md` describes.",
-        )
-        .query::<SessionQuery>()
-        .header("Upgrade", "`conduct-session`")
-        .error(101, "The session is open")
-        .error(429, "Too many streams are open")
-        .error(502, "The node of the instance does not answer"),
     ]
 }
 
@@ -72,7 +51,7 @@ async fn usage(
     let bundles = view.bundles.values().filter(|bundle| caller.sees_bundle(bundle));
     let visible: BTreeSet<String> =
         bundles.flat_map(|bundle| bundle.instances.keys()).map(ToString::to_string).collect();
-    let answers = ask_nodes(reachable(&view, |_, _| true), |node| app.instances.usage(node)).await;
+    let answers = ask_nodes(reachable(&view, |_, _| true), |node| app.call(node, ReadUsage)).await;
     let nodes = view.members.keys().map(|node| {
         let answer = answers.iter().find(|(asked, _)| asked == node);
         let mut usage = answer.and_then(|(_, it)| it.as_ref().ok()).cloned().unwrap_or_default();
@@ -88,14 +67,14 @@ pub(crate) async fn record_usage(app: App) {
     let (views, mut before) = (app.node.views(), None);
     loop {
         let view = views.borrow().clone();
-        match app.instances.usage(view.node).await {
+        match app.call(view.node, ReadUsage).await {
             Ok(after) => {
                 let bundles = view.bundles.iter().flat_map(|(id, bundle)| {
                     let own = bundle.instances.iter().filter(|(_, it)| it.node == view.node);
                     own.map(|(instance, _)| (instance.to_string(), *id))
                 });
                 if let Some(before) = &before {
-                    app.history.add_usage(wall(), (before, &after), &bundles.collect());
+                    app.part::<History>().add_usage(wall(), (before, &after), &bundles.collect());
                 }
                 before = Some(after);
             }
@@ -112,7 +91,7 @@ async fn read_history(
     nodes: Vec<NodeKey>,
     request: HistoryRequest,
 ) -> BTreeMap<Wall, Sample> {
-    let answers = ask_nodes(nodes, |node| app.instances.history(node, request)).await;
+    let answers = ask_nodes(nodes, |node| app.call(node, request)).await;
     let mut sums: BTreeMap<Wall, Sample> = BTreeMap::new();
     for (at, sample) in answers.iter().flat_map(|(_, answer)| answer).flatten() {
         sums.entry(*at).or_default().add(sample);
@@ -182,122 +161,24 @@ async fn traffic(
     Ok(Json(RolloutTraffic { old, new }))
 }
 
-/// Asks the nodes of the instances, so that the output of checks is in no replicated record.
-pub(crate) async fn add_checks(
-    app: &App,
-    caller: &Caller,
-    view: &View,
-    bundle: BundleId,
-    why: &mut Why,
-) {
-    // During a rollout, the name of a service means its old release.
-    let new = view.rollout_of(bundle).map(|it| it.new).filter(|new| *new != bundle);
-    for (release, adjective) in [(Some(bundle), ""), (new, "new ")] {
-        let Some(known) = release.and_then(|it| view.bundles.get(&it)) else { continue };
-        let running_on = |node: NodeKey| -> Vec<InstanceId> {
-            let here = known.instances.iter().filter(|(_, it)| it.node == node);
-            let running = here
-                .filter(|(_, it)| it.state.has_process() && it.state != InstanceState::Stopping);
-            running.map(|(id, _)| *id).collect()
-        };
-        let nodes = reachable(view, |node, _| !running_on(*node).is_empty());
-        let answers = ask_nodes(nodes, |node| app.journal.checks(node, running_on(node))).await;
-        // Of a node that does not answer, nothing can be said.
-        for (node, answer) in answers {
-            for checks in answer.into_iter().flatten() {
-                if release == Some(bundle) {
-                    why.has_check = Some(checks.has_check);
-                }
-                let (instance, host) = (checks.instance.short(), host_of(view, node));
-                for FailingCheck { name, is_start, output } in checks.failing {
-                    let state = match (is_start, &output) {
-                        (_, None) => "has not finished yet",
-                        (true, _) => "has not passed yet",
-                        (false, _) => "fails",
-                    };
-                    let output = output.filter(|_| caller.person.role >= Role::Logs);
-                    let output = output.map(|it| format!(": {it}")).unwrap_or_default();
-                    why.failing_checks.push(format!(
-                        "the health check ({name}) of the {adjective}instance {instance} on {host} \
-                         {state}{output}"
-                    ));
-                }
-            }
-        }
-    }
+pub(crate) async fn read_own_usage(app: &App) -> anyhow::Result<NodeUsage> {
+    let runtime = app.runtime.clone();
+    Ok(spawn_blocking(move || runtime.usage()).await??)
 }
 
-async fn session(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    Path(name): Path<String>,
-    Query(query): Query<SessionQuery>,
-    request: Request,
-) -> Result<Response, ApiError> {
-    let (view, id) = app.bundle(&caller, &name).await?;
-    let bundle = &view.bundles[&id];
-    // The instance has the secrets and volumes of its system.
-    caller.check_system(bundle.descriptor.as_ref().map_or("", |it| it.system.name.as_str()))?;
-    if request.headers().get(header::UPGRADE).is_none_or(|it| it != SESSION_PROTOCOL) {
-        return Err(ApiError::malformed(format_args!(
-            "send the header Upgrade: {SESSION_PROTOCOL}"
-        )));
+/// Asks a node what it and its instances use.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReadUsage;
+
+impl PeerRequest for ReadUsage {
+    const NAME: &'static str = "usage";
+    type Response = NodeUsage;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
     }
-    let action: SessionAction = serde_json::from_str(&query.action)
-        .map_err(|error| ApiError::malformed(format_args!("the action is not valid: {error}")))?;
-    let found = query.instance.parse().ok().and_then(|it| bundle.instances.get_key_value(&it));
-    let (&instance, running) = found.ok_or_else(|| {
-        ApiError::not_found(format_args!("{} has no such instance", name_of(bundle)))
-    })?;
-    let slot = app.feed.reserve_stream()?;
-    let entry = format!("{} in {} {}", describe(&action), name_of(bundle), instance.short());
-    app.audit.record_access(caller.author.clone(), entry).await?;
 
-    let is_admin = caller.person.role == Role::Admin;
-    let session = SessionRequest { instance, component: query.component, action, is_admin };
-    let mut to_instance =
-        app.instances.open_session(running.node, session).await.map_err(|error| {
-            let (host, why) = (host_of(&view, running.node), with_causes(&error));
-            ApiError::new(
-                StatusCode::BAD_GATEWAY,
-                "silent",
-                format_args!("could not reach {host}: {why}"),
-            )
-        })?;
-    let upgrade = hyper::upgrade::on(request);
-    spawn_once("session", async move {
-        let relay = async {
-            let mut to_caller = TokioIo::new(upgrade.await.map_err(std::io::Error::other)?);
-            copy_bidirectional(&mut to_caller, &mut to_instance).await
-        };
-        tokio::select! {
-            relayed = relay => tracing::debug!(?relayed, "session ended"),
-            () = token_ends(&app, &caller) => {}
-            () = app.feed.stopped() => {}
-        }
-        drop(slot);
-    });
-    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, SESSION_PROTOCOL)];
-    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
-}
-
-async fn token_ends(app: &App, caller: &Caller) {
-    let views = app.node.views();
-    while caller.check_token(&views.borrow()).is_ok() {
-        tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        read_own_usage(app).await
     }
-}
-
-/// Without the arguments of a command, which often contain passwords.
-fn describe(action: &SessionAction) -> String {
-    let mut text = match action {
-        SessionAction::Exec { command, .. } => {
-            format!("exec {}", command.first().map_or("", String::as_str))
-        }
-        SessionAction::Connect { port } => format!("connect to port {port}"),
-        SessionAction::Download { path } => format!("copy from {path}"),
-        SessionAction::Upload { path, .. } => format!("copy to {path}"),
-    };
-    text.truncate(text.floor_char_boundary(ACTION_BYTES_MAX));
-    text
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use conduct_net::{Net, Sender};
 use conduct_node::{Command, Reply, Status, View};
 use conduct_runtime::socket;
 use conduct_tasks::supervised;
@@ -16,12 +17,15 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::audit::log::Audit;
-use crate::base::app::host_of;
-use crate::base::node::{AuditLog as _, Author, ChangeError, NodeGone, NodeHandle, random_id};
+use crate::audit::log::{Audit, ChangeError};
+use crate::base::app::{App, Shared, host_of};
+use crate::base::caller::Author;
+use crate::base::first_voter;
+use crate::base::node::{NodeGone, NodeHandle, random_id};
+use crate::base::peer_access::Need;
+use crate::base::peers::{PeerRequest, ask_core_nodes};
 use crate::base::state_dir::{FILE_MODE, daemon_pid};
 
 const REQUEST_BYTES_MAX: u64 = 256;
@@ -75,34 +79,31 @@ pub(crate) struct AdminServer {
 }
 
 /// Accepts requests until `stop`. Those that were accepted are answered to the end.
-pub(crate) fn serve(
-    state_dir: &Path,
-    node: NodeHandle,
-    audit: Audit,
-    stop: CancellationToken,
-) -> anyhow::Result<AdminServer> {
-    let path = socket_path(state_dir);
+pub(crate) fn serve(app: &Shared) -> anyhow::Result<AdminServer> {
+    let (node, audit, net) = (app.node.clone(), app.audit().clone(), app.net.clone());
+    let (path, stop) = (socket_path(&app.settings.state_dir), app.stopping.clone());
     let listener = listen(&path).with_context(|| format!("could not open {}", path.display()))?;
     let tasks = TaskTracker::new();
     let connections = tasks.clone();
     tasks.spawn(async move {
- let accept_all = || async {
-        loop {
-            tokio::select! {
-                accepted = listener.accept() => match accepted {
-                    Ok((stream, _)) => {
-                        connections.spawn(serve_connection(stream, node.clone(), audit.clone()));
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "admin socket closed");
-                        return;
-                    }
-                },
-                () = stop.cancelled() => return,
+        let accept_all = || async {
+            loop {
+                tokio::select! {
+                    accepted = listener.accept() => match accepted {
+                        Ok((stream, _)) => {
+                            let (node, audit, net) = (node.clone(), audit.clone(), net.clone());
+                                connections.spawn(serve_connection(stream, node, audit, net));
+                        }
+                        Err(error) => {
+                            tracing::warn!(%error, "admin socket closed");
+                            return;
+                        }
+                    },
+                    () = stop.cancelled() => return,
+                }
             }
-        }
-};
-supervised("admin-socket", accept_all).await;
+        };
+        supervised("admin-socket", accept_all).await;
     });
     tasks.close();
     Ok(AdminServer { path, tasks })
@@ -137,7 +138,7 @@ pub(crate) fn remove_socket(path: &Path) {
     }
 }
 
-async fn serve_connection(stream: UnixStream, node: NodeHandle, audit: Audit) {
+async fn serve_connection(stream: UnixStream, node: NodeHandle, audit: Audit, net: Net) {
     let caller = stream.peer_cred();
     let (read, mut write) = stream.into_split();
     let mut line = String::new();
@@ -149,7 +150,7 @@ async fn serve_connection(stream: UnixStream, node: NodeHandle, audit: Audit) {
     let answer = match (serde_json::from_str::<AdminRequest>(&line), caller) {
         (Ok(request), Ok(caller)) => {
             let author = Author::local(caller.uid(), request.command_line(), random_id());
-            let answer = carry_out(request, author, &node, &audit, &mut write).await;
+            let answer = carry_out(request, author, &node, &audit, &net, &mut write).await;
             answer.unwrap_or_else(|error| Answer::Refused(error.to_string()))
         }
         (Err(_), _) => Answer::Refused("this daemon does not know the request".to_owned()),
@@ -170,6 +171,7 @@ async fn carry_out(
     author: Author,
     node: &NodeHandle,
     audit: &Audit,
+    net: &Net,
     write: &mut OwnedWriteHalf,
 ) -> Result<Answer, ChangeError> {
     let view = node.view().await?;
@@ -187,8 +189,10 @@ async fn carry_out(
     };
     match request {
         AdminRequest::Drain if view.is_agent(own) => {
-            let change = format!("drain {} {}", host_of(&view, own), own.short());
-            match audit.drain_agent(author.clone(), change).await? {
+            let change = format!("ask to drain {} {}", host_of(&view, own), own.short());
+            audit.record(author.clone(), change).await?;
+            let view = node.views().borrow().clone();
+            match ask_core_nodes(net, &view, &DrainSender).await {
                 Ok(()) => Ok(wait_until_drained(node, write).await?),
                 Err(why) => Ok(Answer::Refused(why)),
             }
@@ -219,6 +223,23 @@ async fn carry_out(
             };
             report_until(node, write, stopped).await
         }
+    }
+}
+
+/// Drains the sender, which is an agent. It cannot end a drain: an administrator may have begun it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct DrainSender;
+
+impl PeerRequest for DrainSender {
+    const NAME: &'static str = "drain";
+    type Response = ();
+
+    fn need(&self) -> Need<'_> {
+        Need::Room
+    }
+
+    async fn answer(self, app: &App, from: Sender) -> anyhow::Result<Self::Response> {
+        first_voter::change(&app.node, Command::Drain { node: from.key, is_forced: false }).await
     }
 }
 

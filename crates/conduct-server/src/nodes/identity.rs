@@ -4,6 +4,7 @@
 //! joins, and signs its own certificates. An agent asks any core node, and keeps the names that it has
 //! joined with. The key of a node stays for life.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -14,22 +15,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use conduct_api::SavedAuthority;
-use conduct_model::{Digest, NodeKey, Span, Wall};
+use conduct_model::{Digest, Span, Wall};
 use conduct_net::{Authority, Identity, Net, NetError};
 use conduct_node::{Duty, Status, View};
 use conduct_tls::{ServerConfig, Tls};
-use futures_util::future::BoxFuture;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::base::node::{KeyStore, NodeKeys};
-use crate::base::peers::PeerRequest;
+use crate::base::clock;
 use crate::base::secrets_key::{KeyBytes, SecretsKey, key_of};
 use crate::base::settings::Settings;
 use crate::base::state_dir::{DiskError, create_folder, read_seeds, replace_file};
-use crate::base::{clock, peers};
 
 /// Dates are checked so often, because clocks are set and machines are suspended.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10 * 60);
@@ -326,6 +324,16 @@ impl Keyring {
         Ok((authority.with_node_life(self.certificate_life), keys.clone()))
     }
 
+    /// The authority of this core node with its private key, for a backup.
+    pub(crate) fn export_authority(&self) -> Option<SavedAuthority> {
+        self.authority().ok().map(|(authority, _)| save(&authority))
+    }
+
+    /// The digest and the certificate of the authority of this node, then of those that it has replaced.
+    pub(crate) fn authorities(&self) -> Vec<(Digest, String)> {
+        self.identity.borrow().authorities().collect()
+    }
+
     pub(crate) fn report(&self) -> NodeKeys {
         let keys = self.lock();
         let held = keys.authorities().map(|it| it.digest()).collect();
@@ -468,27 +476,6 @@ impl Keyring {
     }
 }
 
-impl KeyStore for Keyring {
-    fn authorities(&self) -> Vec<crate::base::node::Authority> {
-        let named =
-            |(digest, certificate_pem)| crate::base::node::Authority { digest, certificate_pem };
-        self.identity.borrow().authorities().map(named).collect()
-    }
-
-    fn export_authority(&self) -> Option<SavedAuthority> {
-        self.authority().ok().map(|(authority, _)| save(&authority))
-    }
-
-    fn keys_of(&self, node: NodeKey) -> BoxFuture<'_, Option<NodeKeys>> {
-        Box::pin(async move {
-            match node == self.identity().node() {
-                true => Some(self.report()),
-                false => peers::ask(self.net.get()?, node, &PeerRequest::KeyReport).await.ok(),
-            }
-        })
-    }
-}
-
 /// Each is answered with the JSON of a `Result<Welcome, String>`. `request` is a certificate request.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -568,6 +555,15 @@ fn pause(identity: &Identity, now: Wall) -> Duration {
         return until(validity.renewal()).min(CHECK_INTERVAL_MAX);
     }
     (until(validity.end()) / 10).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)
+}
+
+/// What a node says of its keys.
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+pub(crate) struct NodeKeys {
+    /// It has signed the node's certificate. A core node encrypts with its key for secrets.
+    pub(crate) authority: Digest,
+    /// The authorities whose keys are on the node's disk.
+    pub(crate) held: BTreeSet<Digest>,
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! Carries out the rotation of the cluster's keys, and tells the network which nodes are admitted.
-//! `keys.rs` in `conduct-server` has the records and the decisions.
+//! `keys.rs` has the records and the decisions.
 //!
 //! Every node follows the records: a core node fetches new keys from another one, and each node then
 //! gets a certificate of the new authority. The first voter writes the next phase.
@@ -10,17 +10,19 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use conduct_api::RotationPhase;
 use conduct_model::{Digest, NodeKey, Voters};
-use conduct_net::{Admitted, Identity, Net};
+use conduct_net::{Admitted, Identity, Sender};
 use conduct_node::{Command, Secret, Status, View};
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backups::state_snapshots::StateSnapshots;
+use crate::base::app::App;
 use crate::base::first_voter::{LOOK_INTERVAL, change};
-use crate::base::node::NodeHandle;
+use crate::base::peer_access::Need;
 use crate::base::peers::PeerRequest;
 use crate::base::{clock, peers};
 use crate::nodes::identity::{ClusterKeys, Keyring};
-use crate::nodes::join_tokens::KnownJoinToken;
+use crate::nodes::joining::KnownJoinToken;
 use crate::nodes::keys::{Admission, Rotation, RotationStep, Rotations, ask_participants};
 
 /// The first voter deletes old records so often, and encrypts values that returning nodes have brought.
@@ -40,40 +42,47 @@ pub(crate) fn admitted(view: &View, identity: &Identity) -> Admitted {
     Admitted { nodes: nodes.collect(), is_closed: rotations.is_closed() || is_behind }
 }
 
-/// Answers a node that asks for the keys of the cluster. Its certificate proves nothing here, because a
-/// removed core node can sign any.
-pub(crate) fn keys_for(
-    view: &View,
-    keyring: &Keyring,
-    node: NodeKey,
-) -> anyhow::Result<ClusterKeys> {
-    let is_core = Admission::all(&view.objects).get(&node).is_some_and(Admission::is_core);
-    let was_removed =
-        Rotations::of(&view.objects).latest().is_some_and(|it| it.removed.contains(&node));
-    ensure!(is_core && !was_removed, "only admitted core nodes get the keys of the cluster");
-    tracing::info!(target: "audit", node = %node.short(), "keys of the cluster sent");
-    Ok(keyring.authority()?.1)
+/// Asks for the keys of the cluster.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FetchKeys;
+
+impl PeerRequest for FetchKeys {
+    const NAME: &'static str = "clusterKeys";
+    type Response = ClusterKeys;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, from: Sender) -> anyhow::Result<Self::Response> {
+        // The certificate of the sender proves nothing here, because a removed core node can sign any.
+        let (node, view) = (from.key, app.node.views().borrow().clone());
+        let is_core = Admission::all(&view.objects).get(&node).is_some_and(Admission::is_core);
+        let was_removed =
+            Rotations::of(&view.objects).latest().is_some_and(|it| it.removed.contains(&node));
+        ensure!(is_core && !was_removed, "only admitted core nodes get the keys of the cluster");
+        tracing::info!(target: "audit", node = %node.short(), "keys of the cluster sent");
+        Ok(app.part::<Keyring>().authority()?.1)
+    }
 }
 
-#[derive(Clone)]
-pub(crate) struct KeyRotation {
-    pub(crate) node: NodeHandle,
-    pub(crate) net: Net,
-    pub(crate) keyring: Arc<Keyring>,
-    pub(crate) state_snapshots: StateSnapshots,
+pub(super) async fn run(app: App) {
+    let rotation = KeyRotation { keyring: Arc::clone(app.part::<Keyring>()), app };
+    tokio::join!(rotation.follow_admissions(), rotation.follow_rotations());
+}
+
+struct KeyRotation {
+    app: App,
+    keyring: Arc<Keyring>,
 }
 
 impl KeyRotation {
-    pub(crate) async fn run(self) {
-        tokio::join!(self.follow_admissions(), self.follow_rotations());
-    }
-
     async fn follow_admissions(&self) {
-        let (mut views, mut identities) = (self.node.views(), self.keyring.identities());
+        let (mut views, mut identities) = (self.app.node.views(), self.keyring.identities());
         loop {
             let view = Arc::clone(&views.borrow_and_update());
             let identity = identities.borrow_and_update().clone();
-            self.net.set_admitted(admitted(&view, &identity));
+            self.app.net.set_admitted(admitted(&view, &identity));
             sleep(LOOK_INTERVAL / 4).await;
             tokio::select! {
                 changed = views.changed() => if changed.is_err() { return },
@@ -83,7 +92,7 @@ impl KeyRotation {
     }
 
     async fn follow_rotations(&self) {
-        let mut views = self.node.views();
+        let mut views = self.app.node.views();
         let (mut cleaned_at, mut quiet_since) = (Instant::now(), Instant::now());
         let (mut phase, mut phase_since) = (None, Instant::now());
         loop {
@@ -140,7 +149,7 @@ impl KeyRotation {
             && latest.authority == Some(self.keyring.identity().cluster())
             && self.keyring.has_replaced_keys()
         {
-            self.state_snapshots.reencrypt(key).await?;
+            self.app.part::<StateSnapshots>().reencrypt(key).await?;
             self.keyring.retire_others()?;
             tracing::info!("replaced authority deleted");
         }
@@ -163,7 +172,7 @@ impl KeyRotation {
             if is_held() {
                 break;
             }
-            match peers::ask::<ClusterKeys>(&self.net, node, &PeerRequest::ClusterKeys).await {
+            match peers::ask(&self.app.net, node, &FetchKeys).await {
                 Ok(keys) if keys.find(authority).is_some() => self.keyring.add(&keys)?,
                 Ok(_) => why = format!("node {} does not have them", node.short()),
                 Err(error) => why = format!("node {}: {error}", node.short()),
@@ -178,7 +187,7 @@ impl KeyRotation {
         let view = self.read_quorum().await?;
         // A core node that has left must not get the new keys.
         self.end_admissions_of_left_nodes(&view).await?;
-        let mut nodes = ask_participants(&view, &*self.keyring).await;
+        let mut nodes = ask_participants(&self.app, &view).await;
         nodes.retain(|_, node| waits_for_agents || node.is_core);
         let voters =
             Voters { epoch: view.voters_epoch, keys: view.voters.iter().copied().collect() };
@@ -193,7 +202,7 @@ impl KeyRotation {
             RotationStep::Write(next) => next,
             RotationStep::EncryptAndWrite(next) => self.reencrypt(&view).await.map(|()| next)?,
         };
-        change(&self.node, next.command()).await?;
+        change(&self.app.node, next.command()).await?;
         tracing::info!(target: "audit", number = next.number, phase = ?next.phase, "keys are rotated");
         Ok(())
     }
@@ -212,7 +221,7 @@ impl KeyRotation {
                 }
                 count += 1;
                 let command = Command::Reencrypt { name: name.to_owned(), version, encrypted };
-                change(&self.node, command).await?;
+                change(&self.app.node, command).await?;
             }
             tokio::task::yield_now().await;
         }
@@ -223,7 +232,7 @@ impl KeyRotation {
         let left = view.members.iter().filter(|(_, it)| it.status == Status::Left);
         let left: Vec<_> = left.map(|(node, _)| node.to_string()).collect();
         for node in left.iter().filter(|node| view.objects.version::<Admission>(node).is_some()) {
-            change(&self.node, Command::delete::<Admission>(node)).await?;
+            change(&self.app.node, Command::delete::<Admission>(node)).await?;
         }
         Ok(())
     }
@@ -234,7 +243,7 @@ impl KeyRotation {
         commands
             .extend(rotations.outdated().iter().map(|it| Command::delete::<Rotation>(&it.name())));
         for command in commands {
-            change(&self.node, command).await?;
+            change(&self.app.node, command).await?;
         }
         if rotations.in_use() == Some(self.keyring.identity().cluster()) {
             self.reencrypt(view).await?;
@@ -243,7 +252,7 @@ impl KeyRotation {
     }
 
     async fn read_quorum(&self) -> anyhow::Result<Arc<View>> {
-        change(&self.node, Command::ReadQuorum).await?;
-        Ok(self.node.view().await?)
+        change(&self.app.node, Command::ReadQuorum).await?;
+        Ok(self.app.node.view().await?)
     }
 }

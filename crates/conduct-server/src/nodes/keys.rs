@@ -1,5 +1,5 @@
 //! The keys of the cluster: which nodes are admitted, and the rotation of the authority and of the key
-//! for secrets. This file has the records and the decisions; the daemon carries them out.
+//! for secrets. This file has the records and the decisions; `key_rotation.rs` carries them out.
 //!
 //! Each phase of a rotation is a record of its own that never changes, and the furthest one counts. So
 //! a node that writes late cannot take a rotation back.
@@ -14,15 +14,18 @@ use axum::response::Response;
 use axum::{Extension, Json};
 use conduct_api::{AUTHORITIES_HEADER, JoinDuty, KeyStatus, KeyedNode, RotationPhase, paths};
 use conduct_model::{Digest, NodeKey, Voters};
+use conduct_net::Sender;
 use conduct_node::{Command, Object, Objects, Status, View};
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 
-use crate::access::check::{Caller, Role};
 use crate::base::app::{App, host_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
-use crate::base::node::{Authority, KeyStore, NodeKeys};
+use crate::base::peer_access::Need;
+use crate::base::peers::PeerRequest;
 use crate::base::route::Route;
+use crate::nodes::identity::{Keyring, NodeKeys};
 
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 /// Nodes that are asked at a time.
@@ -257,38 +260,36 @@ fn is_down(view: &View, node: NodeKey) -> bool {
     view.members.get(&node).is_none_or(|it| matches!(it.status, Status::Down | Status::Left))
 }
 
-pub(crate) async fn ask_participants(
-    view: &View,
-    store: &dyn KeyStore,
-) -> BTreeMap<NodeKey, Participant> {
+pub(crate) async fn ask_participants(app: &App, view: &View) -> BTreeMap<NodeKey, Participant> {
     let mut nodes = Admission::all(&view.objects);
     nodes.retain(|node, _| !is_down(view, *node));
     let ask = |(node, admission): (NodeKey, Admission)| async move {
-        let answer = tokio::time::timeout(ANSWER_TIME_MAX, store.keys_of(node)).await;
-        (node, Participant { is_core: admission.is_core(), keys: answer.ok().flatten() })
+        let answer = tokio::time::timeout(ANSWER_TIME_MAX, app.call(node, ReportKeys)).await;
+        (node, Participant { is_core: admission.is_core(), keys: answer.ok().and_then(Result::ok) })
     };
     stream::iter(nodes).map(ask).buffer_unordered(REQUESTS_MAX).collect().await
 }
 
 /// The authority that logins name, then its predecessors. A new one is named only when all nodes have
 /// certificates of it.
-fn published(app: &App) -> Vec<Authority> {
-    let mut authorities = app.keys.authorities();
+fn published(app: &App) -> Vec<(Digest, String)> {
+    let mut authorities = app.part::<Keyring>().authorities();
     if authorities.len() > 1 {
         let rotations = Rotations::of(&app.node.views().borrow().objects);
-        let unfinished = authorities.iter().take_while(|it| rotations.is_unfinished(it.digest));
+        let unfinished = authorities.iter().take_while(|(it, _)| rotations.is_unfinished(*it));
         authorities.drain(..unfinished.count().min(authorities.len() - 1));
     }
     authorities
 }
 
-pub(crate) fn published_authority(app: &App) -> Authority {
+/// Its digest and its certificate.
+pub(crate) fn published_authority(app: &App) -> (Digest, String) {
     published(app).swap_remove(0)
 }
 
 /// Tells clients with an old fingerprint of the new one.
 pub(crate) async fn name_authorities(State(app): State<App>, mut response: Response) -> Response {
-    let digests: Vec<String> = published(&app).iter().map(|it| it.digest.to_string()).collect();
+    let digests: Vec<String> = published(&app).iter().map(|(it, _)| it.to_string()).collect();
     if digests.len() > 1 {
         let value = HeaderValue::try_from(digests.join(" ")).expect("digits fit into a header");
         response.headers_mut().insert(AUTHORITIES_HEADER, value);
@@ -301,7 +302,7 @@ async fn status(State(app): State<App>) -> Result<Json<KeyStatus>, ApiError> {
     let rotations = Rotations::of(&view.objects);
     let mut awaited = BTreeMap::new();
     if let Some(rotation) = rotations.running() {
-        awaited = ask_participants(&view, &*app.keys).await;
+        awaited = ask_participants(&app, &view).await;
         awaited.retain(|_, node| rotation.awaits(node));
     }
     let mut duties: BTreeMap<NodeKey, (JoinDuty, String)> = BTreeMap::new();
@@ -327,7 +328,7 @@ async fn status(State(app): State<App>) -> Result<Json<KeyStatus>, ApiError> {
     let mut nodes: Vec<KeyedNode> = nodes.collect();
     nodes.sort_by_key(|it| it.host.parse::<IpAddr>().ok());
     Ok(Json(KeyStatus {
-        authority: published_authority(&app).digest.to_string(),
+        authority: published_authority(&app).0.to_string(),
         is_exposed: rotations.is_exposed(),
         rotation: rotations.number(),
         phase: rotations.latest().map_or(RotationPhase::Done, |it| it.phase),
@@ -351,6 +352,23 @@ async fn rotate(
         app.change(caller, "rotate", "the keys of the cluster", request.command()).await?;
     }
     status(State(app)).await
+}
+
+/// Asks which authorities a node has and uses.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReportKeys;
+
+impl PeerRequest for ReportKeys {
+    const NAME: &'static str = "keyReport";
+    type Response = NodeKeys;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        Ok(app.part::<Keyring>().report())
+    }
 }
 
 #[cfg(test)]

@@ -10,8 +10,8 @@ use conduct_api::{NodeLoss, Timestamp, VolumeLoss, paths};
 use conduct_model::{Constraint, NodeKey, Resources, Restart, Roles, Voters};
 use conduct_node::{Duty, Status, View};
 
-use crate::access::check::{Caller, Role};
 use crate::base::app::{App, host_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::route::Route;
 use crate::volumes::snapshots::status::{NewestSnapshot, answers, interval, newest};

@@ -15,8 +15,9 @@ use conduct_node::{Command, Duty, EventKind, ForceMajority, MemberView, Status, 
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::access::check::{Caller, Role};
+use crate::audit::changes::change;
 use crate::base::app::{App, host_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::feed::{Change, FindChanges, compare, json_frame};
 use crate::base::route::Route;
@@ -295,18 +296,6 @@ async fn force_majority(
     let subject = format!("{} survivors of epoch {epoch}", survivors.len());
     let command = Command::ForceMajority(ForceMajority { epoch, survivors });
     change(&app, caller, "force majority", &subject, command).await
-}
-
-pub(crate) async fn change(
-    app: &App,
-    caller: Caller,
-    action: &'static str,
-    subject: &str,
-    command: Command,
-) -> Result<Json<Done>, ApiError> {
-    let request_id = caller.request.to_string();
-    app.change(caller, action, subject, command).await?;
-    Ok(Json(Done { request_id }))
 }
 
 async fn agents(State(app): State<App>) -> Result<Json<Vec<Agent>>, ApiError> {

@@ -6,12 +6,16 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use conduct_api::{Knowledge, LateChange, Survey, SurveyedNode, Timestamp, paths};
+use conduct_net::Sender;
 use conduct_node::{Duty, LateChanges, LateOutcome, Secret, Status, View};
 use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
 
-use crate::access::check::Role;
 use crate::base::app::{App, host_of, name_of};
+use crate::base::caller::Role;
 use crate::base::error::ApiError;
+use crate::base::peer_access::Need;
+use crate::base::peers::PeerRequest;
 use crate::base::route::Route;
 
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(3);
@@ -37,7 +41,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 /// What this node answers in a survey.
-pub(crate) fn knowledge(view: &View) -> Knowledge {
+fn knowledge(view: &View) -> Knowledge {
     Knowledge {
         has_quorum: view.quarantine.is_none(),
         voters_epoch: view.voters_epoch,
@@ -56,7 +60,7 @@ async fn survey(State(app): State<App>) -> Result<Json<Survey>, ApiError> {
     });
     let app = &app;
     let others = join_all(others.map(|(node, _)| async move {
-        let answer = tokio::time::timeout(ANSWER_TIME_MAX, app.journal.knowledge(*node)).await;
+        let answer = tokio::time::timeout(ANSWER_TIME_MAX, app.call(*node, AskKnowledge)).await;
         (*node, answer.ok().and_then(Result::ok))
     }));
     let mut nodes = vec![(view.node, Some(knowledge(&view)))];
@@ -115,4 +119,21 @@ async fn late_changes(State(app): State<App>) -> Result<Json<Vec<LateChange>>, A
         }
     }
     Ok(Json(all.into_values().collect()))
+}
+
+/// Asks a node what it knows of the cluster.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct AskKnowledge;
+
+impl PeerRequest for AskKnowledge {
+    const NAME: &'static str = "knowledge";
+    type Response = Knowledge;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        Ok(knowledge(&app.node.views().borrow()))
+    }
 }

@@ -12,16 +12,19 @@ use axum::extract::State;
 use axum::{Extension, Json};
 use conduct_api::{Alert, Timestamp, paths};
 use conduct_model::Wall;
-use conduct_node::{Command, Duty, QuarantineReason, Status, View};
+use conduct_net::Sender;
+use conduct_node::{Command, Duty, Object, QuarantineReason, Status, View};
+use serde::{Deserialize, Serialize};
 
-use crate::access::check::{Caller, Role};
 use crate::base::app::{App, host_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::{ApiError, with_causes};
+use crate::base::first_voter;
+use crate::base::peer_access::Need;
+use crate::base::peers::{PeerRequest, reachable};
 use crate::base::route::Route;
 use crate::nodes::losses::Risk;
-use crate::observe::alert_log::AlertLog;
-use crate::observe::events::reachable;
 use crate::observe::metrics::Metrics;
 use crate::observe::series::{Page, subject};
 
@@ -98,7 +101,8 @@ pub(crate) fn visible(view: &View, caller: &Caller) -> Vec<Alert> {
 }
 
 /// Checks the conditions and records their changes, until the daemon stops.
-pub(crate) async fn watch(app: App, metrics: Arc<Metrics>) {
+pub(crate) async fn watch(app: App) {
+    let metrics = app.part::<Metrics>();
     let mut checker = Checker::default();
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -157,7 +161,7 @@ async fn record(app: &App, view: &View, name: &str, log: AlertLog) -> Result<(),
     }
     let voter =
         reachable(view, |key, _| view.voters.contains(key)).pop().ok_or("no voter answers")?;
-    app.journal.record_alerts(voter, log).await.map_err(|it| with_causes(&it))
+    app.call(voter, log).await.map_err(|it| with_causes(&it))
 }
 
 type Key = (&'static str, String);
@@ -378,6 +382,53 @@ impl Checker {
 
 fn minutes(one: Wall, other: Wall) -> u64 {
     one.as_millis().abs_diff(other.as_millis()) / MINUTE
+}
+
+/// Of one [`AlertLog`]. Ended alerts make room for new ones.
+const ALERTS_MAX: usize = 100;
+
+/// The alerts that fire, and those that have ended lately.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct AlertLog(pub(crate) Vec<(Alert, Option<Wall>)>);
+
+impl Object for AlertLog {
+    const KIND: &'static str = "alerts";
+}
+
+impl AlertLog {
+    pub(crate) fn update(&mut self, firing: Vec<Alert>, now: Wall, renews_messages: bool) {
+        let is_same = |a: &Alert, b: &Alert| (&a.name, &a.subject) == (&b.name, &b.subject);
+        for (known, ended) in self.0.iter_mut().filter(|(_, ended)| ended.is_none()) {
+            match firing.iter().find(|it| is_same(it, known)) {
+                Some(alert) if renews_messages => known.message.clone_from(&alert.message),
+                Some(_) => {}
+                None => *ended = Some(now),
+            }
+        }
+        for alert in firing {
+            if self.0.iter().all(|(it, ended)| ended.is_some() || !is_same(it, &alert)) {
+                let oldest = self.0.iter().position(|(_, ended)| ended.is_some());
+                if let Some(oldest) = oldest.filter(|_| self.0.len() >= ALERTS_MAX) {
+                    self.0.remove(oldest);
+                }
+                self.0.extend((self.0.len() < ALERTS_MAX).then_some((alert, None)));
+            }
+        }
+    }
+}
+
+/// Lets a voter record the alerts of the sender, which is an agent.
+impl PeerRequest for AlertLog {
+    const NAME: &'static str = "recordAlerts";
+    type Response = ();
+
+    fn need(&self) -> Need<'_> {
+        Need::Room
+    }
+
+    async fn answer(self, app: &App, from: Sender) -> anyhow::Result<Self::Response> {
+        first_voter::change(&app.node, Command::set(&from.key.to_string(), &self)).await
+    }
 }
 
 #[cfg(test)]

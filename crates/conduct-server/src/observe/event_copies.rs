@@ -5,14 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_model::NodeKey;
-use conduct_net::Net;
+use conduct_net::{Net, Sender};
 use conduct_node::View;
 use conduct_tasks::supervise;
+use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::base::app::App;
 use crate::base::first_voter::LOOK_INTERVAL;
 use crate::base::node::NodeHandle;
+use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask};
 use crate::observe::event_store::{EventStore, StoredEvent};
 use crate::observe::events::is_reported_by_all;
@@ -58,9 +61,7 @@ async fn copy_to(peer: NodeKey, own: NodeKey, store: Arc<EventStore>, net: Net) 
         positions.mark_unchanged();
         let step = async {
             let Some((after, searched)) = progress else {
-                let known =
-                    ask(&net, peer, &PeerRequest::StoreEvents { after: 0, events: Vec::new() })
-                        .await?;
+                let known = ask(&net, peer, &StoreEvents { after: 0, events: Vec::new() }).await?;
                 return anyhow::Ok(Some((known, known)));
             };
             let (events, searched) =
@@ -68,7 +69,7 @@ async fn copy_to(peer: NodeKey, own: NodeKey, store: Arc<EventStore>, net: Net) 
             let Some(last) = events.last().map(|it| it.position) else {
                 return Ok(Some((after, searched)));
             };
-            let known: u64 = ask(&net, peer, &PeerRequest::StoreEvents { after, events }).await?;
+            let known: u64 = ask(&net, peer, &StoreEvents { after, events }).await?;
             Ok(Some((known, if known == last { searched } else { known })))
         };
         match step.await {
@@ -100,4 +101,27 @@ fn next_batch(found: Vec<StoredEvent>, own: NodeKey, mut searched: u64) -> (Vec<
         searched = position;
     }
     (events, searched)
+}
+
+/// Events of the sender that follow the position `after`. The response is how far they have arrived.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StoreEvents {
+    after: u64,
+    events: Vec<StoredEvent>,
+}
+
+impl PeerRequest for StoreEvents {
+    const NAME: &'static str = "storeEvents";
+    type Response = u64;
+
+    fn need(&self) -> Need<'_> {
+        Need::Room
+    }
+
+    async fn answer(self, app: &App, from: Sender) -> anyhow::Result<Self::Response> {
+        let StoreEvents { after, mut events } = self;
+        // This node has seen for itself what happened to members and bundles.
+        events.retain(|it| !is_reported_by_all(&it.event));
+        Ok(app.part::<EventStore>().add_copies(from.key, after, events))
+    }
 }

@@ -1,7 +1,7 @@
 //! [`EventStore`]: the history of events on the disk of this node.
 //!
-//! It has the events of this node, and those that other nodes have sent (`conductd`,
-//! `event_copies.rs`). Each file is named after its first position, and has lines of the form
+//! It has the events of this node, and those that other nodes have sent
+//! (`event_copies.rs`). Each file is named after its first position, and has lines of the form
 //! `POSITION POSITION_ON_ITS_NODE NODE JSON`. The newest events are also in memory, so they can be read
 //! while the disk is full.
 

@@ -2,27 +2,31 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::{Path, Query, RawQuery, State};
-use axum::http::{HeaderMap, HeaderValue};
-use axum::response::{IntoResponse, Response};
+use axum::http::HeaderMap;
+use axum::response::Response;
 use axum::{Extension, Json};
-use conduct_api::{EventLine, EventQuery, Frame, SILENT_HEADER, Timestamp, paths};
-use conduct_model::{BundleId, NodeKey, Span, Wall};
-use conduct_node::{Duty, Event, EventKind, MemberView, Status, View};
-use futures_util::future::join_all;
+use conduct_api::{EventLine, EventQuery, Frame, Timestamp, paths};
+use conduct_model::{BundleId, Span, Wall};
+use conduct_net::Sender;
+use conduct_node::{Duty, Event, EventKind, View};
 use futures_util::stream::{self, Stream};
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{OwnedSemaphorePermit, broadcast, watch};
 
-use crate::access::check::{Caller, Role};
+use crate::audit::log::Audit;
 use crate::base::app::{App, host_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::feed::{Change, FindChanges, HEARTBEAT, compare, event_stream, json_frame};
-use crate::base::node::SourceError;
-use crate::base::route::Route;
-use crate::bundles::routes::error_of;
+use crate::base::peer_access::Need;
+use crate::base::peers::{PeerRequest, ask_nodes, reachable, with_silent_nodes};
+use crate::base::route::{COUNT_MAX, Route, count, query_values};
+use crate::bundles::describe::error_of;
+use crate::nodes::members::agent_changes;
 use crate::observe::event_store::{EventRequest, EventStore};
+use crate::services::locator::host_changes;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -99,10 +103,13 @@ async fn newest(
         count: if caller.sees_all() { count } else { COUNT_MAX as usize },
         since: query.since.map(|since| since.0),
     };
-    let mut events =
-        app.events.newest(request.clone(), |_| true).await.map_err(ApiError::internal)?;
+    let mut events = app
+        .part::<EventStore>()
+        .newest(request.clone(), |_| true)
+        .await
+        .map_err(ApiError::internal)?;
     let others = reachable(view, |key, _| *key != view.node);
-    let answers = ask_nodes(others, |node| app.journal.events(node, request.clone())).await;
+    let answers = ask_nodes(others, |node| app.call(node, request.clone())).await;
     events.extend(answers.iter().flat_map(|(_, answer)| answer).flatten().cloned());
     events.retain(|event| may_see(caller, view, event));
     events.sort_by_key(|event| (event.at, event.node, event.sequence));
@@ -130,70 +137,6 @@ fn may_see(caller: &Caller, view: &View, event: &Event) -> bool {
         (EventKind::BundleAdded { name }, None) => caller.sees(name),
         (_, None) => caller.sees_all(),
     }
-}
-
-const COUNT_MAX: u32 = 100;
-
-/// The number of lines or events that a client wants.
-pub(crate) fn count(wanted: Option<u32>, things: &str, subject: &str) -> Result<usize, ApiError> {
-    const COUNT_DEFAULT: u32 = 10;
-    match wanted.unwrap_or(COUNT_DEFAULT) {
-        count @ 1..=COUNT_MAX => Ok(count as usize),
-        count => Err(ApiError::malformed(format!(
-            "'{count}' {things} of {subject} were requested, count is a number from 1 to {COUNT_MAX}"
-        ))),
-    }
-}
-
-/// Nodes that one request asks.
-const NODES_MAX: usize = 64;
-const NODE_TIME_MAX: Duration = Duration::from_secs(4);
-
-pub(crate) type Answers<T> = Vec<(NodeKey, Result<T, SourceError>)>;
-
-/// The members that can be expected to answer.
-pub(crate) fn reachable(
-    view: &View,
-    is_wanted: impl Fn(&NodeKey, &MemberView) -> bool,
-) -> Vec<NodeKey> {
-    let members = view.members.iter();
-    let members = members.filter(|(key, member)| {
-        let is_reachable = **key == view.node || member.status == Status::Alive;
-        is_reachable && is_wanted(key, member)
-    });
-    members.map(|(key, _)| *key).collect()
-}
-
-/// Asks the first 64 of these nodes at the same time.
-pub(crate) async fn ask_nodes<T, F>(nodes: Vec<NodeKey>, ask: impl Fn(NodeKey) -> F) -> Answers<T>
-where
-    F: Future<Output = Result<T, SourceError>>,
-{
-    let ask = async |node: NodeKey| {
-        let answer = tokio::time::timeout(NODE_TIME_MAX, ask(node)).await;
-        (node, answer.unwrap_or(Err(SourceError::Silent(node))))
-    };
-    join_all(nodes.into_iter().take(NODES_MAX).map(ask)).await
-}
-
-/// Adds a header with the hosts that did not answer, or are known not to.
-pub(crate) fn with_silent_nodes<T>(
-    view: &View,
-    answers: &Answers<T>,
-    response: impl IntoResponse,
-) -> Response {
-    let mut response = response.into_response();
-    let silent = answers.iter().filter(|(_, answer)| answer.is_err());
-    let is_away = |member: &MemberView| !matches!(member.status, Status::Alive | Status::Left);
-    let away = view.members.iter().filter(|(key, it)| **key != view.node && is_away(it));
-    let silent = silent.map(|(node, _)| node).chain(away.map(|(node, _)| node));
-    let silent: Vec<String> = silent.map(|node| host_of(view, *node)).collect();
-    if !silent.is_empty()
-        && let Ok(silent) = HeaderValue::from_str(&silent.join(","))
-    {
-        response.headers_mut().insert(SILENT_HEADER, silent);
-    }
-    response
 }
 
 /// Whether every node reports an event like this one by itself, when it learns of a change.
@@ -258,7 +201,8 @@ async fn stream(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let _slot = app.feed.reserve_stream()?;
-    let (mut positions, own) = (app.events.positions(), app.node.views().borrow().node.short());
+    let (mut positions, own) =
+        (app.part::<EventStore>().positions(), app.node.views().borrow().node.short());
     let newest = *positions.borrow_and_update();
     let last =
         headers.get("last-event-id").and_then(|id| id.to_str().ok()).filter(|id| !id.is_empty());
@@ -268,8 +212,11 @@ async fn stream(
         None => Some(newest),
         Some(None) => None,
         Some(Some((node, position))) if node == own => {
-            let is_complete =
-                app.events.reaches_back_to(position).await.map_err(ApiError::internal)?;
+            let is_complete = app
+                .part::<EventStore>()
+                .reaches_back_to(position)
+                .await
+                .map_err(ApiError::internal)?;
             is_complete.then_some(position.min(newest))
         }
         Some(Some((_, position))) => {
@@ -294,7 +241,7 @@ pub(crate) fn from_now(
     app: &App,
     caller: &Caller,
 ) -> Result<impl Stream<Item = String> + use<>, ApiError> {
-    let (_slot, positions) = (app.feed.reserve_stream()?, app.events.positions());
+    let (_slot, positions) = (app.feed.reserve_stream()?, app.part::<EventStore>().positions());
     let (own, position) = (app.node.views().borrow().node.short(), *positions.borrow());
     Ok(Follower { app: Arc::clone(app), caller: caller.clone(), own, position, positions, _slot }
         .frames())
@@ -325,7 +272,7 @@ impl Follower {
         let heartbeat = tokio::time::Instant::now() + HEARTBEAT;
         loop {
             self.positions.mark_unchanged();
-            let events = self.app.events.after(self.position, CHUNK_EVENTS_MAX).await;
+            let events = self.app.part::<EventStore>().after(self.position, CHUNK_EVENTS_MAX).await;
             let events =
                 events.inspect_err(|error| tracing::warn!(%error, "could not read events")).ok()?;
             let (view, mut text) = (Arc::clone(&self.app.node.views().borrow()), String::new());
@@ -389,19 +336,12 @@ async fn bundle_stream(
 }
 
 /// Each node reports `hasError` as its own view has it, whatever the cause is.
-pub(crate) fn error_changes() -> FindChanges {
+fn error_changes() -> FindChanges {
     let with_error = |view: &View| {
         let failing = view.bundles.iter().filter(|(_, it)| error_of(it).is_some());
         failing.map(|(id, _)| *id).collect()
     };
     compare(with_error, Change::ErrorRaised, Change::ErrorCleared)
-}
-
-/// All values of a name that may be repeated in a query.
-pub(crate) fn query_values(query: Option<&str>, name: &str) -> impl Iterator<Item = String> {
-    let pairs = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
-    let values = pairs.filter(move |(key, _)| key == name);
-    values.map(|(_, value)| value.into_owned())
 }
 
 /// The events that old clients know for a change, each with the kind by which they filter. The
@@ -417,5 +357,72 @@ fn bundle_events(kind: &EventKind) -> &'static [(&'static str, &'static str)] {
         K::InstanceChanged { .. } => &[("execution", "bundleExecutionChanged")],
         K::InstanceRemoved { .. } => &[("execution", "bundleExecutionRemoved")],
         _ => &[],
+    }
+}
+
+/// Adds who requested a change. The node itself does not know callers.
+fn with_author(mut event: Arc<Event>, audit: &Audit) -> Arc<Event> {
+    if let EventKind::Requested { what } = &event.kind
+        && let Some(author) = event.request.and_then(|request| audit.author(request))
+    {
+        let what = format!("{what}, by {} from {}", author.by, author.from);
+        Arc::make_mut(&mut event).kind = EventKind::Requested { what };
+    }
+    event
+}
+
+/// Fills the feed and the store of events until the daemon stops.
+pub(crate) async fn fill_feed(app: App, mut events: broadcast::Receiver<Arc<Event>>) {
+    let (feed, store) = (&app.feed, app.part::<EventStore>());
+    let mut finders = [agent_changes(), host_changes(), error_changes()];
+    let mut views = app.node.views();
+    let view = views.borrow_and_update().clone();
+    let mut routing = view.routing_version;
+    // Clients of a stream know the first view from their own requests.
+    finders.iter_mut().for_each(|find| drop(find(&view)));
+    loop {
+        tokio::select! {
+            event = events.recv() => match event {
+                Ok(event) => {
+                    let event = with_author(event, app.audit());
+                    store.add(Arc::clone(&event));
+                    feed.push(Change::Event(event));
+                }
+                Err(RecvError::Lagged(missed)) => {
+                    tracing::warn!(missed, "events came faster than they could be kept");
+                    feed.push(Change::Gap);
+                }
+                Err(RecvError::Closed) => return,
+            },
+            changed = views.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+                let view = views.borrow_and_update().clone();
+                let changes = finders.iter_mut().flat_map(|find| find(&view));
+                changes.for_each(|change| feed.push(change));
+                if view.routing_version != routing {
+                    routing = view.routing_version;
+                    feed.push(Change::Routing(routing));
+                }
+            }
+            () = feed.stopped() => return,
+        }
+    }
+}
+
+/// The newest events of a node, oldest first, without those that every node has itself.
+impl PeerRequest for EventRequest {
+    const NAME: &'static str = "events";
+    type Response = Vec<Arc<Event>>;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        const COUNT_MAX: usize = 1_000;
+        let request = EventRequest { count: self.count.min(COUNT_MAX), ..self };
+        Ok(app.part::<EventStore>().newest(request, |it| !is_reported_by_all(it)).await?)
     }
 }

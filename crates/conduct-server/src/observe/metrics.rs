@@ -22,12 +22,15 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
+use tokio::task::spawn_blocking;
 
-use crate::access::check::{ANYONE, Caller, Role};
-use crate::base::app::{App, Shared, UPLOADS_MAX, host_of, name_of};
+use crate::base::app::{App, host_of, name_of};
+use crate::base::caller::{ANYONE, Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::route::Route;
-use crate::bundles::routes::state_name;
+use crate::bundles::describe::{replicas, state_name};
+use crate::bundles::uploads::running_uploads;
+use crate::instances::usage::read_own_usage;
 use crate::nodes::losses::risks;
 use crate::nodes::members::verdict_name;
 use crate::observe::series::{CONTENT_TYPE, Page, labels};
@@ -85,11 +88,12 @@ async fn readyz(State(app): State<App>) -> Result<&'static str, ApiError> {
 
 async fn metrics(
     State(app): State<App>,
-    Extension(metrics): Extension<Arc<Metrics>>,
+
     Extension(caller): Extension<Caller>,
 ) -> Result<Response, ApiError> {
     caller.check_sees_all()?;
-    Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], metrics.scrape(&app).await?).into_response())
+    Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], app.part::<Metrics>().scrape(&app).await?)
+        .into_response())
 }
 
 async fn scrape_targets(
@@ -113,9 +117,9 @@ async fn scrape_targets(
         });
     };
     // Members do not tell each other this port.
-    let port = app.settings.login_host.rsplit(':').next().and_then(|it| it.parse().ok());
+    let port = app.settings.control_port;
     let members = view.members.values().filter(|it| has_nodes && it.status != Status::Left);
-    for (address, port) in members.filter_map(|it| it.address.zip(port)) {
+    for address in members.filter_map(|it| it.address) {
         add((address.ip(), port).into(), &[]);
     }
     for (id, bundle) in view.bundles.iter().filter(|(_, it)| has_bundles && caller.sees_bundle(it))
@@ -200,7 +204,7 @@ struct ByState {
     state: String,
 }
 
-type ReadGauge = fn(&Shared, &View) -> usize;
+type ReadGauge = fn(&App, &View) -> usize;
 
 /// Numbers that are read from the node when somebody asks for them.
 const GAUGES: [(&str, &str, ReadGauge); 9] = [
@@ -218,7 +222,7 @@ const GAUGES: [(&str, &str, ReadGauge); 9] = [
     }),
     ("event_streams", "Open event streams", |app, _| app.feed.open_streams()),
     ("waiting_requests", "Requests that wait for the node", |app, _| app.node.waiting_requests()),
-    ("uploads", "Running uploads", |app, _| UPLOADS_MAX - app.upload_slots.available_permits()),
+    ("uploads", "Running uploads", |app, _| running_uploads(app)),
 ];
 
 fn missing_instances(bundle: &BundleView) -> usize {
@@ -229,7 +233,7 @@ fn missing_instances(bundle: &BundleView) -> usize {
 
 /// The number of copies of each bundle.
 fn copies(view: &View) -> impl Iterator<Item = usize> {
-    view.bundles.values().map(|bundle| crate::bundles::routes::replicas(view, bundle).count())
+    view.bundles.values().map(|bundle| replicas(view, bundle).count())
 }
 
 /// Seconds. Requests that take longer wait for a quorum or a body.
@@ -238,7 +242,6 @@ const LATENCY_BUCKETS: [f64; 10] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.05, 0.
 const START_BUCKETS: [f64; 9] = [0.1, 0.25, 0.5, 1.0, 2.0, 5.0, 15.0, 60.0, 600.0];
 
 pub(crate) struct Metrics {
-    registry: Registry,
     answers: Family<ByStatus, Counter>,
     latency: Family<ByRoute, Histogram, fn() -> Histogram>,
     events: Family<ByKind, Counter>,
@@ -255,8 +258,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// `registry` has the metrics of the rest of the daemon.
-    pub(crate) fn new(mut registry: Registry) -> Metrics {
+    pub(crate) fn new(registry: &mut Registry) -> Metrics {
         let answers = Family::default();
         let latency =
             Family::new_with_constructor((|| Histogram::new(LATENCY_BUCKETS)) as fn() -> _);
@@ -278,7 +280,6 @@ impl Metrics {
             gauge
         });
         Metrics {
-            registry,
             answers,
             latency,
             events,
@@ -338,7 +339,7 @@ impl Metrics {
     }
 
     /// Reads what instances use after each scrape, so that no scrape has to wait for that.
-    pub(crate) async fn follow_scrapes(&self, app: &Shared) {
+    pub(crate) async fn follow_scrapes(&self, app: &App) {
         let usage = async {
             let mut scrapes = self.scrapes.subscribe();
             while scrapes.changed().await.is_ok() {
@@ -349,7 +350,9 @@ impl Metrics {
         let disk_use = async {
             let mut scrapes = self.scrapes.subscribe();
             while scrapes.changed().await.is_ok() {
-                match app.instances.disk_use().await {
+                let runtime = app.runtime.clone();
+                let read = async { anyhow::Ok(spawn_blocking(move || runtime.disk_use()).await??) };
+                match read.await {
                     Ok(read) => _ = self.disk_use.send_replace(read),
                     Err(error) => {
                         tracing::warn!(?error, "could not measure the disk space of instances");
@@ -361,15 +364,14 @@ impl Metrics {
         tokio::join!(usage, disk_use);
     }
 
-    pub(crate) async fn read_usage(&self, app: &Shared) {
-        let own = app.node.views().borrow().node;
-        match app.instances.usage(own).await {
+    pub(crate) async fn read_usage(&self, app: &App) {
+        match read_own_usage(app).await {
             Ok(usage) => _ = self.usage.send_replace(Some((Instant::now(), Arc::new(usage)))),
             Err(error) => tracing::warn!(?error, "could not measure what instances use"),
         }
     }
 
-    pub(crate) async fn scrape(&self, app: &Shared) -> Result<String, ApiError> {
+    pub(crate) async fn scrape(&self, app: &App) -> Result<String, ApiError> {
         if self.usage.borrow().as_ref().is_none_or(|(at, _)| at.elapsed() > USAGE_AGE_MAX) {
             self.read_usage(app).await;
         }
@@ -379,7 +381,7 @@ impl Metrics {
         Ok(page.0)
     }
 
-    pub(crate) fn page(&self, app: &Shared, view: &View) -> Result<Page, std::fmt::Error> {
+    pub(crate) fn page(&self, app: &App, view: &View) -> Result<Page, std::fmt::Error> {
         let members = view.members.values();
         set_states(
             &self.members,
@@ -396,7 +398,7 @@ impl Metrics {
             gauge.set(read(app, view) as i64);
         }
         let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &self.registry)?;
+        prometheus_client::encoding::text::encode(&mut text, &app.registry)?;
         let mut page = Page::from_open_metrics(&text);
         let usage = self.usage.borrow().as_ref().map(|(_, it)| Arc::clone(it)).unwrap_or_default();
         add_cluster(&mut page, view);

@@ -1,8 +1,6 @@
 //! Events, metrics, alerts, log targets and the support bundle.
 
-pub(crate) mod alert_log;
 pub(crate) mod alerts;
-pub(crate) mod diagnostics;
 pub(crate) mod event_copies;
 pub(crate) mod event_store;
 pub(crate) mod events;
@@ -11,3 +9,47 @@ pub(crate) mod metrics;
 pub(crate) mod series;
 pub(crate) mod statsd;
 pub(crate) mod support;
+
+use std::sync::Arc;
+
+use crate::base::log;
+use crate::base::setup::Setup;
+use crate::observe::alerts::AlertLog;
+use crate::observe::event_copies::StoreEvents;
+use crate::observe::event_store::{EventRequest, EventStore};
+use crate::observe::metrics::Metrics;
+use crate::observe::support::Diagnostics;
+
+pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
+    log::register(&mut setup.app.registry);
+    let metrics = Arc::new(Metrics::new(&mut setup.app.registry));
+    setup.keep(Arc::clone(&metrics));
+    setup.peers.answer::<EventRequest>();
+    setup.peers.answer::<StoreEvents>();
+    setup.peers.answer::<AlertLog>();
+    setup.peers.answer::<Diagnostics>();
+    // The first subscriptions are older than the first event.
+    setup.task("event-feed", |app| events::fill_feed(Arc::clone(&app), app.node.events()));
+    setup.server_task("event-counts", move |app| {
+        metrics::count_events(Arc::clone(&metrics), app.node.events())
+    });
+    setup.task("event-store", |app| Arc::clone(app.part::<EventStore>()).keep_writing());
+    setup.task("event-copies", |app| {
+        event_copies::run(Arc::clone(app.part::<EventStore>()), app.node.clone(), app.net.clone())
+    });
+    setup.server_task("alerts", alerts::watch);
+    setup.server_task(
+        "usage",
+        |app| async move { app.part::<Metrics>().follow_scrapes(&app).await },
+    );
+    if let Some(socket) =
+        setup.app.settings.statsd_address.and_then(statsd::open_statsd).map(Arc::new)
+    {
+        setup.server_task("statsd", move |app| {
+            let socket = Arc::clone(&socket);
+            async move { app.part::<Metrics>().statsd.receive(&socket).await }
+        });
+    }
+    log_targets::start(setup);
+    Ok(())
+}

@@ -1,6 +1,7 @@
 //! Receives StatsD and DogStatsD, and shows it in `/metrics` as `statsd_NAME`.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -165,6 +166,14 @@ impl Received {
 
 fn word(name: &str) -> String {
     name.replace(|c: char| !c.is_ascii_alphanumeric(), "_")
+}
+
+/// The cluster does not need this server, so a port in use must not fail an upgrade.
+pub(crate) fn open_statsd(address: SocketAddr) -> Option<UdpSocket> {
+    let socket =
+        std::net::UdpSocket::bind(address).and_then(|it| it.set_nonblocking(true).and(Ok(it)));
+    let socket = socket.and_then(UdpSocket::from_std);
+    socket.inspect_err(|error| tracing::error!(%address, %error, "could not listen for StatsD; change conduct.statsd")).ok()
 }
 
 #[cfg(test)]

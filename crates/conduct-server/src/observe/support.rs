@@ -7,21 +7,27 @@ use axum::{Extension, Json};
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use conduct_api::{SupportFile, paths};
 use conduct_model::SecretId;
+use conduct_net::Sender;
 use conduct_node::{Secret, View};
 use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::access::check::{Caller, Role};
-use crate::access::secrets::no_key;
-use crate::base::app::{App, host_of, name_of};
+use crate::base::app::{App, host_of, name_of, no_key};
+use crate::base::caller::{Caller, Role};
 use crate::base::error::{ApiError, with_causes};
-use crate::base::node::SecretCipher;
+use crate::base::log::DaemonLog;
+use crate::base::peer_access::Need;
+use crate::base::peers::{PeerRequest, ask_nodes, reachable};
 use crate::base::route::Route;
-use crate::bundles::routes::bundle;
+use crate::base::secrets_key::SecretsKey;
+use crate::bundles::describe::describe_bundle;
 use crate::instances::logs::newest_lines;
 use crate::observe::alerts::firing;
-use crate::observe::event_store::EventRequest;
-use crate::observe::events::{ask_nodes, event_line, reachable};
+use crate::observe::event_store::{EventRequest, EventStore};
+use crate::observe::events::event_line;
+use crate::observe::metrics::Metrics;
+use crate::upgrades::Upgrades;
 
 const EVENTS: usize = 2_000;
 const LINES_PER_BUNDLE: usize = 100;
@@ -44,13 +50,15 @@ async fn collect(
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Vec<SupportFile>>, ApiError> {
     let view = app.view().await?;
-    let secrets = secret_texts(&view, &**app.secrets_key.as_ref().ok_or_else(no_key)?);
-    app.audit.record_access(caller.author, "make a support bundle".to_owned()).await?;
+    let secrets = secret_texts(&view, app.secrets_key.as_ref().ok_or_else(no_key)?);
+    app.audit().record(caller.author, "make a support bundle".to_owned()).await?;
     let file = |path: &str, text: String| SupportFile { path: path.to_owned(), text };
-    let bundles =
-        view.bundles.iter().map(|(id, it)| bundle(&view, *id, it, &app.settings.archive_folder));
+    let bundles = view
+        .bundles
+        .iter()
+        .map(|(id, it)| describe_bundle(&view, *id, it, &app.settings.archive_folder()));
     let events = app
-        .events
+        .part::<EventStore>()
         .newest(EventRequest { bundle: None, count: EVENTS, since: None }, |_| true)
         .await;
     let events = events.map_err(ApiError::internal)?.into_iter().map(|it| event_line(&view, &it));
@@ -72,7 +80,7 @@ async fn collect(
         ),
     ];
     let mut answers =
-        ask_nodes(reachable(&view, |_, _| true), |node| app.journal.diagnostics(node)).await;
+        ask_nodes(reachable(&view, |_, _| true), |node| app.call(node, Diagnostics)).await;
     let mut missing = String::new();
     for node in members.keys() {
         let host = host_of(&view, *node);
@@ -120,7 +128,7 @@ async fn collect(
 }
 
 /// The forms in which the secrets of the cluster may appear in a text, the longest first.
-fn secret_texts(view: &View, key: &dyn SecretCipher) -> Vec<String> {
+fn secret_texts(view: &View, key: &SecretsKey) -> Vec<String> {
     let mut texts = BTreeSet::new();
     for (name, secret) in view.objects.iter::<Secret>() {
         let value = name.parse().ok().and_then(|id: SecretId| key.decrypt(&id, &secret.encrypted));
@@ -171,6 +179,33 @@ fn without_secrets(mut text: String, secrets: &[String]) -> String {
         }
     });
     parts.collect::<Vec<_>>().join("://")
+}
+
+/// Asks a daemon for its part of a support bundle.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Diagnostics;
+
+impl PeerRequest for Diagnostics {
+    const NAME: &'static str = "diagnostics";
+    type Response = Vec<SupportFile>;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        let kernel = std::fs::read_to_string("/proc/version").unwrap_or_else(|it| it.to_string());
+        let (version, architecture) = (env!("CARGO_PKG_VERSION"), std::env::consts::ARCH);
+        let log = DaemonLog::after(0).into_iter().map(|it| it.text + "\n").collect();
+        let metrics = app.part::<Metrics>().scrape(app).await.unwrap_or_else(|error| error.text);
+        let files = [
+            ("version.txt", format!("conductd {version} {architecture}\n{kernel}")),
+            ("settings.txt", app.part::<Upgrades>().listing().to_owned()),
+            ("daemon.log", log),
+            ("metrics.txt", metrics),
+        ];
+        Ok(files.map(|(path, text)| SupportFile { path: path.to_owned(), text }).into())
+    }
 }
 
 #[cfg(test)]

@@ -12,10 +12,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use conduct_api::{ComposeRequest, ComposeResult, Login};
 use conduct_model::Span;
-use futures_util::future::BoxFuture;
 use nix::unistd::geteuid;
 
-use crate::base::node::ComposeRunner;
 use crate::nodes::identity::Keyring;
 
 /// The user and group of the program. No account and no instance has this id.
@@ -88,15 +86,15 @@ impl ClientProgram {
             tokio::time::timeout(Duration::from_millis(limit.as_millis()), command.output()).await;
         Ok(output.with_context(|| format!("it took longer than {limit}"))??)
     }
-}
 
-impl ComposeRunner for ClientProgram {
-    fn run(
+    /// Runs `conduct diff` or `conduct apply`. An error says why the program could not run, or did not end
+    /// in time.
+    pub(crate) async fn run_compose(
         &self,
         request: ComposeRequest,
         token: Option<String>,
         limit: Span,
-    ) -> BoxFuture<'_, Result<ComposeResult, String>> {
+    ) -> Result<ComposeResult, String> {
         const FOLDER: &str = "project";
         let command = if request.dry_run { "diff" } else { "apply" };
         // Otherwise `${CONDUCT_TOKEN}` in a file would hand the token to a container.
@@ -111,16 +109,14 @@ impl ComposeRunner for ClientProgram {
             request.files.into_iter().map(|(name, text)| (Path::new(FOLDER).join(name), text));
         // A node that needs no token accepts any.
         let token = token.unwrap_or_else(|| Login::token("anyone", 0));
-        Box::pin(async move {
-            let output = ClientProgram::run(self, arguments, files.collect(), token, limit).await;
-            let output =
-                output.map_err(|error| format!("could not run conduct {command}: {error:#}"))?;
-            let text = |bytes| String::from_utf8_lossy(bytes).replace(&format!(" {FOLDER}/"), " ");
-            Ok(ComposeResult {
-                has_succeeded: output.status.success(),
-                stdout: text(&output.stdout),
-                stderr: text(&output.stderr),
-            })
+        let output = self.run(arguments, files.collect(), token, limit).await;
+        let output =
+            output.map_err(|error| format!("could not run conduct {command}: {error:#}"))?;
+        let text = |bytes| String::from_utf8_lossy(bytes).replace(&format!(" {FOLDER}/"), " ");
+        Ok(ComposeResult {
+            has_succeeded: output.status.success(),
+            stdout: text(&output.stdout),
+            stderr: text(&output.stderr),
         })
     }
 }

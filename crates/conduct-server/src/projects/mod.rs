@@ -1,3 +1,31 @@
 //! Projects: what one Compose file describes.
 
 pub(crate) mod client_program;
+pub(crate) mod compose;
+
+use std::sync::Arc;
+
+use conduct_api::Login;
+
+use crate::base::setup::Setup;
+use crate::nodes::identity::Keyring;
+use crate::projects::client_program::ClientProgram;
+use crate::projects::compose::ComposeSlots;
+
+pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
+    let (settings, keyring) = (&setup.app.settings, setup.app.part::<Keyring>());
+    // A certificate from files is for a name, and of an authority that the machine trusts.
+    let name = settings.control_names.first().filter(|_| settings.has_own_certificate());
+    let login = Login {
+        token: String::new(),
+        host: Some(name.map_or_else(
+            || settings.control_address().to_string(),
+            |it| format!("{it}:{}", settings.control_port),
+        )),
+        authority: (!settings.has_own_certificate()).then(|| keyring.identity().cluster()),
+    };
+    let program = ClientProgram::beside(&setup.program, login, Arc::clone(keyring));
+    setup.keep(Arc::new(program));
+    setup.keep(Arc::new(ComposeSlots::default()));
+    Ok(())
+}

@@ -15,16 +15,17 @@ use conduct_node::{Decision, EventKind};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
-use crate::access::check::{Caller, Role};
 use crate::base::app::App;
+use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::feed::Change;
-use crate::base::node::{Upload, random_id};
-use crate::base::route::Route;
+use crate::base::node::random_id;
+use crate::base::route::{Route, query_values};
 use crate::bundles::multipart::Form;
+use crate::bundles::routes::open_archive;
+use crate::bundles::transfers::{Transfers, Upload};
+use crate::bundles::uploads;
 use crate::bundles::uploads::Archives;
-use crate::bundles::{routes as bundles, uploads};
-use crate::observe::events::query_values;
 use crate::rollouts;
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -144,9 +145,9 @@ const fn member(batch: RequestId, number: u128) -> RequestId {
 }
 
 /// An archive of a loaded bundle as if it had been uploaded to this node.
-async fn copy(app: &App, bundle: BundleId, digest: Digest) -> Result<Box<dyn Upload>, ApiError> {
-    let archive = bundles::open(app, &*app.view().await?, bundle, digest).await?;
-    let store = Arc::clone(&app.uploads);
+async fn copy(app: &App, bundle: BundleId, digest: Digest) -> Result<Upload, ApiError> {
+    let archive = open_archive(app, &*app.view().await?, bundle, digest).await?;
+    let store = Arc::clone(app.part::<Transfers>());
     let copy = move || {
         let (mut upload, mut file) = (store.begin(digest)?, archive.file.take(archive.bytes));
         let mut piece = vec![0; 256 * 1024];

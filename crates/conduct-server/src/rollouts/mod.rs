@@ -19,13 +19,14 @@ use conduct_node::{
     RolloutFailure, RolloutRequest, RolloutResult, Stage, View, rollout_name,
 };
 
-use crate::access::check::{Caller, Role};
 use crate::access::quotas;
 use crate::access::secrets::check_secrets_are_set;
 use crate::base::app::{App, host_of, name_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
 use crate::base::route::Route;
+use crate::instances::history::History;
 use crate::services::claims;
 
 /// Ended rollouts that are kept of each service, with their releases.
@@ -433,9 +434,9 @@ async fn report(
     let counts: Vec<_> = counts.collect();
     for (id, _) in &counts {
         let what = format!("report the traffic of {} {}", name_of(&view.bundles[id]), id.short());
-        app.audit.record_use(caller.author.clone(), what).await;
+        app.audit().record_use(caller.author.clone(), what).await;
     }
-    app.history.add_traffic(wall(), &counts);
+    app.part::<History>().add_traffic(wall(), &counts);
     app.send(Command::Traffic(counts)).await?;
     Ok(StatusCode::NO_CONTENT)
 }

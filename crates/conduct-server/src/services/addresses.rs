@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use conduct_model::{InstanceId, NodeKey, SystemName};
-use conduct_net::{Net, PeerStream};
+use conduct_net::{Net, Sender};
 use conduct_node::{BundleView, Descriptor, Endpoint, InstanceState, InstanceView, Status, View};
 use conduct_routing::{Candidate, balance};
 use conduct_runtime::{DOMAIN, Destination, Runtime, ServiceCall, ServiceListener, ServiceRequest};
@@ -15,13 +15,16 @@ use conduct_tasks::{spawn_once, supervise};
 use nix::libc::linger;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{setsockopt, sockopt};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::base::app::App;
 use crate::base::node::{NodeHandle, random_id};
-use crate::base::peers::{StreamRequest, open_stream};
+use crate::base::peer_access::Need;
+use crate::base::peers::{ByteStream, StreamRequest, open_stream};
 use crate::services::locator::service_endpoints;
 
 /// How long a connection waits for an instance that accepts it. A lost one is replaced in this time.
@@ -127,7 +130,7 @@ pub(crate) struct ServiceAddresses {
 
 enum Connection {
     Local(TcpStream),
-    Remote(NodeKey, PeerStream),
+    Remote(NodeKey, ByteStream),
 }
 
 /// Counts as a connection to its target until it is dropped.
@@ -283,7 +286,7 @@ impl ServiceAddresses {
             return Ok(Connection::Local(self.runtime.connect_from_outside(instance, port).await?));
         }
         let request =
-            StreamRequest::Service { caller, destination: destination.clone(), target: instance };
+            ConnectInstance { caller, destination: destination.clone(), target: instance };
         let open = async {
             let mut stream = open_stream(&self.net, node, &request).await?;
             stream.read_u8().await.context("the instance refused")?;
@@ -298,13 +301,13 @@ impl ServiceAddresses {
     }
 
     /// Checks the choice of the other node again, so that it reaches only what its instances may reach.
-    pub(crate) async fn serve_peer(
+    async fn serve_peer(
         &self,
         peer: NodeKey,
         caller: InstanceId,
         destination: &Destination,
         target: InstanceId,
-        mut stream: PeerStream,
+        mut stream: ByteStream,
     ) -> anyhow::Result<()> {
         let _permit = self.connections.try_acquire().context("too many connections")?;
         let _share;
@@ -329,7 +332,7 @@ impl ServiceAddresses {
         &self,
         mut socket: TcpStream,
         peer: NodeKey,
-        mut stream: PeerStream,
+        mut stream: ByteStream,
     ) -> anyhow::Result<()> {
         // The program must not take a broken connection for a complete one, even if this daemon is killed.
         reset_on_close(&socket, true)?;
@@ -359,4 +362,28 @@ impl ServiceAddresses {
 
 fn reset_on_close(socket: &TcpStream, is_on: bool) -> nix::Result<()> {
     setsockopt(socket, sockopt::Linger, &linger { l_onoff: is_on.into(), l_linger: 0 })
+}
+
+/// Connects an instance of the sender with one of the receiver. One byte confirms that.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ConnectInstance {
+    caller: InstanceId,
+    destination: Destination,
+    target: InstanceId,
+}
+
+impl StreamRequest for ConnectInstance {
+    const NAME: &'static str = "service";
+
+    fn need(&self) -> Need<'_> {
+        // `serve_peer` checks every sender: the caller must run there and be allowed to call.
+        Need::Membership
+    }
+
+    async fn serve(self, app: &App, from: Sender, stream: ByteStream) -> anyhow::Result<()> {
+        let ConnectInstance { caller, destination, target } = self;
+        app.part::<ServiceAddresses>()
+            .serve_peer(from.key, caller, &destination, target, stream)
+            .await
+    }
 }

@@ -19,8 +19,8 @@ use conduct_node::{Claim, Command, Descriptor, Endpoint, View, covers, matches};
 use conduct_routing::{RequestPattern, fixed_beginning, shadows};
 use tokio::time::{Instant, timeout_at};
 
-use crate::access::check::{Caller, Role};
 use crate::base::app::App;
+use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::node::random_id;
 

@@ -24,8 +24,10 @@ const INSTANCES_MAX: usize = 256;
 /// SRV records name their hosts as in `10-0-0-7.addr.conduct`.
 const HOSTS: &str = ".addr";
 
-pub(crate) async fn start(address: SocketAddr, node: NodeHandle) -> std::io::Result<()> {
-    let udp = UdpSocket::bind(address).await?;
+pub(super) fn start(address: SocketAddr, node: NodeHandle) -> std::io::Result<()> {
+    let udp = std::net::UdpSocket::bind(address)?;
+    udp.set_nonblocking(true)?;
+    let udp = UdpSocket::from_std(udp)?;
     let tcp = TcpListener::from_std(conduct_listener::bind(address)?)?;
     let locator = Arc::new(Locator::default());
     // The server supervises its own loops.

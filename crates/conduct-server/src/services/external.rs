@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::str::FromStr;
 use std::time::Duration;
 
 use conduct_api::ServiceHost;
@@ -10,93 +9,11 @@ use rand::TryRng;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
+use crate::base::settings::ExternalAddress;
+
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
 /// Addresses and targets that one name may have.
 const ADDRESSES_MAX: usize = 16;
-
-/// For example `https://user:secret@name.example:9000/root` or `tcp://10.0.0.9:1883`. With `+srv` it
-/// names an SRV record, which has hosts and ports: `http+srv://_http._tcp.name.example`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ExternalAddress {
-    protocol: String,
-    is_srv: bool,
-    user_info: Option<String>,
-    host: String,
-    port: u16,
-    path: Option<String>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ExternalError {
-    #[error(
-        "an external service is reached by http, https, tcp or udp, with or without +srv, not by \
-         '{0}'"
-    )]
-    Scheme(String),
-    #[error("'{0}' is not a host")]
-    Host(String),
-    #[error("an external service of this kind needs a port: '{0}'")]
-    Port(String),
-    #[error("an address cannot contain {0:?}")]
-    Character(char),
-}
-
-impl FromStr for ExternalAddress {
-    type Err = ExternalError;
-
-    fn from_str(text: &str) -> Result<ExternalAddress, ExternalError> {
-        let is_refused = |c: char| !c.is_ascii_graphic() || "\"<>\\^`{|}".contains(c);
-        if let Some(found) = text.chars().find(|c| is_refused(*c)) {
-            return Err(ExternalError::Character(found));
-        }
-        let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
-        let scheme = scheme.to_ascii_lowercase();
-        let srv = scheme.strip_suffix("+srv");
-        let protocol = srv.unwrap_or(&scheme);
-        if !matches!(protocol, "http" | "https" | "tcp" | "udp") {
-            return Err(ExternalError::Scheme(scheme));
-        }
-        let path = rest.find(['/', '?', '#']).unwrap_or(rest.len());
-        let (authority, path) = rest.split_at(path);
-        let (user_info, authority) = match authority.rsplit_once('@') {
-            Some((user_info, authority)) => (Some(user_info.to_owned()), authority),
-            None => (None, authority),
-        };
-        let (host, port) = host_and_port(authority)?;
-        let port = match (port, protocol, srv.is_some()) {
-            (Some(port), _, false) => port,
-            // The record has the port.
-            (None, _, true) => 0,
-            (None, "http", false) => 80,
-            (None, "https", false) => 443,
-            _ => return Err(ExternalError::Port(authority.to_owned())),
-        };
-        let path = Some(path).filter(|path| path.starts_with('/') && *path != "/");
-        Ok(ExternalAddress {
-            protocol: protocol.to_owned(),
-            is_srv: srv.is_some(),
-            user_info,
-            host,
-            port,
-            path: path.map(str::to_owned),
-        })
-    }
-}
-
-fn host_and_port(authority: &str) -> Result<(String, Option<u16>), ExternalError> {
-    let (host, port) = match authority.rsplit_once(':') {
-        Some((host, port)) if !port.contains(']') => (host, Some(port)),
-        _ => (authority, None),
-    };
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let is_name = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-    if host.is_empty() || (host.parse::<IpAddr>().is_err() && !host.chars().all(is_name)) {
-        return Err(ExternalError::Host(authority.to_owned()));
-    }
-    let port = port.map(str::parse).transpose();
-    let port = port.map_err(|_| ExternalError::Port(authority.to_owned()))?;
-    Ok((host.to_owned(), port))
-}
 
 impl ExternalAddress {
     /// Where the service is now. When its name cannot be resolved, it is nowhere.
@@ -318,6 +235,7 @@ fn read_name(bytes: &[u8], mut at: usize) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::settings::ExternalError;
 
     #[tokio::test]
     async fn an_address_is_used_as_it_is_and_a_name_is_kept() {

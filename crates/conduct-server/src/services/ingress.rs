@@ -7,7 +7,7 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conduct_ingress::{Routing, TrafficCounter};
+use conduct_ingress::{Ingress, Routing, TrafficCounter};
 use conduct_model::BundleId;
 use conduct_node::{
     BundleView, Command, InstanceState, MemberView, QuarantineReason, Quarantined, Status, View,
@@ -15,14 +15,45 @@ use conduct_node::{
 use conduct_routing::{Clash, RoutingTable};
 use tokio::sync::watch;
 
+use crate::base::app::App;
 use crate::base::clock;
 use crate::base::node::{NodeHandle, random_id};
 use crate::base::settings::INGRESS_ROLE;
+use crate::base::setup::Setup;
+use crate::base::sockets::Sockets;
 use crate::instances::history::History;
-use crate::services::proxies::exposed_endpoints;
+use crate::services::proxies::{Proxies, exposed_endpoints};
+
+/// Starts the ingress, if this node has one.
+pub(crate) fn start(setup: &mut Setup, sockets: &Sockets) -> anyhow::Result<()> {
+    let (Some(settings), Some(sockets)) = (&setup.app.settings.ingress, &sockets.ingress) else {
+        setup.keep(Arc::new(None::<Ingress>));
+        return Ok(());
+    };
+    let (routing, received) = watch::channel(None);
+    let ingress = conduct_ingress::serve(
+        settings.proxy.clone(),
+        sockets.open()?,
+        received,
+        &setup.app.stopping,
+    )?;
+    ingress.register_metrics(&mut setup.app.registry);
+    let (applied, traffic) = (ingress.applied(), ingress.traffic());
+    setup.keep(Arc::new(Some(ingress)));
+    setup.server_task("ingress-routing", move |app| {
+        feed_ingress(app.node.clone(), routing.clone(), app.settings.reserved_ports())
+    });
+    setup.server_task("ingress-applied", move |app| report_applied(app, applied.clone()));
+    setup.server_task("ingress-traffic", move |app| report_traffic(app, Arc::clone(&traffic)));
+    Ok(())
+}
+
+pub(crate) fn ingress_of(app: &App) -> Option<&Ingress> {
+    Option::as_ref(app.part::<Option<Ingress>>())
+}
 
 /// Gives the ingress its routing as soon as the node knows its instances, and after each change.
-pub(crate) async fn feed_ingress(
+async fn feed_ingress(
     node: NodeHandle,
     routing: watch::Sender<Option<Arc<Routing>>>,
     reserved_ports: BTreeSet<NonZeroU16>,
@@ -158,12 +189,9 @@ async fn report_clash(node: &NodeHandle, view: &View, clash: &Clash) {
 }
 
 /// Instances are stopped only after the ingress sends no more requests to them.
-pub(crate) async fn report_applied(
-    mut applied: watch::Receiver<u64>,
-    http: Arc<crate::http::Server>,
-) {
+async fn report_applied(app: App, mut applied: watch::Receiver<u64>) {
     loop {
-        http.ingress_applied(*applied.borrow_and_update());
+        app.part::<Proxies>().ingress_applied(*applied.borrow_and_update());
         if applied.changed().await.is_err() {
             return;
         }
@@ -171,12 +199,9 @@ pub(crate) async fn report_applied(
 }
 
 /// Tells the owners of systems how many requests their releases get, and how they answer.
-pub(crate) async fn report_traffic(
-    counter: Arc<TrafficCounter>,
-    node: NodeHandle,
-    history: Arc<History>,
-) {
+async fn report_traffic(app: App, counter: Arc<TrafficCounter>) {
     const INTERVAL: Duration = Duration::from_millis(200);
+    let (node, history) = (&app.node, app.part::<History>());
     loop {
         let mut counted = counter.take().await;
         let view = Arc::clone(&node.views().borrow());

@@ -13,19 +13,20 @@ use axum::{Extension, Json};
 use conduct_api::{Frame, ServiceHost, quoted};
 use conduct_node::{AccessToken, BundleView, Endpoint, Status, View, covers};
 use conduct_routing::{Candidate, balance};
+use conduct_runtime::connection_owner;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared, join_all};
 use percent_encoding::percent_decode_str;
 use tokio::net::TcpStream;
 
-use crate::access::check::{ANYONE, Caller, Role};
 use crate::base::app::{App, PerView};
+use crate::base::caller::{ANYONE, Author, Caller, Role};
 use crate::base::error::{ApiError, plain};
 use crate::base::feed::{Change, FindChanges, compare, json_frame};
-use crate::base::node::{Author, random_id};
-use crate::base::route::Route;
-use crate::observe::events::query_values;
+use crate::base::node::random_id;
+use crate::base::route::{Route, query_values};
+use crate::base::settings::ExternalAddress;
 use crate::services::claims::{Grant, Name, Owners};
-use crate::services::external::{ExternalAddress, host_at};
+use crate::services::external::host_at;
 
 /// Clients write these paths in several ways, so one handler parses and answers them all.
 pub(crate) fn routes() -> Vec<Route> {
@@ -151,7 +152,7 @@ fn decoded(segment: &str) -> String {
 
 pub(crate) async fn answer(
     State(app): State<App>,
-    Extension(locator): Extension<Arc<Locator>>,
+
     Extension(caller): Extension<Caller>,
     method: Method,
     OriginalUri(uri): OriginalUri,
@@ -164,7 +165,7 @@ pub(crate) async fn answer(
         return Err(ApiError::not_found(text));
     };
     app.settled.cancelled().await;
-    let view = app.node.views().borrow().clone();
+    let (locator, view) = (app.part::<Locator>(), app.node.views().borrow().clone());
     match lookup {
         Lookup::Locate(service, rest) => {
             let remote = caller.connection.source.ip();
@@ -174,7 +175,7 @@ pub(crate) async fn answer(
             Ok(redirect(&host, rest, &uri, app.settings.locator_max_age))
         }
         Lookup::List(version, service) => {
-            let hosts = hosts_for(&app, &caller, &locator, &view, &service).await?;
+            let hosts = hosts_for(&app, &caller, locator, &view, &service).await?;
             Ok(match version {
                 Version::One => {
                     let hosts: Vec<String> = hosts.iter().map(ServiceHost::authority).collect();
@@ -184,7 +185,7 @@ pub(crate) async fn answer(
             })
         }
         Lookup::OnHost(version, service, wanted) => {
-            let hosts = hosts_for(&app, &caller, &locator, &view, &service).await?;
+            let hosts = hosts_for(&app, &caller, locator, &view, &service).await?;
             let host = hosts.iter().find(|it| {
                 let mut names = [&it.ipv4_host, &it.ipv6_host, &it.host_name].into_iter();
                 names.any(|name| name.as_ref() == Some(&wanted))
@@ -245,8 +246,9 @@ async fn hosts_for(
     });
     let here = entitled.flat_map(|it| &it.instances).filter(|(_, it)| it.node == view.node);
     let here: Vec<_> = here.map(|(id, _)| *id).collect();
-    let (signals, connection) = (Arc::clone(&app.signals), caller.connection);
-    let sender = tokio::task::spawn_blocking(move || signals.sender(connection, &here)).await;
+    let (runs, ends) = (app.runtime.runs().to_owned(), caller.connection);
+    let sender = move || connection_owner(&runs, ends.source, ends.destination, &here);
+    let sender = tokio::task::spawn_blocking(sender).await;
     if sender.map_err(ApiError::internal)?.is_none() {
         hosts.iter_mut().for_each(|it| (it.authorization, it.user_info) = (None, None));
     }

@@ -8,3 +8,38 @@ pub(crate) mod external;
 pub(crate) mod ingress;
 pub(crate) mod locator;
 pub(crate) mod proxies;
+pub(crate) mod rate_limits;
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use conduct_runtime::ServiceListener;
+
+use crate::base::app::Shared;
+use crate::base::setup::Setup;
+use crate::services::addresses::{ConnectInstance, ServiceAddresses};
+use crate::services::locator::Locator;
+use crate::services::proxies::{HeldPorts, Proxies};
+
+/// The ingress starts later, with the other servers.
+pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
+    let Shared { settings, node, net, runtime, .. } = &setup.app;
+    let relays = ServiceListener::open(&settings.state_dir)
+        .context("could not open the socket for service addresses")?;
+    let addresses = ServiceAddresses::start(relays, node.clone(), net.clone(), runtime.clone())?;
+    // The cluster does not need this server, so a port in use must not fail an upgrade.
+    let address = settings.dns_address();
+    if let Err(error) = dns::start(address, node.clone()) {
+        tracing::error!(%address, %error, "could not start the DNS server; change conduct.dns.port");
+    }
+    let locator = Locator::new(settings.external_services.clone());
+    setup.keep(Arc::new(locator));
+    setup.keep(addresses);
+    setup.keep(Arc::new(Proxies::default()));
+    setup.peers.answer::<HeldPorts>();
+    setup.peers.serve::<ConnectInstance>();
+    setup.server_task("proxies", |app| {
+        Arc::clone(app.part::<Proxies>()).report_to(app.node.clone())
+    });
+    Ok(())
+}

@@ -15,19 +15,23 @@ use axum::response::Response;
 use axum::{Extension, Json};
 use conduct_api::{Acl, Frame, Routes, ServerAddress, Timestamp, paths};
 use conduct_model::{BundleId, Strategy};
+use conduct_net::Sender;
 use conduct_node::{Command, Descriptor, Endpoint, View};
 use conduct_routing::{EndpointId, ExposedEndpoint, RoutingTable, Share};
-use serde::Deserialize;
+use conduct_runtime::other_listener;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
-use crate::access::check::{Caller, Role};
 use crate::base::app::{App, host_of, loaded_at};
+use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::feed::Change;
 use crate::base::node::{NodeHandle, random_id};
+use crate::base::peer_access::Need;
+use crate::base::peers::{PeerRequest, ask_nodes, reachable};
 use crate::base::route::Route;
-use crate::observe::events::{ask_nodes, reachable};
 use crate::services::claims::{Name, Owners, acls_of, read_acls};
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -66,12 +70,11 @@ pub(crate) fn routes() -> Vec<Route> {
 async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-    Extension(proxies): Extension<Arc<Proxies>>,
 ) -> Result<Json<Routes>, ApiError> {
     app.settled.cancelled().await;
     let view = app.view().await?;
     let mut endpoints = exposed_endpoints(&view);
-    let mut table = RoutingTable::new(&endpoints, &app.settings.reserved_ports);
+    let mut table = RoutingTable::new(&endpoints, &app.settings.reserved_ports());
     if !caller.sees_all() {
         endpoints.retain(|it| caller.sees(it.id.bundle.as_str()));
         table.clashes.retain(|it| endpoints.iter().any(|own| it.affects(own.id.bundle.as_str())));
@@ -83,7 +86,7 @@ async fn list(
         running.filter(|it| caller.sees(&it.name)).flat_map(|it| owners.describe_conflicts(it));
     let lost: BTreeSet<String> = lost.collect();
     Ok(Json(Routes {
-        routing: proxies.name_of(view.routing_version),
+        routing: app.part::<Proxies>().name_of(view.routing_version),
         endpoints: endpoints.iter().map(render).collect(),
         clashes: table.clashes.iter().map(ToString::to_string).chain(lost).collect(),
     }))
@@ -116,11 +119,8 @@ fn render(exposed: &ExposedEndpoint) -> conduct_api::ExposedEndpoint {
     }
 }
 
-async fn events(
-    State(app): State<App>,
-    Extension(proxies): Extension<Arc<Proxies>>,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
+async fn events(State(app): State<App>, headers: HeaderMap) -> Result<Response, ApiError> {
+    let proxies = Arc::clone(app.part::<Proxies>());
     app.feed.follow(&headers, move |change| match change {
         Change::Routing(version) => {
             vec![Frame::event("routesChanged", proxies.name_of(*version))]
@@ -139,13 +139,13 @@ struct AppliedQuery {
 async fn apply(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-    Extension(proxies): Extension<Arc<Proxies>>,
+
     Path(proxy): Path<String>,
     Query(applied): Query<AppliedQuery>,
 ) -> Result<StatusCode, ApiError> {
     caller.check_sees_all()?;
     let newest = app.view().await?.routing_version;
-    proxies.report(&proxy, &applied.routing, newest)?;
+    app.part::<Proxies>().report(&proxy, &applied.routing, newest)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -236,13 +236,35 @@ pub(crate) async fn held_ports_of(app: &App, view: &View, bundle: &Descriptor) -
     let nodes = reachable(view, |_, _| !ports.is_empty());
     let mut sentences = Vec::new();
     // Of a node that does not answer, nothing can be said.
-    for (node, held) in ask_nodes(nodes, |node| app.journal.held_ports(node, ports.clone())).await {
+    for (node, held) in ask_nodes(nodes, |node| app.call(node, HeldPorts(ports.clone()))).await {
         let host = host_of(view, node);
         sentences.extend(held.into_iter().flatten().map(|(port, program)| {
             format!("port {port} on {host} is held by {program}; stop that program, or publish another port")
         }));
     }
     sentences
+}
+
+/// Asks which of these ports the ingress of a node cannot open, each with the program that holds it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct HeldPorts(Vec<u16>);
+
+impl PeerRequest for HeldPorts {
+    const NAME: &'static str = "heldPorts";
+    type Response = Vec<(u16, String)>;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        /// Each costs a read of the kernel's table of sockets.
+        const PORTS_MAX: usize = 64;
+        let ip = app.settings.ingress.as_ref().map(|ingress| ingress.ip);
+        let holder = move |port| Some((port, other_listener((ip?, port).into())?));
+        let ports = self.0.into_iter().take(PORTS_MAX);
+        Ok(spawn_blocking(move || ports.filter_map(holder).collect()).await?)
+    }
 }
 
 /// After this time without a report, nobody waits for a proxy any more.

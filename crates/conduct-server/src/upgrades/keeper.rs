@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use conduct_api::{UpgradeState, paths};
 use conduct_model::{NodeKey, Voters};
-use conduct_net::{Identity, PeerStream, open_stream_as};
+use conduct_net::{Identity, Sender, open_stream_as};
 use conduct_node::{Command, Refusal, Reply, View};
 use conduct_runtime::{listed_children, renew_leases};
 use futures_util::StreamExt as _;
@@ -28,11 +28,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::files::ProgramFolder;
+use crate::base::app::App;
 use crate::base::clock;
-use crate::base::node::{NodeHandle, random_id};
-use crate::base::peers::StreamRequest;
+use crate::base::node::random_id;
+use crate::base::peer_access::Need;
+use crate::base::peers::{ByteStream, StreamRequest, encode};
+use crate::base::sockets::get_from_daemon;
 use crate::nodes::identity::Keys;
-use crate::servers::get_from_daemon;
 
 /// Voters wait 5 s for a daemon that hangs, so they must hear of it more often.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -142,28 +144,36 @@ impl Keeper {
         voter: NodeKey,
         address: SocketAddr,
     ) -> anyhow::Result<(NodeKey, u8)> {
-        let request =
-            serde_json::to_vec(&StreamRequest::AwaitRestart { voters_epoch: self.epoch })?;
+        let request = encode(AwaitRestart::NAME, &AwaitRestart { voters_epoch: self.epoch });
         let mut stream = open_stream_as(identity, voter, address, &request).await?;
         Ok((voter, stream.read_u8().await?))
     }
 }
 
-/// Answers the keeper of another node.
-pub(crate) async fn answer_keeper(
-    handle: &NodeHandle,
-    node: NodeKey,
+/// The daemon of the sender is being upgraded: do not vote it down yet.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct AwaitRestart {
     voters_epoch: u64,
-    mut stream: PeerStream,
-) -> anyhow::Result<()> {
-    let answer =
-        match handle.command(random_id(), Command::AwaitRestart { node, voters_epoch }).await? {
+}
+
+impl StreamRequest for AwaitRestart {
+    const NAME: &'static str = "awaitRestart";
+
+    fn need(&self) -> Need<'_> {
+        // The receiver waits only for the sender.
+        Need::Membership
+    }
+
+    async fn serve(self, app: &App, from: Sender, mut stream: ByteStream) -> anyhow::Result<()> {
+        let command = Command::AwaitRestart { node: from.key, voters_epoch: self.voters_epoch };
+        let answer = match app.node.command(random_id(), command).await? {
             Reply::Done => WAITS,
             Reply::Refused(Refusal::NodeSilent(_)) => DOWN,
             _ => ABSTAINS,
         };
-    stream.write_u8(answer).await?;
-    Ok(stream.shutdown().await?)
+        stream.write_u8(answer).await?;
+        Ok(stream.shutdown().await?)
+    }
 }
 
 /// A keeper is a child of an earlier program in this process, and would stay as a zombie.

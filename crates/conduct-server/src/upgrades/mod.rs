@@ -21,7 +21,9 @@ use conduct_api::{
     NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource, UpgradeState, paths,
 };
 use conduct_client::file_digest;
+use conduct_net::Sender;
 use conduct_node::View;
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::Signal;
 use tokio::sync::{Mutex, OnceCell};
@@ -29,23 +31,32 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use self::files::{RUNNING, install, is_running};
-use self::keeper::{Keeper, reap_keepers};
+use self::files::{ProgramFolder, RUNNING, install, is_running};
+use self::keeper::{AwaitRestart, Keeper, reap_keepers};
 use self::trial::{INTERRUPTED, Trial, answers, exec, is_on_trial, same_command};
+use crate::base::app::App;
 use crate::base::node::NodeHandle;
+use crate::base::peer_access::Need;
+use crate::base::peer_server::json;
+use crate::base::peers::{ByteStream, PeerRequest, StreamRequest};
 use crate::base::process::notify_upgrade;
 use crate::base::settings::{NEED_RESTART, RemoteUpgrades, Settings, changed_settings};
+use crate::base::setup::Setup;
+use crate::base::sockets::SOCKETS_VARIABLE;
 use crate::base::state_dir::replace_file;
-use crate::servers::SOCKETS_VARIABLE;
-
-pub(crate) use self::files::ProgramFolder;
-pub(crate) use self::keeper::answer_keeper;
 
 /// How long a new program may take to print its version or its settings.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(60);
 /// Between two pieces of a file.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const PIECE_BYTES: usize = 256 * 1024;
+
+pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
+    setup.peers.answer::<ReadVersion>();
+    setup.peers.serve::<UpgradeRequest>();
+    setup.peers.serve::<AwaitRestart>();
+    Ok(())
+}
 
 pub struct Upgrades {
     /// Where the program is installed. Another one than the running one may be there.
@@ -427,5 +438,51 @@ async fn output(program: &Path, arguments: Vec<std::ffi::OsString>) -> anyhow::R
         _ if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         "" => anyhow::bail!("it ended with {}", output.status),
         said => anyhow::bail!("{said}"),
+    }
+}
+
+/// Asks a node for what only it knows of its version.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReadVersion;
+
+impl PeerRequest for ReadVersion {
+    const NAME: &'static str = "version";
+    type Response = NodeVersion;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        let view = app.node.views().borrow().clone();
+        app.part::<Upgrades>().version(&view).await
+    }
+}
+
+/// Replaces the program of the receiver. The file follows, and the receiver answers as to a
+/// [`PeerRequest`].
+impl StreamRequest for UpgradeRequest {
+    const NAME: &'static str = "upgrade";
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn serve(self, app: &App, _: Sender, mut stream: ByteStream) -> anyhow::Result<()> {
+        let upgrades = app.part::<Upgrades>();
+        let answer = upgrades.receive(&self, &mut stream).await;
+        let answered = async {
+            stream.write_all(&json(&answer)).await?;
+            stream.shutdown().await
+        };
+        let answered = answered.await;
+        upgrades.start();
+        Ok(answered?)
+    }
+
+    async fn refuse(&self, why: String, stream: &mut ByteStream) -> anyhow::Result<()> {
+        // The sender reads only after it has sent the file.
+        copy(&mut (&mut *stream).take(self.file_bytes()), &mut tokio::io::sink()).await?;
+        Ok(stream.write_all(&json::<()>(&Err(why))).await?)
     }
 }

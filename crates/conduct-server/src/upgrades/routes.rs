@@ -2,6 +2,8 @@
 //! programs it accepts; this node only checks the caller, writes the audit log and passes the file on.
 
 use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -12,18 +14,20 @@ use conduct_api::{
 };
 use conduct_model::{Digest, NodeKey};
 use conduct_node::{Duty, Status, View};
+use conduct_tasks::spawn_once;
 use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _};
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
-use crate::access::check::{Caller, Role};
 use crate::base::app::{App, host_of};
-use crate::base::error::{ApiError, with_causes};
-use crate::base::node::SourceError;
+use crate::base::caller::{Caller, Role};
+use crate::base::error::{ApiError, SourceError, with_causes};
+use crate::base::peers::open_stream;
 use crate::base::route::{BODY_TIME_MAX, Route};
 use crate::nodes::members::{find, verdict_name};
+use crate::upgrades::{ReadVersion, Upgrades, copy};
 
 const NODES_AT_ONCE: usize = 64;
 
@@ -75,7 +79,7 @@ async fn get(
 async fn version(app: &App, caller: &Caller, view: &View, node: NodeKey) -> NodeVersion {
     let member = &view.members[&node];
     let answer = match node == view.node || member.status == Status::Alive {
-        true => app.programs.version(node).await.map_err(|error| match error {
+        true => app.call(node, ReadVersion).await.map_err(|error| match error {
             SourceError::Silent(_) => "not answering".to_owned(),
             error => with_causes(&error),
         }),
@@ -121,16 +125,42 @@ async fn upgrade(
     };
     let host = host_of(&view, node);
     let entry = format!("upgrade {host} {} to {program}", node.short());
-    app.audit.record_access(caller.author, entry).await?;
-    match app.programs.upgrade(node, request, Box::new(body)).await {
+    app.audit().record(caller.author, entry).await?;
+    // A caller that goes away must not leave an upgrade half prepared.
+    let sent = spawn_once("upgrade", send(Arc::clone(&app), node, request, body)).await;
+    match sent.map_err(anyhow::Error::from).flatten() {
         Ok(Ok(upgrade)) => Ok(Json(upgrade)),
         Ok(Err(reason)) => {
             let text = format!("{host} refuses the upgrade: {reason}");
             Err(ApiError::new(StatusCode::CONFLICT, "upgrade-refused", text))
         }
         Err(error) => {
-            let text = format!("could not send the upgrade to {host}: {error}");
+            let text = format!("could not send the upgrade to {host}: {error:#}");
             Err(ApiError::new(StatusCode::BAD_GATEWAY, "silent", text))
         }
     }
+}
+
+/// The outer error says why the node was not reached, the inner one why it refuses.
+async fn send(
+    app: App,
+    node: NodeKey,
+    request: UpgradeRequest,
+    file: impl AsyncRead + Unpin,
+) -> anyhow::Result<Result<Option<Upgrade>, String>> {
+    /// How long a node may take to unpack, check and install a program.
+    const ANSWER_TIME_MAX: Duration = Duration::from_secs(600);
+    if node == app.own {
+        let upgrades = app.part::<Upgrades>();
+        let answer = upgrades.receive(&request, file).await;
+        // The daemon answers its callers before it stops.
+        upgrades.start();
+        return Ok(answer);
+    }
+    let mut stream = open_stream(&app.net, node, &request).await?;
+    copy(&mut file.take(request.file_bytes()), &mut stream).await?;
+    let (mut answer, mut stream) = (Vec::new(), stream.take(UpgradeRequest::LINE_BYTES_MAX));
+    let late = |_| anyhow::anyhow!("the node did not check the program within {ANSWER_TIME_MAX:?}");
+    timeout(ANSWER_TIME_MAX, stream.read_to_end(&mut answer)).await.map_err(late)??;
+    Ok(serde_json::from_slice(&answer)?)
 }

@@ -32,8 +32,8 @@ use super::keeper::Keeper;
 use crate::base::log;
 use crate::base::process::{Signals, notify_service_manager};
 use crate::base::settings::Settings;
+use crate::base::sockets::{SOCKETS_VARIABLE, get_from_daemon};
 use crate::base::state_dir::daemon_pid;
-use crate::servers::{SOCKETS_VARIABLE, get_from_daemon};
 
 /// Contains a [`Handover`]. Only the program that has written it reads it.
 const HANDOVER_VARIABLE: &str = "CONDUCT_HANDOVER";

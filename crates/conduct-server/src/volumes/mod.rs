@@ -2,3 +2,13 @@
 
 pub(crate) mod routes;
 pub(crate) mod snapshots;
+
+use conduct_model::VolumeCopy;
+
+use crate::base::setup::Setup;
+
+pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
+    setup.peers.serve::<VolumeCopy>();
+    snapshots::start(setup);
+    Ok(())
+}

@@ -9,16 +9,19 @@ use axum::{Extension, Json};
 use conduct_api::{
     self as api, Timestamp, VolumeChange, VolumeLocation, VolumeUser, paths, quoted,
 };
-use conduct_model::VolumeId;
+use conduct_model::{VolumeCopy, VolumeId};
+use conduct_net::Sender;
 use conduct_node::{
     Command, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
     VolumeRequest, VolumeView,
 };
 
-use crate::access::check::{Caller, Role};
 use crate::base::app::{App, host_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
+use crate::base::peer_access::Need;
+use crate::base::peers::{ByteStream, StreamRequest};
 use crate::base::route::Route;
 use crate::nodes::members::{find, is_gone};
 use crate::volumes::snapshots::status::{possible_loss, snapshot_elsewhere};
@@ -54,10 +57,10 @@ async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Vec<api::Volume>>, ApiError> {
-    Ok(Json(visible(&*app.view().await?, &caller)))
+    Ok(Json(visible_volumes(&*app.view().await?, &caller)))
 }
 
-pub(crate) fn visible(view: &View, caller: &Caller) -> Vec<api::Volume> {
+pub(crate) fn visible_volumes(view: &View, caller: &Caller) -> Vec<api::Volume> {
     let allowed = view.volumes.keys().filter(|id| caller.check_system(id.system.as_str()).is_ok());
     allowed.map(|id| describe(view, id)).collect()
 }
@@ -249,5 +252,19 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
         snapshot_at: snapshot_elsewhere(view, id).map(Timestamp),
         possible_loss,
         is_unprotected: is_unprotected == Some(true),
+    }
+}
+
+/// Copies a volume of the sender to the receiver, as this copy.
+impl StreamRequest for VolumeCopy {
+    const NAME: &'static str = "volume";
+
+    fn need(&self) -> Need<'_> {
+        Need::Move(self)
+    }
+
+    async fn serve(self, app: &App, _: Sender, stream: ByteStream) -> anyhow::Result<()> {
+        app.runtime.volumes().receive(self, Box::new(stream)).await;
+        Ok(())
     }
 }

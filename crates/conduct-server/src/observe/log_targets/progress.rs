@@ -4,12 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use conduct_api::Forwarding;
+use conduct_net::Sender;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
+use serde::{Deserialize, Serialize};
 
-use crate::observe::log_targets::routes::LogTarget;
+use crate::base::app::App;
+use crate::base::peer_access::Need;
+use crate::base::peers::PeerRequest;
 
 type Labels = [(&'static str, String); 1];
 
@@ -64,11 +68,28 @@ impl Progress {
         self.targets().entry(name.to_owned()).or_default().dropped = dropped;
     }
 
-    pub(super) fn retain(&self, targets: &BTreeMap<String, LogTarget>) {
+    pub(super) fn retain<T>(&self, targets: &BTreeMap<String, T>) {
         for (name, _) in self.targets().extract_if(.., |name, _| !targets.contains_key(name)) {
             let labels = [("target", name)];
             [&self.up, &self.pending].iter().for_each(|it| _ = it.remove(&labels));
             [&self.sent, &self.dropped].iter().for_each(|it| _ = it.remove(&labels));
         }
+    }
+}
+
+/// Asks how far a node is with each log target.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReadProgress;
+
+impl PeerRequest for ReadProgress {
+    const NAME: &'static str = "forwarding";
+    type Response = BTreeMap<String, Forwarding>;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        Ok(app.part::<Progress>().all())
     }
 }

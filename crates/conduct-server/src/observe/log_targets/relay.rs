@@ -2,23 +2,23 @@
 //! log target. The core node writes the requests itself: an agent can add records, and nothing else.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use conduct_model::{Digest, NodeKey, RequestId};
-use conduct_net::{Net, PeerStream};
+use conduct_net::{Net, Sender};
 use conduct_node::View;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::connection::{Connection, Rejected};
 use super::formats::Record;
-use super::{access_of, lock, secret_version};
-use crate::base::app::host_of;
-use crate::base::peers::{StreamRequest, open_stream};
+use super::routes::{access_of, secret_version};
+use crate::base::app::{App, host_of};
+use crate::base::peer_access::Need;
+use crate::base::peers::{ByteStream, StreamRequest, open_stream};
 use crate::base::secrets_key::SecretsKey;
 use crate::observe::log_targets::routes::LogTarget;
 
@@ -41,7 +41,7 @@ pub(super) async fn send(
     target: &str,
     batch: &Batch,
 ) -> anyhow::Result<Option<Rejected>> {
-    let request = StreamRequest::LogBatch { target: target.to_owned() };
+    let request = LogBatch { target: target.to_owned() };
     let mut cores = view.alive_cores();
     // The digest spreads the agents over the core nodes.
     cores.sort_by_key(|core| Digest::of(format!("{core} {}", view.node).as_bytes()));
@@ -70,41 +70,22 @@ async fn read_all(stream: impl AsyncRead + Unpin) -> anyhow::Result<Vec<u8>> {
 type Versions = [Option<RequestId>; 2];
 
 /// On a core node.
+#[derive(Default)]
 pub(crate) struct LogRelay {
-    key: SecretsKey,
-    views: watch::Receiver<Arc<View>>,
     connections: Mutex<BTreeMap<String, (Versions, Arc<Connection>)>>,
 }
 
 impl LogRelay {
-    pub(crate) fn new(key: SecretsKey, views: watch::Receiver<Arc<View>>) -> LogRelay {
-        LogRelay { key, views, connections: Mutex::default() }
-    }
-
-    pub(crate) async fn serve(
-        &self,
-        agent: NodeKey,
-        target: &str,
-        mut stream: PeerStream,
-    ) -> anyhow::Result<()> {
-        let passed_on = async {
-            let batch = serde_json::from_slice(&read_all(&mut stream).await?)?;
-            self.pass_on(agent, target, batch).await
-        };
-        let outcome: Outcome =
-            timeout(BATCH_TIME_MAX, passed_on).await?.map_err(|error| format!("{error:#}"));
-        stream.write_all(&serde_json::to_vec(&outcome)?).await?;
-        Ok(stream.shutdown().await?)
-    }
-
     async fn pass_on(
         &self,
+        app: &App,
+        key: &SecretsKey,
         agent: NodeKey,
         target: &str,
         batch: Batch,
     ) -> anyhow::Result<Option<Rejected>> {
-        let view = Arc::clone(&self.views.borrow());
-        let connection = self.connect(&view, target)?;
+        let view = Arc::clone(&app.node.views().borrow());
+        let connection = self.connect(&view, key, target)?;
         match batch {
             Batch::Records(mut records) => {
                 let host = host_of(&view, agent);
@@ -117,18 +98,50 @@ impl LogRelay {
         }
     }
 
-    fn connect(&self, view: &View, name: &str) -> anyhow::Result<Arc<Connection>> {
+    fn connect(
+        &self,
+        view: &View,
+        key: &SecretsKey,
+        name: &str,
+    ) -> anyhow::Result<Arc<Connection>> {
         let versions =
             |name: &str| [view.objects.version::<LogTarget>(name), secret_version(view, name)];
-        let mut connections = lock(&self.connections);
+        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
         connections.retain(|name, (known, _)| *known == versions(name));
         if let Some((_, connection)) = connections.get(name) {
             return Ok(Arc::clone(connection));
         }
         let target: LogTarget = view.objects.get(name).context("the target is not known yet")?;
-        let access = access_of(view, &self.key, name)?;
+        let access = access_of(view, key, name)?;
         let connection = Arc::new(Connection::new(target.settings.protocol, access)?);
         connections.insert(name.to_owned(), (versions(name), Arc::clone(&connection)));
         Ok(connection)
+    }
+}
+
+/// Passes the records that follow on to a log target.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct LogBatch {
+    target: String,
+}
+
+impl StreamRequest for LogBatch {
+    const NAME: &'static str = "logBatch";
+
+    fn need(&self) -> Need<'_> {
+        Need::Membership
+    }
+
+    async fn serve(self, app: &App, from: Sender, mut stream: ByteStream) -> anyhow::Result<()> {
+        let key = app.secrets_key.as_ref().context("the node has no key for secrets")?;
+        let _permit = app.peer_access.begin_relay(from.key).await?;
+        let passed_on = async {
+            let batch = serde_json::from_slice(&read_all(&mut stream).await?)?;
+            app.part::<LogRelay>().pass_on(app, key, from.key, &self.target, batch).await
+        };
+        let outcome: Outcome =
+            timeout(BATCH_TIME_MAX, passed_on).await?.map_err(|error| format!("{error:#}"));
+        stream.write_all(&serde_json::to_vec(&outcome)?).await?;
+        Ok(stream.shutdown().await?)
     }
 }

@@ -1,8 +1,8 @@
-//! Log targets: the systems that get logs, events and traces. This file stores them. Each daemon sends
-//! its own part: `conductd`, `forwarding/`.
+//! The log targets of the cluster, and their routes. Each daemon sends its own part: `forwarder.rs`.
 
 use std::collections::BTreeMap;
 
+use anyhow::Context as _;
 use axum::extract::{Path, State};
 use axum::http::{HeaderName, HeaderValue};
 use axum::{Extension, Json};
@@ -10,19 +10,20 @@ use conduct_api::{
     self as api, Done, LogContent, LogProtocol, LogTargetAccess, LogTargetRequest,
     LogTargetSettings, paths, quoted,
 };
-use conduct_model::Wall;
-use conduct_node::{Command, Object, View, matches};
+use conduct_model::{RequestId, Wall};
+use conduct_node::{Command, Object, Secret, View, matches};
 use serde::{Deserialize, Serialize};
 
-use crate::access::check::{Caller, Role};
-use crate::automation::policies::current_view;
-use crate::automation::webhooks::{WithSecret, check_name, origin, remove, store_secret};
-use crate::base::app::{App, host_of};
+use crate::access::with_secret::{WithSecret, check_name, origin, remove, store_secret};
+use crate::audit::changes::change;
+use crate::base::app::{App, current_view, host_of};
+use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
+use crate::base::peers::{ask_nodes, reachable};
 use crate::base::route::Route;
-use crate::nodes::members::change;
-use crate::observe::events::{ask_nodes, reachable};
+use crate::base::secrets_key::SecretsKey;
+use crate::observe::log_targets::progress::ReadProgress;
 use crate::services::claims::LOG_STORE_SERVICE;
 use crate::services::locator::service_endpoints;
 
@@ -107,7 +108,7 @@ impl LogTarget {
 async fn list(State(app): State<App>) -> Result<Json<Vec<api::LogTarget>>, ApiError> {
     let view = app.view().await?;
     let answers =
-        ask_nodes(reachable(&view, |_, _| true), |node| app.journal.forwarding(node)).await;
+        ask_nodes(reachable(&view, |_, _| true), |node| app.call(node, ReadProgress)).await;
     let describe = |(id, LogTarget { settings, origin, .. }): (String, LogTarget)| {
         let nodes = answers.iter().filter_map(|(node, answer)| {
             Some((host_of(&view, *node), answer.as_ref().ok()?.get(&id)?.clone()))
@@ -205,4 +206,16 @@ async fn remove_target(
         )));
     }
     remove::<LogTarget>(&app, caller, "remove the log target", &name).await
+}
+
+pub(crate) fn secret_version(view: &View, name: &str) -> Option<RequestId> {
+    view.objects.version::<Secret>(&LogTarget::secret_id(name).to_string())
+}
+
+pub(crate) fn access_of(
+    view: &View,
+    key: &SecretsKey,
+    name: &str,
+) -> anyhow::Result<LogTargetAccess> {
+    LogTarget::secret(view, key, name).context("its URL is not known; add it again")
 }

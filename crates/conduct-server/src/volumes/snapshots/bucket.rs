@@ -7,32 +7,23 @@ use anyhow::{Context as _, bail, ensure};
 use conduct_api::SnapshotDestination;
 use conduct_client::S3Folder;
 use conduct_model::{Digest, VolumeId};
+use conduct_net::Sender;
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use crate::volumes::snapshots::replicas::{FileName, REQUEST_TIME_MAX, ReplicaRequest, respond};
-use crate::volumes::snapshots::{Snapshots, volume_path};
+use crate::base::app::App;
+use crate::base::peer_access::Need;
+use crate::base::peers::{ByteStream, StreamRequest};
+use crate::volumes::snapshots::replicas::{
+    BUCKET, FileName, REQUEST_TIME_MAX, ReplicaRequest, UseReplica, respond, volume_path,
+};
+use crate::volumes::snapshots::store::Snapshots;
 
 /// A file passes through memory. restic writes packs of 8 MiB.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 impl Snapshots {
-    /// Answers as a node with a replica does.
-    pub(crate) async fn serve_bucket(
-        &self,
-        volume: &VolumeId,
-        request: ReplicaRequest,
-        mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    ) -> anyhow::Result<()> {
-        let serving = async {
-            if let Err(error) = self.answer(volume, request, &mut stream).await {
-                respond::<()>(&mut stream, Err(io::Error::other(format!("{error:#}")))).await?;
-            }
-            stream.shutdown().await
-        };
-        Ok(timeout(REQUEST_TIME_MAX, Box::pin(serving)).await??)
-    }
-
     async fn answer(
         &self,
         volume: &VolumeId,
@@ -80,5 +71,30 @@ impl Snapshots {
             ReplicaRequest::Find | ReplicaRequest::DeleteAll(_) => bail!("only nodes answer this"),
         }
         Ok(())
+    }
+}
+
+/// The receiver answers as a node with a replica does, but from S3.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct UseBucket(UseReplica);
+
+impl StreamRequest for UseBucket {
+    const NAME: &'static str = BUCKET;
+
+    fn need(&self) -> Need<'_> {
+        self.0.need()
+    }
+
+    async fn serve(self, app: &App, from: Sender, mut stream: ByteStream) -> anyhow::Result<()> {
+        let _permit = app.peer_access.begin_relay(from.key).await?;
+        let UseReplica { volume, request } = self.0;
+        let serving = async {
+            if let Err(error) = app.part::<Snapshots>().answer(&volume, request, &mut stream).await
+            {
+                respond::<()>(&mut stream, Err(io::Error::other(format!("{error:#}")))).await?;
+            }
+            stream.shutdown().await
+        };
+        Ok(timeout(REQUEST_TIME_MAX, Box::pin(serving)).await??)
     }
 }

@@ -6,23 +6,19 @@
 use anyhow::{Context as _, anyhow, bail, ensure};
 use conduct_api::SnapshotDestination;
 use conduct_model::{Digest, SecretId, VolumeId};
+use conduct_net::Sender;
 use conduct_node::{Command, Reply, Secret, View};
 use serde::{Deserialize, Serialize};
 
-use crate::base::node::{SecretCipher as _, random_id};
+use crate::base::app::App;
+use crate::base::node::random_id;
+use crate::base::peer_access::Need;
 use crate::base::peers::PeerRequest;
 use crate::base::secrets_key::SecretsKey;
 use crate::base::{clock, peers};
-use crate::volumes::snapshots::Snapshots;
+use crate::volumes::snapshots::store::{Credentials, Snapshots};
 
 const NO_KEY: &str = "the node has no key for secrets";
-
-/// It has no `Debug`, so that no log line can show it.
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Credentials {
-    pub(super) password: String,
-    pub(super) destination: SnapshotDestination,
-}
 
 impl Snapshots {
     pub(super) async fn credentials(
@@ -31,7 +27,7 @@ impl Snapshots {
         will_write: bool,
     ) -> anyhow::Result<Credentials> {
         if self.key.is_none() {
-            let request = PeerRequest::SnapshotCredentials { volume: volume.clone(), will_write };
+            let request = AskCredentials { volume: volume.clone(), will_write };
             let answer = peers::ask_core_nodes(&self.net, &self.view(), &request).await;
             return answer.map_err(|why| {
                 anyhow!("this agent could not get the password for snapshots: {why}")
@@ -41,23 +37,6 @@ impl Snapshots {
         let text = format!("{volume}\n{}\n", self.cluster_password(will_write).await?);
         let password = Digest::of(text.as_bytes()).to_string();
         Ok(Credentials { password, destination: self.destination()? })
-    }
-
-    /// Without the access key of S3: the agent reaches the bucket through a core node.
-    pub(crate) async fn credentials_for_agent(
-        &self,
-        volume: &VolumeId,
-        will_write: bool,
-    ) -> anyhow::Result<Credentials> {
-        ensure!(self.key.is_some(), NO_KEY);
-        let mut credentials = self.credentials(volume, will_write).await?;
-        if let SnapshotDestination::S3 { access_key_id, secret_access_key, .. } =
-            &mut credentials.destination
-        {
-            access_key_id.clear();
-            secret_access_key.clear();
-        }
-        Ok(credentials)
     }
 
     /// With `will_write`, a cluster without a password gets one. Mere reading leaves it open, so that an
@@ -115,4 +94,34 @@ fn decrypt(key: &SecretsKey, view: &View, id: &SecretId) -> anyhow::Result<Optio
     Ok(Some(String::from_utf8(
         value.with_context(|| format!("{id} was encrypted with another key"))?,
     )?))
+}
+
+/// An agent asks for the password for the snapshots of its volume, and for their destination.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct AskCredentials {
+    volume: VolumeId,
+    will_write: bool,
+}
+
+impl PeerRequest for AskCredentials {
+    const NAME: &'static str = "snapshotCredentials";
+    type Response = Credentials;
+
+    fn need(&self) -> Need<'_> {
+        Need::Volume(&self.volume)
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        ensure!(app.secrets_key.is_some(), NO_KEY);
+        let mut credentials =
+            app.part::<Snapshots>().credentials(&self.volume, self.will_write).await?;
+        // The agent reaches the bucket through a core node.
+        if let SnapshotDestination::S3 { access_key_id, secret_access_key, .. } =
+            &mut credentials.destination
+        {
+            access_key_id.clear();
+            secret_access_key.clear();
+        }
+        Ok(credentials)
+    }
 }

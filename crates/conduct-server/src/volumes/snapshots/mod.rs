@@ -1,4 +1,4 @@
-//! Snapshots of volumes, in the format of restic. [`Snapshots`] lists and restores them;
+//! Snapshots of volumes, in the format of restic. `store.rs` lists and restores them;
 //! `schedule.rs` says when one is taken, and `take.rs` has its steps.
 //!
 //! The node of a volume takes its snapshots. The repositories are the record of them: a volume has
@@ -15,423 +15,41 @@ pub(crate) mod routes;
 mod rules;
 mod schedule;
 pub(crate) mod status;
+pub(crate) mod store;
 mod take;
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::Arc;
 
-use anyhow::Context as _;
-use conduct_api::{
-    Snapshot, SnapshotDestination, SnapshotEvent, SnapshotList, SnapshotProgress, SnapshotReason,
-    Timestamp,
-};
-use conduct_client::Web;
-use conduct_model::{Digest, NodeKey, Span, VolumeCopy, VolumeId, Wall};
-use conduct_net::Net;
-use conduct_node::{Command, Duty, RemovedVolume, Status, View};
-use conduct_runtime::Runtime;
-use conduct_tasks::{spawn_once, supervise};
-use futures_util::future::{BoxFuture, try_join_all};
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::{Registry, Unit};
-use replicas::{Nodes, Replicas};
-use restic::{Contents, Location, Repository};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{Semaphore, watch};
-use tokio::time::{sleep, timeout};
+use crate::base::app::Shared;
+use crate::base::setup::Setup;
+use crate::volumes::snapshots::bucket::UseBucket;
+use crate::volumes::snapshots::credentials::AskCredentials;
+use crate::volumes::snapshots::replicas::UseReplica;
+use crate::volumes::snapshots::restic::Restic;
+use crate::volumes::snapshots::schedule::RecordSnapshots;
+use crate::volumes::snapshots::store::{SnapshotSettings, Snapshots};
+use crate::volumes::snapshots::take::TakeSnapshot;
 
-use crate::base::clock;
-use crate::base::node::{NodeHandle, SessionStream, SnapshotStore, random_id};
-use crate::base::peers::{StreamRequest, open_stream};
-use crate::base::secrets_key::SecretsKey;
-use crate::volumes::snapshots::status::SnapshotStatus;
-
-pub(crate) use credentials::Credentials;
-pub(crate) use replicas::ReplicaRequest;
-pub(crate) use restic::{Restic, find_restic};
-
-const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// After a failure to delete the snapshots of a removed volume.
-const EXPIRY_RETRY_PAUSE: Duration = Duration::from_secs(60);
-/// By then all nodes know of a removal, and all clocks have passed its time.
-const REMOVAL_SPREAD_SPAN: Span = Span::secs(60);
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// At a time on one node. Each takes a processor and up to 100 MiB.
-const SCHEDULED_MAX: usize = 2;
-const LISTINGS_MAX: usize = 2;
-
-pub(crate) struct SnapshotSettings {
-    pub(crate) restic: Restic,
-    pub(crate) state_dir: PathBuf,
-    /// How long the snapshots of a removed volume stay, and those that were taken before a restore.
-    pub(crate) undo_span: Span,
-    /// How long an instance runs before the first snapshot of a copy.
-    pub(crate) first_span: Span,
-}
-
-pub(crate) struct Snapshots {
-    settings: SnapshotSettings,
-    node: NodeHandle,
-    net: Net,
-    runtime: Runtime,
-    /// For the requests of agents to S3.
-    web: Web,
-    /// `None` on an agent.
-    key: Option<SecretsKey>,
-    volumes: Mutex<BTreeMap<VolumeId, VolumeState>>,
-    /// Instances are paused for one snapshot at a time, because an instance can have several volumes.
-    pausing: tokio::sync::Mutex<()>,
-    scheduled: Semaphore,
-    listings: Semaphore,
-    failures: Family<Labels, Counter>,
-    ages: Family<Labels, Gauge>,
-}
-
-type Labels = [(&'static str, String); 1];
-
-/// What this node remembers of a volume that it has.
-#[derive(Clone, Default)]
-struct VolumeState {
-    /// Held while the repositories are changed.
-    turn: Arc<tokio::sync::Mutex<()>>,
-    /// Ahead of the replicated one while the node has no quorum.
-    status: Option<SnapshotStatus>,
-    last_try: Option<Wall>,
-    /// A pause that was too short is not repeated before the next interval: it stops the service.
-    vain_pause: Option<Wall>,
-}
-
-impl Snapshots {
-    pub(crate) fn start(
-        settings: SnapshotSettings,
-        (node, net, runtime): (NodeHandle, Net, Runtime),
-        key: Option<SecretsKey>,
-        registry: &mut Registry,
-    ) -> Arc<Snapshots> {
-        let snapshots = Arc::new(Snapshots {
-            settings,
-            node,
-            net,
-            runtime,
-            web: Web::default(),
-            key,
-            volumes: Mutex::default(),
-            pausing: tokio::sync::Mutex::default(),
-            scheduled: Semaphore::new(SCHEDULED_MAX),
-            listings: Semaphore::new(LISTINGS_MAX),
-            failures: Family::default(),
-            ages: Family::default(),
-        });
-        let registry = registry.sub_registry_with_prefix("conduct_snapshot");
-        let help = "Snapshots of this node's volumes that failed";
-        registry.register("failures", help, snapshots.failures.clone());
-        let help = "Age of the newest good snapshot of each volume on this node";
-        registry.register_with_unit("age", help, Unit::Seconds, snapshots.ages.clone());
-        supervise("snapshot-volumes", Arc::clone(&snapshots), Snapshots::follow_volumes);
-        supervise("snapshot-expiry", Arc::clone(&snapshots), Snapshots::expire_removed);
-        snapshots
-    }
-
-    pub(crate) async fn serve_replica(
-        &self,
-        volume: &VolumeId,
-        request: ReplicaRequest,
-        stream: impl AsyncRead + AsyncWrite + Unpin,
-    ) -> std::io::Result<()> {
-        replicas::serve(&self.replica_folder(), volume, request, stream).await
-    }
-
-    /// Takes a snapshot of a volume of this node, and writes each [`SnapshotEvent`] as a line. The
-    /// snapshot goes on if the caller hangs up.
-    pub(crate) async fn serve_request(
-        self: Arc<Self>,
-        volume: VolumeId,
-        reason: SnapshotReason,
-        mut caller: impl AsyncWrite + Unpin,
-    ) -> anyhow::Result<()> {
-        let (progress, latest) = watch::channel(SnapshotProgress::default());
-        let mut taking =
-            spawn_once("snapshot", async move { self.take(&volume, reason, &progress).await });
-        loop {
-            let event = match timeout(PROGRESS_INTERVAL, &mut taking).await {
-                Ok(ended) => ended?.map_or_else(SnapshotEvent::Failed, SnapshotEvent::Done),
-                Err(_) => SnapshotEvent::Progress(latest.borrow().clone()),
-            };
-            caller.write_all((serde_json::to_string(&event)? + "\n").as_bytes()).await?;
-            caller.flush().await?;
-            if !matches!(event, SnapshotEvent::Progress(_)) {
-                return Ok(caller.shutdown().await?);
-            }
-        }
-    }
-
-    /// Fills the empty folder of a new copy. `wanted` is `latest` or the beginning of an id.
-    pub(crate) async fn restore(
-        &self,
-        volume: &VolumeId,
-        wanted: &str,
-        folder: &Path,
-    ) -> anyhow::Result<()> {
-        let (found, unreachable) =
-            self.read_all(volume, &self.credentials(volume, false).await?).await?;
-        let list = SnapshotList { snapshots: self.merge(volume, &found), unreachable };
-        let snapshot = list.find(wanted)?;
-        let mut repositories =
-            found.iter().filter(|(_, it)| it.complete.iter().any(|it| it.id == snapshot.id));
-        let (repository, _) = repositories.next().expect("the list was made of them");
-        repository.restore(&snapshot.id, folder).await
-    }
-
-    /// The repositories of a volume with their snapshots, and the nodes that did not answer. Nodes are
-    /// asked with any destination, because they may have snapshots from before it was set.
-    async fn read_all(
-        &self,
-        volume: &VolumeId,
-        credentials: &Credentials,
-    ) -> anyhow::Result<(Vec<(Repository, Contents)>, Vec<String>)> {
-        let nodes = self.nodes(volume).await?;
-        let found = nodes.find().await;
-        let on_nodes = found.repositories.into_iter();
-        let on_nodes =
-            on_nodes.map(|(id, on)| Location::Nodes(Replicas { nodes: nodes.clone(), id, on }));
-        let read = async |location| {
-            let repository = self.repository(volume, location, credentials);
-            anyhow::Ok(repository.contents().await?.map(|contents| (repository, contents)))
-        };
-        let external = external(&nodes, &credentials.destination)?;
-        let all = try_join_all(on_nodes.chain(external).map(read)).await?;
-        Ok((all.into_iter().flatten().collect(), found.unreachable))
-    }
-
-    /// The good snapshots of all repositories, oldest first.
-    fn merge(&self, volume: &VolumeId, found: &[(Repository, Contents)]) -> Vec<Snapshot> {
-        let view = self.view();
-        let removed = view
-            .objects
-            .get::<RemovedVolume>(&volume.to_string())
-            .filter(|_| !exists(&view, volume));
-        let removal_ends = removed.map(|it| rules::later(it.at, self.settings.undo_span));
-        let snapshots =
-            found.iter().flat_map(|(_, contents)| &contents.complete).map(|it| Snapshot {
-                expires_at: rules::expiry(it, self.settings.undo_span, removal_ends).map(Timestamp),
-                ..it.clone()
-            });
-        let mut snapshots: Vec<Snapshot> = snapshots.collect();
-        snapshots.sort_by_key(|it| it.taken_at);
-        snapshots
-    }
-
-    async fn list_snapshots(&self, volume: &VolumeId) -> anyhow::Result<SnapshotList> {
-        let _permit = self.listings.acquire().await?;
-        let (found, unreachable) =
-            self.read_all(volume, &self.credentials(volume, false).await?).await?;
-        Ok(SnapshotList { snapshots: self.merge(volume, &found), unreachable })
-    }
-
-    /// Deletes these snapshots and all incomplete ones. Only while this node has the volume's turn.
-    async fn forget(&self, found: &[(Repository, Contents)], ids: &[&str]) -> anyhow::Result<()> {
-        for (repository, contents) in found {
-            let complete = contents.complete.iter().map(|it| it.id.as_str());
-            let (mut unneeded, kept): (Vec<&str>, Vec<&str>) =
-                complete.partition(|id| ids.contains(id));
-            unneeded.extend(contents.incomplete.iter().map(String::as_str));
-            match &repository.location {
-                _ if unneeded.is_empty() => {}
-                Location::Nodes(replicas) if kept.is_empty() => replicas.delete_all().await?,
-                _ => repository.forget(&unneeded).await?,
-            }
-        }
-        Ok(())
-    }
-
-    /// On the first core node that is alive: deletes the snapshots of removed volumes at their time.
-    async fn expire_removed(self: Arc<Self>) {
-        loop {
-            sleep(SCHEDULE_CHECK_INTERVAL).await;
-            let view = self.view();
-            let mut members = view.members.iter();
-            let first = members
-                .find(|(_, it)| it.status == Status::Alive && it.duty.is_some_and(Duty::is_core));
-            if view.quarantine.is_some() || first.is_none_or(|(node, _)| *node != view.node) {
-                continue;
-            }
-            let mut has_failed = false;
-            for (name, removed) in view.objects.iter::<RemovedVolume>() {
-                if let Ok(volume) = name.parse()
-                    && let Err(error) = self.expire(&volume, removed).await
-                {
-                    let error = format!("{error:#}");
-                    tracing::warn!(%volume, error, "could not delete the snapshots of a removed volume");
-                    has_failed = true;
-                }
-            }
-            if has_failed {
-                sleep(EXPIRY_RETRY_PAUSE).await;
-            }
-        }
-    }
-
-    /// A volume that exists again keeps its snapshots, under the usual rules.
-    async fn expire(&self, volume: &VolumeId, removed: RemovedVolume) -> anyhow::Result<()> {
-        let (name, is_back) = (volume.to_string(), exists(&self.view(), volume));
-        let span = if is_back { REMOVAL_SPREAD_SPAN } else { self.settings.undo_span };
-        if clock::wall() < rules::later(removed.at, span) {
-            return Ok(());
-        }
-        if !is_back {
-            let (found, unreachable) =
-                self.read_all(volume, &self.credentials(volume, false).await?).await?;
-            let view = self.node.view().await?;
-            if exists(&view, volume) || view.objects.get::<RemovedVolume>(&name) != Some(removed) {
-                return Ok(());
-            }
-            let all = self.merge(volume, &found);
-            // After the restore of a cluster, a later snapshot can be the only sign that the volume is back.
-            if all.iter().all(|it| it.taken_at.0 <= rules::later(removed.at, REMOVAL_SPREAD_SPAN)) {
-                self.forget(&found, &all.iter().map(|it| it.id.as_str()).collect::<Vec<_>>())
-                    .await?;
-                self.remove_work_folder(volume).await;
-                anyhow::ensure!(unreachable.is_empty(), "{} not reachable", unreachable.join(", "));
-                self.node.command(random_id(), Command::delete::<SnapshotStatus>(&name)).await?;
-                tracing::info!(%volume, count = all.len(), "snapshots of a removed volume deleted");
-            }
-        }
-        self.node.command(random_id(), Command::delete::<RemovedVolume>(&name)).await?;
-        Ok(())
-    }
-
-    fn view(&self) -> Arc<View> {
-        self.node.views().borrow().clone()
-    }
-
-    fn volumes(&self) -> MutexGuard<'_, BTreeMap<VolumeId, VolumeState>> {
-        self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn update<T>(&self, volume: &VolumeId, change: impl FnOnce(&mut VolumeState) -> T) -> T {
-        change(self.volumes().entry(volume.clone()).or_default())
-    }
-
-    async fn nodes(&self, volume: &VolumeId) -> anyhow::Result<Nodes> {
-        let (view, net) = (self.node.view().await?, self.net.clone());
-        Ok(Nodes {
-            volume: volume.clone(),
-            view,
-            net,
-            folder: self.replica_folder(),
-            is_bucket: false,
-        })
-    }
-
-    fn repository(
-        &self,
-        volume: &VolumeId,
-        location: Location,
-        credentials: &Credentials,
-    ) -> Repository {
-        Repository {
-            restic: self.settings.restic.clone(),
-            location,
-            password: credentials.password.clone(),
-            work_folder: self.work_folder(volume),
-        }
-    }
-
-    fn replica_folder(&self) -> PathBuf {
-        self.settings.state_dir.join("snapshots")
-    }
-
-    fn work_folder(&self, volume: &VolumeId) -> PathBuf {
-        self.settings.state_dir.join("snapshot-cache").join(volume_path(volume))
-    }
-
-    async fn remove_work_folder(&self, volume: &VolumeId) {
-        if let Err(error) = tokio::fs::remove_dir_all(self.work_folder(volume)).await
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
-            tracing::warn!(%volume, %error, "could not remove the cache of snapshots");
-        }
-    }
-}
-
-/// The snapshots of all nodes, for the control API.
-pub(crate) struct AnySnapshots(pub(crate) Arc<Snapshots>);
-
-impl SnapshotStore for AnySnapshots {
-    fn take(
-        &self,
-        node: NodeKey,
-        volume: VolumeId,
-        reason: SnapshotReason,
-    ) -> BoxFuture<'_, Result<Box<dyn SessionStream>, String>> {
-        Box::pin(async move {
-            if node != self.0.view().node {
-                let stream =
-                    open_stream(&self.0.net, node, &StreamRequest::Snapshot { volume, reason })
-                        .await;
-                return Ok(
-                    Box::new(stream.context("it does not answer").map_err(with_causes)?) as _
-                );
-            }
-            let (near, far) = tokio::io::duplex(4096);
-            spawn_once("snapshot", Arc::clone(&self.0).serve_request(volume, reason, far));
-            Ok(Box::new(near) as _)
-        })
-    }
-
-    fn list(&self, volume: VolumeId) -> BoxFuture<'_, Result<SnapshotList, String>> {
-        Box::pin(async move { self.0.list_snapshots(&volume).await.map_err(with_causes) })
-    }
-
-    fn password(&self) -> BoxFuture<'_, Result<String, String>> {
-        Box::pin(async { self.0.cluster_password(true).await.map_err(with_causes) })
-    }
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "it is an argument of map_err")]
-fn with_causes(error: anyhow::Error) -> String {
-    format!("{error:#}")
-}
-
-/// Where the repository of a volume is below a destination. A system may be called `..`.
-fn volume_path(volume: &VolumeId) -> String {
-    let path = volume.to_string();
-    path.strip_prefix('.').map_or_else(|| path.clone(), |rest| format!("={rest}"))
-}
-
-/// The repository of a volume outside of the cluster, if the destination is there.
-fn external(nodes: &Nodes, destination: &SnapshotDestination) -> anyhow::Result<Option<Location>> {
-    let Some(base) = destination.location() else {
-        return Ok(None);
+pub(super) fn start(setup: &mut Setup) {
+    let Shared { settings, node, net, runtime, secrets_key, registry, .. } = &mut setup.app;
+    let settings = SnapshotSettings {
+        restic: Restic {
+            program: settings.restic.clone(),
+            daemon: setup.program.clone(),
+            can_confine: setup.isolates_instances,
+        },
+        state_dir: settings.state_dir.clone(),
+        undo_span: settings.volume_undo_span,
+        first_span: settings.first_snapshot_span,
     };
-    let location = format!("{base}/{}", volume_path(&nodes.volume));
-    if !matches!(destination, SnapshotDestination::S3 { .. })
-        || !nodes.view.is_agent(nodes.view.node)
-    {
-        return Ok(Some(Location::External(location, destination.clone())));
-    }
-    // The digest spreads the volumes over the core nodes.
-    let turn = |core: &NodeKey| Digest::of(format!("{} {core}", nodes.volume).as_bytes());
-    let core = nodes.view.alive_cores().into_iter().min_by_key(turn);
-    let on = vec![core.context("no core node answers, and an agent reaches S3 through one")?];
-    let nodes = Nodes { is_bucket: true, ..nodes.clone() };
-    Ok(Some(Location::Relayed(location, Replicas { nodes, id: 0, on })))
-}
-
-fn labels(volume: &VolumeId) -> Labels {
-    [("volume", volume.to_string())]
-}
-
-/// Also while it is being restored.
-fn exists(view: &View, volume: &VolumeId) -> bool {
-    view.volumes.get(volume).and_then(|it| it.decided.as_ref()?.future()).is_some()
-}
-
-fn own_copy(view: &View, volume: &VolumeId) -> Option<VolumeCopy> {
-    let present = view.volumes.get(volume)?.present().filter(|it| it.node == view.node)?;
-    Some(VolumeCopy { volume: volume.clone(), epoch: present.epoch })
+    let base = (node.clone(), net.clone(), runtime.clone());
+    let snapshots = Snapshots::new(settings, base, secrets_key.clone(), registry);
+    setup.keep(snapshots);
+    setup.peers.answer::<AskCredentials>();
+    setup.peers.answer::<RecordSnapshots>();
+    setup.peers.serve::<TakeSnapshot>();
+    setup.peers.serve::<UseReplica>();
+    setup.peers.serve::<UseBucket>();
+    setup.task("snapshot-volumes", |app| Arc::clone(app.part::<Snapshots>()).follow_volumes());
+    setup.task("snapshot-expiry", |app| Arc::clone(app.part::<Snapshots>()).expire_removed());
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use conduct_model::{Digest, NodeKey, VolumeId};
-use conduct_net::Net;
+use conduct_net::{Net, Sender};
 use conduct_node::{Status, View};
 use conduct_tasks::spawn_once;
 use futures_util::future::{join_all, try_join_all};
@@ -27,12 +27,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::base::app::host_of;
-use crate::base::node::SessionStream;
-use crate::base::peers::{StreamRequest, open_stream};
+use crate::base::app::{App, host_of};
+use crate::base::peer_access::Need;
+use crate::base::peers::{ByteStream, StreamRequest, encode};
 use crate::base::state_dir::free_bytes;
-use crate::volumes::snapshots::volume_path;
 
+/// In the state folder.
+pub(super) const FOLDER: &str = "snapshots";
 const REPLICAS: usize = 2;
 /// For a file, and for a list of files.
 const MESSAGE_BYTES_MAX: u64 = 256 << 20;
@@ -104,9 +105,33 @@ pub(crate) enum ReplicaRequest {
     DeleteAll(u64),
 }
 
-impl ReplicaRequest {
-    pub(crate) const fn is_change(&self) -> bool {
-        !matches!(self, ReplicaRequest::Find | ReplicaRequest::List(..) | ReplicaRequest::Read(..))
+/// The name under which a [`UseReplica`] is meant for S3: `bucket.rs`.
+pub(super) const BUCKET: &str = "bucket";
+
+/// Reads or changes the snapshots that the receiver keeps.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct UseReplica {
+    pub(super) volume: VolumeId,
+    pub(super) request: ReplicaRequest,
+}
+
+impl StreamRequest for UseReplica {
+    const NAME: &'static str = "replica";
+
+    fn need(&self) -> Need<'_> {
+        match self.request {
+            ReplicaRequest::Find | ReplicaRequest::List(..) | ReplicaRequest::Read(..) => {
+                Need::Volume(&self.volume)
+            }
+            ReplicaRequest::Write(..)
+            | ReplicaRequest::Delete(..)
+            | ReplicaRequest::DeleteAll(_) => Need::PresentVolume(&self.volume),
+        }
+    }
+
+    async fn serve(self, app: &App, _: Sender, stream: ByteStream) -> anyhow::Result<()> {
+        let folder = app.settings.state_dir.join(FOLDER);
+        Ok(serve(&folder, &self.volume, self.request, stream).await?)
     }
 }
 
@@ -268,8 +293,6 @@ pub(super) struct Found {
     pub(super) unreachable: Vec<String>,
 }
 
-type Connection = Box<dyn SessionStream>;
-
 impl Nodes {
     pub(super) async fn find(&self) -> Found {
         let ask = async |(node, status)| {
@@ -297,14 +320,12 @@ impl Nodes {
         found
     }
 
-    async fn open(&self, node: NodeKey, request: ReplicaRequest) -> anyhow::Result<Connection> {
+    async fn open(&self, node: NodeKey, request: ReplicaRequest) -> anyhow::Result<ByteStream> {
         let volume = self.volume.clone();
         if node != self.view.node {
-            let request = match self.is_bucket {
-                true => StreamRequest::Bucket { volume, request },
-                false => StreamRequest::Replica { volume, request },
-            };
-            return Ok(Box::new(open_stream(&self.net, node, &request).await?));
+            let request = UseReplica { volume, request };
+            let name = if self.is_bucket { BUCKET } else { UseReplica::NAME };
+            return Ok(Box::new(self.net.open_stream(node, encode(name, &request)).await?));
         }
         let ((near, far), folder) = (tokio::io::duplex(PIECE_BYTES), self.folder.clone());
         spawn_once("snapshot-replica", async move {
@@ -338,14 +359,14 @@ impl Nodes {
     }
 }
 
-async fn receive<T: DeserializeOwned>(connection: &mut Connection) -> anyhow::Result<T> {
+async fn receive<T: DeserializeOwned>(connection: &mut ByteStream) -> anyhow::Result<T> {
     let bytes = connection.read_u64().await?;
     let response =
         serde_json::from_slice::<Result<T, String>>(&read_bytes(connection, bytes).await?)?;
     response.map_err(anyhow::Error::msg)
 }
 
-async fn read_bytes(connection: &mut Connection, count: u64) -> anyhow::Result<Vec<u8>> {
+async fn read_bytes(connection: &mut ByteStream, count: u64) -> anyhow::Result<Vec<u8>> {
     ensure!(count <= MESSAGE_BYTES_MAX, "the response has more than {MESSAGE_BYTES_MAX} bytes");
     let mut bytes = vec![0; count as usize];
     connection.read_exact(&mut bytes).await?;
@@ -503,6 +524,12 @@ impl Replicas {
     pub(super) async fn delete_all(&self) -> anyhow::Result<()> {
         self.ask_all::<()>(ReplicaRequest::DeleteAll(self.id)).await.map(drop)
     }
+}
+
+/// Where the repository of a volume is below a destination. A system may be called `..`.
+pub(crate) fn volume_path(volume: &VolumeId) -> String {
+    let path = volume.to_string();
+    path.strip_prefix('.').map_or_else(|| path.clone(), |rest| format!("={rest}"))
 }
 
 #[cfg(test)]

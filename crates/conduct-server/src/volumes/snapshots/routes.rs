@@ -1,5 +1,6 @@
 //! Snapshots of volumes: taking and listing them, their destination, and their password.
 
+use anyhow::Context as _;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, Uri, header};
@@ -13,14 +14,15 @@ use conduct_model::{Digest, SecretId};
 use conduct_node::{Command, Secret, VolumeView};
 use tokio_util::io::ReaderStream;
 
-use crate::access::check::{Caller, Role};
-use crate::access::secrets::no_key;
-use crate::base::app::{App, host_of};
+use crate::audit::changes::change;
+use crate::base::app::{App, host_of, no_key};
+use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
 use crate::base::route::{JSON_LINES, Route};
-use crate::nodes::members::change;
 use crate::volumes::routes::{allowed_id, unknown};
+use crate::volumes::snapshots::store::Snapshots;
+use crate::volumes::snapshots::take::TakeSnapshot;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -85,8 +87,8 @@ async fn list(
 ) -> Result<Json<SnapshotList>, ApiError> {
     let volume = allowed_id(&caller, &name)?;
     app.secrets_key.as_ref().ok_or_else(no_key)?;
-    app.snapshots.list(volume.clone()).await.map(Json).map_err(|why| {
-        let text = format!("could not list the snapshots of {volume}: {why}");
+    app.part::<Snapshots>().list_snapshots(&volume).await.map(Json).map_err(|why| {
+        let text = format!("could not list the snapshots of {volume}: {why:#}");
         ApiError::new(StatusCode::BAD_GATEWAY, "failed", text)
     })
 }
@@ -105,12 +107,16 @@ async fn take(
     let present =
         view.volumes.get(&volume).and_then(VolumeView::present).ok_or_else(|| unknown(&volume))?;
     let slot = app.feed.reserve_stream()?;
-    app.audit.record_access(caller.author, format!("snapshot volume {volume}")).await?;
-    let lines = app.snapshots.take(present.node, volume.clone(), reason).await.map_err(|why| {
-        let text =
-            format!("could not reach {}, which has {volume}: {why}", host_of(&view, present.node));
-        ApiError::new(StatusCode::BAD_GATEWAY, "silent", text)
-    })?;
+    app.audit().record(caller.author, format!("snapshot volume {volume}")).await?;
+    let request = TakeSnapshot { volume: volume.clone(), reason };
+    let lines =
+        app.open(present.node, request).await.context("it does not answer").map_err(|why| {
+            let text = format!(
+                "could not reach {}, which has {volume}: {why:#}",
+                host_of(&view, present.node)
+            );
+            ApiError::new(StatusCode::BAD_GATEWAY, "silent", text)
+        })?;
     let lines = futures_util::StreamExt::inspect(ReaderStream::new(lines), move |_| {
         // The slot is taken as long as the stream exists.
         let _ = &slot;
@@ -172,10 +178,11 @@ async fn password(
 ) -> Result<Json<SnapshotPassword>, ApiError> {
     caller.check_sees_all()?;
     app.secrets_key.as_ref().ok_or_else(no_key)?;
-    app.audit.record_access(caller.author, "read snapshot password".to_owned()).await?;
-    let password = app.snapshots.password().await;
-    let password = password
-        .map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", why))?;
+    app.audit().record(caller.author, "read snapshot password".to_owned()).await?;
+    let password = app.part::<Snapshots>().cluster_password(true).await;
+    let password = password.map_err(|why| {
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", format!("{why:#}"))
+    })?;
     Ok(Json(SnapshotPassword { password, force: false }))
 }
 

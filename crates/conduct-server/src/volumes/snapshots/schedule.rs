@@ -6,20 +6,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conduct_api::{SnapshotList, SnapshotReason};
-use conduct_model::{NodeKey, SnapshotPolicy, Uid, VolumeCopy, Wall};
+use conduct_model::{NodeKey, SnapshotPolicy, Uid, VolumeCopy, VolumeId, Wall};
+use conduct_net::Sender;
 use conduct_node::{Command, InstanceState, Status, View};
 use conduct_tasks::supervise;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::base::app::App;
+use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_core_nodes};
 use crate::base::{clock, first_voter};
 use crate::volumes::snapshots::replicas::Replicas;
+use crate::volumes::snapshots::restic::find_restic;
+use crate::volumes::snapshots::rules;
 use crate::volumes::snapshots::status::{NewestSnapshot, SnapshotStatus, snapshot_policy};
-use crate::volumes::snapshots::{
-    SCHEDULE_CHECK_INTERVAL, Snapshots, find_restic, labels, own_copy, rules,
-};
+use crate::volumes::snapshots::store::{SCHEDULE_CHECK_INTERVAL, Snapshots, labels, own_copy};
 
 /// Between two tries to copy snapshots to another node.
 const SPREAD_RETRY_PAUSE: Duration = Duration::from_secs(30);
@@ -225,8 +229,8 @@ impl Snapshots {
             return true;
         }
         let stored = if view.is_agent(view.node) {
-            let request = PeerRequest::RecordSnapshots { volume: volume.clone(), status };
-            ask_core_nodes::<()>(&self.net, &view, &request).await.map_err(anyhow::Error::msg)
+            let request = RecordSnapshots { volume: volume.clone(), status };
+            ask_core_nodes(&self.net, &view, &request).await.map_err(anyhow::Error::msg)
         } else {
             first_voter::change(&self.node, Command::set(&name, &status)).await
         };
@@ -239,4 +243,24 @@ impl Snapshots {
 
 fn is_member(view: &View, node: &NodeKey) -> bool {
     view.members.get(node).is_some_and(|it| !matches!(it.status, Status::Down | Status::Left))
+}
+
+/// Records the snapshots of a volume of the sender, which is an agent.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RecordSnapshots {
+    volume: VolumeId,
+    status: SnapshotStatus,
+}
+
+impl PeerRequest for RecordSnapshots {
+    const NAME: &'static str = "recordSnapshots";
+    type Response = ();
+
+    fn need(&self) -> Need<'_> {
+        Need::RoomForVolume(&self.volume)
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        first_voter::change(&app.node, Command::set(&self.volume.to_string(), &self.status)).await
+    }
 }

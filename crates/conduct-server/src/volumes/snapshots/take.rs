@@ -16,27 +16,34 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use conduct_api::{
-    SessionAction, SessionFrame, SessionRequest, SnapshotProgress, SnapshotReason, SnapshotReport,
+    SessionAction, SessionFrame, SessionRequest, SnapshotEvent, SnapshotProgress, SnapshotReason,
+    SnapshotReport,
 };
 use conduct_model::{InstanceId, SnapshotPolicy, Span, VolumeId};
+use conduct_net::Sender;
 use conduct_node::{Command, InstanceState};
 use conduct_runtime::HeldCopy;
+use conduct_tasks::spawn_once;
 use futures_util::future::try_join_all;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::base::app::host_of;
+use crate::base::app::{App, host_of};
 use crate::base::clock;
 use crate::base::node::random_id;
+use crate::base::peer_access::Need;
+use crate::base::peers::{ByteStream, StreamRequest};
 use crate::volumes::snapshots::changes::{mark_uncertain, newest_change};
 use crate::volumes::snapshots::replicas::Replicas;
 use crate::volumes::snapshots::restic::{
     Backup, BackupLine, Gate, Location, Repository, find_restic,
 };
+use crate::volumes::snapshots::rules;
 use crate::volumes::snapshots::status::{NewestSnapshot, snapshot_policy, volume_users};
-use crate::volumes::snapshots::{Credentials, Snapshots, external, labels, own_copy, rules};
+use crate::volumes::snapshots::store::{Credentials, Snapshots, external, labels, own_copy};
 
 /// A write can end this long after the time that its file got.
 const CHANGE_TIME_ERROR_MAX: Duration = Duration::from_secs(1);
@@ -51,6 +58,30 @@ const MOVED: &str = "the volume was moved, restored or removed meanwhile";
 type Progress = watch::Sender<SnapshotProgress>;
 
 impl Snapshots {
+    /// Takes a snapshot of a volume of this node, and writes each [`SnapshotEvent`] as a line. The
+    /// snapshot goes on if the caller hangs up.
+    async fn serve_request(
+        self: Arc<Self>,
+        volume: VolumeId,
+        reason: SnapshotReason,
+        mut caller: impl AsyncWrite + Unpin,
+    ) -> anyhow::Result<()> {
+        let (progress, latest) = watch::channel(SnapshotProgress::default());
+        let mut taking =
+            spawn_once("snapshot", async move { self.take(&volume, reason, &progress).await });
+        loop {
+            let event = match timeout(PROGRESS_INTERVAL, &mut taking).await {
+                Ok(ended) => ended?.map_or_else(SnapshotEvent::Failed, SnapshotEvent::Done),
+                Err(_) => SnapshotEvent::Progress(latest.borrow().clone()),
+            };
+            caller.write_all((serde_json::to_string(&event)? + "\n").as_bytes()).await?;
+            caller.flush().await?;
+            if !matches!(event, SnapshotEvent::Progress(_)) {
+                return Ok(caller.shutdown().await?);
+            }
+        }
+    }
+
     /// Takes a snapshot of a volume of this node, and reports the outcome as an event and in the metrics.
     pub(super) async fn take(
         &self,
@@ -381,4 +412,30 @@ impl Job<'_> {
 fn begin_step(progress: &Progress, step: &str) {
     progress
         .send_replace(SnapshotProgress { step: step.to_owned(), ..SnapshotProgress::default() });
+}
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Takes a snapshot of a volume of the receiver, and reports its progress.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct TakeSnapshot {
+    pub(super) volume: VolumeId,
+    pub(super) reason: SnapshotReason,
+}
+
+impl StreamRequest for TakeSnapshot {
+    const NAME: &'static str = "snapshot";
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn serve(self, app: &App, _: Sender, stream: ByteStream) -> anyhow::Result<()> {
+        Arc::clone(app.part::<Snapshots>()).serve_request(self.volume, self.reason, stream).await
+    }
+
+    async fn refuse(&self, why: String, stream: &mut ByteStream) -> anyhow::Result<()> {
+        let line = serde_json::to_string(&SnapshotEvent::Failed(why))? + "\n";
+        Ok(stream.write_all(line.as_bytes()).await?)
+    }
 }

@@ -1,0 +1,77 @@
+//! The health checks of instances that fail, for `conduct why`.
+
+use conduct_api::{FailingCheck, InstanceChecks, Why};
+use conduct_model::{BundleId, InstanceId, NodeKey};
+use conduct_net::Sender;
+use conduct_node::{InstanceState, View};
+use conduct_runtime::read_checks;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+
+use crate::base::app::{App, host_of};
+use crate::base::caller::{Caller, Role};
+use crate::base::peer_access::Need;
+use crate::base::peers::{PeerRequest, ask_nodes, reachable};
+
+/// Asks the nodes of the instances, so that the output of checks is in no replicated record.
+pub(crate) async fn add_checks(
+    app: &App,
+    caller: &Caller,
+    view: &View,
+    bundle: BundleId,
+    why: &mut Why,
+) {
+    // During a rollout, the name of a service means its old release.
+    let new = view.rollout_of(bundle).map(|it| it.new).filter(|new| *new != bundle);
+    for (release, adjective) in [(Some(bundle), ""), (new, "new ")] {
+        let Some(known) = release.and_then(|it| view.bundles.get(&it)) else { continue };
+        let running_on = |node: NodeKey| -> Vec<InstanceId> {
+            let here = known.instances.iter().filter(|(_, it)| it.node == node);
+            let running = here
+                .filter(|(_, it)| it.state.has_process() && it.state != InstanceState::Stopping);
+            running.map(|(id, _)| *id).collect()
+        };
+        let nodes = reachable(view, |node, _| !running_on(*node).is_empty());
+        let answers = ask_nodes(nodes, |node| app.call(node, ReadChecks(running_on(node)))).await;
+        // Of a node that does not answer, nothing can be said.
+        for (node, answer) in answers {
+            for checks in answer.into_iter().flatten() {
+                if release == Some(bundle) {
+                    why.has_check = Some(checks.has_check);
+                }
+                let (instance, host) = (checks.instance.short(), host_of(view, node));
+                for FailingCheck { name, is_start, output } in checks.failing {
+                    let state = match (is_start, &output) {
+                        (_, None) => "has not finished yet",
+                        (true, _) => "has not passed yet",
+                        (false, _) => "fails",
+                    };
+                    let output = output.filter(|_| caller.person.role >= Role::Logs);
+                    let output = output.map(|it| format!(": {it}")).unwrap_or_default();
+                    why.failing_checks.push(format!(
+                        "the health check ({name}) of the {adjective}instance {instance} on {host} \
+                         {state}{output}"
+                    ));
+                }
+            }
+        }
+    }
+}
+
+/// Asks a node for the health checks of these instances.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ReadChecks(Vec<InstanceId>);
+
+impl PeerRequest for ReadChecks {
+    const NAME: &'static str = "checks";
+    type Response = Vec<InstanceChecks>;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        let runs = app.runtime.runs().to_owned();
+        Ok(spawn_blocking(move || read_checks(&runs, &self.0)).await??)
+    }
+}
