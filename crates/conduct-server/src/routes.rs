@@ -1,7 +1,7 @@
 //! Joins the routes of all resources into one table. The routers, `/v2/openapi.json` and
 //! `docs/reference/api.md` are made from it.
 //!
-//! To add a route, write two things into the file of its resource: an entry in `routes()`, which says
+//! To add a route, write two things into a file of its feature: an entry in `routes()`, which says
 //! who may call it, and the handler that the entry names. Then let the reference be written again:
 //! `CONDUCT_REFERENCE=write cargo test --workspace reference`.
 
@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use axum::handler::Handler as _;
 use axum::http::header;
 use axum::middleware::from_fn_with_state;
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -163,7 +163,7 @@ fn document() -> Value {
     let mut schemas = BTreeMap::new();
     for section in sections() {
         for route in section.routes {
-            let mut operation = route.operation;
+            let mut operation = route.operation.json;
             operation["tags"] = json!([section.title]);
             let method = match route.method {
                 // OpenAPI has no word for all methods.
@@ -171,7 +171,7 @@ fn document() -> Value {
                 method => method.to_ascii_lowercase(),
             };
             paths[route.path.replace("{*", "{")][method] = operation;
-            schemas.extend(route.schemas);
+            schemas.extend(route.operation.schemas);
         }
     }
     json!({
@@ -198,10 +198,10 @@ fn document_text() -> String {
     format!("{}\n", text.expect("the document has only texts"))
 }
 
-async fn openapi() -> impl IntoResponse {
+async fn openapi() -> Response {
     static DOCUMENT: OnceLock<Bytes> = OnceLock::new();
     let document = DOCUMENT.get_or_init(|| document_text().into());
-    ([(header::CONTENT_TYPE, "application/json")], document.clone())
+    ([(header::CONTENT_TYPE, "application/json")], document.clone()).into_response()
 }
 
 #[cfg(test)]
@@ -222,7 +222,7 @@ mod tests {
     }
 
     fn entry(route: &Route) -> String {
-        let operation = &route.operation;
+        let operation = &route.operation.json;
         let path = route.path.replace("{*", "{");
         let mut entry = format!("### `{} {path}`\n\n", route.method);
         entry += &format!("{}\n\n", text(&operation["description"]));
@@ -340,10 +340,10 @@ mod tests {
         let mut seen = std::collections::BTreeSet::new();
         for section in sections() {
             for route in section.routes {
-                let purpose = text(&route.operation["description"]);
+                let purpose = text(&route.operation.json["description"]);
                 assert!(!purpose.is_empty(), "{} {}", route.method, route.path);
                 assert!(seen.insert((section.port as u8, route.method, route.path)));
-                assert!(route.operation["responses"] != json!({}), "{}", route.path);
+                assert!(route.operation.json["responses"] != json!({}), "{}", route.path);
             }
         }
     }

@@ -100,11 +100,7 @@ impl Runc {
 }
 
 /// Runs a program with a time limit and returns its output.
-fn output_of(
-    program: &Path,
-    args: &[&str],
-    limit: Duration,
-) -> Result<String, RuncError> {
+fn output_of(program: &Path, args: &[&str], limit: Duration) -> Result<String, RuncError> {
     let failed = |source| RuncError::Run { program: program.to_owned(), source };
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());

@@ -12,6 +12,7 @@ use crate::audit::changes::change;
 use crate::base::app::{App, current_view};
 use crate::base::caller::{Caller, Role, is_pattern};
 use crate::base::error::ApiError;
+use crate::base::openapi::List;
 use crate::base::route::Route;
 
 /// Owners look at all of them for each decision.
@@ -22,8 +23,7 @@ const SECRETS_PER_SCOPE_MAX: u32 = 512;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
-        Route::get(Role::View, paths::QUOTAS, list, "Lists the quotas, and what is in use.")
-            .json_list::<api::Quota>(),
+        Route::get(Role::View, paths::QUOTAS, list, "Lists the quotas, and what is in use."),
         Route::put(
             Role::Admin,
             paths::QUOTA,
@@ -31,11 +31,8 @@ pub(crate) fn routes() -> Vec<Route> {
             "Sets the limits for a project, or for all projects together that match a pattern such \
              as `shop-*`. Nothing that runs is stopped.",
         )
-        .body::<QuotaAmounts>("application/json")
-        .json::<api::Quota>()
         .error(400, "The pattern is not valid, or there is no limit"),
         Route::delete(Role::Admin, paths::QUOTA, remove, "Removes a quota.")
-            .json::<Done>()
             .error(404, "There is no such quota"),
     ]
 }
@@ -44,12 +41,12 @@ pub(crate) fn routes() -> Vec<Route> {
 async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<api::Quota>>, ApiError> {
+) -> Result<List<api::Quota>, ApiError> {
     let view = app.view().await?;
     let seen = view.objects.iter().filter(|(pattern, _)| {
         caller.check_system(pattern).is_ok() || caller.patterns().any(|it| covers(pattern, it))
     });
-    Ok(Json(seen.map(|(pattern, quota)| describe(&view, pattern, &quota)).collect()))
+    Ok(List(seen.map(|(pattern, quota)| describe(&view, pattern, &quota)).collect()))
 }
 
 fn describe(view: &View, pattern: &str, quota: &Quota) -> api::Quota {

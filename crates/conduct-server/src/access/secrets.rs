@@ -29,6 +29,7 @@ use crate::base::app::{App, current_view, name_of, no_key, schedule_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
+use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers;
 use crate::base::peers::PeerRequest;
@@ -40,8 +41,7 @@ const SECRETS_MAX: usize = 4_096;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
-        Route::get(Role::Deploy, paths::SECRETS, list, "Lists secrets, without their values.")
-            .json_list::<SecretInfo>(),
+        Route::get(Role::Deploy, paths::SECRETS, list, "Lists secrets, without their values."),
         Route::put(
             Role::Deploy,
             paths::SECRET,
@@ -49,7 +49,6 @@ pub(crate) fn routes() -> Vec<Route> {
             "Sets a secret to the bytes of the body, at most 64 KiB. Running instances get the new \
              value as their bundles say.",
         )
-        .json::<SecretInfo>()
         .error(400, "The name is not valid, or the body is empty")
         .error(409, "The cluster has too many secrets, or a quota has no room"),
         Route::post(
@@ -58,10 +57,8 @@ pub(crate) fn routes() -> Vec<Route> {
             compare,
             "Compares a secret with the bytes of the body, and changes nothing.",
         )
-        .json::<SecretInfo>()
         .error(409, "The secret has another value, or none"),
         Route::delete(Role::Deploy, paths::SECRET, remove, "Removes a secret.")
-            .json::<Done>()
             .error(404, "There is no secret with this name")
             .error(409, "A running bundle uses the secret"),
     ]
@@ -70,12 +67,12 @@ pub(crate) fn routes() -> Vec<Route> {
 async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<SecretInfo>>, ApiError> {
+) -> Result<List<SecretInfo>, ApiError> {
     let view = app.view().await?;
     let secrets = view.objects.iter::<Secret>().filter_map(|(name, secret)| {
         Some(describe(&view, &allowed_id(&caller, name).ok()?, secret))
     });
-    Ok(Json(secrets.collect()))
+    Ok(List(secrets.collect()))
 }
 
 async fn set(

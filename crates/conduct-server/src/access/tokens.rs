@@ -23,6 +23,7 @@ use crate::base::caller::{
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
 use crate::base::node::random_id;
+use crate::base::openapi::List;
 use crate::base::route::Route;
 use crate::nodes::keys::published_authority;
 use crate::services::claims::Grant;
@@ -44,13 +45,11 @@ pub(crate) fn routes() -> Vec<Route> {
             paths::ACCESS,
             access,
             "Returns who the caller is, and what they may do.",
-        )
-        .json::<Access>(),
+        ),
         Route::post(Role::View, LOGIN, log_in, "Begins a session of 12 hours for a browser, on this node. The cookie and the key together then stand for the access token.")
-            .header("Conduct-Console", KEY)
-            .json::<LoginState>(),
-        Route::get(ANYONE, LOGIN, login_state, "Says whether a browser has a session.").header("Conduct-Console", KEY).json::<LoginState>(),
-        Route::delete(ANYONE, LOGIN, log_out, "Ends the session of a browser.").header("Conduct-Console", KEY).json::<LoginState>(),
+            .header("Conduct-Console", KEY),
+        Route::get(ANYONE, LOGIN, login_state, "Says whether a browser has a session.").header("Conduct-Console", KEY),
+        Route::delete(ANYONE, LOGIN, log_out, "Ends the session of a browser.").header("Conduct-Console", KEY),
         Route::get(
             ANYONE,
             paths::AUTHORITY,
@@ -60,16 +59,13 @@ pub(crate) fn routes() -> Vec<Route> {
         )
         .text("application/x-pem-file")
         .error(404, "This node has a certificate of another authority"),
-        Route::get(Role::Admin, paths::TOKENS, list, "Lists all access tokens, without secrets.")
-            .json_list::<Token>(),
+        Route::get(Role::Admin, paths::TOKENS, list, "Lists all access tokens, without secrets."),
         Route::post(
             Role::Admin,
             paths::TOKENS,
             create,
             "Creates an access token. All nodes accept it at once.",
         )
-        .body::<TokenRequest>("application/json")
-        .json::<NewToken>()
         .error(400, "The name, a scope or the time is not valid")
         .error(409, "There is a token with this name"),
         Route::delete(
@@ -79,7 +75,6 @@ pub(crate) fn routes() -> Vec<Route> {
             "Revokes an access token. All nodes refuse it, and end its event streams, as soon as they \
              know.",
         )
-        .json::<Done>()
         .error(404, "There is no token with this name"),
     ]
 }
@@ -109,7 +104,7 @@ async fn log_in(
     Extension(caller): Extension<Caller>,
     Extension(connection): Extension<Connection>,
     headers: HeaderMap,
-) -> Result<Response, ApiError> {
+) -> Result<(Cookie, Json<LoginState>), ApiError> {
     const KEY_BYTES_MIN: usize = 16;
     let key = headers.get(KEY_HEADER).filter(|it| it.len() >= KEY_BYTES_MIN).cloned();
     let (Some(key), Some(token), None) = (key, caller.person.token, caller.person.session) else {
@@ -123,27 +118,23 @@ async fn log_in(
         spawn_blocking(move || app.part::<Sessions>().begin(&name, token, key.as_bytes())).await;
     let cookie =
         set_cookie(connection, &headers, &begun.map_err(ApiError::internal)?, SESSION_LIFE);
-    Ok((cookie, Json(LoginState { access: Some(describe(caller.person)) })).into_response())
+    Ok((cookie, Json(LoginState { access: Some(describe(caller.person)) })))
 }
 
 async fn log_out(
     State(app): State<App>,
     Extension(connection): Extension<Connection>,
     headers: HeaderMap,
-) -> Result<Response, ApiError> {
+) -> Result<(Cookie, Json<LoginState>), ApiError> {
     if let Some(id) = app.part::<Sessions>().find(&headers, connection.ends.destination.port()) {
         spawn_blocking(move || app.part::<Sessions>().end(id)).await.map_err(ApiError::internal)?;
     }
-    Ok((set_cookie(connection, &headers, "", Span::secs(0)), Json(LoginState { access: None }))
-        .into_response())
+    Ok((set_cookie(connection, &headers, "", Span::secs(0)), Json(LoginState { access: None })))
 }
 
-fn set_cookie(
-    connection: Connection,
-    request: &HeaderMap,
-    value: &str,
-    life: Span,
-) -> [(HeaderName, String); 1] {
+type Cookie = [(HeaderName, String); 1];
+
+fn set_cookie(connection: Connection, request: &HeaderMap, value: &str, life: Span) -> Cookie {
     let is_cross_site = request.get("sec-fetch-site").is_some_and(|it| it == "cross-site");
     let limits = match (is_cross_site, connection.transport) {
         // The page is from another node. The browser keeps the cookie for that page only.
@@ -169,7 +160,7 @@ async fn authority(State(app): State<App>) -> Result<Response, ApiError> {
     Ok((pem, certificate_pem).into_response())
 }
 
-async fn list(State(app): State<App>) -> Result<Json<Vec<Token>>, ApiError> {
+async fn list(State(app): State<App>) -> Result<List<Token>, ApiError> {
     let view = app.view().await?;
     let tokens = view.objects.iter::<AccessToken>().map(|(name, token)| Token {
         name: name.to_owned(),
@@ -179,7 +170,7 @@ async fn list(State(app): State<App>) -> Result<Json<Vec<Token>>, ApiError> {
         created_by: token.created_by,
         expires_at: Timestamp(token.expires_at),
     });
-    Ok(Json(tokens.collect()))
+    Ok(List(tokens.collect()))
 }
 
 /// Makes the secret text of a token, and what the cluster keeps of it.

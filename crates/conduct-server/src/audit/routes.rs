@@ -25,7 +25,6 @@ pub(crate) fn routes() -> Vec<Route> {
              `conduct-incomplete` says that entries may be missing: the node has not caught up with \
              a quorum.",
         )
-        .query::<AuditQuery>()
         .json_lines::<AuditEntry>()
         .error(503, AGENT),
         Route::get(
@@ -34,7 +33,6 @@ pub(crate) fn routes() -> Vec<Route> {
             verify,
             "Checks the digests of this node's audit log, and compares it with those of the voters.",
         )
-        .json::<AuditVerification>()
         .error(503, AGENT),
     ]
 }

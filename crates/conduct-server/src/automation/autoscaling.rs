@@ -22,6 +22,7 @@ use crate::base::app::{App, current_view, find_service};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::node::random_id;
+use crate::base::openapi::List;
 use crate::base::route::Route;
 use crate::instances::usage::read_own_usage;
 
@@ -36,16 +37,13 @@ pub(crate) fn routes() -> Vec<Route> {
             paths::AUTOSCALINGS,
             list_autoscaling,
             "Lists the autoscaled services, with the reasons for their scales.",
-        )
-        .json_list::<api::Autoscaling>(),
+        ),
         Route::put(
             Role::Deploy,
             paths::AUTOSCALING,
             set_autoscaling,
             "Lets the scale of a service follow its load. A query needs the role admin.",
         )
-        .body::<AutoscalingPolicy>("application/json")
-        .json::<Done>()
         .error(404, "No bundle has this name"),
         Route::delete(
             Role::Deploy,
@@ -53,7 +51,6 @@ pub(crate) fn routes() -> Vec<Route> {
             remove_autoscaling,
             "Ends autoscaling. The service keeps its scale.",
         )
-        .json::<Done>()
         .error(404, "The service is not autoscaled"),
     ]
 }
@@ -61,10 +58,10 @@ pub(crate) fn routes() -> Vec<Route> {
 async fn list_autoscaling(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<api::Autoscaling>>, ApiError> {
+) -> Result<List<api::Autoscaling>, ApiError> {
     let view = app.view().await?;
     let seen = view.objects.by_system().filter(|(_, name, _)| caller.sees(name));
-    Ok(Json(seen.map(|(system, name, policy)| describe(&view, &system, name, policy)).collect()))
+    Ok(List(seen.map(|(system, name, policy)| describe(&view, &system, name, policy)).collect()))
 }
 
 fn describe(view: &View, system: &SystemName, name: &str, policy: Autoscaling) -> api::Autoscaling {

@@ -32,6 +32,7 @@ use crate::base::error::ApiError;
 use crate::base::first_voter;
 use crate::base::first_voter::{LOOK_INTERVAL, retry_delay};
 use crate::base::node::NodeHandle;
+use crate::base::openapi::List;
 use crate::base::route::Route;
 use crate::base::secrets_key::SecretsKey;
 use crate::observe::alerts::{AlertLog, no_quorum};
@@ -51,18 +52,14 @@ const NOTIFICATIONS_MAX: usize = 1_000;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
-        Route::get(Role::Admin, paths::NOTIFIERS, list_notifiers, "Lists the notifiers.")
-            .json_list::<api::Notifier>(),
+        Route::get(Role::Admin, paths::NOTIFIERS, list_notifiers, "Lists the notifiers."),
         Route::put(
             Role::Admin,
             paths::NOTIFIER,
             set_notifier,
             "Sends notifications to a URL from now on, beginning with a greeting.",
-        )
-        .body::<NotifierRequest>("application/json")
-        .json::<Webhook>(),
+        ),
         Route::delete(Role::Admin, paths::NOTIFIER, remove_notifier, "Removes a notifier.")
-            .json::<Done>()
             .error(404, "There is no such notifier"),
     ]
 }
@@ -220,7 +217,7 @@ impl Notifier {
     }
 }
 
-async fn list_notifiers(State(app): State<App>) -> Result<Json<Vec<api::Notifier>>, ApiError> {
+async fn list_notifiers(State(app): State<App>) -> Result<List<api::Notifier>, ApiError> {
     let view = app.view().await?;
     let describe = |(name, notifier): (&str, Notifier)| {
         let NotifierStatus { delivered, problem } = view.objects.get(name).unwrap_or_default();
@@ -229,7 +226,7 @@ async fn list_notifiers(State(app): State<App>) -> Result<Json<Vec<api::Notifier
                 as u32;
         api::Notifier { id: name.to_owned(), target: notifier.target, pending, problem }
     };
-    Ok(Json(view.objects.iter().map(describe).collect()))
+    Ok(List(view.objects.iter().map(describe).collect()))
 }
 
 async fn set_notifier(

@@ -23,6 +23,7 @@ use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
 use crate::base::node::{NodeHandle, random_id};
+use crate::base::openapi::List;
 use crate::base::route::Route;
 
 const RETRIES_MAX: u32 = 100;
@@ -33,24 +34,19 @@ const OBEY_TIME_MAX: Duration = Duration::from_secs(8);
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
-        Route::get(Role::View, paths::SCHEDULES, list, "Lists the schedules with their last runs.")
-            .json_list::<api::Schedule>(),
+        Route::get(Role::View, paths::SCHEDULES, list, "Lists the schedules with their last runs."),
         Route::put(
             Role::Deploy,
             paths::SCHEDULE,
             set,
             "Creates or replaces a schedule. Its earlier jobs are unloaded.",
-        )
-        .body::<SchedulePolicy>("application/json")
-        .json::<api::Schedule>(),
+        ),
         Route::post(
             Role::Deploy,
             paths::SCHEDULE,
             act,
             "Runs the job now, stops its runs, or pauses or resumes the schedule.",
         )
-        .body::<ScheduleChange>("application/json")
-        .json::<api::Schedule>()
         .error(404, "There is no such schedule"),
         Route::delete(
             Role::Deploy,
@@ -58,7 +54,6 @@ pub(crate) fn routes() -> Vec<Route> {
             remove,
             "Removes a schedule, and unloads its jobs.",
         )
-        .json::<Done>()
         .error(404, "There is no such schedule")
         .error(409, "A run has not ended"),
     ]
@@ -208,10 +203,10 @@ fn describe(view: &View, system: &SystemName, name: &str, schedule: Schedule) ->
 async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<api::Schedule>>, ApiError> {
+) -> Result<List<api::Schedule>, ApiError> {
     let view = app.view().await?;
     let seen = view.objects.by_system().filter(|(_, name, _)| caller.sees(name));
-    Ok(Json(seen.map(|(system, name, it)| describe(&view, &system, name, it)).collect()))
+    Ok(List(seen.map(|(system, name, it)| describe(&view, &system, name, it)).collect()))
 }
 
 async fn set(

@@ -28,6 +28,7 @@ use crate::base::caller::{ANYONE, Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
 use crate::base::node::random_id;
+use crate::base::openapi::List;
 use crate::base::route::Route;
 
 /// A signed request may be so much older or newer than the clock of this node.
@@ -36,12 +37,10 @@ const POLL_MIN: Span = Span::secs(1);
 const TRIGGERS_MAX: usize = 256;
 pub(crate) fn routes() -> Vec<Route> {
     vec![
-        Route::get(Role::View, paths::TRIGGERS, list_triggers, "Lists the triggers, and what each did last.").json_list::<api::Trigger>(),
+        Route::get(Role::View, paths::TRIGGERS, list_triggers, "Lists the triggers, and what each did last."),
         Route::put(Role::Admin, paths::TRIGGER, set_trigger, "Lets new images in a registry replace the running release of a service. The secret of the webhook stays the same.")
-            .body::<TriggerRequest>("application/json")
-            .json::<Webhook>()
             .error(404, "No bundle has this name"),
-        Route::delete(Role::Admin, paths::TRIGGER, remove_trigger, "Removes a trigger.").json::<Done>().error(404, "The service has no trigger"),
+        Route::delete(Role::Admin, paths::TRIGGER, remove_trigger, "Removes a trigger.").error(404, "The service has no trigger"),
         Route::post(
             ANYONE,
             paths::HOOK,
@@ -165,7 +164,7 @@ fn is_tag(text: &str) -> bool {
 async fn list_triggers(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<api::Trigger>>, ApiError> {
+) -> Result<List<api::Trigger>, ApiError> {
     let view = app.view().await?;
     let describe = |(name, trigger): (&str, Trigger)| {
         let status = view.objects.get::<TriggerStatus>(name);
@@ -179,7 +178,7 @@ async fn list_triggers(
             message: status.map_or_else(|| "has not looked yet".to_owned(), |it| it.message),
         }
     };
-    Ok(Json(view.objects.iter().filter(|(name, _)| caller.sees(name)).map(describe).collect()))
+    Ok(List(view.objects.iter().filter(|(name, _)| caller.sees(name)).map(describe).collect()))
 }
 
 async fn set_trigger(

@@ -26,6 +26,7 @@ use crate::base::caller::{Caller, Connection, Role};
 use crate::base::clock::wall;
 use crate::base::error::{ApiError, SourceError};
 use crate::base::node::random_id;
+use crate::base::openapi::List;
 use crate::base::route::{BODY_TIME_MAX, Route};
 use crate::bundles::routes::change_bundle;
 use crate::bundles::transfers::Transfers;
@@ -37,17 +38,14 @@ const PIECE_BYTES: usize = 128 << 10;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
-        Route::get(Role::Admin, paths::STATE, state, "Returns the desired state, without secrets.")
-            .json::<SavedState>(),
+        Route::get(Role::Admin, paths::STATE, state, "Returns the desired state, without secrets."),
         Route::post(
             Role::Admin,
             paths::BACKUP,
             backup,
             "Returns the desired state for a backup, and records that in the audit log. A node \
              without a quorum returns what it knows.",
-        )
-        .body::<BackupRequest>("application/json")
-        .json::<BackupResponse>(),
+        ),
         Route::get(
             Role::Admin,
             paths::ARCHIVE,
@@ -64,9 +62,7 @@ pub(crate) fn routes() -> Vec<Route> {
             "Restores one item of a backup or state snapshot. Repeating it changes nothing. An access \
              token is never replaced.",
         )
-        .upload()
-        .body::<RestoreRequest>("application/json")
-        .json::<RestoreEffect>()
+        .upload().raw_body::<RestoreRequest>("application/json")
         .error(400, "The item is not valid, or of a kind that is never restored"),
         Route::post(
             Role::Admin,
@@ -74,29 +70,25 @@ pub(crate) fn routes() -> Vec<Route> {
             restore_audit,
             "Adds a list of entries from a backup to the audit log, marked as restored.",
         )
-        .upload()
-        .json::<Done>(),
+        .upload(),
         Route::get(
             Role::Admin,
             paths::STATE_SNAPSHOTS,
             list_snapshots,
             "Lists the state snapshots of this node, oldest first.",
-        )
-        .json_list::<StateSnapshot>(),
+        ),
         Route::post(
             Role::Admin,
             paths::STATE_SNAPSHOTS,
             take_snapshot,
             "Takes a state snapshot on this node.",
-        )
-        .json::<StateSnapshot>(),
+        ),
         Route::get(
             Role::Admin,
             paths::STATE_SNAPSHOT,
             read_snapshot,
             "Returns a state snapshot of this node. Only this cluster can decrypt the secrets in it.",
         )
-        .json::<SavedState>()
         .error(404, "This node has no snapshot of this time"),
     ]
 }
@@ -350,8 +342,8 @@ fn snapshot_error(error: &SourceError) -> ApiError {
     }
 }
 
-async fn list_snapshots(State(app): State<App>) -> Result<Json<Vec<StateSnapshot>>, ApiError> {
-    app.part::<StateSnapshots>().list().await.map(Json).map_err(|error| snapshot_error(&error))
+async fn list_snapshots(State(app): State<App>) -> Result<List<StateSnapshot>, ApiError> {
+    app.part::<StateSnapshots>().list().await.map(List).map_err(|error| snapshot_error(&error))
 }
 
 async fn take_snapshot(

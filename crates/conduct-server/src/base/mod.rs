@@ -10,6 +10,7 @@ pub(crate) mod first_voter;
 pub(crate) mod log;
 pub(crate) mod node;
 pub(crate) mod node_loop;
+pub(crate) mod openapi;
 pub(crate) mod peer_access;
 pub(crate) mod peer_server;
 pub(crate) mod peers;

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::HeaderValue;
-use axum::response::{IntoResponse, Response};
+use axum::http::{HeaderMap, HeaderValue};
 use bytes::Bytes;
 use conduct_api::SILENT_HEADER;
 use conduct_model::NodeKey;
@@ -213,24 +212,20 @@ where
     join_all(nodes.into_iter().take(NODES_MAX).map(ask)).await
 }
 
-/// Adds a header with the hosts that did not answer, or are known not to.
-pub(crate) fn with_silent_nodes<T>(
-    view: &View,
-    answers: &Answers<T>,
-    response: impl IntoResponse,
-) -> Response {
-    let mut response = response.into_response();
+/// The header of a response that names the hosts that did not answer, or are known not to.
+pub(crate) fn silent_nodes<T>(view: &View, answers: &Answers<T>) -> HeaderMap {
     let silent = answers.iter().filter(|(_, answer)| answer.is_err());
     let is_away = |member: &MemberView| !matches!(member.status, Status::Alive | Status::Left);
     let away = view.members.iter().filter(|(key, it)| **key != view.node && is_away(it));
     let silent = silent.map(|(node, _)| node).chain(away.map(|(node, _)| node));
     let silent: Vec<String> = silent.map(|node| host_of(view, *node)).collect();
+    let mut headers = HeaderMap::new();
     if !silent.is_empty()
         && let Ok(silent) = HeaderValue::from_str(&silent.join(","))
     {
-        response.headers_mut().insert(SILENT_HEADER, silent);
+        headers.insert(SILENT_HEADER, silent);
     }
-    response
+    headers
 }
 
 #[cfg(test)]

@@ -1,20 +1,21 @@
-//! What a resource says about each of its routes: who may call it, the handler, and the description.
+//! What a feature says about each of its routes: who may call it, the handler, and the description. The
+//! types of the query, the body and the response come from the signature of the handler: `openapi.rs`.
 
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
-use axum::extract::Request;
+use axum::extract::{Query, Request};
 use axum::handler::Handler;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use axum::routing::{self, MethodRouter};
-use serde_json::{Value, json};
-use utoipa::openapi::{RefOr, Schema};
+use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
 
 use crate::base::app::App;
 use crate::base::caller::Role;
 use crate::base::error::ApiError;
+use crate::base::openapi::{Argument as _, Operation, Returned, Signature};
 
 pub(crate) const JSON_LINES: &str = "application/x-ndjson";
 
@@ -28,9 +29,7 @@ pub(crate) struct Route {
     handler: MethodRouter<App>,
     /// The handler reads the body itself, and limits its size and speed.
     is_upload: bool,
-    /// The description as an OpenAPI operation.
-    pub(crate) operation: Value,
-    pub(crate) schemas: Vec<(String, RefOr<Schema>)>,
+    pub(crate) operation: Operation,
 }
 
 /// The names in paths, and what a client writes there.
@@ -56,6 +55,7 @@ impl Route {
         method: &'static str,
         path: &'static str,
         handler: MethodRouter<App>,
+        describe: fn(&mut Operation),
         purpose: &str,
     ) -> Route {
         let mut route = Route {
@@ -64,20 +64,19 @@ impl Route {
             path,
             handler,
             is_upload: false,
-            operation: json!({
+            operation: Operation::new(json!({
                 "description": purpose,
                 "x-role": role.map_or("anyone", Role::as_str),
                 // The names of the schemes in `routes.rs`.
                 "security": role.map_or_else(Vec::new, |_| vec![json!({"bearer": []}), json!({"basic": []})]),
                 "parameters": [],
                 "responses": {},
-            }),
-            schemas: Vec::new(),
+            })),
         };
         for (name, description) in PATH_PARAMETERS {
             if path.contains(name) {
                 let name = name.trim_matches(['{', '*', '}']);
-                route.push_parameter(json!({
+                route.operation.push_parameter(json!({
                     "name": name, "in": "path", "required": true, "description": description,
                     "schema": {"type": "string"},
                 }));
@@ -93,73 +92,74 @@ impl Route {
                 .error(503, "This node accepts no changes now")
                 .error(504, "Stored, but not confirmed in time: repeat the request");
         }
+        describe(&mut route.operation);
         route
     }
 
-    pub(crate) fn get<H, T>(
+    pub(crate) fn get<H, T, A>(
         role: impl Into<Option<Role>>,
         path: &'static str,
         handler: H,
         purpose: &str,
     ) -> Route
     where
-        H: Handler<T, App>,
+        H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(role.into(), "GET", path, routing::get(handler), purpose)
+        Route::new(role.into(), "GET", path, routing::get(handler), H::describe, purpose)
     }
 
-    pub(crate) fn put<H, T>(
+    pub(crate) fn put<H, T, A>(
         role: impl Into<Option<Role>>,
         path: &'static str,
         handler: H,
         purpose: &str,
     ) -> Route
     where
-        H: Handler<T, App>,
+        H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(role.into(), "PUT", path, routing::put(handler), purpose)
+        Route::new(role.into(), "PUT", path, routing::put(handler), H::describe, purpose)
     }
 
-    pub(crate) fn post<H, T>(
+    pub(crate) fn post<H, T, A>(
         role: impl Into<Option<Role>>,
         path: &'static str,
         handler: H,
         purpose: &str,
     ) -> Route
     where
-        H: Handler<T, App>,
+        H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(role.into(), "POST", path, routing::post(handler), purpose)
+        Route::new(role.into(), "POST", path, routing::post(handler), H::describe, purpose)
     }
 
-    pub(crate) fn delete<H, T>(
+    pub(crate) fn delete<H, T, A>(
         role: impl Into<Option<Role>>,
         path: &'static str,
         handler: H,
         purpose: &str,
     ) -> Route
     where
-        H: Handler<T, App>,
+        H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(role.into(), "DELETE", path, routing::delete(handler), purpose)
+        Route::new(role.into(), "DELETE", path, routing::delete(handler), H::describe, purpose)
     }
 
     /// All methods.
-    pub(crate) fn any<H, T>(
+    pub(crate) fn any<H, T, A>(
         role: impl Into<Option<Role>>,
         path: &'static str,
         handler: H,
         purpose: &str,
     ) -> Route
     where
-        H: Handler<T, App>,
+        H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(role.into(), "ANY", path, routing::any(handler), purpose).upload()
+        Route::new(role.into(), "ANY", path, routing::any(handler), H::describe, purpose).upload()
     }
 
     /// Without this, the whole body is read before the handler runs.
@@ -176,44 +176,34 @@ impl Route {
         }
     }
 
-    pub(crate) fn query<T: IntoParams>(mut self) -> Route {
-        for parameter in T::into_params(|| None) {
-            self.push_parameter(json!(parameter));
-        }
+    /// For a handler that reads the query itself.
+    pub(crate) fn raw_query<T: IntoParams>(mut self) -> Route {
+        Query::<T>::describe(&mut self.operation);
         self
     }
 
     pub(crate) fn header(mut self, name: &str, description: &str) -> Route {
-        self.push_parameter(json!({
+        self.operation.push_parameter(json!({
             "name": name, "in": "header", "description": description, "schema": {"type": "string"},
         }));
         self
     }
 
-    fn push_parameter(&mut self, parameter: Value) {
-        let parameters = self.operation["parameters"].as_array_mut();
-        parameters.expect("it was made as a list").push(parameter);
-    }
-
-    pub(crate) fn body<T: ToSchema>(mut self, content_type: &str) -> Route {
-        let schema = self.reference::<T>();
-        self.operation["requestBody"] = json!({"content": {content_type: {"schema": schema}}});
+    /// For a handler that reads the body itself.
+    pub(crate) fn raw_body<T: ToSchema>(mut self, content_type: &str) -> Route {
+        self.operation.add_body::<T>(content_type);
         self
     }
 
-    pub(crate) fn json<T: ToSchema>(mut self) -> Route {
-        let schema = self.reference::<T>();
-        self.content("application/json", &schema)
-    }
-
-    pub(crate) fn json_list<T: ToSchema>(mut self) -> Route {
-        let schema = json!({"type": "array", "items": self.reference::<T>()});
-        self.content("application/json", &schema)
+    /// For a handler that returns a `Response`, because it has several kinds of them.
+    pub(crate) fn may_return<R: Returned>(mut self) -> Route {
+        R::describe(&mut self.operation);
+        self
     }
 
     pub(crate) fn json_lines<T: ToSchema>(mut self) -> Route {
-        let schema = self.reference::<T>();
-        self.content(JSON_LINES, &schema)
+        self.operation.add_response::<T>(JSON_LINES);
+        self
     }
 
     /// An event stream that continues after an event that the client names.
@@ -225,32 +215,20 @@ impl Route {
 
     /// An event stream whose data is JSON.
     pub(crate) fn events<T: ToSchema>(mut self) -> Route {
-        let schema = self.reference::<T>();
-        self.content("text/event-stream", &schema)
+        self.operation.add_response::<T>("text/event-stream");
+        self
     }
 
-    pub(crate) fn text(self, content_type: &str) -> Route {
-        self.content(content_type, &json!({"type": "string"}))
-    }
-
-    fn content(mut self, content_type: &str, schema: &Value) -> Route {
-        let response = &mut self.operation["responses"]["200"];
-        response["description"] = json!("");
-        response["content"][content_type] = json!({"schema": schema});
+    pub(crate) fn text(mut self, content_type: &str) -> Route {
+        self.operation.add_content(content_type, &json!({"type": "string"}));
         self
     }
 
     /// Any response that has no body, or an error text.
     pub(crate) fn error(mut self, status: u16, description: &str) -> Route {
         let status = status.to_string();
-        self.operation["responses"][status] = json!({"description": description});
+        self.operation.json["responses"][status] = json!({"description": description});
         self
-    }
-
-    fn reference<T: ToSchema>(&mut self) -> Value {
-        self.schemas.push((T::name().into_owned(), T::schema()));
-        T::schemas(&mut self.schemas);
-        json!({"$ref": format!("#/components/schemas/{}", T::name())})
     }
 }
 

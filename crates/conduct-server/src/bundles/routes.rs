@@ -21,6 +21,7 @@ use crate::base::app::{App, PerView, UNREADABLE, host_of, name_of, schedule_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::{ApiError, with_causes};
 use crate::base::node::random_id;
+use crate::base::openapi::{List, Rendered};
 use crate::base::route::Route;
 use crate::bundles::describe::describe_bundle;
 use crate::bundles::transfers::{OpenArchive, Transfers};
@@ -39,8 +40,7 @@ pub(crate) fn routes() -> Vec<Route> {
             paths::BUNDLES,
             list,
             "Lists all bundles with their desired and actual state.",
-        )
-        .json_list::<Bundle>(),
+        ),
         Route::get(
             Role::Deploy,
             paths::BUNDLE,
@@ -74,17 +74,17 @@ pub(crate) fn routes() -> Vec<Route> {
              as the request is on the disks of a quorum. `/v2/bundles/events` reports when \
              instances start and stop.",
         )
-        .query::<ScaleQuery>()
-        .json::<Accepted>()
         .error(400, "Not exactly one of scale and scaleOffset, or not a number")
-        .error(409, "A service name, path or port belongs to another system, or a quota has no room"),
+        .error(
+            409,
+            "A service name, path or port belongs to another system, or a quota has no room",
+        ),
         Route::delete(
             Role::Deploy,
             paths::BUNDLE,
             unload,
             "Removes a bundle and its archives from all nodes. It must have no instances.",
         )
-        .json::<Accepted>()
         .error(409, "The bundle still has instances"),
         Route::get(
             Role::View,
@@ -93,21 +93,24 @@ pub(crate) fn routes() -> Vec<Route> {
             "Explains why a bundle has fewer instances than requested: for each node the first \
              condition that is not met. Also lists health checks that fail, and paths and ports that \
              belong to other bundles.",
-        )
-        .json::<Why>(),
-        Route::get(Role::View, "/v2/bundles/{bundle}/environment", environment, "Lists the variables that a bundle and its configuration set. The values need the role deploy; those of secrets, and those that look like credentials, are left out.")
-            .json_list::<Variable>(),
+        ),
+        Route::get(
+            Role::View,
+            "/v2/bundles/{bundle}/environment",
+            environment,
+            "Lists the variables that a bundle and its configuration set. The values need the role deploy; those of secrets, and those that look like credentials, are left out.",
+        ),
     ]
 }
 
 /// The response to `GET /v2/bundles`.
 #[derive(Default)]
-pub(crate) struct BundleList(PerView<Bytes>);
+pub(crate) struct BundleList(PerView<Rendered<Bundle>>);
 
 async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Response, ApiError> {
+) -> Result<Rendered<Bundle>, ApiError> {
     let view = app.view().await?;
     let render = |view: &View| {
         let bundles = view.bundles.iter().filter(|(_, it)| caller.sees_bundle(it));
@@ -117,15 +120,12 @@ async fn list(
             is_spare: spare.contains(id),
             ..describe_bundle(view, *id, it, folder)
         });
-        let bundles: Vec<Bundle> = bundles.collect();
-        Bytes::from(serde_json::to_vec(&bundles).expect("texts and numbers are JSON"))
+        Rendered::new(&bundles.collect::<Vec<_>>())
     };
-    let list = match caller.sees_all() {
+    Ok(match caller.sees_all() {
         true => (*app.part::<BundleList>().0.get(&view, render)).clone(),
         false => render(&view),
-    };
-    let json = [(header::CONTENT_TYPE, "application/json")];
-    Ok((json, Body::from(list)).into_response())
+    })
 }
 
 /// Finds a bundle, and records that the caller reads a `part` of it, which can contain passwords.
@@ -315,7 +315,7 @@ async fn environment(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
-) -> Result<Json<Vec<Variable>>, ApiError> {
+) -> Result<List<Variable>, ApiError> {
     let (view, bundle) = app.bundle(&caller, &name).await?;
     // Only a configuration can have all keys.
     let read = conduct_bundle::conf::read("", Some(&conf(&app, &view, bundle).await?));
@@ -337,7 +337,7 @@ async fn environment(
         let (name, secret) = (it.env.as_ref()?.to_string(), Some(it.id.to_string()));
         Some(Variable { name, component: None, value: None, secret })
     }));
-    Ok(Json(variables))
+    Ok(List(variables))
 }
 
 /// People put passwords into plain variables, and others can see their screens.

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::extract::{Path, Query, State};
-use axum::response::Response;
-use axum::{Extension, Json};
+use axum::response::{IntoResponse, Response};
 use conduct_api::{
     Frame, LogLine, LogPage, LogPart, LogPattern, LogPositions, LogQuery, LogRequest, Timestamp,
     paths,
@@ -25,8 +25,9 @@ use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::{ApiError, STOPPING, SourceError};
 use crate::base::feed::{event_stream, json_frame};
+use crate::base::openapi::List;
 use crate::base::peer_access::Need;
-use crate::base::peers::{Answers, PeerRequest, ask_nodes, reachable, with_silent_nodes};
+use crate::base::peers::{Answers, PeerRequest, ask_nodes, reachable, silent_nodes};
 use crate::base::route::{Route, count};
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -38,8 +39,7 @@ pub(crate) fn routes() -> Vec<Route> {
             "Lists the newest lines that the instances of a bundle wrote, on all nodes, oldest \
              first. With `follow` it continues with new lines as a stream of events `line`.",
         )
-        .query::<LogQuery>()
-        .json_list::<LogLine>()
+        .may_return::<List<LogLine>>()
         .text("text/event-stream")
         .error(400, "The count is not from 1 to 100, or another value is invalid"),
     ]
@@ -95,7 +95,7 @@ async fn list(
         LogReader { app: Arc::clone(&app), request, positions: BTreeMap::new(), begun_at: None };
     if !query.follow {
         let read = reader.read().await?;
-        return Ok(with_silent_nodes(&read.view, &read.answers, Json(read.lines)));
+        return Ok((silent_nodes(&read.view, &read.answers), List(read.lines)).into_response());
     }
     let mut pause = tokio::time::interval(READ_EVERY);
     pause.set_missed_tick_behavior(MissedTickBehavior::Delay);

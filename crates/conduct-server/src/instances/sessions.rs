@@ -34,7 +34,6 @@ pub(crate) fn routes() -> Vec<Route> {
             "Runs a command in an instance, copies files, or connects to one of its ports. The \
              connection then carries the frames of a session, which `docs/protocol.md` describes.",
         )
-        .query::<SessionQuery>()
         .header("Upgrade", "`conduct-session`")
         .error(101, "The session is open")
         .error(429, "Too many streams are open")

@@ -24,7 +24,6 @@ pub(crate) fn routes() -> Vec<Route> {
             "An instance of this bundle on this node reports that it is ready. `{bundle}` is the \
              value of `BUNDLE_ID`. Repeating the signal does no harm.",
         )
-        .query::<SignalQuery>()
         .error(204, "The cluster knows it")
         .error(400, "isStarted is not true")
         .error(403, "The caller is not an instance of this bundle")

@@ -15,6 +15,7 @@ use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::{ApiError, with_causes};
+use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_nodes, reachable};
 use crate::base::route::Route;
@@ -30,23 +31,34 @@ pub(crate) fn routes() -> Vec<Route> {
             paths::USAGE,
             usage,
             "Lists the processor time, memory and network traffic of nodes and their instances.",
+        ),
+        Route::get(
+            Role::View,
+            "/v2/bundles/{bundle}/usage",
+            usage_of_bundle,
+            "Lists what the instances of a bundle have used together, every 10 seconds of the last hour.",
+        ),
+        Route::get(
+            Role::View,
+            "/v2/members/{member}/usage",
+            usage_of_node,
+            "Lists what a machine has used, every 10 seconds of the last hour.",
         )
-        .json_list::<NodeUsage>(),
-        Route::get(Role::View, "/v2/bundles/{bundle}/usage", usage_of_bundle, "Lists what the instances of a bundle have used together, every 10 seconds of the last hour.")
-            .json_list::<UsagePoint>(),
-        Route::get(Role::View, "/v2/members/{member}/usage", usage_of_node, "Lists what a machine has used, every 10 seconds of the last hour.")
-            .json_list::<UsagePoint>()
-            .error(404, "No such member"),
-        Route::get(Role::View, "/v2/rollouts/{rollout}/traffic", traffic, "Counts the requests to both releases during a rollout of the last hour.")
-            .json::<RolloutTraffic>()
-            .error(404, "There is no such rollout"),
+        .error(404, "No such member"),
+        Route::get(
+            Role::View,
+            "/v2/rollouts/{rollout}/traffic",
+            traffic,
+            "Counts the requests to both releases during a rollout of the last hour.",
+        )
+        .error(404, "There is no such rollout"),
     ]
 }
 
 async fn usage(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<NodeUsage>>, ApiError> {
+) -> Result<List<NodeUsage>, ApiError> {
     let view = app.view().await?;
     let bundles = view.bundles.values().filter(|bundle| caller.sees_bundle(bundle));
     let visible: BTreeSet<String> =
@@ -59,7 +71,7 @@ async fn usage(
         usage.volumes.retain(|it| allowed_id(&caller, &it.volume).is_ok());
         NodeUsage { host: host_of(&view, *node), ..usage }
     });
-    Ok(Json(nodes.collect()))
+    Ok(List(nodes.collect()))
 }
 
 /// Adds a sample to the history at the beginning of each slot, until the daemon stops.
@@ -103,7 +115,7 @@ async fn usage_points(
     app: &App,
     nodes: Vec<NodeKey>,
     bundle: Option<BundleId>,
-) -> Json<Vec<UsagePoint>> {
+) -> List<UsagePoint> {
     /// Until then, some nodes may not have their sample of a slot yet.
     const COMPLETE_MILLIS: u64 = 1_000;
     let sums = read_history(app, nodes, HistoryRequest { bundle, since: Wall::default() }).await;
@@ -113,14 +125,14 @@ async fn usage_points(
         let (cpu_millis, memory_bytes) = sample.usage?;
         Some(UsagePoint { time: Timestamp(at), cpu_millis, memory_bytes })
     });
-    Json(points.collect())
+    List(points.collect())
 }
 
 async fn usage_of_bundle(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
-) -> Result<Json<Vec<UsagePoint>>, ApiError> {
+) -> Result<List<UsagePoint>, ApiError> {
     let (view, bundle) = app.bundle(&caller, &name).await?;
     let mut nodes = reachable(&view, |_, _| true);
     nodes.sort_by_key(|node| !view.bundles[&bundle].assigned.contains(node));
@@ -130,7 +142,7 @@ async fn usage_of_bundle(
 async fn usage_of_node(
     State(app): State<App>,
     Path(name): Path<String>,
-) -> Result<Json<Vec<UsagePoint>>, ApiError> {
+) -> Result<List<UsagePoint>, ApiError> {
     let view = app.view().await?;
     let node = members::find(&view, &name)?;
     Ok(usage_points(&app, reachable(&view, |key, _| *key == node), None).await)

@@ -29,6 +29,7 @@ use crate::base::caller::{Author, Caller, Connection, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
 use crate::base::node::{NodeHandle, random_id};
+use crate::base::openapi::List;
 use crate::base::route::Route;
 use crate::base::state_dir::{DiskError, replace_file};
 use crate::base::{clock, first_voter};
@@ -49,20 +50,16 @@ pub(crate) fn routes() -> Vec<Route> {
             paths::JOIN_TOKENS,
             list,
             "Lists the join tokens that can be used.",
-        )
-        .json_list::<JoinTokenInfo>(),
+        ),
         Route::post(
             Role::Admin,
             paths::JOIN_TOKENS,
             create,
             "Creates a join token. All core nodes accept it.",
         )
-        .body::<JoinTokenRequest>("application/json")
-        .json::<NewJoinToken>()
         .error(400, "A number or a name is not valid")
         .error(403, "A token for core nodes is made only on the socket of a core node"),
         Route::delete(Role::Admin, paths::JOIN_TOKEN, revoke, "Revokes a join token.")
-            .json::<Done>()
             .error(404, "There is no join token with this id"),
     ]
 }
@@ -145,7 +142,7 @@ fn id_of(digest: Digest) -> String {
     digest.to_string()[..12].to_owned()
 }
 
-async fn list(State(app): State<App>) -> Result<Json<Vec<JoinTokenInfo>>, ApiError> {
+async fn list(State(app): State<App>) -> Result<List<JoinTokenInfo>, ApiError> {
     app.send(Command::ReadQuorum).await?;
     let view = app.view().await?;
     let rotation = Rotations::of(&view.objects).number();
@@ -161,7 +158,7 @@ async fn list(State(app): State<App>) -> Result<Json<Vec<JoinTokenInfo>>, ApiErr
     });
     let mut tokens: Vec<_> = tokens.filter(|it| it.nodes_left > 0).collect();
     tokens.sort_by_key(|it| it.expires_at);
-    Ok(Json(tokens))
+    Ok(List(tokens))
 }
 
 async fn create(

@@ -38,16 +38,14 @@ pub(crate) fn routes() -> Vec<Route> {
             paths::KEYS,
             status,
             "Says whether a removed node has the keys of the cluster, and how far their rotation is.",
-        )
-        .json::<KeyStatus>(),
+        ),
         Route::post(
             Role::Admin,
             paths::KEY_ROTATION,
             rotate,
             "Begins to replace the authority and the key for secrets, unless that is under way. The \
              cluster finishes it by itself.",
-        )
-        .json::<KeyStatus>(),
+        ),
     ]
 }
 

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use axum::Extension;
 use axum::extract::State;
-use axum::{Extension, Json};
 use conduct_api::{NodeLoss, Timestamp, VolumeLoss, paths};
 use conduct_model::{Constraint, NodeKey, Resources, Restart, Roles, Voters};
 use conduct_node::{Duty, Status, View};
@@ -13,26 +13,24 @@ use conduct_node::{Duty, Status, View};
 use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
+use crate::base::openapi::List;
 use crate::base::route::Route;
 use crate::volumes::snapshots::status::{NewestSnapshot, answers, interval, newest};
 
 pub(crate) fn routes() -> Vec<Route> {
-    vec![
-        Route::get(
-            Role::View,
-            paths::NODE_LOSSES,
-            list,
-            "Says for each node that answers what its loss would cost now: the quorum, services, and \
+    vec![Route::get(
+        Role::View,
+        paths::NODE_LOSSES,
+        list,
+        "Says for each node that answers what its loss would cost now: the quorum, services, and \
              the data of volumes.",
-        )
-        .json_list::<NodeLoss>(),
-    ]
+    )]
 }
 
 async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<NodeLoss>>, ApiError> {
+) -> Result<List<NodeLoss>, ApiError> {
     let layout = Layout::of(&*app.view().await?);
     let visible = |node: &NodeKey| {
         let mut loss = layout.loss(*node);
@@ -42,7 +40,7 @@ async fn list(
         loss.volumes.retain(|it| it.id.split_once('/').is_some_and(is_theirs));
         loss
     };
-    Ok(Json(layout.nodes.keys().map(visible).collect()))
+    Ok(List(layout.nodes.keys().map(visible).collect()))
 }
 
 /// What a node's loss would cost although the cluster could be set up to survive it, by the node's address.

@@ -20,9 +20,8 @@ use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::feed::{Change, FindChanges, compare, json_frame};
+use crate::base::openapi::List;
 use crate::base::route::Route;
-
-const FORM: &str = "application/x-www-form-urlencoded";
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -31,11 +30,8 @@ pub(crate) fn routes() -> Vec<Route> {
             paths::MEMBERS,
             list,
             "Lists the nodes that keep the cluster's state, as the node that answers sees them.",
-        )
-        .json::<Members>(),
+        ),
         Route::post(Role::Admin, paths::MEMBERS, join, "Makes this node join a cluster.")
-            .body::<JoinForm>(FORM)
-            .json::<Done>()
             .error(400, "Not an address"),
         Route::get(
             Role::View,
@@ -46,7 +42,6 @@ pub(crate) fn routes() -> Vec<Route> {
         )
         .event_stream(),
         Route::get(Role::View, "/v2/members/{member}", get, "Returns one member.")
-            .json::<MemberDetail>()
             .error(404, "No such member"),
         Route::put(
             Role::Admin,
@@ -55,8 +50,6 @@ pub(crate) fn routes() -> Vec<Route> {
             "Starts or ends a drain. `down` is refused: only a quorum that gets no answer from a \
              member can declare it down.",
         )
-        .body::<OperationForm>(FORM)
-        .json::<Done>()
         .error(404, "No such member")
         .error(409, "Only a quorum can do this"),
         Route::delete(
@@ -66,7 +59,6 @@ pub(crate) fn routes() -> Vec<Route> {
             "Makes this node leave the cluster: its instances move to others, then it gives up its \
              vote. Answers when it has left.",
         )
-        .json::<Done>()
         .error(404, "No such member")
         .error(409, "It is another node: send the request to that one"),
         Route::put(
@@ -76,8 +68,6 @@ pub(crate) fn routes() -> Vec<Route> {
             "Moves the instances of a node to others and gives it no new ones. Instances that can \
              run nowhere else stay.",
         )
-        .query::<DrainQuery>()
-        .json::<Done>()
         .error(404, "No such member"),
         Route::delete(
             Role::Admin,
@@ -85,7 +75,6 @@ pub(crate) fn routes() -> Vec<Route> {
             undrain,
             "Ends a drain: the node gets instances again.",
         )
-        .json::<Done>()
         .error(404, "No such member"),
         Route::put(
             Role::Admin,
@@ -94,12 +83,9 @@ pub(crate) fn routes() -> Vec<Route> {
             "Removes another node for good: all nodes close their connections with it, refuse its \
              key, and no longer list it. A whole key is accepted also if no member has it.",
         )
-        .query::<RemovalQuery>()
-        .json::<Done>()
         .error(404, "No such member")
         .error(409, "The node is not down, answers this request, or is needed for a quorum"),
-        Route::get(Role::View, paths::VOTERS, voters, "Lists the nodes that count for a quorum.")
-            .json::<Voters>(),
+        Route::get(Role::View, paths::VOTERS, voters, "Lists the nodes that count for a quorum."),
         Route::put(
             Role::Admin,
             paths::VOTERS,
@@ -107,16 +93,13 @@ pub(crate) fn routes() -> Vec<Route> {
             "Declares that all voters that are not listed are lost for good, when no quorum can \
              ever come back. The epoch must be the one that `GET` returns.",
         )
-        .body::<Voters>("application/json")
-        .json::<Done>()
         .error(409, "The epoch or a key is not what this node knows"),
         Route::get(
             Role::View,
             paths::AGENTS,
             agents,
             "Lists the nodes that run instances, with their free resources.",
-        )
-        .json_list::<Agent>(),
+        ),
         Route::get(
             Role::View,
             "/v2/agents/events",
@@ -298,7 +281,7 @@ async fn force_majority(
     change(&app, caller, "force majority", &subject, command).await
 }
 
-async fn agents(State(app): State<App>) -> Result<Json<Vec<Agent>>, ApiError> {
+async fn agents(State(app): State<App>) -> Result<List<Agent>, ApiError> {
     let view = app.view().await?;
     let own = unique_address(&view, view.node);
     let observer =
@@ -319,7 +302,7 @@ async fn agents(State(app): State<App>) -> Result<Json<Vec<Agent>>, ApiError> {
         key: key.to_string(),
         draining: member.draining,
     };
-    Ok(Json(agents.map(agent).collect()))
+    Ok(List(agents.map(agent).collect()))
 }
 
 async fn member_events(State(app): State<App>, headers: HeaderMap) -> Result<Response, ApiError> {

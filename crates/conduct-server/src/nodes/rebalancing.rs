@@ -12,6 +12,7 @@ use crate::base::app::{App, current_view, host_of, name_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::node::random_id;
+use crate::base::openapi::List;
 use crate::base::route::Route;
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -21,26 +22,23 @@ pub(crate) fn routes() -> Vec<Route> {
             paths::REBALANCING,
             plan_moves,
             "Lists the moves that would even out the load of the nodes.",
-        )
-        .json_list::<api::Move>(),
+        ),
         Route::post(
             Role::Admin,
             paths::REBALANCING,
             begin_moves,
             "Begins these moves. Each instance ends after its successor is ready.",
-        )
-        .json_list::<api::Move>(),
+        ),
         Route::delete(
             Role::Admin,
             paths::REBALANCING,
             cancel_moves,
             "Cancels the moves that have not begun.",
-        )
-        .json::<Done>(),
+        ),
     ]
 }
 
-fn describe_moves(view: &View, moves: &[Move]) -> Json<Vec<api::Move>> {
+fn describe_moves(view: &View, moves: &[Move]) -> List<api::Move> {
     let describe = |it: &Move| api::Move {
         bundle: it.bundle.to_string(),
         bundle_name: view.bundles.get(&it.bundle).map(name_of).unwrap_or_default().to_owned(),
@@ -48,17 +46,17 @@ fn describe_moves(view: &View, moves: &[Move]) -> Json<Vec<api::Move>> {
         from: host_of(view, it.from),
         to: host_of(view, it.to),
     };
-    Json(moves.iter().map(describe).collect())
+    List(moves.iter().map(describe).collect())
 }
 
-async fn plan_moves(State(app): State<App>) -> Result<Json<Vec<api::Move>>, ApiError> {
+async fn plan_moves(State(app): State<App>) -> Result<List<api::Move>, ApiError> {
     Ok(describe_moves(&*app.view().await?, &app.node.rebalance().await?))
 }
 
 async fn begin_moves(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<api::Move>>, ApiError> {
+) -> Result<List<api::Move>, ApiError> {
     let (view, moves) = (current_view(&app).await?, app.node.rebalance().await?);
     let mut systems: BTreeMap<&SystemName, Rebalancing> = BTreeMap::new();
     for Move { bundle, instance, to, .. } in &moves {

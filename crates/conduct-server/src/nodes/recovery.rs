@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::app::{App, host_of, name_of};
 use crate::base::caller::Role;
 use crate::base::error::ApiError;
+use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::PeerRequest;
 use crate::base::route::Route;
@@ -27,16 +28,14 @@ pub(crate) fn routes() -> Vec<Route> {
             paths::SURVEY,
             survey,
             "Asks all core nodes what they know, and lists what only nodes that do not answer have.",
-        )
-        .json::<Survey>(),
+        ),
         Route::get(
             Role::Admin,
             paths::LATE_CHANGES,
             late_changes,
             "Lists the changes that nodes brought back after a recovery, and that the survivors did \
              not have. Oldest first.",
-        )
-        .json_list::<LateChange>(),
+        ),
     ]
 }
 
@@ -92,7 +91,7 @@ async fn survey(State(app): State<App>) -> Result<Json<Survey>, ApiError> {
     }))
 }
 
-async fn late_changes(State(app): State<App>) -> Result<Json<Vec<LateChange>>, ApiError> {
+async fn late_changes(State(app): State<App>) -> Result<List<LateChange>, ApiError> {
     let view = app.view().await?;
     // Several nodes list the same change.
     let mut all = BTreeMap::new();
@@ -118,7 +117,7 @@ async fn late_changes(State(app): State<App>) -> Result<Json<Vec<LateChange>>, A
             listed.may_lack_older |= late.may_lack_older;
         }
     }
-    Ok(Json(all.into_values().collect()))
+    Ok(List(all.into_values().collect()))
 }
 
 /// Asks a node what it knows of the cluster.

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::extract::State;
-use axum::{Extension, Json};
 use conduct_api::{Alert, Timestamp, paths};
 use conduct_model::Wall;
 use conduct_net::Sender;
@@ -21,6 +21,7 @@ use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::{ApiError, with_causes};
 use crate::base::first_voter;
+use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, reachable};
 use crate::base::route::Route;
@@ -47,15 +48,12 @@ const REMEMBERED: [(&str, u64); 7] = [
 ];
 
 pub(crate) fn routes() -> Vec<Route> {
-    vec![
-        Route::get(
-            Role::View,
-            paths::ALERTS,
-            list,
-            "Lists the alerts that fire now, oldest first.",
-        )
-        .json_list::<Alert>(),
-    ]
+    vec![Route::get(
+        Role::View,
+        paths::ALERTS,
+        list,
+        "Lists the alerts that fire now, oldest first.",
+    )]
 }
 
 /// A node without a quorum cannot record this alert.
@@ -88,8 +86,8 @@ pub(crate) fn firing(view: &View) -> Vec<Alert> {
 async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<Alert>>, ApiError> {
-    Ok(Json(visible(&*app.view().await?, &caller)))
+) -> Result<List<Alert>, ApiError> {
+    Ok(List(visible(&*app.view().await?, &caller)))
 }
 
 pub(crate) fn visible(view: &View, caller: &Caller) -> Vec<Alert> {

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::extract::{Path, Query, RawQuery, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
-use axum::{Extension, Json};
 use conduct_api::{EventLine, EventQuery, Frame, Timestamp, paths};
 use conduct_model::{BundleId, Span, Wall};
 use conduct_net::Sender;
@@ -20,8 +20,9 @@ use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::feed::{Change, FindChanges, HEARTBEAT, compare, event_stream, json_frame};
+use crate::base::openapi::List;
 use crate::base::peer_access::Need;
-use crate::base::peers::{PeerRequest, ask_nodes, reachable, with_silent_nodes};
+use crate::base::peers::{PeerRequest, ask_nodes, reachable, silent_nodes};
 use crate::base::route::{COUNT_MAX, Route, count, query_values};
 use crate::bundles::describe::error_of;
 use crate::nodes::members::agent_changes;
@@ -36,8 +37,6 @@ pub(crate) fn routes() -> Vec<Route> {
             list,
             "Lists the newest events of all nodes, oldest first.",
         )
-        .query::<EventQuery>()
-        .json_list::<EventLine>()
         .error(400, "The count is not from 1 to 100, or another value is invalid"),
         Route::get(
             Role::View,
@@ -45,8 +44,6 @@ pub(crate) fn routes() -> Vec<Route> {
             list_of_bundle,
             "Lists the newest events of a bundle from all nodes, oldest first.",
         )
-        .query::<EventQuery>()
-        .json_list::<EventLine>()
         .error(400, "The count is not from 1 to 100, or another value is invalid"),
         Route::get(
             Role::View,
@@ -64,8 +61,7 @@ pub(crate) fn routes() -> Vec<Route> {
             "Reports changes of bundles; `data` is the id of the bundle. `lagged` means that some \
              events are missing, and ends the stream.",
         )
-        .event_stream()
-        .query::<BundleEvents>(),
+        .event_stream().raw_query::<BundleEvents>(),
     ]
 }
 
@@ -73,7 +69,7 @@ async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<EventQuery>,
-) -> Result<Response, ApiError> {
+) -> Result<(HeaderMap, List<EventLine>), ApiError> {
     let view = app.view().await?;
     newest(&app, &caller, &view, None, &query).await
 }
@@ -83,7 +79,7 @@ async fn list_of_bundle(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
     Query(query): Query<EventQuery>,
-) -> Result<Response, ApiError> {
+) -> Result<(HeaderMap, List<EventLine>), ApiError> {
     let (view, bundle) = app.bundle(&caller, &name).await?;
     newest(&app, &caller, &view, Some(bundle), &query).await
 }
@@ -94,7 +90,7 @@ async fn newest(
     view: &View,
     bundle: Option<BundleId>,
     query: &EventQuery,
-) -> Result<Response, ApiError> {
+) -> Result<(HeaderMap, List<EventLine>), ApiError> {
     let subject = bundle.map_or_else(|| "the cluster".to_owned(), |it| it.to_string());
     let count = count(query.count, "events", &subject)?;
     let request = EventRequest {
@@ -116,7 +112,7 @@ async fn newest(
     events.dedup();
     events.drain(..events.len().saturating_sub(count));
     let lines: Vec<EventLine> = events.iter().map(|event| event_line(view, event)).collect();
-    Ok(with_silent_nodes(view, &answers, Json(lines)))
+    Ok((silent_nodes(view, &answers), List(lines)))
 }
 
 /// Only who sees all bundles sees what happened to one that was unloaded since: its name is not known

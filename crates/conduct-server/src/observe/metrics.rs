@@ -6,11 +6,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use axum::Extension;
 use axum::extract::{MatchedPath, Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
 use conduct_api::{NodeUsage, ScrapeQuery, ScrapeTarget, Usage, paths};
 use conduct_model::{BundleId, InstanceId};
 use conduct_node::{BundleView, Cause, Decision, Event, EventKind, InstanceState, Status, View};
@@ -27,6 +27,7 @@ use tokio::task::spawn_blocking;
 use crate::base::app::{App, host_of, name_of};
 use crate::base::caller::{ANYONE, Caller, Role};
 use crate::base::error::ApiError;
+use crate::base::openapi::List;
 use crate::base::route::Route;
 use crate::bundles::describe::{replicas, state_name};
 use crate::bundles::uploads::running_uploads;
@@ -62,9 +63,12 @@ pub(crate) fn routes() -> Vec<Route> {
             "Returns the metrics of the node for Prometheus.",
         )
         .text(CONTENT_TYPE),
-        Route::get(Role::View, paths::SCRAPE_TARGETS, scrape_targets, "Lists all nodes, and the ready instances of all bundles that declare metrics, for `http_sd_configs` of Prometheus.")
-            .query::<ScrapeQuery>()
-            .json_list::<ScrapeTarget>(),
+        Route::get(
+            Role::View,
+            paths::SCRAPE_TARGETS,
+            scrape_targets,
+            "Lists all nodes, and the ready instances of all bundles that declare metrics, for `http_sd_configs` of Prometheus.",
+        ),
     ]
 }
 
@@ -100,7 +104,7 @@ async fn scrape_targets(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Query(ScrapeQuery { kind }): Query<ScrapeQuery>,
-) -> Result<Json<Vec<ScrapeTarget>>, ApiError> {
+) -> Result<List<ScrapeTarget>, ApiError> {
     let (has_nodes, has_bundles) = match kind.as_deref() {
         None => (true, true),
         Some("nodes") => (true, false),
@@ -143,7 +147,7 @@ async fn scrape_targets(
             );
         }
     }
-    Ok(Json(all))
+    Ok(List(all))
 }
 
 /// Measures how long the answer to each request takes.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use axum::Extension;
 use axum::extract::State;
-use axum::{Extension, Json};
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use conduct_api::{SupportFile, paths};
 use conduct_model::SecretId;
@@ -17,6 +17,7 @@ use crate::base::app::{App, host_of, name_of, no_key};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::{ApiError, with_causes};
 use crate::base::log::DaemonLog;
+use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_nodes, reachable};
 use crate::base::route::Route;
@@ -40,15 +41,13 @@ const REMOVED: &str = "[secret]";
 
 pub(crate) fn routes() -> Vec<Route> {
     let purpose = "Returns the state, the newest events and logs, and the metrics, settings and versions of all nodes. The values of secrets are removed.";
-    vec![
-        Route::get(Role::Admin, paths::SUPPORT_BUNDLE, collect, purpose).json_list::<SupportFile>(),
-    ]
+    vec![Route::get(Role::Admin, paths::SUPPORT_BUNDLE, collect, purpose)]
 }
 
 async fn collect(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<SupportFile>>, ApiError> {
+) -> Result<List<SupportFile>, ApiError> {
     let view = app.view().await?;
     let secrets = secret_texts(&view, app.secrets_key.as_ref().ok_or_else(no_key)?);
     app.audit().record(caller.author, "make a support bundle".to_owned()).await?;
@@ -124,7 +123,7 @@ async fn collect(
             .map(|it| SupportFile { text: without_secrets(it.text, &secrets), ..it })
             .collect()
     };
-    Ok(Json(tokio::task::spawn_blocking(clean).await.map_err(ApiError::internal)?))
+    Ok(List(tokio::task::spawn_blocking(clean).await.map_err(ApiError::internal)?))
 }
 
 /// The forms in which the secrets of the cluster may appear in a text, the longest first.

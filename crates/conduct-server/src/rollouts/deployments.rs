@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::{OriginalUri, Path, State};
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use conduct_api::{Frame, LoadQuery, Rollout, RolloutStart, RolloutState};
 use conduct_model::{BundleId, Digest, RequestId};
@@ -54,14 +54,14 @@ async fn post(
     OriginalUri(uri): OriginalUri,
     headers: HeaderMap,
     body: Body,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Response, ApiError> {
     let mut form = Form::new(&headers, body, app.settings.archive_bytes_max)?;
     let tags: Vec<String> = query_values(uri.query(), "tag").collect();
     let deployed = deploy(&app, &caller, &tags, &mut form).await;
     if deployed.is_err() {
         form.linger(&headers);
     }
-    deployed.map(|()| Json(json!({"value": caller.request.to_string()})))
+    deployed.map(|()| Json(json!({"value": caller.request.to_string()})).into_response())
 }
 
 async fn deploy(
@@ -173,14 +173,14 @@ async fn batch(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Response, ApiError> {
     let olds = rollouts_of(&app, &caller, &id).await?.into_iter().filter_map(|it| it.old);
     let olds: Vec<Value> = olds.map(|id| json!({"targetBundleId": id})).collect();
     let kind =
         if olds.is_empty() { "scheduleSimpleDeployment" } else { "scheduleLockStepDeployments" };
-    Ok(Json(
-        json!([{"eventType": kind, "deploymentBatchSequence": 0, "scheduledDeployments": olds}]),
-    ))
+    let event =
+        json!({"eventType": kind, "deploymentBatchSequence": 0, "scheduledDeployments": olds});
+    Ok(Json([event]).into_response())
 }
 
 /// The client shows only the latest event of each deployment, so there is only that one.
@@ -188,7 +188,7 @@ async fn progress(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Response, ApiError> {
     let deployment = |rollout: Rollout| {
         let kind = match rollout.state {
             RolloutState::Queued => "deploymentScheduled",
@@ -212,7 +212,8 @@ async fn progress(
         }
         json!({"events": [event]})
     };
-    Ok(Json(rollouts_of(&app, &caller, &id).await?.into_iter().map(deployment).collect()))
+    let rollouts = rollouts_of(&app, &caller, &id).await?.into_iter();
+    Ok(Json(rollouts.map(deployment).collect::<Value>()).into_response())
 }
 
 async fn events(State(app): State<App>, headers: HeaderMap) -> Result<Response, ApiError> {

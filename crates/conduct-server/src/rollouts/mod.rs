@@ -25,6 +25,7 @@ use crate::base::app::{App, host_of, name_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
+use crate::base::openapi::List;
 use crate::base::route::Route;
 use crate::instances::history::History;
 use crate::services::claims;
@@ -44,8 +45,7 @@ const PUBLIC_WATCH_MILLIS: u64 = 8_000;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
-        Route::get(Role::View, paths::ROLLOUTS, list, "Lists the last rollouts of each service, oldest first.")
-            .json_list::<api::Rollout>(),
+        Route::get(Role::View, paths::ROLLOUTS, list, "Lists the last rollouts of each service, oldest first."),
         Route::post(
             Role::Deploy,
             paths::ROLLOUTS,
@@ -53,16 +53,11 @@ pub(crate) fn routes() -> Vec<Route> {
             "Replaces the running release of a service by a loaded one. The cluster carries on without \
              the client. If the same rollout runs already, the response describes that one.",
         )
-        .body::<RolloutStart>("application/json")
-        .json::<api::Rollout>()
         .error(300, "Several releases could be replaced")
         .error(409, "Another rollout of the system runs, the release runs already, or a quota has no room"),
         Route::get(Role::View, paths::ROLLOUT, get, "Describes a rollout.")
-            .json::<api::Rollout>()
             .error(404, "There is no such rollout"),
         Route::post(Role::Deploy, paths::ROLLOUT, change, "Pauses, resumes, aborts or promotes a rollout.")
-            .body::<RolloutChange>("application/json")
-            .json::<api::Rollout>()
             .error(404, "There is no such rollout")
             .error(409, "The rollout has ended"),
         Route::post(
@@ -71,7 +66,6 @@ pub(crate) fn routes() -> Vec<Route> {
             report,
             "A proxy reports the requests to the releases that have a `share` in the routes.",
         )
-        .body::<TrafficReport>("application/json")
         .error(204, "Accepted"),
     ]
 }
@@ -79,8 +73,8 @@ pub(crate) fn routes() -> Vec<Route> {
 async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<api::Rollout>>, ApiError> {
-    Ok(Json(visible(&*app.view().await?, &caller)))
+) -> Result<List<api::Rollout>, ApiError> {
+    Ok(List(visible(&*app.view().await?, &caller)))
 }
 
 pub(crate) fn visible(view: &View, caller: &Caller) -> Vec<api::Rollout> {

@@ -23,6 +23,7 @@ use crate::base::caller::{ANYONE, Author, Caller, Role};
 use crate::base::error::{ApiError, plain};
 use crate::base::feed::{Change, FindChanges, compare, json_frame};
 use crate::base::node::random_id;
+use crate::base::openapi::List;
 use crate::base::route::{Route, query_values};
 use crate::base::settings::ExternalAddress;
 use crate::services::claims::{Grant, Name, Owners};
@@ -46,7 +47,7 @@ pub(crate) fn routes() -> Vec<Route> {
             answer,
             "Lists the ready instances of a service. Without `/v2` as texts `\"ip:port\"`.",
         )
-        .json_list::<ServiceHost>(),
+        .may_return::<List<ServiceHost>>(),
         Route::get(
             ANYONE,
             "/v2/service-hosts/{service}/events",
@@ -54,7 +55,7 @@ pub(crate) fn routes() -> Vec<Route> {
             "Reports `running` and `stopped` for instances of a service; `data` is the same as in \
              the list.",
         )
-        .query::<HostEvents>()
+        .raw_query::<HostEvents>()
         .event_stream(),
         Route::get(
             ANYONE,
@@ -63,7 +64,7 @@ pub(crate) fn routes() -> Vec<Route> {
             "Returns the ready instance of a service on one host. Without `/v2` as text \
              `\"ip:port\"`.",
         )
-        .json::<ServiceHost>()
+        .may_return::<Json<ServiceHost>>()
         .error(404, "No instance of the service is ready on this host"),
     ]
 }

@@ -42,8 +42,7 @@ pub(crate) fn routes() -> Vec<Route> {
             list,
             "Lists all endpoints with rules for proxies, their ready instances, and what several \
              bundles claim. `routing` is the version of the list.",
-        )
-        .json::<Routes>(),
+        ),
         Route::get(
             Role::View,
             paths::ROUTE_CHANGES,
@@ -59,7 +58,6 @@ pub(crate) fn routes() -> Vec<Route> {
              that are not in it any more are stopped after that, or after ten seconds. A proxy \
              reports at least every five seconds; after ten it counts as gone.",
         )
-        .query::<AppliedQuery>()
         .error(204, "Accepted")
         .error(400, "Not a valid name for a proxy")
         .error(409, "This node does not know this version: read the routes again")

@@ -10,23 +10,20 @@ use crate::audit::changes::change;
 use crate::base::app::{App, current_view, find_service, name_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
+use crate::base::openapi::List;
 use crate::base::route::Route;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
-        Route::get(Role::View, paths::RATE_LIMITS, list_limits, "Lists the rate limits.")
-            .json_list::<api::RateLimit>(),
+        Route::get(Role::View, paths::RATE_LIMITS, list_limits, "Lists the rate limits."),
         Route::put(
             Role::Deploy,
             paths::RATE_LIMIT,
             set_limit,
             "Limits the HTTP requests to a service at each proxy.",
         )
-        .body::<api::RateLimit>("application/json")
-        .json::<Done>()
         .error(404, "No bundle has this name"),
         Route::delete(Role::Deploy, paths::RATE_LIMIT, remove_limit, "Removes a rate limit.")
-            .json::<Done>()
             .error(404, "The service has no rate limit"),
     ]
 }
@@ -34,10 +31,10 @@ pub(crate) fn routes() -> Vec<Route> {
 async fn list_limits(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<api::RateLimit>>, ApiError> {
+) -> Result<List<api::RateLimit>, ApiError> {
     let view = app.view().await?;
     let seen = view.objects.iter().filter(|(name, _)| caller.sees(name));
-    Ok(Json(
+    Ok(List(
         seen.map(|(name, RateLimit { per_client, per_service })| api::RateLimit {
             id: name.to_owned(),
             per_client,

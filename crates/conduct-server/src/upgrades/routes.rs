@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use conduct_api::{
     NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource, paths,
@@ -24,6 +25,7 @@ use tokio_util::io::StreamReader;
 use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::{ApiError, SourceError, with_causes};
+use crate::base::openapi::List;
 use crate::base::peers::open_stream;
 use crate::base::route::{BODY_TIME_MAX, Route};
 use crate::nodes::members::{find, verdict_name};
@@ -37,15 +39,13 @@ pub(crate) fn routes() -> Vec<Route> {
         has checked the program, with `null` if it runs that program already. The version of the \
         node shows how the upgrade ends.";
     vec![
-        Route::get(Role::View, paths::VERSIONS, list, "Lists the versions of all nodes.")
-            .json_list::<NodeVersion>(),
+        Route::get(Role::View, paths::VERSIONS, list, "Lists the versions of all nodes."),
         Route::get(Role::View, paths::VERSION, get, "Returns the version of a node.")
-            .json::<NodeVersion>()
             .error(404, "No node has this name"),
         Route::post(Role::Admin, paths::UPGRADE, upgrade, upgrade_purpose)
             .upload()
-            .body::<UpgradeRequest>("application/octet-stream")
-            .json::<Upgrade>()
+            .raw_body::<UpgradeRequest>("application/octet-stream")
+            .may_return::<Json<Upgrade>>()
             .error(404, "No node has this name")
             .error(409, "The node refuses the program")
             .error(502, "The node does not answer"),
@@ -55,7 +55,7 @@ pub(crate) fn routes() -> Vec<Route> {
 async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<NodeVersion>>, ApiError> {
+) -> Result<List<NodeVersion>, ApiError> {
     let view = app.view().await?;
     let members = view.members.iter().filter(|(_, it)| it.status != Status::Left);
     let nodes: Vec<NodeKey> = members.map(|(key, _)| *key).collect();
@@ -64,7 +64,7 @@ async fn list(
         versions
             .extend(join_all(part.iter().map(|node| version(&app, &caller, &view, *node))).await);
     }
-    Ok(Json(versions))
+    Ok(List(versions))
 }
 
 async fn get(
@@ -103,7 +103,7 @@ async fn upgrade(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
     body: Body,
-) -> Result<Json<Option<Upgrade>>, ApiError> {
+) -> Result<Response, ApiError> {
     caller.check_sees_all()?;
     let view = app.view().await?;
     let node = find(&view, &name)?;
@@ -129,7 +129,7 @@ async fn upgrade(
     // A caller that goes away must not leave an upgrade half prepared.
     let sent = spawn_once("upgrade", send(Arc::clone(&app), node, request, body)).await;
     match sent.map_err(anyhow::Error::from).flatten() {
-        Ok(Ok(upgrade)) => Ok(Json(upgrade)),
+        Ok(Ok(upgrade)) => Ok(Json(upgrade).into_response()),
         Ok(Err(reason)) => {
             let text = format!("{host} refuses the upgrade: {reason}");
             Err(ApiError::new(StatusCode::CONFLICT, "upgrade-refused", text))

@@ -20,6 +20,7 @@ use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
+use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{ByteStream, StreamRequest};
 use crate::base::route::Route;
@@ -33,9 +34,8 @@ const SNAPSHOT_BYTES_MAX: usize = 100;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
-        Route::get(Role::View, paths::VOLUMES, list, "Lists volumes.").json_list::<api::Volume>(),
+        Route::get(Role::View, paths::VOLUMES, list, "Lists volumes."),
         Route::get(Role::View, paths::VOLUME, get, "Describes a volume.")
-            .json::<api::Volume>()
             .error(404, "There is no such volume"),
         Route::post(
             Role::Deploy,
@@ -45,8 +45,6 @@ pub(crate) fn routes() -> Vec<Route> {
              the work has begun. It has ended when `nextCopy` is gone, and has succeeded if that is \
              now `copy`.",
         )
-        .body::<VolumeChange>("application/json")
-        .json::<api::Volume>()
         .error(404, "There is no such volume or node")
         .error(409, "The volume cannot be changed in this way now")
         .error(504, "No node has decided in time"),
@@ -56,8 +54,8 @@ pub(crate) fn routes() -> Vec<Route> {
 async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<Vec<api::Volume>>, ApiError> {
-    Ok(Json(visible_volumes(&*app.view().await?, &caller)))
+) -> Result<List<api::Volume>, ApiError> {
+    Ok(List(visible_volumes(&*app.view().await?, &caller)))
 }
 
 pub(crate) fn visible_volumes(view: &View, caller: &Caller) -> Vec<api::Volume> {

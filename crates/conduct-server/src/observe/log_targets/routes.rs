@@ -20,6 +20,7 @@ use crate::base::app::{App, current_view, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
+use crate::base::openapi::List;
 use crate::base::peers::{ask_nodes, reachable};
 use crate::base::route::Route;
 use crate::base::secrets_key::SecretsKey;
@@ -37,23 +38,19 @@ pub(crate) fn routes() -> Vec<Route> {
             paths::LOG_TARGETS,
             list,
             "Lists the log targets, and how far each node is with them.",
-        )
-        .json_list::<api::LogTarget>(),
+        ),
         Route::put(
             Role::Admin,
             paths::LOG_TARGET,
             set,
             "Adds or replaces a log target. A replaced target gets the lines that were waiting.",
-        )
-        .body::<LogTargetRequest>("application/json")
-        .json::<Done>(),
+        ),
         Route::delete(
             Role::Admin,
             paths::LOG_TARGET,
             remove_target,
             "Removes a log target, and the lines that wait for it.",
         )
-        .json::<Done>()
         .error(404, "There is no such log target"),
     ]
 }
@@ -105,7 +102,7 @@ impl LogTarget {
     }
 }
 
-async fn list(State(app): State<App>) -> Result<Json<Vec<api::LogTarget>>, ApiError> {
+async fn list(State(app): State<App>) -> Result<List<api::LogTarget>, ApiError> {
     let view = app.view().await?;
     let answers =
         ask_nodes(reachable(&view, |_, _| true), |node| app.call(node, ReadProgress)).await;
@@ -116,7 +113,7 @@ async fn list(State(app): State<App>) -> Result<Json<Vec<api::LogTarget>>, ApiEr
         let target = origin.unwrap_or_else(|| format!("the service {LOG_STORE_SERVICE}"));
         api::LogTarget { nodes: nodes.collect(), id, target, settings }
     };
-    Ok(Json(LogTarget::all(&view).into_iter().map(describe).collect()))
+    Ok(List(LogTarget::all(&view).into_iter().map(describe).collect()))
 }
 
 async fn set(

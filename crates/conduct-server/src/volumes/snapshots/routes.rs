@@ -32,7 +32,6 @@ pub(crate) fn routes() -> Vec<Route> {
             list,
             "Lists the snapshots of a volume, also if the volume or its node is gone.",
         )
-        .json::<SnapshotList>()
         .error(502, "A repository could not be read"),
         Route::post(
             Role::Deploy,
@@ -41,7 +40,6 @@ pub(crate) fn routes() -> Vec<Route> {
             "Takes a snapshot of a volume, and reports its progress, one event a line. The snapshot \
              goes on if the caller hangs up.",
         )
-        .query::<SnapshotQuery>()
         .json_lines::<SnapshotEvent>()
         .error(404, "There is no such volume")
         .error(502, "The node of the volume does not answer"),
@@ -50,32 +48,26 @@ pub(crate) fn routes() -> Vec<Route> {
             paths::SNAPSHOT_DESTINATION,
             destination,
             "Says where new snapshots are kept, without the secret key.",
-        )
-        .json::<SnapshotDestination>(),
+        ),
         Route::put(
             Role::Admin,
             paths::SNAPSHOT_DESTINATION,
             set_destination,
             "Sets where new snapshots of all volumes are kept.",
         )
-        .body::<SnapshotDestination>("application/json")
-        .json::<Done>()
         .error(400, "The path or the URL is not valid"),
         Route::get(
             Role::Admin,
             paths::SNAPSHOT_PASSWORD,
             password,
             "Returns the password from which those of all snapshots are made. The audit log records that.",
-        )
-        .json::<SnapshotPassword>(),
+        ),
         Route::put(
             Role::Admin,
             paths::SNAPSHOT_PASSWORD,
             set_password,
             "Sets the password, for example to that of a lost cluster.",
         )
-        .body::<SnapshotPassword>("application/json")
-        .json::<Done>()
         .error(409, "The cluster has another password"),
     ]
 }
