@@ -40,6 +40,7 @@ pub use traces::{SpanKind, TraceSpan, Tracer};
 pub use traffic::TrafficCounter;
 
 use metrics::Metrics;
+pub use metrics::RequestCounts;
 use proxy::Proxy;
 use routes::Routes;
 use tcp::{OpenPorts, TcpPorts};
@@ -77,6 +78,10 @@ impl Ingress {
 
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.metrics.register(registry);
+    }
+
+    pub fn request_counts(&self) -> Vec<RequestCounts> {
+        self.metrics.request_counts()
     }
 
     pub fn tracer(&self) -> Arc<Tracer> {

@@ -38,6 +38,17 @@ pub(crate) struct Meter {
     latency: Histogram,
 }
 
+/// The HTTP requests for one release since the ingress has started.
+#[derive(Debug)]
+pub struct RequestCounts {
+    pub bundle: String,
+    /// The short id of the release.
+    pub digest: String,
+    pub requests: u64,
+    /// Those of them that got a status from 500 on.
+    pub errors: u64,
+}
+
 impl Metrics {
     pub(crate) fn new() -> Metrics {
         Metrics {
@@ -85,6 +96,16 @@ impl Metrics {
             self.latency.remove(&labels);
         }
         meters
+    }
+
+    pub(crate) fn request_counts(&self) -> Vec<RequestCounts> {
+        let releases = self.unrouted.lock().unwrap_or_else(PoisonError::into_inner);
+        let counts = |labels: &Labels| {
+            let [(_, bundle), (_, digest)] = labels.clone();
+            let requests = self.requests.get(labels)?.get();
+            Some(RequestCounts { bundle, digest, requests, errors: self.errors.get(labels)?.get() })
+        };
+        releases.keys().filter_map(counts).collect()
     }
 
     /// `meter` is that of the last instance that was tried.

@@ -95,6 +95,11 @@ pub(crate) fn register(registry: &mut Registry) {
     registry.register("conduct_daemon_log_dropped", help, queue().dropped.clone());
 }
 
+/// Since the start of the daemon.
+pub(crate) fn dropped_lines() -> u64 {
+    queue().dropped.get()
+}
+
 /// Writes why the daemon ends, in the form that all commands use.
 pub fn write_last_error(error: &anyhow::Error) {
     Queued(usize::MAX).push(format!("error: {error:#}\n").as_bytes());

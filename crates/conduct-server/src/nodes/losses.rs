@@ -60,7 +60,7 @@ pub(crate) enum Risk {
 }
 
 impl Risk {
-    pub(crate) const ALL: [Risk; 3] = [Risk::Quorum, Risk::Data, Risk::Replicas];
+    const ALL: [Risk; 3] = [Risk::Quorum, Risk::Data, Risk::Replicas];
 
     pub(crate) const fn label(self) -> &'static str {
         match self {

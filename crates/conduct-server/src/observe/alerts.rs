@@ -1,6 +1,6 @@
 //! Alerts, for clusters without Prometheus.
 //!
-//! Each node checks its own `/metrics` against the same conditions as the rules for Prometheus
+//! Each node checks its own [`Readings`] against the same conditions as the rules for Prometheus
 //! (`conduct-cli`, `monitoring/alerts.yml`). It records its alerts in the replicated state, where
 //! `conduct alerts` and notifiers find them. The first voter also checks what concerns the whole cluster.
 
@@ -11,23 +11,27 @@ use std::time::Duration;
 use axum::Extension;
 use axum::extract::State;
 use conduct_api::{Alert, Timestamp, paths};
+use conduct_ingress::Ingress;
 use conduct_model::Wall;
 use conduct_net::Sender;
 use conduct_node::{Command, Duty, Object, QuarantineReason, Status, View};
 use serde::{Deserialize, Serialize};
 
-use crate::base::app::{App, host_of};
+use crate::base::app::{App, host_of, name_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::{ApiError, with_causes};
 use crate::base::first_voter;
+use crate::base::log::dropped_lines;
 use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, reachable};
 use crate::base::route::Route;
-use crate::nodes::losses::Risk;
-use crate::observe::metrics::Metrics;
-use crate::observe::series::{Page, subject};
+use crate::nodes::identity::Keyring;
+use crate::nodes::losses::{Risk, risks};
+use crate::observe::log_targets::progress::Progress;
+use crate::observe::metrics::{Metrics, OwnVolume, missing_instances, own_volumes};
+use crate::services::ingress::ingress_of;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 const MINUTE: u64 = 60_000;
@@ -35,17 +39,6 @@ const DAY_SECONDS: f64 = 86_400.0;
 
 /// The name of the [`AlertLog`] of the first voter. The others have the keys of their nodes.
 const CLUSTER: &str = "cluster";
-
-/// The series whose changes count, and for how many minutes each is remembered.
-const REMEMBERED: [(&str, u64); 7] = [
-    ("conduct_bundle_restarts_total", 10),
-    ("conduct_ingress_requests_total", 5),
-    ("conduct_ingress_errors_total", 5),
-    ("conduct_log_target_dropped_total", 60),
-    ("conduct_volume_free_bytes", 60),
-    ("conduct_task_panics_total", 60),
-    ("conduct_daemon_log_dropped_total", 60),
-];
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![Route::get(
@@ -111,8 +104,8 @@ pub(crate) async fn watch(app: App) {
         {
             metrics.read_usage(&app).await;
         }
-        let Ok(page) = metrics.page(&app, &view) else { continue };
-        let [of_cluster, own] = checker.check(&page, &host_of(&view, view.node), now);
+        let readings = Readings::of(&app, &view);
+        let [of_cluster, own] = checker.check(&readings, &host_of(&view, view.node), now);
         let logs = [
             (view.node.to_string(), own, true),
             (CLUSTER.to_owned(), of_cluster, view.is_first_voter()),
@@ -162,15 +155,115 @@ async fn record(app: &App, view: &View, name: &str, log: AlertLog) -> Result<(),
     app.call(voter, log).await.map_err(|it| with_causes(&it))
 }
 
-type Key = (&'static str, String);
+/// A number whose changes count.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Trend {
+    Restarts,
+    Requests,
+    Errors,
+    DroppedLines,
+    FreeBytes,
+    Panics,
+    DroppedDaemonLines,
+}
 
-/// Finds the conditions of alerts in pages of metrics.
+impl Trend {
+    /// How long its values are remembered.
+    const fn minutes(self) -> u64 {
+        match self {
+            Trend::Requests | Trend::Errors => 5,
+            Trend::Restarts => 10,
+            Trend::DroppedLines | Trend::FreeBytes | Trend::Panics | Trend::DroppedDaemonLines => {
+                60
+            }
+        }
+    }
+}
+
+/// With the subject, and for a service the release that is counted.
+type Series = (Trend, String, String);
+
+/// The releases of a service together.
+#[derive(Default)]
+struct Service {
+    desired: u32,
+    missing: usize,
+    is_crash_loop: bool,
+}
+
+/// What this node knows at one moment.
+#[derive(Default)]
+struct Readings {
+    down_members: Vec<String>,
+    loss_risks: Vec<(String, Risk)>,
+    services: BTreeMap<String, Service>,
+    volumes: Vec<OwnVolume>,
+    failing_log_targets: Vec<String>,
+    certificate_end: Wall,
+    trends: BTreeMap<Series, f64>,
+}
+
+impl Readings {
+    fn of(app: &App, view: &View) -> Readings {
+        let down = view.members.iter().filter(|(_, it)| it.status == Status::Down);
+        let mut readings = Readings {
+            down_members: down.map(|(key, _)| host_of(view, *key)).collect(),
+            loss_risks: risks(view),
+            certificate_end: app.part::<Keyring>().identity().validity().end(),
+            ..Readings::default()
+        };
+        for (id, bundle) in &view.bundles {
+            if bundle.scale() > 0 || !bundle.instances.is_empty() {
+                let service = readings.services.entry(name_of(bundle).to_owned()).or_default();
+                service.desired += bundle.scale();
+                service.missing += missing_instances(bundle);
+                service.is_crash_loop |= bundle.is_crash_loop;
+                let series = (Trend::Restarts, name_of(bundle).to_owned(), id.short());
+                readings.trends.insert(series, bundle.restarts as f64);
+            }
+        }
+        own_volumes(app, view, &app.part::<Metrics>().usage())
+            .into_iter()
+            .for_each(|it| readings.add_volume(it));
+        for it in ingress_of(app).into_iter().flat_map(Ingress::request_counts) {
+            for (trend, count) in [(Trend::Requests, it.requests), (Trend::Errors, it.errors)] {
+                readings.trends.insert((trend, it.bundle.clone(), it.digest.clone()), count as f64);
+            }
+        }
+        for (target, is_up, dropped) in app.part::<Progress>().health() {
+            readings.add(Trend::DroppedLines, &target, dropped);
+            readings.failing_log_targets.extend((!is_up).then_some(target));
+        }
+        for (task, count) in conduct_tasks::panics() {
+            readings.add(Trend::Panics, task, count);
+        }
+        readings.add(Trend::DroppedDaemonLines, "", dropped_lines());
+        readings
+    }
+
+    fn add(&mut self, trend: Trend, subject: &str, value: u64) {
+        self.trends.insert((trend, subject.to_owned(), String::new()), value as f64);
+    }
+
+    fn add_volume(&mut self, volume: OwnVolume) {
+        if let Some(free) = volume.free_bytes {
+            self.add(Trend::FreeBytes, &volume.name, free);
+        }
+        self.volumes.push(volume);
+    }
+
+    fn series(&self, trend: Trend) -> impl Iterator<Item = (&Series, f64)> {
+        self.trends.iter().filter(move |(it, _)| it.0 == trend).map(|(it, value)| (it, *value))
+    }
+}
+
+/// Finds the conditions of alerts in readings.
 #[derive(Default)]
 struct Checker {
-    /// The series of [`REMEMBERED`], once a minute, by name and labels.
-    history: VecDeque<(Wall, BTreeMap<Key, f64>)>,
+    /// The trends, once a minute.
+    history: VecDeque<(Wall, BTreeMap<Series, f64>)>,
     /// Since when each condition holds, by name and subject.
-    pending: BTreeMap<Key, Wall>,
+    pending: BTreeMap<(&'static str, String), Wall>,
 }
 
 impl Checker {
@@ -179,128 +272,103 @@ impl Checker {
     }
 
     /// The oldest value that is remembered, and its age in minutes.
-    fn earlier(&self, name: &'static str, labels: &str, now: Wall) -> Option<(f64, u64)> {
-        let key = (name, labels.to_owned());
-        self.history.iter().find_map(|(at, values)| Some((*values.get(&key)?, minutes(*at, now))))
+    fn earlier(&self, series: &Series, now: Wall) -> Option<(f64, u64)> {
+        self.history.iter().find_map(|(at, values)| Some((*values.get(series)?, minutes(*at, now))))
     }
 
     /// The increase of a counter for each subject. A counter of this daemon has begun at 0.
-    fn increases<'p>(
+    fn increases<'r>(
         &self,
-        page: &'p Page,
-        name: &'static str,
+        readings: &'r Readings,
+        trend: Trend,
         now: Wall,
-        is_own: bool,
-    ) -> BTreeMap<&'p str, f64> {
-        let span = REMEMBERED.iter().find(|(it, _)| *it == name).map_or(0, |(_, span)| *span);
+    ) -> BTreeMap<&'r str, f64> {
+        let is_own = trend != Trend::Restarts;
         let mut sums = BTreeMap::new();
-        for (labels, value) in page.series(name) {
-            let earlier = match self.earlier(name, labels, now) {
-                Some((earlier, age)) if !is_own || age + 1 >= span => earlier,
+        for (series, value) in readings.series(trend) {
+            let earlier = match self.earlier(series, now) {
+                Some((earlier, age)) if !is_own || age + 1 >= trend.minutes() => earlier,
                 _ if is_own => 0.0,
                 _ => value,
             };
-            *sums.entry(subject(labels)).or_default() += (value - earlier).max(0.0);
+            *sums.entry(series.1.as_str()).or_default() += (value - earlier).max(0.0);
         }
         sums
     }
 
     /// The conditions that hold for the cluster, and for this node. Each says whether it has held long
     /// enough.
-    fn check(&mut self, page: &Page, host: &str, now: Wall) -> [Vec<(Alert, bool)>; 2] {
-        let values = |name| {
-            let mut sums: BTreeMap<&str, f64> = BTreeMap::new();
-            page.series(name)
-                .for_each(|(labels, value)| *sums.entry(subject(labels)).or_default() += value);
-            sums
-        };
-        let set = |name| values(name).into_iter().filter(|(_, value)| *value > 0.0);
+    fn check(&mut self, readings: &Readings, host: &str, now: Wall) -> [Vec<(Alert, bool)>; 2] {
         // With the seconds for which each has to hold.
         let (mut of_cluster, mut own) = (BTreeMap::new(), BTreeMap::new());
 
-        for (member, _) in set("conduct_member_down") {
+        for member in readings.down_members.iter().map(String::as_str) {
             of_cluster.insert(("NodeDown", member), (30, format!("The node {member} is down.")));
         }
         let mut costs: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for (labels, _) in page.series("conduct_member_loss_risk") {
-            let risk = Risk::ALL.into_iter().find(|it| labels.contains(it.label()));
-            costs.entry(subject(labels)).or_default().extend(risk.map(Risk::cost));
+        for (member, risk) in &readings.loss_risks {
+            costs.entry(member).or_default().push(risk.cost());
         }
         for (member, costs) in costs {
             let costs = costs.join(" and ");
             let message = format!("The loss of {member} would cost {costs}. See: conduct status");
             of_cluster.insert(("SinglePointOfFailure", member), (600, message));
         }
-        for (bundle, missing) in set("conduct_bundle_missing_instances") {
-            let message = format!("{bundle} misses {missing} of its instances.");
-            of_cluster.insert(("InstancesMissing", bundle), (300, message));
-        }
-        let desired = values("conduct_bundle_desired_instances");
-        for (bundle, restarts) in self.increases(page, "conduct_bundle_restarts_total", now, false)
-        {
-            if desired.get(bundle).is_some_and(|it| *it > 0.0 && restarts >= 3.0 * it) {
+        let restarts = self.increases(readings, Trend::Restarts, now);
+        for (bundle, Service { desired, missing, is_crash_loop }) in &readings.services {
+            let (bundle, restarts) =
+                (bundle.as_str(), restarts.get(bundle.as_str()).unwrap_or(&0.0));
+            if *missing > 0 {
+                let message = format!("{bundle} misses {missing} of its instances.");
+                of_cluster.insert(("InstancesMissing", bundle), (300, message));
+            }
+            if *is_crash_loop {
+                let message = format!("The starts of {bundle} fail again and again.");
+                of_cluster.insert(("CrashLoop", bundle), (0, message));
+            } else if *desired > 0 && *restarts >= 3.0 * f64::from(*desired) {
                 let message =
                     format!("Instances of {bundle} were restarted {restarts} times in 10 minutes.");
                 of_cluster.insert(("CrashLoop", bundle), (0, message));
             }
         }
-        for (bundle, _) in set("conduct_bundle_crash_loop") {
-            of_cluster.insert(
-                ("CrashLoop", bundle),
-                (0, format!("The starts of {bundle} fail again and again.")),
-            );
+
+        for (series, free) in readings.series(Trend::FreeBytes) {
+            let Some((earlier, age @ 10..)) = self.earlier(series, now) else { continue };
+            let (volume, hours) = (series.1.as_str(), free / (earlier - free) * age as f64 / 60.0);
+            if earlier > free && hours < 24.0 {
+                let message = format!("The volume {volume} will be full in about {hours:.0} h.");
+                own.insert(("VolumeFull", volume), (1_800, message));
+            }
+        }
+        for it in &readings.volumes {
+            let volume = it.name.as_str();
+            if it.is_full {
+                let message = format!("The volume {volume} is nearly full.");
+                own.insert(("VolumeFull", volume), (0, message));
+            }
+            if it.lacks_restic {
+                let message =
+                    format!("The volume {volume} gets no snapshots: install restic on {host}.");
+                own.insert(("ResticMissing", volume), (0, message));
+            }
+            let Some(interval) = it.snapshot_interval else { continue };
+            let (limit, age) = (interval.as_millis() / 500 + 600, it.snapshot_age_seconds);
+            if age.is_none_or(|age| age > limit as i64) {
+                let message = format!(
+                    "The volume {volume} has had no snapshot for more than twice its interval."
+                );
+                own.insert(("SnapshotTooOld", volume), (age.map_or(limit, |_| 0), message));
+            }
+        }
+        let left_millis = readings.certificate_end.as_millis().saturating_sub(now.as_millis());
+        let days = left_millis as f64 / 1e3 / DAY_SECONDS;
+        if days < 7.0 {
+            let message = format!("The certificate of {host} ends in {days:.0} days.");
+            own.insert(("CertificateEnds", host), (300, message));
         }
 
-        for (labels, free) in page.series("conduct_volume_free_bytes") {
-            let Some((earlier, age @ 10..)) =
-                self.earlier("conduct_volume_free_bytes", labels, now)
-            else {
-                continue;
-            };
-            let (volume, hours) = (subject(labels), free / (earlier - free) * age as f64 / 60.0);
-            if earlier > free && hours < 24.0 {
-                own.insert(
-                    ("VolumeFull", volume),
-                    (1_800, format!("The volume {volume} will be full in about {hours:.0} h.")),
-                );
-            }
-        }
-        for (volume, _) in set("conduct_volume_full") {
-            own.insert(("VolumeFull", volume), (0, format!("The volume {volume} is nearly full.")));
-        }
-        for (volume, _) in set("conduct_snapshot_restic_missing") {
-            let message =
-                format!("The volume {volume} gets no snapshots: install restic on {host}.");
-            own.insert(("ResticMissing", volume), (0, message));
-        }
-        let ages = values("conduct_snapshot_age_seconds");
-        for (volume, interval) in values("conduct_snapshot_interval_seconds") {
-            let limit = 2.0 * interval + 600.0;
-            let message = format!(
-                "The volume {volume} has had no snapshot for more than twice its interval."
-            );
-            match ages.get(volume) {
-                Some(age) if *age <= limit => {}
-                age => {
-                    _ = own.insert(
-                        ("SnapshotTooOld", volume),
-                        (age.map_or(limit as u64, |_| 0), message),
-                    );
-                }
-            }
-        }
-        for (_, end) in set("conduct_certificate_end_seconds") {
-            let days = (end - now.as_millis() as f64 / 1e3) / DAY_SECONDS;
-            if days < 7.0 {
-                own.insert(
-                    ("CertificateEnds", host),
-                    (300, format!("The certificate of {host} ends in {:.0} days.", days.max(0.0))),
-                );
-            }
-        }
-        let errors = self.increases(page, "conduct_ingress_errors_total", now, true);
-        for (bundle, requests) in self.increases(page, "conduct_ingress_requests_total", now, true)
-        {
+        let errors = self.increases(readings, Trend::Errors, now);
+        for (bundle, requests) in self.increases(readings, Trend::Requests, now) {
             let percent = errors.get(bundle).unwrap_or(&0.0) / requests * 100.0;
             if requests >= 20.0 && percent > 5.0 {
                 own.insert(
@@ -312,14 +380,13 @@ impl Checker {
                 );
             }
         }
-        for (target, _) in values("conduct_log_target_up").into_iter().filter(|(_, it)| *it == 0.0)
-        {
+        for target in readings.failing_log_targets.iter().map(String::as_str) {
             own.insert(
                 ("LogTargetDown", target),
                 (60, format!("{host} cannot deliver to the log target {target}.")),
             );
         }
-        for (target, lines) in self.increases(page, "conduct_log_target_dropped_total", now, true) {
+        for (target, lines) in self.increases(readings, Trend::DroppedLines, now) {
             if lines > 0.0 {
                 let message = format!(
                     "{host} has dropped {lines} lines for the log target {target} in the last hour."
@@ -327,21 +394,21 @@ impl Checker {
                 own.insert(("LogLinesDropped", target), (0, message));
             }
         }
-        let mut panics = self.increases(page, "conduct_task_panics_total", now, true);
+        let mut panics = self.increases(readings, Trend::Panics, now);
         panics.retain(|_, count| *count > 0.0);
         if !panics.is_empty() {
             let tasks = panics.into_keys().collect::<Vec<_>>().join(", ");
             let message = format!("Tasks of {host} have panicked in the last hour: {tasks}.");
             own.insert(("TaskPanicked", host), (0, message));
         }
-        let dropped = self.increases(page, "conduct_daemon_log_dropped_total", now, true);
+        let dropped = self.increases(readings, Trend::DroppedDaemonLines, now);
         if let Some(lines) = dropped.into_values().find(|lines| *lines > 0.0) {
             let message =
                 format!("{host} has dropped {lines} lines of its own log in the last hour.");
             own.insert(("DaemonLogDropped", host), (0, message));
         }
 
-        self.remember(page, now);
+        self.remember(readings, now);
         let before = std::mem::take(&mut self.pending);
         [of_cluster, own].map(|conditions| {
             let alert =
@@ -361,20 +428,15 @@ impl Checker {
         })
     }
 
-    fn remember(&mut self, page: &Page, now: Wall) {
+    fn remember(&mut self, readings: &Readings, now: Wall) {
         if !self.is_new_minute(now) {
             return;
         }
         self.history.retain_mut(|(at, values)| {
-            values.retain(|(name, _), _| {
-                REMEMBERED.iter().any(|(it, span)| it == name && minutes(*at, now) <= *span)
-            });
+            values.retain(|(trend, ..), _| minutes(*at, now) <= trend.minutes());
             !values.is_empty()
         });
-        let series = REMEMBERED.iter().flat_map(|(name, _)| {
-            page.series(name).map(|(labels, value)| ((*name, labels.to_owned()), value))
-        });
-        self.history.push_back((now, series.collect()));
+        self.history.push_back((now, readings.trends.clone()));
     }
 }
 
@@ -431,15 +493,17 @@ impl PeerRequest for AlertLog {
 
 #[cfg(test)]
 mod tests {
+    use conduct_model::Span;
+
     use super::*;
 
-    /// The first and the last minute in which each alert fires, in 90 minutes of these series.
-    fn fired(series: impl Fn(u64) -> String) -> Vec<(String, u64, u64)> {
+    /// The first and the last minute in which each alert fires, in 90 minutes of these readings.
+    fn fired(readings: impl Fn(u64) -> Readings) -> Vec<(String, u64, u64)> {
         let (mut checker, mut fired) = (Checker::default(), BTreeMap::new());
         for minute in 0..90 {
-            let page = Page(format!("\n{}", series(minute)));
-            let found =
-                checker.check(&page, "10.0.0.1", Wall::from_millis(minute * MINUTE)).concat();
+            let found = checker
+                .check(&readings(minute), "10.0.0.1", Wall::from_millis(minute * MINUTE))
+                .concat();
             for (alert, _) in found.into_iter().filter(|(_, is_due)| *is_due) {
                 fired
                     .entry(format!("{} {}", alert.name, alert.subject))
@@ -453,29 +517,33 @@ mod tests {
     #[test]
     fn each_condition_fires_in_time_and_ends() {
         let found = fired(|minute| {
-            let (bad, sum) = (u64::from((20..30).contains(&minute)), minute.clamp(19, 29) - 19);
-            [
-                format!("conduct_member_down{{member=\"10.0.0.2\"}} {bad}"),
-                match minute {
-                    20..40 => "conduct_member_loss_risk{member=\"b\",risk=\"data\"} 1".to_owned(),
-                    _ => String::new(),
-                },
-                format!("conduct_snapshot_restic_missing{{volume=\"never\"}} {bad}"),
-                format!("conduct_bundle_missing_instances{{bundle=\"a\"}} {bad}"),
-                "conduct_bundle_desired_instances{bundle=\"a\"} 1".to_owned(),
-                format!("conduct_bundle_restarts_total{{bundle=\"a\"}} {}", 50 + sum),
-                format!("conduct_ingress_requests_total{{bundle=\"a\"}} {}", minute * 100),
-                format!("conduct_ingress_errors_total{{bundle=\"a\"}} {}", sum * 50),
-                format!("conduct_log_target_up{{target=\"t\"}} {}", 1 - bad),
-                format!("conduct_log_target_dropped_total{{target=\"t\"}} {}", sum.min(1)),
-                format!("conduct_task_panics_total{{task=\"audit\"}} {}", sum.min(1)),
-                format!("conduct_daemon_log_dropped_total {}", sum.min(1)),
-                format!("conduct_volume_free_bytes{{volume=\"fast\"}} {}", 1_000 - minute),
-                format!("conduct_volume_free_bytes{{volume=\"slow\"}} {}", 2_000 - minute),
-                "conduct_snapshot_interval_seconds{volume=\"never\"} 600".to_owned(),
-                format!("conduct_certificate_end_seconds {}", 7 * 86_400 + 3_600),
-            ]
-            .join("\n")
+            let (is_bad, sum) = ((20..30).contains(&minute), minute.clamp(19, 29) - 19);
+            let service = Service { desired: 1, missing: is_bad.into(), is_crash_loop: false };
+            let mut readings = Readings {
+                down_members: Vec::from_iter(is_bad.then(|| "10.0.0.2".to_owned())),
+                loss_risks: Vec::from_iter(
+                    (20..40).contains(&minute).then(|| ("b".to_owned(), Risk::Data)),
+                ),
+                services: [("a".to_owned(), service)].into(),
+                failing_log_targets: Vec::from_iter(is_bad.then(|| "t".to_owned())),
+                certificate_end: Wall::from_millis((7 * 86_400 + 3_600) * 1_000),
+                ..Readings::default()
+            };
+            readings.add(Trend::Restarts, "a", 50 + sum);
+            readings.add(Trend::Requests, "a", minute * 100);
+            readings.add(Trend::Errors, "a", sum * 50);
+            readings.add(Trend::DroppedLines, "t", sum.min(1));
+            readings.add(Trend::Panics, "audit", sum.min(1));
+            readings.add(Trend::DroppedDaemonLines, "", sum.min(1));
+            let volume = |name: &str| OwnVolume { name: name.to_owned(), ..OwnVolume::default() };
+            readings.add_volume(OwnVolume { free_bytes: Some(1_000 - minute), ..volume("fast") });
+            readings.add_volume(OwnVolume { free_bytes: Some(2_000 - minute), ..volume("slow") });
+            readings.add_volume(OwnVolume {
+                snapshot_interval: Some(Span::secs(600)),
+                lacks_restic: is_bad,
+                ..volume("never")
+            });
+            readings
         });
         let expected = [
             ("CertificateEnds 10.0.0.1", 66, 89),

@@ -61,7 +61,8 @@ pub(crate) fn routes() -> Vec<Route> {
             "Reports changes of bundles; `data` is the id of the bundle. `lagged` means that some \
              events are missing, and ends the stream.",
         )
-        .event_stream().raw_query::<BundleEvents>(),
+        .event_stream()
+        .raw_query::<BundleEvents>(),
     ]
 }
 

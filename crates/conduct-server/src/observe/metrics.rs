@@ -12,7 +12,7 @@ use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use conduct_api::{NodeUsage, ScrapeQuery, ScrapeTarget, Usage, paths};
-use conduct_model::{BundleId, InstanceId};
+use conduct_model::{BundleId, InstanceId, Span};
 use conduct_node::{BundleView, Cause, Decision, Event, EventKind, InstanceState, Status, View};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -37,6 +37,7 @@ use crate::nodes::members::verdict_name;
 use crate::observe::series::{CONTENT_TYPE, Page, labels};
 use crate::observe::statsd::Statsd;
 use crate::volumes::snapshots::status::{interval, present_status};
+use crate::volumes::snapshots::store::Snapshots;
 
 /// A scrape gets the use of CPU and memory that was read after the scrape before, unless that is older.
 const USAGE_AGE_MAX: Duration = Duration::from_secs(90);
@@ -229,7 +230,7 @@ const GAUGES: [(&str, &str, ReadGauge); 9] = [
     ("uploads", "Running uploads", |app, _| running_uploads(app)),
 ];
 
-fn missing_instances(bundle: &BundleView) -> usize {
+pub(crate) fn missing_instances(bundle: &BundleView) -> usize {
     let running = bundle.instances.values();
     let running = running.filter(|it| it.state == InstanceState::Ready).count();
     (bundle.scale().saturating_sub(bundle.completed) as usize).saturating_sub(running)
@@ -385,7 +386,12 @@ impl Metrics {
         Ok(page.0)
     }
 
-    pub(crate) fn page(&self, app: &App, view: &View) -> Result<Page, std::fmt::Error> {
+    /// What [`Metrics::read_usage`] has read last.
+    pub(crate) fn usage(&self) -> Arc<NodeUsage> {
+        self.usage.borrow().as_ref().map(|(_, it)| Arc::clone(it)).unwrap_or_default()
+    }
+
+    fn page(&self, app: &App, view: &View) -> Result<Page, std::fmt::Error> {
         let members = view.members.values();
         set_states(
             &self.members,
@@ -404,10 +410,10 @@ impl Metrics {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &app.registry)?;
         let mut page = Page::from_open_metrics(&text);
-        let usage = self.usage.borrow().as_ref().map(|(_, it)| Arc::clone(it)).unwrap_or_default();
+        let usage = self.usage();
         add_cluster(&mut page, view);
         add_instances(&mut page, view, &usage, &self.disk_use.borrow());
-        add_volumes(&mut page, view, &usage);
+        add_volumes(&mut page, &own_volumes(app, view, &usage));
         let panics = conduct_tasks::panics().into_iter();
         let panics = panics.map(|(task, count)| (labels(&[("task", task)]), count as f64));
         page.add("conduct_task_panics_total", "Panics in the daemon, by task", panics);
@@ -524,41 +530,60 @@ fn add_instances(
     page.add("conduct_instance_disk_bytes", "Files that it has written, without volumes.", disks);
 }
 
-/// Those on this node.
-fn add_volumes(page: &mut Page, view: &View, usage: &NodeUsage) {
-    let (mut used, mut free, mut full) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut intervals, mut without_restic) = (Vec::new(), Vec::new());
-    for (id, volume) in &view.volumes {
-        let Some(present) = volume.present().filter(|it| it.node == view.node) else { continue };
+/// A volume on this node.
+#[derive(Default)]
+pub(crate) struct OwnVolume {
+    pub(crate) name: String,
+    pub(crate) used_bytes: Option<u64>,
+    /// In the volume, and on its disk.
+    pub(crate) free_bytes: Option<u64>,
+    pub(crate) is_full: bool,
+    /// `None` while it needs no snapshots.
+    pub(crate) snapshot_interval: Option<Span>,
+    pub(crate) lacks_restic: bool,
+    pub(crate) snapshot_age_seconds: Option<i64>,
+}
+
+pub(crate) fn own_volumes(app: &App, view: &View, usage: &NodeUsage) -> Vec<OwnVolume> {
+    let volumes = view.volumes.iter().filter_map(|(id, volume)| {
+        let present = volume.present().filter(|it| it.node == view.node)?;
         let (name, epoch) = (id.to_string(), present.epoch.to_string());
-        let labels = labels(&[("volume", &name)]);
-        if let Some(it) = usage.volumes.iter().find(|it| it.volume == name && it.epoch == epoch) {
-            let size = volume.decided.as_ref().and_then(|it| it.size_bytes).unwrap_or(u64::MAX);
-            used.push((labels.clone(), it.used_bytes as f64));
-            free.push((
-                labels.clone(),
-                size.saturating_sub(it.used_bytes).min(usage.disk_free_bytes) as f64,
-            ));
-        }
-        if let Some(every) = interval(view, id) {
-            intervals.push((labels.clone(), every.as_millis() as f64 / 1e3));
-            let lacks_restic = present_status(view, id).is_some_and(|it| it.lacks_restic);
-            without_restic.push((labels.clone(), lacks_restic.into()));
-        }
-        full.push((labels, volume.is_full().into()));
-    }
-    page.add("conduct_volume_used_bytes", "Data in a volume.", used);
-    page.add("conduct_volume_free_bytes", "Room that is left in a volume, and on its disk.", free);
-    page.add("conduct_volume_full", "1 while a volume is nearly full.", full);
-    page.add(
-        "conduct_snapshot_interval_seconds",
-        "The time between two snapshots of a volume.",
-        intervals,
-    );
-    page.add(
+        let measured = usage.volumes.iter().find(|it| it.volume == name && it.epoch == epoch);
+        let used_bytes = measured.map(|it| it.used_bytes);
+        let size = volume.decided.as_ref().and_then(|it| it.size_bytes).unwrap_or(u64::MAX);
+        let snapshot_interval = interval(view, id);
+        Some(OwnVolume {
+            name,
+            used_bytes,
+            free_bytes: used_bytes.map(|it| size.saturating_sub(it).min(usage.disk_free_bytes)),
+            is_full: volume.is_full(),
+            snapshot_interval,
+            lacks_restic: snapshot_interval
+                .and(present_status(view, id))
+                .is_some_and(|it| it.lacks_restic),
+            snapshot_age_seconds: app.part::<Snapshots>().age_seconds(id),
+        })
+    });
+    volumes.collect()
+}
+
+fn add_volumes(page: &mut Page, volumes: &[OwnVolume]) {
+    let mut add = |name, help, read: fn(&OwnVolume) -> Option<f64>| {
+        let series = |it: &OwnVolume| Some((labels(&[("volume", &it.name)]), read(it)?));
+        page.add(name, help, volumes.iter().filter_map(series));
+    };
+    add("conduct_volume_used_bytes", "Data in a volume.", |it| Some(it.used_bytes? as f64));
+    add("conduct_volume_free_bytes", "Room that is left in a volume, and on its disk.", |it| {
+        Some(it.free_bytes? as f64)
+    });
+    add("conduct_volume_full", "1 while a volume is nearly full.", |it| Some(it.is_full.into()));
+    add("conduct_snapshot_interval_seconds", "The time between two snapshots of a volume.", |it| {
+        Some(it.snapshot_interval?.as_millis() as f64 / 1e3)
+    });
+    add(
         "conduct_snapshot_restic_missing",
         "1 while a volume gets no snapshots because its node has no restic.",
-        without_restic,
+        |it| it.snapshot_interval.map(|_| it.lacks_restic.into()),
     );
 }
 

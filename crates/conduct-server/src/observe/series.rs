@@ -1,4 +1,4 @@
-//! The text format of Prometheus: writes series, and reads them again for alerts.
+//! Writes the text format of Prometheus.
 
 use std::fmt::Write as _;
 
@@ -49,18 +49,6 @@ impl Page {
         self.begin(name, if name.ends_with("_total") { "counter" } else { "gauge" }, help);
         series.into_iter().for_each(|(labels, value)| self.sample(name, labels.as_ref(), value));
     }
-
-    /// The labels and the value of each series with this name.
-    pub(crate) fn series(&self, name: &str) -> impl Iterator<Item = (&str, f64)> {
-        let starts = memchr::memmem::Finder::new(&format!("\n{name}"))
-            .find_iter(self.0.as_bytes())
-            .collect::<Vec<_>>();
-        let length = name.len();
-        starts.into_iter().filter_map(move |start| {
-            let (labels, value) = self.0[start + 1 + length..].lines().next()?.rsplit_once(' ')?;
-            (labels.is_empty() || labels.starts_with('{')).then_some((labels, value.parse().ok()?))
-        })
-    }
 }
 
 pub(crate) fn labels(pairs: &[(&str, &str)]) -> String {
@@ -71,9 +59,4 @@ pub(crate) fn labels(pairs: &[(&str, &str)]) -> String {
         )
     };
     pairs.iter().map(pair).collect::<Vec<_>>().join(",")
-}
-
-/// The value of the first label, which names the subject of a series.
-pub(crate) fn subject(labels: &str) -> &str {
-    labels.split('"').nth(1).unwrap_or_default()
 }

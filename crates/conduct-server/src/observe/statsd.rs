@@ -187,12 +187,19 @@ mod tests {
         page
     }
 
+    /// The labels and the value of each series with this name.
+    fn series<'p>(page: &'p Page, name: &str) -> Vec<(&'p str, f64)> {
+        let samples = page.0.lines().filter_map(|it| it.strip_prefix(name)?.rsplit_once(' '));
+        let samples = samples.filter(|(labels, _)| labels.is_empty() || labels.starts_with('{'));
+        samples.map(|(labels, value)| (labels, value.parse().unwrap())).collect()
+    }
+
     #[test]
     fn each_type_becomes_its_kind_of_series() {
         let page = page(
             "a.b:1|c|@0.5|#x:\"y\",le:1\na.b:3|c|#x:\"y\"\nq:5|g\nq:-2|g\nt:30|ms\nt.seconds.sum:1|g\nq:1|h\nnonsense\nn:NaN|g",
         );
-        let values = |name| page.series(name).collect::<Vec<_>>();
+        let values = |name| series(&page, name);
         assert_eq!(values("statsd_a_b_total"), [(r#"{x="\"y\""}"#, 5.0)]);
         assert_eq!(values("statsd_q"), [("", 3.0)]);
         assert_eq!(values("statsd_t_seconds_sum"), [("", 0.03)]);
@@ -206,6 +213,6 @@ mod tests {
     #[test]
     fn the_number_of_series_is_limited() {
         let page = page(&(0..3_000).map(|it| format!("a:1|c|#id:{it}\n")).collect::<String>());
-        assert_eq!(page.series("statsd_a_total").count(), SERIES_MAX);
+        assert_eq!(series(&page, "statsd_a_total").len(), SERIES_MAX);
     }
 }

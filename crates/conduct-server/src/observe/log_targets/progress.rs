@@ -49,6 +49,15 @@ impl Progress {
         self.targets().clone()
     }
 
+    /// Each target with whether its last delivery has succeeded, and the lines that this daemon has dropped.
+    pub(crate) fn health(&self) -> Vec<(String, bool, u64)> {
+        let health = |(name, target): (&String, &Forwarding)| {
+            let dropped = self.dropped.get(&[("target", name.clone())])?.get();
+            Some((name.clone(), target.problem.is_none(), dropped))
+        };
+        self.targets().iter().filter_map(health).collect()
+    }
+
     pub(super) fn change(&self, name: &str, change: impl FnOnce(&mut Forwarding)) {
         let (mut targets, labels) = (self.targets(), [("target", name.to_owned())]);
         let target = targets.entry(name.to_owned()).or_default();

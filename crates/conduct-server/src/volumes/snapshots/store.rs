@@ -252,6 +252,11 @@ impl Snapshots {
         Ok(())
     }
 
+    /// Of the newest good snapshot of a volume of this node.
+    pub(crate) fn age_seconds(&self, volume: &VolumeId) -> Option<i64> {
+        Some(self.ages.get(&labels(volume))?.get())
+    }
+
     pub(super) fn view(&self) -> Arc<View> {
         self.node.views().borrow().clone()
     }
