@@ -1,10 +1,12 @@
-//! Services outside the cluster: where an operator says that they are, and how they are looked up.
+//! Looks up services outside the cluster, where an operator says that they are.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use conduct_api::ServiceHost;
+use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{Name, RData, RecordType};
 use rand::TryRng;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
@@ -78,14 +80,6 @@ pub(crate) fn host_at(protocol: &str, ip: IpAddr, port: u16) -> ServiceHost {
 const ANSWER_BYTES_MAX: usize = 1232;
 const SERVER_TIME_MAX: Duration = Duration::from_secs(2);
 const SERVERS_MAX: usize = 3;
-const NAME_BYTES_MAX: usize = 255;
-const LABEL_BYTES_MAX: usize = 63;
-/// Pointers in a compressed name. A name with more of them never ends.
-const POINTERS_MAX: usize = 16;
-const HEADER_BYTES: usize = 12;
-const SRV: u16 = 33;
-const INTERNET: u16 = 1;
-
 /// The target of an SRV record (RFC 2782).
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Target {
@@ -141,95 +135,33 @@ async fn ask(server: SocketAddr, name: &str) -> io::Result<Vec<Target>> {
 }
 
 fn question(id: u16, name: &str) -> Option<Vec<u8>> {
-    let mut bytes = id.to_be_bytes().to_vec();
-    // Recursion is desired; there is one question and nothing else.
-    bytes.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
-    for label in name.trim_end_matches('.').split('.') {
-        if label.is_empty() || label.len() > LABEL_BYTES_MAX {
-            return None;
-        }
-        bytes.push(label.len() as u8);
-        bytes.extend_from_slice(label.as_bytes());
-    }
-    bytes.push(0);
-    bytes.extend(SRV.to_be_bytes());
-    bytes.extend(INTERNET.to_be_bytes());
-    (name.len() <= NAME_BYTES_MAX).then_some(bytes)
+    let mut message = Message::new(id, MessageType::Query, OpCode::Query);
+    message.metadata.recursion_desired = true;
+    message.add_query(Query::query(Name::from_ascii(name).ok()?, RecordType::SRV));
+    message.to_vec().ok()
 }
 
 /// The targets in an answer; nothing when it is invalid, or says that the name does not exist.
 fn parse(answer: &[u8]) -> Option<Vec<Target>> {
-    let is_answer = answer.get(2)? & 0x80 != 0;
-    let is_success = answer.get(3)? & 0x0f == 0;
-    if !is_answer || !is_success {
-        return None;
-    }
-    let (questions, answers) = (number(answer, 4)?, number(answer, 6)?);
-    let mut at = HEADER_BYTES;
-    for _ in 0..questions {
-        at = skip_name(answer, at)? + 4;
-    }
+    let answer = Message::from_vec(answer).ok().filter(|it| {
+        it.metadata.message_type == MessageType::Response
+            && it.metadata.response_code == ResponseCode::NoError
+    })?;
+    let records = answer.answers.iter().filter_map(|record| match &record.data {
+        RData::SRV(srv) => Some(srv),
+        _ => None,
+    });
     let mut found = Vec::new();
-    for _ in 0..answers {
-        at = skip_name(answer, at)?;
-        let (kind, length) = (number(answer, at)?, number(answer, at + 8)?);
-        at += 10;
-        if kind == SRV && found.len() < ADDRESSES_MAX {
-            let (priority, weight) = (number(answer, at)?, number(answer, at + 2)?);
-            let port = number(answer, at + 4)?;
-            let host = read_name(answer, at + 6)?;
-            found.push((priority, u16::MAX - weight, Target { host, port }));
+    for srv in records.take(ADDRESSES_MAX) {
+        let host = srv.target.to_ascii().trim_end_matches('.').to_owned();
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        if host.is_empty() || !host.chars().all(is_plain) {
+            return None;
         }
-        at += usize::from(length);
+        found.push((srv.priority, u16::MAX - srv.weight, host, srv.port));
     }
-    found.sort_by(|a, b| (a.0, a.1, &a.2.host).cmp(&(b.0, b.1, &b.2.host)));
-    Some(found.into_iter().map(|(_, _, target)| target).collect())
-}
-
-fn number(bytes: &[u8], at: usize) -> Option<u16> {
-    let two = bytes.get(at..at + 2)?;
-    Some(u16::from_be_bytes([two[0], two[1]]))
-}
-
-/// The position after a name.
-fn skip_name(bytes: &[u8], mut at: usize) -> Option<usize> {
-    loop {
-        match *bytes.get(at)? {
-            0 => return Some(at + 1),
-            // A pointer to the rest of the name.
-            length if length >= 0xc0 => return Some(at + 2),
-            length => at += 1 + usize::from(length),
-        }
-    }
-}
-
-fn read_name(bytes: &[u8], mut at: usize) -> Option<String> {
-    let mut name = String::new();
-    let mut pointers = 0;
-    loop {
-        match *bytes.get(at)? {
-            0 => return (!name.is_empty()).then_some(name),
-            length if length >= 0xc0 => {
-                pointers += 1;
-                if pointers > POINTERS_MAX {
-                    return None;
-                }
-                at = usize::from(number(bytes, at)? & 0x3fff);
-            }
-            length => {
-                let label = bytes.get(at + 1..at + 1 + usize::from(length))?;
-                let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
-                if !label.iter().all(is_plain) || name.len() + label.len() > NAME_BYTES_MAX {
-                    return None;
-                }
-                if !name.is_empty() {
-                    name.push('.');
-                }
-                name.push_str(std::str::from_utf8(label).ok()?);
-                at += 1 + label.len();
-            }
-        }
-    }
+    found.sort();
+    Some(found.into_iter().map(|(_, _, host, port)| Target { host, port }).collect())
 }
 
 #[cfg(test)]
@@ -266,6 +198,10 @@ mod tests {
             assert!(port(text).is_err(), "{text}");
         }
     }
+
+    const HEADER_BYTES: usize = 12;
+    const SRV: u16 = 33;
+    const INTERNET: u16 = 1;
 
     /// An answer with two targets, whose names point into the question.
     fn answer() -> Vec<u8> {
