@@ -254,3 +254,192 @@ fn no_two_files_import_each_other() {
         }
     }
 }
+
+/// In these crates, the files of a folder still import the `mod.rs` that lists them.
+const WITH_CIRCLES: &[&str] = &["conduct-node", "conduct-scheduler", "conduct-sim", "conduct-cli"];
+
+#[test]
+fn no_files_import_each_other_in_a_circle() {
+    let crates = std::fs::read_dir(root().join("crates")).unwrap().map(|it| it.unwrap().path());
+    for folder in crates.chain(["conductd", "sandbox"].map(|it| root().join(it))) {
+        if !WITH_CIRCLES.iter().any(|it| folder.ends_with(it)) {
+            let circles = in_circles(&imports(&modules(&folder))).join(", ");
+            assert!(circles.is_empty(), "in {}: {circles}", folder.display());
+        }
+    }
+}
+
+#[test]
+fn the_base_of_the_server_imports_no_feature() {
+    let imports = imports(&modules(&root().join("crates/conduct-server")));
+    assert!(imports["crate::base::app"].contains("crate::base::node"), "{imports:#?}");
+    assert_eq!(imports_above_base(&imports), Vec::<String>::new());
+}
+
+#[test]
+fn circles_and_imports_above_the_base_are_found_however_they_are_written() {
+    let mut modules: BTreeMap<String, String> = [
+        ("crate", "mod base;\nmod shop;\npub use shop::cart::Cart;"),
+        ("crate::base", "pub(crate) mod clock;"),
+        ("crate::base::clock", "// crate::shop::start"),
+        ("crate::shop", "mod cart;\nmod price;\nfn start() { cart::fill(); }"),
+        (
+            "crate::shop::cart",
+            "use crate::{\n    base::clock,\n    shop::{price::{self, Tax}},\n};",
+        ),
+        ("crate::shop::price", "use crate::base::clock as time;\nfn now() { time::now(); }"),
+    ]
+    .map(|(name, code)| (name.to_owned(), code.to_owned()))
+    .into();
+    assert!(in_circles(&imports(&modules)).is_empty());
+    assert!(imports_above_base(&imports(&modules)).is_empty());
+
+    modules.insert("crate::base::clock".to_owned(), "use crate::Cart;".to_owned());
+    let circle = ["crate::base::clock", "crate::shop::cart", "crate::shop::price"];
+    assert_eq!(in_circles(&imports(&modules)), circle);
+    assert_eq!(
+        imports_above_base(&imports(&modules)),
+        ["crate::base::clock uses crate::shop::cart"]
+    );
+
+    modules.insert("crate::shop::price".to_owned(), "fn tax() { super::start(); }".to_owned());
+    assert_eq!(in_circles(&imports(&modules)), ["crate::shop", circle[1], circle[2]]);
+}
+
+/// The code of each file of a crate without its tests, by the path of its module.
+fn modules(folder: &Path) -> BTreeMap<String, String> {
+    let src = folder.join("src");
+    let module = |file: PathBuf| {
+        let path = file.strip_prefix(&src).unwrap().with_extension("");
+        let parts = path.iter().map(|it| it.to_str().unwrap());
+        let parts = parts.filter(|it| !["lib", "main", "mod"].contains(it));
+        let name = ["crate"].into_iter().chain(parts).collect::<Vec<_>>().join("::");
+        let code = std::fs::read_to_string(&file).unwrap();
+        (name, code.split("mod tests {").next().unwrap().to_owned())
+    };
+    sources(&src).into_iter().map(module).collect()
+}
+
+type Imports = BTreeMap<String, BTreeSet<String>>;
+
+/// The modules whose items each module uses. To declare a module or to export its items is no use: an
+/// exported item counts for the module that defines it.
+fn imports(modules: &BTreeMap<String, String>) -> Imports {
+    let (mut names, mut used) = (BTreeMap::new(), Vec::new());
+    for (module, code) in modules {
+        let lines = code.lines().map(|line| line.split("//").next().unwrap().trim());
+        let (mut rest, mut statement) = (String::new(), String::new());
+        for line in lines {
+            let is_use = ["use ", "pub use ", "pub(crate) use ", "pub(super) use "]
+                .iter()
+                .any(|it| line.starts_with(it));
+            if !is_use && statement.is_empty() {
+                rest.extend([line, " "]);
+                continue;
+            }
+            statement += line;
+            if let Some((head, tree)) =
+                statement.strip_suffix(';').and_then(|it| it.split_once("use "))
+            {
+                for item in flatten(tree) {
+                    let (path, alias) = item.split_once(" as ").unwrap_or((&item, ""));
+                    let path = path.trim_end_matches("::self");
+                    let name =
+                        if alias.is_empty() { path.rsplit("::").next().unwrap() } else { alias };
+                    let path = absolute(modules, module, path);
+                    used.extend(head.is_empty().then(|| (module, path.clone())));
+                    names.insert(format!("{module}::{name}"), path);
+                }
+                statement.clear();
+            }
+        }
+        let words = rest.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c));
+        for (first, path) in words.filter_map(|it| Some((it.split_once("::")?.0, it))) {
+            let is_imported = names.contains_key(&format!("{module}::{first}"));
+            used.push((
+                module,
+                if is_imported {
+                    format!("{module}::{path}")
+                } else {
+                    absolute(modules, module, path)
+                },
+            ));
+        }
+    }
+    let mut imports: Imports = modules.keys().map(|it| (it.clone(), BTreeSet::new())).collect();
+    for (module, path) in used {
+        let home = home(modules, &names, &path).filter(|it| it != module);
+        imports.get_mut(module).unwrap().extend(home);
+    }
+    imports
+}
+
+/// `a::{b, c::{d}}` gives `a::b` and `a::c::d`.
+fn flatten(tree: &str) -> Vec<String> {
+    let (mut paths, mut prefixes, mut word) = (Vec::new(), Vec::new(), String::new());
+    for c in tree.chars().chain([',']) {
+        match c {
+            '{' => prefixes.push(std::mem::take(&mut word).trim().to_owned()),
+            ',' | '}' => {
+                paths.extend((!word.trim().is_empty()).then(|| prefixes.concat() + word.trim()));
+                word.clear();
+                prefixes.truncate(prefixes.len() - usize::from(c == '}'));
+            }
+            _ => word.push(c),
+        }
+    }
+    paths
+}
+
+/// A path into the same crate begins with `crate` afterwards.
+fn absolute(modules: &BTreeMap<String, String>, module: &str, path: &str) -> String {
+    match path.split_once("::") {
+        Some(("self", rest)) => format!("{module}::{rest}"),
+        Some(("super", rest)) => {
+            let parent = module.rsplit_once("::").map_or(module, |it| it.0);
+            match rest.starts_with("super::") {
+                true => absolute(modules, parent, rest),
+                false => format!("{parent}::{rest}"),
+            }
+        }
+        Some((first, _)) if modules.contains_key(&format!("{module}::{first}")) => {
+            format!("{module}::{path}")
+        }
+        _ => path.to_owned(),
+    }
+}
+
+/// The module that defines the item of a path. `names` has what each module imports or exports.
+fn home(
+    modules: &BTreeMap<String, String>,
+    names: &BTreeMap<String, String>,
+    path: &str,
+) -> Option<String> {
+    let ends = path.match_indices("::").map(|(at, _)| at).chain([path.len()]);
+    let item = ends.map(|end| &path[..end]).find(|it| !modules.contains_key(*it))?;
+    match names.get(item).filter(|it| *it != item) {
+        Some(source) => home(modules, names, &path.replacen(item, source, 1)),
+        None => Some(item.rsplit_once("::")?.0.to_owned()),
+    }
+}
+
+/// The modules that reach themselves.
+fn in_circles(imports: &Imports) -> Vec<String> {
+    let reaches_itself = |start: &&String| {
+        let (mut reached, mut next) = (BTreeSet::new(), vec![*start]);
+        while let Some(module) = next.pop() {
+            next.extend(imports[module].iter().filter(|it| reached.insert(*it)));
+        }
+        reached.contains(start)
+    };
+    imports.keys().filter(reaches_itself).cloned().collect()
+}
+
+fn imports_above_base(imports: &Imports) -> Vec<String> {
+    let is_base = |module: &str| module.split("::").nth(1) == Some("base");
+    let of_base = imports.iter().filter(|(module, _)| is_base(module));
+    let above = of_base.flat_map(|(module, used)| {
+        used.iter().filter(|it| !is_base(it)).map(move |it| format!("{module} uses {it}"))
+    });
+    above.collect()
+}
