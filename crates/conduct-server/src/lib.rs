@@ -1,5 +1,6 @@
-//! The daemon of a node. Each folder is one feature, with its routes, its tasks and its requests to peers.
-//! `base` is below all of them, and `daemon` starts them.
+//! The daemon of a node. Each folder is one feature, with its routes, its tasks and its requests to peers;
+//! its `mod.rs` names them in `start`. `base` is below all features. Above them, `daemon` starts them,
+//! `routes` joins their routes into one table, and `servers` listens.
 
 mod access;
 mod audit;

@@ -2,21 +2,21 @@
 //!
 //! | path | contents | code |
 //! |---|---|---|
-//! | `keys/` | the node's key and certificate, and on core nodes the keys of the cluster | `identity` |
-//! | `records.redb`, `records.witness` | the cluster's state as far as this node has it, and what the node has promised | `records` |
-//! | `archives/`, `incoming/` | archives by digest, and those that are not complete yet | `archives` |
-//! | `state-snapshots/`, `kept-archives/` | earlier desired states, and their archives | `state_snapshots` |
+//! | `keys/` | the node's key and certificate, and on core nodes the keys of the cluster | `nodes/identity.rs` |
+//! | `records.redb`, `records.witness` | the cluster's state as far as this node has it, and what the node has promised | `base/records.rs` |
+//! | `archives/`, `incoming/` | archives by digest, and those that are not complete yet | `bundles/archives.rs` |
+//! | `state-snapshots/`, `kept-archives/` | earlier desired states, and their archives | `backups/state_snapshots.rs` |
 //! | `runs/`, `volumes/`, `images/` | instances, their data, their unpacked images | `conduct-runtime` |
 //! | `ids/` | which system has which user ids, and so owns which files | `conduct-runtime` |
 //! | `seeds` | the members that this node joined by | here |
-//! | `audit/` | who changed what, and who was refused | `audit_files` |
-//! | `bootstrap` | exists from `conductd init` until the new cluster is in the records | `joining` |
-//! | `programs/` | the previous program, and how the last upgrade ended | `upgrades` |
-//! | `crashes` | inputs that the node panicked on | `node_loop` |
-//! | `unwritten.log` | last lines of a daemon that its standard error did not take | `log` |
-//! | `daemon.sock` | requests of administrators on this machine | `admin` |
-//! | `control.sock` | the control API for administrators on this machine | `servers` |
-//! | `first-login` | the first access token, until the cluster knows it | `first_login` |
+//! | `audit/` | who changed what, and who was refused | `audit/files.rs` |
+//! | `bootstrap` | exists from `conductd init` until the new cluster is in the records | `nodes/joining.rs` |
+//! | `programs/` | the previous program, and how the last upgrade ended | `upgrades/` |
+//! | `crashes` | inputs that the node panicked on | `base/node_loop.rs` |
+//! | `unwritten.log` | last lines of a daemon that its standard error did not take | `base/log.rs` |
+//! | `daemon.sock` | requests of administrators on this machine | `nodes/admin.rs` |
+//! | `control.sock` | the control API for administrators on this machine | `servers.rs` |
+//! | `first-login` | the first access token, until the cluster knows it | `access/first_login.rs` |
 //! | `lock`, `reserve`, `left` | one daemon at a time, spare disk space, a node that has left | here |
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
