@@ -89,8 +89,8 @@ pub async fn run_node(
     upgrades.tidy();
     let keyring = Keyring::load(settings).map_err(Lasting)?;
     let trace = trace.map(|file| Trace::open(file, keyring.identity().node())).transpose()?;
-    let Some(base) = Base::open(settings, &state_dir, keyring, program, &loop_runtime).await?
-    else {
+    let opening = Box::pin(Base::open(settings, &state_dir, keyring, program, &loop_runtime));
+    let Some(base) = opening.await? else {
         return Ok((Ended::Panicked, StopReason::Stop));
     };
     let Base { mut setup, peer_server, node, handlers, inputs } = base;

@@ -62,7 +62,8 @@ pub(crate) fn routes() -> Vec<Route> {
             "Restores one item of a backup or state snapshot. Repeating it changes nothing. An access \
              token is never replaced.",
         )
-        .upload().raw_body::<RestoreRequest>("application/json")
+        .upload()
+        .raw_body::<RestoreRequest>("application/json")
         .error(400, "The item is not valid, or of a kind that is never restored"),
         Route::post(
             Role::Admin,

@@ -48,7 +48,8 @@ pub(crate) fn routes() -> Vec<Route> {
         .header(
             "Idempotency-Key",
             "Names the request, so that it has no second effect when it is repeated",
-        ).raw_body::<LoadForm>("multipart/form-data")
+        )
+        .raw_body::<LoadForm>("multipart/form-data")
         .error(400, "A part is missing, misplaced, or malformed")
         .error(403, "No node has enough disk space, or a container needs the role admin")
         .error(408, "The body comes too slowly")

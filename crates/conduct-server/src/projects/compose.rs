@@ -34,7 +34,8 @@ pub(crate) fn routes() -> Vec<Route> {
             "Runs `conduct diff` or `conduct apply` on this node, in the name of the caller. It goes on \
              if the caller hangs up. Images are pulled, but not built.",
         )
-        .upload().raw_body::<ComposeRequest>("application/json")
+        .upload()
+        .raw_body::<ComposeRequest>("application/json")
         .error(429, "Too many uploads are in progress"),
     ]
 }
