@@ -1,0 +1,267 @@
+//! What a feature says about each of its routes: who may call it, the handler, and the description. The
+//! types of the query, the body and the response come from the signature of the handler: `openapi.rs`.
+
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::{Query, Request};
+use axum::handler::Handler;
+use axum::middleware::{Next, from_fn};
+use axum::response::Response;
+use axum::routing::{self, MethodRouter};
+use serde_json::json;
+use utoipa::{IntoParams, ToSchema};
+
+use crate::base::app::App;
+use crate::base::caller::Role;
+use crate::base::error::ApiError;
+use crate::base::openapi::{Argument as _, Operation, Returned, Signature};
+
+pub(crate) const JSON_LINES: &str = "application/x-ndjson";
+
+/// An entry of the table of routes.
+#[derive(Clone)]
+pub(crate) struct Route {
+    /// The least role with which it may be called.
+    pub(crate) role: Option<Role>,
+    pub(crate) method: &'static str,
+    pub(crate) path: &'static str,
+    handler: MethodRouter<App>,
+    /// The handler reads the body itself, and limits its size and speed.
+    is_upload: bool,
+    pub(crate) operation: Operation,
+}
+
+/// The names in paths, and what a client writes there.
+const PATH_PARAMETERS: &[(&str, &str)] = &[
+    ("{digest}", "SHA-256 of the archive"),
+    ("{time}", "When the state snapshot was taken"),
+    ("{rollout}", "Id of the rollout"),
+    ("{*secret}", "System and name of the secret, such as shop/db-password"),
+    ("{bundle}", "Id, beginning of an id, name, or name:tag"),
+    ("{member}", "Key or its beginning, address, or URI"),
+    ("{token}", "Name of the access token"),
+    ("{proxy}", "Name that the proxy gives itself"),
+    ("{service}", "Name of the service"),
+    ("{name}", "Its name"),
+    ("{host}", "IP address"),
+    ("{*file}", "Path of the file"),
+    ("{*rest}", "Rest of the path, for the service"),
+];
+
+impl Route {
+    fn new(
+        role: Option<Role>,
+        method: &'static str,
+        path: &'static str,
+        handler: MethodRouter<App>,
+        describe: fn(&mut Operation),
+        purpose: &str,
+    ) -> Route {
+        let mut route = Route {
+            role,
+            method,
+            path,
+            handler,
+            is_upload: false,
+            operation: Operation::new(json!({
+                "description": purpose,
+                "x-role": role.map_or("anyone", Role::as_str),
+                // The names of the schemes in `routes.rs`.
+                "security": role.map_or_else(Vec::new, |_| vec![json!({"bearer": []}), json!({"basic": []})]),
+                "parameters": [],
+                "responses": {},
+            })),
+        };
+        for (name, description) in PATH_PARAMETERS {
+            if path.contains(name) {
+                let name = name.trim_matches(['{', '*', '}']);
+                route.operation.push_parameter(json!({
+                    "name": name, "in": "path", "required": true, "description": description,
+                    "schema": {"type": "string"},
+                }));
+            }
+        }
+        if path.contains("{bundle}") {
+            route = route
+                .error(300, "Several bundles have this name")
+                .error(404, "No bundle has this name");
+        }
+        if matches!(method, "PUT" | "POST" | "DELETE") {
+            route = route
+                .error(503, "This node accepts no changes now")
+                .error(504, "Stored, but not confirmed in time: repeat the request");
+        }
+        describe(&mut route.operation);
+        route
+    }
+
+    pub(crate) fn get<H, T, A>(
+        role: impl Into<Option<Role>>,
+        path: &'static str,
+        handler: H,
+        purpose: &str,
+    ) -> Route
+    where
+        H: Handler<T, App> + Signature<A>,
+        T: 'static,
+    {
+        Route::new(role.into(), "GET", path, routing::get(handler), H::describe, purpose)
+    }
+
+    pub(crate) fn put<H, T, A>(
+        role: impl Into<Option<Role>>,
+        path: &'static str,
+        handler: H,
+        purpose: &str,
+    ) -> Route
+    where
+        H: Handler<T, App> + Signature<A>,
+        T: 'static,
+    {
+        Route::new(role.into(), "PUT", path, routing::put(handler), H::describe, purpose)
+    }
+
+    pub(crate) fn post<H, T, A>(
+        role: impl Into<Option<Role>>,
+        path: &'static str,
+        handler: H,
+        purpose: &str,
+    ) -> Route
+    where
+        H: Handler<T, App> + Signature<A>,
+        T: 'static,
+    {
+        Route::new(role.into(), "POST", path, routing::post(handler), H::describe, purpose)
+    }
+
+    pub(crate) fn delete<H, T, A>(
+        role: impl Into<Option<Role>>,
+        path: &'static str,
+        handler: H,
+        purpose: &str,
+    ) -> Route
+    where
+        H: Handler<T, App> + Signature<A>,
+        T: 'static,
+    {
+        Route::new(role.into(), "DELETE", path, routing::delete(handler), H::describe, purpose)
+    }
+
+    /// All methods.
+    pub(crate) fn any<H, T, A>(
+        role: impl Into<Option<Role>>,
+        path: &'static str,
+        handler: H,
+        purpose: &str,
+    ) -> Route
+    where
+        H: Handler<T, App> + Signature<A>,
+        T: 'static,
+    {
+        Route::new(role.into(), "ANY", path, routing::any(handler), H::describe, purpose).upload()
+    }
+
+    /// Without this, the whole body is read before the handler runs.
+    pub(crate) fn upload(mut self) -> Route {
+        self.is_upload = true;
+        self
+    }
+
+    /// The handler, behind the limits for the body.
+    pub(crate) fn handler(&self) -> MethodRouter<App> {
+        match self.is_upload {
+            true => self.handler.clone(),
+            false => self.handler.clone().layer(from_fn(read_body)),
+        }
+    }
+
+    /// For a handler that reads the query itself.
+    pub(crate) fn raw_query<T: IntoParams>(mut self) -> Route {
+        Query::<T>::describe(&mut self.operation);
+        self
+    }
+
+    pub(crate) fn header(mut self, name: &str, description: &str) -> Route {
+        self.operation.push_parameter(json!({
+            "name": name, "in": "header", "description": description, "schema": {"type": "string"},
+        }));
+        self
+    }
+
+    /// For a handler that reads the body itself.
+    pub(crate) fn raw_body<T: ToSchema>(mut self, content_type: &str) -> Route {
+        self.operation.add_body::<T>(content_type);
+        self
+    }
+
+    /// For a handler that returns a `Response`, because it has several kinds of them.
+    pub(crate) fn may_return<R: Returned>(mut self) -> Route {
+        R::describe(&mut self.operation);
+        self
+    }
+
+    pub(crate) fn json_lines<T: ToSchema>(mut self) -> Route {
+        self.operation.add_response::<T>(JSON_LINES);
+        self
+    }
+
+    /// An event stream that continues after an event that the client names.
+    pub(crate) fn event_stream(self) -> Route {
+        self.header("Last-Event-ID", "Id of the last event that the client has seen")
+            .text("text/event-stream")
+            .error(429, "Too many streams are open")
+    }
+
+    /// An event stream whose data is JSON.
+    pub(crate) fn events<T: ToSchema>(mut self) -> Route {
+        self.operation.add_response::<T>("text/event-stream");
+        self
+    }
+
+    pub(crate) fn text(mut self, content_type: &str) -> Route {
+        self.operation.add_content(content_type, &json!({"type": "string"}));
+        self
+    }
+
+    /// Any response that has no body, or an error text.
+    pub(crate) fn error(mut self, status: u16, description: &str) -> Route {
+        let status = status.to_string();
+        self.operation.json["responses"][status] = json!({"description": description});
+        self
+    }
+}
+
+const BODY_BYTES_MAX: usize = 64 * 1024;
+/// A client that sends its body more slowly would hold the connection for ever.
+pub(crate) const BODY_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Reads the whole body before the handler runs.
+async fn read_body(request: Request, next: Next) -> Result<Response, ApiError> {
+    let (parts, body) = request.into_parts();
+    let read = tokio::time::timeout(BODY_TIME_MAX, to_bytes(body, BODY_BYTES_MAX)).await;
+    let body = read.map_err(|_| ApiError::too_slow())?;
+    let body = body.map_err(|_| ApiError::too_large(BODY_BYTES_MAX as u64))?;
+    let request = Request::from_parts(parts, Body::from(body));
+    Ok(next.run(request).await)
+}
+
+pub(crate) const COUNT_MAX: u32 = 100;
+
+/// The number of lines or events that a client wants.
+pub(crate) fn count(wanted: Option<u32>, things: &str, subject: &str) -> Result<usize, ApiError> {
+    const COUNT_DEFAULT: u32 = 10;
+    match wanted.unwrap_or(COUNT_DEFAULT) {
+        count @ 1..=COUNT_MAX => Ok(count as usize),
+        count => Err(ApiError::malformed(format!(
+            "'{count}' {things} of {subject} were requested, count is a number from 1 to {COUNT_MAX}"
+        ))),
+    }
+}
+
+/// All values of a name that may be repeated in a query.
+pub(crate) fn query_values(query: Option<&str>, name: &str) -> impl Iterator<Item = String> {
+    let pairs = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
+    let values = pairs.filter(move |(key, _)| key == name);
+    values.map(|(_, value)| value.into_owned())
+}
