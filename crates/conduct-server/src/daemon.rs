@@ -103,7 +103,7 @@ pub async fn run_node(
     let node =
         NodeLoop::new(node, handlers, alarm, heartbeat.clone(), trace, &mut setup.app.registry);
     let servers = Servers::start(setup, &peer_server, sockets)?;
-    let (app, stop_node) = (Arc::clone(&servers.app), inputs.shutdown.clone());
+    let (app, stop_node) = (servers.app.clone(), inputs.shutdown.clone());
     process::start_watchdog(heartbeat)?;
     let mut running = loop_runtime.spawn(node.run(inputs));
     process::notify_ready();

@@ -83,7 +83,7 @@ impl Servers {
             settled.cancel();
         });
         let api = make_router(&app, Port::Control)
-            .layer(map_response_with_state(Arc::clone(&app), name_authorities));
+            .layer(map_response_with_state(app.clone(), name_authorities));
         let (audit, stopping) = (app.audit(), &app.stopping);
         tasks.spawn(serve_admins(
             for_admins,
@@ -141,7 +141,7 @@ fn make_router(app: &App, port: Port) -> Router {
         .layer(map_response(complete_error))
         .layer(map_response(protect_response))
         .layer(from_fn_with_state(Arc::clone(app.part::<Metrics>()), measure))
-        .with_state(Arc::clone(app))
+        .with_state(app.clone())
 }
 
 /// Connections to one port.

@@ -1,9 +1,9 @@
 //! Quotas: administrators set them here, and requests that cannot fit are refused at once. The owners of
 //! systems enforce them: `conduct-scheduler`, `controllers/quotas.rs`.
 
-use axum::extract::{Path, State};
+use axum::Json;
+use axum::extract::Path;
 use axum::http::StatusCode;
-use axum::{Extension, Json};
 use conduct_api::{self as api, Cpus, Done, QuotaAmounts, paths, quoted};
 use conduct_model::{BundleId, Descriptor as Conf, Resources, SystemName, VolumeAccess};
 use conduct_node::{Amounts, Command, Descriptor, Measure, Quota, View, covers};
@@ -38,10 +38,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 /// A caller with a scope sees the quotas that limit its projects.
-async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<api::Quota>, ApiError> {
+async fn list(app: App, caller: Caller) -> Result<List<api::Quota>, ApiError> {
     let view = app.view().await?;
     let seen = view.objects.iter().filter(|(pattern, _)| {
         caller.check_system(pattern).is_ok() || caller.patterns().any(|it| covers(pattern, it))
@@ -67,8 +64,8 @@ fn describe(view: &View, pattern: &str, quota: &Quota) -> api::Quota {
 }
 
 async fn set(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(pattern): Path<String>,
     Json(asked): Json<QuotaAmounts>,
 ) -> Result<Json<api::Quota>, ApiError> {
@@ -100,8 +97,8 @@ async fn set(
 }
 
 async fn remove(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(pattern): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
     if current_view(&app).await?.objects.version::<Quota>(&pattern).is_none() {

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use axum::extract::{Path, State};
+use axum::Json;
+use axum::extract::Path;
 use axum::http::StatusCode;
-use axum::{Extension, Json};
 use bytes::Bytes;
 use conduct_api::{Done, SecretInfo, Timestamp, paths, quoted};
 use conduct_model::{BundleId, Digest, InstanceId, RequestId, SecretId, SecretUse};
@@ -64,10 +64,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<SecretInfo>, ApiError> {
+async fn list(app: App, caller: Caller) -> Result<List<SecretInfo>, ApiError> {
     let view = app.view().await?;
     let secrets = view.objects.iter::<Secret>().filter_map(|(name, secret)| {
         Some(describe(&view, &allowed_id(&caller, name).ok()?, secret))
@@ -76,8 +73,8 @@ async fn list(
 }
 
 async fn set(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     value: Bytes,
 ) -> Result<Json<SecretInfo>, ApiError> {
@@ -109,7 +106,7 @@ async fn set(
         // A caller that hangs up must not keep the secret out of the count.
         let added = conduct_tasks::spawn_once(
             "secret",
-            add_counted(App::clone(&app), caller, id.clone(), command),
+            add_counted(app.clone(), caller, id.clone(), command),
         );
         added.await.map_err(ApiError::internal)??;
     } else {
@@ -146,8 +143,8 @@ async fn add_counted(
 
 /// The caller could also run a bundle that prints the secret, so the answer gives away nothing more.
 async fn compare(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     value: Bytes,
 ) -> Result<Json<SecretInfo>, ApiError> {
@@ -174,8 +171,8 @@ async fn compare(
 }
 
 async fn remove(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
     let id = allowed_id(&caller, &name)?;
@@ -430,7 +427,7 @@ impl PeerRequest for DecryptSecret {
 
     async fn answer(self, app: &App, from: Sender) -> anyhow::Result<Self::Response> {
         let key = app.secrets_key.as_ref().context("the node has no key for secrets")?;
-        let view = app.node.views().borrow().clone();
+        let view = app.node.latest_view();
         let value = decrypt(key, &view, &self.id, self.version).map_err(anyhow::Error::msg)?;
         tracing::info!(secret = %self.id, node = %from.key.short(), "secret sent to an agent");
         Ok(value)

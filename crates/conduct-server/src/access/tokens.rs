@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
@@ -79,7 +79,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn access(Extension(caller): Extension<Caller>) -> Json<Access> {
+async fn access(caller: Caller) -> Json<Access> {
     Json(describe(caller.person))
 }
 
@@ -89,7 +89,7 @@ fn describe(person: Person) -> Access {
 
 async fn login_state(
     Extension(access): Extension<Arc<AccessRules>>,
-    Extension(caller): Extension<Caller>,
+    caller: Caller,
     headers: HeaderMap,
 ) -> Json<LoginState> {
     // Tokens are only tried where wrong ones are slowed down and recorded.
@@ -100,8 +100,8 @@ async fn login_state(
 }
 
 async fn log_in(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Extension(connection): Extension<Connection>,
     headers: HeaderMap,
 ) -> Result<(Cookie, Json<LoginState>), ApiError> {
@@ -122,7 +122,7 @@ async fn log_in(
 }
 
 async fn log_out(
-    State(app): State<App>,
+    app: App,
     Extension(connection): Extension<Connection>,
     headers: HeaderMap,
 ) -> Result<(Cookie, Json<LoginState>), ApiError> {
@@ -150,7 +150,7 @@ fn set_cookie(connection: Connection, request: &HeaderMap, value: &str, life: Sp
     )]
 }
 
-async fn authority(State(app): State<App>) -> Result<Response, ApiError> {
+async fn authority(app: App) -> Result<Response, ApiError> {
     if app.settings.has_own_certificate() {
         let text = "the certificate of this node is not from the cluster's authority";
         return Err(ApiError::not_found(text));
@@ -160,7 +160,7 @@ async fn authority(State(app): State<App>) -> Result<Response, ApiError> {
     Ok((pem, certificate_pem).into_response())
 }
 
-async fn list(State(app): State<App>) -> Result<List<Token>, ApiError> {
+async fn list(app: App) -> Result<List<Token>, ApiError> {
     let view = app.view().await?;
     let tokens = view.objects.iter::<AccessToken>().map(|(name, token)| Token {
         name: name.to_owned(),
@@ -195,8 +195,8 @@ pub(crate) fn new_token(
 }
 
 async fn create(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Json(wanted): Json<TokenRequest>,
 ) -> Result<Json<NewToken>, ApiError> {
     check(&wanted)?;
@@ -263,8 +263,8 @@ fn check(wanted: &TokenRequest) -> Result<(), ApiError> {
 }
 
 async fn revoke(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
     if app.view().await?.objects.get::<AccessToken>(&name).is_none() {

@@ -145,10 +145,6 @@ impl Audit {
         }
     }
 
-    fn view(&self) -> Arc<View> {
-        self.0.node.views().borrow().clone()
-    }
-
     /// The task goes on when its caller has gone.
     fn spawn<F>(&self, task: impl FnOnce(Audit) -> F) -> JoinHandle<F::Output>
     where
@@ -176,7 +172,9 @@ impl Audit {
 
     async fn ask<R: PeerRequest>(&self, peer: NodeKey, request: R) -> anyhow::Result<R::Response> {
         let net = self.0.net.get().context("this node is starting")?;
-        peers::ask(net, peer, &request).await.with_context(|| host_of(&self.view(), peer))
+        peers::ask(net, peer, &request)
+            .await
+            .with_context(|| host_of(&self.0.node.latest_view(), peer))
     }
 
     /// Records a command, sends it to the node, and records the result. `change` describes it.
@@ -245,7 +243,7 @@ impl Audit {
     pub(crate) async fn read(&self, query: AuditQuery) -> Result<AuditEntries, SourceError> {
         let fetched = self.catch_up().await;
         let sources = fetched.iter().filter(|it| it.is_complete).map(|it| it.voter).collect();
-        let is_complete = is_durable(&self.view(), &sources);
+        let is_complete = is_durable(&self.0.node.latest_view(), &sources);
         let reader = self.on_disk(|files| files.read(query)).await.map_err(unreadable)?;
         let batches = stream::try_unfold(reader, |mut reader| async move {
             spawn_blocking(move || Ok(reader.next_entries()?.map(|it| (it, reader)))).await?
@@ -255,7 +253,7 @@ impl Audit {
     }
 
     pub(crate) async fn verify(&self) -> Result<AuditVerification, SourceError> {
-        let (fetched, view) = (self.catch_up().await, self.view());
+        let (fetched, view) = (self.catch_up().await, self.0.node.latest_view());
         let others = fetched.into_iter().map(|it| (host_of(&view, it.voter), it.listing));
         let mut others: Vec<(String, Listing)> = others.collect();
         others.sort_by(|one, other| one.0.cmp(&other.0));
@@ -282,7 +280,7 @@ impl Audit {
 
     /// The files for the next change or use by a caller.
     fn kind_for(&self, by: &str) -> Kind {
-        let token = self.view().objects.get::<AccessToken>(by);
+        let token = self.0.node.latest_view().objects.get::<AccessToken>(by);
         let is_limited = token.is_some_and(|it| it.role < AccessRole::Admin)
             || [Author::WEBHOOK, Author::TRIGGER].contains(&by);
         let used = lock(&self.0.shares).current(SHARE_WINDOW).get(by).copied();
@@ -355,7 +353,7 @@ impl Audit {
         match self.write_in_time(|files| write(files, entry)).await {
             Ok(position) => {
                 by.inspect(|by| self.charge(by, position));
-                for voter in alive_voters(&self.view()) {
+                for voter in alive_voters(&self.0.node.latest_view()) {
                     self.start_copy(voter, position);
                 }
             }
@@ -514,7 +512,7 @@ impl Audit {
                 fetched.inspect_err(|error| tracing::info!("audit log not fetched: {error:#}")).ok()
             })
         };
-        alive_voters(&self.view()).into_iter().map(start).collect()
+        alive_voters(&self.0.node.latest_view()).into_iter().map(start).collect()
     }
 
     async fn fetch(&self, voter: NodeKey) -> anyhow::Result<Fetched> {

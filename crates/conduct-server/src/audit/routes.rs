@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Query, State};
+use axum::extract::Query;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use conduct_api::{AuditEntry, AuditQuery, AuditVerification, INCOMPLETE_HEADER, paths};
@@ -48,10 +48,7 @@ async fn check_core(app: &App) -> Result<(), ApiError> {
     }
 }
 
-async fn list(
-    State(app): State<App>,
-    Query(query): Query<AuditQuery>,
-) -> Result<Response, ApiError> {
+async fn list(app: App, Query(query): Query<AuditQuery>) -> Result<Response, ApiError> {
     check_core(&app).await?;
     let entries = app.audit().read(query).await;
     let entries = entries.map_err(|error| ApiError::unreadable("the audit log", &error))?;
@@ -64,7 +61,7 @@ async fn list(
     Ok((kind, incomplete, Body::from_stream(lines)).into_response())
 }
 
-async fn verify(State(app): State<App>) -> Result<Json<AuditVerification>, ApiError> {
+async fn verify(app: App) -> Result<Json<AuditVerification>, ApiError> {
     check_core(&app).await?;
     let verified = app.audit().verify().await;
     verified.map(Json).map_err(|error| ApiError::unreadable("the audit log", &error))

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use axum::extract::{Path, State};
+use axum::Json;
+use axum::extract::Path;
 use axum::http::{StatusCode, Uri};
-use axum::{Extension, Json};
 use conduct_api::{
     self as api, AutoscalingPolicy, AutoscalingQuery, Done, NodeUsage, paths, quoted,
 };
@@ -55,10 +55,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list_autoscaling(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<api::Autoscaling>, ApiError> {
+async fn list_autoscaling(app: App, caller: Caller) -> Result<List<api::Autoscaling>, ApiError> {
     let view = app.view().await?;
     let seen = view.objects.by_system().filter(|(_, name, _)| caller.sees(name));
     Ok(List(seen.map(|(system, name, policy)| describe(&view, &system, name, policy)).collect()))
@@ -100,8 +97,8 @@ fn describe(view: &View, system: &SystemName, name: &str, policy: Autoscaling) -
 }
 
 async fn set_autoscaling(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Json(asked): Json<AutoscalingPolicy>,
 ) -> Result<Json<Done>, ApiError> {
@@ -183,8 +180,8 @@ fn autoscaling(
 }
 
 async fn remove_autoscaling(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
     let view = current_view(&app).await?;

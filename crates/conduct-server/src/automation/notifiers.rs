@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use axum::extract::{Path, State};
-use axum::{Extension, Json};
+use axum::Json;
+use axum::extract::Path;
 use conduct_api::{
     self as api, Alert, DELIVERY_HEADER, Done, Notification, NotifierRequest, RolloutState,
     SIGNATURE_HEADER, TIMESTAMP_HEADER, Timestamp, Webhook, paths,
@@ -217,7 +217,7 @@ impl Notifier {
     }
 }
 
-async fn list_notifiers(State(app): State<App>) -> Result<List<api::Notifier>, ApiError> {
+async fn list_notifiers(app: App) -> Result<List<api::Notifier>, ApiError> {
     let view = app.view().await?;
     let describe = |(name, notifier): (&str, Notifier)| {
         let NotifierStatus { delivered, problem } = view.objects.get(name).unwrap_or_default();
@@ -230,8 +230,8 @@ async fn list_notifiers(State(app): State<App>) -> Result<List<api::Notifier>, A
 }
 
 async fn set_notifier(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Json(NotifierRequest { url, from, to }): Json<NotifierRequest>,
 ) -> Result<Json<Webhook>, ApiError> {
@@ -278,8 +278,8 @@ async fn set_notifier(
 }
 
 async fn remove_notifier(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
     let done = remove::<Notifier>(&app, caller, "remove the notifier", &name).await?;

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use axum::extract::{Path, State};
-use axum::{Extension, Json};
+use axum::Json;
+use axum::extract::Path;
 use conduct_api::{
     self as api, Done, JobRun, JobRunState, ScheduleAction, ScheduleChange, SchedulePolicy,
     Timestamp, paths, quoted,
@@ -200,18 +200,15 @@ fn describe(view: &View, system: &SystemName, name: &str, schedule: Schedule) ->
     }
 }
 
-async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<api::Schedule>, ApiError> {
+async fn list(app: App, caller: Caller) -> Result<List<api::Schedule>, ApiError> {
     let view = app.view().await?;
     let seen = view.objects.by_system().filter(|(_, name, _)| caller.sees(name));
     Ok(List(seen.map(|(system, name, it)| describe(&view, &system, name, it)).collect()))
 }
 
 async fn set(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Json(asked): Json<SchedulePolicy>,
 ) -> Result<Json<api::Schedule>, ApiError> {
@@ -289,8 +286,8 @@ async fn unload_jobs(
 }
 
 async fn act(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Json(ScheduleChange { action }): Json<ScheduleChange>,
 ) -> Result<Json<api::Schedule>, ApiError> {
@@ -338,8 +335,8 @@ async fn act(
 }
 
 async fn remove(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
     let view = current_view(&app).await?;

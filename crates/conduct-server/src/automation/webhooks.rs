@@ -7,9 +7,9 @@
 use std::cmp::Ordering;
 use std::fmt::Write as _;
 
-use axum::extract::{Path, RawQuery, State};
+use axum::Json;
+use axum::extract::{Path, RawQuery};
 use axum::http::{HeaderMap, StatusCode};
-use axum::{Extension, Json};
 use bytes::Bytes;
 use conduct_api::{
     self as api, DELIVERY_HEADER, Done, RegistryLogin, SIGNATURE_HEADER, TIMESTAMP_HEADER,
@@ -161,10 +161,7 @@ fn is_tag(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
-async fn list_triggers(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<api::Trigger>, ApiError> {
+async fn list_triggers(app: App, caller: Caller) -> Result<List<api::Trigger>, ApiError> {
     let view = app.view().await?;
     let describe = |(name, trigger): (&str, Trigger)| {
         let status = view.objects.get::<TriggerStatus>(name);
@@ -182,8 +179,8 @@ async fn list_triggers(
 }
 
 async fn set_trigger(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Json(TriggerRequest { image, poll_ms, options, login }): Json<TriggerRequest>,
 ) -> Result<Json<Webhook>, ApiError> {
@@ -255,8 +252,8 @@ async fn forget_trigger(app: &App, name: &str) -> Result<(), ApiError> {
 }
 
 async fn remove_trigger(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
     let done = remove::<Trigger>(&app, caller, "remove the trigger of", &name).await?;
@@ -267,8 +264,8 @@ async fn remove_trigger(
 /// A webhook can only make the cluster look at the registry of the trigger. What is deployed comes from
 /// there, never from the body.
 async fn receive(
-    State(app): State<App>,
-    Extension(mut caller): Extension<Caller>,
+    app: App,
+    mut caller: Caller,
     Path(name): Path<String>,
     RawQuery(query): RawQuery,
     headers: HeaderMap,

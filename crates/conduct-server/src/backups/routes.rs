@@ -3,7 +3,7 @@
 //! The client makes the plan and moves the archives.
 
 use axum::body::{Body, to_bytes};
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
@@ -99,14 +99,14 @@ fn without_secrets(mut state: SavedState) -> SavedState {
     state
 }
 
-async fn state(State(app): State<App>) -> Result<Json<SavedState>, ApiError> {
+async fn state(app: App) -> Result<Json<SavedState>, ApiError> {
     app.send(Command::ReadQuorum).await?;
     Ok(Json(without_secrets(saved_state(&*app.view().await?))))
 }
 
 async fn backup(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Extension(connection): Extension<Connection>,
     Json(request): Json<BackupRequest>,
 ) -> Result<Json<BackupResponse>, ApiError> {
@@ -163,7 +163,7 @@ fn decrypt(app: &App, name: &str, secret: Secret) -> Result<SavedSecret, ApiErro
     })
 }
 
-async fn archive(State(app): State<App>, Path(digest): Path<String>) -> Result<Response, ApiError> {
+async fn archive(app: App, Path(digest): Path<String>) -> Result<Response, ApiError> {
     let digest: Digest = digest.parse().map_err(ApiError::malformed)?;
     let view = app.view().await?;
     let others = view.members.iter().filter(|(node, member)| {
@@ -199,11 +199,7 @@ fn from_base64(text: &str) -> Result<Vec<u8>, ApiError> {
     BASE64_STANDARD.decode(text).map_err(|_| ApiError::malformed("a value is not in Base64"))
 }
 
-async fn restore(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    body: Body,
-) -> Result<Json<RestoreEffect>, ApiError> {
+async fn restore(app: App, caller: Caller, body: Body) -> Result<Json<RestoreEffect>, ApiError> {
     let RestoreRequest { item, dry_run } = read_json(body).await?;
     let view = app.view().await?;
     let (effect, command) = match item {
@@ -318,11 +314,7 @@ async fn restore_bundle(
     Ok(RestoreEffect::Replace)
 }
 
-async fn restore_audit(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    body: Body,
-) -> Result<Json<Done>, ApiError> {
+async fn restore_audit(app: App, caller: Caller, body: Body) -> Result<Json<Done>, ApiError> {
     let mut entries: Vec<AuditEntry> = read_json(body).await?;
     app.check_quorum(&*app.view().await?)?;
     // The log drops its oldest entries first, so entries from the future would outlast true ones.
@@ -343,24 +335,18 @@ fn snapshot_error(error: &SourceError) -> ApiError {
     }
 }
 
-async fn list_snapshots(State(app): State<App>) -> Result<List<StateSnapshot>, ApiError> {
+async fn list_snapshots(app: App) -> Result<List<StateSnapshot>, ApiError> {
     app.part::<StateSnapshots>().list().await.map(List).map_err(|error| snapshot_error(&error))
 }
 
-async fn take_snapshot(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<Json<StateSnapshot>, ApiError> {
+async fn take_snapshot(app: App, caller: Caller) -> Result<Json<StateSnapshot>, ApiError> {
     app.send(Command::ReadQuorum).await?;
     app.audit().record(caller.author, "take a state snapshot".to_owned()).await?;
     let taken = app.part::<StateSnapshots>().take(saved_state(&*app.view().await?)).await;
     taken.map(Json).map_err(|error| snapshot_error(&error))
 }
 
-async fn read_snapshot(
-    State(app): State<App>,
-    Path(time): Path<String>,
-) -> Result<Json<SavedState>, ApiError> {
+async fn read_snapshot(app: App, Path(time): Path<String>) -> Result<Json<SavedState>, ApiError> {
     let time: Timestamp = time.parse().map_err(ApiError::malformed)?;
     app.part::<StateSnapshots>().read(time).await.map(Json).map_err(|error| snapshot_error(&error))
 }

@@ -1,8 +1,12 @@
 //! What all handlers and tasks share: the node, its peers, its instances, and what people call nodes
 //! and bundles.
 
+use std::convert::Infallible;
+use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
 use axum::http::{Extensions, StatusCode};
 use conduct_api::{Named, quoted, resolve};
 use conduct_model::{BundleId, NodeKey, RequestId, Wall};
@@ -20,7 +24,25 @@ use crate::base::peer_access::PeerAccess;
 use crate::base::secrets_key::SecretsKey;
 use crate::base::settings::Settings;
 
-pub(crate) type App = Arc<Shared>;
+/// A handler gets it by naming it as an argument.
+#[derive(Clone)]
+pub(crate) struct App(pub(super) Arc<Shared>);
+
+impl Deref for App {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.0
+    }
+}
+
+impl FromRequestParts<App> for App {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(_: &mut Parts, app: &App) -> Result<App, Infallible> {
+        Ok(app.clone())
+    }
+}
 
 /// State that belongs to one feature is not a field here, but a [part](Shared::part).
 pub(crate) struct Shared {
@@ -102,7 +124,7 @@ impl Shared {
 
     fn quarantined(&self, quarantined: &Quarantined) -> ApiError {
         let Quarantined { reason, reached, voters, ask } = quarantined;
-        let view = self.node.views().borrow().clone();
+        let view = self.node.latest_view();
         let others: Vec<String> = ask.iter().map(|node| host_of(&view, *node)).collect();
         let others = match others.as_slice() {
             [] => String::new(),

@@ -2,7 +2,9 @@
 
 use std::fmt::Display;
 
+use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
+use axum::http::request::Parts;
 use conduct_listener::proxy_protocol::Ends;
 use conduct_model::{Digest, RequestId};
 use conduct_node::{AccessToken, View, covers, matches};
@@ -58,6 +60,15 @@ pub(crate) struct Caller {
     pub(crate) request: RequestId,
     pub(crate) person: Person,
     pub(crate) author: Author,
+}
+
+impl<S: Sync> FromRequestParts<S> for Caller {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Caller, ApiError> {
+        let caller = request.extensions.get().cloned();
+        caller.ok_or_else(|| ApiError::internal("the request was not checked"))
+    }
 }
 
 /// What is known of a caller.

@@ -109,6 +109,11 @@ impl NodeHandle {
         self.views.clone()
     }
 
+    /// The same once, without asking the node.
+    pub(crate) fn latest_view(&self) -> Arc<View> {
+        Arc::clone(&self.views.borrow())
+    }
+
     /// Waits until the node knows after its start which instances are ready. Earlier it would say
     /// that there are none.
     pub(crate) async fn settled(&self) {

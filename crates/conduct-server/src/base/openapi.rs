@@ -14,6 +14,8 @@ use serde_json::{Value, json};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::base::app::App;
+use crate::base::caller::Caller;
 use crate::base::error::ApiError;
 
 const JSON: &str = "application/json";
@@ -144,6 +146,8 @@ impl<T: ToSchema> Argument for Form<T> {
 
 impl<T> Argument for State<T> {}
 impl<T> Argument for Extension<T> {}
+impl Argument for App {}
+impl Argument for Caller {}
 impl Argument for Path<String> {}
 impl Argument for Body {}
 impl Argument for Bytes {}

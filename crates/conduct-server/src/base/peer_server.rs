@@ -64,7 +64,7 @@ impl PeerServer {
     async fn accept_streams(self) {
         let (app, handlers) = self.0.wait().await;
         while let Some(incoming) = app.net.accept_stream().await {
-            let (app, peer) = (Arc::clone(app), incoming.from.key);
+            let (app, peer) = (app.clone(), incoming.from.key);
             let serve = find(&handlers.streams, &incoming.request).map_err(anyhow::Error::msg);
             spawn_once("peer-stream", async move {
                 let served = async {
@@ -84,7 +84,7 @@ impl RequestHandler for PeerServer {
         Box::pin(async move {
             let (app, handlers) = self.0.wait().await;
             match find(&handlers.requests, &bytes) {
-                Ok(respond) => respond(Arc::clone(app), from, bytes).await,
+                Ok(respond) => respond(app.clone(), from, bytes).await,
                 Err(why) => json::<()>(&Err(why)),
             }
         })

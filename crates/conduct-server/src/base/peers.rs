@@ -1,11 +1,10 @@
 //! Requests between daemons. A feature declares each as a type that implements [`PeerRequest`] or
-//! [`StreamRequest`], and names it in its `start`. [`Shared::call`] and [`Shared::open`] send it to any
+//! [`StreamRequest`], and names it in its `start`. [`App::call`] and [`App::open`] send it to any
 //! node, also to this one.
 //!
 //! A request travels as the JSON `{"NAME": fields}`, or as `"NAME"` if it has no fields.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderValue};
@@ -20,7 +19,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::base::app::{App, Shared, host_of};
+use crate::base::app::{App, host_of};
 use crate::base::error::SourceError;
 use crate::base::peer_access::Need;
 
@@ -75,10 +74,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 /// To a peer, or within this daemon.
 pub(crate) type ByteStream = Box<dyn Duplex>;
 
-impl Shared {
+impl App {
     /// Sends a request to a node, which may be this one.
     pub(crate) async fn call<R: PeerRequest>(
-        self: &App,
+        &self,
         node: NodeKey,
         request: R,
     ) -> Result<R::Response, SourceError> {
@@ -97,14 +96,14 @@ impl Shared {
 
     /// Opens a stream to a node, which may be this one.
     pub(crate) async fn open<R: StreamRequest>(
-        self: &App,
+        &self,
         node: NodeKey,
         request: R,
     ) -> Result<ByteStream, NetError> {
         if node != self.own {
             return open_stream(&self.net, node, &request).await;
         }
-        let ((near, far), app) = (tokio::io::duplex(OWN_STREAM_BYTES), Arc::clone(self));
+        let ((near, far), app) = (tokio::io::duplex(OWN_STREAM_BYTES), self.clone());
         spawn_once(R::NAME, async move {
             if let Err(error) = request.serve(&app, app.sender(), Box::new(far)).await {
                 tracing::debug!(%error, "stream ended early");

@@ -35,8 +35,8 @@ impl Setup {
         F: Future<Output = ()> + Send + 'static,
     {
         self.tasks.push(Box::new(move |app| {
-            let mut first = Some(run(Arc::clone(&app)));
-            let next = move || first.take().unwrap_or_else(|| run(Arc::clone(&app)));
+            let mut first = Some(run(app.clone()));
+            let next = move || first.take().unwrap_or_else(|| run(app.clone()));
             spawn_once(name, supervised(name, next));
         }));
     }
@@ -56,9 +56,9 @@ impl Setup {
 
     /// Starts the tasks, and answers peers from now on.
     pub(crate) fn finish(self, peer_server: &PeerServer) -> App {
-        let app = Arc::new(self.app);
-        peer_server.start(Arc::clone(&app), self.peers);
-        self.tasks.into_iter().for_each(|start| start(Arc::clone(&app)));
+        let app = App(Arc::new(self.app));
+        peer_server.start(app.clone(), self.peers);
+        self.tasks.into_iter().for_each(|start| start(app.clone()));
         app
     }
 }

@@ -1,10 +1,10 @@
 //! Bundles: their desired and actual state, their files, and commands to change them.
 
+use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
 use bytes::Bytes;
 use conduct_api::{Accepted, Bundle, ScaleQuery, Variable, Why, WhyNode, paths};
 use conduct_bundle::archive::{Archive, ArchiveName, Limits};
@@ -107,10 +107,7 @@ pub(crate) fn routes() -> Vec<Route> {
 #[derive(Default)]
 pub(crate) struct BundleList(PerView<Rendered<Bundle>>);
 
-async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<Rendered<Bundle>, ApiError> {
+async fn list(app: App, caller: Caller) -> Result<Rendered<Bundle>, ApiError> {
     let view = app.view().await?;
     let render = |view: &View| {
         let bundles = view.bundles.iter().filter(|(_, it)| caller.sees_bundle(it));
@@ -142,8 +139,8 @@ async fn download(
 }
 
 async fn get(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
@@ -167,8 +164,8 @@ async fn get(
 }
 
 async fn get_archive(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Response, ApiError> {
     let (view, bundle) = download(&app, caller, &name, "archive").await?;
@@ -176,8 +173,8 @@ async fn get_archive(
 }
 
 async fn get_configuration(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Response, ApiError> {
     let (view, bundle) = download(&app, caller, &name, "configuration").await?;
@@ -197,8 +194,8 @@ fn zip(archive: OpenArchive) -> Response {
 }
 
 async fn scale(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<ScaleQuery>,
 ) -> Result<Json<Accepted>, ApiError> {
@@ -231,8 +228,8 @@ async fn scale(
 }
 
 async fn unload(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Accepted>, ApiError> {
     let (view, bundle) = app.bundle(&caller, &name).await?;
@@ -273,11 +270,7 @@ fn describe(view: &View, id: BundleId, command: &Command) -> String {
     }
 }
 
-async fn why(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    Path(name): Path<String>,
-) -> Result<Json<Why>, ApiError> {
+async fn why(app: App, caller: Caller, Path(name): Path<String>) -> Result<Json<Why>, ApiError> {
     let (view, bundle) = app.bundle(&caller, &name).await?;
     let descriptor = view.bundles.get(&bundle).and_then(|it| it.descriptor.as_deref());
     let clashes = descriptor.map(|it| clashes_of(&view, it, &app.settings.reserved_ports()));
@@ -312,8 +305,8 @@ async fn why(
 }
 
 async fn environment(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<List<Variable>, ApiError> {
     let (view, bundle) = app.bundle(&caller, &name).await?;

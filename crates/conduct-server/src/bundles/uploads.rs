@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use axum::Json;
 use axum::body::Body;
-use axum::extract::{Query, State};
+use axum::extract::Query;
 use axum::http::{HeaderMap, StatusCode};
-use axum::{Extension, Json};
 use bytes::{Bytes, BytesMut};
 use conduct_api::{Accepted, Acl, LoadQuery, paths};
 use conduct_bundle::archive::{Archive, ArchiveName, Limits, find_trailer};
@@ -80,8 +80,8 @@ struct LoadForm {
 const SPREAD_TIME: Duration = Duration::from_millis(100);
 
 async fn load(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Query(query): Query<LoadQuery>,
     headers: HeaderMap,
     body: Body,

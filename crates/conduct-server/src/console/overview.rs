@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use axum::Extension;
-use axum::extract::State;
 use axum::response::Response;
 use conduct_api::{Bundle, ClusterSummary, NodeSummary, Overview};
 use conduct_node::{Duty, View};
@@ -65,11 +63,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn follow(
-    State(app): State<App>,
-
-    Extension(caller): Extension<Caller>,
-) -> Result<Response, ApiError> {
+async fn follow(app: App, caller: Caller) -> Result<Response, ApiError> {
     let slot = app.part::<OverviewSlots>().reserve(&caller)?;
     let events = events::from_now(&app, &caller)?;
     let stopped = app.clone();

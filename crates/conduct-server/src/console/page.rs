@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::OnceLock;
 
 use axum::Extension;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
 use bytes::Bytes;
@@ -68,8 +68,8 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn page(State(app): State<App>, Extension(connection): Extension<Connection>) -> Response {
-    let view = app.node.views().borrow().clone();
+async fn page(app: App, Extension(connection): Extension<Connection>) -> Response {
+    let view = app.node.latest_view();
     let scheme = if connection.transport == Transport::Tls { "https" } else { "http" };
     let port = connection.ends.destination.port();
     let others = view.voters.iter().filter(|it| **it != view.node);

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Extension;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Path, Query};
 use axum::response::{IntoResponse, Response};
 use conduct_api::{
     Frame, LogLine, LogPage, LogPart, LogPattern, LogPositions, LogQuery, LogRequest, Timestamp,
@@ -61,15 +60,15 @@ pub(crate) async fn newest_lines(
         level: None,
         part: LogPart::Newest(count),
     };
-    Ok(LogReader { app: Arc::clone(app), request, positions: BTreeMap::new(), begun_at: None }
+    Ok(LogReader { app: app.clone(), request, positions: BTreeMap::new(), begun_at: None }
         .read()
         .await?
         .lines)
 }
 
 async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<LogQuery>,
 ) -> Result<Response, ApiError> {
@@ -92,7 +91,7 @@ async fn list(
         },
     };
     let mut reader =
-        LogReader { app: Arc::clone(&app), request, positions: BTreeMap::new(), begun_at: None };
+        LogReader { app: app.clone(), request, positions: BTreeMap::new(), begun_at: None };
     if !query.follow {
         let read = reader.read().await?;
         return Ok((silent_nodes(&read.view, &read.answers), List(read.lines)).into_response());
@@ -201,7 +200,7 @@ impl Follower {
     /// The next frames; nothing when the daemon stops, or after the end of a job.
     async fn next(&mut self) -> Option<String> {
         while !self.has_ended {
-            let app = Arc::clone(&self.reader.app);
+            let app = self.reader.app.clone();
             tokio::select! {
                 _ = self.pause.tick(), if !self.has_more => {}
                 () = app.feed.stopped() => return None,

@@ -1,7 +1,6 @@
 //! The status service: an instance reports here that it is ready.
 
-use axum::Extension;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Path, Query};
 use axum::http::StatusCode;
 use conduct_listener::proxy_protocol::Ends;
 use conduct_model::{BundleId, InstanceId};
@@ -44,8 +43,8 @@ struct SignalQuery {
 }
 
 async fn signal(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<SignalQuery>,
 ) -> Result<StatusCode, ApiError> {

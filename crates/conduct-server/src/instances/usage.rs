@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use axum::extract::{Path, State};
-use axum::{Extension, Json};
+use axum::Json;
+use axum::extract::Path;
 use conduct_api::{NodeUsage, ReleaseTraffic, RolloutTraffic, Timestamp, UsagePoint, paths};
 use conduct_model::{BundleId, NodeKey, Span, Traffic, Wall};
 use conduct_net::Sender;
@@ -55,10 +55,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn usage(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<NodeUsage>, ApiError> {
+async fn usage(app: App, caller: Caller) -> Result<List<NodeUsage>, ApiError> {
     let view = app.view().await?;
     let bundles = view.bundles.values().filter(|bundle| caller.sees_bundle(bundle));
     let visible: BTreeSet<String> =
@@ -129,8 +126,8 @@ async fn usage_points(
 }
 
 async fn usage_of_bundle(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<List<UsagePoint>, ApiError> {
     let (view, bundle) = app.bundle(&caller, &name).await?;
@@ -139,18 +136,15 @@ async fn usage_of_bundle(
     Ok(usage_points(&app, nodes, Some(bundle)).await)
 }
 
-async fn usage_of_node(
-    State(app): State<App>,
-    Path(name): Path<String>,
-) -> Result<List<UsagePoint>, ApiError> {
+async fn usage_of_node(app: App, Path(name): Path<String>) -> Result<List<UsagePoint>, ApiError> {
     let view = app.view().await?;
     let node = members::find(&view, &name)?;
     Ok(usage_points(&app, reachable(&view, |key, _| *key == node), None).await)
 }
 
 async fn traffic(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(id): Path<String>,
 ) -> Result<Json<RolloutTraffic>, ApiError> {
     let view = app.view().await?;

@@ -191,7 +191,7 @@ async fn carry_out(
         AdminRequest::Drain if view.is_agent(own) => {
             let change = format!("ask to drain {} {}", host_of(&view, own), own.short());
             audit.record(author.clone(), change).await?;
-            let view = node.views().borrow().clone();
+            let view = node.latest_view();
             match ask_core_nodes(net, &view, &DrainSender).await {
                 Ok(()) => Ok(wait_until_drained(node, write).await?),
                 Err(why) => Ok(Answer::Refused(why)),

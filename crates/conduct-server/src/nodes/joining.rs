@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use conduct_api::{
@@ -142,7 +142,7 @@ fn id_of(digest: Digest) -> String {
     digest.to_string()[..12].to_owned()
 }
 
-async fn list(State(app): State<App>) -> Result<List<JoinTokenInfo>, ApiError> {
+async fn list(app: App) -> Result<List<JoinTokenInfo>, ApiError> {
     app.send(Command::ReadQuorum).await?;
     let view = app.view().await?;
     let rotation = Rotations::of(&view.objects).number();
@@ -162,8 +162,8 @@ async fn list(State(app): State<App>) -> Result<List<JoinTokenInfo>, ApiError> {
 }
 
 async fn create(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Extension(connection): Extension<Connection>,
     Json(wanted): Json<JoinTokenRequest>,
 ) -> Result<Json<NewJoinToken>, ApiError> {
@@ -235,11 +235,7 @@ fn check(wanted: &JoinTokenRequest) -> Result<(), ApiError> {
     }
 }
 
-async fn revoke(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    Path(id): Path<String>,
-) -> Result<Json<Done>, ApiError> {
+async fn revoke(app: App, caller: Caller, Path(id): Path<String>) -> Result<Json<Done>, ApiError> {
     app.send(Command::ReadQuorum).await?;
     if app.view().await?.objects.version::<KnownJoinToken>(&id).is_none() {
         let text =
@@ -296,7 +292,7 @@ impl Signer {
     }
 
     fn renew(&self, request: &[u8], present: &[u8]) -> anyhow::Result<Welcome> {
-        let (node, view) = (requesting_node(request)?, Arc::clone(&self.node.views().borrow()));
+        let (node, view) = (requesting_node(request)?, self.node.latest_view());
         let (authority, _) = self.keyring.authority()?;
         ensure!(!view.objects.revoked_nodes().contains(&node), "an administrator has removed it");
         let names = match view.objects.get::<Admission>(&node.to_string()) {

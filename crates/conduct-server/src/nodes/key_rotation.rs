@@ -56,7 +56,7 @@ impl PeerRequest for FetchKeys {
 
     async fn answer(self, app: &App, from: Sender) -> anyhow::Result<Self::Response> {
         // The certificate of the sender proves nothing here, because a removed core node can sign any.
-        let (node, view) = (from.key, app.node.views().borrow().clone());
+        let (node, view) = (from.key, app.node.latest_view());
         let is_core = Admission::all(&view.objects).get(&node).is_some_and(Admission::is_core);
         let was_removed =
             Rotations::of(&view.objects).latest().is_some_and(|it| it.removed.contains(&node));

@@ -8,10 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use axum::extract::State;
+use axum::Json;
 use axum::http::HeaderValue;
 use axum::response::Response;
-use axum::{Extension, Json};
 use conduct_api::{AUTHORITIES_HEADER, JoinDuty, KeyStatus, KeyedNode, RotationPhase, paths};
 use conduct_model::{Digest, NodeKey, Voters};
 use conduct_net::Sender;
@@ -286,7 +285,7 @@ pub(crate) fn published_authority(app: &App) -> (Digest, String) {
 }
 
 /// Tells clients with an old fingerprint of the new one.
-pub(crate) async fn name_authorities(State(app): State<App>, mut response: Response) -> Response {
+pub(crate) async fn name_authorities(app: App, mut response: Response) -> Response {
     let digests: Vec<String> = published(&app).iter().map(|(it, _)| it.to_string()).collect();
     if digests.len() > 1 {
         let value = HeaderValue::try_from(digests.join(" ")).expect("digits fit into a header");
@@ -295,7 +294,7 @@ pub(crate) async fn name_authorities(State(app): State<App>, mut response: Respo
     response
 }
 
-async fn status(State(app): State<App>) -> Result<Json<KeyStatus>, ApiError> {
+async fn status(app: App) -> Result<Json<KeyStatus>, ApiError> {
     let view = app.view().await?;
     let rotations = Rotations::of(&view.objects);
     let mut awaited = BTreeMap::new();
@@ -334,10 +333,7 @@ async fn status(State(app): State<App>) -> Result<Json<KeyStatus>, ApiError> {
     }))
 }
 
-async fn rotate(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<Json<KeyStatus>, ApiError> {
+async fn rotate(app: App, caller: Caller) -> Result<Json<KeyStatus>, ApiError> {
     admit_members(&app).await?;
     let rotations = Rotations::of(&app.view().await?.objects);
     if rotations.running().is_none() {
@@ -349,7 +345,7 @@ async fn rotate(
         };
         app.change(caller, "rotate", "the keys of the cluster", request.command()).await?;
     }
-    status(State(app)).await
+    status(app).await
 }
 
 /// Asks which authorities a node has and uses.

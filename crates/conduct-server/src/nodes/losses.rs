@@ -4,8 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use axum::Extension;
-use axum::extract::State;
 use conduct_api::{NodeLoss, Timestamp, VolumeLoss, paths};
 use conduct_model::{Constraint, NodeKey, Resources, Restart, Roles, Voters};
 use conduct_node::{Duty, Status, View};
@@ -27,10 +25,7 @@ pub(crate) fn routes() -> Vec<Route> {
     )]
 }
 
-async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<NodeLoss>, ApiError> {
+async fn list(app: App, caller: Caller) -> Result<List<NodeLoss>, ApiError> {
     let layout = Layout::of(&*app.view().await?);
     let visible = |node: &NodeKey| {
         let mut loss = layout.loss(*node);

@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use axum::extract::{Form, Path, Query, State};
+use axum::Json;
+use axum::extract::{Form, Path, Query};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use axum::{Extension, Json};
 use conduct_api::{
     Agent, AgentObserver, AgentResources, Cpus, Done, DrainQuery, Member, MemberDetail, Members,
     RemovalQuery, TextUid, UniqueAddress, Unreachable, Voters, paths, quoted,
@@ -110,7 +110,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(State(app): State<App>) -> Result<Json<Members>, ApiError> {
+async fn list(app: App) -> Result<Json<Members>, ApiError> {
     let view = app.view().await?;
     let own = unique_address(&view, view.node);
     let members = || view.members.iter().filter(|(_, member)| is_core(member));
@@ -127,10 +127,7 @@ async fn list(State(app): State<App>) -> Result<Json<Members>, ApiError> {
     }))
 }
 
-async fn get(
-    State(app): State<App>,
-    Path(name): Path<String>,
-) -> Result<Json<MemberDetail>, ApiError> {
+async fn get(app: App, Path(name): Path<String>) -> Result<Json<MemberDetail>, ApiError> {
     let view = app.view().await?;
     let key = find(&view, &name)?;
     let member = &view.members[&key];
@@ -160,8 +157,8 @@ struct JoinForm {
 }
 
 async fn join(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Form(form): Form<JoinForm>,
 ) -> Result<Json<Done>, ApiError> {
     let seed = UniqueAddress::authority(&form.join_to).parse::<SocketAddr>();
@@ -178,14 +175,14 @@ struct OperationForm {
 }
 
 async fn operate(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Form(form): Form<OperationForm>,
 ) -> Result<Json<Done>, ApiError> {
     match form.operation.as_str() {
-        "drain" => drain(State(app), Extension(caller), Path(name), Query::default()).await,
-        "undrain" => undrain(State(app), Extension(caller), Path(name)).await,
+        "drain" => drain(app, caller, Path(name), Query::default()).await,
+        "undrain" => undrain(app, caller, Path(name)).await,
         "down" => {
             find(&*app.view().await?, &name)?;
             Err(ApiError::conflict(
@@ -197,11 +194,7 @@ async fn operate(
     }
 }
 
-async fn leave(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    Path(name): Path<String>,
-) -> Result<Json<Done>, ApiError> {
+async fn leave(app: App, caller: Caller, Path(name): Path<String>) -> Result<Json<Done>, ApiError> {
     let view = app.view().await?;
     let node = find(&view, &name)?;
     if node != view.node {
@@ -213,8 +206,8 @@ async fn leave(
 }
 
 async fn remove(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<RemovalQuery>,
 ) -> Result<Json<Done>, ApiError> {
@@ -241,8 +234,8 @@ async fn remove(
 }
 
 async fn drain(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<DrainQuery>,
 ) -> Result<Json<Done>, ApiError> {
@@ -252,15 +245,15 @@ async fn drain(
 }
 
 async fn undrain(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
     let node = find(&*app.view().await?, &name)?;
     change(&app, caller, "undrain", &node.to_string(), Command::Undrain { node }).await
 }
 
-async fn voters(State(app): State<App>) -> Result<Json<Voters>, ApiError> {
+async fn voters(app: App) -> Result<Json<Voters>, ApiError> {
     let view = app.view().await?;
     Ok(Json(Voters {
         epoch: view.voters_epoch,
@@ -269,8 +262,8 @@ async fn voters(State(app): State<App>) -> Result<Json<Voters>, ApiError> {
 }
 
 async fn force_majority(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Json(voters): Json<Voters>,
 ) -> Result<Json<Done>, ApiError> {
     let keys: Result<Vec<NodeKey>, _> = voters.voters.iter().map(|key| key.parse()).collect();
@@ -281,7 +274,7 @@ async fn force_majority(
     change(&app, caller, "force majority", &subject, command).await
 }
 
-async fn agents(State(app): State<App>) -> Result<List<Agent>, ApiError> {
+async fn agents(app: App) -> Result<List<Agent>, ApiError> {
     let view = app.view().await?;
     let own = unique_address(&view, view.node);
     let observer =
@@ -305,7 +298,7 @@ async fn agents(State(app): State<App>) -> Result<List<Agent>, ApiError> {
     Ok(List(agents.map(agent).collect()))
 }
 
-async fn member_events(State(app): State<App>, headers: HeaderMap) -> Result<Response, ApiError> {
+async fn member_events(app: App, headers: HeaderMap) -> Result<Response, ApiError> {
     let views = app.node.views();
     app.feed.follow(&headers, move |change| {
         let Change::Event(event) = change else {
@@ -325,7 +318,7 @@ async fn member_events(State(app): State<App>, headers: HeaderMap) -> Result<Res
     })
 }
 
-async fn agent_events(State(app): State<App>, headers: HeaderMap) -> Result<Response, ApiError> {
+async fn agent_events(app: App, headers: HeaderMap) -> Result<Response, ApiError> {
     app.feed.follow(&headers, |change| match change {
         Change::AgentAdded(node) => vec![json_frame("agentAdded", node)],
         Change::AgentRemoved(node) => vec![json_frame("agentRemoved", node)],

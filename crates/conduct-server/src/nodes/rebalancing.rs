@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use axum::extract::State;
-use axum::{Extension, Json};
+use axum::Json;
 use conduct_api::{self as api, Done, paths};
 use conduct_model::SystemName;
 use conduct_node::{Command, Move, Rebalancing, View};
@@ -49,14 +48,11 @@ fn describe_moves(view: &View, moves: &[Move]) -> List<api::Move> {
     List(moves.iter().map(describe).collect())
 }
 
-async fn plan_moves(State(app): State<App>) -> Result<List<api::Move>, ApiError> {
+async fn plan_moves(app: App) -> Result<List<api::Move>, ApiError> {
     Ok(describe_moves(&*app.view().await?, &app.node.rebalance().await?))
 }
 
-async fn begin_moves(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<api::Move>, ApiError> {
+async fn begin_moves(app: App, caller: Caller) -> Result<List<api::Move>, ApiError> {
     let (view, moves) = (current_view(&app).await?, app.node.rebalance().await?);
     let mut systems: BTreeMap<&SystemName, Rebalancing> = BTreeMap::new();
     for Move { bundle, instance, to, .. } in &moves {
@@ -73,10 +69,7 @@ async fn begin_moves(
     Ok(describe_moves(&view, &moves))
 }
 
-async fn cancel_moves(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<Json<Done>, ApiError> {
+async fn cancel_moves(app: App, caller: Caller) -> Result<Json<Done>, ApiError> {
     for (system, _) in current_view(&app).await?.objects.iter::<Rebalancing>() {
         app.send(Command::delete::<Rebalancing>(system)).await?;
     }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::State;
 use conduct_api::{Knowledge, LateChange, Survey, SurveyedNode, Timestamp, paths};
 use conduct_net::Sender;
 use conduct_node::{Duty, LateChanges, LateOutcome, Secret, Status, View};
@@ -50,7 +49,7 @@ fn knowledge(view: &View) -> Knowledge {
     }
 }
 
-async fn survey(State(app): State<App>) -> Result<Json<Survey>, ApiError> {
+async fn survey(app: App) -> Result<Json<Survey>, ApiError> {
     let view = app.view().await?;
     let others = view.members.iter().filter(|(node, member)| {
         **node != view.node
@@ -91,7 +90,7 @@ async fn survey(State(app): State<App>) -> Result<Json<Survey>, ApiError> {
     }))
 }
 
-async fn late_changes(State(app): State<App>) -> Result<List<LateChange>, ApiError> {
+async fn late_changes(app: App) -> Result<List<LateChange>, ApiError> {
     let view = app.view().await?;
     // Several nodes list the same change.
     let mut all = BTreeMap::new();

@@ -5,11 +5,8 @@
 //! `conduct alerts` and notifiers find them. The first voter also checks what concerns the whole cluster.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Extension;
-use axum::extract::State;
 use conduct_api::{Alert, Timestamp, paths};
 use conduct_ingress::Ingress;
 use conduct_model::Wall;
@@ -76,10 +73,7 @@ pub(crate) fn firing(view: &View) -> Vec<Alert> {
     all
 }
 
-async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<Alert>, ApiError> {
+async fn list(app: App, caller: Caller) -> Result<List<Alert>, ApiError> {
     Ok(List(visible(&*app.view().await?, &caller)))
 }
 
@@ -97,7 +91,7 @@ pub(crate) async fn watch(app: App) {
     let mut checker = Checker::default();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let (view, now) = (Arc::clone(&app.node.views().borrow()), wall());
+        let (view, now) = (app.node.latest_view(), wall());
         let is_new_minute = checker.is_new_minute(now);
         if is_new_minute
             && view.volumes.values().any(|it| it.present().is_some_and(|it| it.node == view.node))

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use axum::Extension;
-use axum::extract::{Path, Query, RawQuery, State};
+use axum::extract::{Path, Query, RawQuery};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use conduct_api::{EventLine, EventQuery, Frame, Timestamp, paths};
@@ -67,8 +66,8 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Query(query): Query<EventQuery>,
 ) -> Result<(HeaderMap, List<EventLine>), ApiError> {
     let view = app.view().await?;
@@ -76,8 +75,8 @@ async fn list(
 }
 
 async fn list_of_bundle(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<EventQuery>,
 ) -> Result<(HeaderMap, List<EventLine>), ApiError> {
@@ -192,11 +191,7 @@ fn component(kind: &EventKind) -> &'static str {
     }
 }
 
-async fn stream(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
+async fn stream(app: App, caller: Caller, headers: HeaderMap) -> Result<Response, ApiError> {
     let _slot = app.feed.reserve_stream()?;
     let (mut positions, own) =
         (app.part::<EventStore>().positions(), app.node.views().borrow().node.short());
@@ -240,7 +235,7 @@ pub(crate) fn from_now(
 ) -> Result<impl Stream<Item = String> + use<>, ApiError> {
     let (_slot, positions) = (app.feed.reserve_stream()?, app.part::<EventStore>().positions());
     let (own, position) = (app.node.views().borrow().node.short(), *positions.borrow());
-    Ok(Follower { app: Arc::clone(app), caller: caller.clone(), own, position, positions, _slot }
+    Ok(Follower { app: app.clone(), caller: caller.clone(), own, position, positions, _slot }
         .frames())
 }
 
@@ -272,7 +267,7 @@ impl Follower {
             let events = self.app.part::<EventStore>().after(self.position, CHUNK_EVENTS_MAX).await;
             let events =
                 events.inspect_err(|error| tracing::warn!(%error, "could not read events")).ok()?;
-            let (view, mut text) = (Arc::clone(&self.app.node.views().borrow()), String::new());
+            let (view, mut text) = (self.app.node.latest_view(), String::new());
             for stored in events.iter().filter(|it| may_see(&self.caller, &view, &it.event)) {
                 let frame = json_frame(stored.event.kind.name(), &event_line(&view, &stored.event));
                 text += &Frame { id: Some(format!("{}-{}", self.own, stored.position)), ..frame }
@@ -303,8 +298,8 @@ struct BundleEvents {
 }
 
 async fn bundle_stream(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use axum::Extension;
 use axum::extract::{MatchedPath, Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::Next;
@@ -73,7 +72,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn healthz(State(app): State<App>) -> Result<&'static str, ApiError> {
+async fn healthz(app: App) -> Result<&'static str, ApiError> {
     // A node answers within microseconds.
     let answer = tokio::time::timeout(Duration::from_secs(2), app.view()).await;
     let text = "the node does not answer in time";
@@ -81,7 +80,7 @@ async fn healthz(State(app): State<App>) -> Result<&'static str, ApiError> {
     Ok("ok\n")
 }
 
-async fn readyz(State(app): State<App>) -> Result<&'static str, ApiError> {
+async fn readyz(app: App) -> Result<&'static str, ApiError> {
     let view = app.view().await?;
     app.check_quorum(&view)?;
     if view.members.get(&view.node).is_some_and(|it| it.adopting) {
@@ -91,19 +90,15 @@ async fn readyz(State(app): State<App>) -> Result<&'static str, ApiError> {
     Ok("ok\n")
 }
 
-async fn metrics(
-    State(app): State<App>,
-
-    Extension(caller): Extension<Caller>,
-) -> Result<Response, ApiError> {
+async fn metrics(app: App, caller: Caller) -> Result<Response, ApiError> {
     caller.check_sees_all()?;
     Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], app.part::<Metrics>().scrape(&app).await?)
         .into_response())
 }
 
 async fn scrape_targets(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Query(ScrapeQuery { kind }): Query<ScrapeQuery>,
 ) -> Result<List<ScrapeTarget>, ApiError> {
     let (has_nodes, has_bundles) = match kind.as_deref() {

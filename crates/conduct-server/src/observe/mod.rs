@@ -29,7 +29,7 @@ pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.answer::<AlertLog>();
     setup.peers.answer::<Diagnostics>();
     // The first subscriptions are older than the first event.
-    setup.task("event-feed", |app| events::fill_feed(Arc::clone(&app), app.node.events()));
+    setup.task("event-feed", |app| events::fill_feed(app.clone(), app.node.events()));
     setup.server_task("event-counts", move |app| {
         metrics::count_events(Arc::clone(&metrics), app.node.events())
     });

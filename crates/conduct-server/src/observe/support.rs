@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use axum::Extension;
-use axum::extract::State;
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use conduct_api::{SupportFile, paths};
 use conduct_model::SecretId;
@@ -44,10 +42,7 @@ pub(crate) fn routes() -> Vec<Route> {
     vec![Route::get(Role::Admin, paths::SUPPORT_BUNDLE, collect, purpose)]
 }
 
-async fn collect(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<SupportFile>, ApiError> {
+async fn collect(app: App, caller: Caller) -> Result<List<SupportFile>, ApiError> {
     let view = app.view().await?;
     let secrets = secret_texts(&view, app.secrets_key.as_ref().ok_or_else(no_key)?);
     app.audit().record(caller.author, "make a support bundle".to_owned()).await?;

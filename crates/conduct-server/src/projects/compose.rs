@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
+use axum::Json;
 use axum::body::{Body, to_bytes};
-use axum::extract::State;
-use axum::{Extension, Json};
 use conduct_api::{ComposeRequest, ComposeResult, quoted};
 use conduct_model::Span;
 use conduct_tasks::spawn_once;
@@ -49,11 +48,7 @@ impl Default for ComposeSlots {
 }
 
 /// It needs the role admin, because the node fetches whatever the files name, from its own network.
-async fn compose(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    body: Body,
-) -> Result<Json<ComposeResult>, ApiError> {
+async fn compose(app: App, caller: Caller, body: Body) -> Result<Json<ComposeResult>, ApiError> {
     let busy = |_| {
         ApiError::too_many(
             "uploads-busy",

@@ -4,11 +4,11 @@
 use std::io::Read;
 use std::sync::Arc;
 
+use axum::Json;
 use axum::body::Body;
-use axum::extract::{OriginalUri, Path, State};
+use axum::extract::{OriginalUri, Path};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
 use conduct_api::{Frame, LoadQuery, Rollout, RolloutStart, RolloutState};
 use conduct_model::{BundleId, Digest, RequestId};
 use conduct_node::{Decision, EventKind};
@@ -49,8 +49,8 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn post(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     OriginalUri(uri): OriginalUri,
     headers: HeaderMap,
     body: Body,
@@ -169,11 +169,7 @@ async fn rollouts_of(app: &App, caller: &Caller, batch: &str) -> Result<Vec<Roll
     Ok(all.map(|it| rollouts::describe(&view, &it)).collect())
 }
 
-async fn batch(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    Path(id): Path<String>,
-) -> Result<Response, ApiError> {
+async fn batch(app: App, caller: Caller, Path(id): Path<String>) -> Result<Response, ApiError> {
     let olds = rollouts_of(&app, &caller, &id).await?.into_iter().filter_map(|it| it.old);
     let olds: Vec<Value> = olds.map(|id| json!({"targetBundleId": id})).collect();
     let kind =
@@ -184,11 +180,7 @@ async fn batch(
 }
 
 /// The client shows only the latest event of each deployment, so there is only that one.
-async fn progress(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    Path(id): Path<String>,
-) -> Result<Response, ApiError> {
+async fn progress(app: App, caller: Caller, Path(id): Path<String>) -> Result<Response, ApiError> {
     let deployment = |rollout: Rollout| {
         let kind = match rollout.state {
             RolloutState::Queued => "deploymentScheduled",
@@ -216,7 +208,7 @@ async fn progress(
     Ok(Json(rollouts.map(deployment).collect::<Value>()).into_response())
 }
 
-async fn events(State(app): State<App>, headers: HeaderMap) -> Result<Response, ApiError> {
+async fn events(app: App, headers: HeaderMap) -> Result<Response, ApiError> {
     app.feed.follow(&headers, |change| match change {
         Change::Event(event)
             if matches!(

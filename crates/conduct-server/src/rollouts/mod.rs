@@ -6,9 +6,9 @@ pub(crate) mod deployments;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use axum::extract::{Path, State};
+use axum::Json;
+use axum::extract::Path;
 use axum::http::StatusCode;
-use axum::{Extension, Json};
 use conduct_api::{
     self as api, RequestCount, RolloutChange, RolloutStart, RolloutState, RolloutStrategy,
     Timestamp, TrafficReport, Unresolved, paths, quoted,
@@ -70,10 +70,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<api::Rollout>, ApiError> {
+async fn list(app: App, caller: Caller) -> Result<List<api::Rollout>, ApiError> {
     Ok(List(visible(&*app.view().await?, &caller)))
 }
 
@@ -83,8 +80,8 @@ pub(crate) fn visible(view: &View, caller: &Caller) -> Vec<api::Rollout> {
 }
 
 async fn get(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(id): Path<String>,
 ) -> Result<Json<api::Rollout>, ApiError> {
     let view = app.view().await?;
@@ -102,12 +99,12 @@ pub(crate) fn find(view: &View, caller: &Caller, id: &str) -> Result<KeptRollout
 }
 
 async fn post(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Json(asked): Json<RolloutStart>,
 ) -> Result<Json<api::Rollout>, ApiError> {
     let id = start(&app, caller.clone(), &asked).await?;
-    get(State(app), Extension(caller), Path(id.to_string())).await
+    get(app, caller, Path(id.to_string())).await
 }
 
 /// Stores the request for a rollout. Its id is that of the caller's request, unless the same rollout
@@ -370,8 +367,8 @@ async fn prune(app: &App, service: &str) -> Result<(), ApiError> {
 }
 
 async fn change(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(id): Path<String>,
     Json(change): Json<RolloutChange>,
 ) -> Result<Json<api::Rollout>, ApiError> {
@@ -411,12 +408,12 @@ async fn change(
     // The command is stored in any case. Waiting only lets the response show its effect.
     let mut views = app.node.views();
     drop(tokio::time::timeout(OBEY_TIME_MAX, views.wait_for(|it| !is_pending(it))).await);
-    get(State(app), Extension(caller), Path(id)).await
+    get(app, caller, Path(id)).await
 }
 
 async fn report(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Json(TrafficReport(counts)): Json<TrafficReport>,
 ) -> Result<StatusCode, ApiError> {
     let view = app.view().await?;

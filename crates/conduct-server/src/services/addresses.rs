@@ -189,7 +189,7 @@ impl ServiceAddresses {
     async fn serve_call(&self, call: ServiceCall) -> anyhow::Result<()> {
         let (caller, request) = call.request().await?;
         let (destination, socket, share) = {
-            let view = self.view();
+            let view = self.node.latest_view();
             let (bundle, _) =
                 find_instance(&view, caller).context("the caller is not known yet")?;
             match request {
@@ -242,7 +242,7 @@ impl ServiceAddresses {
         let (deadline, mut pause) = (Instant::now() + WAIT_TIME_MAX, RETRY_PAUSE_MIN);
         let (mut tried, mut last_error) = (Vec::new(), anyhow::anyhow!("no instance is ready"));
         while Instant::now() < deadline {
-            let view = self.view();
+            let view = self.node.latest_view();
             let (bundle, _) = find_instance(&view, caller).context("the caller has ended")?;
             let mut targets = targets(&view, bundle, destination)
                 .context("no service has this address and port")?;
@@ -282,7 +282,7 @@ impl ServiceAddresses {
         destination: &Destination,
     ) -> anyhow::Result<Connection> {
         let Target { instance, node, port } = target;
-        if node == self.view().node {
+        if node == self.node.latest_view().node {
             return Ok(Connection::Local(self.runtime.connect_from_outside(instance, port).await?));
         }
         let request =
@@ -312,7 +312,7 @@ impl ServiceAddresses {
         let _permit = self.connections.try_acquire().context("too many connections")?;
         let _share;
         let target = {
-            let view = self.view();
+            let view = self.node.latest_view();
             let (bundle, instance) =
                 find_instance(&view, caller).context("the caller is not known")?;
             ensure!(instance.node == peer, "the caller runs on another node");
@@ -349,10 +349,6 @@ impl ServiceAddresses {
         };
         // Fails only when the daemon ends.
         let _ = self.node.views().wait_for(has_changed).await;
-    }
-
-    fn view(&self) -> Arc<View> {
-        Arc::clone(&self.node.views().borrow())
     }
 
     fn loads(&self) -> MutexGuard<'_, BTreeMap<InstanceId, usize>> {

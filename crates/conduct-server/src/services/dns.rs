@@ -34,7 +34,7 @@ pub(super) fn start(address: SocketAddr, node: NodeHandle) -> std::io::Result<()
     spawn_once("dns", async move {
         node.settled().await;
         let answer = move |query: Vec<u8>, transport| {
-            let (locator, view) = (Arc::clone(&locator), Arc::clone(&node.views().borrow()));
+            let (locator, view) = (Arc::clone(&locator), node.latest_view());
             async move { answer(&locator, &view, &query, transport).await }
         };
         dns::serve(udp, tcp, answer).await;

@@ -204,7 +204,7 @@ async fn report_traffic(app: App, counter: Arc<TrafficCounter>) {
     let (node, history) = (&app.node, app.part::<History>());
     loop {
         let mut counted = counter.take().await;
-        let view = Arc::clone(&node.views().borrow());
+        let view = node.latest_view();
         let counts =
             view.bundles.keys().filter_map(|id| Some((*id, counted.remove(&id.to_string())?)));
         let counts: Vec<_> = counts.collect();

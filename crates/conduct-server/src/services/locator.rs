@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use axum::extract::{OriginalUri, State};
+use axum::Json;
+use axum::extract::OriginalUri;
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
 use conduct_api::{Frame, ServiceHost, quoted};
 use conduct_node::{AccessToken, BundleView, Endpoint, Status, View, covers};
 use conduct_routing::{Candidate, balance};
@@ -152,9 +152,9 @@ fn decoded(segment: &str) -> String {
 }
 
 pub(crate) async fn answer(
-    State(app): State<App>,
+    app: App,
 
-    Extension(caller): Extension<Caller>,
+    caller: Caller,
     method: Method,
     OriginalUri(uri): OriginalUri,
     headers: HeaderMap,
@@ -166,7 +166,7 @@ pub(crate) async fn answer(
         return Err(ApiError::not_found(text));
     };
     app.settled.cancelled().await;
-    let (locator, view) = (app.part::<Locator>(), app.node.views().borrow().clone());
+    let (locator, view) = (app.part::<Locator>(), app.node.latest_view());
     match lookup {
         Lookup::Locate(service, rest) => {
             let remote = caller.connection.source.ip();

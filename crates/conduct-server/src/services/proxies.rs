@@ -9,10 +9,10 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{Path, Query, State};
+use axum::Json;
+use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use axum::{Extension, Json};
 use conduct_api::{Acl, Frame, Routes, ServerAddress, Timestamp, paths};
 use conduct_model::{BundleId, Strategy};
 use conduct_net::Sender;
@@ -65,10 +65,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<Json<Routes>, ApiError> {
+async fn list(app: App, caller: Caller) -> Result<Json<Routes>, ApiError> {
     app.settled.cancelled().await;
     let view = app.view().await?;
     let mut endpoints = exposed_endpoints(&view);
@@ -117,7 +114,7 @@ fn render(exposed: &ExposedEndpoint) -> conduct_api::ExposedEndpoint {
     }
 }
 
-async fn events(State(app): State<App>, headers: HeaderMap) -> Result<Response, ApiError> {
+async fn events(app: App, headers: HeaderMap) -> Result<Response, ApiError> {
     let proxies = Arc::clone(app.part::<Proxies>());
     app.feed.follow(&headers, move |change| match change {
         Change::Routing(version) => {
@@ -135,8 +132,8 @@ struct AppliedQuery {
 }
 
 async fn apply(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
 
     Path(proxy): Path<String>,
     Query(applied): Query<AppliedQuery>,

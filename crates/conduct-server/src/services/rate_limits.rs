@@ -1,7 +1,7 @@
 //! The rate limits of services, whichever release runs. The proxies enforce them.
 
-use axum::extract::{Path, State};
-use axum::{Extension, Json};
+use axum::Json;
+use axum::extract::Path;
 use conduct_api::{self as api, Done, paths, quoted};
 use conduct_model::RateLimit;
 use conduct_node::Command;
@@ -28,10 +28,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list_limits(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<api::RateLimit>, ApiError> {
+async fn list_limits(app: App, caller: Caller) -> Result<List<api::RateLimit>, ApiError> {
     let view = app.view().await?;
     let seen = view.objects.iter().filter(|(name, _)| caller.sees(name));
     Ok(List(
@@ -45,8 +42,8 @@ async fn list_limits(
 }
 
 async fn set_limit(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Json(api::RateLimit { per_client, per_service, .. }): Json<api::RateLimit>,
 ) -> Result<Json<Done>, ApiError> {
@@ -65,8 +62,8 @@ async fn set_limit(
 }
 
 async fn remove_limit(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
     caller.check_bundle(&name)?;

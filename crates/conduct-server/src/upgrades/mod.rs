@@ -454,7 +454,7 @@ impl PeerRequest for ReadVersion {
     }
 
     async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
-        let view = app.node.views().borrow().clone();
+        let view = app.node.latest_view();
         app.part::<Upgrades>().version(&view).await
     }
 }

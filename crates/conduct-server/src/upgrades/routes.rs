@@ -2,14 +2,13 @@
 //! programs it accepts; this node only checks the caller, writes the audit log and passes the file on.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
 use conduct_api::{
     NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource, paths,
 };
@@ -52,10 +51,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<NodeVersion>, ApiError> {
+async fn list(app: App, caller: Caller) -> Result<List<NodeVersion>, ApiError> {
     let view = app.view().await?;
     let members = view.members.iter().filter(|(_, it)| it.status != Status::Left);
     let nodes: Vec<NodeKey> = members.map(|(key, _)| *key).collect();
@@ -68,8 +64,8 @@ async fn list(
 }
 
 async fn get(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<NodeVersion>, ApiError> {
     let view = app.view().await?;
@@ -99,8 +95,8 @@ async fn version(app: &App, caller: &Caller, view: &View, node: NodeKey) -> Node
 }
 
 async fn upgrade(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Response, ApiError> {
@@ -127,7 +123,7 @@ async fn upgrade(
     let entry = format!("upgrade {host} {} to {program}", node.short());
     app.audit().record(caller.author, entry).await?;
     // A caller that goes away must not leave an upgrade half prepared.
-    let sent = spawn_once("upgrade", send(Arc::clone(&app), node, request, body)).await;
+    let sent = spawn_once("upgrade", send(app.clone(), node, request, body)).await;
     match sent.map_err(anyhow::Error::from).flatten() {
         Ok(Ok(upgrade)) => Ok(Json(upgrade).into_response()),
         Ok(Err(reason)) => {

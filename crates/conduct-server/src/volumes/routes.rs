@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, State};
+use axum::Json;
+use axum::extract::Path;
 use axum::http::StatusCode;
-use axum::{Extension, Json};
 use conduct_api::{
     self as api, Timestamp, VolumeChange, VolumeLocation, VolumeUser, paths, quoted,
 };
@@ -51,10 +51,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<List<api::Volume>, ApiError> {
+async fn list(app: App, caller: Caller) -> Result<List<api::Volume>, ApiError> {
     Ok(List(visible_volumes(&*app.view().await?, &caller)))
 }
 
@@ -64,8 +61,8 @@ pub(crate) fn visible_volumes(view: &View, caller: &Caller) -> Vec<api::Volume> 
 }
 
 async fn get(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<api::Volume>, ApiError> {
     let (id, view) = (allowed_id(&caller, &name)?, app.view().await?);
@@ -74,8 +71,8 @@ async fn get(
 }
 
 async fn change(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Json(change): Json<VolumeChange>,
 ) -> Result<Json<api::Volume>, ApiError> {

@@ -5,15 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use conduct_api::{LogContent, LogLevel, LogStream, LogTargetAccess};
+use conduct_api::{Forwarding, LogContent, LogLevel, LogStream, LogTargetAccess};
 use conduct_ingress::{Ingress, Tracer};
 use conduct_model::BundleId;
-use conduct_net::Net;
 use conduct_node::{EventKind, View};
 use conduct_runtime::{Spool, SpoolBatch, SpoolSettings};
 use conduct_tasks::supervise;
@@ -31,8 +29,6 @@ use crate::base::app::{App, host_of};
 use crate::base::clock;
 use crate::base::first_voter::{LOOK_INTERVAL, retry_delay};
 use crate::base::log::DaemonLog;
-use crate::base::node::NodeHandle;
-use crate::base::secrets_key::SecretsKey;
 use crate::observe::event_store::{EventStore, StoredEvent};
 use crate::observe::events::{event_line, is_reported_by_all};
 use crate::observe::log_targets::routes::{LogTarget, access_of, secret_version};
@@ -47,106 +43,73 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(8);
 const PROBLEM_TIME_MAX: Duration = Duration::from_secs(45);
 const BATCH_EVENTS_MAX: usize = 256;
 const BATCH_SPANS_MAX: usize = 1_024;
+/// In the state folder. It has the spool of each target.
+const FOLDER: &str = "log-targets";
 
-pub(crate) struct Forwarder {
-    node: NodeHandle,
-    net: Net,
-    /// `None` on an agent.
-    key: Option<SecretsKey>,
-    events: Arc<EventStore>,
-    tracer: Arc<Tracer>,
-    progress: Arc<Progress>,
-    runs: PathBuf,
-    /// It has the spool of each target.
-    folder: PathBuf,
-    spool_bytes_max: u64,
+/// Runs a task for each target, until the daemon stops.
+pub(super) async fn run(app: App) {
+    let tracer = ingress_of(&app).map(Ingress::tracer).unwrap_or_default();
+    let state = (app.node.clone(), Arc::clone(&tracer));
+    let spans = supervise("spans", state, |(node, tracer)| spans::record(node, tracer));
+    let _spans = AbortOnDropHandle::new(spans);
+    let (mut views, mut tasks, mut cleaned) = (app.node.views(), BTreeMap::new(), None);
+    loop {
+        let view = Arc::clone(&views.borrow_and_update());
+        let targets = LogTarget::all(&view);
+        let versions =
+            |name: &str| (view.objects.version::<LogTarget>(name), secret_version(&view, name));
+        tasks.retain(|name: &String, (version, _)| {
+            targets.contains_key(name) && *version == versions(name)
+        });
+        for (name, target) in &targets {
+            let task = Task {
+                app: app.clone(),
+                tracer: Arc::clone(&tracer),
+                name: name.clone(),
+                target: target.clone(),
+            };
+            tasks.entry(name.clone()).or_insert_with(|| {
+                (versions(name), AbortOnDropHandle::new(supervise("log-target", task, Task::run)))
+            });
+        }
+        let traced = targets
+            .values()
+            .map(|it| &it.settings)
+            .filter(|it| it.content.contains(&LogContent::Traces));
+        tracer.set_percent(traced.map(|it| it.trace_percent).max());
+        sleep(LOOK_INTERVAL).await;
+        app.part::<Progress>().retain(&targets);
+        let names = Some(targets.into_keys().collect::<Vec<_>>());
+        // Without a quorum, the node may not know all targets.
+        if names != cleaned && view.quarantine.is_none() {
+            match remove_other_spools(&app, names.as_deref().unwrap_or_default()).await {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    tracing::warn!(%error, "could not remove the spool of a log target");
+                }
+                _ => cleaned = names,
+            }
+        }
+        if views.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
-impl Forwarder {
-    pub(crate) fn new(app: &App) -> Forwarder {
-        Forwarder {
-            node: app.node.clone(),
-            net: app.net.clone(),
-            key: app.secrets_key.clone(),
-            events: Arc::clone(app.part::<EventStore>()),
-            tracer: ingress_of(app).map(Ingress::tracer).unwrap_or_default(),
-            progress: Arc::clone(app.part::<Progress>()),
-            runs: app.settings.state_dir.join("runs"),
-            folder: app.settings.state_dir.join("log-targets"),
-            spool_bytes_max: app.settings.spool_bytes_max,
+async fn remove_other_spools(app: &App, names: &[String]) -> std::io::Result<()> {
+    let mut entries = tokio::fs::read_dir(app.settings.state_dir.join(FOLDER)).await?;
+    while let Some(entry) = entries.next_entry().await? {
+        if names.iter().all(|it| entry.file_name() != it.as_str()) {
+            tokio::fs::remove_dir_all(entry.path()).await?;
         }
     }
-
-    /// Runs a task for each target, until the daemon stops.
-    pub(crate) async fn run(self) {
-        let state = (self.node.clone(), Arc::clone(&self.tracer));
-        let spans = supervise("spans", state, |(node, tracer)| spans::record(node, tracer));
-        let _spans = AbortOnDropHandle::new(spans);
-        let (forwarder, mut tasks, mut cleaned) = (Arc::new(self), BTreeMap::new(), None);
-        let mut views = forwarder.node.views();
-        loop {
-            let view = Arc::clone(&views.borrow_and_update());
-            let targets = LogTarget::all(&view);
-            let versions =
-                |name: &str| (view.objects.version::<LogTarget>(name), secret_version(&view, name));
-            tasks.retain(|name: &String, (version, _)| {
-                targets.contains_key(name) && *version == versions(name)
-            });
-            for (name, target) in &targets {
-                let task = Task {
-                    forwarder: Arc::clone(&forwarder),
-                    name: name.clone(),
-                    target: target.clone(),
-                };
-                tasks.entry(name.clone()).or_insert_with(|| {
-                    (
-                        versions(name),
-                        AbortOnDropHandle::new(supervise("log-target", task, Task::run)),
-                    )
-                });
-            }
-            let traced = targets
-                .values()
-                .map(|it| &it.settings)
-                .filter(|it| it.content.contains(&LogContent::Traces));
-            forwarder.tracer.set_percent(traced.map(|it| it.trace_percent).max());
-            sleep(LOOK_INTERVAL).await;
-            forwarder.progress.retain(&targets);
-            let names = Some(targets.into_keys().collect::<Vec<_>>());
-            // Without a quorum, the node may not know all targets.
-            if names != cleaned && view.quarantine.is_none() {
-                match forwarder.remove_other_spools(names.as_deref().unwrap_or_default()).await {
-                    Err(error) if error.kind() != ErrorKind::NotFound => {
-                        tracing::warn!(%error, "could not remove the spool of a log target");
-                    }
-                    _ => cleaned = names,
-                }
-            }
-            if views.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
-    async fn remove_other_spools(&self, names: &[String]) -> std::io::Result<()> {
-        let mut entries = tokio::fs::read_dir(&self.folder).await?;
-        while let Some(entry) = entries.next_entry().await? {
-            if names.iter().all(|it| entry.file_name() != it.as_str()) {
-                tokio::fs::remove_dir_all(entry.path()).await?;
-            }
-        }
-        Ok(())
-    }
-
-    fn view(&self) -> Arc<View> {
-        Arc::clone(&self.node.views().borrow())
-    }
+    Ok(())
 }
 
 /// Forwards to one target.
 #[derive(Clone)]
 struct Task {
-    forwarder: Arc<Forwarder>,
+    app: App,
+    tracer: Arc<Tracer>,
     name: String,
     target: LogTarget,
 }
@@ -170,47 +133,43 @@ impl Task {
                 Err(error) => self.fail(&error, u32::MAX).await,
             }
         };
-        self.forwarder.progress.begin(&self.name, spool.dropped());
+        self.app.part::<Progress>().begin(&self.name, spool.dropped());
         let spool = Arc::new(Mutex::new(spool));
         tokio::join!(self.collect(&spool), self.send_records(&spool), self.send_spans());
     }
 
     async fn open_spool(&self) -> anyhow::Result<Spool> {
-        let (forwarder, target, folder) = (
-            Arc::clone(&self.forwarder),
-            self.target.clone(),
-            self.forwarder.folder.join(&self.name),
-        );
+        let (state_dir, target) = (&self.app.settings.state_dir, self.target.clone());
+        let (runs, folder) = (state_dir.join("runs"), state_dir.join(FOLDER).join(&self.name));
         let settings = SpoolSettings {
             since: target.since,
             joins_lines: target.settings.multiline,
-            bytes_max: forwarder.spool_bytes_max,
+            bytes_max: self.app.settings.spool_bytes_max,
         };
         let open = move || {
-            Spool::open(&forwarder.runs, &folder, settings, |bundle| {
-                target.wants(LogContent::Logs, bundle)
-            })
+            Spool::open(&runs, &folder, settings, |bundle| target.wants(LogContent::Logs, bundle))
         };
         spawn_blocking(open).await?.context("could not open its spool")
     }
 
+    fn report(&self, change: impl FnOnce(&mut Forwarding)) {
+        self.app.part::<Progress>().change(&self.name, change);
+    }
+
     async fn fail(&self, error: &anyhow::Error, failures: u32) {
-        self.forwarder.progress.change(&self.name, |it| it.problem = Some(format!("{error:#}")));
+        self.report(|it| it.problem = Some(format!("{error:#}")));
         sleep(retry_delay(failures).min(RETRY_PAUSE_MAX)).await;
     }
 
     /// Keeps the log files of instances, also while the target does not answer.
     async fn collect(&self, spool: &SharedSpool) {
         while self.target.settings.content.contains(&LogContent::Logs) {
-            let (view, target) = (self.forwarder.view(), self.target.clone());
+            let (view, target) = (self.app.node.latest_view(), self.target.clone());
             let name_of = move |id| {
                 Some(bundle_name(&view, Some(id))).filter(|it| target.wants(LogContent::Logs, it))
             };
             match with_spool(spool, |it| Ok((it.collect(name_of)?, it.dropped()))).await {
-                Ok(now) => self
-                    .forwarder
-                    .progress
-                    .change(&self.name, |it| (it.pending_bytes, it.dropped) = now),
+                Ok(now) => self.report(|it| (it.pending_bytes, it.dropped) = now),
                 Err(error) => self.fail(&error, 1).await,
             }
             sleep(PAUSE).await;
@@ -219,7 +178,7 @@ impl Task {
 
     async fn send_records(&self, spool: &SharedSpool) {
         let (mut sender, mut failures) = (Sender::default(), 0);
-        self.forwarder.progress.change(&self.name, |_| ());
+        self.report(|_| ());
         loop {
             match self.send_batch(spool, &mut sender).await {
                 Ok(has_more) => {
@@ -241,13 +200,13 @@ impl Task {
     async fn send_batch(&self, spool: &SharedSpool, sender: &mut Sender) -> anyhow::Result<bool> {
         let (mut batch, position) =
             with_spool(spool, |it| Ok((it.read(clock::wall())?, it.event_position()))).await?;
-        let view = self.forwarder.view();
+        let view = self.app.node.latest_view();
         let host = host_of(&view, view.node);
         let mut records = instance_records(&mut batch, &host);
         let events = match self.target.settings.content.contains(&LogContent::Events) {
             true => {
-                self.forwarder
-                    .events
+                self.app
+                    .part::<EventStore>()
                     .after(
                         position.max(EventStore::position_at(self.target.since)),
                         BATCH_EVENTS_MAX,
@@ -283,11 +242,11 @@ impl Task {
             // Nothing waits, so an earlier problem is over, unless it comes again.
             if sender.idle_since.get_or_insert_with(Instant::now).elapsed() > PROBLEM_TIME_MAX {
                 sender.idle_since = None;
-                self.forwarder.progress.change(&self.name, |it| it.problem = None);
+                self.report(|it| it.problem = None);
             }
         } else {
             sender.idle_since = None;
-            self.forwarder.progress.change(&self.name, |it| {
+            self.report(|it| {
                 (it.sent, it.dropped) = (it.sent + count - lost, dropped);
                 it.problem =
                     rejected.map(|it| format!("it has rejected {lost} records: {}", it.reason));
@@ -355,7 +314,7 @@ impl Task {
         if !self.target.settings.content.contains(&LogContent::Traces) {
             return;
         }
-        let (mut received, mut connection) = (self.forwarder.tracer.subscribe(), None);
+        let (mut received, mut connection) = (self.tracer.subscribe(), None);
         loop {
             let mut spans = match received.recv().await {
                 Ok(span) => vec![span],
@@ -376,10 +335,10 @@ impl Task {
             if spans.is_empty() {
                 continue;
             }
-            let view = self.forwarder.view();
+            let view = self.app.node.latest_view();
             let json = formats::otlp_traces(&spans, &host_of(&view, view.node));
             match self.send(&mut connection, Batch::Spans(json)).await {
-                Ok(_) => self.forwarder.progress.change(&self.name, |it| {
+                Ok(_) => self.report(|it| {
                     (it.sent, it.problem) = (it.sent + spans.len() as u64, None);
                 }),
                 Err(error) => self.fail(&error.context("spans were lost"), 1).await,
@@ -393,9 +352,9 @@ impl Task {
         batch: Batch,
     ) -> anyhow::Result<Option<Rejected>> {
         // The log store of the cluster has no password.
-        if self.forwarder.key.is_none() && self.target.origin.is_some() {
-            let view = self.forwarder.view();
-            return relay::send((&self.forwarder.net, &view), &self.name, &batch).await;
+        if self.app.secrets_key.is_none() && self.target.origin.is_some() {
+            let view = self.app.node.latest_view();
+            return relay::send((&self.app.net, &view), &self.name, &batch).await;
         }
         let connection = self.connect(connection).await?;
         match batch {
@@ -408,7 +367,7 @@ impl Task {
         &self,
         connection: &'c mut Option<Connection>,
     ) -> anyhow::Result<&'c Connection> {
-        let view = self.forwarder.view();
+        let view = self.app.node.latest_view();
         if self.target.origin.is_none() {
             // Another program may have got the port of an instance that has ended.
             let ready =
@@ -427,7 +386,8 @@ impl Task {
         let known = match connection.take() {
             Some(known) => known,
             None => {
-                let key = self.forwarder.key.as_ref().context("the node has no key for secrets")?;
+                let key =
+                    self.app.secrets_key.as_ref().context("the node has no key for secrets")?;
                 Connection::new(self.target.settings.protocol, access_of(&view, key, &self.name)?)?
             }
         };

@@ -11,7 +11,6 @@ mod spans;
 use std::sync::Arc;
 
 use crate::base::setup::Setup;
-use crate::observe::log_targets::forwarder::Forwarder;
 use crate::observe::log_targets::progress::{Progress, ReadProgress};
 use crate::observe::log_targets::relay::{LogBatch, LogRelay};
 
@@ -22,5 +21,5 @@ pub(super) fn start(setup: &mut Setup) {
     setup.keep(Arc::new(LogRelay::default()));
     setup.peers.answer::<ReadProgress>();
     setup.peers.serve::<LogBatch>();
-    setup.task("log-targets", |app| Forwarder::new(&app).run());
+    setup.task("log-targets", forwarder::run);
 }

@@ -84,7 +84,7 @@ impl LogRelay {
         target: &str,
         batch: Batch,
     ) -> anyhow::Result<Option<Rejected>> {
-        let view = Arc::clone(&app.node.views().borrow());
+        let view = app.node.latest_view();
         let connection = self.connect(&view, key, target)?;
         match batch {
             Batch::Records(mut records) => {

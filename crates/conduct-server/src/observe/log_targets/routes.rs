@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context as _;
-use axum::extract::{Path, State};
+use axum::Json;
+use axum::extract::Path;
 use axum::http::{HeaderName, HeaderValue};
-use axum::{Extension, Json};
 use conduct_api::{
     self as api, Done, LogContent, LogProtocol, LogTargetAccess, LogTargetRequest,
     LogTargetSettings, paths, quoted,
@@ -102,7 +102,7 @@ impl LogTarget {
     }
 }
 
-async fn list(State(app): State<App>) -> Result<List<api::LogTarget>, ApiError> {
+async fn list(app: App) -> Result<List<api::LogTarget>, ApiError> {
     let view = app.view().await?;
     let answers =
         ask_nodes(reachable(&view, |_, _| true), |node| app.call(node, ReadProgress)).await;
@@ -117,8 +117,8 @@ async fn list(State(app): State<App>) -> Result<List<api::LogTarget>, ApiError> 
 }
 
 async fn set(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Json(LogTargetRequest { mut settings, access }): Json<LogTargetRequest>,
 ) -> Result<Json<Done>, ApiError> {
@@ -193,8 +193,8 @@ fn check(settings: &mut LogTargetSettings, access: &LogTargetAccess) -> Result<S
 }
 
 async fn remove_target(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
     if LogTarget::all(&*app.view().await?).get(&name).is_some_and(|it| it.origin.is_none()) {

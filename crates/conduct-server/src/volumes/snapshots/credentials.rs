@@ -28,7 +28,7 @@ impl Snapshots {
     ) -> anyhow::Result<Credentials> {
         if self.key.is_none() {
             let request = AskCredentials { volume: volume.clone(), will_write };
-            let answer = peers::ask_core_nodes(&self.net, &self.view(), &request).await;
+            let answer = peers::ask_core_nodes(&self.net, &self.node.latest_view(), &request).await;
             return answer.map_err(|why| {
                 anyhow!("this agent could not get the password for snapshots: {why}")
             });
@@ -52,7 +52,7 @@ impl Snapshots {
 
     pub(super) fn destination(&self) -> anyhow::Result<SnapshotDestination> {
         let key = self.key.as_ref().context(NO_KEY)?;
-        let json = decrypt(key, &self.view(), &SecretId::snapshot_destination())?;
+        let json = decrypt(key, &self.node.latest_view(), &SecretId::snapshot_destination())?;
         Ok(json.map(|it| serde_json::from_str(&it)).transpose()?.unwrap_or_default())
     }
 

@@ -1,11 +1,11 @@
 //! Snapshots of volumes: taking and listing them, their destination, and their password.
 
 use anyhow::Context as _;
+use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Path, Query};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
 use conduct_api::{
     Done, SnapshotDestination, SnapshotEvent, SnapshotList, SnapshotPassword, SnapshotQuery,
     SnapshotReason, paths,
@@ -73,8 +73,8 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<SnapshotList>, ApiError> {
     let volume = allowed_id(&caller, &name)?;
@@ -86,8 +86,8 @@ async fn list(
 }
 
 async fn take(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Path(name): Path<String>,
     Query(SnapshotQuery { reason }): Query<SnapshotQuery>,
 ) -> Result<Response, ApiError> {
@@ -116,7 +116,7 @@ async fn take(
     Ok(([(header::CONTENT_TYPE, JSON_LINES)], Body::from_stream(lines)).into_response())
 }
 
-async fn destination(State(app): State<App>) -> Result<Json<SnapshotDestination>, ApiError> {
+async fn destination(app: App) -> Result<Json<SnapshotDestination>, ApiError> {
     let stored = read_secret(&app, &SecretId::snapshot_destination()).await?;
     let stored = stored.map(|it| serde_json::from_slice(&it)).transpose();
     let mut destination = stored
@@ -129,8 +129,8 @@ async fn destination(State(app): State<App>) -> Result<Json<SnapshotDestination>
 }
 
 async fn set_destination(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Json(destination): Json<SnapshotDestination>,
 ) -> Result<Json<Done>, ApiError> {
     caller.check_sees_all()?;
@@ -164,10 +164,7 @@ fn check_destination(destination: &SnapshotDestination) -> Result<(), &'static s
     }
 }
 
-async fn password(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-) -> Result<Json<SnapshotPassword>, ApiError> {
+async fn password(app: App, caller: Caller) -> Result<Json<SnapshotPassword>, ApiError> {
     caller.check_sees_all()?;
     app.secrets_key.as_ref().ok_or_else(no_key)?;
     app.audit().record(caller.author, "read snapshot password".to_owned()).await?;
@@ -179,8 +176,8 @@ async fn password(
 }
 
 async fn set_password(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    app: App,
+    caller: Caller,
     Json(SnapshotPassword { password, force }): Json<SnapshotPassword>,
 ) -> Result<Json<Done>, ApiError> {
     caller.check_sees_all()?;

@@ -36,7 +36,7 @@ impl Snapshots {
         let mut tasks: BTreeMap<VolumeCopy, AbortOnDropHandle<()>> = BTreeMap::new();
         loop {
             sleep(SCHEDULE_CHECK_INTERVAL).await;
-            let view = self.view();
+            let view = self.node.latest_view();
             tasks.retain(|_, task| !task.is_finished());
             for copy in view.volumes.keys().filter_map(|volume| own_copy(&view, volume)) {
                 if view.quarantine.is_none() && tasks.keys().all(|it| it.volume != copy.volume) {
@@ -64,7 +64,7 @@ impl Snapshots {
         // A listing can take long, and `conduct apply` waits for the status.
         self.publish_status(&copy).await;
         let (mut spread_at, mut listed_with): (Option<Instant>, Option<Vec<_>>) = (None, None);
-        while own_copy(&self.view(), volume).as_ref() == Some(&copy) {
+        while own_copy(&self.node.latest_view(), volume).as_ref() == Some(&copy) {
             // A node that has started again may have lost its snapshots.
             let keepers = self.keepers(&copy);
             if listed_with
@@ -102,8 +102,10 @@ impl Snapshots {
 
     /// The daemons that answer, of the nodes that keep the newest snapshot.
     fn keepers(&self, copy: &VolumeCopy) -> Vec<Uid> {
-        let (view, nodes) =
-            (self.view(), self.update_status(copy, |it| it.newest.as_ref()?.nodes.clone()));
+        let (view, nodes) = (
+            self.node.latest_view(),
+            self.update_status(copy, |it| it.newest.as_ref()?.nodes.clone()),
+        );
         let members = nodes.iter().flatten().filter_map(|it| view.members.get(it));
         members.filter(|it| it.status == Status::Alive).map(|it| it.uid).collect()
     }
@@ -112,7 +114,7 @@ impl Snapshots {
     /// broken database would push out the good ones. `used_since` remembers when the first instance was
     /// ready, because each may be too short-lived for the first snapshot.
     fn is_due(&self, copy: &VolumeCopy, seen_at: Wall, used_since: &mut Option<Wall>) -> bool {
-        let (view, state) = (self.view(), self.update(&copy.volume, |it| it.clone()));
+        let (view, state) = (self.node.latest_view(), self.update(&copy.volume, |it| it.clone()));
         let Some((_, bundle, SnapshotPolicy { every: Some(every), .. })) =
             snapshot_policy(&view, &copy.volume)
         else {
@@ -141,7 +143,8 @@ impl Snapshots {
     /// Whether only this node has the newest snapshot, and another one could keep it. The volume has
     /// moved to its snapshots, or the cluster has got a second node.
     fn can_spread(&self, copy: &VolumeCopy) -> bool {
-        let (view, newest) = (self.view(), self.update_status(copy, |it| it.newest.clone()));
+        let (view, newest) =
+            (self.node.latest_view(), self.update_status(copy, |it| it.newest.clone()));
         let is_only_here = newest.is_some_and(|it| {
             it.survives(|node| *node == view.node)
                 && !it.survives(|node| *node != view.node && is_member(&view, node))
@@ -193,7 +196,7 @@ impl Snapshots {
         copy: &VolumeCopy,
         change: impl FnOnce(&mut SnapshotStatus) -> T,
     ) -> T {
-        let view = self.view();
+        let view = self.node.latest_view();
         let inherited = || {
             let stored = view.objects.get::<SnapshotStatus>(&copy.volume.to_string());
             SnapshotStatus {
@@ -213,7 +216,7 @@ impl Snapshots {
 
     /// Stores the status in the cluster, if it has changed. Returns false after a failure, which it logs.
     pub(super) async fn publish_status(&self, copy: &VolumeCopy) -> bool {
-        let (view, volume) = (self.view(), &copy.volume);
+        let (view, volume) = (self.node.latest_view(), &copy.volume);
         if view.quarantine.is_some() || own_copy(&view, volume).as_ref() != Some(copy) {
             return true;
         }

@@ -153,7 +153,7 @@ impl Snapshots {
         volume: &VolumeId,
         found: &[(Repository, Contents)],
     ) -> Vec<Snapshot> {
-        let view = self.view();
+        let view = self.node.latest_view();
         let removed = view
             .objects
             .get::<RemovedVolume>(&volume.to_string())
@@ -200,7 +200,7 @@ impl Snapshots {
     pub(super) async fn expire_removed(self: Arc<Self>) {
         loop {
             sleep(SCHEDULE_CHECK_INTERVAL).await;
-            let view = self.view();
+            let view = self.node.latest_view();
             let mut members = view.members.iter();
             let first = members
                 .find(|(_, it)| it.status == Status::Alive && it.duty.is_some_and(Duty::is_core));
@@ -225,7 +225,7 @@ impl Snapshots {
 
     /// A volume that exists again keeps its snapshots, under the usual rules.
     async fn expire(&self, volume: &VolumeId, removed: RemovedVolume) -> anyhow::Result<()> {
-        let (name, is_back) = (volume.to_string(), exists(&self.view(), volume));
+        let (name, is_back) = (volume.to_string(), exists(&self.node.latest_view(), volume));
         let span = if is_back { REMOVAL_SPREAD_SPAN } else { self.settings.undo_span };
         if clock::wall() < rules::later(removed.at, span) {
             return Ok(());
@@ -255,10 +255,6 @@ impl Snapshots {
     /// Of the newest good snapshot of a volume of this node.
     pub(crate) fn age_seconds(&self, volume: &VolumeId) -> Option<i64> {
         Some(self.ages.get(&labels(volume))?.get())
-    }
-
-    pub(super) fn view(&self) -> Arc<View> {
-        self.node.views().borrow().clone()
     }
 
     pub(super) fn volumes(&self) -> MutexGuard<'_, BTreeMap<VolumeId, VolumeState>> {

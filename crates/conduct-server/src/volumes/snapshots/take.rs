@@ -92,7 +92,7 @@ impl Snapshots {
         begin_step(progress, "waiting for another snapshot");
         let _turn = self.update(volume, |it| Arc::clone(&it.turn)).lock_owned().await;
         begin_step(progress, "preparing");
-        let copy = own_copy(&self.view(), volume);
+        let copy = own_copy(&self.node.latest_view(), volume);
         let outcome = Box::pin(self.take_in_turn(volume, reason, progress)).await;
         let outcome = outcome.map_err(|error| format!("{error:#}"));
         let told = match &outcome {
@@ -115,7 +115,7 @@ impl Snapshots {
             self.update_status(&copy, |it| it.failure = outcome.as_ref().err().cloned());
             self.publish_status(&copy).await;
         }
-        let bundle = snapshot_policy(&self.view(), volume).map(|(bundle, ..)| bundle);
+        let bundle = snapshot_policy(&self.node.latest_view(), volume).map(|(bundle, ..)| bundle);
         let report = Command::ReportSnapshot { volume: volume.clone(), bundle, outcome: told };
         // Fails only when the daemon ends.
         let _ = self.node.command(random_id(), report).await;
@@ -154,7 +154,7 @@ impl Snapshots {
         };
         let backup = job.run().await;
         if backup.is_err()
-            && own_copy(&self.view(), volume).as_ref() == Some(&copy)
+            && own_copy(&self.node.latest_view(), volume).as_ref() == Some(&copy)
             && let Err(error) = repository.forget_failed().await
         {
             tracing::warn!(%volume, error = format!("{error:#}"), "could not delete failed snapshots");
