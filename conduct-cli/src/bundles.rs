@@ -20,11 +20,11 @@ impl Session<'_> {
         self.answer(client.bundles()).await
     }
 
-    /// The one bundle that is meant by an id, the beginning of one, a name, NAME:TAG, the beginning of
+    /// The one bundle that is meant by the name of a service, an id, the beginning of one, a name, NAME:TAG, the beginning of
     /// a name, or the id of an instance.
     pub(crate) async fn bundle(&mut self, reference: &str) -> Result<Bundle, Error> {
-        let all = self.client()?.bundles().await?;
-        self.one_of(&all, reference)
+        let (reference, all) = (self.qualify(reference).await?, self.client()?.bundles().await?);
+        self.one_of(&all, &reference)
     }
 
     /// What a hint calls a bundle: its name, unless that could mean another one.
@@ -32,7 +32,7 @@ impl Session<'_> {
         // The id is right in any case, so a hint needs no answer.
         let all = self.client()?.bundles().await.unwrap_or_default();
         Ok(match find(&all, bundle.name()).as_slice() {
-            [one] if one.bundle_id == bundle.bundle_id => plain(bundle.name()),
+            [one] if one.bundle_id == bundle.bundle_id => self.label(bundle.name()),
             _ => self.id(&bundle.bundle_id),
         })
     }
@@ -46,7 +46,7 @@ impl Session<'_> {
                 return Ok(one.name().to_owned());
             }
         }
-        Ok(reference.to_owned())
+        self.qualify(reference).await
     }
 
     pub(crate) fn one_of(&self, all: &[Bundle], reference: &str) -> Result<Bundle, Error> {

@@ -14,10 +14,10 @@ impl Session<'_> {
     /// The instance that an id names. For a bundle, its oldest instance that is ready, or else any.
     pub(crate) async fn instance(&mut self, reference: &str) -> Result<(Bundle, Execution), Error> {
         // Of several releases with one name, one that runs is meant.
-        let mut all = self.client()?.bundles().await?.into_iter();
-        let bundle = match all.find(|it| it.name() == reference && it.started() > 0) {
-            Some(bundle) => bundle,
-            None => self.bundle(reference).await?,
+        let (name, all) = (self.qualify(reference).await?, self.client()?.bundles().await?);
+        let bundle = match all.iter().find(|it| it.name() == name && it.started() > 0) {
+            Some(bundle) => bundle.clone(),
+            None => self.one_of(&all, &name)?,
         };
         let rank = |it: &&Execution| (!it.instance.starts_with(reference), !it.is_started);
         match bundle.bundle_executions.iter().min_by_key(rank).cloned() {

@@ -1,10 +1,13 @@
-//! `conduct run --once`: loads an image as a job, shows its output, and removes it again. Schedules
+//! `conduct run --once`: loads a service or an image as a job, shows its output, and removes it again. Schedules
 //! load their jobs in the same way.
 
+use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
+use std::rc::Rc;
 use std::time::Duration;
 
-use conduct_api::{Bundle, LogLine, LogQuery, LogStream};
+use conduct_api::{Bundle, LogLine, LogQuery, LogStream, paths};
+use conduct_bundle::archive::{self as zip, CONF_NAME, Limits, Mode, Packing, Stamp};
 use conduct_client::{ByteCounter, Client, ClientError, Upload};
 use conduct_hocon::Value;
 use conduct_model::{Check, SecretName};
@@ -12,11 +15,13 @@ use conduct_model::{Check, SecretName};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::archive::{Archive, pack, parts};
+use crate::archive::{Archive, open, pack, parts};
 use crate::bndl::{self, ConfOptions, Format};
+use crate::compose::{FileOptions, changed_secrets, pack_service};
 use crate::errors::Error;
 use crate::session::{Session, WaitOptions};
 use crate::sources::{Fetched, Kind, SourceOptions, Sources, with_progress};
+use crate::upload::download;
 use crate::{Exit, Failure, OrFail as _, plain, seconds};
 
 const PAUSE: Duration = Duration::from_millis(200);
@@ -28,8 +33,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Jobs", mut_group("JobSettings", |it| it.requires("once")))]
 pub(crate) struct JobOptions {
-    /// Run an image or a bundle file once, show its output, and exit with its status
-    #[arg(long, conflicts_with_all = ["scale", "affinity", "take_over", "no_wait"])]
+    /// Run it once as a job, show its output, and exit with its status
+    #[arg(long, alias = "rm", conflicts_with_all = ["scale", "affinity", "take_over", "no_wait"])]
     pub once: bool,
     #[command(flatten)]
     settings: JobSettings,
@@ -42,9 +47,9 @@ pub(crate) struct JobSettings {
     /// Command of the job; write -- before it if it has options [default: that of the image]
     command: Vec<String>,
     /// Variable for the job
-    #[arg(long, value_name = "NAME=VALUE", value_parser = bndl::variable)]
+    #[arg(short, long, value_name = "NAME=VALUE", value_parser = bndl::variable)]
     env: Vec<(String, String)>,
-    /// System or Compose project whose host names and secrets the job can use
+    /// Project or system whose host names and secrets the job can use
     #[arg(long, value_name = "NAME")]
     system: Option<String>,
     /// Secret of that system, as for conduct load
@@ -61,7 +66,10 @@ pub(crate) async fn run(
     wait: &WaitOptions,
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
-    let id = load(source, None, &options.settings, &options.sources, session).await?;
+    let id = match service(source, &options.sources, session).await? {
+        Some(service) => load_service(source, service, &options.settings, session).await?,
+        None => load(source, None, &options.settings, &options.sources, session).await?,
+    };
     let client = session.client()?;
     #[cfg(unix)]
     let (interrupt, terminate) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
@@ -87,6 +95,105 @@ pub(crate) async fn run(
     ended
 }
 
+/// A service with its project, its archive and its configuration.
+type PackedService = (String, Rc<Archive>, Archive);
+
+/// The service with this name in the Compose file of this folder, or else in the cluster.
+async fn service(
+    name: &str,
+    sources: &SourceOptions,
+    session: &mut Session<'_>,
+) -> Result<Option<PackedService>, Error> {
+    let (files, named) = (FileOptions::default(), [name.to_owned()]);
+    if FileOptions::has_default() && files.declares(name, session).await? {
+        let mut project = files.read(&named, session).await?.project;
+        project.keep_only(&named, false);
+        // Another value would restart the running users of a secret, with no way back.
+        if let Some(secret) =
+            changed_secrets(&project.name, &project.services, session).await?.keys().next()
+        {
+            let text = format!("the cluster does not have this value of the secret {secret} yet");
+            let failure = Failure::new(Exit::Refused, text);
+            return Err(failure
+                .hint(format_args!("Bring it there: {}", session.command("apply")))
+                .into());
+        }
+        let (bundle, configuration) =
+            pack_service(&project.name, &project.services[0], sources, session).await?;
+        return Ok(Some((project.name, bundle, configuration)));
+    }
+    let qualified = match session.options.project {
+        Some(_) => session.qualify(name).await?,
+        None => name.to_owned(),
+    };
+    // A name with a tag or a folder is that of an image or a file.
+    let all = if name.contains([':', '/']) { Vec::new() } else { session.bundles().await? };
+    let is_service = |it: &Bundle| {
+        let attributes = &it.attributes;
+        it.name() == qualified
+            && qualified == format!("{}-{}", attributes.system, attributes.system_version)
+    };
+    let Some(release) = all
+        .iter()
+        .filter(|it| is_service(it) && it.configuration_digest.is_some())
+        .min_by_key(|it| it.is_spare)
+    else {
+        return Ok(None);
+    };
+    let bundle = open(download(release, paths::BUNDLE_ARCHIVE, session).await?, None)?;
+    let configuration = open(download(release, paths::BUNDLE_CONFIGURATION, session).await?, None)?;
+    Ok(Some((release.attributes.system.clone(), Rc::new(bundle), configuration)))
+}
+
+async fn load_service(
+    name: &str,
+    (project, bundle, configuration): PackedService,
+    options: &JobSettings,
+    session: &mut Session<'_>,
+) -> Result<String, Error> {
+    let mut conf = configuration.conf.clone().unwrap_or_else(Value::object);
+    let components = conf.get("components").and_then(|it| it.as_object().ok());
+    let mut volumes = components
+        .iter()
+        .flat_map(|it| it.entries())
+        .filter_map(|it| it.value.get("volumes")?.as_object().ok());
+    if volumes.any(|it| it.entries().any(|it| !it.value.is_null())) {
+        let exec = session.command(&format!("exec {}", plain(name)));
+        session.output.warning(format_args!(
+            "the job does not get the volumes of the service; to work on them: {exec}"
+        ));
+    }
+    drop(volumes);
+    conf.overlay(overlay(&bundle, (None, Some(&project)), options));
+    conf.remove(&["annotations", conduct_compose::ANNOTATION]);
+    for key in ["apart-from", "apart-group"] {
+        conf.remove(&[key]);
+    }
+    let failed = "could not pack the settings of the job";
+    let file = File::open(&configuration.path).or_fail(Exit::Failed, failed)?;
+    let files = zip::Archive::open(file, Limits::default()).or_fail(Exit::Failed, failed)?;
+    let mut packing =
+        Packing::new("configuration", Stamp::EARLIEST).or_fail(Exit::Failed, failed)?;
+    packing.archive(&files).or_fail(Exit::Failed, failed)?;
+    packing.remove(CONF_NAME);
+    packing.bytes(CONF_NAME, Mode::FILE, conf.to_hocon()).or_fail(Exit::Failed, failed)?;
+    let configuration = Archive::of_configuration(&packing, name, session.output)?;
+    send(&bundle, &configuration, session).await
+}
+
+async fn send(
+    bundle: &Archive,
+    configuration: &Archive,
+    session: &mut Session<'_>,
+) -> Result<String, Error> {
+    let cluster = session.cluster()?;
+    let upload =
+        Upload { parts: parts(bundle, Some(configuration), cluster.api), ..Upload::default() };
+    let (counter, progress) =
+        (ByteCounter::default(), session.output.progress("uploading", Some(upload.bytes())));
+    Ok(with_progress(cluster.client.load(&upload, &counter), &counter, progress).await?.bundle_id)
+}
+
 /// Returns the id of the job.
 pub(crate) async fn load(
     source: &str,
@@ -95,40 +202,38 @@ pub(crate) async fn load(
     sources: &SourceOptions,
     session: &mut Session<'_>,
 ) -> Result<String, Error> {
-    let cluster = session.cluster()?;
     let sources = Sources::new(sources, session)?;
     let fetched = sources.fetch(source, Kind::Bundle, None, session).await?;
     let mut conf = ConfOptions::default();
     conf.keys.name = fetched.image.as_ref().map(|image| image.short().to_owned());
     let bundle = Archive::of_bundle(fetched, conf, session.output)?;
 
-    let overlay = overlay(&bundle, schedule, options).to_hocon();
+    let overlay = overlay(&bundle, (schedule, options.system.as_ref()), options).to_hocon();
     let folder = tempfile::tempdir()
         .and_then(|it| std::fs::write(it.path().join("bundle.conf"), overlay).map(|()| it));
     let folder = folder.or_fail(Exit::Failed, "could not write the settings of the job")?;
     let settings = Fetched::file(folder.path(), "the settings of the job");
     let configuration =
         pack(settings, Some(Format::Configuration), &ConfOptions::default(), session.output)?;
-
-    let upload =
-        Upload { parts: parts(&bundle, Some(&configuration), cluster.api), ..Upload::default() };
-    let (counter, progress) =
-        (ByteCounter::default(), session.output.progress("uploading", Some(upload.bytes())));
-    Ok(with_progress(cluster.client.load(&upload, &counter), &counter, progress).await?.bundle_id)
+    send(&bundle, &configuration, session).await
 }
 
 /// Makes a job of a bundle. It gets a name and a start gate of its own, no callers and no volumes, so
 /// that it cannot disturb a running instance of the same image.
-fn overlay(bundle: &Archive, schedule: Option<&str>, options: &JobSettings) -> Value {
+fn overlay(
+    bundle: &Archive,
+    (schedule, project): (Option<&str>, Option<&String>),
+    options: &JobSettings,
+) -> Value {
     let own_system =
         schedule.map_or_else(|| format!("{}-job", bundle.file_name.label), str::to_owned);
-    let system = options.system.as_deref().unwrap_or(&own_system);
+    let system = project.unwrap_or(&own_system).as_str();
     let job = schedule.map_or_else(
         || format!("{:08x}", RandomState::new().hash_one(()) as u32),
         |it| format!("job-{it}"),
     );
     let name = schedule.map_or_else(
-        || format!("{}-job-{job}", options.system.as_ref().unwrap_or(&bundle.file_name.label)),
+        || format!("{}-job-{job}", project.unwrap_or(&bundle.file_name.label)),
         str::to_owned,
     );
     let mut conf = Value::object();

@@ -7,6 +7,8 @@ mod compose;
 mod errors;
 mod instance;
 mod job;
+mod projects;
+mod releases;
 mod rollouts;
 mod session;
 mod sources;

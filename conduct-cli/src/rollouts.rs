@@ -100,6 +100,14 @@ pub(crate) fn millis(text: &str) -> Result<u64, &'static str> {
 }
 
 impl RolloutOptions {
+    pub(crate) fn queued_if(&self, is_queued: bool) -> RolloutOptions {
+        RolloutOptions { queue: self.queue || is_queued, ..self.clone() }
+    }
+
+    pub(crate) const fn waits(&self) -> bool {
+        !self.follow.no_wait
+    }
+
     /// Replaces `old` by `new`, which are ids, and prints the result.
     pub(crate) async fn carry_out(
         &self,
@@ -136,7 +144,7 @@ impl RolloutOptions {
 }
 
 pub(crate) fn headline(rollout: &Rollout, session: &Session<'_>) -> String {
-    let (service, new) = (plain(&rollout.service), session.id(&rollout.new));
+    let (service, new) = (session.label(&rollout.service), session.id(&rollout.new));
     match &rollout.old {
         Some(old) if *old == rollout.new => format!("{service}  restart of {new}"),
         Some(old) => format!("{service}  {} → {new}", session.id(old)),
@@ -163,7 +171,7 @@ impl FollowOptions {
             let limit = Duration::from_secs(self.wait_timeout.into());
             rollout = follow(rollout, expects_pause, limit, session).await?;
         }
-        let (service, new) = (plain(&rollout.service), session.id(&rollout.new));
+        let (service, new) = (session.label(&rollout.service), session.id(&rollout.new));
         let ready = count(rollout.new_ready as usize, "instance", "instances");
         let (text, next) = match rollout.state {
             RolloutState::Succeeded => (
@@ -271,7 +279,7 @@ pub(crate) async fn failure(
     rollout: &Rollout,
     session: &mut Session<'_>,
 ) -> Result<Failure, Error> {
-    let (service, message) = (plain(&rollout.service), plain(&rollout.message));
+    let (service, message) = (session.label(&rollout.service), plain(&rollout.message));
     match rollout.state {
         RolloutState::RolledBack => {
             let text = format!("the rollout of {service} failed: {message}");
@@ -307,13 +315,17 @@ pub(crate) async fn of_service(
     service: &str,
     session: &mut Session<'_>,
 ) -> Result<Vec<Rollout>, Error> {
-    let client = session.client()?;
+    let (client, service) = (session.client()?, session.qualify(service).await?);
     let mut rollouts = session.answer(client.rollouts()).await?;
     let service = match rollouts.iter().any(|it| it.service == service) {
-        true => service.to_owned(),
-        false => session.bundle(service).await?.name().to_owned(),
+        true => service,
+        false => session.bundle(&service).await?.name().to_owned(),
     };
     rollouts.retain(|it| it.service == service);
+    // The steps of applies are listed last, however old they are.
+    let is_stale = |it: &Rollout| it.is_step && it.ended_at.is_some();
+    let latest = rollouts.iter().filter(|it| !it.is_step).map(|it| it.started_at).max();
+    rollouts.retain(|it| !is_stale(it) || Some(it.started_at) > latest);
     if rollouts.is_empty() {
         let failure =
             Failure::new(Exit::NotFound, format_args!("{} has had no rollout", plain(&service)));

@@ -20,6 +20,15 @@ const THIS_MACHINE: &str = "127.0.0.1";
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct GlobalOptions {
+    /// Project whose services are meant [env: COMPOSE_PROJECT_NAME] [default: that of compose.yaml]
+    #[arg(
+        long = "project",
+        id = "project_name",
+        alias = "project-name",
+        value_name = "NAME",
+        global = true
+    )]
+    pub project: Option<String>,
     #[command(flatten)]
     pub cluster: ClusterOptions,
     #[command(flatten)]
@@ -102,6 +111,9 @@ pub(crate) struct OutputOptions {
     /// Do not suggest what to do next
     #[arg(long, global = true, hide_short_help = true)]
     pub disable_instructions: bool,
+    /// Print errors, warnings and notes as lines of JSON
+    #[arg(long, global = true, hide_short_help = true)]
+    pub json_messages: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -159,6 +171,8 @@ pub(crate) struct Session<'o> {
     pub output: &'o mut Output,
     pub options: GlobalOptions,
     cluster: Option<Cluster>,
+    /// The project whose services a command has named.
+    pub named_project: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -186,8 +200,8 @@ pub(crate) enum ChosenBy {
 
 impl<'o> Session<'o> {
     pub(crate) fn new(options: GlobalOptions, output: &'o mut Output) -> Session<'o> {
-        output.quiet = options.output.quiet;
-        Session { output, options, cluster: None }
+        (output.quiet, output.is_json) = (options.output.quiet, options.output.json_messages);
+        Session { output, options, cluster: None, named_project: None }
     }
 
     /// The cluster that is meant: found on the first call, so that commands without one need no settings.
@@ -357,6 +371,7 @@ impl<'o> Session<'o> {
         let options = &self.options.cluster;
         let hosts = options.hosts.iter().chain(&options.ip).map(|host| ("host", host.clone()));
         let others = [
+            ("project", self.options.project.clone()),
             ("context", options.context.clone()),
             ("port", options.port.map(|it| it.to_string())),
             ("scheme", options.scheme.map(|it| it.to_string())),

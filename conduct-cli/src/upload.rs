@@ -1,14 +1,14 @@
 //! From the arguments and options of `conduct load` and `conduct deploy` to a loaded bundle.
 
-use conduct_api::Accepted;
+use conduct_api::{Accepted, Bundle};
 use conduct_client::{ByteCounter, Upload};
 
 use crate::archive::{Archive, is_zip, open, pack, pack_source, parts};
 use crate::bndl::{self, ConfOptions, Format, Source};
 use crate::errors::Error;
 use crate::session::Session;
-use crate::sources::{Fetched, Kind, Sources, with_progress};
-use crate::{Failure, Output};
+use crate::sources::{Fetched, Kind, Sources, Temporary, with_progress};
+use crate::{Exit, Failure, OrFail as _, Output, plain};
 
 pub(crate) async fn bundle(
     named: &str,
@@ -101,4 +101,16 @@ pub(crate) async fn send(
         }
     })?;
     Ok((accepted, upload.bytes()))
+}
+
+pub(crate) async fn download(
+    bundle: &Bundle,
+    which: &str,
+    session: &mut Session<'_>,
+) -> Result<Fetched, Error> {
+    let folder = tempfile::tempdir().or_fail(Exit::Failed, "could not make a temporary folder")?;
+    let path = folder.path().join("archive.zip");
+    session.client()?.save_archive(&bundle.bundle_id, which, &path).await?;
+    let name = format!("{} {}", plain(bundle.name()), session.id(&bundle.bundle_id));
+    Ok(Fetched { temporary: vec![Temporary::Folder(folder)], ..Fetched::file(path, &name) })
 }

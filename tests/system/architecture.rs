@@ -21,7 +21,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "conduct-api",
         ],
     ),
-    ("node", &["conduct-node"]),
+    ("node", &["conduct-node", "conduct-compose"]),
     ("tasks", &["conduct-tasks"]),
     ("shared by edges", &["conduct-backup", "conduct-listener", "conduct-image", "conduct-tls"]),
     (
@@ -69,6 +69,7 @@ const PURE: &[&str] = &[
     "conduct-routing",
     "conduct-api",
     "conduct-node",
+    "conduct-compose",
 ];
 
 /// Names that must not appear in pure crates: side effects, and collections with a random order.

@@ -13,7 +13,7 @@ use super::options::{
 use crate::{Exit, Failure};
 
 /// The component that reports the start on behalf of others.
-pub(crate) const CHECK_COMPONENT: &str = "bundle-status";
+pub(crate) const CHECK_COMPONENT: &str = conduct_model::Check::COMPONENT;
 
 /// Readers find the tag of a component's image here.
 const IMAGE_TAG_KEYS: [&str; 4] = ["com", "lightbend", "conductr", "oci-image-tags"];

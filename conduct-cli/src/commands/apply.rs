@@ -2,73 +2,185 @@
 
 use std::time::Duration;
 
-use conduct_api::Bundle;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use conduct_api::{ProjectApply, ProjectRelease, ReleaseState, ServiceAction, ServiceApply, paths};
+use conduct_client::{ByteCounter, Upload};
+use conduct_compose::{Origin, field};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::compose::{Applier, Plan, PlanOptions};
+use crate::archive::parts;
+use crate::compose::{Plan, PlanOptions, Step, retry};
 use crate::errors::Error;
+use crate::projects::addresses;
 use crate::session::Session;
-use crate::{Exit, Table, plain};
+use crate::sources::with_progress;
+use crate::{Exit, Table, plain, releases};
 
-/// The default of `conduct.ingress.port`.
-const INGRESS_PORT: u16 = 9000;
 /// The node of a new volume reports its snapshots within a second or two.
 const REPORT_TIME_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MONITOR_DEFAULT: Duration = Duration::from_secs(2);
 
-/// Run the application of a Compose file, or bring it up to date
+/// Run the project of a Compose file, or bring it up to date
 ///
-/// Services start in the order of depends_on. A changed service is replaced, and rolled back if its new
-/// instances fail. Unchanged services keep running. Each service is a bundle named PROJECT-SERVICE.
+/// Services start in the order of depends_on, and unchanged ones keep running. If one fails, the whole
+/// project goes back to what it was. The cluster does all that by itself: this command uploads what is
+/// missing and then only watches, so Ctrl-C changes nothing.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct apply compose.yaml")]
+#[command(after_help = "Example: conduct apply")]
 pub(crate) struct Args {
+    /// Return as soon as the cluster has accepted the release
+    #[arg(short, long)]
+    detach: bool,
+    /// Leave the other services as they are if one fails
+    #[arg(long)]
+    no_rollback: bool,
     /// Only check the files; needs no cluster and no images
     #[arg(long)]
     check: bool,
-    #[command(flatten)]
-    applier: Applier,
+    /// Seconds after which a service that is not ready has failed
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
+    wait_timeout: u32,
+    /// Waiting is the default.
+    #[arg(long = "wait", hide = true, conflicts_with = "detach")]
+    _wait: bool,
     #[command(flatten)]
     plan: PlanOptions,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let project = args.plan.files.read(&args.plan.profile, session).await?;
+    let files = args.plan.read(session).await?;
+    let project = &files.project;
     if args.check {
-        let names: Vec<&str> = project.stages.iter().flatten().map(|it| it.name.as_str()).collect();
+        let names: Vec<&str> = project.services.iter().map(|it| it.name.as_str()).collect();
         let text = format!("{} is valid: {}\n", project.name, names.join(", "));
         session.show(&text, &json!({"project": project.name, "services": names}))?;
         return Ok(Exit::Done);
     }
-    let plan = Plan::new(&project, &args.plan, session).await?;
-    args.applier.apply(&plan, session).await?;
-    for name in plan.volume_names() {
-        say_possible_loss(&format!("{}/{name}", project.name), session).await?;
+    let plan = Plan::new(project, &args.plan, session).await?;
+    if is_applied(&plan) {
+        for step in &plan.steps {
+            session.output.note(format_args!("{}: unchanged", step.service.name));
+        }
+        return summary(&project.name, &plan, session).await;
     }
+    let cluster = session.cluster()?;
+    for step in plan.steps.iter().filter(|it| !it.is_loaded) {
+        let parts = parts(&step.bundle, Some(&step.configuration), cluster.api);
+        let (upload, counter) = (Upload { parts, ..Upload::default() }, ByteCounter::default());
+        let label = format!("{}: uploading", step.service.name);
+        let progress = session.output.progress(label, Some(upload.bytes()));
+        with_progress(retry(|| cluster.client.load(&upload, &counter)), &counter, progress).await?;
+    }
+    let secrets = project.services.iter().flat_map(|it| &it.secrets).filter(|(_, it)| it.is_some());
+    let value = |name: &str| plan.secrets.get(name).map(|it| BASE64_STANDARD.encode(it));
+    let request = ProjectApply {
+        services: plan.steps.iter().map(|it| (it.service.name.clone(), service(it))).collect(),
+        keep: args.plan.prune.then(|| project.declared.iter().cloned().collect()),
+        secrets: secrets.map(|(name, _)| (name.clone(), value(name))).collect(),
+        no_rollback: args.no_rollback,
+        deadline_ms: Some(u64::from(args.wait_timeout) * 1_000),
+        commit: files.commit(),
+    };
+    let release: ProjectRelease =
+        retry(|| cluster.client.put(paths::PROJECT, &project.name, &request)).await?;
+    if args.detach {
+        let text = format!("Release {} of {} is accepted.\n", release.number, project.name);
+        session.show(if session.output.quiet { "" } else { &text }, &json!(release))?;
+        session.hint(format_args!(
+            "See it: {}",
+            session.command(&format!("history {}", project.name))
+        ));
+        return Ok(Exit::Done);
+    }
+    for name in plan.secrets.keys() {
+        session.output.note(format_args!("secret {}/{name}: new value", project.name));
+    }
+    releases::follow(&project.name, release, session).await?;
+    plan.pruned.iter().for_each(|name| session.output.note(format_args!("{name}: removed")));
+    summary(&project.name, &plan, session).await
+}
 
+/// Whether another release would change nothing.
+fn is_applied(plan: &Plan<'_>) -> bool {
+    let releases = plan.present.iter().flat_map(|it| &it.releases);
+    let last = releases.rev().find(|it| it.state != ReleaseState::RolledBack);
+    let has = |last: &ProjectRelease, step: &Step<'_>| {
+        let is_same = |it: &conduct_api::ReleaseService| {
+            (&it.bundle, it.replicas) == (&step.id, step.service.replicas)
+        };
+        step.action == ServiceAction::Keep && last.services.iter().any(is_same)
+    };
+    plan.secrets.is_empty()
+        && plan.pruned.is_empty()
+        && last.is_some_and(|last| {
+            last.state == ReleaseState::Succeeded && plan.steps.iter().all(|it| has(last, it))
+        })
+}
+
+fn service(step: &Step<'_>) -> ServiceApply {
+    let (service, update) = (step.service, &step.service.update);
+    ServiceApply {
+        bundle: step.id.clone(),
+        replicas: service.replicas,
+        is_job: service.is_job,
+        image: match &service.origin {
+            Origin::Image(name) => Some(name.clone()),
+            Origin::Build(_) => Some(format!("built {}", step.bundle.file_name.digest.short())),
+            Origin::LocalBundle(_) | Origin::RemoteBundle(_) => None,
+        },
+        changes: step.differences.clone(),
+        stops_first: update.stops_first,
+        parallelism: Some(match update.parallelism {
+            0 if service.is_global() => u32::MAX,
+            0 => service.replicas.max(1),
+            some => some,
+        }),
+        min_ready_ms: update.monitor.unwrap_or(MONITOR_DEFAULT).max(update.delay).as_millis()
+            as u64,
+        // Otherwise the cluster watches a public service for longer than the file asks for.
+        monitor_ms: update.monitor.map(|_| MONITOR_DEFAULT.as_millis() as u64),
+    }
+}
+
+async fn summary(project: &str, plan: &Plan<'_>, session: &mut Session<'_>) -> Result<Exit, Error> {
+    for name in plan.volume_names() {
+        say_possible_loss(&format!("{project}/{name}"), session).await?;
+    }
     let (client, bundles) = (session.client()?, session.bundles().await?);
-    let ingress = ingress(session).await?;
-    let mut table = Table::new(&["SERVICE", "BUNDLE", "READY", "ADDRESSES"]);
+    let ingress = session.ingress().await?;
+    let mut table = Table::new(&["SERVICE", "READY", "ADDRESSES"]);
     let mut documents = Vec::new();
-    for step in plan.steps() {
+    for step in &plan.steps {
         let bundle = bundles.iter().find(|it| it.bundle_id == step.id).cloned().unwrap_or_default();
         let (name, replicas) = (&step.service.name, bundle.scale_for(step.service.replicas));
         let addresses = addresses(&bundle, &ingress);
-        if !addresses.is_empty() {
-            for clash in client.why(&step.id).await?.clashes {
+        // Only a node knows whether the image brings a check. A file that switches it off has chosen so.
+        let may_lack_check = step.action == ServiceAction::Replace
+            && bundle.started() > 0
+            && field(&step.service.definition, "healthcheck").is_none();
+        if !addresses.is_empty() || may_lack_check {
+            let why = retry(|| client.why(&step.id)).await?;
+            for clash in why.clashes {
                 session.output.warning(format_args!("{name}: {}", plain(&clash)));
+            }
+            if may_lack_check && why.has_check == Some(false) {
+                session.output.note(format_args!(
+                    "{name}: has no health check, so a broken release can go unnoticed; add \
+                     healthcheck.test to the service"
+                ));
             }
         }
         let ready = match bundle.completed {
             1.. if bundle.started() == 0 => "completed".to_owned(),
             _ => format!("{} of {replicas}", bundle.started()),
         };
-        table.row([name, bundle.name(), &ready, &addresses.join(" ")]);
+        table.row([name, &ready, &addresses.join(" ")]);
         documents.push(json!({
             "id": step.id,
             "service": name,
-            "action": step.action(),
+            "action": step.action,
             "scale": replicas,
             "ready": bundle.started(),
             "completed": bundle.completed,
@@ -99,34 +211,4 @@ async fn say_possible_loss(id: &str, session: &mut Session<'_>) -> Result<(), Er
         session.output.note(plain(&text));
     }
     Ok(())
-}
-
-/// The URL of an ingress. Nodes do not report theirs, so outside of a sandbox this assumes the defaults.
-async fn ingress(session: &mut Session<'_>) -> Result<String, Error> {
-    let cluster = session.cluster()?;
-    if let Some(known) = cluster.ingress {
-        return Ok(known);
-    }
-    let agents = cluster.client.agents().await?;
-    let best = agents.iter().min_by_key(|it| {
-        (it.observed_by.is_empty(), !it.roles.iter().any(|role| role == "proxy"), it.host())
-    });
-    Ok(format!("http://{}:{INGRESS_PORT}", best.map_or("localhost", |it| it.host())))
-}
-
-fn addresses(bundle: &Bundle, ingress: &str) -> Vec<String> {
-    let (scheme, authority) = ingress.split_once("://").unwrap_or(("http", ingress));
-    let (host, http_port) = authority.rsplit_once(':').unwrap_or((authority, "80"));
-    let mut all = Vec::new();
-    for acl in bundle.bundle_config.endpoints.values().flat_map(|it| it.acls.iter().flatten()) {
-        all.extend(acl.tcp.iter().flat_map(|it| &it.requests).map(|port| format!("{host}:{port}")));
-        for rule in acl.http.iter().flat_map(|it| &it.requests) {
-            let (host, path) = (
-                rule.host.as_deref().unwrap_or(host),
-                rule.path_beg.as_ref().or(rule.path.as_ref()),
-            );
-            all.extend(path.map(|path| format!("{scheme}://{host}:{http_port}{path}")));
-        }
-    }
-    all
 }

@@ -231,6 +231,9 @@ async fn node_addresses(session: &mut Session<'_>) -> Vec<String> {
 }
 
 async fn service_names(session: &mut Session<'_>) -> Vec<String> {
+    if let Ok(project) = session.project(None).await {
+        return project.services.into_iter().map(|it| it.name).collect();
+    }
     let bundles = session.bundles().await.unwrap_or_default();
     bundles.iter().map(|it| it.name().to_owned()).collect()
 }

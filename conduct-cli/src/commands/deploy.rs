@@ -12,8 +12,8 @@ use crate::bndl::ConfOptions;
 use crate::errors::Error;
 use crate::rollouts::RolloutOptions;
 use crate::session::Session;
-use crate::sources::{Fetched, SourceOptions, Sources, Temporary};
-use crate::{Exit, Failure, OrFail as _, bundles, plain, upload};
+use crate::sources::{SourceOptions, Sources};
+use crate::{Exit, Failure, bundles, plain, upload};
 
 /// Replace the running release of a service, and go back if the new one fails
 ///
@@ -67,7 +67,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     if needs_no_configuration && olds.len() <= 1 && !deployment.changes_configuration() {
         return deployment.replace(olds.first(), &loaded.bundle_id, session).await;
     }
-    let archive = open(download(&loaded, paths::BUNDLE_ARCHIVE, session).await?, None)?;
+    let archive = open(upload::download(&loaded, paths::BUNDLE_ARCHIVE, session).await?, None)?;
     deployment.deploy(&archive, Some(&loaded), session).await
 }
 
@@ -97,18 +97,6 @@ fn loaded(args: &Args, all: &[Bundle], session: &Session<'_>) -> Result<Option<B
             .into());
     }
     Ok(None)
-}
-
-pub(super) async fn download(
-    bundle: &Bundle,
-    which: &str,
-    session: &mut Session<'_>,
-) -> Result<Fetched, Error> {
-    let folder = tempfile::tempdir().or_fail(Exit::Failed, "could not make a temporary folder")?;
-    let path = folder.path().join("archive.zip");
-    session.client()?.save_archive(&bundle.bundle_id, which, &path).await?;
-    let name = format!("{} {}", plain(bundle.name()), session.id(&bundle.bundle_id));
-    Ok(Fetched { temporary: vec![Temporary::Folder(folder)], ..Fetched::file(path, &name) })
 }
 
 impl Deployment {
@@ -168,14 +156,15 @@ impl Deployment {
             // A release that is not running any more still has its configuration.
             let base =
                 old.or(origin.filter(|it| all.iter().any(|own| own.bundle_id == it.bundle_id)));
-            let carried =
-                match base.filter(|it| keeps_configuration && it.configuration_digest.is_some()) {
-                    Some(base) => {
-                        let base = download(base, paths::BUNDLE_CONFIGURATION, session).await?;
-                        upload::configure(Some(base), &self.conf, archive, session.output)?
-                    }
-                    None => None,
-                };
+            let carried = match base
+                .filter(|it| keeps_configuration && it.configuration_digest.is_some())
+            {
+                Some(base) => {
+                    let base = upload::download(base, paths::BUNDLE_CONFIGURATION, session).await?;
+                    upload::configure(Some(base), &self.conf, archive, session.output)?
+                }
+                None => None,
+            };
             let configuration = carried.as_ref().or(given.as_ref());
             let id = BundleId {
                 bundle: archive.file_name.digest,

@@ -1,8 +1,9 @@
 //! `conduct diff`
 
+use conduct_api::ServiceAction as Action;
 use serde_json::json;
 
-use crate::compose::{Action, Plan, PlanOptions};
+use crate::compose::{Plan, PlanOptions};
 use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, plain};
@@ -12,7 +13,7 @@ use crate::{Exit, plain};
 /// Images are pulled and built, to see whether they have changed. The values of secrets, variables and
 /// commands are not shown.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct diff compose.yaml")]
+#[command(after_help = "Example: conduct diff")]
 pub(crate) struct Args {
     /// Exit with 1 if something would change
     #[arg(long)]
@@ -22,7 +23,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let project = args.plan.files.read(&args.plan.profile, session).await?;
+    let project = args.plan.read(session).await?.project;
     let plan = Plan::new(&project, &args.plan, session).await?;
     let (mut text, mut changes) = (String::new(), Vec::new());
     let mut add = |action: &str, kind: &str, name: &str, details: Vec<String>| {
@@ -30,17 +31,19 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         text.extend(details.iter().map(|line| format!("  {line}\n")));
         changes.push(json!({"action": action, "kind": kind, "name": name, "details": details}));
     };
-    plan.secrets.keys().for_each(|id| add("set", "secret", id, Vec::new()));
-    plan.pruned.iter().for_each(|it| add("remove", "service", it.service(), Vec::new()));
-    for step in plan.steps() {
-        let action = match step.action() {
+    plan.secrets
+        .keys()
+        .for_each(|it| add("set", "secret", &format!("{}/{it}", project.name), Vec::new()));
+    plan.pruned.iter().for_each(|it| add("remove", "service", it, Vec::new()));
+    for step in &plan.steps {
+        let action = match step.action {
             Action::Create => "create",
             Action::Replace => "replace",
             Action::Scale => "scale",
             Action::Retry => "retry",
             Action::Keep => continue,
         };
-        add(action, "service", &step.service.name, step.differences());
+        add(action, "service", &step.service.name, step.differences.clone());
     }
     session.show(&text, &json!(changes))?;
     if changes.is_empty() {

@@ -2,43 +2,51 @@
 
 use serde_json::json;
 
-use crate::compose::{Applier, FileOptions, in_stop_order, releases_of, retry};
+use crate::compose::{FileOptions, retry};
 use crate::errors::Error;
 use crate::session::Session;
-use crate::{Exit, plain};
+use crate::{Exit, Failure, plain, releases};
 
-/// Stop and remove the application of a Compose file
+/// Stop and remove a project, with its history
 ///
 /// Volumes and secrets stay, and the next apply uses them again. conduct volume remove deletes a volume.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct down --project shop")]
 pub(crate) struct Args {
-    #[command(flatten)]
-    applier: Applier,
+    /// Compose file, its folder, or a URL [default: compose.yaml]
+    file: Option<String>,
     #[command(flatten)]
     files: FileOptions,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let project = args.files.project_name(session).await?;
-    let mut documents = Vec::new();
-    for release in in_stop_order(releases_of(&project, session).await?) {
-        args.applier.remove(&release, session).await?;
-        if !release.bundle.is_spare {
-            session.output.note(format_args!("{}: removed", plain(release.service())));
-        }
-        documents.push(json!({"id": release.bundle.bundle_id, "service": release.service()}));
+    let (files, services) = args.files.with_words(args.file.as_slice());
+    if let Some(name) = services.first() {
+        let failure = Failure::new(Exit::Usage, "conduct down removes a whole project");
+        let stop = session.command(&format!("stop {}", plain(name)));
+        return Err(failure.hint(format_args!("Stop one service: {stop}")).into());
     }
-    let (client, prefix) = (session.client()?, format!("{project}/"));
+    let (project, client) = (files.project_name(session).await?, session.client()?);
+    let present = retry(|| client.project(&project)).await?;
+    let mut documents = Vec::new();
+    if let Some(present) = &present {
+        let release = retry(|| client.remove_project(&project)).await?;
+        releases::follow(&project, release, session).await?;
+        for service in present.services.iter().rev() {
+            session.output.note(format_args!("{}: removed", plain(&service.name)));
+            documents.push(json!({"id": service.bundle, "service": service.name}));
+        }
+    }
+    let prefix = format!("{project}/");
     for volume in retry(|| client.volumes()).await?.iter().filter(|it| it.id.starts_with(&prefix)) {
         if let Some(copy) = &volume.copy {
             session.output.note(plain(&format!("volume {}: stays on {}", volume.id, copy.host)));
         }
     }
-    let text = match documents.len() {
+    let text = match present {
         _ if session.output.quiet => String::new(),
-        0 => format!("The cluster has no services of {project}.\n"),
-        _ => format!("{project} is down.\n"),
+        None => format!("The cluster has no project {project}.\n"),
+        Some(_) => format!("{project} is down.\n"),
     };
     session.show(&text, &json!(documents))?;
     Ok(Exit::Done)

@@ -45,6 +45,7 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     ),
     (&["pull", "build"], "Images are pulled and built when needed by: conduct apply"),
     (&["push"], "Build images and send them to the cluster, without a registry: conduct apply"),
+    (&["export"], "Print a running project as a Compose file: conduct project export"),
     (&["plan"], "Show what would change: conduct diff"),
     (&["validate", "convert"], "Check a Compose file: conduct config"),
     (&["kill", "pause"], "Stop a service: conduct stop SERVICE"),
@@ -59,7 +60,7 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     ),
     (
         &["inspect", "describe", "show", "port", "service inspect"],
-        "Show everything about a service: conduct info SERVICE",
+        "Show the services of a project: conduct project show",
     ),
     (&["describe", "eval"], "Explain why instances are missing: conduct why SERVICE"),
     (
@@ -148,7 +149,6 @@ mod tests {
 
     #[test]
     fn every_hint_is_shown_and_names_a_command_that_exists() {
-        const FOR_PROJECTS: [&str; 5] = ["ps", "scale", "start", "config", "project"];
         let conduct = command_line();
         for (commands, hint) in EQUIVALENTS {
             for command in *commands {
@@ -157,9 +157,8 @@ mod tests {
             }
             let (_, ours) = hint.split_once(": conduct ").expect(hint);
             let mut words = ours.split(' ').take_while(|it| it.starts_with(char::is_lowercase));
-            let is_for_projects = words.clone().next().is_some_and(|it| FOR_PROJECTS.contains(&it));
             let found = words.try_fold(&conduct, |parent, word| parent.find_subcommand(word));
-            assert!(found.is_some() || is_for_projects, "{hint}");
+            assert!(found.is_some(), "{hint}");
         }
     }
 

@@ -12,9 +12,10 @@ use crate::session::Session;
 /// The command has the user, variables, files and network of the instance. It gets a terminal if you
 /// are at one. conduct exits with the status of the command.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct exec shop-db -- psql -U postgres")]
+#[command(after_help = "Example: conduct exec db -- psql -U postgres")]
 pub(crate) struct Args {
-    /// Bundle, or the id of one of its instances
+    /// Service or bundle, or the id of one of its instances
+    #[arg(value_name = "SERVICE")]
     bundle: String,
     /// Program and its arguments [default: sh]
     #[arg(trailing_var_arg = true)]

@@ -20,6 +20,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let mut bundles = session.bundles().await?;
     if let Some(reference) = &args.bundle {
+        let reference = &session.qualify(reference).await?;
         let is_member = |it: &Bundle| it.attributes.system == *reference;
         // The name of several releases stays ambiguous, although it is usually that of their system.
         let is_system =
@@ -35,6 +36,14 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             Err(error) => return Err(error),
         }
     }
+    // The earlier releases of a project are in its history.
+    let is_old = |it: &Bundle| {
+        let attributes = &it.attributes;
+        let is_service =
+            it.name() == format!("{}-{}", attributes.system, attributes.system_version);
+        is_service && it.is_spare && it.bundle_executions.is_empty()
+    };
+    bundles.retain(|it| !is_old(it));
     let text = if session.output.quiet {
         bundles.iter().map(|it| format!("{}\n", marked_id(session, it))).collect()
     } else {
@@ -45,7 +54,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         super::acls::warn_of_ports(session, bundle).await?;
     }
     super::cluster::warn_of_quarantine(session).await?;
-    super::alerts::warn_of_log_targets(session).await?;
+    super::monitor::alerts::warn_of_log_targets(session).await?;
     let failing: Vec<&Bundle> = bundles.iter().filter(|it| it.has_error).collect();
     for bundle in &failing {
         if let (problem, Some(help)) = split_error(bundle.error.as_deref().unwrap_or_default()) {

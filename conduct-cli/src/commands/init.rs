@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use conduct_compose::name_of_folder;
 use serde_json::{Value, json};
 
-use crate::compose::{FileOptions, default_file, name_of_folder, read_text};
+use crate::compose::{FileOptions, default_file, read_text};
 use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, Failure, OrFail as _};
@@ -51,7 +52,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         None => format!("Wrote {name} for {}.\n", write_file(&args.folder, &path)?),
     };
     let mut options = FileOptions::default();
-    options.file = Some(shown.clone());
+    options.files.push(shown.clone());
     options.read(&[], session).await?;
     session.show(&text, &json!({"file": name, "isNew": existing.is_none()}))?;
     let apply = session.command(format!("apply {shown}").trim_end_matches(" ."));

@@ -1,12 +1,18 @@
 //! `conduct logs`
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
-use conduct_api::{LogLevel, LogLine, LogPattern, LogQuery, Timestamp};
+use conduct_api::{Bundle, LogLevel, LogLine, LogPattern, LogQuery, ProjectService, Timestamp};
+use conduct_client::{Client, ClientError};
 use serde_json::json;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 use super::events::Retry;
 use crate::errors::Error;
+use crate::projects::{Chosen, releases_of};
 use crate::session::{Format, Session};
 use crate::{Exit, Failure, Table, plain, times};
 
@@ -16,22 +22,31 @@ const LINES_TO_FOLLOW: u32 = 50;
 const LINES_MAX: u32 = 100;
 /// Of more instances, `--follow` forgets which lines it has shown.
 const INSTANCES_MAX: usize = 10_000;
+/// Lines that wait to be printed. Then the streams wait.
+const QUEUE_MAX: usize = 256;
+/// How often `--follow` looks for new releases of its services.
+const RELEASES_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Show the output of a bundle's instances
+/// Show the output of services, merged from all their instances
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct logs shop --follow")]
+#[command(after_help = "Example: conduct logs -f web worker")]
 pub(crate) struct Args {
-    /// Bundle whose output to show
-    bundle: String,
-    /// Number of lines, the newest [default: 10, with --follow 50, with a filter 100]
+    /// Services, a project, a bundle, or the id of a release [default: all services of the project]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Number of the newest lines of each service, up to 100 [default: 100; of a bundle 10, with --follow 50]
     #[arg(
         short = 'n',
         long,
+        visible_alias = "tail",
         value_name = "NUMBER",
         default_value_t = 0,
         hide_default_value = true
     )]
     lines: u32,
+    /// Begin each line of a service with its time
+    #[arg(short, long)]
+    timestamps: bool,
     /// Go on with new lines, until Ctrl-C
     #[arg(short, long)]
     follow: bool,
@@ -55,47 +70,121 @@ pub(crate) struct Args {
     utc: bool,
 }
 
+/// Whose lines are shown.
+struct Source {
+    /// `None` for a single bundle.
+    project: Option<(String, Vec<ProjectService>)>,
+    /// The id of each release, with the name of its service.
+    releases: BTreeMap<String, String>,
+}
+
+enum Received {
+    Line(String, LogLine),
+    Lagged,
+    Connected,
+    Failed(ClientError),
+}
+
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let bundle = session.bundle(&args.bundle).await?.bundle_id;
+    let source = match session.choose(&args.services).await? {
+        Chosen::Bundle(it) => {
+            Source { project: None, releases: [(it.bundle_id, String::new())].into() }
+        }
+        Chosen::Services(project, services) => {
+            let mut source =
+                Source { project: Some((project.name, services)), releases: BTreeMap::new() };
+            source.add_releases(&session.bundles().await?, args.previous);
+            source
+        }
+    };
     let has_filter = args.grep.is_some() || args.since.is_some() || args.level.is_some();
-    let usual = match (has_filter, args.follow) {
+    let usual = match (has_filter || source.project.is_some(), args.follow) {
         (true, _) => LINES_MAX,
         (false, true) => LINES_TO_FOLLOW,
         (false, false) => LINES,
     };
-    let count = Some(if args.lines == 0 { usual } else { args.lines });
     let query = LogQuery {
-        count,
+        count: Some(if args.lines == 0 { usual } else { args.lines }),
         previous: args.previous,
-        follow: args.follow,
         grep: args.grep.clone(),
         since: args.since,
         level: args.level,
         ..LogQuery::default()
     };
+    let mut lines = Vec::new();
+    // Streams would send the earlier lines of one service after those of the other.
+    for (id, service) in source.releases.iter().filter(|_| !args.follow || source.project.is_some())
+    {
+        let client = session.client()?;
+        let (own, silent) = session.answer(client.logs_and_silent_nodes(id, &query)).await?;
+        if let Some(hosts) = silent {
+            let hosts = plain(&hosts);
+            session.output.warning(format_args!(
+                "lines may be missing, because these nodes did not answer: {hosts}"
+            ));
+        }
+        if has_filter && args.lines == 0 && own.len() >= LINES_MAX as usize {
+            session.hint(format_args!("These are the newest {LINES_MAX} lines that match."));
+        }
+        lines.extend(own.into_iter().map(|line| (service.clone(), line)));
+    }
+    if source.project.is_some() {
+        lines.sort_by_key(|(_, line)| line.timestamp);
+    }
     if args.follow {
         return tokio::select! {
-            followed = follow(args, &bundle, query, session) => followed,
+            followed = follow(args, source, (lines, query), session) => followed,
             _ = tokio::signal::ctrl_c() => Ok(Exit::Done),
         };
     }
-    let client = session.client()?;
-    let (lines, silent) = session.answer(client.logs_and_silent_nodes(&bundle, &query)).await?;
-    let mut table = Table::new(&["TIME", "HOST", "LOG"]);
-    for line in &lines {
-        table.row([&time(session, line, args.utc), &line.host, &line.message]);
-    }
-    session.show(&table.text(), &json!(lines))?;
-    if let Some(hosts) = silent {
-        session.output.warning(format_args!(
-            "lines may be missing, because these nodes did not answer: {}",
-            plain(&hosts)
-        ));
-    }
-    if has_filter && args.lines == 0 && lines.len() >= LINES_MAX as usize {
-        session.hint(format_args!("These are the newest {LINES_MAX} lines that match."));
-    }
+    let text = if source.project.is_some() {
+        lines
+            .iter()
+            .map(|(service, line)| source.text(args, service, line, session) + "\n")
+            .collect()
+    } else {
+        let mut table = Table::new(&["TIME", "HOST", "LOG"]);
+        lines
+            .iter()
+            .for_each(|(_, it)| table.row([&time(session, it, args.utc), &it.host, &it.message]));
+        table.text()
+    };
+    session.show(&text, &lines.iter().map(|(service, line)| document(service, line)).collect())?;
     Ok(Exit::Done)
+}
+
+impl Source {
+    /// Adds the releases that run or ran last, and returns the new ones.
+    fn add_releases(&mut self, bundles: &[Bundle], with_old: bool) -> Vec<(String, String)> {
+        let Some((project, services)) = &self.project else { return Vec::new() };
+        let all = services.iter().flat_map(|service| {
+            let releases = releases_of(project, &service.name, bundles);
+            let shown = releases
+                .filter(move |it| with_old || !it.is_spare || !it.bundle_executions.is_empty());
+            shown.map(|it| (it.bundle_id.clone(), service.name.clone()))
+        });
+        let new: Vec<_> = all.filter(|(id, _)| !self.releases.contains_key(id)).collect();
+        self.releases.extend(new.clone());
+        new
+    }
+
+    fn text(&self, args: &Args, service: &str, line: &LogLine, session: &Session<'_>) -> String {
+        let time = time(session, line, args.utc);
+        let Some((_, services)) = &self.project else {
+            return plain(&format!("{time} {} {}", line.host, line.message));
+        };
+        let width = services.iter().map(|it| it.name.len()).max().unwrap_or(0);
+        let time = if args.timestamps { time + " " } else { String::new() };
+        plain(&format!("{service:width$} {:.7} | {time}{}", line.instance, line.message))
+    }
+}
+
+fn document(service: &str, line: &LogLine) -> serde_json::Value {
+    let mut document = json!(line);
+    if !service.is_empty() {
+        document["service"] = service.into();
+    }
+    document
 }
 
 fn time(session: &Session<'_>, line: &LogLine, utc: bool) -> String {
@@ -108,43 +197,76 @@ fn time(session: &Session<'_>, line: &LogLine, utc: bool) -> String {
 
 async fn follow(
     args: &Args,
-    bundle: &str,
-    mut query: LogQuery,
+    mut source: Source,
+    (earlier, query): (Vec<(String, LogLine)>, LogQuery),
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
-    let client = session.client()?;
-    let (mut retry, mut shown) = (Retry::default(), BTreeMap::new());
-    loop {
-        match client.follow_logs(bundle, &query).await {
-            Ok(mut stream) => {
-                while let Ok(Some(frame)) = stream.next().await {
-                    retry = Retry::default();
-                    if frame.event.as_deref() == Some("lagged") {
-                        session.output.warning("some lines are missing here: they came too fast");
-                    } else if let Ok(line) = serde_json::from_str::<LogLine>(&frame.data) {
-                        // A new stream begins with lines that the one before has had.
-                        if shown
-                            .get(&line.instance)
-                            .is_none_or(|last| line.sequence > *last || line.sequence == 0)
-                        {
-                            show(session, &line, args.utc)?;
-                            (query.count, query.since) = (Some(LINES_MAX), Some(line.timestamp));
-                            shown.insert(line.instance, line.sequence);
-                        }
-                        if shown.len() > INSTANCES_MAX {
-                            shown.clear();
-                        }
-                    }
-                }
-            }
-            Err(error) => retry.after(error, session)?,
+    let (client, (sender, mut received)) = (session.client()?, mpsc::channel(QUEUE_MAX));
+    let (mut streams, mut retry, mut shown) = (JoinSet::new(), Retry::default(), BTreeMap::new());
+    let mut show = |source: &Source, service: &str, line: LogLine, session: &mut Session<'_>| {
+        // A new stream begins with lines that the one before has had.
+        if shown.get(&line.instance).is_none_or(|last| line.sequence > *last || line.sequence == 0)
+        {
+            session.show_next(
+                &source.text(args, service, &line, session),
+                &document(service, &line),
+            )?;
+            shown.insert(line.instance, line.sequence);
         }
-        tokio::time::sleep(Retry::PAUSE).await;
+        if shown.len() > INSTANCES_MAX {
+            shown.clear();
+        }
+        Ok::<_, Failure>(())
+    };
+    earlier.into_iter().try_for_each(|(service, line)| show(&source, &service, line, session))?;
+    let mut new: Vec<_> = source.releases.clone().into_iter().collect();
+    let mut looks = tokio::time::interval(RELEASES_INTERVAL);
+    loop {
+        for release in new.drain(..) {
+            streams.spawn(read_stream(Arc::clone(&client), release, query.clone(), sender.clone()));
+        }
+        tokio::select! {
+            Some(next) = received.recv() => match next {
+                Received::Line(service, line) => show(&source, &service, line, session)?,
+                Received::Lagged => session.output.warning("some lines are missing here: they came too fast"),
+                Received::Connected => retry = Retry::default(),
+                // An old release has left the history.
+                Received::Failed(error) if source.project.is_some() && error.status() == Some(404) => {}
+                Received::Failed(error) => retry.after(error, session)?,
+            },
+            _ = looks.tick(), if source.project.is_some() => match client.bundles().await {
+                Ok(bundles) => new = source.add_releases(&bundles, args.previous),
+                Err(error) => retry.after(error, session)?,
+            },
+        }
     }
 }
 
-fn show(session: &mut Session<'_>, line: &LogLine, utc: bool) -> Result<(), Failure> {
-    let text =
-        format!("{} {} {}", time(session, line, utc), plain(&line.host), plain(&line.message));
-    session.show_next(&text, &json!(line))
+/// Connects again after each break, until the node refuses.
+async fn read_stream(
+    client: Arc<Client>,
+    (release, service): (String, String),
+    mut query: LogQuery,
+    sender: mpsc::Sender<Received>,
+) -> Option<()> {
+    loop {
+        match client.follow_logs(&release, &query).await {
+            Ok(mut stream) => {
+                sender.send(Received::Connected).await.ok()?;
+                while let Ok(Some(frame)) = stream.next().await {
+                    if frame.event.as_deref() == Some("lagged") {
+                        sender.send(Received::Lagged).await.ok()?;
+                    } else if let Ok(line) = serde_json::from_str::<LogLine>(&frame.data) {
+                        (query.count, query.since) = (Some(LINES_MAX), Some(line.timestamp));
+                        sender.send(Received::Line(service.clone(), line)).await.ok()?;
+                    }
+                }
+            }
+            Err(error) => {
+                let is_final = !error.is_connection();
+                sender.send(Received::Failed(error)).await.ok().filter(|()| !is_final)?;
+            }
+        }
+        tokio::time::sleep(Retry::PAUSE).await;
+    }
 }

@@ -7,6 +7,7 @@ mod apply;
 mod backup;
 mod cluster;
 mod completions;
+mod config;
 mod context;
 mod cp;
 mod deploy;
@@ -15,7 +16,6 @@ mod down;
 mod equivalents;
 mod events;
 mod exec;
-mod export;
 mod history;
 mod info;
 mod init;
@@ -29,6 +29,8 @@ mod monitor;
 mod node;
 mod overview;
 mod port_forward;
+mod project;
+mod ps;
 mod quota;
 mod registry;
 mod restart;
@@ -36,10 +38,12 @@ mod restore;
 mod rollback;
 mod rollout;
 mod run;
+mod scale;
 mod schedule;
 mod secret;
 mod service;
 mod service_names;
+mod start;
 mod status;
 mod stop;
 mod token;
@@ -52,7 +56,6 @@ mod why;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
-use self::monitor::alerts;
 use self::overview::Row::{NamesOnly, OneEach, Shared};
 use self::tree::{Needs as _, subcommands};
 use crate::session::{GlobalOptions, Session};
@@ -73,27 +76,30 @@ macro_rules! commands {
 
 commands! {
     "Daily commands" {
-        Shared("Write a Compose file, or print the one that runs") => {
+        Shared("Write a Compose file, or check one") => {
             Init => init,
-            Export => export needs Deploy,
+            Config => config,
         }
         Shared("Run a Compose file, preview its changes, or remove its project") => {
+            #[command(visible_alias = "up")]
             Apply => apply needs Deploy,
             Diff => diff needs Deploy,
             Down => down needs Deploy,
         }
         Shared("See what services do, and why one does not run") => {
+            Ps => ps needs View,
             Logs => logs needs Logs,
             Top => top needs View,
             Why => why needs View,
         }
         Shared("Change which instances of a service run") => {
+            Scale => scale needs Deploy,
             Restart => restart needs Deploy,
             Stop => stop needs Deploy,
+            Start => start needs Deploy,
         }
         Shared("Run a command or a job, copy files, or reach a port") => {
             Exec => exec needs Deploy,
-            #[command(visible_alias = "start")]
             Run => run needs Deploy,
             Cp => cp needs Deploy,
             PortForward => port_forward needs Deploy,
@@ -113,6 +119,7 @@ commands! {
     }
     "Management commands" {
         OneEach => {
+            Project => project,
             Service => service needs Deploy,
             Rollout => rollout needs Deploy,
             Volume => volume needs Deploy,

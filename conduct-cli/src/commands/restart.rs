@@ -1,29 +1,49 @@
 //! `conduct restart`
 
-use crate::Exit;
 use crate::errors::Error;
+use crate::projects::Chosen;
 use crate::rollouts::RolloutOptions;
 use crate::session::Session;
+use crate::{Exit, plain};
 
-/// Replace all instances of a bundle by new ones, one at a time
+/// Replace all instances of services by new ones, one at a time
 ///
 /// A new instance is ready before an old one stops, unless the two would share volumes or ports.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example: conduct restart shop",
+    after_help = "Example: conduct restart web",
     mut_args = |it| {
         let is_hidden = ["strategy", "scale", "steps", "interval", "sticky"].contains(&it.get_id().as_str());
         if is_hidden { it.hide(true) } else { it }
     }
 )]
 pub(crate) struct Args {
-    /// Bundle to restart
-    bundle: String,
+    /// Services to restart, or a bundle [default: all running services of the project]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
     #[command(flatten)]
     rollout: RolloutOptions,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let id = session.bundle(&args.bundle).await?.bundle_id;
-    args.rollout.carry_out(Some(&id), &id, session).await
+    let mut ids = Vec::new();
+    match session.choose(&args.services).await? {
+        Chosen::Bundle(bundle) => ids.push(bundle.bundle_id),
+        Chosen::Services(_, services) => {
+            for it in services {
+                if it.scale > 0 && !it.is_job && it.state != "completed" {
+                    ids.push(it.bundle);
+                } else {
+                    let (name, state) = (plain(&it.name), plain(&it.state));
+                    let start = session.command(&format!("start {name}"));
+                    session.output.note(format_args!("{name}: {state}; start it with: {start}"));
+                }
+            }
+        }
+    }
+    let options = args.rollout.queued_if(ids.len() > 1);
+    for id in &ids {
+        options.carry_out(Some(id), id, session).await?;
+    }
+    Ok(Exit::Done)
 }

@@ -1,29 +1,75 @@
 //! `conduct rollback`
 
-use conduct_api::RolloutState;
+use conduct_api::{ProjectRelease, ProjectRollback, RolloutState, paths};
+use serde_json::json;
 
+use super::history::{Subject, rollouts_of, subject};
 use crate::errors::Error;
 use crate::rollouts::{RolloutOptions, of_service};
 use crate::session::Session;
-use crate::{Exit, Failure, plain};
+use crate::{Exit, Failure, plain, releases};
 
-/// Go back to the previous release of a service, with the configuration that it had
+/// Fewer digits are the number of a release of a project.
+const ID_CHARS_MIN: usize = 7;
+
+/// Go back to the previous release of a project or a service, with the settings that it had
 ///
-/// This is a rollout too, so a second rollback returns to the release that runs now.
+/// A project also gets its earlier secrets and its removed services back. Jobs, such as migrations, do not
+/// run again. A rollback is a release too, so a second one returns to what runs now.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct rollback shop")]
+#[command(after_help = "Example: conduct rollback web")]
 pub(crate) struct Args {
-    /// Name of the bundles
-    service: String,
+    /// Service, or another project [default: the whole project]
+    service: Option<String>,
     /// Another release that `conduct history` lists
-    #[arg(long, value_name = "DIGEST")]
+    #[arg(long, value_name = "RELEASE")]
     to: Option<String>,
     #[command(flatten)]
     rollout: RolloutOptions,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let (history, mut all) = (of_service(&args.service, session).await?, session.bundles().await?);
+    let to = args.to.as_ref().filter(|it| it.len() < ID_CHARS_MIN).and_then(|it| it.parse().ok());
+    let (project, service) = match subject(args.service.as_ref(), session).await? {
+        Subject::Other(name) => return by_rollout(&name, args, session).await,
+        Subject::Project(_) if args.to.is_some() && to.is_none() => {
+            let failure = Failure::new(Exit::Usage, "--to needs the number of a release");
+            return Err(failure
+                .hint(format_args!("See them: {}", session.command("history")))
+                .into());
+        }
+        Subject::Project(project) => (project, None),
+        Subject::Service(project, name) => {
+            let runs = project.services.iter().find(|it| it.name == name).map(|it| &it.bundle);
+            let applied = project.releases.last().map(|it| it.started_at);
+            let is_deployed = rollouts_of(&project, &name, session).await?.iter().any(|it| {
+                Some(&it.new) == runs && it.old.as_ref() != runs && Some(it.started_at) > applied
+            });
+            if to.is_none() && (is_deployed || args.to.is_some()) {
+                return by_rollout(&format!("{}-{name}", project.name), args, session).await;
+            }
+            (project, Some(name))
+        }
+    };
+    let (client, subject) = (session.client()?, plain(service.as_ref().unwrap_or(&project.name)));
+    let request = ProjectRollback { service, to };
+    let release: ProjectRelease =
+        client.post(paths::PROJECT_ROLLBACK, &project.name, &request).await?;
+    let (to, mut text) = (release.rollback_to.unwrap_or_default(), "goes back to");
+    let mut document = json!(release);
+    if args.rollout.waits() {
+        let (id, now) =
+            (release.id.clone(), releases::follow(&project.name, release, session).await?);
+        document = json!(now.iter().flat_map(|it| &it.releases).find(|it| it.id == id));
+        text = "is back at";
+    }
+    let text = format!("{subject} {text} release {to}.\n");
+    session.show(if session.output.quiet { "" } else { &text }, &document)?;
+    Ok(Exit::Done)
+}
+
+async fn by_rollout(name: &str, args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let (history, mut all) = (of_service(name, session).await?, session.bundles().await?);
     let service = plain(&history[0].service);
     if history.iter().any(|it| it.ended_at.is_none()) {
         let abort = session.command(&format!("rollout abort {service}"));

@@ -17,35 +17,68 @@ use crate::{Exit, Failure, plain, seconds};
 const SHOWN_LINES: usize = 5;
 const EVENTS_MAX: u32 = 100;
 
-/// Start a bundle or change its number of instances, and wait until they are ready
+/// Run a job with --once; or start a bundle or change its number of instances
+///
+/// A job of a service has the image, variables, secrets and mounted files of that service, as the Compose
+/// file in this folder has them; without a file, as the cluster runs it.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct run shop --scale 3")]
+#[command(after_help = "Example: conduct run --once web -- ./manage.py migrate")]
 pub(crate) struct Args {
-    /// Bundle to run; with --once an image or file, as for conduct load
+    /// With --once a service, or an image or file as for conduct load; else the bundle to run
+    #[arg(value_name = "SERVICE")]
     bundle: String,
-    /// Number of instances
-    #[arg(long, value_name = "NUMBER", default_value_t = 1)]
-    scale: u32,
-    /// Use only nodes where this bundle runs
-    #[arg(long, value_name = "BUNDLE")]
-    affinity: Option<String>,
-    /// Take its service names, paths and ports from other systems; needs the role admin
-    #[arg(long)]
-    take_over: bool,
     #[command(flatten)]
-    wait: WaitOptions,
-    /// Scripts for ConductR pass it; without effect.
-    #[arg(long, hide = true)]
-    utc: bool,
+    options: StartOptions,
     #[command(flatten)]
     job: JobOptions,
 }
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct StartOptions {
+    /// Number of instances [default: 1]
+    #[arg(long, value_name = "NUMBER")]
+    pub scale: Option<u32>,
+    /// Use only nodes where this service or bundle runs
+    #[arg(long, value_name = "SERVICE")]
+    affinity: Option<String>,
+    /// Take its service names, paths and ports from others; needs the role admin
+    #[arg(long)]
+    take_over: bool,
+    #[command(flatten)]
+    pub wait: WaitOptions,
+    /// Scripts for ConductR pass it; without effect.
+    #[arg(long, hide = true)]
+    utc: bool,
+}
+
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     if args.job.once {
-        return job::run(&args.bundle, &args.job, &args.wait, session).await;
+        return job::run(&args.bundle, &args.job, &args.options.wait, session).await;
     }
-    let affinity = match &args.affinity {
+    let bundle = session.bundle(&args.bundle).await?;
+    // With Docker Compose these words run a job. Here they would scale the service to one instance.
+    if session.named_project.is_some() && args.options.scale.is_none() {
+        let name = plain(&args.bundle);
+        return Err(Failure::new(
+            Exit::Usage,
+            format_args!("{name} is a service; say what to do with it"),
+        )
+        .hint(format_args!(
+            "Run a job: {} -- COMMAND",
+            session.command(&format!("run --once {name}"))
+        ))
+        .hint(format_args!("Start it: {}", session.command(&format!("start {name}"))))
+        .into());
+    }
+    start(&bundle, &args.options, session).await
+}
+
+pub(super) async fn start(
+    bundle: &Bundle,
+    options: &StartOptions,
+    session: &mut Session<'_>,
+) -> Result<Exit, Error> {
+    let affinity = match &options.affinity {
         Some(_) if session.cluster()?.api == ApiVersion::One => {
             return Err(
                 Failure::new(Exit::Usage, "--affinity needs version 2 of the control API").into()
@@ -54,8 +87,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         Some(reference) => Some(session.bundle(reference).await?.bundle_id),
         None => None,
     };
-    let bundle = session.bundle(&args.bundle).await?;
-    scale(session, &bundle, args.scale, affinity.as_deref(), args.take_over, &args.wait).await
+    let instances = options.scale.unwrap_or(1);
+    scale(session, bundle, instances, affinity.as_deref(), options.take_over, &options.wait).await
 }
 
 /// Changes the number of instances; 0 stops the bundle.
@@ -70,7 +103,7 @@ pub(crate) async fn scale(
     let client = session.client()?;
     let accepted =
         session.answer(client.scale(&before.bundle_id, scale, affinity, take_over)).await?;
-    let (name, id) = (plain(before.name()), session.id(&before.bundle_id));
+    let (name, id) = (session.label(before.name()), session.id(&before.bundle_id));
     let previous = before.bundle_scale.as_ref().map_or(0, |it| it.scale);
     let headline = match before.is_global && scale > 0 {
         true => format!("{name} {id}  one instance on each node"),

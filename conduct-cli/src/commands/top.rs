@@ -38,12 +38,15 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
 async fn show(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let client = session.client()?;
+    let name = &match &args.name {
+        Some(name) => session.qualify(name).await?,
+        None => String::new(),
+    };
     let mut before = client.usage().await?;
     loop {
         tokio::time::sleep(INTERVAL).await;
         let (mut now, mut bundles) = tokio::try_join!(client.usage(), client.bundles())?;
         now.sort_by_key(|node| by_address(&node.host));
-        let name = args.name.as_deref().unwrap_or_default();
         if bundles.iter().any(|it| it.name().starts_with(name)) {
             bundles.retain(|it| it.name().starts_with(name));
         } else {

@@ -8,11 +8,12 @@ use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, plain};
 
-/// Explain why instances of a bundle are missing, or why requests do not reach it
+/// Explain why instances of a service are missing, or why requests do not reach it
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct why shop")]
+#[command(after_help = "Example: conduct why web")]
 pub(crate) struct Args {
-    /// Bundle to explain
+    /// Service or bundle to explain
+    #[arg(value_name = "SERVICE")]
     bundle: String,
 }
 
@@ -39,12 +40,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "clashes": why.clashes,
         "stays": why.stays,
     });
-    session.show(&text(&bundle, &id, scale, &why), &document)?;
+    session.show(&text(&session.label(bundle.name()), &bundle, &id, scale, &why), &document)?;
     Ok(Exit::Done)
 }
 
-fn text(bundle: &Bundle, id: &str, scale: u32, why: &Why) -> String {
-    let name = plain(bundle.name());
+fn text(name: &str, bundle: &Bundle, id: &str, scale: u32, why: &Why) -> String {
     let mut lines = vec![match scale {
         0 => format!("{name} {id}  not running: nobody has asked for instances"),
         _ => format!("{name} {id}  {} of {scale} ready", bundle.started()),

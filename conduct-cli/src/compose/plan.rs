@@ -6,100 +6,79 @@ use std::io;
 use std::path::Path;
 use std::rc::Rc;
 
+use conduct_api::{Bundle, ServiceAction};
 use conduct_bundle::archive::{CONF_NAME, FileContent, Mode, Packing, Stamp, Trailer};
+use conduct_compose::{
+    ANNOTATION, Base, Entry, FILES, IMAGE_COMPONENT, Origin, Problems, Project, Record, Service,
+    overlay,
+};
 use conduct_hocon::Value;
 use conduct_model::{BundleId, Tag};
-use serde::Serialize;
 
-use super::build::Builder;
-use super::document::Problems;
-use super::folder::Entry;
-use super::overlay::{Base, IMAGE_COMPONENT, overlay};
-use super::project::{FileOptions, Project};
-use super::release::{ANNOTATION, Record, Release, in_stop_order, releases};
+use super::build::{Builder, build_image};
+use super::files::{FileOptions, Files, platform_of, report, usage};
 use super::retry::retry;
-use super::service::{FILES, Origin, Service};
-use super::yaml::{canonical, entries};
 use crate::archive::Archive;
 use crate::bndl::ConfOptions;
 use crate::errors::Error;
 use crate::session::Session;
-use crate::sources::{Fetched, Kind, Sources};
+use crate::sources::{Fetched, Kind, SourceOptions, Sources};
 use crate::{Exit, Failure, OrFail as _, Output, plain};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct PlanOptions {
-    /// Also run the services of this profile [env: COMPOSE_PROFILES]
-    #[arg(long, value_name = "NAME")]
-    pub profile: Vec<String>,
-    /// Remove the services that are no longer in the files
+    /// Only these services, and those that they depend on. The first word may be a Compose file, a
+    /// folder or a URL instead
+    #[arg(value_name = "SERVICE")]
+    words: Vec<String>,
+    /// Leave out the services that the named ones depend on
     #[arg(long)]
+    no_deps: bool,
+    /// Remove the services that are no longer in the files
+    #[arg(long, alias = "remove-orphans")]
     pub prune: bool,
     /// Program that builds images [default: docker if it runs, else buildah]
     #[arg(long, value_name = "PROGRAM", env = "CONDUCT_BUILDER", hide_env_values = true)]
     builder: Option<Builder>,
+    /// Images are always built.
+    #[arg(long = "build", hide = true)]
+    _build: bool,
     #[command(flatten)]
-    pub files: FileOptions,
+    files: FileOptions,
+}
+
+impl PlanOptions {
+    pub(crate) async fn read(&self, session: &mut Session<'_>) -> Result<Files, Error> {
+        let (options, named) = self.files.with_words(&self.words);
+        let mut files = options.read(named, session).await?;
+        if !named.is_empty() {
+            files.project.keep_only(named, !self.no_deps);
+        }
+        Ok(files)
+    }
 }
 
 pub(crate) struct Plan<'p> {
-    /// As in the project.
-    pub stages: Vec<Vec<Step<'p>>>,
-    /// The secrets that are new or have another value, by their ids.
-    pub secrets: BTreeMap<String, &'p [u8]>,
+    /// In the order of the project.
+    pub steps: Vec<Step<'p>>,
+    /// The secrets that are new or have another value, by their names.
+    pub secrets: BTreeMap<&'p str, &'p [u8]>,
     /// With `--prune`, the services that have left the files.
-    pub pruned: Vec<Release>,
+    pub pruned: Vec<String>,
+    /// As the cluster has it.
+    pub present: Option<conduct_api::Project>,
 }
 
 /// One service as it should be, and as it is.
 pub(crate) struct Step<'p> {
     pub service: &'p Service,
     pub id: String,
-    pub record: Record,
-    pub(super) bundle: Rc<Archive>,
-    pub(super) configuration: Archive,
-    /// The desired release, if it is loaded already.
-    pub(super) loaded: Option<Release>,
-    /// The other releases of the service.
-    pub(super) outdated: Vec<Release>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) enum Action {
-    Create,
-    Replace,
-    Scale,
-    /// It is unchanged, and its instances have failed.
-    Retry,
-    Keep,
-}
-
-impl Step<'_> {
-    pub(crate) fn action(&self) -> Action {
-        match &self.loaded {
-            _ if self.outdated.iter().any(|it| it.scale() > 0) => Action::Replace,
-            None => Action::Create,
-            Some(it) if it.replicas() != self.service.replicas => Action::Scale,
-            Some(it) if it.is_failing() => Action::Retry,
-            Some(_) => Action::Keep,
-        }
-    }
-
+    pub action: ServiceAction,
     /// What changes, a line each.
-    pub(crate) fn differences(&self) -> Vec<String> {
-        let old = self.outdated.iter().find(|it| it.scale() > 0);
-        let mut lines = old.map(|it| it.record.differences(&self.record)).unwrap_or_default();
-        let digest = self.bundle.file_name.digest.to_string();
-        if let Some(old) = old.map(|it| &it.bundle.bundle_digest).filter(|it| **it != digest) {
-            lines.push(format!("digest: {old:.7} → {digest:.7}"));
-        }
-        let scale = old.or(self.loaded.as_ref()).map_or(0, Release::replicas);
-        if scale != self.service.replicas {
-            lines.push(format!("replicas: {scale} → {}", self.service.replicas));
-        }
-        lines.iter().map(|line| plain(line)).collect()
-    }
+    pub differences: Vec<String>,
+    pub is_loaded: bool,
+    pub bundle: Rc<Archive>,
+    pub configuration: Archive,
 }
 
 impl<'p> Plan<'p> {
@@ -108,74 +87,130 @@ impl<'p> Plan<'p> {
         options: &PlanOptions,
         session: &mut Session<'_>,
     ) -> Result<Plan<'p>, Error> {
-        let services: Vec<&Service> = project.stages.iter().flatten().collect();
-        let bundles = session.bundles().await?;
-        let mut releases = releases(&project.name, &bundles, session).await?;
-        for other in bundles.iter().filter(|it| !releases.iter().any(|own| own.bundle == **it)) {
-            if services.iter().any(|it| other.name() == format!("{}-{}", project.name, it.name)) {
-                let message =
-                    format!("the bundle {} exists and is no part of this project", other.name());
-                return Err(Failure::new(Exit::Refused, message)
-                    .hint("Unload it, or choose another name: --project NAME")
-                    .into());
-            }
-        }
-        check_volumes(&project.name, &services, session).await?;
-        let secrets = changed_secrets(&project.name, &services, session).await?;
+        let (client, bundles) = (session.client()?, session.bundles().await?);
+        let present = retry(|| client.project(&project.name)).await?;
+        let running = present.iter().flat_map(|it| &it.services);
+        check_names(project, &bundles)?;
+        check_volumes(&project.name, &project.services, session).await?;
+        let secrets = changed_secrets(&project.name, &project.services, session).await?;
 
-        let mut fetched: Vec<(&Service, Program)> = Vec::new();
-        let mut stages = Vec::new();
-        for stage in &project.stages {
-            let mut steps = Vec::new();
-            for service in stage {
-                let same = fetched.iter().find(|(it, _)| {
-                    (&it.origin, &it.platform) == (&service.origin, &service.platform)
-                });
-                let program = match same {
-                    Some((_, program)) => program.clone(),
-                    None => fetch_program(&project.name, service, options, session).await?,
-                };
-                let (record, configuration) =
-                    configure(&project.name, service, &program, session.output)?;
-                let bundle = Rc::clone(&program.archive);
-                let id = BundleId {
-                    bundle: bundle.file_name.digest,
-                    configuration: Some(configuration.file_name.digest),
+        let (mut fetched, mut steps) = (Vec::<(&Service, Program)>::new(), Vec::new());
+        for service in &project.services {
+            let same = fetched
+                .iter()
+                .find(|(it, _)| (&it.origin, &it.platform) == (&service.origin, &service.platform));
+            let program = match same {
+                Some((_, program)) => program.clone(),
+                None => {
+                    let tools = (&options.files.sources, options.builder);
+                    fetch_program(&project.name, service, tools, session).await?
                 }
-                .to_string();
-                let loaded = releases.extract_if(.., |it| it.bundle.bundle_id == id).next();
-                let outdated = releases.extract_if(.., |it| it.service() == service.name).collect();
-                steps.push(Step { service, id, record, bundle, configuration, loaded, outdated });
-                fetched.push((service, program));
+            };
+            let (record, configuration) =
+                configure(&project.name, service, &program, session.output)?;
+            let bundle = Rc::clone(&program.archive);
+            let digest = bundle.file_name.digest;
+            let id =
+                BundleId { bundle: digest, configuration: Some(configuration.file_name.digest) };
+            let id = id.to_string();
+            let old = running.clone().find(|it| it.name == service.name);
+            let old = old.and_then(|old| bundles.iter().find(|it| it.bundle_id == old.bundle));
+            let replicas =
+                old.map_or(0, |it| if it.is_global { it.scale().min(1) } else { it.scale() });
+            let mut differences = Vec::new();
+            let action = match old {
+                Some(old) if old.bundle_id != id && replicas > 0 => {
+                    differences = record_of(old, session).await?.differences(&record);
+                    if old.bundle_digest != digest.to_string() {
+                        differences.push(format!(
+                            "digest: {:.7} → {}",
+                            old.bundle_digest,
+                            digest.short()
+                        ));
+                    }
+                    ServiceAction::Replace
+                }
+                Some(old) if old.bundle_id == id && replicas != service.replicas => {
+                    ServiceAction::Scale
+                }
+                Some(old) if old.bundle_id == id && is_failing(old) => ServiceAction::Retry,
+                Some(old) if old.bundle_id == id => ServiceAction::Keep,
+                _ => ServiceAction::Create,
+            };
+            if replicas != service.replicas {
+                differences.push(format!("replicas: {replicas} → {}", service.replicas));
             }
-            stages.push(steps);
+            let differences = differences.iter().map(|line| plain(line)).collect();
+            let is_loaded = bundles.iter().any(|it| it.bundle_id == id);
+            steps.push(Step { service, id, action, differences, is_loaded, bundle, configuration });
+            fetched.push((service, program));
         }
-        releases.retain(|it| !project.declared.contains(it.service()));
-        if !options.prune {
-            for name in releases.drain(..).map(|it| plain(it.service())).collect::<BTreeSet<_>>() {
-                session
-                    .output
-                    .warning(format_args!("{name} is no longer in the files; --prune removes it"));
-            }
+        let gone = running.rev().filter(|it| !project.declared.contains(&it.name));
+        let mut pruned: Vec<String> = gone.map(|it| plain(&it.name)).collect();
+        for name in pruned.extract_if(.., |_| !options.prune) {
+            session
+                .output
+                .warning(format_args!("{name} is no longer in the files; --prune removes it"));
         }
-        Ok(Plan { stages, secrets, pruned: in_stop_order(releases) })
-    }
-
-    pub(crate) fn steps(&self) -> impl Iterator<Item = &Step<'p>> {
-        self.stages.iter().flatten()
+        Ok(Plan { steps, secrets, pruned, present })
     }
 
     /// The volumes of the services that should run, without their project.
     pub(crate) fn volume_names(&self) -> BTreeSet<&String> {
-        let running = self.steps().filter(|it| it.service.replicas > 0);
+        let running = self.steps.iter().filter(|it| it.service.replicas > 0);
         running.flat_map(|it| it.service.volumes.keys()).collect()
     }
+}
+
+/// The archive and the configuration of one service.
+pub(crate) async fn pack_service(
+    project: &str,
+    service: &Service,
+    sources: &SourceOptions,
+    session: &mut Session<'_>,
+) -> Result<(Rc<Archive>, Archive), Error> {
+    let builder = crate::session::variable("CONDUCT_BUILDER");
+    let builder = builder.and_then(|it| clap::ValueEnum::from_str(&it, false).ok());
+    let program = fetch_program(project, service, (sources, builder), session).await?;
+    let (_, configuration) = configure(project, service, &program, session.output)?;
+    Ok((program.archive, configuration))
+}
+
+/// The part of the Compose file that a release was made from. It is empty for one from elsewhere.
+pub(crate) async fn record_of(bundle: &Bundle, session: &mut Session<'_>) -> Result<Record, Error> {
+    let (client, failed) =
+        (session.client()?, format!("could not read the settings of {}", plain(bundle.name())));
+    let source = retry(|| client.bundle_conf(&bundle.bundle_id)).await?;
+    let conf = conduct_hocon::parse(&source).or_fail(Exit::Failed, &failed)?;
+    let text = conf.get("annotations").and_then(|it| it.get(ANNOTATION)?.as_str().ok());
+    Ok(serde_json::from_str(text.unwrap_or("{}")).or_fail(Exit::Failed, &failed)?)
+}
+
+fn is_failing(bundle: &Bundle) -> bool {
+    let has_no_result = bundle.scale() > 0 && bundle.started() == 0 && bundle.completed == 0;
+    bundle.last_failure.is_some() && (bundle.has_error || has_no_result)
+}
+
+/// The service `b-c` of the project `a` and the service `c` of `a-b` would have one name.
+fn check_names(project: &Project, bundles: &[Bundle]) -> Result<(), Failure> {
+    for service in &project.services {
+        let name = format!("{}-{}", project.name, service.name);
+        let is_foreign = |it: &Bundle| {
+            (&it.attributes.system, &it.attributes.system_version) != (&project.name, &service.name)
+        };
+        if bundles.iter().any(|it| it.name() == name && is_foreign(it)) {
+            let message = format!("{name} exists and is no part of this project");
+            return Err(Failure::new(Exit::Refused, message)
+                .hint("Remove it, or choose another name: --project NAME"));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses what would leave a service without its data, before any instance is stopped for it.
 async fn check_volumes(
     project: &str,
-    services: &[&Service],
+    services: &[Service],
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
     if services.iter().all(|it| it.volumes.is_empty() && it.copies.is_empty()) {
@@ -236,11 +271,11 @@ async fn check_volumes(
 }
 
 /// The node compares the values, so that not even a digest of a secret is stored in the open.
-async fn changed_secrets<'p>(
+pub(crate) async fn changed_secrets<'p>(
     project: &str,
-    services: &[&'p Service],
+    services: &'p [Service],
     session: &mut Session<'_>,
-) -> Result<BTreeMap<String, &'p [u8]>, Error> {
+) -> Result<BTreeMap<&'p str, &'p [u8]>, Error> {
     let client = session.client()?;
     let stored = retry(|| client.secrets()).await?;
     let mut changed = BTreeMap::new();
@@ -251,7 +286,7 @@ async fn changed_secrets<'p>(
             Some(value)
                 if !exists || !retry(|| client.secret_equals(&id, value.clone())).await? =>
             {
-                changed.insert(id, value.as_slice());
+                changed.insert(name.as_str(), value.as_slice());
             }
             None if !exists => {
                 let failure = Failure::new(
@@ -279,11 +314,12 @@ struct Program {
 async fn fetch_program(
     project: &str,
     service: &Service,
-    options: &PlanOptions,
+    (sources, builder): (&SourceOptions, Option<Builder>),
     session: &mut Session<'_>,
 ) -> Result<Program, Error> {
-    let sources = Sources::new(&options.files.sources, session)?;
-    let platform = service.platform.as_ref();
+    let (sources, platform) =
+        (Sources::new(sources, session)?, platform_of(service).map_err(usage)?);
+    let platform = platform.as_ref();
     let scratch = tempfile::tempdir().or_fail(Exit::Failed, "could not make a temporary folder")?;
     let fetched = match &service.origin {
         Origin::Image(name) => sources.fetch(name, Kind::Image, platform, session).await?,
@@ -292,7 +328,7 @@ async fn fetch_program(
         Origin::Build(build) => {
             session.output.note(format_args!("{}: building", service.name));
             let name = format!("{project}-{}", service.name);
-            Fetched::file(build.run(&name, options.builder, scratch.path())?, &name)
+            Fetched::file(build_image(build, &name, builder, scratch.path())?, &name)
         }
     };
     let built = matches!(service.origin, Origin::Build(_)).then(|| "latest".to_owned());
@@ -318,7 +354,7 @@ fn configure(
     let mut problems = Problems::default();
     let kind = if program.image_tag.is_some() { Base::Image(base) } else { Base::Bundle(base) };
     let mut conf = overlay(project, service, kind, &mut problems);
-    problems.report(output)?;
+    report(problems, output)?;
     if let Some(tag) = program
         .image_tag
         .as_deref()
@@ -326,7 +362,7 @@ fn configure(
     {
         conf.set(&["tags"], Value::list([tag.into()]));
     }
-    let record = record(service).or_fail(Exit::Failed, &failed)?;
+    let record = Record::new(service, digests_of_mounts(service).or_fail(Exit::Failed, &failed)?);
     conf.set(
         &["annotations", ANNOTATION],
         serde_json::to_string(&record).expect("a record is JSON"),
@@ -342,30 +378,16 @@ fn configure(
     Ok((record, Archive::of_configuration(&packing, &service.name, output)?))
 }
 
-fn record(service: &Service) -> anyhow::Result<Record> {
-    let mut definition = service.definition.clone();
-    for path in [&["scale"][..], &["profiles"], &["deploy", "replicas"]] {
-        definition.remove(path);
-    }
-    if entries(definition.get("deploy")).next().is_none() {
-        definition.remove(&["deploy"]);
-    }
-    for (name, _) in entries(service.definition.get("depends_on")).filter(|it| it.1.is_null()) {
-        definition.set(&["depends_on", name, "condition"], "service_started");
-    }
-    let mut files = BTreeMap::new();
-    for (target, _) in entries(service.component.at("container.mounts")) {
-        let name = format!("{FILES}{target}");
-        if service.files.contains_key(&name) {
-            let written = pack_files(service, &name)?.write_to(&mut io::sink(), Trailer::Append)?;
-            files.insert(target.to_owned(), written.digest.to_string());
-        }
-    }
-    Ok(Record {
-        definition: canonical(&definition).to_json(),
-        declarations: canonical(&service.declarations).to_json(),
-        files,
-    })
+/// A digest of the mounted files, by the target of the mount.
+fn digests_of_mounts(service: &Service) -> anyhow::Result<BTreeMap<String, String>> {
+    let digest = |target: &str| {
+        let packing = pack_files(service, &format!("{FILES}{target}"))?;
+        Ok((
+            target.to_owned(),
+            packing.write_to(&mut io::sink(), Trailer::Append)?.digest.to_string(),
+        ))
+    };
+    service.copied_mounts().map(digest).collect()
 }
 
 fn pack_files(service: &Service, below: &str) -> anyhow::Result<Packing<'static>> {

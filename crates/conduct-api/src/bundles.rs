@@ -42,7 +42,7 @@ pub struct Bundle {
     /// The latest failure since the scale was last set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<InstanceFailure>,
-    /// A rollout has replaced this release, or has not succeeded with it. Its name means another one.
+    /// A rollout or an apply has replaced this release, or has not succeeded with it. Its name means another one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_spare: bool,
     /// While it runs, its scale is the number of nodes that can run it.

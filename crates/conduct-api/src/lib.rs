@@ -16,6 +16,7 @@ mod members;
 mod monitoring;
 pub mod paths;
 mod policies;
+mod projects;
 mod quotas;
 mod recovery;
 mod resolve;
@@ -66,6 +67,10 @@ pub use monitoring::{
 pub use policies::{
     Autoscaling, AutoscalingPolicy, AutoscalingQuery, JobRun, JobRunState, Move, RateLimit,
     Schedule, ScheduleAction, ScheduleChange, SchedulePolicy,
+};
+pub use projects::{
+    Project, ProjectApply, ProjectRelease, ProjectRollback, ProjectService, ReleaseService,
+    ReleaseState, ServiceAction, ServiceApply, ServiceProgress,
 };
 pub use quotas::{Quota, QuotaAmounts};
 pub use recovery::{Knowledge, LateChange, Survey, SurveyedNode};

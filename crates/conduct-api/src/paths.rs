@@ -65,6 +65,10 @@ pub const QUOTA: &str = "/v2/quotas/{name}";
 pub const VOLUMES: &str = "/v2/volumes";
 pub const VOLUME: &str = "/v2/volumes/{*volume}";
 
+pub const PROJECTS: &str = "/v2/projects";
+pub const PROJECT: &str = "/v2/projects/{project}";
+pub const PROJECT_ROLLBACK: &str = "/v2/projects/{project}/rollback";
+
 pub const ROLLOUTS: &str = "/v2/rollouts";
 pub const ROLLOUT: &str = "/v2/rollouts/{rollout}";
 pub const TRAFFIC: &str = "/v2/traffic";

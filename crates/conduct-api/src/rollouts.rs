@@ -65,6 +65,8 @@ pub struct Rollout {
     pub new: String,
     /// The first tag of the new release, while that is loaded.
     pub tag: Option<String>,
+    /// It is part of a release of its project. Only the last few of those are listed.
+    pub is_step: bool,
     pub strategy: RolloutStrategy,
     pub state: RolloutState,
     /// What it does now, or how it has ended.

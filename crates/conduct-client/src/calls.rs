@@ -2,9 +2,9 @@
 
 use conduct_api::{
     Accepted, Access, Agent, Bundle, Done, DrainQuery, EventLine, EventQuery, LogLine, LogQuery,
-    Members, Move, NewToken, NodeUsage, RemovalQuery, Rollout, RolloutAction, RolloutChange,
-    RolloutStart, Routes, ScaleQuery, SecretInfo, Token, TokenRequest, TrafficReport, Volume,
-    VolumeChange, Why, paths,
+    Members, Move, NewToken, NodeUsage, Project, ProjectRelease, RemovalQuery, Rollout,
+    RolloutAction, RolloutChange, RolloutStart, Routes, ScaleQuery, SecretInfo, Token,
+    TokenRequest, TrafficReport, Volume, VolumeChange, Why, paths,
 };
 use reqwest::Method;
 use serde::Serialize;
@@ -197,6 +197,23 @@ impl Client {
 
     pub async fn rollout(&self, id: &str) -> Answer<Rollout> {
         self.call(Request::get(self.path(paths::ROLLOUT, id)?), "a description of a rollout").await
+    }
+
+    pub async fn projects(&self) -> Answer<Vec<Project>> {
+        self.call(Request::get(paths::PROJECTS), "a list of projects").await
+    }
+
+    pub async fn project(&self, name: &str) -> Answer<Option<Project>> {
+        let request = Request::get(self.path(paths::PROJECT, name)?);
+        match self.call(request, "a description of a project").await {
+            Err(error) if error.status() == Some(404) => Ok(None),
+            answer => answer.map(Some),
+        }
+    }
+
+    pub async fn remove_project(&self, name: &str) -> Answer<ProjectRelease> {
+        let request = Request::new(Method::DELETE, self.path(paths::PROJECT, name)?);
+        self.call(request, "a description of a release").await
     }
 
     pub async fn start_rollout(&self, start: &RolloutStart) -> Answer<Rollout> {

@@ -66,6 +66,9 @@ pub enum CheckError {
 }
 
 impl Check {
+    /// The name of the component that runs the check.
+    pub const COMPONENT: &str = "bundle-status";
+
     /// The first word of the start command.
     pub const COMMAND: &'static str = "check";
 

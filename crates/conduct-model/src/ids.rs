@@ -227,6 +227,15 @@ pub struct System {
     pub version: SystemName,
 }
 
+impl System {
+    /// The service `web` of the project `shop` is the bundle `shop-web` of the system `shop@web`. This is
+    /// the service for which a bundle of this system with this name stands, if any.
+    pub fn service_of(&self, bundle: &str) -> Option<&str> {
+        let name = bundle.strip_prefix(self.name.as_str())?.strip_prefix('-')?;
+        Some(self.version.as_str()).filter(|it| *it == name)
+    }
+}
+
 impl fmt::Display for System {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.name, self.version)

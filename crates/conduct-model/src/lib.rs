@@ -9,6 +9,7 @@ mod choices;
 mod container;
 mod descriptor;
 mod ids;
+mod images;
 mod names;
 mod rates;
 mod resources;
@@ -37,6 +38,7 @@ pub use ids::{
     BundleId, BundleIdError, Digest, DigestError, Generation, InstanceId, NodeKey, NodeKeyError,
     RequestId, RequestIdError, System, Uid,
 };
+pub use images::{HUB, ImageName, ImageNameError, is_tag, registry_name};
 pub use names::{
     BundleName, CompatibilityVersion, ComponentName, EndpointName, EnvName, FormatVersion,
     Hostname, MountPoint, MountPointError, Role, SecretName, ServiceName, SystemName, Tag,

@@ -13,18 +13,21 @@
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use conduct_model::{
     AccessRole, BundleId, Constraint, Digest, InstanceId, NodeKey, OnQuarantine, RateLimit,
-    RequestId, Resources, Restart, Roles, SecretUse, SnapshotPolicy, Span, Spread, System,
-    SystemName, VolumeId, VolumeName, VolumeUse, Wall,
+    RequestId, Resources, Restart, Roles, SecretId, SecretName, SecretUse, SnapshotPolicy, Span,
+    Spread, System, SystemName, VolumeId, VolumeName, VolumeUse, Wall,
 };
 use conduct_scheduler::{
-    Assignment, Autoscaling, ComponentKind, InstanceState, Moves, Offer, ReportedInstance,
-    Requests, Requirements, Rollout, RolloutCommand, RolloutRequest, RolloutResult, Schedule,
-    Volume, VolumeRequest,
+    Apply, ApplyId, ApplyKind, ApplyResult, Assignment, Autoscaling, ComponentKind, InstanceState,
+    Moves, Offer, ProjectRequests, ReportedInstance, Requests, Requirements, Rollout,
+    RolloutCommand, RolloutRequest, RolloutResult, Schedule, Volume, VolumeRequest,
 };
 use conduct_state::{OfBundle, OfNode, Record, RecordKey, Unreadable, WriteId, codec};
 use serde::de::DeserializeOwned;
@@ -49,6 +52,18 @@ pub(crate) const PAGES: u8 = 16;
 /// Added to the default time for a start. A busy machine needs this long before the program of a
 /// container even runs.
 const CONTAINER_CREATION_SPAN: Span = Span::secs(60);
+
+/// Objects that owners act on. Their names begin with the system.
+pub(crate) const REQUEST_KINDS: [&str; 8] = [
+    Apply::KIND,
+    VolumeRequest::KIND,
+    RolloutRequest::KIND,
+    RolloutCommand::KIND,
+    EndedRollout::KIND,
+    Autoscaling::KIND,
+    Schedule::KIND,
+    Rebalancing::KIND,
+];
 
 /// A load of a bundle. Each load of the same bundle has a record of its own.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -117,6 +132,8 @@ pub struct Descriptor {
     /// its endpoints.
     pub is_scoped: bool,
     pub spread: Spread,
+    /// The service names, paths and ports of its endpoints.
+    pub names: Vec<ClaimedName>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -246,15 +263,51 @@ impl Object for AccessToken {
 /// The claim of a bundle to its service names, paths and ports, from its first run until it is
 /// unloaded. Its name is the id of the bundle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Claim {
-    /// A node checks whether another system claims the same.
-    Pending,
-    /// Of two granted claims to the same name, the one with the higher epoch has taken it over.
-    Granted { epoch: u64 },
+pub struct Claim {
+    /// Of two claims to the same name, the one with the higher epoch has taken it over.
+    pub epoch: u64,
 }
 
 impl Object for Claim {
     const KIND: &'static str = "claim";
+}
+
+/// A node checks whether another system claims the same. Its name is the id of the request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PendingClaim {
+    pub bundle: BundleId,
+    pub node: NodeKey,
+    pub generation: u64,
+    pub epoch: u64,
+}
+
+impl Object for PendingClaim {
+    const KIND: &'static str = "pending-claim";
+}
+
+/// What only one system can have.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum ClaimedName {
+    Service(String),
+    Requests(String),
+    Port(NonZeroU16),
+}
+
+impl ClaimedName {
+    /// DNS ignores case, so `DB` must not belong to another system than `db`.
+    pub fn of_service(name: &str) -> ClaimedName {
+        ClaimedName::Service(name.to_ascii_lowercase())
+    }
+}
+
+impl fmt::Display for ClaimedName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ClaimedName::Service(name) => write!(f, "the service name {name}"),
+            ClaimedName::Requests(pattern) => write!(f, "the path {pattern}"),
+            ClaimedName::Port(port) => write!(f, "the port {port}"),
+        }
+    }
 }
 
 /// The value of a secret. Its name is `SYSTEM/NAME`. Only core nodes have the key.
@@ -263,6 +316,21 @@ pub struct Secret {
     pub encrypted: Vec<u8>,
     pub changed_at: Wall,
     pub changed_by: String,
+}
+
+impl Secret {
+    /// The name under which the value of one version is kept, so that a project can go back to it.
+    pub fn kept_name(id: &SecretId, version: RequestId) -> String {
+        format!("{id}@{version}")
+    }
+
+    /// The secret that an object belongs to, and the version if the object only keeps a value.
+    pub fn parse_name(name: &str) -> Option<(SecretId, Option<RequestId>)> {
+        match name.split_once('@') {
+            Some((id, version)) => Some((id.parse().ok()?, Some(version.parse().ok()?))),
+            None => Some((name.parse().ok()?, None)),
+        }
+    }
 }
 
 impl Object for Secret {
@@ -303,6 +371,52 @@ impl Object for RolloutRequest {
 
 impl Object for RolloutCommand {
     const KIND: &'static str = "rollout-command";
+}
+
+/// Its name is `SYSTEM/REQUEST`.
+impl Object for Apply {
+    const KIND: &'static str = "apply";
+}
+
+/// The applies of one project, oldest first.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Applies(pub BTreeMap<ApplyId, Apply>);
+
+impl Applies {
+    const KEPT_MAX: usize = 10;
+
+    /// The one that says which services the project has, or will have.
+    pub fn current(&self) -> Option<(&ApplyId, &Apply)> {
+        self.0.iter().rfind(|(_, it)| {
+            matches!(it.ended, None | Some((_, ApplyResult::Succeeded | ApplyResult::Failed(_))))
+        })
+    }
+
+    /// Those that have succeeded, the latest first.
+    pub fn succeeded(&self) -> impl Iterator<Item = (&ApplyId, &Apply)> {
+        self.0.iter().rev().filter(|(_, it)| matches!(it.ended, Some((_, ApplyResult::Succeeded))))
+    }
+
+    pub fn releases(&self) -> impl Iterator<Item = BundleId> {
+        self.0.values().flat_map(|it| it.services.values()).map(|it| it.release)
+    }
+
+    /// Whether the project was removed, and only its records are left.
+    pub fn is_down(&self) -> bool {
+        let last = self.succeeded().next().filter(|it| Some(it.0) == self.0.keys().last());
+        last.is_some_and(|(_, it)| it.kind == ApplyKind::Down)
+    }
+
+    /// Those that leave the history. A rollback stays possible after any number of failures.
+    pub(crate) fn surplus(&self) -> Vec<ApplyId> {
+        if self.is_down() {
+            return self.0.keys().copied().collect();
+        }
+        let needed: Vec<_> =
+            self.succeeded().take(2).chain(self.current()).map(|it| it.0).collect();
+        let oldest = self.0.keys().take(self.0.len().saturating_sub(Applies::KEPT_MAX));
+        oldest.filter(|it| !needed.contains(it)).copied().collect()
+    }
 }
 
 /// Its name is `SYSTEM/SERVICE`.
@@ -472,6 +586,61 @@ impl Objects {
         })
     }
 
+    /// The objects of one system, without the system in their names.
+    pub fn of_system<T: Object>(
+        &self,
+        system: &SystemName,
+    ) -> impl Iterator<Item = (&str, T)> + use<'_, T> {
+        let prefix = format!("{system}/");
+        let from = (Bound::Included(prefix.as_str()), Bound::Unbounded);
+        let objects = self.0.get(T::KIND).map(|it| it.range::<str, _>(from)).into_iter().flatten();
+        let objects = objects.map_while(move |(name, it)| Some((name.strip_prefix(&prefix)?, it)));
+        objects.filter_map(|(name, object)| Some((name, read_object(object)?)))
+    }
+
+    /// The systems that have applies.
+    pub fn projects(&self) -> BTreeSet<SystemName> {
+        let names = self.0.get(Apply::KIND).into_iter().flat_map(BTreeMap::keys);
+        names.filter_map(|it| it.split_once('/')?.0.parse().ok()).collect()
+    }
+
+    pub fn applies(&self, project: &SystemName) -> Applies {
+        let applies = self.of_system::<Apply>(project).filter_map(|(request, it)| {
+            Some((ApplyId { number: it.number, request: request.parse().ok()? }, it))
+        });
+        Applies(applies.collect())
+    }
+
+    /// Each secret of a system and each kept value, with its version. The flag says which it is.
+    pub fn secret_versions(&self, system: &SystemName) -> Vec<(SecretName, RequestId, bool)> {
+        let secrets = self.of_system::<Secret>(system).filter_map(|(name, _)| {
+            let name = format!("{system}/{name}");
+            let (id, kept) = Secret::parse_name(&name)?;
+            Some((id.name, kept.or(self.version::<Secret>(&name))?, kept.is_some()))
+        });
+        secrets.collect()
+    }
+
+    fn project_requests(&self, project: &SystemName) -> ProjectRequests {
+        let applies = self.applies(project);
+        let mut requests = ProjectRequests {
+            has_history: true,
+            is_untidy: !applies.surplus().is_empty(),
+            applies: applies.0.into_iter().filter(|(_, it)| it.ended.is_none()).collect(),
+            ..ProjectRequests::default()
+        };
+        if !requests.applies.is_empty() {
+            for (name, version, is_kept) in self.secret_versions(project) {
+                if is_kept {
+                    requests.kept_secrets.insert((name, version));
+                } else {
+                    requests.secrets.insert(name, version);
+                }
+            }
+        }
+        requests
+    }
+
     /// Kind, name and encoded value of all objects, also of kinds that this version does not know.
     pub fn encoded(&self) -> impl Iterator<Item = (&str, &str, &[u8])> {
         self.0.iter().flat_map(|(kind, objects)| {
@@ -497,6 +666,15 @@ impl Objects {
         let mut kept: Vec<_> = kept.collect();
         kept.sort_by_key(|it| (it.request.number, it.id));
         kept
+    }
+
+    /// The releases that the kept rollouts and applies name.
+    pub fn releases_in_histories(&self) -> BTreeSet<BundleId> {
+        let rollouts = self.rollouts();
+        let deployed =
+            rollouts.iter().flat_map(|it| it.replaced().into_iter().chain([it.release()]));
+        let applied = self.iter::<Apply>().flat_map(|(_, it)| it.services.into_values());
+        deployed.chain(applied.map(|it| it.release)).collect()
     }
 
     /// The nodes that were removed from the cluster.
@@ -713,7 +891,13 @@ impl Descriptor {
             depends_on: Vec::new(),
             burst: Resources::default(),
             spread: Spread::default(),
+            names: Vec::new(),
         }
+    }
+
+    /// Its name in its project, if it is named as the services of a project are.
+    pub fn service(&self) -> Option<&str> {
+        self.system.service_of(&self.name)
     }
 
     /// An instance on a lost node must have ended before its volume is restored elsewhere.
@@ -903,35 +1087,46 @@ impl Cluster {
         assignment.rollout.as_ref().filter(|it| it.new == *bundle || it.old == Some(*bundle))
     }
 
-    /// The open requests of operators, by system.
-    pub(crate) fn requests(&self) -> BTreeMap<SystemName, Requests> {
-        let mut systems: BTreeMap<SystemName, Requests> = BTreeMap::new();
-        for (text, request) in self.objects.iter::<VolumeRequest>() {
-            if let Ok(VolumeId { system, name }) = text.parse()
-                && let Some(id) = self.objects.version::<VolumeRequest>(text)
-            {
-                systems.entry(system).or_default().volumes.insert(name, (id, request));
+    /// The systems that may have open requests of operators.
+    pub(crate) fn requested_systems(&self) -> BTreeSet<SystemName> {
+        let objects = REQUEST_KINDS.iter().filter_map(|kind| self.objects.0.get(*kind));
+        let names = objects.flat_map(BTreeMap::keys);
+        names.filter_map(|it| it.split('/').next()?.parse().ok()).collect()
+    }
+
+    /// The open requests of operators. A rollout is open while the record of its result `may_be_undone`.
+    pub(crate) fn requests(
+        &self,
+        system: &SystemName,
+        may_be_undone: impl Fn(&str) -> bool,
+    ) -> Requests {
+        let (objects, mut requests) = (&self.objects, Requests::default());
+        for (name, request) in objects.of_system::<VolumeRequest>(system) {
+            let id = objects.version::<VolumeRequest>(&format!("{system}/{name}"));
+            if let Some((name, id)) = name.parse().ok().zip(id) {
+                requests.volumes.insert(name, (id, request));
             }
         }
-        for KeptRollout { system, id, request, .. } in self.objects.rollouts() {
-            let name = rollout_name(&system, id);
-            if self.objects.version::<EndedRollout>(&name).is_none() {
-                let command = self.objects.get(&name);
-                systems.entry(system).or_default().rollouts.insert(id, (request, command));
+        let commands = objects.of_system::<RolloutCommand>(system);
+        requests.step_commands =
+            commands.filter_map(|(id, it)| Some((id.parse().ok()?, it))).collect();
+        for (id, request) in objects.of_system::<RolloutRequest>(system) {
+            let Ok(id) = id.parse() else { continue };
+            let command = requests.step_commands.remove(&id);
+            let name = rollout_name(system, id);
+            if objects.version::<EndedRollout>(&name).is_none() || may_be_undone(&name) {
+                requests.rollouts.insert(id, (request, command));
             }
         }
-        for (system, service, policy) in self.objects.by_system() {
-            systems.entry(system).or_default().autoscaling.insert(service.to_owned(), policy);
+        requests.autoscaling =
+            objects.of_system(system).map(|(name, it)| (name.to_owned(), it)).collect();
+        requests.schedules =
+            objects.of_system(system).map(|(name, it)| (name.to_owned(), it)).collect();
+        requests.moves = objects.get::<Rebalancing>(system.as_str()).unwrap_or_default().moves;
+        if objects.of_system::<Apply>(system).next().is_some() {
+            requests.project = objects.project_requests(system);
         }
-        for (system, name, schedule) in self.objects.by_system() {
-            systems.entry(system).or_default().schedules.insert(name.to_owned(), schedule);
-        }
-        for (system, Rebalancing { moves }) in self.objects.iter() {
-            if let Ok(system) = system.parse() {
-                systems.entry(system).or_default().moves = moves;
-            }
-        }
-        systems
+        requests
     }
 
     pub(crate) fn is_revoked(&self, node: &NodeKey) -> bool {

@@ -24,7 +24,7 @@ use crate::driver::{ClientHandle, Command, Load, Refusal, Reply, Request};
 use crate::event::EventKind;
 use crate::messages::ConfirmationId;
 use crate::node::{Node, ReportIs};
-use crate::persistence::{Entry, RequestRecord};
+use crate::persistence::{AfterWrite, Entry, RequestRecord};
 use crate::quorum_reads::Reader;
 use crate::shared::About;
 
@@ -35,7 +35,7 @@ const WAITING_MAX: usize = 1_024;
 const NAME_BYTES_MAX: usize = 200;
 
 /// The result of a command.
-struct Change {
+pub(crate) struct Change {
     /// The write that needs the confirmation.
     write: WriteId,
     /// The write itself, unless the command had its effect before.
@@ -94,6 +94,7 @@ impl Node {
                 let what = format!("run {} {more}", by.unsigned_abs());
                 self.change(from, (what, Some(bundle)), |node| node.offset(id, bundle, by))
             }
+            Command::Claim { bundle, takes_over } => self.begin_claim(from, (bundle, takes_over)),
             Command::Drain { node, is_forced } => {
                 let what = format!("drain {}", node.short());
                 self.change(from, (what, None), |it| {
@@ -196,7 +197,7 @@ impl Node {
 
     /// Makes a change that a quorum has to confirm, unless the same request came before. `what`
     /// describes it. Returns the reply, or `None` if it comes later.
-    fn change(
+    pub(crate) fn change(
         &mut self,
         (client, id): (ClientHandle, RequestId),
         (what, bundle): (String, Option<BundleId>),
@@ -227,8 +228,12 @@ impl Node {
         for forgotten in self.requests.insert(id, record, Stage::Confirming(vec![client])) {
             self.write_request(forgotten, None);
         }
-        let purpose = Purpose::Request(id);
-        let now = self.shared.now.time;
+        self.confirm(change, Purpose::Request(id));
+        None
+    }
+
+    pub(crate) fn confirm(&mut self, change: Change, purpose: Purpose) {
+        let (now, write) = (self.shared.now.time, change.write);
         let confirmation = self.confirmations.begin(now, write, purpose, change.archives);
         match change.written {
             Some(written) => self.apply_written(written),
@@ -237,7 +242,6 @@ impl Node {
                 self.confirmations.check_own_disk(shared, archives, confirmation, write);
             }
         }
-        None
     }
 
     fn write_request(&mut self, id: RequestId, record: Option<&RequestRecord>) {
@@ -267,7 +271,7 @@ impl Node {
     }
 
     /// Why this node accepts no changes now, if so.
-    fn refuses_changes(&self) -> Option<Reply> {
+    pub(crate) fn refuses_changes(&self) -> Option<Reply> {
         if !self.shared.config.duty.is_core() {
             let core = self.shared.answering_cores().next();
             let core = core.and_then(|key| self.shared.membership.member(&key));
@@ -440,7 +444,7 @@ impl Node {
             unloads.drain(..unloads.len().saturating_sub(UNLOADS_MAX));
             self.write_own(OfNode::Unloads, unloads);
         }
-        self.remove_record(&RecordKey::Object(Claim::KIND.into(), bundle.to_string().into()));
+        self.remove_object::<Claim>(&bundle.to_string());
         Ok(self.shared.state.unload(bundle)?.into())
     }
 
@@ -462,16 +466,16 @@ impl Node {
     /// How many instances of a bundle exist or are assigned. If none is desired, an assigned
     /// instance without a process does not count: the client may know the end of an instance before
     /// its owner does.
-    fn instances_of(&self, bundle: BundleId) -> u32 {
+    pub(crate) fn instances_of(&self, bundle: BundleId) -> u32 {
         let cluster = &self.shared.cluster;
         let reported = cluster.instances().filter(|(node, instance)| {
             instance.scheduled.bundle == bundle
                 && !matches!(instance.scheduled.state, InstanceState::Ended(_))
                 && self.shared.counts(node)
         });
-        let scale = self.shared.state.scale(bundle);
+        let scale = self.requested_scale(bundle);
         let is_rolling = cluster.rollout_of(&bundle).is_some_and(|it| !it.has_ended());
-        let is_desired = is_rolling || scale.is_some_and(|scale| scale.desired > 0);
+        let is_desired = is_rolling || scale.is_some_and(|(scale, _)| scale > 0);
         let descriptor = cluster.descriptor(&bundle).filter(|_| is_desired);
         let assignment = descriptor.and_then(|it| cluster.assignments.get(&it.system.name));
         let assigned = assignment.map_or(0, |assignment| {
@@ -525,6 +529,10 @@ impl Node {
     }
 
     fn offset(&mut self, request: RequestId, bundle: BundleId, by: i32) -> Result<Change, Refusal> {
+        // The scale of an apply is in no record that an offset could add to.
+        if let Some((scale, _)) = self.planned_scale(bundle) {
+            return self.set_scale(request, bundle, scale.saturating_add_signed(by), None);
+        }
         let scale = self.shared.state.scale(bundle).map_or(0, |scale| scale.desired);
         check_scale(i64::from(scale) + i64::from(by))?;
         let clock = Reading::Own(self.shared.now.wall);
@@ -564,7 +572,7 @@ impl Node {
         self.set_object(request, Revocation::KIND, &node.to_string(), value)
     }
 
-    fn set_object(
+    pub(crate) fn set_object(
         &mut self,
         request: RequestId,
         kind: &str,
@@ -628,11 +636,31 @@ impl Node {
         match write(self) {
             Ok(change) => {
                 change.written.into_iter().for_each(|written| self.apply_written(written));
+                self.shared.persistence.after_writes(AfterWrite::Requests(system.clone()));
             }
             Err(refusal) => {
                 self.shared.publish(EventKind::WriteRefused { why: refusal.to_string() });
             }
         }
+    }
+
+    /// Sets an object for an owner. No client waits: the owner asks again if the write is lost.
+    pub(crate) fn set_for_owner<T: Object>(&mut self, request: RequestId, name: &str, value: &T) {
+        let object = SetObject { request, value: Some(codec::encode(value)) };
+        let key = RecordKey::Object(T::KIND.into(), name.into());
+        let outcome = self.shared.state.set(Reading::Own(self.shared.now.wall), key, object);
+        self.apply_outcome(outcome);
+    }
+
+    pub(crate) fn remove_object<T: Object>(&mut self, name: &str) {
+        self.remove_record(&RecordKey::Object(T::KIND.into(), name.into()));
+    }
+
+    /// As [`Node::set_for_owner`], for an unload.
+    pub(crate) fn unload_for_owner(&mut self, bundle: BundleId) {
+        self.remove_object::<Claim>(&bundle.to_string());
+        let outcome = self.shared.state.unload(bundle);
+        self.apply_outcome(outcome);
     }
 
     // Concurrent requests.
@@ -655,7 +683,7 @@ impl Node {
         let Some(confirmation) = self.confirmations.get(id) else {
             return;
         };
-        let Purpose::Request(request) = confirmation.purpose else {
+        let (Purpose::Request(request) | Purpose::Claim(request)) = confirmation.purpose else {
             return;
         };
         let Some(record) = self.shared.state.record(confirmation.write).cloned() else {

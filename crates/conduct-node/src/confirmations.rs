@@ -45,6 +45,8 @@ const RENEWALS_MAX: u32 = 3;
 pub(crate) enum Purpose {
     /// A client waits.
     Request(RequestId),
+    /// The pending claim of this request.
+    Claim(RequestId),
     /// The owner of a system waits.
     Assignment { system: SystemName, version: Version },
 }
@@ -305,6 +307,7 @@ impl Confirmations {
                 Some(Purpose::Request(id)) => {
                     shared.work.push_back(Work::RequestConfirmed(id, disks));
                 }
+                Some(Purpose::Claim(id)) => shared.work.push_back(Work::Claim(id)),
                 Some(Purpose::Assignment { system, version }) => {
                     shared.step_scheduler(SchedulerInput::Confirmed { system, version });
                 }
@@ -345,6 +348,7 @@ impl Confirmations {
             Purpose::Assignment { system, version } => {
                 Subject::Assignment(system.clone(), version.epoch)
             }
+            Purpose::Claim(_) => Subject::Nothing,
             Purpose::Request(_) if !confirmation.archives.is_empty() => {
                 Subject::Archives(confirmation.archives.clone())
             }

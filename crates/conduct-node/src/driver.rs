@@ -350,6 +350,12 @@ pub enum Command {
     },
     /// Change the desired number of instances.
     Offset { bundle: BundleId, by: i32 },
+    /// Give the service names, paths and ports of a bundle to its system.
+    Claim {
+        bundle: BundleId,
+        /// Also those that belong to other systems.
+        takes_over: bool,
+    },
     /// Move the instances of a node to other nodes, and give it no new ones.
     Drain {
         node: NodeKey,
@@ -518,6 +524,11 @@ pub enum Refusal {
     NeededForQuorum(NodeKey),
     #[error("no quorum of the voters answered in time, try again")]
     QuorumSilent,
+    #[error(
+        "{0}\nchoose another one, unload the bundles of that system, or as an administrator add \
+         --take-over"
+    )]
+    NameTaken(String),
     #[error("the request id was used for another command")]
     RequestIdReused,
     #[error("{waiting} commands wait for their acknowledgement, try again later")]

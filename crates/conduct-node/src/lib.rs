@@ -12,9 +12,11 @@
 //!
 //! To add a record that operators set, implement [`Object`].
 
+mod admission;
 mod agent_reports;
 mod agents;
 mod archives;
+mod claims;
 mod cluster;
 mod commands;
 mod confirmations;
@@ -28,6 +30,7 @@ mod members;
 mod messages;
 mod node;
 mod persistence;
+mod projects;
 mod quorum_reads;
 mod quotas;
 mod records;
@@ -38,18 +41,22 @@ mod sync;
 mod view;
 mod watch;
 
+pub use admission::{AdmittedRollout, ApplyAsk, NotAdmitted, RolloutAsk};
+pub use claims::Owners;
 pub use cluster::{
-    AccessToken, Claim, Descriptor, Duty, EndedRollout, Endpoint, KeptRollout, LateChange,
-    LateChanges, LateOutcome, Object, Objects, Rebalancing, Recovery, RemovedVolume, Secret,
-    rollout_name,
+    AccessToken, Applies, Claim, ClaimedName, Descriptor, Duty, EndedRollout, Endpoint,
+    KeptRollout, LateChange, LateChanges, LateOutcome, Object, Objects, PendingClaim, Rebalancing,
+    Recovery, RemovedVolume, Secret, rollout_name,
 };
 pub use conduct_membership::Status;
 pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, covers, matches};
 pub use conduct_scheduler::{
-    Autoscaled, Autoscaling, Cause, ComponentKind, CopyState, Decision, InstanceState, LoadQuery,
-    LoadSample, Location, Move, Operation, OperationKind, RoleMatching, Rollout, RolloutAction,
-    RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, Schedule,
-    Stage, StopReason, Volume, VolumeAction, VolumeFailure, VolumeRequest,
+    Apply, ApplyFailure, ApplyId, ApplyKind, ApplyResult, ApplyStage, Autoscaled, Autoscaling,
+    Cause, ComponentKind, CopyState, Decision, InstanceState, LoadQuery, LoadSample, Location,
+    Move, Operation, OperationKind, Progress, Project, ProjectService, RoleMatching, Rollout,
+    RolloutAction, RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState,
+    Runs, Schedule, ServiceChange, ServiceFailure, Stage, StopReason, Volume, VolumeAction,
+    VolumeFailure, VolumeRequest,
 };
 pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};

@@ -9,6 +9,7 @@
 //! | event | handler |
 //! |---|---|
 //! | a client sends a command | `commands.rs`: `handle_request` |
+//! | a client claims the names of a bundle | `claims.rs`: `begin_claim` |
 //! | the runtime reports an instance | `local_instances/mod.rs`: `handle_runtime_event` |
 //! | an owner sends an order | `local_instances/mod.rs`: `handle_orders` |
 //! | an owner sends an order for a volume | `local_volumes.rs`: `obey` |
@@ -30,7 +31,9 @@ use conduct_membership::{
     Boot, Delivery, DiskRecord, Input as MembershipInput, LinkChange, Member, Membership, Settings,
     Timing,
 };
-use conduct_model::{Digest, Generation, NodeKey, Now, RequestId, Span, Time, Uid, ZONE, label};
+use conduct_model::{
+    BundleId, Digest, Generation, NodeKey, Now, RequestId, Span, Time, Uid, ZONE, label,
+};
 use conduct_scheduler::{Scheduler, SchedulerInput, SchedulerMessage};
 use conduct_state::codec::{self, CodecError, DATAGRAM_BYTES_MAX};
 use conduct_state::{Pool, State, WriterId};
@@ -78,6 +81,7 @@ pub struct Node {
     pub(crate) confirmations: Confirmations,
     pub(crate) reads: QuorumReads,
     pub(crate) requests: Requests,
+    pub(crate) claims: BTreeMap<RequestId, Claiming>,
     pub(crate) pending_recovery: Option<PendingRecovery>,
     pub(crate) quarantine: Option<QuarantineReason>,
     /// Since the daemon started.
@@ -115,6 +119,27 @@ pub(crate) enum ReportIs {
     /// Only clients of this node see the list of its instances: the node may not write it yet.
     Shown,
     Written,
+}
+
+/// A claim to the names of a bundle, and the client that waits for it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Claiming {
+    pub(crate) client: ClientHandle,
+    pub(crate) bundle: BundleId,
+    pub(crate) takes_over: bool,
+    pub(crate) stage: ClaimingStage,
+    /// The node gives up if the stage lasts longer.
+    pub(crate) until: Time,
+    pub(crate) due: Time,
+}
+
+/// With the epoch of the pending claim.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ClaimingStage {
+    Reading,
+    Writing(u64),
+    ReadingRivals(u64),
+    Waiting(u64),
 }
 
 /// A node that leaves or stops, and the client that waits for it.
@@ -197,6 +222,7 @@ impl Node {
             confirmations: Confirmations::default(),
             reads: QuorumReads::default(),
             requests: Requests::restore(entries.requests),
+            claims: BTreeMap::new(),
             pending_recovery: entries.recovery,
             quarantine: None,
             has_generation: false,
@@ -339,6 +365,7 @@ impl Node {
             self.remove_records_of_revoked_nodes();
             self.forget_old_writers();
             self.continue_recovery();
+            self.remove_dead_claims();
         }
         if self.confirmations.due() <= self.shared.now.time {
             self.confirmations.advance_all(&mut self.shared, &self.archives);
@@ -348,6 +375,7 @@ impl Node {
         if self.copies.tick(&mut self.shared, &mut self.archives) {
             self.remove_idle_assignments();
         }
+        self.tick_claims();
         self.reads.tick(&mut self.shared);
         self.check_departure();
     }
@@ -384,6 +412,7 @@ impl Node {
                 Work::Membership(effect) => self.perform_membership(effect),
                 Work::Scheduler(effect) => self.perform_scheduler(effect),
                 Work::RequestConfirmed(request, disks) => self.request_confirmed(request, disks),
+                Work::Claim(request) => self.continue_claim(request),
                 Work::RequestTimedOut(request, disks) => self.request_timed_out(request, disks),
             }
         }
@@ -407,6 +436,7 @@ impl Node {
             AfterWrite::OwnRecords(version) => self.own_records_stored(version),
             AfterWrite::Synced(epoch) => shared.step_membership(MembershipInput::Synced { epoch }),
             AfterWrite::Ready(instance) => instances.ready_written(instance),
+            AfterWrite::Requests(system) => self.update_scheduler_requests(system),
             AfterWrite::LastReports => self.last_reports_sent(),
             AfterWrite::Confirm(id) => self.confirmations.stored(shared, archives, id),
         }
@@ -420,6 +450,7 @@ impl Node {
             self.sync.due(&self.shared.state),
             self.confirmations.due(),
             self.reads.due(),
+            self.claims_due(),
             self.own_reports.due(),
             self.archives.due(),
             self.copies.due(),

@@ -46,6 +46,8 @@ const CRASHES_SPAN: Span = Span::secs(60);
 /// An effect that waits until all earlier writes are on disk.
 #[derive(Debug)]
 pub(crate) enum AfterWrite {
+    /// The result of a rollout of this system is on disk.
+    Requests(SystemName),
     Send {
         to: NodeKey,
         message: Box<Message>,

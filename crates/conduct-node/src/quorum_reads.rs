@@ -10,7 +10,7 @@ use conduct_scheduler::{SchedulerInput, Version};
 use crate::driver::{ClientHandle, Refusal, Reply};
 use crate::messages::Message;
 use crate::persistence::AfterWrite;
-use crate::shared::Shared;
+use crate::shared::{Shared, Work};
 
 /// Voters without a complete answer are asked again after this span.
 const REPEAT_SPAN: Span = Span::millis(250);
@@ -33,6 +33,7 @@ pub(crate) enum Reader {
     Client(ClientHandle, RequestId),
     /// The owner of a system, for the claim to a quota in this decision.
     Owner(SystemName, Version),
+    Claim(RequestId),
     /// This node, before the change to the voters of this epoch can be committed.
     Voter(u64),
 }
@@ -107,7 +108,8 @@ impl QuorumReads {
                         let (system, version) = (system.clone(), *version);
                         shared.step_scheduler(SchedulerInput::QuorumRead { system, version });
                     }
-                    Reader::Owner(..) => {}
+                    Reader::Claim(id) if is_done => shared.work.push_back(Work::Claim(*id)),
+                    Reader::Owner(..) | Reader::Claim(_) => {}
                     Reader::Voter(epoch) => {
                         shared.persistence.after_writes(AfterWrite::Synced(*epoch));
                     }

@@ -7,11 +7,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_membership::{Delivery, Input as MembershipInput, Status};
-use conduct_model::{BundleId, NodeKey, RateLimit, SecretId, SystemName, Voters, Wall};
+use conduct_model::{BundleId, NodeKey, RateLimit, SystemName, Voters, Wall};
 use conduct_scheduler::{
     Assignment, Autoscaling, Desired, DesiredState, NodeStatus, Participation, PromiseWrites,
-    Quota, RolloutCommand, RolloutRequest, Schedule, SchedulerEffect, SchedulerInput,
-    VolumeRequest,
+    Quota, SchedulerEffect, SchedulerInput,
 };
 use conduct_state::{
     Applied, Change as Changed, Delta, Digest, Draft, OfBundle, OfNode, Rank, Record, RecordKey,
@@ -22,8 +21,8 @@ use serde::de::DeserializeOwned;
 
 use crate::cluster::{
     ArchivePage, Change, Claim, DesiredScale, Drain, EndedRollout, InstancePage, ListedInstance,
-    LoadedBundle, NodeReport, Object, PAGES, Rebalancing, Recovery, Revocation, SCALE_MAX, Secret,
-    digests, scale_key,
+    LoadedBundle, NodeReport, Object, PAGES, REQUEST_KINDS, Recovery, Revocation, SCALE_MAX,
+    Secret, digests, scale_key,
 };
 use crate::confirmations::Purpose;
 use crate::event::EventKind;
@@ -33,17 +32,6 @@ use crate::persistence::{AfterWrite, Entry};
 use crate::quorum_reads::Reader;
 use crate::shared::mix;
 use crate::sync::PART_BYTES;
-
-/// Objects that owners act on. Their names begin with the system.
-const REQUEST_KINDS: [&str; 7] = [
-    VolumeRequest::KIND,
-    RolloutRequest::KIND,
-    RolloutCommand::KIND,
-    EndedRollout::KIND,
-    Autoscaling::KIND,
-    Schedule::KIND,
-    Rebalancing::KIND,
-];
 
 impl Node {
     // Own writes, and writes of other nodes.
@@ -379,9 +367,7 @@ impl Node {
                     self.watch.routes_changed();
                 }
                 if let Some(Ok(system)) = name.split('/').next().map(str::parse) {
-                    let requests =
-                        self.shared.cluster.requests().remove(&system).unwrap_or_default();
-                    self.shared.step_scheduler(SchedulerInput::Requests { system, requests });
+                    self.update_scheduler_requests(system);
                 }
             }
             Change::Object { kind, .. } if *kind == *Quota::KIND => self.update_scheduler_quotas(),
@@ -400,8 +386,9 @@ impl Node {
                 }
             }
             Change::Object { kind, name, .. } if *kind == *Secret::KIND => {
-                if let Ok(secret) = name.parse::<SecretId>() {
+                if let Some((secret, _)) = Secret::parse_name(&name) {
                     self.update_scheduler_desired_state(&secret.system);
+                    self.update_scheduler_requests(secret.system);
                 }
             }
             Change::Object { .. } | Change::Other => {}
@@ -548,6 +535,7 @@ impl Node {
             }
             SchedulerEffect::Event(event) => shared.publish_decision(*event),
             SchedulerEffect::EndRollout { system, end } => self.end_rollout(&system, *end),
+            SchedulerEffect::Project { system, write } => self.write_for_project(&system, *write),
             SchedulerEffect::Refill => self.refill_scheduler(),
         }
     }
@@ -572,9 +560,19 @@ impl Node {
         for system in systems {
             self.update_scheduler_desired_state(&system);
         }
-        for (system, requests) in self.shared.cluster.requests() {
-            self.shared.step_scheduler(SchedulerInput::Requests { system, requests });
+        for system in self.shared.cluster.requested_systems() {
+            self.update_scheduler_requests(system);
         }
+    }
+
+    /// The next rollout must not begin while a failing disk can still undo the result of the last one.
+    pub(crate) fn update_scheduler_requests(&mut self, system: SystemName) {
+        let requests = self.shared.cluster.requests(&system, |name| {
+            let result =
+                self.shared.state.get(&RecordKey::Object(EndedRollout::KIND.into(), name.into()));
+            result.is_some_and(|it| self.shared.is_unstored(it.id()))
+        });
+        self.shared.step_scheduler(SchedulerInput::Requests { system, requests });
     }
 
     pub(crate) fn node_status(&self, status: Status) -> NodeStatus {
@@ -605,13 +603,36 @@ impl Node {
 
     pub(crate) fn update_scheduler_desired_state(&mut self, system: &SystemName) {
         if self.shared.scheduler.is_voter() {
-            let desired = self.desired_state(system);
+            let desired = self.recorded_state(system);
             self.shared.step_scheduler(SchedulerInput::Desired { system: system.clone(), desired });
         }
     }
 
-    /// An entry for each loaded bundle of a system.
+    /// An entry for each loaded bundle of a system, with the scales that applies have set.
     pub(crate) fn desired_state(&self, system: &SystemName) -> DesiredState {
+        let recorded = self.recorded_state(system);
+        match self.shared.cluster.assignments.get(system) {
+            Some(assignment) => assignment.requested(recorded),
+            None => recorded,
+        }
+    }
+
+    /// The scale that an apply has given a bundle, with its request, if that counts.
+    pub(crate) fn planned_scale(&self, bundle: BundleId) -> Option<(u32, u64)> {
+        let assignment =
+            self.shared.cluster.assignment_of(&bundle).filter(|it| it.project.is_some())?;
+        assignment.planned(bundle, request_number(self.shared.state.scale(bundle).as_ref()))
+    }
+
+    /// The scale that a client or an apply has set last, with its request.
+    pub(crate) fn requested_scale(&self, bundle: BundleId) -> Option<(u32, u64)> {
+        self.planned_scale(bundle).or_else(|| {
+            let scale = self.shared.state.scale(bundle)?;
+            Some((scale.desired.min(SCALE_MAX), request_number(Some(&scale))))
+        })
+    }
+
+    fn recorded_state(&self, system: &SystemName) -> DesiredState {
         let bundles = self.shared.cluster.systems.get(system).into_iter().flatten();
         let desired = bundles.filter_map(|bundle| {
             let known = self.shared.cluster.bundles.get(bundle)?;
@@ -626,6 +647,7 @@ impl Node {
                 request: request_number(scale.as_ref()),
                 secrets: secrets.fold(0, |all, version| mix(&[all, version.as_u128() as u64])),
                 burst: known.loaded.descriptor.burst,
+                depends_on: known.loaded.descriptor.depends_on.as_slice().into(),
             };
             Some((*bundle, desired))
         });
@@ -922,7 +944,7 @@ impl Node {
 }
 
 /// Changes with every request for another scale, and is the same on every node.
-pub(crate) fn request_number(scale: Option<&Scale>) -> u64 {
+fn request_number(scale: Option<&Scale>) -> u64 {
     let Some(scale) = scale else { return 0 };
     let stamp = scale.record.as_ref().and_then(|record| record.stamp());
     let stamp = stamp.map_or(0, |stamp| stamp.hlc.as_u64());

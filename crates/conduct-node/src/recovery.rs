@@ -9,9 +9,11 @@ use std::collections::BTreeMap;
 
 use conduct_model::{BundleId, RequestId, Wall};
 use conduct_scheduler::SchedulerInput;
-use conduct_state::{OfBundle, Reading, Record, RecordKey, WriteId, codec};
+use conduct_state::{OfBundle, Record, RecordKey, WriteId};
 
-use crate::cluster::{Claim, LateChange, LateChanges, LateOutcome, Object, Recovery, SetObject};
+use crate::cluster::{
+    Claim, LateChange, LateChanges, LateOutcome, Object, PendingClaim, Recovery, SetObject,
+};
 use crate::event::EventKind;
 use crate::node::Node;
 use crate::persistence::{Entry, KnownChange, PendingRecovery};
@@ -105,10 +107,7 @@ impl Node {
 
     fn write_object<T: Object>(&mut self, name: &str, value: &T) {
         let request = RequestId::from_u128(self.shared.random.bits().into());
-        let object = SetObject { request, value: Some(codec::encode(value)) };
-        let key = RecordKey::Object(T::KIND.into(), name.into());
-        let outcome = self.shared.state.set(Reading::Own(self.shared.now.wall), key, object);
-        self.apply_outcome(outcome);
+        self.set_for_owner(request, name, value);
     }
 
     /// The requests through this node, and those of other nodes that it has records of. Oldest first.
@@ -143,7 +142,8 @@ impl Node {
                 self.about(Some(*bundle), &format!("scale by {:+}", record.amount()))
             }
             RecordKey::Object(kind, name)
-                if ![Claim::KIND, Recovery::KIND, LateChanges::KIND].contains(&&**kind) =>
+                if ![Claim::KIND, PendingClaim::KIND, Recovery::KIND, LateChanges::KIND]
+                    .contains(&&**kind) =>
             {
                 let is_set = self.shared.payload::<SetObject>(record)?.value.is_some();
                 format!("{} {kind} {name}", if is_set { "set" } else { "delete" })

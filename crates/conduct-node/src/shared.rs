@@ -50,6 +50,8 @@ pub(crate) enum Work {
     RequestConfirmed(RequestId, u32),
     /// No quorum confirmed the change in time. This many disks have it.
     RequestTimedOut(RequestId, u32),
+    /// A quorum was read for this claim, or has it.
+    Claim(RequestId),
 }
 
 /// The subject of an event.

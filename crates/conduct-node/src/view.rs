@@ -11,15 +11,16 @@ use conduct_model::{
 };
 use conduct_scheduler::{
     Assignment, Autoscaled, Autoscaling, Closed, ClusterView, Content, CopyState, DesiredState,
-    Epoch, InstanceState, Location, Move, Rollout, Runs, Termination, Version, Volume, Wait,
-    rebalance, why,
+    Epoch, InstanceState, Location, Move, Project, Rollout, RolloutRequest, Runs, Termination,
+    Version, Volume, Wait, rebalance, why,
 };
 
-use crate::cluster::{Descriptor, Duty, ListedInstance, LoadedBundle, Objects, SCALE_MAX};
+use crate::cluster::{
+    Descriptor, Duty, EndedRollout, KeptRollout, ListedInstance, LoadedBundle, Objects,
+};
 use crate::driver::Quarantined;
 use crate::event::QuarantineReason;
 use crate::node::Node;
-use crate::records::request_number;
 use crate::runtime::Ports;
 
 /// What a node knows at one moment.
@@ -38,6 +39,8 @@ pub struct View {
     pub volumes: BTreeMap<VolumeId, VolumeView>,
     /// The present or last rollout of each system. Requests and results are objects.
     pub rollouts: BTreeMap<SystemName, Rollout>,
+    /// How far the present or last apply of each project is. Requests and results are objects.
+    pub projects: BTreeMap<SystemName, Project>,
     /// The history of each schedule, by `SYSTEM/NAME`.
     pub schedules: BTreeMap<String, Runs>,
     /// The objects that operators set.
@@ -98,7 +101,60 @@ impl View {
         Some(if bundle == rollout.new { percent } else { 100_u8.saturating_sub(percent) })
     }
 
-    /// The stopped releases that a rollout has replaced, or has not succeeded with. The name of a service
+    /// The rollouts of clients, oldest first, and then the latest ones of applies.
+    pub fn kept_rollouts(&self) -> Vec<KeptRollout> {
+        let mut kept = self.objects.rollouts();
+        for (system, project) in self.projects.iter().filter(|(_, it)| !it.steps.is_empty()) {
+            let apply = self.objects.applies(system).0.remove(&project.apply);
+            let (by, at) = apply.map(|it| (it.by, it.at)).unwrap_or_default();
+            kept.extend(project.steps.iter().map(|step| {
+                let RolloutRequest { old, new, .. } = step.request;
+                KeptRollout {
+                    system: system.clone(),
+                    id: step.id,
+                    request: RolloutRequest { by: by.clone(), at, ..step.request.clone() },
+                    ended: step.result.clone().map(|result| EndedRollout { result, at, old, new }),
+                }
+            }));
+        }
+        kept
+    }
+
+    /// The loaded releases of each service of a project, and of those that it has had.
+    pub fn releases_by_service(&self, project: &SystemName) -> BTreeMap<String, Vec<BundleId>> {
+        let applies = self.objects.applies(project);
+        let names = applies.0.into_values().flat_map(|it| it.services.into_keys());
+        let mut services: BTreeMap<_, _> = names.map(|name| (name, Vec::new())).collect();
+        for (id, bundle) in &self.bundles {
+            let descriptor = bundle.descriptor.as_ref().filter(|it| it.system.name == *project);
+            let service = descriptor.and_then(|it| services.get_mut(it.service()?));
+            service.into_iter().for_each(|releases| releases.push(*id));
+        }
+        services
+    }
+
+    /// The release that stands for each service of a project: the one that runs, or else the one that
+    /// ran last.
+    pub fn services(&self, project: &SystemName) -> BTreeMap<String, BundleId> {
+        let applies = self.objects.applies(project);
+        let Some((_, apply)) = applies.current().or(applies.0.last_key_value()) else {
+            return BTreeMap::new();
+        };
+        let rollouts = self.objects.rollouts();
+        let chosen = |(name, releases): (String, Vec<BundleId>)| {
+            let applied = apply.services.get(&name);
+            let deployed = rollouts.iter().rfind(|it| {
+                it.has_succeeded() && it.request.at > apply.at && releases.contains(&it.release())
+            });
+            let last = deployed.map(KeptRollout::release).or(applied.map(|it| it.release));
+            let running = releases.iter().copied().filter(|it| self.bundles[it].scale() > 0);
+            let release = running.max_by_key(|it| Some(*it) == last);
+            Some((name, release.or(applied.and(last).filter(|it| releases.contains(it)))?))
+        };
+        self.releases_by_service(project).into_iter().filter_map(chosen).collect()
+    }
+
+    /// The stopped releases that were replaced, or that have not succeeded. The name of a service
     /// does not mean them.
     pub fn spare_releases(&self) -> BTreeSet<BundleId> {
         let mut spare = BTreeSet::new();
@@ -111,6 +167,10 @@ impl View {
             } else {
                 spare.insert(rollout.release());
             }
+        }
+        for project in self.objects.projects() {
+            spare.extend(self.releases_by_service(&project).into_values().flatten());
+            self.services(&project).values().for_each(|it| _ = spare.remove(it));
         }
         spare.retain(|it| self.bundles.get(it).is_some_and(|it| it.scale() == 0));
         spare
@@ -351,6 +411,11 @@ impl Node {
                 .iter()
                 .filter_map(|(system, it)| Some((system.clone(), it.rollout.clone()?)))
                 .collect(),
+            projects: cluster
+                .assignments
+                .iter()
+                .filter_map(|(system, it)| Some((system.clone(), it.project.clone()?)))
+                .collect(),
             schedules: cluster
                 .assignments
                 .iter()
@@ -454,10 +519,9 @@ impl Node {
         let assignment = descriptor.and_then(|it| cluster.assignments.get(&it.system.name));
         let assigned = assignment.and_then(|it| it.bundles.get(&bundle));
         // Until the owner has seen a new request, the assignment has the results of the one before.
-        let recorded = self.shared.state.scale(bundle);
-        let request = request_number(recorded.as_ref());
+        let recorded = self.requested_scale(bundle);
+        let (scale, request) = recorded.unwrap_or_default();
         let current = assigned.filter(|it| it.request == request);
-        let scale = recorded.as_ref().map_or(0, |it| it.desired.min(SCALE_MAX));
         let scale = assignment.map_or(scale, |it| it.scale(bundle, scale, request));
         let last_failure = current.and_then(|it| it.last_failure.clone());
         let results = current.into_iter().flat_map(|it| it.slots.values());

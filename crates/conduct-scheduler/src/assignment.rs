@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use conduct_model::{
     BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart, Roles,
-    RolloutPlan, Span, Spread, Strategy, System, VolumeEpoch, VolumeName, VolumeUse, Wall,
+    RolloutPlan, SecretName, Span, Spread, Strategy, System, VolumeEpoch, VolumeName, VolumeUse,
+    Wall,
 };
 use serde::{Deserialize, Serialize};
 
@@ -79,6 +80,8 @@ pub struct Desired {
     pub secrets: u64,
     /// What an instance may use beyond its reservation. Quotas count it.
     pub burst: Resources,
+    /// The services of its project that it calls.
+    pub depends_on: Arc<[String]>,
 }
 
 /// The desired state of one system: an entry for each of its loaded bundles.
@@ -125,6 +128,129 @@ pub struct Assignment {
     /// The instances that this decision stops or gives up. It may reach a node although no quorum ever
     /// gets it, so nodes stop these instances only on an order, or on a later decision.
     pub unconfirmed: Vec<InstanceId>,
+    /// From the first apply until the project is removed.
+    pub project: Option<Project>,
+}
+
+/// How far the present or last apply of a project is, and the scales that applies have set.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Project {
+    pub apply: ApplyId,
+    pub stage: ApplyStage,
+    pub releases: BTreeMap<BundleId, Planned>,
+    /// The versions to go back to. `None` for a new secret.
+    pub secrets_before: BTreeMap<SecretName, Option<RequestId>>,
+    /// The latest rollouts, oldest first. Only the last one can be without a result.
+    pub steps: Vec<ProjectStep>,
+    /// Counts the scales and rollouts, which get their ids from it.
+    pub changes: u64,
+}
+
+/// Orders the applies of a project.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct ApplyId {
+    pub number: u64,
+    pub request: RequestId,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ApplyStage {
+    Applying,
+    RollingBack(ApplyFailure),
+    Ended(ApplyResult),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ApplyResult {
+    Succeeded,
+    RolledBack(ApplyFailure),
+    /// The project has not gone back: the client did not want that, or an old release fails too.
+    Failed(ApplyFailure),
+    /// A later apply has taken over.
+    Superseded,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ApplyFailure {
+    Service {
+        name: String,
+        release: BundleId,
+        cause: ServiceFailure,
+    },
+    SecretLost(SecretName),
+    /// The nodes that had the request failed before a quorum had it.
+    RecordLost,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ServiceFailure {
+    Rollout(RolloutFailure),
+    Ended(Termination),
+    NoRoom,
+}
+
+/// One release of a project.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Planned {
+    /// It counts in place of the record of the scale, until a client sets that again.
+    pub scale: u32,
+    /// [`Desired::request`] of that record, and what counts in its place.
+    pub based_on: u64,
+    pub request: u64,
+    /// When the apply began.
+    pub scale_before: u32,
+    /// [`Desired::secrets`] that its instances have.
+    pub secrets: u64,
+    pub progress: Progress,
+    /// Rollouts to it that have failed on the way back.
+    pub failed_tries: u8,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Progress {
+    /// For the services that it depends on, or for another rollout.
+    Waiting,
+    /// By a rollout.
+    Replacing,
+    Starting,
+    /// Others may begin. It is watched for a moment longer.
+    Ready,
+    Done,
+}
+
+/// A rollout that is part of an apply.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ProjectStep {
+    pub id: RequestId,
+    pub request: RolloutRequest,
+    /// Of the new release afterwards, before autoscaling.
+    pub scale: u32,
+    /// The project no longer wants it.
+    pub is_aborted: bool,
+    pub result: Option<RolloutResult>,
+}
+
+/// What a client asks for. It stays as the history of the service.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RolloutRequest {
+    /// The name of both bundles.
+    pub service: String,
+    /// `None` if no release runs. Equal to `new` for a restart.
+    pub old: Option<BundleId>,
+    pub new: BundleId,
+    /// The releases that earlier rollouts may put in the place of `old`.
+    pub successors: Vec<BundleId>,
+    /// `None` keeps the scale of the old release.
+    pub scale: Option<u32>,
+    pub plan: RolloutPlan,
+    /// It waits for other rollouts of its system. Otherwise they make it fail.
+    pub is_queued: bool,
+    /// Orders the requests of a system.
+    pub number: u64,
+    pub by: String,
+    pub at: Wall,
+    /// It is part of an apply, and has no records.
+    pub is_step: bool,
 }
 
 /// An instance that was replaced because its node is down, and that may still run there.
@@ -539,6 +665,11 @@ impl Requirements {
         }
     }
 
+    /// Its name in its project, if it is named as the services of a project are.
+    pub fn service(&self) -> Option<&str> {
+        self.system.service_of(&self.name)
+    }
+
     /// Whether the instances of two services should be on different nodes.
     pub(crate) fn is_apart_from(&self, other: &Requirements) -> bool {
         let names = |one: &Requirements, other: &Requirements| {
@@ -559,6 +690,51 @@ impl Requirements {
         };
         let found = self.volumes.iter().find(conflicts);
         found.filter(|_| self.system.name == other.system.name).map(|it| &it.name)
+    }
+}
+
+impl Project {
+    pub(crate) const STEPS_MAX: usize = 4;
+
+    pub(crate) const fn new(apply: ApplyId) -> Project {
+        Project {
+            apply,
+            stage: ApplyStage::Applying,
+            releases: BTreeMap::new(),
+            secrets_before: BTreeMap::new(),
+            steps: Vec::new(),
+            changes: 0,
+        }
+    }
+
+    /// The rollout that is under way.
+    pub fn step(&self) -> Option<&ProjectStep> {
+        self.steps.last().filter(|it| it.result.is_none())
+    }
+
+    /// A release or a secret takes half the bytes of a slot, a step those of four.
+    fn slots_taken(&self) -> usize {
+        (self.releases.len() + self.secrets_before.len()).div_ceil(2) + 4 * (self.steps.len() + 1)
+    }
+}
+
+impl Planned {
+    /// It changes nothing yet. `recorded` is [`Desired::request`] of the record.
+    pub(crate) const fn new(desired: &Desired, recorded: u64) -> Planned {
+        Planned {
+            scale: desired.scale,
+            based_on: recorded,
+            request: desired.request,
+            scale_before: desired.scale,
+            secrets: desired.secrets,
+            progress: Progress::Waiting,
+            failed_tries: 0,
+        }
+    }
+
+    /// A node without any record of the scale may only lack it so far.
+    pub(crate) const fn is_in_force(&self, recorded: u64) -> bool {
+        recorded == self.based_on || recorded == 0
     }
 }
 
@@ -829,7 +1005,28 @@ impl Assignment {
             quota: None,
             stranded: Vec::new(),
             unconfirmed: Vec::new(),
+            project: None,
         }
+    }
+
+    /// The scale that an apply has given a bundle, with its [`Desired::request`], unless a client has
+    /// set another one since. `recorded` is the request of the record.
+    pub fn planned(&self, bundle: BundleId, recorded: u64) -> Option<(u32, u64)> {
+        let planned = self.project.as_ref()?.releases.get(&bundle)?;
+        planned.is_in_force(recorded).then_some((planned.scale, planned.request))
+    }
+
+    /// What the records say, with the scales of applies.
+    pub fn requested(&self, mut recorded: DesiredState) -> DesiredState {
+        for (bundle, it) in recorded.iter_mut().filter(|_| self.project.is_some()) {
+            (it.scale, it.request) =
+                self.planned(*bundle, it.request).unwrap_or((it.scale, it.request));
+        }
+        recorded
+    }
+
+    pub fn is_applying(&self) -> bool {
+        self.project.as_ref().is_some_and(|it| !matches!(it.stage, ApplyStage::Ended(_)))
     }
 
     /// The scale of a bundle after autoscaling, with the active runs of schedules. The arguments are
@@ -854,11 +1051,12 @@ impl Assignment {
         self.schedules.values().flat_map(Runs::active)
     }
 
-    /// Whether it has slots, volumes, a share of a quota, or a rollout or run that has not ended. Then it
+    /// Whether it has slots, volumes, a project, a share of a quota, or a rollout or run that has not ended. Then it
     /// needs an owner, and must not be removed.
     pub fn is_in_use(&self) -> bool {
         self.rollout.as_ref().is_some_and(|it| !it.has_ended())
             || !self.volumes.is_empty()
+            || self.project.is_some()
             || !self.stranded.is_empty()
             || !self.unconfirmed.is_empty()
             || self.active_runs().next().is_some()
@@ -875,6 +1073,7 @@ impl Assignment {
             .chain(runs)
             .chain([self.stranded.len()])
             .chain(self.quota.as_ref().map(QuotaState::slots_taken))
+            .chain(self.project.as_ref().map(Project::slots_taken))
             .sum()
     }
 

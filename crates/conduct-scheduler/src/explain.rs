@@ -8,9 +8,10 @@ use conduct_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
-    Assigned, Assignment, Autoscaled, BundleAssignment, Cause, Content, Desired, DesiredState,
-    Load, Metric, OperationKind, Phase, Rollout, RolloutFailure, RolloutResult, Run, RunState,
-    SlotId, Stage, StopReason, Termination, VolumeDecision, VolumeFailure,
+    ApplyFailure, ApplyResult, ApplyStage, Assigned, Assignment, Autoscaled, BundleAssignment,
+    Cause, Content, Desired, DesiredState, Load, Metric, OperationKind, Phase, Rollout,
+    RolloutFailure, RolloutResult, Run, RunState, ServiceFailure, SlotId, Stage, StopReason,
+    Termination, VolumeDecision, VolumeFailure,
 };
 use crate::cluster_view::{
     Closed, ClusterView, InstanceState, Rejection, Resource, RoleMatching, VolumeProblem,
@@ -77,6 +78,8 @@ pub enum Decision {
     Returned,
     // Its node has no quorum, and starts it again without an owner.
     RestartedLocally,
+    // It began, turned back, or ended.
+    Apply { system: SystemName, number: u64, stage: Box<ApplyStage> },
 }
 
 impl Decision {
@@ -105,6 +108,12 @@ impl Decision {
                 Stage::Ended(RolloutResult::Succeeded) => "rolloutSucceeded",
                 Stage::Ended(_) => "rolloutRolledBack",
                 _ => "rolloutProgressed",
+            },
+            Decision::Apply { stage, .. } => match **stage {
+                ApplyStage::Applying => "applyStarted",
+                ApplyStage::Ended(ApplyResult::Succeeded) => "applySucceeded",
+                ApplyStage::Ended(ApplyResult::RolledBack(_)) => "applyRolledBack",
+                ApplyStage::RollingBack(_) | ApplyStage::Ended(_) => "applyFailed",
             },
             Decision::Autoscaled(_) => "autoscaled",
             Decision::Run(_, run) => match run.state {
@@ -164,6 +173,9 @@ impl Decision {
             Decision::WaitsForVolume(wait) => wait.sentence(name),
             Decision::WaitsForQuota(excess) => excess.to_string(),
             Decision::Rollout(it) => format!("rollout of {}: {}", it.service, it.sentence(name)),
+            Decision::Apply { system, number, stage } => {
+                format!("release {number} of {system}: {}", stage.sentence(name))
+            }
             Decision::Autoscaled(it) => it.to_string(),
             Decision::Run(schedule, run) => format!("run {} of {schedule} {run}", run.number),
         }
@@ -235,6 +247,38 @@ impl Rollout {
             Stage::Ended(result) => result.sentence(name),
         };
         if self.is_paused { format!("paused, {stage}") } else { stage }
+    }
+}
+
+impl ApplyStage {
+    pub fn sentence(&self, name: &dyn Fn(NodeKey) -> String) -> String {
+        let (state, failure) = match self {
+            ApplyStage::Applying => return "applying".to_owned(),
+            ApplyStage::Ended(ApplyResult::Succeeded) => return "succeeded".to_owned(),
+            ApplyStage::Ended(ApplyResult::Superseded) => {
+                return "a later release took over".to_owned();
+            }
+            ApplyStage::RollingBack(failure) => ("going back", failure),
+            ApplyStage::Ended(ApplyResult::RolledBack(failure)) => ("rolled back", failure),
+            ApplyStage::Ended(ApplyResult::Failed(failure)) => ("failed", failure),
+        };
+        format!("{state}: {}", failure.sentence(name))
+    }
+}
+
+impl ApplyFailure {
+    pub fn sentence(&self, node: &dyn Fn(NodeKey) -> String) -> String {
+        match self {
+            ApplyFailure::Service { name, cause, .. } => match cause {
+                ServiceFailure::Rollout(failure) => format!("{name}: {}", failure.sentence(node)),
+                ServiceFailure::Ended(termination) => format!("{name} {termination}"),
+                ServiceFailure::NoRoom => format!("no node has room for all instances of {name}"),
+            },
+            ApplyFailure::SecretLost(name) => format!("the new value of the secret {name} is lost"),
+            ApplyFailure::RecordLost => {
+                "the request was lost with the nodes that had it".to_owned()
+            }
+        }
     }
 }
 

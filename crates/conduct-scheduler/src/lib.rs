@@ -37,10 +37,11 @@ mod slots;
 mod volume_access;
 
 pub use assignment::{
-    Assigned, Assignment, Autoscaled, Cause, ComponentKind, ComponentKinds, Content, Desired,
-    DesiredState, Epoch, Location, Operation, OperationKind, Phase, Requirements, Rollout,
-    RolloutFailure, RolloutResult, Run, RunState, Runs, Slot, SlotId, Stage, StopReason,
-    Termination, Version, Volume, VolumeDecision, VolumeFailure,
+    ApplyFailure, ApplyId, ApplyResult, ApplyStage, Assigned, Assignment, Autoscaled, Cause,
+    ComponentKind, ComponentKinds, Content, Desired, DesiredState, Epoch, Location, Operation,
+    OperationKind, Phase, Planned, Progress, Project, ProjectStep, Requirements, Rollout,
+    RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, ServiceFailure, Slot,
+    SlotId, Stage, StopReason, Termination, Version, Volume, VolumeDecision, VolumeFailure,
 };
 pub use backoff::{QUICK_END_SPAN, restart_delay};
 pub use cluster_view::{
@@ -50,10 +51,11 @@ pub use cluster_view::{
 };
 pub use controllers::Requests;
 pub use controllers::autoscaling::{Autoscaling, LoadQuery, LoadSample};
-pub use controllers::quotas::reserved;
-pub use controllers::rollouts::{
-    RolloutAction, RolloutCommand, RolloutEnd, RolloutRequest, RolloutRequests,
+pub use controllers::projects::{
+    Apply, ApplyKind, ProjectRequests, ProjectService, ProjectWrite, ServiceChange,
 };
+pub use controllers::quotas::reserved;
+pub use controllers::rollouts::{RolloutAction, RolloutCommand, RolloutEnd, RolloutRequests};
 pub use controllers::schedules::Schedule;
 pub use controllers::volumes::{VolumeAction, VolumeRequest, VolumeRequests};
 pub use explain::{Decision, DecisionEvent, Wait, Why, why};

@@ -12,6 +12,7 @@ use crate::assignment::{Assignment, DesiredState, Epoch, Version};
 use crate::cluster_view::{
     ClusterView, NodeStatus, Offer, ReportedInstance, RoleMatching, Update, Updates,
 };
+use crate::controllers::projects::ProjectWrite;
 use crate::controllers::rollouts::RolloutEnd;
 use crate::controllers::volumes::reservation;
 use crate::controllers::{Effect, Notice, Requests};
@@ -104,6 +105,10 @@ pub enum SchedulerEffect {
     EndRollout {
         system: SystemName,
         end: Box<RolloutEnd>,
+    },
+    Project {
+        system: SystemName,
+        write: Box<ProjectWrite>,
     },
     /// This node votes now: hand over status and report of every node, and the desired state of
     /// every system.
@@ -471,6 +476,7 @@ impl Scheduler {
         let is_wanted = desired.any(|desired| desired.scale > 0)
             || requests.is_some_and(|it| {
                 !it.rollouts.is_empty()
+                    || !it.project.applies.is_empty()
                     || !it.schedules.is_empty()
                     || it.volumes.values().any(|(_, it)| it.based_on.is_none())
             })
@@ -571,6 +577,9 @@ impl Scheduler {
             }
             Effect::EndRollout(end) => {
                 SchedulerEffect::EndRollout { system: system.clone(), end: Box::new(end) }
+            }
+            Effect::Project(write) => {
+                SchedulerEffect::Project { system: system.clone(), write: Box::new(write) }
             }
             Effect::Volume(to, version, order) => {
                 SchedulerEffect::Send { to, message: SchedulerMessage::VolumeOrder(version, order) }

@@ -33,7 +33,9 @@ pub(crate) struct Slots {
     salt: u64,
     pub(crate) began: Time,
     pub(crate) now: Time,
-    /// What users have asked for.
+    /// What the records of the scales say.
+    pub(crate) recorded: DesiredState,
+    /// What users have asked for: the same with the scales of applies.
     pub(crate) requested: DesiredState,
     /// The same with the scales that controllers set.
     pub(crate) desired: DesiredState,
@@ -124,6 +126,7 @@ impl Slots {
             salt: mix(generation) ^ now.as_millis(),
             began: now,
             now,
+            recorded: DesiredState::new(),
             requested: DesiredState::new(),
             desired: DesiredState::new(),
             next_version: Version { epoch, sequence: 1 },
@@ -147,7 +150,9 @@ impl Slots {
         self.salt ^ mix(epoch.number) ^ hash_of_node(&epoch.owner)
     }
 
-    pub(crate) fn set_desired(&mut self, desired: DesiredState) {
+    pub(crate) fn set_desired(&mut self, recorded: DesiredState) {
+        let desired = self.assignment.requested(recorded.clone());
+        self.recorded = recorded;
         let before = std::mem::replace(&mut self.requested, desired.clone());
         self.desired = desired;
         self.replan = true;
@@ -419,6 +424,10 @@ impl Slots {
     pub(crate) fn publish(&mut self, id: SlotId, assigned: &Assigned, decision: Decision) {
         let (bundle, instance) = (Some(id.bundle), Some(assigned.instance));
         self.events.push(DecisionEvent { bundle, instance, decision });
+    }
+
+    pub(crate) fn publish_about_system(&mut self, decision: Decision) {
+        self.events.push(DecisionEvent { bundle: None, instance: None, decision });
     }
 
     pub(crate) fn publish_about_bundle(&mut self, bundle: BundleId, decision: Decision) {

@@ -52,6 +52,7 @@ fn sections() -> Vec<Section> {
     let mut others = services::locator::license_routes();
     others.push(description.text("application/json"));
     vec![
+        section("Projects", Port::Control, projects::routes::routes()),
         section("Bundles", Port::Control, bundles),
         section(
             "Rollouts",

@@ -45,6 +45,12 @@ pub enum Bug {
     TrustedAgent,
     /// The runtime sends SIGTERM to every instance that has been ready for 10 s.
     UnaskedStop,
+    /// The releases of a project are loaded without their dependencies.
+    NoDependencies,
+    /// A failed apply stays as it is.
+    NoRollback,
+    /// A claim ignores the claims of others.
+    ForcedClaim,
 }
 
 /// The planted bugs of one simulation.

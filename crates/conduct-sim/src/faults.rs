@@ -31,7 +31,8 @@ macro_rules! kinds {
 
 pub const KINDS: &[FaultKind] = kinds![
     cut, flap, weather, clog, kill, power, pause, clock, disk, rot, replace, instance, attack,
-    drain, join, poison, secret, volume, rollout, policy, agent, duties, wan, leave, recovery
+    drain, join, poison, secret, volume, rollout, policy, agent, duties, wan, leave, recovery,
+    project, claim
 ];
 
 /// The choices for a fault.
@@ -277,6 +278,14 @@ fn volume(_: &mut Target<'_>) -> Fault {
 
 fn rollout(_: &mut Target<'_>) -> Fault {
     Fault::new("an operator deploys, or changes a rollout").begin(World::operate_rollouts)
+}
+
+fn project(_: &mut Target<'_>) -> Fault {
+    Fault::new("an operator applies a project, or takes it back").begin(World::operate_project)
+}
+
+fn claim(_: &mut Target<'_>) -> Fault {
+    Fault::new("two teams claim the same name").begin(World::claim_twice)
 }
 
 fn policy(_: &mut Target<'_>) -> Fault {

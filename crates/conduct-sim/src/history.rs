@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use conduct_model::{BundleId, Digest, InstanceId, RequestId};
-use conduct_node::{ClientHandle, Descriptor, Reply};
+use conduct_model::{BundleId, Digest, InstanceId, RequestId, Uid};
+use conduct_node::{Apply, ClientHandle, Descriptor, Reply};
 
 use crate::instance::Program;
 use crate::time::{Dice, Moment};
@@ -117,6 +117,18 @@ pub struct History {
     pub bundles: BTreeMap<BundleId, Bundle>,
     /// The names of the bundles whose scales rollouts, autoscaling or schedules set.
     pub deployed: BTreeSet<String>,
+    /// In the order in which clients have sent them.
+    pub(crate) applies: Vec<(RequestId, Apply)>,
+    pub(crate) claims: Vec<SentClaim>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct SentClaim {
+    pub(crate) client: ClientHandle,
+    pub(crate) bundle: BundleId,
+    pub(crate) node: usize,
+    /// Of that node then.
+    pub(crate) uid: Uid,
 }
 
 impl History {

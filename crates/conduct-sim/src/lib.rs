@@ -23,6 +23,7 @@ mod machine;
 mod network;
 mod plan;
 mod policies;
+pub mod projects;
 mod rollouts;
 pub mod run;
 mod runtime;

@@ -176,8 +176,9 @@ fn draw_faults(seed: u64, kinds: &[FaultKind], nodes: usize, lasts: Moment) -> V
         faults.insert(0, FaultKind::draw_lasting_weather(&mut dice, lasts));
     }
     for kind in kinds {
-        if let Some(number) =
-            ["volume", "rollout", "policy", "agent"].iter().position(|it| *it == kind.name)
+        if let Some(number) = ["volume", "rollout", "policy", "agent", "project", "claim"]
+            .iter()
+            .position(|it| *it == kind.name)
         {
             let mut dice = Dice::of(seed, "operator", number as u64);
             faults.insert(0, kind.draw_lasting_operator(&mut dice, lasts));

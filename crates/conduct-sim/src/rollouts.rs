@@ -60,6 +60,7 @@ impl World {
             number: view.objects.count::<RolloutRequest>() as u64,
             by: "operator".to_owned(),
             at: Wall::default(),
+            is_step: false,
         };
         change(&mut request);
         self.history.deployed.insert(descriptor.name.clone());

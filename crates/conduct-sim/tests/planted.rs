@@ -9,6 +9,7 @@ use conduct_sim::{
 };
 
 use crate::scenarios::policies::{become_due, schedule_job};
+use crate::scenarios::projects::prepare;
 use crate::seeds::jumping_clocks;
 
 fn assert_caught(bug: Bug, by: &[&str], story: impl Fn(&mut Sim)) {
@@ -430,4 +431,33 @@ fn a_rollout_that_stops_too_many_instances_is_noticed() {
         sim.run(secs(60));
         assert_eq!(sim.violations.is_empty(), bug.is_none(), "{bug:?}\n{}", sim.timeline());
     }
+}
+
+fn apply_twice(sim: &mut Sim) {
+    for broken in ["", "front"] {
+        let (releases, secret) = prepare(sim, broken);
+        let ask = sim.apply_ask(&releases, secret);
+        sim.apply(0, ask);
+        sim.run(secs(40));
+    }
+}
+
+#[test]
+fn a_service_that_starts_before_its_dependency_is_noticed() {
+    let rule = "a service starts after those that it depends on";
+    assert_caught(Bug::NoDependencies, &[rule], apply_twice);
+}
+
+#[test]
+fn a_project_that_stays_half_applied_is_noticed() {
+    let rule = "every apply ends as the new or the old project";
+    assert_caught(Bug::NoRollback, &[rule], apply_twice);
+}
+
+#[test]
+fn a_name_that_is_granted_twice_is_noticed() {
+    assert_caught(Bug::ForcedClaim, &["a name is granted to one system"], |sim| {
+        sim.claim_twice();
+        sim.run(secs(10));
+    });
 }

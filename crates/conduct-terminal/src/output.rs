@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use console::Term;
+use serde_json::json;
 
 use crate::errors::{Exit, Failure};
 
@@ -20,6 +21,8 @@ const WRAPPED_CHARS_MIN: usize = 20;
 pub struct Output {
     /// Prints results and errors only.
     pub quiet: bool,
+    /// Each error, warning and note is a line of JSON, for programs.
+    pub is_json: bool,
     colour: bool,
     /// The last line of the terminal is a status, which the next output replaces.
     has_status: bool,
@@ -29,8 +32,12 @@ pub struct Output {
 pub fn run<E: Into<ExitCode>>(program: fn(&mut Output) -> Result<E, Failure>) -> ExitCode {
     let is_plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
         || std::env::var_os("TERM").is_some_and(|value| value == "dumb");
-    let mut output =
-        Output { quiet: false, colour: io::stderr().is_terminal() && !is_plain, has_status: false };
+    let mut output = Output {
+        quiet: false,
+        is_json: false,
+        colour: io::stderr().is_terminal() && !is_plain,
+        has_status: false,
+    };
     match program(&mut output) {
         Ok(ended) => {
             output.clear_status();
@@ -59,19 +66,32 @@ impl Output {
 
     /// Prints what is no result, unless the program is to be quiet.
     pub fn note(&mut self, text: impl Display) {
-        if !self.quiet {
-            self.say(&format!("{text}\n"));
+        match self.is_json {
+            _ if self.quiet => {}
+            true => {
+                self.say(&format!("{}\n", json!({"level": "note", "message": text.to_string()})))
+            }
+            false => self.say(&format!("{text}\n")),
         }
     }
 
     pub fn warning(&mut self, text: impl Display) {
-        self.say(&self.coloured(&format!("warning: {text}\n")));
+        self.say(&match self.is_json {
+            true => format!("{}\n", json!({"level": "warning", "message": text.to_string()})),
+            false => self.coloured(&format!("warning: {text}\n")),
+        });
     }
 
     pub fn failure(&mut self, failure: &Failure) {
-        if !failure.message.is_empty() {
-            self.say(&self.coloured(&failure.to_string()));
-        }
+        let Failure { message, details, hints, .. } = failure;
+        self.say(&match self.is_json {
+            _ if message.is_empty() => return,
+            true => {
+                let line = json!({"level": "error", "message": message, "details": details, "hints": hints});
+                format!("{line}\n")
+            }
+            false => self.coloured(&failure.to_string()),
+        });
     }
 
     /// Asks on the terminal for something that nobody else should see.

@@ -3,9 +3,10 @@
 use conduct_api::{RolloutState, paths};
 
 use crate::archive::open;
-use crate::commands::deploy::{Deployment, download};
+use crate::commands::deploy::Deployment;
 use crate::errors::Error;
 use crate::session::Session;
+use crate::upload::download;
 use crate::{Exit, Failure, plain};
 
 /// Deploy a release of this cluster to another cluster

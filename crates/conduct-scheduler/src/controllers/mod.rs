@@ -2,6 +2,7 @@
 //!
 //! | controller | its part of the assignment |
 //! |---|---|
+//! | `projects` | `project` |
 //! | `autoscaling` | `autoscaled` of each bundle |
 //! | `global` | the same, of global services |
 //! | `schedules` | `schedules` |
@@ -16,6 +17,7 @@
 pub(crate) mod autoscaling;
 mod global;
 mod jobs;
+pub(crate) mod projects;
 pub(crate) mod quotas;
 pub(crate) mod replicas;
 pub(crate) mod rollouts;
@@ -27,7 +29,7 @@ pub(crate) mod volumes;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use conduct_model::{BundleId, NodeKey, Time, Traffic, Wall};
+use conduct_model::{BundleId, NodeKey, RequestId, Time, Traffic, Wall};
 
 use crate::assignment::{Assigned, SlotId, Stranded, Termination, Version};
 use crate::cluster_view::{ClusterView, VolumeOrder};
@@ -39,6 +41,9 @@ use crate::slots::Slots;
 pub struct Requests {
     pub volumes: volumes::VolumeRequests,
     pub rollouts: rollouts::RolloutRequests,
+    /// For the rollouts of an apply, which have no request among the records.
+    pub step_commands: BTreeMap<RequestId, rollouts::RolloutCommand>,
+    pub project: projects::ProjectRequests,
     /// By the name of the service.
     pub autoscaling: BTreeMap<String, autoscaling::Autoscaling>,
     /// By name.
@@ -68,7 +73,8 @@ pub(crate) enum Notice<'a> {
 #[derive(Clone, Debug)]
 pub(crate) enum Effect {
     EndRollout(rollouts::RolloutEnd),
-    /// For the claim in this decision.
+    Project(projects::ProjectWrite),
+    /// Once this decision is confirmed.
     ReadQuorum(Version),
     Volume(NodeKey, Version, VolumeOrder),
 }
@@ -115,6 +121,7 @@ impl Controllers {
     /// In the order of their steps: scales come before quotas, and both before placement.
     pub(crate) fn new(slots: &Slots) -> Controllers {
         Controllers(vec![
+            Box::new(projects::Projects::default()),
             Box::new(autoscaling::Autoscalers::default()),
             Box::new(global::Global),
             Box::new(schedules::Schedules::default()),

@@ -174,6 +174,10 @@ fn retry_crash_loop(slots: &mut Slots, cluster: &ClusterView) {
 /// Stops one instance with an old secret, while all instances of its bundle are ready. So a wrong
 /// value costs one instance, and the others keep running.
 fn restart_outdated(slots: &mut Slots, cluster: &ClusterView) {
+    // An apply restarts the users of its secrets in order, and goes back if they fail.
+    if slots.assignment.is_applying() {
+        return;
+    }
     let next = slots.assignment.bundles.iter().filter_map(|(&bundle, assigned)| {
         if slots.restart_policy(bundle) == Restart::Never
             || assigned.failed_starts > 0

@@ -10,40 +10,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, InstanceId, NodeKey, RequestId, RolloutPlan, Span, Strategy, Time, Traffic, Wall,
+    BundleId, InstanceId, NodeKey, RequestId, RolloutPlan, Span, Strategy, Time, Traffic,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{Controller, Effect, Notice, Requests, global};
 use crate::assignment::{
-    Assigned, Assignment, BundleAssignment, Cause, Desired, DesiredState, Outcome, Phase,
-    Requirements, Rollout, RolloutFailure, RolloutResult, SlotId, Stage, StopReason, Termination,
-    Version,
+    Assigned, Assignment, BundleAssignment, Cause, Desired, DesiredState, Outcome, Phase, Project,
+    Requirements, Rollout, RolloutFailure, RolloutRequest, RolloutResult, SlotId, Stage,
+    StopReason, Termination, Version,
 };
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
 use crate::slots::{REPEAT_SPAN, Slots};
-
-/// What a client asks for. It stays as the history of the service.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct RolloutRequest {
-    /// The name of both bundles.
-    pub service: String,
-    /// `None` if no release runs. Equal to `new` for a restart.
-    pub old: Option<BundleId>,
-    pub new: BundleId,
-    /// The releases that earlier rollouts may put in the place of `old`.
-    pub successors: Vec<BundleId>,
-    /// `None` keeps the scale of the old release.
-    pub scale: Option<u32>,
-    pub plan: RolloutPlan,
-    /// It waits for other rollouts of its system. Otherwise they make it fail.
-    pub is_queued: bool,
-    /// Orders the requests of a system.
-    pub number: u64,
-    pub by: String,
-    pub at: Wall,
-}
 
 /// The latest command of an operator for a rollout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -177,6 +156,7 @@ impl Rollout {
 #[derive(Debug, Default)]
 pub(crate) struct Rollouts {
     owner: RolloutOwner,
+    step_commands: BTreeMap<RequestId, RolloutCommand>,
     /// The number of the decision that last changed the rollout: its end is written once that is
     /// confirmed.
     last_decision: u64,
@@ -187,6 +167,7 @@ pub(crate) struct Rollouts {
 impl Controller for Rollouts {
     fn set_requests(&mut self, _: &mut Slots, requests: &Requests) {
         self.owner.requests.clone_from(&requests.rollouts);
+        self.step_commands.clone_from(&requests.step_commands);
         self.ends_asked_at = None;
     }
 
@@ -205,6 +186,7 @@ impl Controller for Rollouts {
 
     /// Computes the scales to act on.
     fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
+        self.follow_project(&slots.assignment);
         let scale =
             |bundle: &BundleId, it: &Desired| slots.assignment.scale(*bundle, it.scale, it.request);
         let has_rollout = slots.assignment.rollout.is_some() || !self.owner.requests.is_empty();
@@ -262,6 +244,17 @@ impl Controller for Rollouts {
 }
 
 impl Rollouts {
+    /// The step of an apply counts as one more request.
+    fn follow_project(&mut self, assignment: &Assignment) {
+        self.owner.requests.retain(|_, (request, _)| !request.is_step);
+        if let Some(step) = assignment.project.as_ref().and_then(Project::step) {
+            let abort = RolloutCommand { number: u32::MAX, action: RolloutAction::Abort };
+            let command =
+                if step.is_aborted { Some(&abort) } else { self.step_commands.get(&step.id) };
+            self.owner.requests.insert(step.id, (step.request.clone(), command.copied()));
+        }
+    }
+
     fn set_rollout(&mut self, slots: &mut Slots, rollout: Rollout) {
         let before = slots.assignment.rollout.replace(rollout.clone());
         if before.as_ref() == Some(&rollout) {
@@ -366,8 +359,11 @@ impl RolloutOwner {
     ) -> Option<Rollout> {
         let last = assignment.rollout.as_ref();
         let mut earlier = last.map_or_else(Vec::new, |it| [&it.earlier[..], &[it.id]].concat());
-        let waiting = self.requests.iter().filter(|(id, _)| !earlier.contains(id));
-        let (id, (request, _)) = waiting.min_by_key(|(id, (request, _))| (request.number, **id))?;
+        let waiting = self.requests.iter().filter(|(id, (request, _))| {
+            !earlier.contains(id) && (request.is_step || !assignment.is_applying())
+        });
+        let (id, (request, _)) =
+            waiting.min_by_key(|(id, (request, _))| (!request.is_step, request.number, **id))?;
         earlier.drain(..earlier.len().saturating_sub(Rollout::EARLIER_MAX));
         let runs = |bundle: &BundleId| requested.get(bundle).is_some_and(|it| it.scale > 0);
         let old = request.old.iter().chain(&request.successors).copied().find(runs);
@@ -594,6 +590,7 @@ impl RolloutOwner {
             |(id, (request, command)): (&RequestId, &(RolloutRequest, Option<RolloutCommand>))| {
                 let is_aborted = command.is_some_and(|it| it.action == RolloutAction::Abort);
                 let result = match &rollout.stage {
+                    _ if request.is_step => return None,
                     Stage::Ended(result) if *id == rollout.id => result.clone(),
                     _ if *id == rollout.id || rollout.earlier.contains(id) => return None,
                     _ if is_aborted => RolloutResult::RolledBack(RolloutFailure::Aborted),

@@ -55,6 +55,7 @@ impl Bundle {
 
     fn desired(&self, scale: u32) -> Desired {
         Desired {
+            depends_on: Arc::default(),
             requirements: Arc::new(self.requirements.clone()),
             scale,
             affinity: None,

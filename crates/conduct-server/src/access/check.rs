@@ -460,6 +460,7 @@ mod tests {
     fn access(names: &[&str], is_anonymous: bool) -> AccessRules {
         let node = conduct_model::NodeKey::from_digest(Digest::of(b"node"));
         let view = View {
+            projects: BTreeMap::new(),
             volumes: BTreeMap::new(),
             rollouts: BTreeMap::new(),
             schedules: BTreeMap::new(),

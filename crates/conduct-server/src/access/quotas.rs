@@ -123,12 +123,12 @@ pub(crate) fn burst(conf: &Conf) -> Resources {
     most.minus(&conf.resources)
 }
 
-fn over_quota(reason: impl std::fmt::Display, advice: &str) -> ApiError {
+pub(crate) fn over_quota(reason: impl std::fmt::Display, advice: &str) -> ApiError {
     let text = format!("{reason}\n{advice}");
     ApiError::new(StatusCode::CONFLICT, "quota", text)
 }
 
-const ADVICE: &str = "see what is in use: conduct quota list";
+pub(crate) const ADVICE: &str = "see what is in use: conduct quota list";
 
 /// Refuses instances that need `more` than those that are requested already.
 pub(crate) fn check(

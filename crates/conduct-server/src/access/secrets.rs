@@ -15,7 +15,9 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use conduct_api::{Done, SecretInfo, Timestamp, paths, quoted};
-use conduct_model::{BundleId, Digest, InstanceId, RequestId, SecretId, SecretUse};
+use conduct_model::{
+    BundleId, Digest, InstanceId, RequestId, SecretId, SecretName, SecretUse, SystemName,
+};
 use conduct_net::{Net, Sender};
 use conduct_node::{Command, Duty, InstanceState, Secret, Status, View};
 use conduct_runtime::{Runtime, SecretValue};
@@ -29,6 +31,7 @@ use crate::base::app::{App, current_view, name_of, no_key, schedule_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
+use crate::base::node::random_id;
 use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers;
@@ -37,7 +40,7 @@ use crate::base::route::Route;
 use crate::base::secrets_key::SecretsKey;
 
 /// Every node has all secrets in memory, encrypted.
-const SECRETS_MAX: usize = 4_096;
+const SECRETS_MAX: u32 = 4_096;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -91,9 +94,8 @@ async fn set(
     if is_counted {
         quotas::check_secrets(&view, &caller, &id.system, 1)?;
     }
-    if !exists(&view, &id) && view.objects.count::<Secret>() >= SECRETS_MAX {
-        let text = format!("a cluster has at most {SECRETS_MAX} secrets: remove unused ones");
-        return Err(ApiError::conflict(text));
+    if !exists(&view, &id) {
+        check_room(&view, 1)?;
     }
     let key = app.secrets_key.as_ref().ok_or_else(no_key)?;
     let secret = Secret {
@@ -135,7 +137,7 @@ async fn add_counted(
     app.change(caller.clone(), "set secret", &name, set).await?;
     let counted = quotas::check_secrets(&*current_view(&app).await?, &caller, &id.system, 0);
     if counted.is_err() {
-        caller.author.request_id = crate::base::node::random_id();
+        caller.author.request_id = random_id();
         app.change(caller, "take back secret", &name, Command::delete::<Secret>(&name)).await?;
     }
     counted
@@ -187,21 +189,127 @@ async fn remove(
         let text = format!("{name} uses the secret {id}\nstop it first: conduct stop {reference}");
         return Err(ApiError::conflict(text));
     }
+    let versions = view.objects.secret_versions(&id.system);
+    for (_, version, _) in versions.iter().filter(|(name, _, is_kept)| *is_kept && *name == id.name)
+    {
+        app.send(Command::delete::<Secret>(&Secret::kept_name(&id, *version))).await?;
+    }
     change(&app, caller, "remove secret", &name, Command::delete::<Secret>(&name)).await
+}
+
+fn check_room(view: &View, more: u32) -> Result<(), ApiError> {
+    if view.count_secrets(|_| true) + more > SECRETS_MAX {
+        let text = format!("a cluster has at most {SECRETS_MAX} secrets: remove unused ones");
+        return Err(ApiError::conflict(text));
+    }
+    Ok(())
+}
+
+/// The version that an apply gives a secret.
+pub(crate) struct Version {
+    pub(crate) id: SecretId,
+    pub(crate) version: RequestId,
+    /// They keep the value of this version, and the present one, which the project may go back to.
+    pub(crate) writes: Vec<Command>,
+}
+
+/// A secret without a value, or with the one that it has, keeps its version.
+pub(crate) fn plan_versions(
+    app: &App,
+    view: &View,
+    caller: &Caller,
+    project: &SystemName,
+    values: BTreeMap<SecretName, Option<Vec<u8>>>,
+) -> Result<Vec<Version>, ApiError> {
+    let (mut versions, mut added) = (Vec::new(), 0);
+    for (name, value) in values {
+        let (key, name) =
+            (app.secrets_key.as_ref().ok_or_else(no_key)?, format!("{project}/{name}"));
+        let id = allowed_id(caller, &name)?;
+        let present = view.objects.version::<Secret>(&name).zip(view.objects.get::<Secret>(&name));
+        let keep = |version, secret: &Secret| {
+            let name = Secret::kept_name(&id, version);
+            view.objects.version::<Secret>(&name).is_none().then(|| Command::set(&name, secret))
+        };
+        let mut writes =
+            Vec::from_iter(present.as_ref().and_then(|(version, it)| keep(*version, it)));
+        let is_present = |value: &Vec<u8>| {
+            let present = present.as_ref().and_then(|(_, it)| key.decrypt(&id, &it.encrypted));
+            present.is_some_and(|it| Digest::of(&it) == Digest::of(value))
+        };
+        let version = match (value.filter(|it| !is_present(it)), &present) {
+            (Some(value), _) => {
+                let (version, changed_by) = (random_id(), caller.person.name.clone());
+                let secret =
+                    Secret { encrypted: key.encrypt(&id, &value), changed_at: wall(), changed_by };
+                writes.extend(keep(version, &secret));
+                added += u32::from(present.is_none());
+                version
+            }
+            (None, Some((version, _))) => *version,
+            (None, None) => {
+                return Err(ApiError::conflict(format!(
+                    "the secret {id} has no value; apply again"
+                )));
+            }
+        };
+        versions.push(Version { id, version, writes });
+    }
+    if added > 0 {
+        quotas::check_secrets(view, caller, project, added)?;
+        check_room(view, added)?;
+    }
+    Ok(versions)
+}
+
+/// The value that a secret had in an earlier release.
+pub(crate) fn kept_value(
+    app: &App,
+    view: &View,
+    id: &SecretId,
+    version: RequestId,
+) -> Result<Vec<u8>, ApiError> {
+    let key = app.secrets_key.as_ref().ok_or_else(no_key)?;
+    let kept = view.objects.get::<Secret>(&Secret::kept_name(id, version));
+    kept.and_then(|it| key.decrypt(id, &it.encrypted)).ok_or_else(|| {
+        ApiError::conflict(format!(
+            "the cluster no longer has the value that the secret {id} had then\napply the files of that release"
+        ))
+    })
+}
+
+/// Refuses a release that needs a secret which neither the cluster nor its apply has.
+pub(crate) fn check_secrets_will_be_set(
+    view: &View,
+    release: BundleId,
+    applied: &BTreeMap<SecretName, RequestId>,
+) -> Result<(), ApiError> {
+    missing_secret(view, release, |id| applied.contains_key(&id.name))
+        .map_or(Ok(()), |it| Err(ApiError::conflict(it)))
+}
+
+fn missing_secret(
+    view: &View,
+    bundle: BundleId,
+    will_be_set: impl Fn(&SecretId) -> bool,
+) -> Option<String> {
+    let descriptor = view.bundles.get(&bundle)?.descriptor.as_ref()?;
+    let id = descriptor
+        .secrets
+        .iter()
+        .map(|it| &it.id)
+        .find(|id| !exists(view, id) && !will_be_set(id))?;
+    Some(format!(
+        "{} needs the secret {id}, which is not set\nset it: conduct secret set {id}",
+        descriptor.name
+    ))
 }
 
 /// Refuses to start a bundle while one of its secrets has no value.
 pub(crate) async fn check_secrets_are_set(app: &App, bundle: BundleId) -> Result<(), ApiError> {
     /// A secret that was set through another node arrives within this time.
     const GOSSIP_TIME_MAX: Duration = Duration::from_secs(1);
-    let missing = |view: &View| {
-        let descriptor = view.bundles.get(&bundle)?.descriptor.as_ref()?;
-        let id = descriptor.secrets.iter().map(|it| &it.id).find(|id| !exists(view, id))?;
-        Some(format!(
-            "{} needs the secret {id}, which is not set\nset it: conduct secret set {id}",
-            descriptor.name
-        ))
-    };
+    let missing = |view: &View| missing_secret(view, bundle, |_| false);
     let Some(text) = missing(&*app.view().await?) else {
         return Ok(());
     };

@@ -9,12 +9,12 @@ use anyhow::Context as _;
 use axum::Json;
 use axum::extract::Path;
 use conduct_api::{
-    self as api, Alert, DELIVERY_HEADER, Done, Notification, NotifierRequest, RolloutState,
-    SIGNATURE_HEADER, TIMESTAMP_HEADER, Timestamp, Webhook, paths,
+    self as api, Alert, DELIVERY_HEADER, Done, Notification, NotifierRequest, ReleaseState,
+    RolloutState, SIGNATURE_HEADER, TIMESTAMP_HEADER, Timestamp, Webhook, paths,
 };
 use conduct_client::Web;
 use conduct_model::{Digest, Span, Wall};
-use conduct_node::{Command, Object, RunState, Schedule, Status, View};
+use conduct_node::{Apply, Command, Object, RunState, Schedule, Status, View};
 use futures_util::future::join_all;
 use lettre::message::header::ContentType;
 use lettre::{AsyncSmtpTransport, AsyncTransport as _, Message, Tokio1Executor};
@@ -36,6 +36,7 @@ use crate::base::openapi::List;
 use crate::base::route::Route;
 use crate::base::secrets_key::SecretsKey;
 use crate::observe::alerts::{AlertLog, no_quorum};
+use crate::projects::describe::describe_release;
 use crate::rollouts;
 
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
@@ -151,6 +152,29 @@ impl Notifier {
                 time,
                 format!("The rollout of {service} {release} {text}."),
                 json!(rollout),
+            );
+        }
+        for (project, id, apply) in view.objects.by_system::<Apply>() {
+            let Ok(request) = id.parse() else { continue };
+            let release = describe_release(view, &project, request, &apply);
+            let api::ProjectRelease { number, by, message, started_at, .. } = &release;
+            let text = format!("{by} applies release {number} of {project}.");
+            add(id, "applyStarted", *started_at, text, json!(release));
+            let event = match release.state {
+                ReleaseState::Succeeded => "applySucceeded",
+                ReleaseState::RolledBack => "applyRolledBack",
+                ReleaseState::Failed => "applyFailed",
+                ReleaseState::Applying | ReleaseState::RollingBack | ReleaseState::Superseded => {
+                    continue;
+                }
+            };
+            let time = release.ended_at.unwrap_or(*started_at).max(*started_at);
+            add(
+                id,
+                event,
+                time,
+                format!("Release {number} of {project} {message}."),
+                json!(release),
             );
         }
         for (key, runs) in &view.schedules {

@@ -2,7 +2,7 @@
 //!
 //! The client makes the plan and moves the archives.
 
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::extract::Path;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
@@ -14,8 +14,9 @@ use conduct_api::{
     paths, quoted,
 };
 use conduct_model::{Digest, SECRET_BYTES_MAX, SecretId};
-use conduct_node::{AccessToken, Claim, Command, Duty, Object, Objects, Secret, Status, View};
-use serde::de::DeserializeOwned;
+use conduct_node::{
+    AccessToken, Apply, Claim, Command, Duty, Object, Objects, Secret, Status, View,
+};
 use tokio_util::io::ReaderStream;
 
 use crate::access::secrets::check_secrets_are_set;
@@ -27,12 +28,13 @@ use crate::base::clock::wall;
 use crate::base::error::{ApiError, SourceError};
 use crate::base::node::random_id;
 use crate::base::openapi::List;
-use crate::base::route::{BODY_TIME_MAX, Route};
+use crate::base::route::{Route, read_json};
 use crate::bundles::routes::change_bundle;
 use crate::bundles::transfers::Transfers;
 use crate::nodes::identity::Keyring;
 use crate::services::claims;
 
+/// A secret of the largest size does not fit into the body of an ordinary request.
 const BODY_BYTES_MAX: usize = 1 << 20;
 const PIECE_BYTES: usize = 128 << 10;
 
@@ -145,7 +147,9 @@ async fn backup(
 }
 
 fn secret_id(name: &str) -> Result<SecretId, ApiError> {
-    name.parse().map_err(|_| ApiError::malformed(format!("{} is no secret", quoted(name))))
+    Secret::parse_name(name)
+        .map(|(id, _)| id)
+        .ok_or_else(|| ApiError::malformed(format!("{} is no secret", quoted(name))))
 }
 
 fn decrypt(app: &App, name: &str, secret: Secret) -> Result<SavedSecret, ApiError> {
@@ -187,20 +191,12 @@ async fn archive(app: App, Path(digest): Path<String>) -> Result<Response, ApiEr
     Ok((headers, Body::from_stream(bytes)).into_response())
 }
 
-/// A secret of the largest size does not fit into the body of an ordinary request.
-async fn read_json<T: DeserializeOwned>(body: Body) -> Result<T, ApiError> {
-    let read = tokio::time::timeout(BODY_TIME_MAX, to_bytes(body, BODY_BYTES_MAX)).await;
-    let bytes = read.map_err(|_| ApiError::too_slow())?;
-    let bytes = bytes.map_err(|_| ApiError::too_large(BODY_BYTES_MAX as u64))?;
-    serde_json::from_slice(&bytes).map_err(ApiError::malformed)
-}
-
 fn from_base64(text: &str) -> Result<Vec<u8>, ApiError> {
     BASE64_STANDARD.decode(text).map_err(|_| ApiError::malformed("a value is not in Base64"))
 }
 
 async fn restore(app: App, caller: Caller, body: Body) -> Result<Json<RestoreEffect>, ApiError> {
-    let RestoreRequest { item, dry_run } = read_json(body).await?;
+    let RestoreRequest { item, dry_run } = read_json(body, BODY_BYTES_MAX).await?;
     let view = app.view().await?;
     let (effect, command) = match item {
         RestoreItem::Object(object) => plan_object(&app, &view, object)?,
@@ -234,6 +230,10 @@ fn plan_object(
     if kind == Secret::KIND {
         let secret = Objects::decode(&value).ok_or_else(refused)?;
         return plan_secret(app, view, decrypt(app, &name, secret)?);
+    }
+    // An owner would carry it out, perhaps before the volumes are restored.
+    if kind == Apply::KIND && Objects::decode::<Apply>(&value).is_none_or(|it| it.ended.is_none()) {
+        return Err(refused());
     }
     let mut effect = match view.objects.encoded().find(|it| (it.0, it.1) == (&kind, &name)) {
         None => RestoreEffect::Add,
@@ -288,7 +288,7 @@ async fn restore_bundle(
     let mut effect = RestoreEffect::None;
     if present.claim != saved.claim {
         let command = match saved.claim {
-            Some(epoch) => Command::set(&key, &Claim::Granted { epoch }),
+            Some(epoch) => Command::set(&key, &Claim { epoch }),
             None => Command::delete::<Claim>(&key),
         };
         // The id of the caller's request is for the command that scales.
@@ -315,7 +315,7 @@ async fn restore_bundle(
 }
 
 async fn restore_audit(app: App, caller: Caller, body: Body) -> Result<Json<Done>, ApiError> {
-    let mut entries: Vec<AuditEntry> = read_json(body).await?;
+    let mut entries: Vec<AuditEntry> = read_json(body, BODY_BYTES_MAX).await?;
     app.check_quorum(&*app.view().await?)?;
     // The log drops its oldest entries first, so entries from the future would outlast true ones.
     if entries.iter().any(|entry| entry.timestamp.0 > wall()) {

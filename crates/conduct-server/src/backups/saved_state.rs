@@ -4,11 +4,10 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{SavedBundle, SavedObject, SavedState, SavedVolume, Timestamp};
 use conduct_model::{BundleId, Restart, VolumeId, VolumeUse};
-use conduct_node::{BundleView, Claim, Descriptor, Object, Objects, Schedule, Secret, View};
+use conduct_node::{Apply, BundleView, Claim, Descriptor, Object, Objects, Schedule, Secret, View};
 
 use crate::base::app::{loaded_at, name_of};
 use crate::base::clock::wall;
-use crate::services::claims;
 
 /// Objects of these kinds are about the nodes of one cluster, or ask for something to be done once,
 /// such as the deletion of snapshots.
@@ -16,6 +15,7 @@ const UNSAVED_KINDS: &[&str] = &[
     "drain",
     "revocation",
     "admission",
+    "pending-claim",
     "join-token",
     "join-token-use",
     "key-rotation",
@@ -37,7 +37,12 @@ const UNSAVED_KINDS: &[&str] = &[
 pub(crate) fn saved_state(view: &View) -> SavedState {
     let mut bundles: Vec<_> = view.bundles.iter().collect();
     bundles.sort_by_key(|(_, bundle)| loaded_at(bundle));
-    let objects = view.objects.encoded().filter(|(kind, ..)| is_saved(kind));
+    let objects = view.objects.encoded().filter(|(kind, _, value)| {
+        // The scales of the bundles say how far it has come.
+        let is_open = *kind == Apply::KIND
+            && Objects::decode::<Apply>(value).is_none_or(|it| it.ended.is_none());
+        is_saved(kind) && !is_open
+    });
     let objects = objects.map(|(kind, name, value)| SavedObject {
         kind: kind.to_owned(),
         name: name.to_owned(),
@@ -79,7 +84,7 @@ pub(crate) fn saved_bundle(view: &View, id: BundleId, bundle: &BundleView) -> Sa
         name: name_of(bundle).to_owned(),
         scale: bundle.desired.map(|it| it.scale),
         affinity: bundle.desired.and_then(|it| it.affinity),
-        claim: view.objects.get(&id.to_string()).and_then(claims::epoch),
+        claim: view.objects.get::<Claim>(&id.to_string()).map(|it| it.epoch),
         is_untrusted: descriptor.is_some_and(|it| !it.is_trusted),
         is_scoped: descriptor.is_some_and(|it| it.is_scoped),
         is_job: descriptor.is_some_and(|it| it.restart == Restart::Never),

@@ -124,6 +124,7 @@ impl From<Refusal> for ApiError {
             R::RequestIdReused => (S::UNPROCESSABLE_ENTITY, "request-id-reused"),
             R::Busy { .. } => (S::TOO_MANY_REQUESTS, "busy"),
             R::NoRoomForArchive(_) => (S::FORBIDDEN, "no-room"),
+            R::NameTaken(_) => (S::CONFLICT, "name-taken"),
             R::Departing => (S::CONFLICT, "departing"),
             R::HasVolume(_) => (S::CONFLICT, "has-volume"),
             R::DiskFailed => (S::SERVICE_UNAVAILABLE, "disk-failed"),

@@ -9,6 +9,7 @@ use axum::handler::Handler;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use axum::routing::{self, MethodRouter};
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
 
@@ -36,6 +37,7 @@ pub(crate) struct Route {
 const PATH_PARAMETERS: &[(&str, &str)] = &[
     ("{digest}", "SHA-256 of the archive"),
     ("{time}", "When the state snapshot was taken"),
+    ("{project}", "Name of the project"),
     ("{rollout}", "Id of the rollout"),
     ("{*secret}", "System and name of the secret, such as shop/db-password"),
     ("{bundle}", "Id, beginning of an id, name, or name:tag"),
@@ -244,6 +246,17 @@ async fn read_body(request: Request, next: Next) -> Result<Response, ApiError> {
     let body = body.map_err(|_| ApiError::too_large(BODY_BYTES_MAX as u64))?;
     let request = Request::from_parts(parts, Body::from(body));
     Ok(next.run(request).await)
+}
+
+/// For a route with [`Route::upload`], whose body may be larger than that of an ordinary request.
+pub(crate) async fn read_json<T: DeserializeOwned>(
+    body: Body,
+    bytes_max: usize,
+) -> Result<T, ApiError> {
+    let read = tokio::time::timeout(BODY_TIME_MAX, to_bytes(body, bytes_max)).await;
+    let bytes = read.map_err(|_| ApiError::too_slow())?;
+    let bytes = bytes.map_err(|_| ApiError::too_large(bytes_max as u64))?;
+    serde_json::from_slice(&bytes).map_err(ApiError::malformed)
 }
 
 pub(crate) const COUNT_MAX: u32 = 100;

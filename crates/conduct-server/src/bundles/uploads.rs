@@ -451,7 +451,7 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         FileSystemType::OciBundle => ComponentKind::OciBundle,
         FileSystemType::Docker => ComponentKind::Docker,
     });
-    Descriptor {
+    let descriptor = Descriptor {
         name: conf.name.to_string(),
         compatibility_version: conf.compatibility_version.to_string(),
         system: conf.system.clone(),
@@ -478,15 +478,15 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         conf_digest: None,
         is_trusted: false,
         is_scoped: false,
-        depends_on: depends_on(&conf.annotations).unwrap_or_default(),
-    }
+        depends_on: compose_record(&conf.annotations).map(|it| it.depends_on()).unwrap_or_default(),
+        names: Vec::new(),
+    };
+    Descriptor { names: claims::names_of(&descriptor), ..descriptor }
 }
 
-/// `conduct apply` keeps the definition of a service in an annotation, as JSON.
-fn depends_on(annotations: &Annotations) -> Option<Vec<String>> {
-    let record = Annotation::find(annotations, &["conduct-compose"])?.as_text()?;
-    let record: Value = serde_json::from_str(record).ok()?;
-    Some(record["definition"]["depends_on"].as_object()?.keys().cloned().collect())
+fn compose_record(annotations: &Annotations) -> Option<conduct_compose::Record> {
+    let record = Annotation::find(annotations, &[conduct_compose::ANNOTATION])?;
+    serde_json::from_str(record.as_text()?).ok()
 }
 
 fn endpoints(conf: &Conf) -> BTreeMap<String, Endpoint> {

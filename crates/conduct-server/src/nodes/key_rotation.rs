@@ -212,7 +212,8 @@ impl KeyRotation {
         let key = self.keyring.secrets_key().context("this is no core node")?;
         let mut count = 0;
         for (name, secret) in view.objects.iter::<Secret>() {
-            let encrypted = name.parse().ok().and_then(|id| key.reencrypt(&id, &secret.encrypted));
+            let encrypted =
+                Secret::parse_name(name).and_then(|(id, _)| key.reencrypt(&id, &secret.encrypted));
             if let Some((encrypted, version)) = encrypted.zip(view.objects.version::<Secret>(name))
             {
                 // The node skips the secrets of whose change or removal it knows.

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use conduct_api::{SupportFile, paths};
-use conduct_model::SecretId;
 use conduct_net::Sender;
 use conduct_node::{Secret, View};
 use futures_util::future::join_all;
@@ -125,7 +124,8 @@ async fn collect(app: App, caller: Caller) -> Result<List<SupportFile>, ApiError
 fn secret_texts(view: &View, key: &SecretsKey) -> Vec<String> {
     let mut texts = BTreeSet::new();
     for (name, secret) in view.objects.iter::<Secret>() {
-        let value = name.parse().ok().and_then(|id: SecretId| key.decrypt(&id, &secret.encrypted));
+        let value =
+            Secret::parse_name(name).and_then(|(id, _)| key.decrypt(&id, &secret.encrypted));
         add_forms(&value.unwrap_or_default(), &mut texts);
     }
     let mut texts: Vec<String> =

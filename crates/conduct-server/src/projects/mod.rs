@@ -2,6 +2,8 @@
 
 pub(crate) mod client_program;
 pub(crate) mod compose;
+pub(crate) mod describe;
+pub(crate) mod routes;
 
 use std::sync::Arc;
 

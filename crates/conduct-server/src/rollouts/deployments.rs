@@ -78,8 +78,8 @@ async fn deploy(
     let (new, archives) = read.await.map_err(ApiError::internal)??;
     caller.check_bundle(&new.name)?;
     let view = app.view().await?;
-    let targets = rollouts::predecessors(&view, &new)
-        .filter(|(_, it)| tags.iter().all(|tag| it.tags.contains(tag)));
+    let targets =
+        view.predecessors(&new).filter(|(_, it)| tags.iter().all(|tag| it.tags.contains(tag)));
     let mut olds: Vec<Option<BundleId>> = targets.map(|(id, _)| Some(id)).collect();
     match olds.len() {
         0 if !tags.is_empty() => {

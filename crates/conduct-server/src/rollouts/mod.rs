@@ -13,10 +13,11 @@ use conduct_api::{
     self as api, RequestCount, RolloutChange, RolloutStart, RolloutState, RolloutStrategy,
     Timestamp, TrafficReport, Unresolved, paths, quoted,
 };
-use conduct_model::{BundleId, RequestId, RolloutPlan, Span, Strategy, Traffic};
+use conduct_model::{RequestId, RolloutPlan, Span, Strategy, Traffic};
 use conduct_node::{
-    Command, Descriptor, EndedRollout, KeptRollout, Rollout, RolloutAction, RolloutCommand,
-    RolloutFailure, RolloutRequest, RolloutResult, Stage, View, rollout_name,
+    AdmittedRollout, Command, EndedRollout, KeptRollout, NotAdmitted, Rollout, RolloutAction,
+    RolloutAsk, RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Stage, View,
+    rollout_name,
 };
 
 use crate::access::quotas;
@@ -33,15 +34,8 @@ use crate::services::claims;
 /// Ended rollouts that are kept of each service, with their releases.
 const HISTORY_MAX: usize = 10;
 
-/// Rollouts of a system that have not ended.
-const QUEUE_MAX: usize = 8;
-
 /// An owner obeys a command within this time, unless it has just died.
 const OBEY_TIME_MAX: Duration = Duration::from_secs(8);
-
-/// How long a rolling update watches the last instance of a release that gets requests from the ingress.
-/// The ingress needs five seconds to tell that an instance hangs.
-const PUBLIC_WATCH_MILLIS: u64 = 8_000;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -75,7 +69,7 @@ async fn list(app: App, caller: Caller) -> Result<List<api::Rollout>, ApiError> 
 }
 
 pub(crate) fn visible(view: &View, caller: &Caller) -> Vec<api::Rollout> {
-    let seen = view.objects.rollouts().into_iter().filter(|it| caller.sees(&it.request.service));
+    let seen = view.kept_rollouts().into_iter().filter(|it| caller.sees(&it.request.service));
     seen.map(|it| describe(view, &it)).collect()
 }
 
@@ -89,7 +83,7 @@ async fn get(
 }
 
 pub(crate) fn find(view: &View, caller: &Caller, id: &str) -> Result<KeptRollout, ApiError> {
-    let mut all = view.objects.rollouts().into_iter();
+    let mut all = view.kept_rollouts().into_iter();
     all.find(|it| Some(it.id) == id.parse().ok() && caller.sees(&it.request.service)).ok_or_else(
         || {
             let text = format!("there is no rollout {}", quoted(id));
@@ -116,78 +110,27 @@ pub(crate) async fn start(
 ) -> Result<RequestId, ApiError> {
     app.send(Command::ReadQuorum).await?;
     let (view, new) = app.bundle(&caller, &asked.bundle).await?;
-    let descriptor = descriptor_of(&view, new)?;
-    let (service, system) = (&descriptor.name, &descriptor.system.name);
-    caller.check_system(system.as_str())?;
-    let kept = view.objects.rollouts();
-    let open: Vec<_> =
-        kept.iter().filter(|it| it.system == *system && it.ended.is_none()).collect();
-    let is_repeated = kept.iter().find(|it| it.id == caller.request);
-    let is_same = |it: &&&KeptRollout| it.request.new == new && it.request.old != Some(new);
-    if let Some(same) = is_repeated.or(open.last().filter(is_same).copied()) {
-        return Ok(same.id);
-    }
-    if let Some(other) = open.first().filter(|_| !asked.queue || open.len() >= QUEUE_MAX) {
-        let other = &other.request.service;
-        let advice = if asked.queue { "the queue is full" } else { "to wait for it, add --queue" };
-        let text = format!(
-            "a rollout of {other} is running in the system {system}\n{advice}\nsee it: conduct rollout show {other}"
-        );
-        return Err(ApiError::new(StatusCode::CONFLICT, "rollout-running", text));
-    }
-    let old = match &asked.replace {
+    let replace = match &asked.replace {
         Some(name) => Some(app.bundle(&caller, name).await?.1),
-        None => only_predecessor(&view, descriptor)?,
+        None => None,
     };
-    let mut can_overlap = descriptor.can_overlap;
-    if let Some(old) = old {
-        can_overlap &= check_predecessor(&view, old, descriptor)?.can_overlap;
-    }
-    if old == Some(new) && asked.replace.is_none() && open.is_empty() {
-        return Err(ApiError::new(
-            StatusCode::CONFLICT,
-            "unchanged",
-            format!("{service} {} runs already", new.short()),
-        ));
-    }
-    if old == Some(new)
-        && open.is_empty()
-        && (asked.scale.is_some() || asked.strategy != RolloutStrategy::Rolling)
-    {
-        return Err(ApiError::malformed(
-            "a restart keeps the scale, and has no other strategy than rolling",
-        ));
-    }
-    let is_successor =
-        |it: &BundleId| descriptor_of(&view, *it).is_ok_and(|it| is_compatible(it, descriptor));
-    let mut plan = plan(asked, can_overlap).map_err(ApiError::malformed)?;
-    // A rollback must not keep the bad release for longer.
-    let has_served = |it: &KeptRollout| it.has_succeeded() && it.replaced() == Some(new);
-    if asked.monitor_ms.is_none()
-        && plan.strategy == Strategy::Rolling
-        && old.is_some_and(|old| old != new)
-        && claims::acls_of(descriptor).next().is_some()
-        && !kept.iter().any(has_served)
-    {
-        let rest = PUBLIC_WATCH_MILLIS.saturating_sub(plan.min_ready.as_millis());
-        plan.monitor = plan.monitor.max(Span::millis(rest));
-    }
-    let request = RolloutRequest {
-        service: service.clone(),
-        old,
+    let ask = RolloutAsk {
+        id: caller.request,
         new,
-        successors: open.iter().map(|it| it.request.new).filter(is_successor).collect(),
+        replace,
         scale: asked.scale,
-        plan,
         is_queued: asked.queue,
-        number: kept.iter().map(|it| it.request.number.saturating_add(1)).max().unwrap_or(0),
+        has_monitor: asked.monitor_ms.is_some(),
         by: caller.person.name.clone(),
         at: wall(),
     };
-    // What a rollout in a queue needs is known only when it begins.
-    if open.is_empty() {
-        check_quota(&view, &request)?;
-    }
+    let request = match view.admit_rollout(ask, |can_overlap| plan(asked, can_overlap)) {
+        Ok(AdmittedRollout::New(request)) => request,
+        Ok(AdmittedRollout::Known(id)) => return Ok(id),
+        Err(refusal) => return Err(not_admitted(refusal)),
+    };
+    let descriptor = view.bundles[&new].descriptor.as_deref().expect("the admission has read it");
+    let (service, system, old) = (&descriptor.name, &descriptor.system.name, request.old);
     check_secrets_are_set(app, new).await?;
     claims::acquire(app, &view, &caller, new, false).await?;
     let (id, subject) = (caller.request, format!("{service} {}", new.short()));
@@ -199,79 +142,19 @@ pub(crate) async fn start(
     Ok(id)
 }
 
-/// Refuses a rollout that a quota has no room for, at its end or while both releases run.
-fn check_quota(view: &View, request: &RolloutRequest) -> Result<(), ApiError> {
-    let new = descriptor_of(view, request.new)?;
-    let (old_cost, old_scale) = match request.old {
-        Some(old) => (descriptor_of(view, old)?.cost(), view.bundles[&old].scale()),
-        None => Default::default(),
-    };
-    let scale = request.scale.unwrap_or(old_scale).max(1);
-    let (before, after) = (old_cost.times(old_scale), new.cost().times(scale));
-    quotas::check(view, new, after.minus(before), None)?;
-    let surge = match &request.plan.strategy {
-        Strategy::Rolling => 0,
-        Strategy::BlueGreen => scale,
-        Strategy::Canary { steps, .. } => {
-            scale.saturating_mul(steps.last().copied().unwrap_or(0).into()).div_ceil(100)
+pub(crate) fn not_admitted(refusal: NotAdmitted) -> ApiError {
+    match refusal {
+        NotAdmitted::Malformed(text) => ApiError::malformed(text),
+        NotAdmitted::Conflict(text) => ApiError::conflict(text),
+        NotAdmitted::Running(text) => ApiError::new(StatusCode::CONFLICT, "rollout-running", text),
+        NotAdmitted::Unchanged(text) => ApiError::new(StatusCode::CONFLICT, "unchanged", text),
+        NotAdmitted::Ambiguous(reference, candidates) => {
+            Unresolved::Ambiguous { reference, candidates }.into()
         }
-    };
-    let surge = surge.max(request.plan.max_surge).min(scale);
-    // The first new instances run beside all old ones, and the last old one beside all new ones.
-    let last_old = old_cost.times(surge.min(1));
-    let more = new.cost().times(surge).at_least(after.plus(last_old).minus(before));
-    let advice =
-        "old and new instances run side by side; to stop an old one first, add --max-surge 0";
-    quotas::check(view, new, more, Some(advice))
-}
-
-fn descriptor_of(view: &View, bundle: BundleId) -> Result<&Descriptor, ApiError> {
-    let descriptor = view.bundles.get(&bundle).and_then(|it| it.descriptor.as_deref());
-    descriptor.ok_or_else(|| {
-        ApiError::conflict(format!("this node cannot read the record of {}", bundle.short()))
-    })
-}
-
-fn is_compatible(one: &Descriptor, other: &Descriptor) -> bool {
-    one.name == other.name && one.compatibility_version == other.compatibility_version
-}
-
-/// The running releases with the same name and compatibility version.
-pub(crate) fn predecessors<'v>(
-    view: &'v View,
-    new: &'v Descriptor,
-) -> impl Iterator<Item = (BundleId, &'v Descriptor)> {
-    let running = view.bundles.iter().filter(|(_, it)| it.scale() > 0);
-    let running = running.filter_map(|(id, it)| Some((*id, it.descriptor.as_deref()?)));
-    running.filter(|(_, it)| is_compatible(it, new))
-}
-
-fn only_predecessor(view: &View, new: &Descriptor) -> Result<Option<BundleId>, ApiError> {
-    let candidates: Vec<BundleId> = predecessors(view, new).map(|(id, _)| id).collect();
-    match candidates[..] {
-        [] | [_] => Ok(candidates.first().copied()),
-        _ => Err(Unresolved::Ambiguous { reference: new.name.clone(), candidates }.into()),
+        NotAdmitted::OverQuota(excess, advice) => {
+            quotas::over_quota(excess, advice.unwrap_or(quotas::ADVICE))
+        }
     }
-}
-
-fn check_predecessor<'v>(
-    view: &'v View,
-    id: BundleId,
-    new: &Descriptor,
-) -> Result<&'v Descriptor, ApiError> {
-    let old = descriptor_of(view, id)?;
-    let problem = match () {
-        () if view.bundles[&id].scale() == 0 => {
-            format!("does not run\nstart it: conduct run {}", id.short())
-        }
-        () if old.name != new.name => format!("cannot be replaced by a bundle called {}", new.name),
-        () if old.system.name != new.system.name => format!(
-            "belongs to the system {}, and the new release to {}\nkeep the system, or run the new release and stop the old one",
-            old.system.name, new.system.name
-        ),
-        () => return Ok(old),
-    };
-    Err(ApiError::conflict(format!("{} {} {problem}", old.name, id.short())))
 }
 
 fn plan(asked: &RolloutStart, can_overlap: bool) -> Result<RolloutPlan, &'static str> {
@@ -355,10 +238,9 @@ async fn prune(app: &App, service: &str) -> Result<(), ApiError> {
         app.send(Command::delete::<RolloutCommand>(&name)).await?;
         app.send(Command::delete::<EndedRollout>(&name)).await?;
     }
-    let releases = |all: &[KeptRollout]| -> BTreeSet<BundleId> {
-        all.iter().flat_map(|it| it.replaced().into_iter().chain([it.release()])).collect()
-    };
-    for bundle in releases(&removed).difference(&releases(&kept)) {
+    let releases = removed.iter().flat_map(|it| it.replaced().into_iter().chain([it.release()]));
+    let used = app.view().await?.objects.releases_in_histories();
+    for bundle in releases.collect::<BTreeSet<_>>().difference(&used) {
         if view.bundles.get(bundle).is_some_and(|it| it.scale() == 0) {
             app.send(Command::Unload { bundle: *bundle }).await?;
         }
@@ -472,6 +354,7 @@ pub(crate) fn describe(view: &View, kept: &KeptRollout) -> api::Rollout {
         old: old.map(|it| it.to_string()),
         new: new.to_string(),
         tag: loaded.and_then(|it| it.descriptor.as_ref()?.tags.first().cloned()),
+        is_step: kept.request.is_step,
         strategy: match kept.request.plan.strategy {
             Strategy::Rolling => RolloutStrategy::Rolling,
             Strategy::BlueGreen => RolloutStrategy::BlueGreen,

@@ -1,25 +1,20 @@
-//! Service names, paths and ports belong to the system that runs them first.
-//!
-//! Before the first run of a bundle, the node writes a pending [`Claim`], reads a quorum, and grants the
-//! claim only if it then knows no rival. Of two nodes that do this at once, at least one sees the claim
-//! of the other, so no clock decides. Proxies and the service locator follow [`Owners`].
+//! Which service names, paths and ports a caller may claim. They belong to the system that runs them
+//! first: `conduct-node`, `claims.rs`.
 //!
 //! A token with a scope can claim only names that its scope covers, or that it has a [`Grant`] for.
 //! Otherwise it could take names before the team comes that they are meant for.
 
-use std::collections::BTreeMap;
-use std::fmt;
-use std::num::NonZeroU16;
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use axum::http::StatusCode;
 use conduct_model::{Acl, BundleId, HttpRule, PathMatch};
-use conduct_node::{Claim, Command, Descriptor, Endpoint, View, covers, matches};
+use conduct_node::{
+    Claim, ClaimedName as Name, Command, Descriptor, Endpoint, Owners, Refusal, View, covers,
+    matches,
+};
 use conduct_routing::{RequestPattern, fixed_beginning, shadows};
-use tokio::time::{Instant, timeout_at};
 
-use crate::base::app::App;
+use crate::base::app::{App, current_view};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::node::random_id;
@@ -27,36 +22,8 @@ use crate::base::node::random_id;
 /// A bundle with this service name gets all logs and events, as in ConductR.
 pub(crate) const LOG_STORE_SERVICE: &str = "elastic-search";
 
-/// How long a node waits for another node to grant or withdraw a pending claim.
-const RIVAL_TIME_MAX: Duration = Duration::from_secs(3);
-
-/// What only one system can have.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Name {
-    Service(String),
-    Requests(String),
-    Port(NonZeroU16),
-}
-
-impl Name {
-    /// DNS ignores case, so `DB` must not belong to another system than `db`.
-    pub(crate) fn of_service(name: &str) -> Name {
-        Name::Service(name.to_ascii_lowercase())
-    }
-
-    pub(crate) fn of_rule(rule: &HttpRule) -> Name {
-        Name::Requests(RequestPattern(rule).to_string())
-    }
-}
-
-impl fmt::Display for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Name::Service(name) => write!(f, "the service name {name}"),
-            Name::Requests(pattern) => write!(f, "the path {pattern}"),
-            Name::Port(port) => write!(f, "the port {port}"),
-        }
-    }
+pub(crate) fn name_of_rule(rule: &HttpRule) -> Name {
+    Name::Requests(RequestPattern(rule).to_string())
 }
 
 /// A scope that lets a token claim names beside those of its projects.
@@ -120,86 +87,23 @@ pub(crate) fn acls_of(bundle: &Descriptor) -> impl Iterator<Item = Acl> {
     bundle.endpoints.values().filter_map(|endpoint| read_acls(endpoint).ok()).flatten()
 }
 
-fn service_names_of(bundle: &Descriptor) -> Vec<Name> {
-    let names = bundle.endpoints.values().filter_map(|it| it.service_name.as_deref());
-    names.map(Name::of_service).collect()
-}
-
-fn names_of(bundle: &Descriptor) -> Vec<Name> {
-    let mut names = service_names_of(bundle);
+pub(crate) fn names_of(bundle: &Descriptor) -> Vec<Name> {
+    let services = bundle.endpoints.values().filter_map(|it| it.service_name.as_deref());
+    let mut names: Vec<Name> = services.map(Name::of_service).collect();
     for acl in acls_of(bundle) {
-        names.extend(acl.http.iter().map(Name::of_rule));
+        names.extend(acl.http.iter().map(name_of_rule));
         names.extend(acl.tcp.into_iter().map(Name::Port));
     }
     names
 }
 
-/// The claims of all loaded bundles.
-fn claims(view: &View) -> impl Iterator<Item = (BundleId, &Descriptor, Claim)> {
-    view.bundles.iter().filter_map(|(id, bundle)| {
-        let descriptor = bundle.descriptor.as_deref().filter(|it| !it.endpoints.is_empty())?;
-        Some((*id, descriptor, view.objects.get(&id.to_string())?))
-    })
-}
-
-/// For each name, the latest bundle that was granted it. The name belongs to the system of that bundle.
-pub(crate) struct Owners<'a>(BTreeMap<Name, &'a Descriptor>);
-
-impl<'a> Owners<'a> {
-    pub(crate) fn of_all(view: &'a View) -> Owners<'a> {
-        Owners::new(view, names_of)
-    }
-
-    /// Costs less, because it parses no rules.
-    pub(crate) fn of_services(view: &'a View) -> Owners<'a> {
-        Owners::new(view, service_names_of)
-    }
-
-    fn new(view: &'a View, names: fn(&Descriptor) -> Vec<Name>) -> Owners<'a> {
-        let granted = claims(view).filter_map(|(id, it, claim)| Some(((epoch(claim)?, id), it)));
-        let mut owners = BTreeMap::new();
-        for bundle in granted.collect::<BTreeMap<_, _>>().into_values() {
-            owners.extend(names(bundle).into_iter().map(|name| (name, bundle)));
-        }
-        Owners(owners)
-    }
-
-    /// Whether requests for the name may go to this bundle.
-    pub(crate) fn allow(&self, name: &Name, bundle: &Descriptor) -> bool {
-        self.0.get(name).is_none_or(|owner| owner.system.name == bundle.system.name)
-    }
-
-    /// What a bundle declares and other systems own.
-    fn conflicts(&self, bundle: &Descriptor) -> Vec<(&'a Descriptor, Name)> {
-        let taken = names_of(bundle).into_iter().filter(|name| !self.allow(name, bundle));
-        taken.map(|name| (self.0[&name], name)).collect()
-    }
-
-    /// The same in sentences.
-    pub(crate) fn describe_conflicts(&self, bundle: &Descriptor) -> Vec<String> {
-        let sentence = |(owner, name): (&Descriptor, Name)| {
-            format!(
-                "{name} belongs to the system {}, not to {}",
-                owner.system.name, bundle.system.name
-            )
-        };
-        self.conflicts(bundle).into_iter().map(sentence).collect()
-    }
-}
-
-pub(crate) fn epoch(claim: Claim) -> Option<u64> {
-    match claim {
-        Claim::Pending => None,
-        Claim::Granted { epoch } => Some(epoch),
-    }
-}
-
-fn name_taken(reason: &str) -> ApiError {
-    let text = format!(
-        "{reason}\nchoose another one, unload the bundles of that system, or as an administrator \
-         add --take-over"
-    );
-    ApiError::new(StatusCode::CONFLICT, "name-taken", text)
+/// The bundles that have claimed their names.
+fn claimed(view: &View) -> impl Iterator<Item = &Descriptor> {
+    let claimed = view
+        .bundles
+        .iter()
+        .filter(|(id, _)| view.objects.version::<Claim>(&id.to_string()).is_some());
+    claimed.filter_map(|(_, it)| it.descriptor.as_deref())
 }
 
 /// Refuses a bundle that would take requests away from another system.
@@ -209,7 +113,7 @@ pub(crate) fn check(
     bundle: &Descriptor,
     takes_over: bool,
 ) -> Result<(), ApiError> {
-    let owners = Owners::of_all(view);
+    let owners = view.owners();
     let person = &caller.person;
     if takes_over && person.role < Role::Admin {
         let (name, role) = (&person.name, person.role);
@@ -223,10 +127,11 @@ pub(crate) fn check(
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
     }
-    for (owner, _) in owners.conflicts(bundle) {
-        if !takes_over {
-            return Err(name_taken(&owners.describe_conflicts(bundle).join("\n")));
-        }
+    let (others, sentences): (Vec<_>, Vec<_>) = owners.conflicts(bundle).into_iter().unzip();
+    if !others.is_empty() && !takes_over {
+        return Err(Refusal::NameTaken(sentences.join("\n")).into());
+    }
+    for owner in others {
         caller.check_system(owner.system.name.as_str())?;
     }
     if caller.sees_all() {
@@ -271,9 +176,9 @@ impl<'a> Scope<'a> {
         caller: &'a Caller,
         bundle: &'a Descriptor,
     ) -> Scope<'a> {
-        let owner = |rule: &HttpRule| owners.0.get(&Name::of_rule(rule)).map(|it| &it.system.name);
-        let of_system = claims(view).filter(|(_, it, _)| it.system.name == bundle.system.name);
-        let of_system = of_system.flat_map(|(_, it, _)| rules_of(it));
+        let owner = |rule: &HttpRule| owners.of(&name_of_rule(rule)).map(|it| &it.system.name);
+        let of_system = claimed(view).filter(|it| it.system.name == bundle.system.name);
+        let of_system = of_system.flat_map(rules_of);
         Scope {
             caller,
             bundle,
@@ -319,7 +224,7 @@ impl<'a> Scope<'a> {
             );
             Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text))
         };
-        for name in names_of(self.bundle).iter().filter(|it| !self.owners.0.contains_key(it)) {
+        for name in self.bundle.names.iter().filter(|it| self.owners.of(it).is_none()) {
             match name {
                 Name::Service(service) if !self.has_service(service) => {
                     return refuse(name, format!("service:{service}"));
@@ -342,19 +247,17 @@ impl<'a> Scope<'a> {
                 && !self.grants.iter().any(|it| it.has_rule(rule))
                 && self.prefixes_of(rule).next().is_none()
         });
-        foreign.map_or(Ok(()), |rule| refuse(&Name::of_rule(rule), grant_for(rule)))
+        foreign.map_or(Ok(()), |rule| refuse(&name_of_rule(rule), grant_for(rule)))
     }
 
     /// The most specific rule wins, so a new rule could take requests from a rule of another system.
     fn check_shadows(&self, view: &View) -> Result<(), ApiError> {
-        for (_, other, _) in claims(view).filter(|(_, it, _)| !self.covers(it.system.name.as_str()))
-        {
-            for theirs in rules_of(other).filter(|it| self.owners.allow(&Name::of_rule(it), other))
-            {
+        for other in claimed(view).filter(|it| !self.covers(it.system.name.as_str())) {
+            for theirs in rules_of(other).filter(|it| self.owners.allow(&name_of_rule(it), other)) {
                 let mut taking = self.new.iter().filter(|own| shadows(own, &theirs));
                 if let Some(own) = taking.find(|own| !self.may_shadow(own, &theirs)) {
                     let grant = grant_for(own);
-                    let (own, theirs) = (Name::of_rule(own), Name::of_rule(&theirs));
+                    let (own, theirs) = (name_of_rule(own), name_of_rule(&theirs));
                     let text = format!(
                         "{own} would take requests from {theirs} of the system {}\nchoose another \
                          one, or let somebody whose token covers both systems load and run the bundle, or \
@@ -390,22 +293,6 @@ fn grant_for(rule: &HttpRule) -> String {
     }
 }
 
-/// The first bundle of another system with a pending claim to a free name of this bundle, and the
-/// refusal because of it.
-fn find_rival(view: &View, bundle: &Descriptor) -> Option<(BundleId, ApiError)> {
-    let (owners, names) = (Owners::of_all(view), names_of(bundle));
-    let is_contested = |name: &Name| names.contains(name) && !owners.0.contains_key(name);
-    claims(view).filter(|(_, it, _)| it.system.name != bundle.system.name).find_map(
-        |(id, it, _)| {
-            let name = names_of(it).into_iter().find(is_contested)?;
-            Some((
-                id,
-                name_taken(&format!("{name} is being claimed by the system {}", it.system.name)),
-            ))
-        },
-    )
-}
-
 /// Gives the names of a bundle to its system, before the bundle runs.
 pub(crate) async fn acquire(
     app: &App,
@@ -415,57 +302,18 @@ pub(crate) async fn acquire(
     takes_over: bool,
 ) -> Result<(), ApiError> {
     let loaded = &view.bundles[&id];
-    let Some(bundle) = loaded.descriptor.as_deref().filter(|it| !names_of(it).is_empty()) else {
+    let Some(bundle) = loaded.descriptor.as_deref().filter(|it| !it.names.is_empty()) else {
         return Ok(());
     };
-    let key = id.to_string();
-    let is_granted = |view: &View| view.objects.get(&key).and_then(epoch).is_some();
-    if is_granted(view) && !takes_over {
+    if view.objects.version::<Claim>(&id.to_string()).is_some() && !takes_over {
         // A running bundle that has lost one name must still be scaled for its others.
-        let is_running = loaded.desired.is_some_and(|desired| desired.scale > 0);
-        return if is_running { Ok(()) } else { check(view, caller, bundle, false) };
+        return if loaded.scale() > 0 { Ok(()) } else { check(view, caller, bundle, false) };
     }
-    // A pending claim must not replace one that another node has granted a moment ago.
-    app.send(Command::ReadQuorum).await?;
-    let mut view = app.view().await?;
-    check(&view, caller, bundle, takes_over)?;
-    if !takes_over && !is_granted(&view) {
-        app.send(Command::set(&key, &Claim::Pending)).await?;
-        app.send(Command::ReadQuorum).await?;
-        if let Err(refusal) = wait_for_rivals(app, caller, id, bundle).await {
-            app.send(Command::delete::<Claim>(&key)).await?;
-            return Err(refusal);
-        }
-        view = app.view().await?;
-    }
-    let latest = view.objects.iter().filter_map(|(_, claim)| epoch(claim)).max();
-    let granted = Claim::Granted { epoch: latest.unwrap_or(0).saturating_add(1) };
+    check(&*current_view(app).await?, caller, bundle, takes_over)?;
     // The id of the caller's request is for the command that scales.
     let mut caller = caller.clone();
     caller.author.request_id = random_id();
     let action = if takes_over { "take over the names of" } else { "claim the names of" };
     let subject = format!("{} {}", bundle.name, id.short());
-    app.change(caller, action, &subject, Command::set(&key, &granted)).await.map(drop)
-}
-
-/// Succeeds once no other system claims a name of the bundle. Of two pending claims that know each
-/// other, the one with the higher id gives up.
-async fn wait_for_rivals(
-    app: &App,
-    caller: &Caller,
-    id: BundleId,
-    bundle: &Descriptor,
-) -> Result<(), ApiError> {
-    let deadline = Instant::now() + RIVAL_TIME_MAX;
-    let mut views = app.node.views();
-    loop {
-        let view = app.view().await?;
-        check(&view, caller, bundle, false)?;
-        let Some((rival, refusal)) = find_rival(&view, bundle) else {
-            return Ok(());
-        };
-        if rival < id || timeout_at(deadline, views.changed()).await.is_err() {
-            return Err(refusal);
-        }
-    }
+    app.change(caller, action, &subject, Command::Claim { bundle: id, takes_over }).await.map(drop)
 }

@@ -11,7 +11,7 @@ use axum::extract::OriginalUri;
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use conduct_api::{Frame, ServiceHost, quoted};
-use conduct_node::{AccessToken, BundleView, Endpoint, Status, View, covers};
+use conduct_node::{AccessToken, BundleView, ClaimedName, Endpoint, Status, View, covers};
 use conduct_routing::{Candidate, balance};
 use conduct_runtime::connection_owner;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared, join_all};
@@ -26,7 +26,7 @@ use crate::base::node::random_id;
 use crate::base::openapi::List;
 use crate::base::route::{Route, query_values};
 use crate::base::settings::ExternalAddress;
-use crate::services::claims::{Grant, Name, Owners};
+use crate::services::claims::Grant;
 use crate::services::external::host_at;
 
 /// Clients write these paths in several ways, so one handler parses and answers them all.
@@ -300,7 +300,7 @@ struct Instance {
 impl Instances {
     fn of(view: &View) -> Instances {
         let mut services: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
-        let owners = Owners::of_services(view);
+        let owners = view.owners();
         for (id, bundle) in &view.bundles {
             let Some(descriptor) = bundle.descriptor.as_deref() else {
                 continue;
@@ -320,7 +320,9 @@ impl Instances {
                         is_here: it.node == view.node,
                     })
                 });
-                if !service.is_empty() && owners.allow(&Name::of_service(service), descriptor) {
+                if !service.is_empty()
+                    && owners.allow(&ClaimedName::of_service(service), descriptor)
+                {
                     let known = services.entry(service.to_owned()).or_default();
                     known.extend(instances);
                 }
@@ -348,13 +350,13 @@ pub(crate) fn service_endpoints<'v>(
     view: &'v View,
     service: &str,
 ) -> Vec<(&'v BundleView, &'v str, &'v Endpoint)> {
-    let owners = std::cell::LazyCell::new(|| Owners::of_services(view));
+    let owners = std::cell::LazyCell::new(|| view.owners());
     let mut found = Vec::new();
     for bundle in view.serving_bundles() {
         let Some(descriptor) = bundle.descriptor.as_deref() else { continue };
         for (name, endpoint) in &descriptor.endpoints {
             if endpoint.service_name.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(service))
-                && owners.allow(&Name::of_service(service), descriptor)
+                && owners.allow(&ClaimedName::of_service(service), descriptor)
             {
                 found.push((bundle, name.as_str(), endpoint));
             }

@@ -16,7 +16,7 @@ use axum::response::Response;
 use conduct_api::{Acl, Frame, Routes, ServerAddress, Timestamp, paths};
 use conduct_model::{BundleId, Strategy};
 use conduct_net::Sender;
-use conduct_node::{Command, Descriptor, Endpoint, View};
+use conduct_node::{ClaimedName, Command, Descriptor, Endpoint, View};
 use conduct_routing::{EndpointId, ExposedEndpoint, RoutingTable, Share};
 use conduct_runtime::other_listener;
 use serde::{Deserialize, Serialize};
@@ -32,7 +32,7 @@ use crate::base::node::{NodeHandle, random_id};
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_nodes, reachable};
 use crate::base::route::Route;
-use crate::services::claims::{Name, Owners, acls_of, read_acls};
+use crate::services::claims::{acls_of, name_of_rule, read_acls};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -74,11 +74,12 @@ async fn list(app: App, caller: Caller) -> Result<Json<Routes>, ApiError> {
         endpoints.retain(|it| caller.sees(it.id.bundle.as_str()));
         table.clashes.retain(|it| endpoints.iter().any(|own| it.affects(own.id.bundle.as_str())));
     }
-    let owners = Owners::of_all(&view);
+    let owners = view.owners();
     let running = view.bundles.values().filter(|it| !it.instances.is_empty());
     let running = running.filter_map(|it| it.descriptor.as_deref());
-    let lost =
-        running.filter(|it| caller.sees(&it.name)).flat_map(|it| owners.describe_conflicts(it));
+    let lost = running
+        .filter(|it| caller.sees(&it.name))
+        .flat_map(|it| owners.conflicts(it).into_iter().map(|(_, sentence)| sentence));
     let lost: BTreeSet<String> = lost.collect();
     Ok(Json(Routes {
         routing: app.part::<Proxies>().name_of(view.routing_version),
@@ -146,7 +147,7 @@ async fn apply(
 
 /// All endpoints that callers outside the cluster can reach, without rules that other systems own.
 pub(crate) fn exposed_endpoints(view: &View) -> Vec<ExposedEndpoint> {
-    let owners = Owners::of_all(view);
+    let owners = view.owners();
     let mut exposed = Vec::new();
     for (id, bundle) in &view.bundles {
         let Some(descriptor) = bundle.descriptor.as_deref() else {
@@ -157,8 +158,8 @@ pub(crate) fn exposed_endpoints(view: &View) -> Vec<ExposedEndpoint> {
             match exposed_endpoint((view, *id), descriptor, name, endpoint) {
                 Ok(mut endpoint) => {
                     for acl in &mut endpoint.acls {
-                        acl.http.retain(|rule| owners.allow(&Name::of_rule(rule), descriptor));
-                        acl.tcp.retain(|port| owners.allow(&Name::Port(*port), descriptor));
+                        acl.http.retain(|rule| owners.allow(&name_of_rule(rule), descriptor));
+                        acl.tcp.retain(|port| owners.allow(&ClaimedName::Port(*port), descriptor));
                     }
                     exposed.push(endpoint);
                 }
@@ -221,7 +222,7 @@ pub(crate) fn clashes_of(
     let clashes = table.clashes.iter().filter(|clash| clash.affects(&bundle.name));
     clashes
         .map(ToString::to_string)
-        .chain(Owners::of_all(view).describe_conflicts(bundle))
+        .chain(view.owners().conflicts(bundle).into_iter().map(|(_, sentence)| sentence))
         .collect()
 }
 

@@ -12,6 +12,7 @@ mod events;
 mod instances;
 mod membership;
 mod policies;
+mod projects;
 mod quorum;
 mod restarts;
 mod rollouts;
@@ -36,6 +37,7 @@ const PROMISES: &[fn(&mut Rules)] = &[
     instances::rules,
     membership::rules,
     policies::rules,
+    projects::rules,
     quorum::rules,
     restarts::rules,
     rollouts::rules,

@@ -13,6 +13,7 @@ use crate::time::{Moment, millis, secs};
 use crate::world::{Checker, Recovery, World};
 
 pub(super) fn rules(rules: &mut Rules) {
+    rules.always("one voter does the tasks of the whole cluster", OneFirstVoter);
     rules.always("only one side of a cut accepts changes", OneMajority::default());
     rules.always(
         "without a quorum changes are refused and instances end within 15 s",
@@ -191,4 +192,17 @@ fn running_outside(world: &World, recovery: &Recovery) -> Option<String> {
             && !world.machines[instance.node].is_suspended()
     })?;
     Some(format!("{} runs on n{}, outside the core", id.short(), instance.node))
+}
+
+/// Triggers, notifiers and the like run on the node that calls itself the first voter.
+struct OneFirstVoter;
+
+impl Checker for OneFirstVoter {
+    fn finish(&mut self, world: &World) -> Option<String> {
+        let recovery = world.recovery.as_ref().filter(|it| it.core == world.staying())?;
+        let is_first = |node: &&usize| world.view(**node).is_some_and(|it| it.is_first_voter());
+        let first: Vec<_> = recovery.core.iter().filter(is_first).collect();
+        let is_due = world.now.since(recovery.since) >= secs(60);
+        (is_due && first.len() != 1).then(|| format!("{first:?} call themselves the first voter"))
+    }
 }

@@ -10,6 +10,7 @@ use super::Rules;
 use super::instances::BACK_OFF_MAX;
 use crate::fact::Fact;
 use crate::instance::Instance;
+use crate::projects::PROJECT;
 use crate::time::{Moment, secs};
 use crate::world::{Checker, Recovery, World};
 
@@ -34,7 +35,9 @@ impl Checker for KeepsCapacity {
     fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
         match fact {
             Fact::Published(event) => match &event.kind {
-                EventKind::Scheduling(Decision::Rollout(rollout)) => {
+                EventKind::Scheduling(Decision::Rollout(rollout))
+                    if !rollout.service.starts_with(PROJECT) =>
+                {
                     // It also ends if the old release cannot come back.
                     let is_over =
                         matches!(rollout.stage, Stage::Ended(RolloutResult::RolledBack(_)));
@@ -105,7 +108,8 @@ impl Checker for OneAtATime {
         let mut balances: BTreeMap<BundleId, i32> =
             world.releases.all.iter().map(|it| (*it, 0)).collect();
         for rollout in view.objects.rollouts().iter().filter(|it| it.has_succeeded()) {
-            *balances.get_mut(&rollout.release())? += 1;
+            let Some(balance) = balances.get_mut(&rollout.release()) else { continue };
+            *balance += 1;
             rollout.replaced().into_iter().for_each(|old| *balances.entry(old).or_default() -= 1);
         }
         let running = balances.keys().filter(|it| scale_of(&view, **it) > 0).count();

@@ -71,6 +71,8 @@ const REQUIRED: &[(&str, u64)] = &[
     ("waitsForVolume", 10),
     ("rolloutSucceeded", 100),
     ("rolloutRolledBack", 100),
+    ("applySucceeded", 50),
+    ("applyRolledBack", 10),
     ("autoscaled", 100),
     ("jobSucceeded", 100),
 ];

@@ -11,6 +11,7 @@ mod packets;
 mod partitions;
 mod pauses;
 pub(crate) mod policies;
+pub(crate) mod projects;
 mod quotas;
 mod recovery;
 mod rollouts;

@@ -2,22 +2,42 @@
 //! copy `~/.ssh` into a container, neither by `..` nor by a link.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::ffi::OsString;
+use std::fmt::{Debug, Display};
 use std::path::{Path, PathBuf};
 
 use conduct_bundle::archive::EntryPath;
 use conduct_hocon::Value;
 
-use super::yaml::{Mistake, Parsed};
+use crate::yaml::{Mistake, Parsed};
 
 const TEXT_BYTES_MAX: usize = 1 << 20;
 const MOUNTED_FILES_MAX: usize = 50_000;
 /// Tools leave these files in folders that people regard as empty.
 const PLACEHOLDERS: [&str; 4] = [".DS_Store", ".gitignore", ".gitkeep", ".keep"];
 
+/// The file system of whoever reads a project. Errors are reasons for people.
+pub trait Disk: Debug {
+    fn home(&self) -> Option<PathBuf>;
+
+    /// The absolute path without links.
+    fn canonicalize(&self, path: &Path) -> Result<PathBuf, String>;
+
+    fn exists(&self, path: &Path) -> Result<bool, String>;
+
+    fn is_file(&self, path: &Path) -> bool;
+
+    /// The names in a folder.
+    fn list(&self, folder: &Path) -> Result<Vec<OsString>, String>;
+
+    /// The beginning of a regular file.
+    fn read(&self, path: &Path, bytes_max: usize) -> Result<Vec<u8>, String>;
+}
+
 #[derive(Debug, Default)]
-pub(super) struct Folder {
+pub struct Folder {
+    /// Without one, a project can name no file.
+    pub disk: Option<&'static dyn Disk>,
     /// Where relative paths begin. A downloaded Compose file has no folder.
     pub base: Option<PathBuf>,
     /// More folders that the user has allowed. All paths here are canonical.
@@ -28,7 +48,7 @@ pub(super) struct Folder {
 
 /// An entry of a configuration's archive.
 #[derive(Debug)]
-pub(super) enum Entry {
+pub enum Entry {
     File(PathBuf),
     Text(String),
     Folder,
@@ -36,25 +56,26 @@ pub(super) enum Entry {
 
 impl Folder {
     /// The canonical path that a value names, or `None` if nothing is there.
-    pub(super) fn find(&self, path: &Value) -> Parsed<Option<PathBuf>> {
+    pub fn find(&self, path: &Value) -> Parsed<Option<PathBuf>> {
         let text = path.as_str()?;
-        let Some(base) = &self.base else {
+        let Some((base, disk)) = self.base.as_ref().zip(self.disk) else {
             let message = format!("a downloaded Compose file cannot use the local file {text}");
             return Err(
                 Mistake::at(path, message).help("give it a folder with --project-directory")
             );
         };
-        let joined = match Path::new(text).strip_prefix("~").ok().zip(std::env::home_dir()) {
+        let joined = match Path::new(text).strip_prefix("~").ok().zip(disk.home()) {
             Some((rest, home)) => home.join(rest),
             None => base.join(text),
         };
-        let existing = joined.ancestors().find_map(|it| it.canonicalize().ok()).unwrap_or_default();
+        let existing =
+            joined.ancestors().find_map(|it| disk.canonicalize(it).ok()).unwrap_or_default();
         self.check_inside(&existing, Path::new(text), path)?;
-        Ok(joined.try_exists().map_err(unreadable(Path::new(text), path))?.then_some(existing))
+        Ok(disk.exists(&joined).map_err(unreadable(Path::new(text), path))?.then_some(existing))
     }
 
     /// Like [`Folder::find`], for what has to exist.
-    pub(super) fn resolve(&self, path: &Value) -> Parsed<PathBuf> {
+    pub(crate) fn resolve(&self, path: &Value) -> Parsed<PathBuf> {
         let text = path.as_str()?;
         self.find(path)?
             .ok_or_else(|| Mistake::at(path, format!("there is no file or folder {text}")))
@@ -62,23 +83,27 @@ impl Folder {
 
     /// The source of a mount as a path from the project, or `None` if it is a path of the node.
     /// `${PWD}/conf` is absolute, and still means a part of the project.
-    pub(super) fn relative<'s>(&self, source: &'s str) -> Option<&'s str> {
+    pub(crate) fn relative<'s>(&self, source: &'s str) -> Option<&'s str> {
         if !source.starts_with('/') {
             return Some(source);
         }
         let base = self.base.as_ref().filter(|it| it.parent().is_some())?;
-        let path = Path::new(source);
-        let start = path.ancestors().find(|it| it.canonicalize().is_ok_and(|it| it == *base))?;
+        let (path, disk) = (Path::new(source), self.disk?);
+        let start =
+            path.ancestors().find(|it| disk.canonicalize(it).is_ok_and(|it| it == *base))?;
         path.strip_prefix(start).ok()?.to_str()
     }
 
     /// Whether nothing is there, or a folder with nothing but placeholders.
-    pub(super) fn is_empty(&self, path: &Value) -> Parsed<bool> {
-        let is_placeholder =
-            |it: fs::DirEntry| PLACEHOLDERS.iter().any(|name| it.file_name() == *name);
+    pub(crate) fn is_empty(&self, path: &Value) -> Parsed<bool> {
+        let is_placeholder = |it: &OsString| PLACEHOLDERS.iter().any(|name| it == name);
         Ok(self.find(path)?.is_none_or(|found| {
-            found.read_dir().is_ok_and(|mut all| all.all(|it| it.is_ok_and(is_placeholder)))
+            self.disk().list(&found).is_ok_and(|all| all.iter().all(is_placeholder))
         }))
+    }
+
+    fn disk(&self) -> &dyn Disk {
+        self.disk.expect("a path was found on it")
     }
 
     fn check_inside(&self, real: &Path, shown: &Path, place: &Value) -> Parsed<()> {
@@ -89,17 +114,19 @@ impl Folder {
         Err(Mistake::at(place, message).help("if you trust this file, add --allow-path FOLDER"))
     }
 
-    pub(super) fn read(&self, path: &Value, bytes_max: usize) -> Parsed<Vec<u8>> {
-        read_limited(&self.resolve(path)?, bytes_max)
+    pub(crate) fn read(&self, path: &Value, bytes_max: usize) -> Parsed<Vec<u8>> {
+        let found = self.resolve(path)?;
+        read_limited(self.disk(), &found, bytes_max)
             .map_err(unreadable(path.as_str()?.as_ref(), path))
     }
 
-    pub(super) fn read_text(&self, path: &Value) -> Parsed<String> {
-        read_text(&self.resolve(path)?).map_err(unreadable(path.as_str()?.as_ref(), path))
+    pub(crate) fn read_text(&self, path: &Value) -> Parsed<String> {
+        let found = self.resolve(path)?;
+        read_text(self.disk(), &found).map_err(unreadable(path.as_str()?.as_ref(), path))
     }
 
     /// Adds a file, or a folder with its content, to `found` under `name`.
-    pub(super) fn collect(
+    pub(crate) fn collect(
         &self,
         path: &Value,
         name: &str,
@@ -115,17 +142,16 @@ impl Folder {
             if found.len() + pending.len() >= MOUNTED_FILES_MAX {
                 return Err(refuse(format!("a service mounts at most {MOUNTED_FILES_MAX} files")));
             }
-            if real.is_file() {
+            if self.disk().is_file(&real) {
                 found.insert(name, Entry::File(real));
                 continue;
             }
-            for child in fs::read_dir(&real).map_err(unreadable(&real, path))? {
-                let child = child.map_err(unreadable(&real, path))?;
-                let target =
-                    child.path().canonicalize().map_err(unreadable(&child.path(), path))?;
-                self.check_inside(&target, &child.path(), path)?;
-                if child.file_name() != ".git" && !self.secrets.contains(&target) {
-                    pending.push((target, format!("{name}/{}", child.file_name().display())));
+            for child in self.disk().list(&real).map_err(unreadable(&real, path))? {
+                let link = real.join(&child);
+                let target = self.disk().canonicalize(&link).map_err(unreadable(&link, path))?;
+                self.check_inside(&target, &link, path)?;
+                if child != ".git" && !self.secrets.contains(&target) {
+                    pending.push((target, format!("{name}/{}", child.display())));
                 }
             }
             found.insert(name, Entry::Folder);
@@ -134,22 +160,18 @@ impl Folder {
     }
 }
 
-fn unreadable(path: &Path, place: &Value) -> impl FnOnce(io::Error) -> Mistake {
+fn unreadable<E: Display>(path: &Path, place: &Value) -> impl FnOnce(E) -> Mistake {
     move |error| Mistake::at(place, format_args!("could not read {}: {error}", path.display()))
 }
 
-pub(crate) fn read_text(path: &Path) -> io::Result<String> {
-    String::from_utf8(read_limited(path, TEXT_BYTES_MAX)?).map_err(io::Error::other)
+pub fn read_text(disk: &dyn Disk, path: &Path) -> Result<String, String> {
+    String::from_utf8(read_limited(disk, path, TEXT_BYTES_MAX)?).map_err(|it| it.to_string())
 }
 
-fn read_limited(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
-    // Opening a named pipe would wait for ever.
-    if !fs::metadata(path)?.is_file() {
-        return Err(io::Error::other("it is not a regular file"));
+fn read_limited(disk: &dyn Disk, path: &Path, bytes_max: usize) -> Result<Vec<u8>, String> {
+    let bytes = disk.read(path, bytes_max + 1)?;
+    match bytes.len() > bytes_max {
+        true => Err(format!("it is larger than {} KiB", bytes_max >> 10)),
+        false => Ok(bytes),
     }
-    let mut bytes = Vec::new();
-    if File::open(path)?.take(bytes_max as u64 + 1).read_to_end(&mut bytes)? > bytes_max {
-        return Err(io::Error::other(format!("it is larger than {} KiB", bytes_max >> 10)));
-    }
-    Ok(bytes)
 }

@@ -5,13 +5,12 @@ use std::path::Path;
 
 use conduct_hocon::{Diagnostic, Kind, Object, Severity, Value, nearest_name};
 
-use super::folder::Folder;
-use super::syntax::{Environment, Variables};
-use super::yaml::{
+use crate::folder::Folder;
+use crate::syntax::{Environment, Variables};
+use crate::yaml::{
     self, Budget, DISCARD, Mistake, Parsed, derived, entries, field, flag, items, mapping,
     required, text,
 };
-use crate::{Exit, Failure, Output, plain};
 
 const EXTENDS_DEPTH_MAX: usize = 16;
 /// For errors, and for warnings.
@@ -19,13 +18,13 @@ const SHOWN_PROBLEMS_MAX: usize = 50;
 
 /// Errors and warnings. Reading goes on after an error, to show all of them at once.
 #[derive(Debug, Default)]
-pub(super) struct Problems {
+pub struct Problems {
     errors: Vec<Diagnostic>,
     warnings: Vec<Diagnostic>,
 }
 
 impl Problems {
-    pub(super) fn add(&mut self, problem: Diagnostic) {
+    pub(crate) fn add(&mut self, problem: Diagnostic) {
         let list = match problem.severity() {
             Severity::Error => &mut self.errors,
             Severity::Warning => &mut self.warnings,
@@ -38,17 +37,17 @@ impl Problems {
         }
     }
 
-    pub(super) fn warn(&mut self, place: &Value, message: impl Into<String>) {
+    pub(crate) fn warn(&mut self, place: &Value, message: impl Into<String>) {
         self.add(Diagnostic::warning(place.span(), message));
     }
 
     /// Returns the value or records the mistake.
-    pub(super) fn keep<T>(&mut self, result: Parsed<T>) -> Option<T> {
+    pub fn keep<T>(&mut self, result: Parsed<T>) -> Option<T> {
         result.map_err(|mistake| self.add(*mistake.0)).ok()
     }
 
     /// Warns of `ignored` keys, and refuses all that are neither these, nor `supported`, nor extensions.
-    pub(super) fn check_keys(&mut self, value: &Value, supported: &[&str], ignored: &[&str]) {
+    pub(crate) fn check_keys(&mut self, value: &Value, supported: &[&str], ignored: &[&str]) {
         if !value.is_null() {
             self.keep(value.as_object().map_err(Mistake::from));
         }
@@ -65,36 +64,29 @@ impl Problems {
         }
     }
 
-    /// Prints the warnings, and fails with the errors.
-    pub(super) fn report(mut self, output: &mut Output) -> Result<(), Failure> {
+    /// The warnings and the errors, each in the order of the files, and whether there may be more errors.
+    pub fn into_lists(mut self) -> (Vec<Diagnostic>, Vec<Diagnostic>, bool) {
         for list in [&mut self.warnings, &mut self.errors] {
             list.sort_by_key(|it| {
                 (it.span().source().map(|it| it.name().to_owned()), it.span().start())
             });
         }
-        self.warnings.iter().for_each(|it| output.warning(plain(&it.to_string())));
-        let errors: Vec<String> = self.errors.iter().map(Diagnostic::render).collect();
-        match errors.len() {
-            0 => Ok(()),
-            SHOWN_PROBLEMS_MAX => {
-                Err(Failure::new(Exit::Usage, errors.join("\n")).hint("There may be more errors."))
-            }
-            _ => Err(Failure::new(Exit::Usage, errors.join("\n"))),
-        }
+        let is_cut = self.errors.len() == SHOWN_PROBLEMS_MAX;
+        (self.warnings, self.errors, is_cut)
     }
 }
 
 /// What all steps of reading share.
 #[derive(Debug, Default)]
-pub(super) struct Reader {
+pub struct Reader {
     pub folder: Folder,
     pub variables: Variables,
     pub problems: Problems,
-    pub budget: Budget,
+    pub(crate) budget: Budget,
 }
 
 impl Reader {
-    pub(super) fn parse(&mut self, name: &str, text: &str) -> Parsed<Value> {
+    pub fn parse(&mut self, name: &str, text: &str) -> Parsed<Value> {
         let file = yaml::parse(name, text, &mut self.budget)?;
         file.as_object().map_err(|it| it.named("a Compose file"))?;
         self.budget.spend(text.len(), file.span())?;
@@ -102,7 +94,7 @@ impl Reader {
     }
 
     /// Later files override earlier ones.
-    pub(super) fn merge_files(&mut self, files: &[Value]) -> Parsed<Value> {
+    pub(crate) fn merge_files(&mut self, files: &[Value]) -> Parsed<Value> {
         let mut document = Value::null();
         for file in files {
             let file = self.interpolate(file)?;
@@ -117,7 +109,7 @@ impl Reader {
         Ok(yaml::canonical(&document))
     }
 
-    pub(super) fn interpolate(&mut self, value: &Value) -> Parsed<Value> {
+    pub fn interpolate(&mut self, value: &Value) -> Parsed<Value> {
         yaml::map_texts(value, &mut |text, place| {
             let text = self.variables.interpolate(text).map_err(|why| Mistake::at(place, why))?;
             self.warn_of_missing_variables(place);
@@ -126,7 +118,7 @@ impl Reader {
         })
     }
 
-    pub(super) fn warn_of_missing_variables(&mut self, place: &Value) {
+    pub fn warn_of_missing_variables(&mut self, place: &Value) {
         for name in std::mem::take(&mut self.variables.missing) {
             self.problems.warn(place, format!("the variable {name} is not set, so it is empty"));
         }
@@ -169,7 +161,7 @@ impl Reader {
     }
 
     /// Replaces `env_file`, and names without a value, by plain entries of `environment`.
-    pub(super) fn resolve_environment(&mut self, service: &mut Value) -> Parsed<()> {
+    pub(crate) fn resolve_environment(&mut self, service: &mut Value) -> Parsed<()> {
         let mut all = Environment::new();
         for file in items(service.remove(&["env_file"]).as_ref()) {
             self.problems.check_keys(file, &["format", "path", "required"], &[]);
@@ -195,7 +187,7 @@ impl Reader {
     }
 
     /// Adds the entries of a mapping. A name without a value takes that of the variable.
-    pub(super) fn assign(&self, mapping: Option<&Value>, all: &mut Environment) -> Parsed<()> {
+    pub(crate) fn assign(&self, mapping: Option<&Value>, all: &mut Environment) -> Parsed<()> {
         for (name, value) in entries(mapping) {
             match (value.is_null(), self.variables.values.get(name)) {
                 (false, _) => all.insert(name.to_owned(), value.as_str()?.to_owned()),

@@ -3,18 +3,16 @@
 use std::collections::BTreeMap;
 
 use conduct_bundle::conf::{Conf, Rules};
-use conduct_client::registry::ImageName;
 use conduct_hocon::{Diagnostic, Value};
-use conduct_model::BundleName;
+use conduct_model::{BundleName, Check, ImageName};
 
-use super::document::Problems;
-use super::service::{Origin, REPLICAS_MAX, START_MILLIS_MIN, Service, duration};
-use super::yaml::{Mistake, Parsed, canonical, derived, entries, field, items, mapping};
-use crate::bndl::component_names;
+use crate::document::Problems;
+use crate::service::{Origin, REPLICAS_MAX, START_MILLIS_MIN, Service, duration};
+use crate::yaml::{Mistake, Parsed, canonical, derived, entries, field, items, mapping};
 
 /// The name of an image's bundle and component. It is the same for all services, so that the cluster
 /// stores an image once.
-pub(super) const IMAGE_COMPONENT: &str = "main";
+pub const IMAGE_COMPONENT: &str = "main";
 
 /// As under Docker, a service has no limits unless it asks for them. This is the largest size.
 const UNLIMITED_BYTES: u64 = 1 << 50;
@@ -24,7 +22,7 @@ const RESERVED_CPUS: &str = "0.05";
 
 /// What the service runs.
 #[derive(Clone, Copy)]
-pub(super) enum Base<'c> {
+pub enum Base<'c> {
     Image(&'c Value),
     /// It keeps its resources, endpoints and start signal.
     Bundle(&'c Value),
@@ -32,18 +30,17 @@ pub(super) enum Base<'c> {
     Unknown,
 }
 
-pub(super) fn overlay(
-    project: &str,
-    service: &Service,
-    base: Base<'_>,
-    problems: &mut Problems,
-) -> Value {
+pub fn overlay(project: &str, service: &Service, base: Base<'_>, problems: &mut Problems) -> Value {
     let place = &service.definition;
     let mut merged = match base {
         Base::Image(conf) | Base::Bundle(conf) => conf.clone(),
         Base::Unknown => Value::object(),
     };
-    let main = component_names(&merged).next().unwrap_or(IMAGE_COMPONENT).to_owned();
+    let main = entries(merged.get("components"))
+        .map(|(name, _)| name)
+        .find(|it| *it != Check::COMPONENT)
+        .unwrap_or(IMAGE_COMPONENT)
+        .to_owned();
     let original = merged.get("components").and_then(|it| it.get(&main));
     let original = original.cloned().unwrap_or_else(Value::object);
 

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use conduct_hocon::{Decimal, Kind, Value};
 
-use super::yaml::{Mistake, Parsed, derived};
+use crate::yaml::{Mistake, Parsed, derived};
 
 /// For one text, and for all values of an environment file together.
 const EXPANDED_BYTES_MAX: usize = 1 << 20;
@@ -14,10 +14,10 @@ const EXPANDED_BYTES_MAX: usize = 1 << 20;
 const NESTING_MAX: usize = 16;
 const RANGE_PORTS_MAX: usize = 128;
 
-pub(super) type Environment = BTreeMap<String, String>;
+pub type Environment = BTreeMap<String, String>;
 
 #[derive(Debug, Default)]
-pub(super) struct Variables {
+pub struct Variables {
     pub values: Environment,
     /// Names that were used without a value and without a default.
     pub missing: BTreeSet<String>,
@@ -25,7 +25,7 @@ pub(super) struct Variables {
 
 impl Variables {
     /// Replaces `$NAME`, `${NAME}`, `${NAME:-default}`, `${NAME:?error}`, `${NAME:+other}` and `$$`.
-    pub(super) fn interpolate(&mut self, text: &str) -> Result<String, String> {
+    pub(crate) fn interpolate(&mut self, text: &str) -> Result<String, String> {
         self.expand(text, &Environment::new(), 0)
     }
 
@@ -89,7 +89,7 @@ impl Variables {
 
     /// Adds the lines of an environment file to `found`. An error begins with the number of its line,
     /// and does not quote the line, which may have a password.
-    pub(super) fn read_file(
+    pub fn read_file(
         &mut self,
         text: &str,
         is_raw: bool,
@@ -176,7 +176,7 @@ fn unquote<'t>(
 }
 
 /// A list of words, or a text that is split as a shell does it, without expanding anything.
-pub(super) fn words(value: &Value) -> Parsed<Value> {
+pub(crate) fn words(value: &Value) -> Parsed<Value> {
     if matches!(value.kind(), Kind::List(_)) {
         return Ok(value.clone());
     }
@@ -211,7 +211,7 @@ fn split_number(text: &str) -> (&str, &str) {
 }
 
 /// `1m30s` in milliseconds.
-pub(super) fn millis(value: &Value) -> Parsed<u64> {
+pub(crate) fn millis(value: &Value) -> Parsed<u64> {
     let parse = |mut text: &str| {
         let mut micros = 0_u64;
         while !matches!(text, "" | "0") {
@@ -234,7 +234,7 @@ pub(super) fn millis(value: &Value) -> Parsed<u64> {
 }
 
 /// `512m` or `1.5gb` in bytes. All units are powers of 1024.
-pub(super) fn bytes(value: &Value) -> Parsed<u64> {
+pub(crate) fn bytes(value: &Value) -> Parsed<u64> {
     let text = value.as_str()?.to_ascii_lowercase();
     let (number, unit) = split_number(&text);
     let unit = unit.trim().trim_end_matches(['b', 'i']);
@@ -244,7 +244,7 @@ pub(super) fn bytes(value: &Value) -> Parsed<u64> {
 }
 
 /// `80` or `8000-8010`.
-pub(super) fn port_range(text: &str, place: &Value) -> Parsed<RangeInclusive<u16>> {
+pub(crate) fn port_range(text: &str, place: &Value) -> Parsed<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (first.parse::<u16>(), last.parse()) {
         (Ok(first @ 1..), Ok(last)) if (1..=RANGE_PORTS_MAX).contains(&(first..=last).len()) => {

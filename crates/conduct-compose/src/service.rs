@@ -8,14 +8,13 @@ use std::time::Duration;
 
 use conduct_bundle::conf::VOLUME_KEYS;
 use conduct_hocon::{Kind, Value};
-use conduct_image::Platform;
 use conduct_model::{Constraint, SECRET_BYTES_MAX};
 
-use super::build::Build;
-use super::document::Reader;
-use super::folder::{Entry, Folder};
-use super::syntax::{bytes, millis, port_range, words};
-use super::yaml::{Mistake, Parsed, derived, entries, field, flag, items, mapping, required, text};
+use crate::build::Build;
+use crate::document::Reader;
+use crate::folder::{Entry, Folder};
+use crate::syntax::{bytes, millis, port_range, words};
+use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, mapping, required, text};
 
 const SUPPORTED: &[&str] = &[
     "annotations",
@@ -65,17 +64,17 @@ const SUPPORTED: &[&str] = &[
 ];
 const IGNORED: &[&str] = &["attach", "develop", "logging", "pull_policy", "stdin_open", "tty"];
 
-pub(super) const REPLICAS_MAX: u32 = 1000;
+pub(crate) const REPLICAS_MAX: u32 = 1000;
 const PORTS_MAX: usize = 256;
 
 /// Docker has no time limit for a start, and databases create their files during the first one.
-pub(super) const START_MILLIS_MIN: u64 = 120_000;
+pub(crate) const START_MILLIS_MIN: u64 = 120_000;
 
 /// The folder of a configuration's archive in which mounted files have the paths of their targets.
-pub(super) const FILES: &str = "files";
+pub const FILES: &str = "files";
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub enum Origin {
     Image(String),
     Build(Build),
     LocalBundle(PathBuf),
@@ -84,7 +83,7 @@ pub(super) enum Origin {
 
 /// How the instances of a changed service are replaced.
 #[derive(Debug, Default)]
-pub(super) struct Update {
+pub struct Update {
     pub stops_first: bool,
     /// Instances per step. 0 is all.
     pub parallelism: u32,
@@ -94,7 +93,7 @@ pub(super) struct Update {
     pub monitor: Option<Duration>,
 }
 
-pub(super) struct TrackedVolume {
+pub struct TrackedVolume {
     /// It has to exist before `apply`.
     pub is_external: bool,
     /// Whether the files say that replicas may use it together.
@@ -102,34 +101,36 @@ pub(super) struct TrackedVolume {
     place: Value,
 }
 
-pub(crate) struct Service {
+pub struct Service {
     pub name: String,
     pub replicas: u32,
+    /// The services that must be ready before it starts.
+    pub depends_on: BTreeSet<String>,
     /// Another service waits until this one has ended.
-    pub(super) is_job: bool,
-    pub(super) origin: Origin,
-    pub(super) platform: Option<Platform>,
+    pub is_job: bool,
+    pub origin: Origin,
+    pub platform: Option<Value>,
     /// As in the merged files.
-    pub(super) definition: Value,
+    pub definition: Value,
     /// The top-level volumes, secrets, configs and networks that it uses.
-    pub(super) declarations: Value,
+    pub(crate) declarations: Value,
     /// Keys for the top level of `bundle.conf`.
-    pub(super) conf: Value,
+    pub(crate) conf: Value,
     /// Keys for the main component.
-    pub(super) component: Value,
+    pub(crate) component: Value,
     /// Its TCP ports, and for each the public ports that lead to it.
-    pub(super) ports: BTreeMap<u16, BTreeSet<u16>>,
-    pub(super) constraints: Vec<Constraint>,
+    pub(crate) ports: BTreeMap<u16, BTreeSet<u16>>,
+    pub constraints: Vec<Constraint>,
     /// Services of the project that should run on other nodes.
-    pub(super) apart_from: Vec<String>,
+    pub(crate) apart_from: Vec<String>,
     /// The volumes that the cluster keeps track of.
-    pub(super) volumes: BTreeMap<String, TrackedVolume>,
+    pub volumes: BTreeMap<String, TrackedVolume>,
     /// The sources of writable copies, by the volume that each would be if it were empty.
-    pub(super) copies: BTreeMap<String, String>,
+    pub copies: BTreeMap<String, String>,
     /// External secrets have no value here.
-    pub(super) secrets: BTreeMap<String, Option<Vec<u8>>>,
-    pub(super) files: BTreeMap<String, Entry>,
-    pub(super) update: Update,
+    pub secrets: BTreeMap<String, Option<Vec<u8>>>,
+    pub files: BTreeMap<String, Entry>,
+    pub update: Update,
 }
 
 /// The names under which other services reach a service.
@@ -141,13 +142,13 @@ fn hostnames(name: &str, definition: &Value) -> Vec<Value> {
     all.map(|it| (it.to_line(), it)).collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
-pub(super) fn duration(millis: u64) -> Value {
+pub(crate) fn duration(millis: u64) -> Value {
     format!("{millis} ms").into()
 }
 
 impl Service {
     /// Records all mistakes in the reader. `None` if it is unknown what the service runs.
-    pub(super) fn read(
+    pub(crate) fn read(
         name: &str,
         definition: &Value,
         document: &Value,
@@ -158,6 +159,7 @@ impl Service {
         let mut service = Service {
             name: name.to_owned(),
             replicas: 1,
+            depends_on: BTreeSet::new(),
             is_job: false,
             origin: reader.problems.keep(origin)?,
             platform: None,
@@ -204,8 +206,14 @@ impl Service {
         Some(service)
     }
 
+    /// The targets of the mounts whose files are copied from the project.
+    pub fn copied_mounts(&self) -> impl Iterator<Item = &str> {
+        let targets = entries(self.component.at("container.mounts")).map(|(target, _)| target);
+        targets.filter(|it| self.files.contains_key(&format!("{FILES}{it}")))
+    }
+
     /// It has one instance on each node that can run it.
-    pub(super) fn is_global(&self) -> bool {
+    pub fn is_global(&self) -> bool {
         self.conf.get("global").is_some()
     }
 
@@ -257,9 +265,7 @@ impl Service {
             "mem_limit" => self.read_memory("memory-limit", value)?,
             "mem_reservation" => self.read_memory("memory", value)?,
             "scale" => self.replicas = replicas(value)?,
-            "platform" => {
-                self.platform = Some(value.as_str()?.parse().map_err(|it| Mistake::at(value, it))?);
-            }
+            "platform" => self.platform = Some(value.clone()),
             "network_mode" => match value.as_str()? {
                 "host" => self.conf.set(&["network"], derived(value, "host")),
                 "bridge" => {}
@@ -731,8 +737,8 @@ impl Service {
 fn origin(definition: &Value, reader: &mut Reader) -> Parsed<Origin> {
     let bundle = definition.get("x-conduct").and_then(|it| field(it, "bundle"));
     match (bundle, field(definition, "build"), text(definition, "image")?) {
-        (Some(bundle), ..) => match crate::sources::scheme(bundle.as_str()?) {
-            Some(scheme) if scheme != "file" => {
+        (Some(bundle), ..) => match bundle.as_str()?.split_once("://") {
+            Some((scheme, _)) if scheme != "file" && !scheme.contains('/') => {
                 Ok(Origin::RemoteBundle(bundle.as_str()?.to_owned()))
             }
             _ => {
@@ -750,7 +756,7 @@ fn origin(definition: &Value, reader: &mut Reader) -> Parsed<Origin> {
         (None, Some(build), _) => {
             Build::read(build, text(definition, "platform")?, reader).map(Origin::Build)
         }
-        (None, None, Some(image)) => match image.parse::<conduct_client::registry::ImageName>() {
+        (None, None, Some(image)) => match image.parse::<conduct_model::ImageName>() {
             Ok(_) => Ok(Origin::Image(image.to_owned())),
             Err(_) => Err(required(definition, "image")?.not("an image such as nginx:1.27").into()),
         },

@@ -8,8 +8,6 @@ use std::sync::Arc;
 use conduct_hocon::{Diagnostic, HoconError, Kind, Object, Position, Source, Span, Value};
 use saphyr_parser::{Event, Marker, Parser, ScalarStyle, StrInput};
 
-use crate::{Exit, Failure};
-
 /// For all files of a project together, with aliases, variables and `extends` expanded.
 const EXPANDED_BYTES_MAX: usize = 16 << 20;
 /// What a value counts in addition to its text.
@@ -18,15 +16,15 @@ const DEPTH_MAX: usize = 32;
 const KEYS_MAX: usize = 4096;
 
 /// For `KEY: !reset` and `KEY: !override`, a mapping gets an entry named this character and `KEY`.
-pub(super) const DISCARD: char = '\0';
+pub(crate) const DISCARD: char = '\0';
 
 #[derive(Debug)]
-pub(super) struct Mistake(pub Box<Diagnostic>);
+pub struct Mistake(pub Box<Diagnostic>);
 
-pub(super) type Parsed<T> = Result<T, Mistake>;
+pub(crate) type Parsed<T> = Result<T, Mistake>;
 
 impl Mistake {
-    pub(super) fn at(value: &Value, message: impl Display) -> Mistake {
+    pub fn at(value: &Value, message: impl Display) -> Mistake {
         Mistake::in_span(value.span(), message)
     }
 
@@ -34,7 +32,7 @@ impl Mistake {
         Mistake(Box::new(Diagnostic::error(span, message.to_string())))
     }
 
-    pub(super) fn help(self, help: impl Into<String>) -> Mistake {
+    pub(crate) fn help(self, help: impl Into<String>) -> Mistake {
         Mistake(Box::new(self.0.help(help)))
     }
 }
@@ -45,31 +43,25 @@ impl From<HoconError> for Mistake {
     }
 }
 
-impl From<Mistake> for Failure {
-    fn from(mistake: Mistake) -> Failure {
-        Failure::new(Exit::Usage, mistake.0.render())
-    }
-}
-
 /// A field that is neither missing nor null.
-pub(super) fn field<'v>(value: &'v Value, key: &str) -> Option<&'v Value> {
+pub fn field<'v>(value: &'v Value, key: &str) -> Option<&'v Value> {
     value.get(key).filter(|it| !it.is_null())
 }
 
-pub(super) fn required<'v>(value: &'v Value, key: &str) -> Parsed<&'v Value> {
+pub(crate) fn required<'v>(value: &'v Value, key: &str) -> Parsed<&'v Value> {
     field(value, key).ok_or_else(|| Mistake::at(value, format_args!("{key} is missing")))
 }
 
-pub(super) fn text<'v>(value: &'v Value, key: &str) -> Parsed<Option<&'v str>> {
+pub(crate) fn text<'v>(value: &'v Value, key: &str) -> Parsed<Option<&'v str>> {
     Ok(field(value, key).map(Value::as_str).transpose().map_err(|it| it.named(key))?)
 }
 
-pub(super) fn flag(value: &Value, key: &str) -> Parsed<Option<bool>> {
+pub(crate) fn flag(value: &Value, key: &str) -> Parsed<Option<bool>> {
     Ok(field(value, key).map(Value::as_bool).transpose().map_err(|it| it.named(key))?)
 }
 
 /// The items of a list. Compose often allows a single item without the list.
-pub(super) fn items(value: Option<&Value>) -> &[Value] {
+pub(crate) fn items(value: Option<&Value>) -> &[Value] {
     match value.map(|it| (it, it.kind())) {
         None | Some((_, Kind::Null)) => &[],
         Some((_, Kind::List(items))) => items,
@@ -78,29 +70,29 @@ pub(super) fn items(value: Option<&Value>) -> &[Value] {
 }
 
 /// The entries of a mapping. Other values have none.
-pub(super) fn entries(value: Option<&Value>) -> impl Iterator<Item = (&str, &Value)> {
+pub(crate) fn entries(value: Option<&Value>) -> impl Iterator<Item = (&str, &Value)> {
     let object = value.and_then(|it| it.as_object().ok());
     object.into_iter().flat_map(Object::entries).map(|it| (it.key, it.value))
 }
 
 /// A new value whose mistakes are shown at the place of `origin`.
-pub(super) fn derived(origin: &Value, value: impl Into<Value>) -> Value {
+pub(crate) fn derived(origin: &Value, value: impl Into<Value>) -> Value {
     value.into().with_span(origin.span())
 }
 
 /// A new mapping at the place of `origin`.
-pub(super) fn mapping<const N: usize>(origin: &Value, fields: [(&str, Value); N]) -> Value {
+pub(crate) fn mapping<const N: usize>(origin: &Value, fields: [(&str, Value); N]) -> Value {
     derived(origin, Object::from_iter(fields.map(|(key, value)| (key, derived(origin, value)))))
 }
 
 /// Counts memory, so that a small file cannot expand without bounds.
 #[derive(Debug, Default)]
-pub(super) struct Budget {
+pub(crate) struct Budget {
     used_bytes: usize,
 }
 
 impl Budget {
-    pub(super) fn spend(&mut self, bytes: usize, place: &Span) -> Parsed<()> {
+    pub(crate) fn spend(&mut self, bytes: usize, place: &Span) -> Parsed<()> {
         self.used_bytes += bytes;
         if self.used_bytes > EXPANDED_BYTES_MAX {
             let message = format!("the files expand to more than {} MiB", EXPANDED_BYTES_MAX >> 20);
@@ -110,7 +102,7 @@ impl Budget {
     }
 
     /// Counts a copy of a value that is put at this depth.
-    pub(super) fn spend_on(&mut self, value: &Value, depth: usize, place: &Span) -> Parsed<()> {
+    pub(crate) fn spend_on(&mut self, value: &Value, depth: usize, place: &Span) -> Parsed<()> {
         check_depth(depth, place)?;
         self.spend(VALUE_BYTES, place)?;
         match value.kind() {
@@ -137,7 +129,7 @@ fn check_depth(depth: usize, place: &Span) -> Parsed<()> {
 }
 
 /// Parses one document, and expands its aliases and merge keys.
-pub(super) fn parse(name: &str, text: &str, budget: &mut Budget) -> Parsed<Value> {
+pub(crate) fn parse(name: &str, text: &str, budget: &mut Budget) -> Parsed<Value> {
     let source = Source::new(name, text.trim_start_matches('\u{feff}'));
     let parser = Parser::new_from_str(source.text());
     let mut reader = Reader { source: &source, parser, anchors: BTreeMap::new(), budget };
@@ -280,7 +272,7 @@ fn plain_scalar(text: &str) -> Value {
 }
 
 /// A copy in which `change` has replaced all texts. Keys stay as they are.
-pub(super) fn map_texts(
+pub(crate) fn map_texts(
     value: &Value,
     change: &mut impl FnMut(&str, &Value) -> Parsed<String>,
 ) -> Parsed<Value> {
@@ -300,7 +292,7 @@ pub(super) fn map_texts(
 
 /// A copy with sorted keys and without the marks of [`DISCARD`]. So the order of keys in a file does
 /// not change a digest.
-pub(super) fn canonical(value: &Value) -> Value {
+pub(crate) fn canonical(value: &Value) -> Value {
     match value.kind() {
         Kind::List(items) => derived(value, Value::list(items.iter().map(canonical))),
         Kind::Object(_) => {

@@ -1,0 +1,186 @@
+//! The project that a command is about, and its services by their names in the Compose file.
+
+use conduct_api::{Bundle, Project, ProjectService};
+
+use crate::compose::{FileOptions, no_service, retry};
+use crate::errors::Error;
+use crate::session::{Session, variable};
+use crate::{Exit, Failure, plain};
+
+/// The default of `conduct.ingress.port`.
+const INGRESS_PORT: u16 = 9000;
+
+/// What the names on a command line mean.
+pub(crate) enum Chosen {
+    /// Each service comes after those that it depends on.
+    Services(Project, Vec<ProjectService>),
+    Bundle(Box<Bundle>),
+}
+
+impl Session<'_> {
+    /// The name that `--project`, a variable, or the Compose file in this folder gives.
+    pub(crate) async fn project_name(&mut self) -> Result<Option<String>, Error> {
+        match self.options.project.clone().or_else(|| variable("COMPOSE_PROJECT_NAME")) {
+            None if FileOptions::has_default() => {
+                FileOptions::default().project_name(self).await.map(Some)
+            }
+            name => Ok(name),
+        }
+    }
+
+    /// The project with this name, or else that of [`Session::project_name`].
+    pub(crate) async fn project(&mut self, name: Option<&str>) -> Result<Project, Error> {
+        let name = match name {
+            Some(name) => name.to_owned(),
+            None => self.project_name().await?.ok_or_else(|| {
+                Failure::new(Exit::Usage, "there is no compose.yaml in this folder")
+                    .hint("Name the project: --project NAME")
+                    .hint(format_args!("All projects: {}", self.command("project list")))
+            })?,
+        };
+        let client = self.client()?;
+        let project = self.answer(retry(|| client.project(&name))).await?.ok_or_else(|| {
+            Failure::new(
+                Exit::NotFound,
+                format_args!("the cluster has no project {}", plain(&name)),
+            )
+            .hint(format_args!("Run its Compose file: {}", self.command("apply")))
+        })?;
+        self.named_project = Some(name);
+        Ok(project)
+    }
+
+    /// The project of this folder or of `--project`, if the cluster has it. A name may also mean a bundle,
+    /// so a Compose file that cannot be read does not stop a command.
+    async fn present_project(&mut self) -> Result<Option<Project>, Error> {
+        if self.options.project.is_some() {
+            return self.project(None).await.map(Some);
+        }
+        match self.project_name().await {
+            Ok(Some(name)) => Ok(self.client()?.project(&name).await?),
+            Ok(None) => Ok(None),
+            Err(error) => {
+                let why = error.into_failure().message;
+                let why = why.lines().next().unwrap_or_default().trim_start_matches("error: ");
+                self.output.warning(format_args!("ignored the Compose file of this folder: {why}"));
+                Ok(None)
+            }
+        }
+    }
+
+    /// The name of the bundles of a service of the present project. Any other reference stays as it is,
+    /// but it must not be the beginning of a name: that could be a service of another project.
+    pub(crate) async fn qualify(&mut self, reference: &str) -> Result<String, Error> {
+        let Some(project) = self.present_project().await? else { return Ok(reference.to_owned()) };
+        if project.services.iter().any(|it| it.name == reference) {
+            let name = format!("{}-{reference}", project.name);
+            self.named_project = Some(project.name);
+            return Ok(name);
+        }
+        let all = self.client()?.bundles().await?;
+        let is_whole = |it: &&Bundle| it.name() == reference || !it.name().starts_with(reference);
+        let is_project = all.iter().any(|it| it.attributes.system == reference);
+        match crate::bundles::find(&all, reference).iter().any(is_whole) || is_project {
+            true => Ok(reference.to_owned()),
+            false => Err(unknown_service(&project, reference).into()),
+        }
+    }
+
+    /// Services of the present project, all of them without names. One name may also be that of a bundle,
+    /// or of another project.
+    pub(crate) async fn choose(&mut self, names: &[String]) -> Result<Chosen, Error> {
+        let project = match names {
+            [name] => match self.present_project().await? {
+                Some(project) if project.services.iter().any(|it| it.name == *name) => project,
+                present => return self.choose_other(name, present.is_some()).await,
+            },
+            _ => self.project(None).await?,
+        };
+        if let Some(name) =
+            names.iter().find(|name| !project.services.iter().any(|it| it.name == **name))
+        {
+            return Err(unknown_service(&project, name).into());
+        }
+        self.named_project = Some(project.name.clone());
+        let chosen =
+            project.services.iter().filter(|it| names.is_empty() || names.contains(&it.name));
+        let chosen = chosen.cloned().collect();
+        Ok(Chosen::Services(project, chosen))
+    }
+
+    async fn choose_other(&mut self, name: &str, has_project: bool) -> Result<Chosen, Error> {
+        let (client, name) = match has_project {
+            true => (self.client()?, self.qualify(name).await?),
+            false => (self.client()?, name.to_owned()),
+        };
+        let all = client.bundles().await?;
+        if all.iter().any(|it| it.attributes.system == name)
+            && all.iter().all(|it| it.name() != name)
+            && let Some(project) = client.project(&name).await?
+        {
+            let services = project.services.clone();
+            return Ok(Chosen::Services(project, services));
+        }
+        Ok(Chosen::Bundle(Box::new(self.one_of(&all, &name)?)))
+    }
+
+    /// What a command calls the bundles with this name: a service as the person has named it.
+    pub(crate) fn label(&self, bundle_name: &str) -> String {
+        let service = self
+            .named_project
+            .as_ref()
+            .and_then(|it| bundle_name.strip_prefix(it.as_str())?.strip_prefix('-'));
+        plain(service.unwrap_or(bundle_name))
+    }
+
+    /// The URL of an ingress. Nodes do not report theirs, so outside of a sandbox this assumes the defaults.
+    pub(crate) async fn ingress(&mut self) -> Result<String, Error> {
+        let cluster = self.cluster()?;
+        if let Some(known) = cluster.ingress {
+            return Ok(known);
+        }
+        let agents = cluster.client.agents().await?;
+        let best = agents.iter().min_by_key(|it| {
+            (it.observed_by.is_empty(), !it.roles.iter().any(|role| role == "proxy"), it.host())
+        });
+        Ok(format!("http://{}:{INGRESS_PORT}", best.map_or("localhost", |it| it.host())))
+    }
+}
+
+pub(crate) fn unknown_service(project: &Project, name: &str) -> Failure {
+    no_service(&project.name, name, project.services.iter().map(|it| it.name.as_str()))
+}
+
+/// The loaded releases of a service.
+pub(crate) fn releases_of<'b>(
+    project: &str,
+    service: &str,
+    all: &'b [Bundle],
+) -> impl Iterator<Item = &'b Bundle> + use<'b> {
+    let (project, name) = (project.to_owned(), format!("{project}-{service}"));
+    all.iter().filter(move |it| it.attributes.system == project && it.name() == name)
+}
+
+/// The release that stands for a service. An empty one if it was removed a moment ago.
+pub(crate) fn release_of(service: &ProjectService, all: &[Bundle]) -> Bundle {
+    let found = all.iter().find(|it| it.bundle_id == service.bundle).cloned();
+    found.unwrap_or_else(|| Bundle { bundle_id: service.bundle.clone(), ..Bundle::default() })
+}
+
+/// Where requests from outside reach a release.
+pub(crate) fn addresses(bundle: &Bundle, ingress: &str) -> Vec<String> {
+    let (scheme, authority) = ingress.split_once("://").unwrap_or(("http", ingress));
+    let (host, http_port) = authority.rsplit_once(':').unwrap_or((authority, "80"));
+    let mut all = Vec::new();
+    for acl in bundle.bundle_config.endpoints.values().flat_map(|it| it.acls.iter().flatten()) {
+        all.extend(acl.tcp.iter().flat_map(|it| &it.requests).map(|port| format!("{host}:{port}")));
+        for rule in acl.http.iter().flat_map(|it| &it.requests) {
+            let (host, path) = (
+                rule.host.as_deref().unwrap_or(host),
+                rule.path_beg.as_ref().or(rule.path.as_ref()),
+            );
+            all.extend(path.map(|path| format!("{scheme}://{host}:{http_port}{path}")));
+        }
+    }
+    all
+}

@@ -1,0 +1,251 @@
+//! What concerns several services of a project: its name, profiles, and the order of starts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use conduct_hocon::Value;
+
+use crate::document::Reader;
+use crate::overlay::{Base, overlay};
+use crate::service::Service;
+use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, map_texts, text};
+
+const SERVICES_MAX: usize = 200;
+
+pub struct Project {
+    pub name: String,
+    /// Those of the active profiles. Each comes after those that it depends on.
+    pub services: Vec<Service>,
+    /// The names of the services of all profiles.
+    pub declared: BTreeSet<String>,
+    document: Value,
+}
+
+impl Project {
+    pub const NAME_BYTES_MAX: usize = 63;
+
+    /// `named` services count whatever their profiles are. The project is incomplete if the reader has
+    /// errors afterwards.
+    pub fn read(
+        name: String,
+        files: &[Value],
+        (profiles, named): (&[String], &[String]),
+        reader: &mut Reader,
+    ) -> Parsed<Project> {
+        let document = reader.merge_files(files)?;
+        let services = read_services(&name, &document, (profiles, named), reader);
+        let services = reader.problems.keep(services).unwrap_or_default();
+        let declared = entries(document.get("services")).map(|(name, _)| name.to_owned()).collect();
+        Ok(Project { name, services, declared, document })
+    }
+
+    /// Leaves out the services that are not named, and that no named one depends on.
+    pub fn keep_only(&mut self, named: &[String], with_dependencies: bool) {
+        let mut needed: BTreeSet<String> = named.iter().cloned().collect();
+        for service in self.services.iter().rev().filter(|_| with_dependencies) {
+            if needed.contains(&service.name) {
+                needed.extend(service.depends_on.iter().cloned());
+            }
+        }
+        self.services.retain(|it| needed.contains(&it.name));
+    }
+
+    /// One Compose file with the same meaning as all files together.
+    pub fn merged_file(&self) -> Parsed<serde_json::Value> {
+        let mut file = Value::from(serde_json::json!({"name": self.name, "services": {}}));
+        for service in &self.services {
+            file.set(&["services", &service.name], service.definition.clone());
+        }
+        let is_shown =
+            |key: &str| !["name", "services", "version"].contains(&key) && !key.starts_with("x-");
+        for (key, value) in entries(Some(&self.document)).filter(|(key, _)| is_shown(key)) {
+            file.set(&[key], value.clone());
+        }
+        Ok(map_texts(&file, &mut |text, _| Ok(text.replace('$', "$$")))?.to_json())
+    }
+}
+
+pub fn is_project_name(name: &str) -> bool {
+    name.len() <= Project::NAME_BYTES_MAX
+        && name.starts_with(char::is_alphanumeric)
+        && name.chars().all(is_in_name)
+}
+
+/// The name of a project whose files do not name it.
+pub fn name_of_folder(folder: &Path) -> String {
+    let name = folder.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    name.replace(|c| !is_in_name(c), "").trim_start_matches(['-', '_']).to_owned()
+}
+
+fn is_in_name(c: char) -> bool {
+    matches!(c, 'a'..='z' | '0'..='9' | '-' | '_')
+}
+
+fn read_services(
+    project: &str,
+    document: &Value,
+    choice: (&[String], &[String]),
+    reader: &mut Reader,
+) -> Parsed<Vec<Service>> {
+    reader.problems.check_keys(
+        document,
+        &["configs", "name", "networks", "secrets", "services", "volumes"],
+        &["version"],
+    );
+    if !(1..=SERVICES_MAX).contains(&entries(document.get("services")).count()) {
+        return Err(Mistake::at(
+            document,
+            format_args!("a project needs 1 to {SERVICES_MAX} services"),
+        ));
+    }
+    for (name, network) in entries(document.get("networks")) {
+        if field(network, "external").is_some_and(|it| *it != false.into()) {
+            let mistake = Mistake::at(network, "an external network is not supported");
+            reader.problems.add(*mistake.help("other projects are reached by service names").0);
+        } else if name != "default" || entries(Some(network)).next().is_some() {
+            let message = format!(
+                "the network {name} has no effect here: all services of a project reach each other and the outside"
+            );
+            reader.problems.warn(network, message);
+        }
+    }
+    // Mistakes in these paths are reported when a service uses the secret.
+    let secrets = entries(document.get("secrets"))
+        .filter_map(|(_, it)| reader.folder.resolve(it.get("file")?).ok());
+    reader.folder.secrets = secrets.collect();
+
+    let mut definitions = active_definitions(document, choice, reader)?;
+    replace_links(&mut definitions)?;
+    add_awaited_healthchecks(&mut definitions);
+    let (mut jobs, mut pending) = (BTreeSet::new(), Vec::new());
+    for (name, definition) in &definitions {
+        let dependencies = dependencies(definition, &definitions, &mut jobs, reader);
+        let dependencies = reader.problems.keep(dependencies).unwrap_or_default();
+        let depends_on = dependencies.into_iter().map(str::to_owned).collect();
+        let service = Service::read(name, definition, document, reader);
+        pending.extend(service.map(|it| Service { depends_on, ..it }));
+    }
+    let mut publishers = BTreeMap::new();
+    for service in &mut pending {
+        service.is_job |= jobs.contains(service.name.as_str());
+        overlay(project, service, Base::Unknown, &mut reader.problems);
+        for port in service.ports.values().flatten() {
+            if let Some(other) = publishers.insert(*port, service.name.clone()) {
+                return Err(Mistake::at(
+                    &service.definition,
+                    format_args!("{other} already publishes port {port}"),
+                ));
+            }
+        }
+    }
+    let mut ordered = Vec::new();
+    while !pending.is_empty() {
+        let waiting: Vec<String> = pending.iter().map(|it| it.name.clone()).collect();
+        ordered.extend(
+            pending.extract_if(.., |it| !waiting.iter().any(|name| it.depends_on.contains(name))),
+        );
+        if pending.len() == waiting.len() {
+            let message = format!("depends_on forms a circle among {}", waiting.join(", "));
+            return Err(Mistake::at(&pending[0].definition, message));
+        }
+    }
+    Ok(ordered)
+}
+
+type Definitions = BTreeMap<String, Value>;
+
+fn active_definitions(
+    document: &Value,
+    (profiles, named): (&[String], &[String]),
+    reader: &mut Reader,
+) -> Parsed<Definitions> {
+    let active = match reader.variables.values.get("COMPOSE_PROFILES") {
+        Some(list) if profiles.is_empty() => list.clone(),
+        _ => profiles.join(","),
+    };
+    let mut definitions = Definitions::new();
+    for (name, definition) in entries(document.get("services")) {
+        let own =
+            field(definition, "profiles").map(Value::as_strings).transpose()?.unwrap_or_default();
+        if own.is_empty()
+            || named.iter().any(|it| it == name)
+            || active.split(',').any(|it| it == "*" || own.contains(&it.trim()))
+        {
+            let mut definition = definition.clone();
+            let resolved = reader.resolve_environment(&mut definition);
+            reader.problems.keep(resolved);
+            definitions.insert(name.to_owned(), definition);
+        }
+    }
+    Ok(definitions)
+}
+
+/// `links: [db:database]` is a dependency and an alias.
+fn replace_links(definitions: &mut Definitions) -> Parsed<()> {
+    let mut aliases: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+    for definition in definitions.values_mut() {
+        for link in items(definition.remove(&["links"]).as_ref()) {
+            let (target, alias) = link.as_str()?.split_once(':').unzip();
+            let target = target.unwrap_or(link.as_str()?);
+            if definition.get("depends_on").is_none_or(|it| it.get(target).is_none()) {
+                definition.set(&["depends_on", target], derived(link, Value::null()));
+            }
+            if let Some(alias) = alias {
+                aliases.entry(target.to_owned()).or_default().push(derived(link, alias));
+            }
+        }
+    }
+    for (name, definition) in definitions {
+        if let Some(mut aliases) = aliases.remove(name) {
+            aliases.extend_from_slice(items(definition.at("networks.default.aliases")));
+            definition.set(&["networks", "default", "aliases"], aliases);
+        }
+    }
+    Ok(())
+}
+
+/// An empty `healthcheck` asks for that of the image, also if the service has its own command.
+fn add_awaited_healthchecks(definitions: &mut Definitions) {
+    let all = definitions.values().flat_map(|it| entries(it.get("depends_on")));
+    let awaited = all.filter(|(_, it)| it.get("condition") == Some(&"service_healthy".into()));
+    let awaited: BTreeSet<String> = awaited.map(|(name, _)| name.to_owned()).collect();
+    for (name, definition) in definitions {
+        if awaited.contains(name)
+            && field(definition, "healthcheck").is_none()
+            && definition.at("x-conduct.bundle").is_none()
+        {
+            definition.set(&["healthcheck"], derived(definition, Value::object()));
+        }
+    }
+}
+
+/// The services that must be ready first. Those that must have ended are also added to `jobs`.
+fn dependencies<'d>(
+    definition: &'d Value,
+    all: &Definitions,
+    jobs: &mut BTreeSet<&'d str>,
+    reader: &mut Reader,
+) -> Parsed<BTreeSet<&'d str>> {
+    let mut names = BTreeSet::new();
+    for (name, dependency) in entries(definition.get("depends_on")) {
+        reader.problems.check_keys(dependency, &["condition", "required"], &["restart"]);
+        if !all.contains_key(name) && flag(dependency, "required")? != Some(false) {
+            return Err(Mistake::at(
+                dependency,
+                format_args!("there is no service {name} in the active profiles"),
+            ));
+        }
+        match text(dependency, "condition")? {
+            None | Some("service_started" | "service_healthy") => {}
+            Some("service_completed_successfully") => jobs.extend([name]),
+            Some(other) => {
+                return Err(Mistake::at(
+                    dependency,
+                    format_args!("the condition {other} is not supported"),
+                ));
+            }
+        }
+        names.insert(name);
+    }
+    Ok(names)
+}

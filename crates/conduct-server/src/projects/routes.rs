@@ -1,0 +1,299 @@
+//! The routes of projects. An apply is one record, which the owner of the project carries out without
+//! its client: `conduct-scheduler`, `controllers/projects.rs`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use conduct_api::{
+    self as api, ProjectApply, ProjectRelease, ProjectRollback, ServiceApply, paths, quoted,
+};
+use conduct_compose::is_project_name;
+use conduct_model::{
+    BundleId, RequestId, RolloutPlan, SECRET_BYTES_MAX, SecretId, SecretName, Span, SystemName,
+};
+use conduct_node::{
+    Apply, ApplyAsk, ApplyKind, Command, ProjectService, Secret, ServiceChange, View, rollout_name,
+};
+
+use crate::access::secrets::{self, Version};
+use crate::base::app::{App, current_view, loaded_at};
+use crate::base::caller::{Caller, Role};
+use crate::base::clock::wall;
+use crate::base::error::ApiError;
+use crate::base::node::random_id;
+use crate::base::openapi::List;
+use crate::base::route::{Route, read_json};
+use crate::projects::describe::{describe, describe_release, is_visible, visible};
+use crate::rollouts::not_admitted;
+use crate::services::claims;
+
+/// The new values of secrets are in the request.
+const BODY_BYTES_MAX: usize = 4 << 20;
+
+/// Texts for people are cut, so that a project fits into one record.
+const TEXT_CHARS_MAX: usize = 200;
+const CHANGES_MAX: usize = 800;
+const CHANGES_PER_SERVICE_MAX: usize = 20;
+
+/// What a client has sent for an apply that never came is removed after this time.
+const UNUSED_SPAN_MAX: Span = Span::secs(3_600);
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        Route::get(Role::View, paths::PROJECTS, list, "Lists the projects, with their services and releases."),
+        Route::get(Role::View, paths::PROJECT, get, "Describes a project.").error(404, "There is no such project"),
+        Route::put(
+            Role::Deploy,
+            paths::PROJECT,
+            apply,
+            "Makes a new release of a project, which takes over from one that has not ended. The cluster \
+             carries it out without the client, and goes back if a service fails.",
+        )
+        .upload()
+        .raw_body::<ProjectApply>("application/json")
+        .error(409, "A rollout runs, a name or port is taken, a secret is missing, or a quota has no room"),
+        Route::delete(
+            Role::Deploy,
+            paths::PROJECT,
+            down,
+            "Stops all services, and then removes the project with its history. Volumes and secrets stay.",
+        )
+        .error(404, "There is no such project"),
+        Route::post(
+            Role::Deploy,
+            paths::PROJECT_ROLLBACK,
+            roll_back,
+            "Makes a new release that goes back to an earlier one, for the project or for one service.",
+        )
+        .error(404, "There is no such project")
+        .error(409, "There is no earlier release"),
+    ]
+}
+
+async fn list(app: App, caller: Caller) -> Result<List<api::Project>, ApiError> {
+    Ok(List(visible(&*app.view().await?, &caller)))
+}
+
+fn find(view: &View, caller: &Caller, name: &str) -> Result<SystemName, ApiError> {
+    let project = name.parse().ok().filter(|it| is_visible(&view.objects.applies(it), it, caller));
+    project.ok_or_else(|| {
+        let text = format!("there is no project {}", quoted(name));
+        ApiError::new(StatusCode::NOT_FOUND, "unknown-project", text)
+    })
+}
+
+async fn get(
+    app: App,
+    caller: Caller,
+    Path(name): Path<String>,
+) -> Result<Json<api::Project>, ApiError> {
+    let view = app.view().await?;
+    Ok(Json(describe(&view, &find(&view, &caller, &name)?)))
+}
+
+async fn apply(
+    app: App,
+    caller: Caller,
+    Path(name): Path<String>,
+    body: Body,
+) -> Result<Json<ProjectRelease>, ApiError> {
+    let asked: ProjectApply = read_json(body, BODY_BYTES_MAX).await?;
+    let project: SystemName =
+        name.parse().ok().filter(|_| is_project_name(&name)).ok_or_else(|| {
+            ApiError::malformed(format!("{} cannot be the name of a project", quoted(&name)))
+        })?;
+    caller.check_system(project.as_str())?;
+    if asked.services.is_empty() || asked.deadline_ms == Some(0) {
+        return Err(ApiError::malformed("an apply needs a service, and a deadline above 0"));
+    }
+    let view = current_view(&app).await?;
+    let deadline = asked.deadline_ms.map_or(Apply::DEADLINE, Span::millis);
+    let changes_max = (CHANGES_MAX / asked.services.len()).min(CHANGES_PER_SERVICE_MAX);
+    let mut services = BTreeMap::new();
+    for (name, it) in &asked.services {
+        let (_, release) = app.bundle(&caller, &it.bundle).await?;
+        let service = service(it, release, deadline, changes_max)?;
+        services.insert(name.clone(), (service, it.monitor_ms.is_some()));
+    }
+    let mut values = BTreeMap::new();
+    for (name, value) in &asked.secrets {
+        let malformed =
+            |why: &str| ApiError::malformed(format!("the secret {} {why}", quoted(name)));
+        let value = value.as_ref().map(|it| BASE64_STANDARD.decode(it)).transpose();
+        let value = value.map_err(|_| malformed("is not in Base64"))?;
+        if value.as_ref().is_some_and(|it| !(1..=SECRET_BYTES_MAX).contains(&it.len())) {
+            return Err(malformed("is empty, or larger than 64 KiB"));
+        }
+        values.insert(name.parse().map_err(|_| malformed("has no valid name"))?, value);
+    }
+    let ask = ApplyAsk {
+        kind: ApplyKind::Files,
+        services,
+        keeps: asked.keep.map(BTreeSet::from_iter),
+        secrets: BTreeMap::new(),
+        rolls_back: !asked.no_rollback,
+        deadline,
+        by: caller.person.name.clone(),
+        at: wall(),
+        commit: asked.commit.as_deref().map(cut),
+    };
+    submit(&app, caller, (&view, &project), ask, values).await
+}
+
+fn cut(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_CHARS_MAX)].to_owned()
+}
+
+fn service(
+    asked: &ServiceApply,
+    release: BundleId,
+    deadline: Span,
+    changes_max: usize,
+) -> Result<ProjectService, ApiError> {
+    let (usual, min_ready) = (RolloutPlan::default(), Span::millis(asked.min_ready_ms));
+    let batch = Some(asked.parallelism.unwrap_or(1)).filter(|it| *it > 0);
+    let batch = batch.ok_or_else(|| ApiError::malformed("parallelism is at least 1"))?;
+    let (max_surge, max_unavailable) = if asked.stops_first { (0, batch) } else { (batch, 0) };
+    let monitor = asked.monitor_ms.map_or(usual.monitor, Span::millis);
+    let deadline = Span::millis(deadline.as_millis().saturating_add(asked.min_ready_ms));
+    Ok(ProjectService {
+        release,
+        replicas: asked.replicas,
+        is_job: asked.is_job,
+        is_kept: false,
+        plan: RolloutPlan { max_surge, max_unavailable, min_ready, monitor, deadline, ..usual },
+        image: asked.image.as_deref().map(cut),
+        change: ServiceChange::default(),
+        changes: asked.changes.iter().take(changes_max).map(|it| cut(it)).collect(),
+    })
+}
+
+async fn roll_back(
+    app: App,
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(ProjectRollback { service, to }): Json<ProjectRollback>,
+) -> Result<Json<ProjectRelease>, ApiError> {
+    let view = current_view(&app).await?;
+    let (project, author) = (find(&view, &caller, &name)?, (caller.person.name.clone(), wall()));
+    let ask =
+        view.rollback_ask(&project, (service.as_deref(), to), author).map_err(not_admitted)?;
+    let mut values = BTreeMap::new();
+    for (name, version) in &ask.secrets {
+        let id = SecretId { system: project.clone(), name: name.clone() };
+        values.insert(name.clone(), Some(secrets::kept_value(&app, &view, &id, *version)?));
+    }
+    submit(&app, caller, (&view, &project), ask, values).await
+}
+
+async fn down(
+    app: App,
+    caller: Caller,
+    Path(name): Path<String>,
+) -> Result<Json<ProjectRelease>, ApiError> {
+    let view = current_view(&app).await?;
+    let project = find(&view, &caller, &name)?;
+    let ask = ApplyAsk {
+        kind: ApplyKind::Down,
+        services: BTreeMap::new(),
+        keeps: Some(BTreeSet::new()),
+        secrets: BTreeMap::new(),
+        rolls_back: false,
+        deadline: Apply::DEADLINE,
+        by: caller.person.name.clone(),
+        at: wall(),
+        commit: None,
+    };
+    submit(&app, caller, (&view, &project), ask, BTreeMap::new()).await
+}
+
+/// Nothing that runs changes before the last write here, which is the apply itself. A secret without a
+/// value keeps the one that it has.
+async fn submit(
+    app: &App,
+    caller: Caller,
+    (view, project): (&View, &SystemName),
+    mut ask: ApplyAsk,
+    values: BTreeMap<SecretName, Option<Vec<u8>>>,
+) -> Result<Json<ProjectRelease>, ApiError> {
+    let (id, name) = (caller.request, rollout_name(project, caller.request));
+    if let Some(repeated) = view.objects.get::<Apply>(&name) {
+        return Ok(Json(describe_release(view, project, id, &repeated)));
+    }
+    let versions = secrets::plan_versions(app, view, &caller, project, values)?;
+    ask.secrets = versions.iter().map(|it| (it.id.name.clone(), it.version)).collect();
+    let apply = view.admit_apply(project, ask).map_err(not_admitted)?;
+    for service in apply.services.keys().chain(&apply.removed) {
+        caller.check_bundle(&format!("{project}-{service}"))?;
+    }
+    let started = apply.services.values().filter(|it| !it.is_kept && it.replicas > 0);
+    for release in started.clone().map(|it| it.release) {
+        secrets::check_secrets_will_be_set(view, release, &apply.secrets)?;
+    }
+    // The id of the caller's request is for the apply.
+    let another = || {
+        let mut caller = caller.clone();
+        caller.author.request_id = random_id();
+        caller
+    };
+    for release in started.map(|it| it.release) {
+        claims::acquire(app, view, &caller, release, false).await?;
+    }
+    for Version { id, writes, .. } in versions {
+        for write in writes {
+            app.change(another(), "keep a value of the secret", &id.to_string(), write).await?;
+        }
+    }
+    let action = match apply.kind {
+        ApplyKind::Files => "apply",
+        ApplyKind::Rollback(_) => "roll back",
+        ApplyKind::Down => "remove",
+    };
+    let changed =
+        apply.changed_secrets.iter().map(|it| format!(", with a new value of the secret {it}"));
+    let subject =
+        format!("project {project} as release {}{}", apply.number, changed.collect::<String>());
+    app.change(caller, action, &subject, Command::set(&name, &apply)).await?;
+    if let Err(error) = remove_unused(app, project).await {
+        tracing::warn!(%project, "could not remove unused releases and secrets: {}", error.text);
+    }
+    Ok(Json(describe_release(view, project, id, &apply)))
+}
+
+/// Removes the releases and values that were sent for an apply that was refused, or whose client died.
+async fn remove_unused(app: &App, project: &SystemName) -> Result<(), ApiError> {
+    let view = app.view().await?;
+    let applies = view.objects.applies(project);
+    let is_old = |at: conduct_model::Wall| {
+        wall().as_millis().saturating_sub(at.as_millis()) > UNUSED_SPAN_MAX.as_millis()
+    };
+    let (spare, used) = (view.spare_releases(), view.objects.releases_in_histories());
+    for release in view.releases_by_service(project).into_values().flatten() {
+        let bundle = &view.bundles[&release];
+        if spare.contains(&release)
+            && !used.contains(&release)
+            && bundle.instances.is_empty()
+            && loaded_at(bundle).is_some_and(is_old)
+        {
+            app.send(Command::Unload { bundle: release }).await?;
+        }
+    }
+    let versions = view.objects.secret_versions(project);
+    let present = versions.iter().filter(|(.., is_kept)| !is_kept).map(|(_, it, _)| *it);
+    let applied = applies.0.values().flat_map(|it| it.secrets.values().copied());
+    let before = view.projects.get(project).into_iter().flat_map(|it| it.secrets_before.values());
+    let used: BTreeSet<RequestId> =
+        present.chain(applied).chain(before.flatten().copied()).collect();
+    for (name, version, _) in versions.iter().filter(|(_, it, _)| !used.contains(it)) {
+        let name =
+            Secret::kept_name(&SecretId { system: project.clone(), name: name.clone() }, *version);
+        if view.objects.get::<Secret>(&name).is_some_and(|it| is_old(it.changed_at)) {
+            app.send(Command::delete::<Secret>(&name)).await?;
+        }
+    }
+    Ok(())
+}

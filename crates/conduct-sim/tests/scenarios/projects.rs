@@ -1,0 +1,174 @@
+//! An apply goes on without its client and its owner, and ends as the new or the old project.
+
+use std::collections::BTreeMap;
+
+use conduct_model::{BundleId, RequestId, Wall};
+use conduct_node::{
+    Apply, ApplyAsk, ApplyFailure, ApplyResult, ClaimedName, Command, Refusal, Reply, Secret, View,
+};
+use conduct_sim::projects::{PROJECT, SERVICES};
+use conduct_sim::{Request, Sim, World, bundle, millis, secs};
+
+pub(crate) type Releases = BTreeMap<&'static str, (BundleId, u32)>;
+
+/// New releases of all services, with a new secret.
+pub(crate) fn prepare(sim: &mut Sim, broken: &str) -> (Releases, RequestId) {
+    let releases = SERVICES.map(|(name, _)| {
+        let replicas = if ["db", "migrate"].contains(&name) { 1 } else { 2 };
+        (name, (sim.publish_service(0, name, name == broken), replicas))
+    });
+    let secret = sim.keep_secret(0);
+    sim.run(secs(2));
+    (releases.into(), secret)
+}
+
+fn view(world: &World) -> View {
+    let mut views = (0..world.machines.len()).filter_map(|node| world.view(node));
+    views.find(|it| it.quarantine.is_none()).expect("a node has a quorum")
+}
+
+fn finish(sim: &mut Sim, id: RequestId) -> ApplyResult {
+    let result = |world: &World| {
+        let mut views = (0..world.machines.len()).filter_map(|node| world.view(node));
+        views.find_map(|it| Some(it.objects.get::<Apply>(&format!("{PROJECT}/{id}"))?.ended?.1))
+    };
+    sim.until(secs(120), "a result", |world| result(world).is_some());
+    let result = result(sim).expect("it has ended");
+    sim.run(secs(1));
+    result
+}
+
+fn carry_out(sim: &mut Sim, ask: ApplyAsk) -> ApplyResult {
+    let id = sim.apply(0, ask).expect("it is admitted");
+    finish(sim, id)
+}
+
+fn apply(sim: &mut Sim, (releases, secret): &(Releases, RequestId)) -> ApplyResult {
+    let ask = sim.apply_ask(releases, *secret);
+    carry_out(sim, ask)
+}
+
+fn running_project(seed: u64) -> (Sim, (Releases, RequestId)) {
+    let mut sim = Sim::with_seed(seed).start();
+    let first = prepare(&mut sim, "");
+    assert_eq!(apply(&mut sim, &first), ApplyResult::Succeeded);
+    (sim, first)
+}
+
+#[track_caller]
+fn assert_runs(sim: &Sim, (releases, secret): &(Releases, RequestId)) {
+    let view = view(sim);
+    let scaled = view.bundles.iter().filter(|(_, it)| it.scale() > 0);
+    let scaled: BTreeMap<_, _> = scaled.map(|(id, it)| (*id, it.scale())).collect();
+    assert_eq!(scaled, releases.values().copied().collect(), "{}", sim.timeline());
+    assert_eq!(view.objects.version::<Secret>("store/password"), Some(*secret));
+}
+
+#[test]
+fn a_failed_service_takes_back_the_others_the_secret_and_a_removal_and_no_job_runs_again() {
+    let (mut sim, first) = running_project(3);
+    let mut second = prepare(&mut sim, "front");
+    second.0.remove("worker");
+    let result = apply(&mut sim, &second);
+    let ApplyResult::RolledBack(ApplyFailure::Service { name, .. }) = result else {
+        panic!("{result:?}")
+    };
+    assert_eq!(name, "front");
+    assert_runs(&sim, &first);
+    assert_eq!(sim.starts(first.0["migrate"].0).len(), 1);
+    assert_eq!(sim.starts(first.0["worker"].0).len(), 2, "old releases may call it until the end");
+    assert_eq!(sim.ready(first.0["api"].0), 2);
+}
+
+#[test]
+fn an_apply_ends_whole_whenever_its_owner_loses_power() {
+    for (step, broken) in (0..24).zip(["", "front"].into_iter().cycle()) {
+        let (mut sim, first) = running_project(step);
+        let second = prepare(&mut sim, broken);
+        let ask = sim.apply_ask(&second.0, second.1);
+        let id = sim.apply(0, ask).expect("it is admitted");
+        sim.run(millis(100 + step * 450));
+        let owner = *sim.events("owning").last().expect("an owner");
+        sim.power_off(owner);
+        sim.run(secs(10));
+        // A job whose node is lost has failed.
+        match finish(&mut sim, id) {
+            ApplyResult::Succeeded if broken.is_empty() => assert_runs(&sim, &second),
+            ApplyResult::RolledBack(_) => assert_runs(&sim, &first),
+            other => panic!("{other:?}\n{}", sim.timeline()),
+        }
+    }
+}
+
+#[test]
+fn a_second_apply_takes_over_and_goes_back_to_where_the_first_began() {
+    let (mut sim, first) = running_project(4);
+    let (second, third) = (prepare(&mut sim, ""), prepare(&mut sim, "front"));
+    let ask = sim.apply_ask(&second.0, second.1);
+    let overtaken = sim.apply(1, ask).expect("it is admitted");
+    sim.until_ready(second.0["api"].0, 1, secs(30));
+    assert!(matches!(apply(&mut sim, &third), ApplyResult::RolledBack(_)));
+    assert_eq!(finish(&mut sim, overtaken), ApplyResult::Superseded);
+    assert_runs(&sim, &first);
+}
+
+#[test]
+fn a_new_secret_restarts_only_its_users_and_a_scale_of_a_client_lasts_until_the_next_apply() {
+    let (mut sim, mut project) = running_project(5);
+    let front = project.0["front"].0;
+    sim.ok(1, front, Request::Offset(1));
+    sim.until_ready(front, 3, secs(5));
+    project.1 = sim.keep_secret(0);
+    sim.run(secs(1));
+    assert_eq!(apply(&mut sim, &project), ApplyResult::Succeeded);
+    assert_runs(&sim, &project);
+    let starts = ["db", "migrate", "api", "front"].map(|it| sim.starts(project.0[it].0).len());
+    assert_eq!(starts, [2, 1, 4, 3]);
+}
+
+#[test]
+fn a_rollback_keeps_the_job_and_old_applies_leave_with_their_releases_and_secrets() {
+    let (mut sim, first) = running_project(6);
+    let mut all = vec![first];
+    for _ in 0..10 {
+        let next = prepare(&mut sim, "");
+        assert_eq!(apply(&mut sim, &next), ApplyResult::Succeeded);
+        all.push(next);
+    }
+    let (name, author) = (PROJECT.parse().expect("a name"), (String::new(), Wall::default()));
+    let ask = view(&sim).rollback_ask(&name, (None, None), author).expect("an earlier release");
+    assert_eq!(carry_out(&mut sim, ask), ApplyResult::Succeeded);
+    let job = all[10].0["migrate"];
+    all[9].0.insert("migrate", job);
+    assert_runs(&sim, &all[9]);
+    let counts = |view: View| {
+        [view.objects.count::<Apply>(), view.bundles.len(), view.objects.count::<Secret>()]
+    };
+    assert_eq!(counts(view(&sim)), [10, 9 * 5, 9 + 1]);
+
+    let down = sim.apply_ask(&Releases::new(), all[0].1);
+    sim.apply(0, down).expect("it is admitted");
+    sim.until(secs(20), "only the secret is left", |world| counts(view(world)) == [0, 0, 1]);
+    sim.run(secs(2));
+    assert!(view(&sim).projects.is_empty());
+}
+
+#[test]
+fn a_node_that_dies_during_its_claim_blocks_no_name() {
+    let mut sim = Sim::with_seed(7).start();
+    let [first, second] = ["first", "second"].map(|name| {
+        let names = vec![ClaimedName::of_service("pay")];
+        sim.load(bundle(name).scale(0).describe(|it| it.names = names))
+    });
+    let claim = |bundle| Command::Claim { bundle, takes_over: false };
+    sim.run(secs(1));
+    sim.begin_command(1, claim(first));
+    let is_pending = |it: View| it.objects.count::<conduct_node::PendingClaim>() > 0;
+    while !(sim.view(0).is_some_and(is_pending) || sim.view(2).is_some_and(is_pending)) {
+        sim.run(conduct_sim::micros(100));
+    }
+    sim.power_off(1);
+    sim.run(secs(10));
+    assert!(matches!(sim.command(0, claim(second)), Reply::Acknowledged { .. }));
+    assert!(matches!(sim.command(2, claim(first)), Reply::Refused(Refusal::NameTaken(_))));
+}
