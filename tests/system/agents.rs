@@ -252,7 +252,7 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
     let only_for_cores = [
         json!({"logs": {"bundle": bank_id, "except": [], "part": {"Newest": 10}}}),
         json!({"events": {"count": 10}}),
-        json!({"history": {"since": 0}}),
+        json!({"history": {"subjects": ["machine"], "since": 0}}),
         json!({"heldPorts": [9005]}),
         json!({"readAudit": {"file": audit_file, "offset": 0}}),
         json!({"takeArchive": {"digest": own_id.bundle}}),

@@ -8,6 +8,7 @@ use utoipa::ToSchema;
 use crate::bundles::Bundle;
 use crate::members::AgentResources;
 use crate::monitoring::Alert;
+use crate::projects::Project;
 use crate::rollouts::Rollout;
 use crate::tokens::Access;
 use crate::values::Timestamp;
@@ -19,6 +20,8 @@ pub struct Overview {
     pub cluster: ClusterSummary,
     /// By key.
     pub nodes: BTreeMap<String, NodeSummary>,
+    /// By name.
+    pub projects: BTreeMap<String, Project>,
     /// By id, without `bundleInstallations`.
     pub bundles: BTreeMap<String, Bundle>,
     /// By id.
@@ -67,7 +70,7 @@ pub struct LoginState {
     pub access: Option<Access>,
 }
 
-/// What a node or all instances of a bundle used at one time.
+/// What a node, a service or a project used in 10 seconds.
 #[derive(Clone, PartialEq, Debug, Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct UsagePoint {
@@ -75,6 +78,10 @@ pub struct UsagePoint {
     /// Thousandths of a processor.
     pub cpu_millis: u64,
     pub memory_bytes: u64,
+    /// HTTP requests that an ingress has passed to an instance. 0 for a node.
+    pub requests: u64,
+    /// Those of them that got a status from 500 on.
+    pub errors: u64,
 }
 
 /// The requests that proxies have counted during a rollout. Nodes remember them for an hour.

@@ -37,7 +37,9 @@ pub struct NodeUsage {
     /// Of the whole machine. Missing if the node does not answer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<Usage>,
-    /// Free space on the disk of the state folder.
+    /// Size of the disk of the state folder.
+    pub disk_bytes: u64,
+    /// Free space on that disk.
     pub disk_free_bytes: u64,
     pub instances: Vec<InstanceUsage>,
     pub volumes: Vec<VolumeUsage>,

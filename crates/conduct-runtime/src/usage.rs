@@ -27,6 +27,7 @@ pub(crate) fn read_usage(
     });
     let disk = statvfs(runs).map_err(|it| RuntimeError::file("measure", runs)(it.into()))?;
     Ok(NodeUsage {
+        disk_bytes: disk.blocks().saturating_mul(disk.fragment_size()),
         disk_free_bytes: disk.blocks_available().saturating_mul(disk.fragment_size()),
         host: String::new(),
         instances: instances.collect(),

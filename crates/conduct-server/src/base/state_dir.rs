@@ -10,6 +10,7 @@
 //! | `ids/` | which system has which user ids, and so owns which files | `conduct-runtime` |
 //! | `seeds` | the members that this node joined by | here |
 //! | `audit/` | who changed what, and who was refused | `audit/files.rs` |
+//! | `curves` | what the node and its services have used in the last hour | `instances/history.rs` |
 //! | `bootstrap` | exists from `conductd init` until the new cluster is in the records | `nodes/joining.rs` |
 //! | `programs/` | the previous program, and how the last upgrade ended | `upgrades/` |
 //! | `crashes` | inputs that the node panicked on | `base/node_loop.rs` |

@@ -17,8 +17,8 @@ use crate::base::route::Route;
 use crate::bundles::describe::describe_bundle;
 use crate::nodes::members::{is_core, resources, verdict_name};
 use crate::observe::{alerts, events};
-use crate::rollouts;
 use crate::volumes::routes::visible_volumes;
+use crate::{projects, rollouts};
 
 /// Changes within this time are sent together.
 const PAUSE: Duration = Duration::from_millis(150);
@@ -55,8 +55,8 @@ pub(crate) fn routes() -> Vec<Route> {
             Role::View,
             "/v2/overview",
             follow,
-            "Reports `overview`: first the nodes, bundles, rollouts and volumes, then those that have \
-             changed. Between them come the events of `/v2/events/stream`.",
+            "Reports `overview`: first the nodes, projects, bundles, rollouts and volumes, then those that \
+             have changed. Between them come the events of `/v2/events/stream`.",
         )
         .events::<Overview>()
         .error(429, "Too many streams are open"),
@@ -123,6 +123,10 @@ fn overview(app: &App, caller: &Caller, view: &View) -> Overview {
             alerts: alerts::visible(view, caller),
         },
         nodes: nodes.map(|it| (it.key.clone(), it)).collect(),
+        projects: projects::describe::visible(view, caller)
+            .into_iter()
+            .map(|it| (it.name.clone(), it))
+            .collect(),
         bundles: bundles.map(|it| (it.bundle_id.clone(), it)).collect(),
         rollouts: rollouts::visible(view, caller)
             .into_iter()
@@ -148,6 +152,7 @@ fn difference(before: &Overview, now: &Overview) -> Option<Overview> {
     (before != now).then(|| Overview {
         cluster: now.cluster.clone(),
         nodes: changed(&before.nodes, &now.nodes, &mut removed),
+        projects: changed(&before.projects, &now.projects, &mut removed),
         bundles: changed(&before.bundles, &now.bundles, &mut removed),
         rollouts: changed(&before.rollouts, &now.rollouts, &mut removed),
         volumes: changed(&before.volumes, &now.volumes, &mut removed),

@@ -1,23 +1,26 @@
-//! What the instances of a bundle write, on all nodes.
+//! What the instances of a bundle or a project write, on all nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Path, Query};
 use axum::response::{IntoResponse, Response};
 use conduct_api::{
-    Frame, LogLine, LogPage, LogPart, LogPattern, LogPositions, LogQuery, LogRequest, Timestamp,
-    paths,
+    Frame, LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPositions, LogQuery, LogRequest,
+    Timestamp, paths,
 };
-use conduct_model::{BundleId, NodeKey};
+use conduct_model::{BundleId, NodeKey, SystemName};
 use conduct_net::Sender;
 use conduct_node::{BundleView, Duty, View};
 use conduct_runtime::read_logs;
+use futures_util::future::join_all;
 use futures_util::stream;
+use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::spawn_blocking;
 use tokio::time::{Interval, MissedTickBehavior};
+use utoipa::{IntoParams, ToSchema};
 
 use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
@@ -27,7 +30,8 @@ use crate::base::feed::{event_stream, json_frame};
 use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{Answers, PeerRequest, ask_nodes, reachable, silent_nodes};
-use crate::base::route::{Route, count};
+use crate::base::route::{COUNT_MAX, Route, count};
+use crate::projects;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -41,6 +45,16 @@ pub(crate) fn routes() -> Vec<Route> {
         .may_return::<List<LogLine>>()
         .text("text/event-stream")
         .error(400, "The count is not from 1 to 100, or another value is invalid"),
+        Route::get(
+            Role::Logs,
+            "/v2/projects/{project}/logs",
+            follow_project,
+            "Reports `line`: first the newest 100 lines of each release of a project, oldest first, and \
+             then new lines, also those of later releases.",
+        )
+        .events::<ServiceLogLine>()
+        .error(404, "There is no such project")
+        .error(429, "Too many streams are open"),
     ]
 }
 
@@ -50,7 +64,11 @@ pub(crate) async fn newest_lines(
     bundle: BundleId,
     count: usize,
 ) -> Result<Vec<LogLine>, ApiError> {
-    let request = LogRequest {
+    Ok(LogReader::new(app, newest_request(bundle, count)).read().await?.lines)
+}
+
+fn newest_request(bundle: BundleId, count: usize) -> LogRequest {
+    LogRequest {
         bundle,
         instance: None,
         except: Vec::new(),
@@ -59,11 +77,7 @@ pub(crate) async fn newest_lines(
         grep: None,
         level: None,
         part: LogPart::Newest(count),
-    };
-    Ok(LogReader { app: app.clone(), request, positions: BTreeMap::new(), begun_at: None }
-        .read()
-        .await?
-        .lines)
+    }
 }
 
 async fn list(
@@ -90,17 +104,14 @@ async fn list(
             false => LogPart::Newest(count(query.count, "lines", &bundle.to_string())?),
         },
     };
-    let mut reader =
-        LogReader { app: app.clone(), request, positions: BTreeMap::new(), begun_at: None };
+    let mut reader = LogReader::new(&app, request);
     if !query.follow {
         let read = reader.read().await?;
         return Ok((silent_nodes(&read.view, &read.answers), List(read.lines)).into_response());
     }
-    let mut pause = tokio::time::interval(READ_EVERY);
-    pause.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let follower = Follower {
         reader,
-        pause,
+        pause: read_interval(),
         is_job: query.job,
         has_ended: false,
         has_more: false,
@@ -130,6 +141,10 @@ struct Read {
 }
 
 impl LogReader {
+    fn new(app: &App, request: LogRequest) -> LogReader {
+        LogReader { app: app.clone(), request, positions: BTreeMap::new(), begun_at: None }
+    }
+
     async fn read(&mut self) -> Result<Read, ApiError> {
         let view = self.app.view().await?;
         let bundle = view.bundles.get(&self.request.bundle);
@@ -184,6 +199,12 @@ impl LogReader {
 const READ_EVERY: Duration = Duration::from_millis(500);
 /// Readings without a new line before a heartbeat.
 const QUIET_MAX: u32 = 2;
+
+fn read_interval() -> Interval {
+    let mut interval = tokio::time::interval(READ_EVERY);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    interval
+}
 
 struct Follower {
     reader: LogReader,
@@ -244,6 +265,137 @@ impl Follower {
 /// Whether all instances have ended, and no others will start.
 fn is_finished(bundle: &BundleView) -> bool {
     bundle.desired.is_some_and(|desired| bundle.completed >= desired.scale)
+}
+
+/// Releases of a project whose logs are read at the same time.
+const PARALLEL_READS_MAX: usize = 16;
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ProjectLogQuery {
+    /// Only lines of this service
+    service: Option<String>,
+    /// Only lines that match this regular expression
+    grep: Option<String>,
+    /// Only lines with at least this level: `debug`, `info`, `warn` or `error`
+    #[param(value_type = Option<String>)]
+    level: Option<LogLevel>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct ServiceLogLine {
+    service: String,
+    line: LogLine,
+}
+
+/// One stream for all services, because a browser has only six connections to a node.
+async fn follow_project(
+    app: App,
+    caller: Caller,
+    Path(name): Path<String>,
+    Query(query): Query<ProjectLogQuery>,
+) -> Result<Response, ApiError> {
+    let project = projects::routes::find(&*app.view().await?, &caller, &name)?;
+    query.grep.as_deref().map(str::parse::<LogPattern>).transpose().map_err(ApiError::malformed)?;
+    let follower = ProjectFollower {
+        _slot: app.feed.reserve_stream()?,
+        app,
+        caller,
+        project,
+        query,
+        readers: BTreeMap::new(),
+        ended: BTreeSet::new(),
+        pause: read_interval(),
+    };
+    Ok(event_stream(stream::unfold(follower, |mut follower| async move {
+        follower.next().await.map(|text| (text, follower))
+    })))
+}
+
+struct ProjectFollower {
+    app: App,
+    caller: Caller,
+    project: SystemName,
+    query: ProjectLogQuery,
+    /// With the name of the service.
+    readers: BTreeMap<BundleId, (String, LogReader)>,
+    /// Releases without instances whose last lines were read. Most releases of a project are old.
+    ended: BTreeSet<BundleId>,
+    pause: Interval,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl ProjectFollower {
+    /// The next frames; nothing when the daemon stops.
+    async fn next(&mut self) -> Option<String> {
+        tokio::select! {
+            _ = self.pause.tick() => {}
+            () = self.app.feed.stopped() => return None,
+        }
+        let view = self.app.node.latest_view();
+        self.update_readers(&view);
+        let readers = self.readers.iter_mut().filter(|(id, _)| !self.ended.contains(id));
+        let mut readers: Vec<_> = readers.map(|(_, it)| it).collect();
+        let (mut text, mut lines) = (String::new(), Vec::new());
+        for readers in readers.chunks_mut(PARALLEL_READS_MAX) {
+            let mut reads = Vec::new();
+            for (_, reader) in readers.iter_mut() {
+                reads.push(reader.read());
+            }
+            let reads = join_all(reads).await;
+            for ((service, reader), read) in readers.iter().zip(reads) {
+                let read = match read {
+                    Ok(read) => read,
+                    Err(error) if error.code == STOPPING => return None,
+                    // The next time a node may answer.
+                    Err(error) => {
+                        tracing::debug!(error = error.text, "the log cannot be followed now");
+                        continue;
+                    }
+                };
+                let pages = || read.answers.iter().flat_map(|(_, answer)| answer);
+                if pages().any(|page| page.has_gap) {
+                    text += &Frame::event("lagged", "").text();
+                }
+                if pages().any(|page| page.has_more) {
+                    self.pause.reset_immediately();
+                } else if is_stopped(&view.bundles[&reader.request.bundle]) {
+                    self.ended.insert(reader.request.bundle);
+                }
+                let named = |line| ServiceLogLine { service: service.clone(), line };
+                lines.extend(read.lines.into_iter().map(named));
+            }
+        }
+        lines.sort_by_key(|it| it.line.timestamp);
+        lines.iter().for_each(|line| text += &json_frame("line", line).text());
+        Some(if text.is_empty() { Frame::HEARTBEAT.to_owned() } else { text })
+    }
+
+    fn update_readers(&mut self, view: &View) {
+        let mut known = std::mem::take(&mut self.readers);
+        let services = view.releases_by_service(&self.project).into_iter();
+        let is_chosen = |name: &String| self.query.service.as_ref().is_none_or(|it| it == name);
+        for (service, releases) in services.filter(|(name, _)| is_chosen(name)) {
+            for bundle in
+                releases.into_iter().filter(|it| self.caller.sees_bundle(&view.bundles[it]))
+            {
+                let reader = known.remove(&bundle).unwrap_or_else(|| {
+                    let request = LogRequest {
+                        grep: self.query.grep.clone(),
+                        level: self.query.level,
+                        ..newest_request(bundle, COUNT_MAX as usize)
+                    };
+                    (service.clone(), LogReader::new(&self.app, request))
+                });
+                self.readers.insert(bundle, reader);
+            }
+        }
+        self.ended.retain(|it| view.bundles.get(it).is_some_and(is_stopped));
+    }
+}
+
+fn is_stopped(bundle: &BundleView) -> bool {
+    bundle.scale() == 0 && bundle.instances.is_empty()
 }
 
 impl PeerRequest for LogRequest {

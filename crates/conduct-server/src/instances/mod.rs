@@ -18,7 +18,8 @@ use crate::instances::history::{History, HistoryRequest};
 use crate::instances::usage::ReadUsage;
 
 pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
-    setup.keep(Arc::new(History::default()));
+    let history = History::load(setup.app.settings.state_dir.join("curves"));
+    setup.keep(Arc::new(history));
     setup.peers.answer::<LogRequest>();
     setup.peers.answer::<ReadChecks>();
     setup.peers.answer::<ReadUsage>();

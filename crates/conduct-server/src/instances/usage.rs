@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
-use conduct_api::{NodeUsage, ReleaseTraffic, RolloutTraffic, Timestamp, UsagePoint, paths};
+use conduct_api::{NodeUsage, ReleaseTraffic, RolloutTraffic, Timestamp, Usage, UsagePoint, paths};
+use conduct_ingress::{Ingress, RequestCounts};
 use conduct_model::{BundleId, NodeKey, Span, Traffic, Wall};
 use conduct_net::Sender;
+use conduct_node::View;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
@@ -19,10 +21,11 @@ use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_nodes, reachable};
 use crate::base::route::Route;
-use crate::instances::history::{History, HistoryRequest, SLOT_MILLIS, Sample};
+use crate::instances::history::{History, HistoryRequest, SLOT_MILLIS, Sample, Slot, Subject};
 use crate::nodes::members;
-use crate::rollouts;
+use crate::services::ingress::ingress_of;
 use crate::volumes::routes::allowed_id;
+use crate::{projects, rollouts};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -36,8 +39,17 @@ pub(crate) fn routes() -> Vec<Route> {
             Role::View,
             "/v2/bundles/{bundle}/usage",
             usage_of_bundle,
-            "Lists what the instances of a bundle have used together, every 10 seconds of the last hour.",
+            "Lists the use and the requests of all releases with the name of a bundle together, every 10 \
+             seconds of the last hour.",
         ),
+        Route::get(
+            Role::View,
+            "/v2/projects/{project}/usage",
+            usage_of_project,
+            "Lists the use and the requests of all services of a project together, every 10 seconds of \
+             the last hour.",
+        )
+        .error(404, "There is no such project"),
         Route::get(
             Role::View,
             "/v2/members/{member}/usage",
@@ -71,19 +83,28 @@ async fn usage(app: App, caller: Caller) -> Result<List<NodeUsage>, ApiError> {
     Ok(List(nodes.collect()))
 }
 
+/// The counters of this node at one time.
+struct Reading {
+    usage: NodeUsage,
+    requests: Vec<RequestCounts>,
+}
+
 /// Adds a sample to the history at the beginning of each slot, until the daemon stops.
 pub(crate) async fn record_usage(app: App) {
-    let (views, mut before) = (app.node.views(), None);
+    let (mut before, mut is_saved) = (None, true);
     loop {
-        let view = views.borrow().clone();
-        match app.call(view.node, ReadUsage).await {
-            Ok(after) => {
-                let bundles = view.bundles.iter().flat_map(|(id, bundle)| {
-                    let own = bundle.instances.iter().filter(|(_, it)| it.node == view.node);
-                    own.map(|(instance, _)| (instance.to_string(), *id))
-                });
+        match app.call(app.own, ReadUsage).await {
+            Ok(usage) => {
+                let requests = ingress_of(&app).map(Ingress::request_counts).unwrap_or_default();
+                let after = Reading { usage, requests };
                 if let Some(before) = &before {
-                    app.part::<History>().add_usage(wall(), (before, &after), &bundles.collect());
+                    let samples = samples_between(&app.node.latest_view(), before, &after);
+                    app.part::<History>().add_samples(wall(), samples);
+                    let saved = save_history(&app).await;
+                    if let (Err(error), true) = (&saved, is_saved) {
+                        tracing::warn!("could not store the curves of the console: {error:#}");
+                    }
+                    is_saved = saved.is_ok();
                 }
                 before = Some(after);
             }
@@ -94,13 +115,62 @@ pub(crate) async fn record_usage(app: App) {
     }
 }
 
+async fn save_history(app: &App) -> anyhow::Result<()> {
+    let app = app.clone();
+    Ok(spawn_blocking(move || app.part::<History>().save()).await??)
+}
+
+fn samples_between(view: &View, before: &Reading, after: &Reading) -> Slot {
+    let elapsed = after.usage.uptime_ms.saturating_sub(before.usage.uptime_ms).max(1);
+    let used = |before: Option<&Usage>, after: &Usage| {
+        let cpu_ms = after.cpu_ms.saturating_sub(before.map_or(0, |it| it.cpu_ms));
+        let cpu_millis = cpu_ms.saturating_mul(1000) / elapsed;
+        Sample { cpu_millis, memory_bytes: after.memory_bytes, ..Sample::default() }
+    };
+    let mut samples = Slot::new();
+    if let Some(machine) = &after.usage.machine {
+        samples.insert(Subject::Machine, used(before.usage.machine.as_ref(), machine));
+    }
+    for (id, bundle) in &view.bundles {
+        let Some(release) = bundle.descriptor.as_deref() else { continue };
+        let mut add = |it: &Sample| samples.entry(Subject::service(release)).or_default().add(it);
+        for (instance, _) in bundle.instances.iter().filter(|(_, it)| it.node == view.node) {
+            let instance = instance.to_string();
+            let [before, after] = [before, after].map(|reading| {
+                reading
+                    .usage
+                    .instances
+                    .iter()
+                    .find(|it| it.instance == instance)
+                    .map(|it| &it.usage)
+            });
+            if let Some(after) = after {
+                add(&used(before, after));
+            }
+        }
+        let digest = id.short();
+        let [before, after] = [before, after].map(|reading| {
+            let counts = reading.requests.iter().find(|it| it.digest == digest);
+            counts.map_or((0, 0), |it| (it.requests, it.errors))
+        });
+        if after.0 > before.0 {
+            let (requests, errors) = (after.0 - before.0, after.1.saturating_sub(before.1));
+            add(&Sample {
+                traffic: Traffic { requests, errors, ..Traffic::default() },
+                ..Sample::default()
+            });
+        }
+    }
+    samples
+}
+
 /// The sums of these nodes. Nodes that do not answer are missing in them.
 async fn read_history(
     app: &App,
     nodes: Vec<NodeKey>,
     request: HistoryRequest,
 ) -> BTreeMap<Wall, Sample> {
-    let answers = ask_nodes(nodes, |node| app.call(node, request)).await;
+    let answers = ask_nodes(nodes, |node| app.call(node, request.clone())).await;
     let mut sums: BTreeMap<Wall, Sample> = BTreeMap::new();
     for (at, sample) in answers.iter().flat_map(|(_, answer)| answer).flatten() {
         sums.entry(*at).or_default().add(sample);
@@ -108,19 +178,15 @@ async fn read_history(
     sums
 }
 
-async fn usage_points(
-    app: &App,
-    nodes: Vec<NodeKey>,
-    bundle: Option<BundleId>,
-) -> List<UsagePoint> {
+async fn usage_points(app: &App, nodes: Vec<NodeKey>, subjects: Vec<Subject>) -> List<UsagePoint> {
     /// Until then, some nodes may not have their sample of a slot yet.
     const COMPLETE_MILLIS: u64 = 1_000;
-    let sums = read_history(app, nodes, HistoryRequest { bundle, since: Wall::default() }).await;
+    let sums = read_history(app, nodes, HistoryRequest { subjects, since: Wall::default() }).await;
     let complete =
         sums.into_iter().filter(|(at, _)| at.as_millis() + COMPLETE_MILLIS <= wall().as_millis());
-    let points = complete.filter_map(|(at, sample)| {
-        let (cpu_millis, memory_bytes) = sample.usage?;
-        Some(UsagePoint { time: Timestamp(at), cpu_millis, memory_bytes })
+    let points = complete.map(|(at, Sample { cpu_millis, memory_bytes, traffic })| {
+        let Traffic { requests, errors, .. } = traffic;
+        UsagePoint { time: Timestamp(at), cpu_millis, memory_bytes, requests, errors }
     });
     List(points.collect())
 }
@@ -131,15 +197,32 @@ async fn usage_of_bundle(
     Path(name): Path<String>,
 ) -> Result<List<UsagePoint>, ApiError> {
     let (view, bundle) = app.bundle(&caller, &name).await?;
-    let mut nodes = reachable(&view, |_, _| true);
-    nodes.sort_by_key(|node| !view.bundles[&bundle].assigned.contains(node));
-    Ok(usage_points(&app, nodes, Some(bundle)).await)
+    Ok(usage_of_services(&app, &view, &[bundle]).await)
+}
+
+async fn usage_of_project(
+    app: App,
+    caller: Caller,
+    Path(name): Path<String>,
+) -> Result<List<UsagePoint>, ApiError> {
+    let view = app.view().await?;
+    let services = view.services(&projects::routes::find(&view, &caller, &name)?);
+    Ok(usage_of_services(&app, &view, &Vec::from_iter(services.into_values())).await)
+}
+
+/// `releases` has one release of each service.
+async fn usage_of_services(app: &App, view: &View, releases: &[BundleId]) -> List<UsagePoint> {
+    let releases = || releases.iter().map(|it| &view.bundles[it]);
+    let mut nodes = reachable(view, |_, _| true);
+    nodes.sort_by_key(|node| !releases().any(|it| it.assigned.contains(node)));
+    let services = releases().filter_map(|it| it.descriptor.as_deref()).map(Subject::service);
+    usage_points(app, nodes, services.collect()).await
 }
 
 async fn usage_of_node(app: App, Path(name): Path<String>) -> Result<List<UsagePoint>, ApiError> {
     let view = app.view().await?;
     let node = members::find(&view, &name)?;
-    Ok(usage_points(&app, reachable(&view, |key, _| *key == node), None).await)
+    Ok(usage_points(&app, reachable(&view, |key, _| *key == node), vec![Subject::Machine]).await)
 }
 
 async fn traffic(
@@ -152,9 +235,10 @@ async fn traffic(
     let (since, until) = (rollout.request.at, rollout.ended.as_ref().map_or_else(wall, |it| it.at));
     let count = async |bundle: Option<BundleId>| {
         let mut sum = Traffic::default();
-        if bundle.is_some() {
+        if let Some(bundle) = bundle {
+            let subjects = vec![Subject::Release(bundle)];
             let nodes = reachable(&view, |_, _| true);
-            let samples = read_history(&app, nodes, HistoryRequest { bundle, since }).await;
+            let samples = read_history(&app, nodes, HistoryRequest { subjects, since }).await;
             samples.range(..=until).for_each(|(_, it)| sum.add(&it.traffic));
         }
         ReleaseTraffic {

@@ -78,7 +78,7 @@ async fn list(app: App, caller: Caller) -> Result<List<api::Project>, ApiError> 
     Ok(List(visible(&*app.view().await?, &caller)))
 }
 
-fn find(view: &View, caller: &Caller, name: &str) -> Result<SystemName, ApiError> {
+pub(crate) fn find(view: &View, caller: &Caller, name: &str) -> Result<SystemName, ApiError> {
     let project = name.parse().ok().filter(|it| is_visible(&view.objects.applies(it), it, caller));
     project.ok_or_else(|| {
         let text = format!("there is no project {}", quoted(name));
