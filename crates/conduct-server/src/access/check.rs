@@ -28,7 +28,7 @@ use futures_util::StreamExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::access::sessions::{KEY_HEADER, Sessions};
+use crate::access::sessions::{Sessions, page_key};
 use crate::audit::log::Audit;
 use crate::base::caller::{
     Caller, Connection, Person, Role, Transport, find_owner, invalid_token, user_name,
@@ -50,13 +50,14 @@ pub(crate) async fn admit(
 ) -> Response {
     // Without the query, where careless clients put tokens.
     let line = format!("{} {}", request.method(), request.uri().path());
-    let is_change = needed.is_some() && !request.method().is_safe();
+    let is_web_socket = request.headers().contains_key(header::SEC_WEBSOCKET_KEY);
+    let is_change = needed.is_some() && (is_web_socket || !request.method().is_safe());
     let person = access.check(connection, request.uri(), request.headers(), needed).await;
     let id = request_id(request.headers(), person.as_ref().ok().and_then(|it| it.token));
     let mut author = connection.author(&line[..line.floor_char_boundary(REQUEST_BYTES_MAX)], id);
     let person = person.inspect(|person| author.by.clone_from(&person.name));
     let owner = person.as_ref().ok().filter(|person| person.token.is_some()).cloned();
-    let is_console = request.headers().contains_key(KEY_HEADER);
+    let is_console = page_key(request.headers()).is_some();
     let mut response = match (person, needed) {
         (Err(refused), _) => refused.into_response(),
         (Ok(person), Some(needed)) if person.role < needed => {

@@ -16,7 +16,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, HeaderValue, header};
 use conduct_api::Login;
 use conduct_model::{Digest, Span, Wall};
 use serde::{Deserialize, Serialize};
@@ -53,6 +53,15 @@ pub(crate) fn cookie_name(port: u16) -> String {
     format!("conduct-session-{port}")
 }
 
+/// A page cannot set headers for a WebSocket. There it offers the protocol `conduct-console.KEY`.
+pub(crate) fn page_key(headers: &HeaderMap) -> Option<&[u8]> {
+    let offered = || {
+        let mut protocols = headers.get(header::SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?.split(',');
+        protocols.find_map(|it| it.trim().strip_prefix(KEY_HEADER)?.strip_prefix('.'))
+    };
+    headers.get(KEY_HEADER).map(HeaderValue::as_bytes).or_else(|| offered().map(str::as_bytes))
+}
+
 impl Sessions {
     pub(crate) fn load(file: Option<PathBuf>) -> Sessions {
         let read = |file| io::Result::Ok(serde_json::from_slice::<Vec<_>>(&fs::read(file)?)?);
@@ -77,7 +86,7 @@ impl Sessions {
 
     /// The session of a request to this port.
     pub(crate) fn find(&self, headers: &HeaderMap, port: u16) -> Option<Digest> {
-        let (key, name) = (headers.get(KEY_HEADER)?.as_bytes(), cookie_name(port));
+        let (key, name) = (page_key(headers)?, cookie_name(port));
         let lines = headers.get_all(header::COOKIE).iter().filter_map(|it| it.to_str().ok());
         let cookies =
             lines.flat_map(|line| line.split(';')).filter_map(|it| it.trim().split_once('='));
