@@ -1,7 +1,7 @@
 //! The console, in a real browser. `cargo screenshots` runs these tests and keeps the pictures for the guide.
 
 use std::fs;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -180,6 +180,16 @@ fn a_session_needs_its_cookie_and_its_key_and_ends_with_the_logout_or_the_token(
         403
     );
     assert_eq!(ask("GET", "/v2/tokens", &session).status, 403);
+    // A WebSocket offers the key as a protocol. The same rules hold for it.
+    let terminal = |headers: &[(&str, &str)]| {
+        let response = ask("GET", "/v2/bundles/shop/session", headers);
+        response.header("conduct-error").unwrap().to_owned()
+    };
+    let offered = format!("conduct-session, conduct-console.{}", key.1);
+    let offered = ("Sec-WebSocket-Protocol", offered.as_str());
+    assert_eq!(terminal(&[session[0], offered]), "role");
+    assert_eq!(terminal(&[offered]), "token");
+    assert_eq!(terminal(&[session[0], offered, ("Origin", "http://example.com:9005")]), "origin");
     assert_eq!(ask("POST", "/v2/login", &session).status, 400, "a session cannot renew itself");
     let page = ask("GET", "/", &[("Sec-Fetch-Site", "cross-site"), ("Sec-Fetch-Mode", "navigate")]);
     let policy = page.header("content-security-policy").unwrap();
@@ -364,28 +374,19 @@ fn people_see_and_change_a_cluster_as_far_as_their_roles_allow() {
     eventually("the files are served", || {
         std::net::TcpStream::connect(files).map_err(|it| it.to_string())
     });
-    let name =
-        Bundle::ready(cluster.folder(), "worker", "").archive().file_name().unwrap().to_owned();
-    let (compose, variables) =
-        (cluster.folder().join("compose.yaml"), cluster.folder().join(".env"));
-    let service = format!(
-        "{{x-conduct: {{bundle: 'http://{files}/{}'}}, deploy: {{replicas: '$COUNT'}}, environment: {{STOLEN: '${{CONDUCT_TOKEN:-nothing}}'}}}}",
-        name.display()
-    );
-    fs::write(&compose, format!("name: other\nservices:\n  worker: {service}\n")).unwrap();
-    fs::write(&variables, "COUNT=2\nCOMPOSE_PROJECT_NAME=reports\n").unwrap();
-    drop_files(browser, &[&compose, &variables]);
-    browser.wait_for_text("create service worker\n  replicas: 0 → 2");
-    assert!(!conduct("info").contains("reports-worker"));
-    browser.press("Apply");
-    browser.wait_for_text("Applied");
-    go(browser, "/bundles/reports-worker/settings", "STOLEN\tnothing");
+    use_a_project(browser, &cluster, files);
     go(browser, "/audit?search=load+reports", "ada\tload reports-worker");
     go(browser, "/audit", "dave\tpromote the rollout of shop-web");
     check_view(browser, "audit");
-    go(browser, "/", "All is well: 7 instances ready on 3 nodes.");
+    go(browser, "/", "All is well: 8 instances ready on 3 nodes.");
     check_view(browser, "overview");
-    go(browser, "/bundles", "reports-worker");
+    go(browser, "/bundles", "shop-orders");
+    assert!(!browser.text().contains("reports"), "{}", browser.text());
+    go(browser, "/volumes", "shop/orders");
+    check_view(browser, "volumes");
+    go(browser, "/secrets", "shop/payment\tshop-orders");
+    assert!(!browser.text().contains("hunter"), "{}", browser.text());
+    check_view(browser, "secrets");
     go(browser, "/events?search=worker", "is loaded");
     go(browser, "/bundles/shop-orders", "at most");
     browser.wait_until("document.querySelectorAll('canvas').length === 2");
@@ -394,14 +395,24 @@ fn people_see_and_change_a_cluster_as_far_as_their_roles_allow() {
     check_view(browser, "node");
     act(browser, "Drain", &format!("conduct node drain {}", cluster[2].ip()));
     act(browser, "Undrain", &format!("conduct node undrain {}", cluster[2].ip()));
-    go(browser, "/bundles/reports-worker", "ready");
+    go(browser, "/bundles/shop-orders", "ready");
     act(browser, "Stop", "conduct stop");
     browser.wait_for_text("stopped");
     check_no_errors(browser, &[]);
     act(browser, "Unload", "This cannot be undone. All nodes delete its archive");
     browser.wait_until(
-        "location.hash === '#/bundles' && !document.body.innerText.includes('reports-worker')",
+        "location.hash === '#/bundles' && !document.body.innerText.includes('shop-orders')",
     );
+
+    let oldest_sample = |cluster: &Cluster| {
+        let path = format!("/v2/members/{}/usage", cluster[2].ip());
+        cluster[2].get(&path).unwrap().json()[0].clone()
+    };
+    let sample = oldest_sample(&cluster);
+    cluster[2].kill();
+    cluster.start_node(2);
+    cluster.settle();
+    assert!(sample.is_object() && oldest_sample(&cluster) == sample, "{sample}");
 
     // The page goes on with another node, in the same session.
     cluster[0].kill_all();
@@ -416,6 +427,91 @@ fn people_see_and_change_a_cluster_as_far_as_their_roles_allow() {
     browser.wait_until("document.querySelector('.stale') && document.body.innerText.match(/This data is \\d+ s old/)");
     check_view(browser, "stale");
     check_no_errors(browser, &["net::ERR_", "status of 404"]);
+}
+
+/// Applies a Compose file twice, and uses each part of the project's page. `files` serves the folder of
+/// the cluster.
+fn use_a_project(browser: &Browser<'_>, cluster: &Cluster, files: SocketAddr) {
+    let url =
+        |it: Bundle| format!("http://{files}/{}", it.archive().file_name().unwrap().display());
+    let web = url(Bundle::answerer(cluster.folder(), "reports", "1.0.0"));
+    let worker = url(Bundle::python(cluster.folder(), "worker", TALKER, ""));
+    let (compose, variables) =
+        (cluster.folder().join("compose.yaml"), cluster.folder().join(".env"));
+    let text = format!(
+        "name: other
+services:
+  web: {{x-conduct: {{bundle: '{web}'}}, environment: {{THEME: $THEME}}}}
+  worker:
+    x-conduct: {{bundle: '{worker}'}}
+    deploy: {{replicas: $COUNT}}
+    environment: {{STOLEN: '${{CONDUCT_TOKEN:-nothing}}'}}
+"
+    );
+    fs::write(&compose, text).unwrap();
+    let preview = |theme: &str, change: &str| {
+        fs::write(&variables, format!("COUNT=2\nTHEME={theme}\nCOMPOSE_PROJECT_NAME=reports\n"))
+            .unwrap();
+        drop_files(browser, &[&compose, &variables]);
+        browser.wait_for_text(change);
+    };
+    let check_words = || {
+        let text = browser.run("return document.querySelector('main').innerText.toLowerCase()");
+        let words = ["bundle", "system", "compatibility", "role", "akka"];
+        assert!(!words.iter().any(|it| text.as_str().unwrap().contains(it)), "{text}");
+    };
+    let usage = || cluster[0].get("/v2/projects/reports/usage").unwrap();
+
+    preview("light", "replicas: 0 → 2");
+    assert_eq!(usage().status, 404);
+    check_view(browser, "compose");
+    browser.press("Apply");
+    browser.wait_for_text("Release 1 succeeded");
+    browser.wait_for_text(&format!("http://{}/reports", cluster[0].ingress()));
+    let load = Load::start(cluster[1].ingress(), "/reports", 10);
+    let counted = eventually("requests are counted", || {
+        let points = usage().json();
+        let counted = points.as_array().unwrap().iter().find(|it| it["requests"] != 0);
+        counted.cloned().ok_or(points.to_string())
+    });
+    preview("dark", "THEME");
+    browser.press("Apply");
+    browser.wait_for_text("Release 2 succeeded");
+    assert!(usage().json().as_array().unwrap().contains(&counted), "curves outlive a release");
+    browser.wait_until("document.querySelectorAll('canvas').length === 4");
+    check_words();
+    check_view(browser, "project");
+    load.end();
+
+    browser.press("Logs");
+    browser.wait_until(
+        "document.querySelector('[role=log]')?.innerText.match(/worker[^]*shipped order/)",
+    );
+    check_view(browser, "project-logs");
+    browser.press("Releases");
+    browser.wait_for_text("THEME");
+    check_words();
+    check_view(browser, "project-releases");
+    act(browser, "Go back", "conduct rollback --to 1 --project reports");
+    browser.wait_for_text("Release 3 succeeded");
+    go(browser, "/services/reports-web/settings", "THEME\tlight");
+    go(browser, "/services/reports-worker/settings", "STOLEN\tnothing");
+    check_words();
+
+    // The last row is that of the worker.
+    go(browser, "/projects/reports", "2 of 2");
+    act(browser, "Stop", "conduct stop worker --project reports");
+    browser.wait_for_text("stopped");
+    act(browser, "Start", "conduct start worker --project reports");
+    browser.wait_for_text("2 of 2");
+    browser.press("Terminal");
+    browser.wait_for_text("Connected");
+    browser.press_keys("echo $STOLEN-$((6*7))\n");
+    browser.wait_for_text("nothing-42");
+    check_view(browser, "terminal");
+    browser.press_keys("exit 3\n");
+    browser.wait_for_text("The shell has ended with status 3.");
+    go(browser, "/audit?search=exec", "ada\texec sh in reports-worker");
 }
 
 /// A sandbox in its own home folder. It is stopped when this is dropped.
@@ -480,7 +576,7 @@ fn the_console_of_a_sandbox_shows_changes_a_split_and_a_dead_node() {
     check_view(browser, "problems");
     sandbox.run("conduct", "run orders --scale 3");
     browser.wait_for_text("All is well");
-    go(browser, "/nodes", "Memory");
+    go(browser, "/nodes", "Disk");
     check_view(browser, "nodes");
     check_no_errors(browser, &[]);
 

@@ -2,7 +2,7 @@
 
 import * as api from "./api.js";
 import { count, errorText, name, quoted, shortId } from "./format.js";
-import { rolloutHref } from "./router.js";
+import { projectHref, rolloutHref } from "./router.js";
 import { may, redraw, scaleOf } from "./state.js";
 import { useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 import { Command, Failure, html } from "./widgets.js";
@@ -75,6 +75,38 @@ export const unload = (bundle) => ({
   isFinal: true,
   command: () => `conduct unload ${shortId(bundle.bundleId)}`,
   run: () => api.unload(bundle.bundleId).then(() => location.assign("#/bundles")),
+});
+
+/** What can be done with a service in its present state. @type {(project: Api.Project, service: Api.ProjectService) => Action[]} */
+export function ofService(project, { name: service, bundle, scale, replicas, ready, state, isJob }) {
+  if (state === "updating" || project.releases.some((release) => !release.endedAt)) return [];
+  /** @type {(label: string, effect: string, run: Action["run"], words?: (instances: number) => string) => Action} */
+  const action = (label, effect, run, words = () => service) => ({
+    label,
+    subject: name(service),
+    effect,
+    role: "deploy",
+    command: (instances) => `conduct ${label.toLowerCase()} ${quoted(words(instances))} --project ${project.name}`,
+    run,
+  });
+  const wanted = Math.max(replicas, 1);
+  const start = action("Start", `It starts with ${count(wanted, "instance")}.`, () => api.scale(bundle, wanted));
+  const stop = action("Stop", `${count(scale, "instance")} will stop, and requests to the service will fail. Its volumes stay.`, () => api.scale(bundle, 0));
+  if (scale === 0 || state === "completed") return [start];
+  if (isJob) return state === "failing" && ready === 0 ? [start, stop] : [stop];
+  const resize = action("Scale", "The next apply returns to the number in the Compose file.", (it) => api.scale(bundle, it), (it) => `${service}=${it}`);
+  const restart = action("Restart", "New instances replace the old ones, one at a time.", () => api.startRollout({ bundle, replace: bundle }));
+  return [{ ...resize, instances: scale }, restart, stop];
+}
+
+/** @type {(project: Api.Project, release: Api.ProjectRelease) => Action} */
+export const goBack = (project, { number }) => ({
+  label: "Go back",
+  subject: `to release ${number} of ${name(project.name)}`,
+  effect: "The services get the images, settings and secrets that they had then. Jobs do not run again, and volumes keep their data.",
+  role: "deploy",
+  command: () => `conduct rollback --to ${number} --project ${project.name}`,
+  run: () => api.rollBack(project.name, number).then(() => location.assign(projectHref(project.name))),
 });
 
 const ROLLOUT_TEXTS = {

@@ -18,6 +18,8 @@ export function changeNode(origin) {
   current = origin ? origins.indexOf(origin) : (current + 1) % origins.length;
 }
 
+const sessionKey = () => localStorage.getItem(KEY_ITEM) ?? "none";
+
 /** The node has answered with an error. Its message is for people. */
 export class ApiError extends Error {}
 
@@ -34,7 +36,7 @@ async function request(method, path, { json, body, headers, signal, origin = cur
     body: json ? JSON.stringify(json) : body,
     headers: {
       // The half of the session that is not in the cookie.
-      "Conduct-Console": localStorage.getItem(KEY_ITEM) ?? "none",
+      "Conduct-Console": sessionKey(),
       ...(json && { "Content-Type": "application/json" }),
       ...headers,
     },
@@ -131,9 +133,11 @@ export async function logOut() {
 /** @type {(signal: AbortSignal, onFrame: Parameters<typeof follow>[3]) => Promise<unknown>} */
 export const followOverview = (signal, onFrame) => follow("/overview", signal, 4000, onFrame);
 
-/** @type {(id: string, filter: Record<string, string>, signal: AbortSignal, onFrame: Parameters<typeof follow>[3]) => Promise<unknown>} */
-export const followLogs = (id, filter, signal, onFrame) =>
-  follow(`/bundles/${id}/logs?${new URLSearchParams({ ...filter, follow: "true", count: "100" })}`, signal, 12_000, onFrame);
+/** @typedef {`${"projects" | "bundles" | "members"}/${string}`} Resource */
+
+/** @type {(of: Resource, filter: Record<string, string>, signal: AbortSignal, onFrame: Parameters<typeof follow>[3]) => Promise<unknown>} */
+export const followLogs = (of, filter, signal, onFrame) =>
+  follow(`/${of}/logs?${new URLSearchParams({ ...filter, follow: "true", count: "100" })}`, signal, 12_000, onFrame);
 
 /** @type {(bundleId?: string) => Promise<Api.EventLine[]>} */
 export const events = (bundleId) => call("GET", `${bundleId ? `/bundles/${bundleId}` : ""}/events?count=100`);
@@ -153,8 +157,11 @@ export const nodeLosses = () => call("GET", "/node-losses");
 /** @type {() => Promise<Api.NodeUsage[]>} */
 export const usage = () => call("GET", "/usage");
 
-/** @type {(of: "bundles" | "members", id: string) => Promise<Api.UsagePoint[]>} */
-export const usageHistory = (of, id) => call("GET", `/${of}/${id}/usage`);
+/** @type {(of: Resource) => Promise<Api.UsagePoint[]>} */
+export const usageHistory = (of) => call("GET", `/${of}/usage`);
+
+/** @type {() => Promise<Api.SecretInfo[]>} */
+export const secrets = () => call("GET", "/secrets");
 
 /** @type {(id: string) => Promise<Api.RolloutTraffic>} */
 export const traffic = (id) => call("GET", `/rollouts/${id}/traffic`);
@@ -187,6 +194,9 @@ export const scale = (id, count) => change("PUT", `/bundles/${id}?scale=${count}
 /** @type {(id: string) => Promise<Api.Accepted>} */
 export const unload = (id) => change("DELETE", `/bundles/${id}`);
 
+/** @type {(project: string, to: number) => Promise<Api.ProjectRelease>} */
+export const rollBack = (project, to) => change("POST", `/projects/${project}/rollback`, { to });
+
 /** @type {(json: Partial<Api.RolloutStart>) => Promise<Api.Rollout>} */
 export const startRollout = (json) => change("POST", "/rollouts", json);
 
@@ -215,4 +225,18 @@ export function load(bundle, configuration) {
   body.append("bundle", bundle);
   if (configuration) body.append("configuration", configuration);
   return call("POST", "/bundles", { body });
+}
+
+/**
+ * Starts `sh` in an instance. The socket carries the frames that `docs/protocol.md` describes.
+ * @param {import("./state.js").Placed} placed
+ * @param {{rows: number, columns: number}} terminal
+ */
+export function openShell({ bundle, instance }, terminal) {
+  const query = new URLSearchParams({ instance: instance.instance, action: JSON.stringify({ exec: { command: ["sh"], terminal } }) });
+  const url = `${currentOrigin().replace(/^http/, "ws")}/v2/bundles/${bundle.bundleId}/session?${query}`;
+  // A WebSocket cannot have headers of its own, and a URL may end up in logs.
+  const socket = new WebSocket(url, ["conduct-session", `conduct-console.${sessionKey()}`]);
+  socket.binaryType = "arraybuffer";
+  return socket;
 }

@@ -1,4 +1,4 @@
-// The curves of processor and memory.
+// The curves of requests, errors, processor and memory.
 
 import * as api from "./api.js";
 import { bytes, clock, cpus } from "./format.js";
@@ -6,31 +6,41 @@ import { useEffect, useRef, useState } from "./vendor/hooks.js";
 import { Empty, Failure, Section, html, useLoaded } from "./widgets.js";
 
 const SAMPLE_MS = 10_000;
-const HEIGHT = 150;
+const HEIGHT = 130;
 
-/** @param {{of: "bundles" | "members", id: string}} props */
-export function UsageCharts({ of, id }) {
-  const { value: points, error } = useLoaded(() => api.usageHistory(of, id), id, SAMPLE_MS / 2);
-  return html`<${Section} title="CPU and memory in the last hour">
+/** @typedef {{title: string, read: (point: Api.UsagePoint) => number, format: (value: number) => string, least: number, tone?: string}} Curve */
+
+const perSecond = (/** @type {number} */ value) => `${Number(value.toFixed(2))}/s`;
+
+/** @type {Curve[]} */
+const TRAFFIC = [
+  { title: "Requests", read: (point) => (point.requests * 1000) / SAMPLE_MS, format: perSecond, least: 1 },
+  { title: "Errors", read: (point) => (point.errors * 1000) / SAMPLE_MS, format: perSecond, least: 1, tone: "bad" },
+];
+
+/** @type {Curve[]} */
+const RESOURCES = [
+  { title: "CPU", read: (point) => point.cpuMillis / 1000, format: cpus, least: 0.02 },
+  { title: "Memory", read: (point) => point.memoryBytes / 2 ** 20, format: (value) => bytes(value * 2 ** 20), least: 1 },
+];
+
+/** @param {{of: api.Resource, hasRoutes?: boolean}} props With HTTP routes, the requests are shown also while there are none. */
+export function UsageCharts({ of, hasRoutes }) {
+  const { value: points, error } = useLoaded(() => api.usageHistory(of), of, SAMPLE_MS / 2);
+  const curves = hasRoutes || points?.some((point) => point.requests > 0) ? [...TRAFFIC, ...RESOURCES] : RESOURCES;
+  return html`<${Section} title="The last hour">
     <${Failure} text=${error} />
     ${points?.length
-      ? html`<div class="columns">
-          <${Chart} title="CPU" points=${points} read=${readCpus} format=${cpus} least=${0.02} />
-          <${Chart} title="Memory" points=${points} read=${readMebibytes} format=${formatMebibytes} least=${1} />
-        </div>`
+      ? html`<div class="columns pairs">${curves.map((curve) => html`<${Chart} key=${curve.title} points=${points} ...${curve} />`)}</div>`
       : !error && html`<${Empty}>No measurements yet. Nodes take one every 10 seconds.<//>`}
   <//>`;
 }
 
-const readCpus = (/** @type {Api.UsagePoint} */ point) => point.cpuMillis / 1000;
-const readMebibytes = (/** @type {Api.UsagePoint} */ point) => point.memoryBytes / 2 ** 20;
-const formatMebibytes = (/** @type {number} */ value) => bytes(value * 2 ** 20);
-
 /**
- * @param {{title: string, points: Api.UsagePoint[], read: (point: Api.UsagePoint) => number, format: (value: number) => string, least: number}} props
+ * @param {Curve & {points: Api.UsagePoint[]}} props
  * The axis reaches at least up to `least`, so that noise does not look like load.
  */
-function Chart({ title, points, read, format, least }) {
+function Chart({ title, points, read, format, least, tone = "curve" }) {
   const area = useRef(/** @type {HTMLDivElement | null} */ (null));
   const [pointed, setPointed] = useState("");
   const values = points.map(read);
@@ -56,7 +66,7 @@ function Chart({ title, points, read, format, least }) {
           { ...axis, size: 26, space: 70, values: (_, ticks) => ticks.map((time) => clock(time).slice(0, 5)), incrs: [60e3, 120e3, 300e3, 600e3, 1200e3] },
           { ...axis, size: 76, values: (_, ticks) => ticks.map(format) },
         ],
-        series: [{}, { stroke: color("--curve"), fill: color("--curve-area"), width: 1.5, points: { show: times.length < 3 } }],
+        series: [{}, { stroke: color(`--${tone}`), fill: color(`--${tone}-area`), width: 1.5, points: { show: times.length < 3 } }],
         hooks: { setCursor: [({ cursor: { idx } }) => setPointed(idx == null || curve[idx] == null ? "" : `${format(curve[idx])} at ${clock(times[idx])}`)] },
       };
       const plot = new Plot(options, [times, curve], element);

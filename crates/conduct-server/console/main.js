@@ -4,7 +4,7 @@ import { ActionDialog } from "./actions.js";
 import * as api from "./api.js";
 import { duration, name } from "./format.js";
 import { route } from "./router.js";
-import { changes, connect, disconnect, forget, may, redraw, state } from "./state.js";
+import { changes, connect, currentBundles, disconnect, forget, may, redraw, state } from "./state.js";
 import { useEffect, useRef, useState } from "./vendor/hooks.js";
 import { render } from "./vendor/preact.js";
 import { AuditView } from "./views/audit.js";
@@ -15,19 +15,29 @@ import { LoginView } from "./views/login.js";
 import { NodeView } from "./views/node.js";
 import { NodesView } from "./views/nodes.js";
 import { OverviewView } from "./views/overview.js";
+import { ProjectView, ServiceView } from "./views/project.js";
 import { RolloutView, RolloutsView } from "./views/rollouts.js";
 import { Search } from "./views/search.js";
+import { SecretsView } from "./views/secrets.js";
+import { TerminalView } from "./views/terminal.js";
 import { UploadView, receiveFiles } from "./views/upload.js";
+import { VolumesView } from "./views/volumes.js";
 import { Icon, NotFound, html } from "./widgets.js";
 
 /**
- * By the first part of the address. `item` is the view for an address with more parts.
- * @type {Record<string, {title: string, view: Function, item?: Function, role?: import("./state.js").Role}>}
+ * By the first part of the address. `item` is the view for an address with more parts. Those with a title are
+ * in the navigation; the others belong to the first.
+ * @type {Record<string, {title?: string, view?: Function, item?: Function, role?: import("./state.js").Role, isUsed?: () => boolean}>}
  */
 const VIEWS = {
-  "": { title: "Overview", view: OverviewView },
-  bundles: { title: "Bundles", view: BundlesView, item: BundleView },
+  "": { title: "Projects", view: OverviewView },
+  projects: { view: OverviewView, item: ProjectView },
+  services: { item: ServiceView },
+  terminal: { item: TerminalView },
+  bundles: { title: "Bundles", view: BundlesView, item: BundleView, isUsed: () => currentBundles().length > 0 },
   nodes: { title: "Nodes", view: NodesView, item: NodeView },
+  volumes: { title: "Volumes", view: VolumesView },
+  secrets: { title: "Secrets", view: SecretsView, role: "deploy" },
   rollouts: { title: "Rollouts", view: RolloutsView, item: RolloutView },
   events: { title: "Events", view: EventsView },
   audit: { title: "Audit", view: AuditView, role: "admin" },
@@ -46,12 +56,13 @@ function Console() {
     scrollTo(0, 0);
   }, [place]);
   const View = Object.hasOwn(VIEWS, section) && VIEWS[section][id ? "item" : "view"];
+  const current = VIEWS[section]?.title ? section : "";
   return html`<header>
       <button class="skip" onClick=${() => main.current?.focus()}>Skip to the content</button>
       <a class="brand" href="#/"><img src="/console/icon.svg" alt="" />Conduct</a>
       <nav aria-label="Views">
-        ${Object.entries(VIEWS).map(([path, { title, role = "view" }]) =>
-          may(role) && html`<a href="#/${path}" aria-current=${path === section ? "page" : undefined}>${title}</a>`)}
+        ${Object.entries(VIEWS).map(([path, { title, role = "view", isUsed = () => true }]) =>
+          title && may(role) && isUsed() && html`<a href="#/${path}" aria-current=${path === current ? "page" : undefined}>${title}</a>`)}
       </nav>
       <div class="row"><${Search} /><${Account} /></div>
     </header>

@@ -1,6 +1,7 @@
 // The address of each view is after the `#`, because the paths before it belong to the API.
 
 import { shortId } from "./format.js";
+import { serviceOf, state } from "./state.js";
 
 /** `#/bundles/shop/logs?search=x` has the parts `bundles`, `shop` and `logs`. */
 export function route() {
@@ -25,8 +26,17 @@ export function setQueryValue(name, value) {
   location.replace(`#/${path}${query.size ? `?${query}` : ""}`);
 }
 
-/** @param {string} id */
-export const bundleHref = (id, tab = "") => `#/bundles/${shortId(id)}${tab && `/${tab}`}`;
+/** @param {string} name */
+export const projectHref = (name, tab = "") => `#/projects/${name}${tab && `/${tab}`}`;
+
+/** @param {string} project @param {string} service */
+export const serviceHref = (project, service, tab = "") => `#/services/${project}-${service}${tab && `/${tab}`}`;
+
+/** A release of a service has no page of its own. @param {string} id */
+export function bundleHref(id, tab = "") {
+  const service = serviceOf(state.bundles.get(id));
+  return service ? serviceHref(service.project.name, service.name, tab) : `#/bundles/${shortId(id)}${tab && `/${tab}`}`;
+}
 
 /** @param {string} key */
 export const nodeHref = (key) => `#/nodes/${key.slice(0, 7)}`;

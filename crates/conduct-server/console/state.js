@@ -1,7 +1,7 @@
 // What the page knows of the cluster, the stream that keeps it current, and what follows from it.
 
 import * as api from "./api.js";
-import { compare, errorText, shortId } from "./format.js";
+import { compare, count, errorText, shortId } from "./format.js";
 
 const EVENTS_MAX = 500;
 const RETRY_MS = 1000;
@@ -24,6 +24,8 @@ export const state = {
   cluster: undefined,
   /** By address. @type {Map<string, Api.NodeSummary>} */
   nodes: new Map(),
+  /** By name. @type {Map<string, Api.Project>} */
+  projects: new Map(),
   /** By system and name. @type {Map<string, Api.Bundle>} */
   bundles: new Map(),
   /** Newest first. @type {Map<string, Api.Rollout>} */
@@ -39,6 +41,9 @@ export const state = {
 };
 
 // The stream
+
+/** The maps of an overview. */
+const KINDS = /** @type {const} */ (["nodes", "projects", "bundles", "rollouts", "volumes"]);
 
 /** The page draws itself again on `change`. */
 export const changes = new EventTarget();
@@ -89,7 +94,7 @@ export const disconnect = () => connection.abort();
 /** Leaves nothing of the cluster in the page. */
 export function forget() {
   disconnect();
-  for (const map of [state.nodes, state.bundles, state.rollouts, state.volumes, state.instances]) map.clear();
+  for (const map of [...KINDS.map((kind) => state[kind]), state.instances]) map.clear();
   Object.assign(pending, { overviews: [], events: [] });
   Object.assign(state, { access: null, cluster: undefined, events: [], isLive: false, failure: "" });
   redraw();
@@ -108,7 +113,7 @@ function follow(signal, onLive) {
     if (name === "overview" && isFirst) {
       isFirst = false;
       pending.overviews = [data];
-      for (const map of [state.nodes, state.bundles, state.rollouts, state.volumes]) map.clear();
+      for (const kind of KINDS) state[kind].clear();
       Object.assign(state, { isLive: true, failure: "" });
       onLive();
       applyPending();
@@ -136,16 +141,17 @@ function applyPending() {
 function applyOverviews(overviews) {
   for (const overview of overviews) {
     state.cluster = overview.cluster;
-    for (const kind of /** @type {const} */ (["nodes", "bundles", "rollouts", "volumes"])) {
+    for (const kind of KINDS) {
       for (const [key, value] of Object.entries(overview[kind])) state[kind].set(key, value);
       for (const key of overview.removed) state[kind].delete(key);
     }
   }
   state.nodes = sorted(state.nodes, (node) => node.host);
+  state.projects = sorted(state.projects, (project) => project.name);
+  state.volumes = sorted(state.volumes, (volume) => volume.id);
   state.bundles = sorted(state.bundles, ({ attributes }) => `${attributes.system} ${attributes.bundleName}`);
   state.rollouts = sorted(state.rollouts, (rollout) => rollout.startedAt, -1);
-  const placed = [...state.bundles.values()].flatMap((bundle) => bundle.bundleExecutions.map((instance) => ({ bundle, instance })));
-  state.instances = groupBy(placed, ({ instance }) => instance.node);
+  state.instances = groupBy([...state.bundles.values()].flatMap(placedOf), ({ instance }) => instance.node);
   state.rolloutOf = new Map(openRollouts().flatMap((rollout) => [[rollout.old, rollout], [rollout.new, rollout]]));
 }
 
@@ -188,9 +194,30 @@ export const readyOf = (bundle) => bundle.bundleExecutions.filter((instance) => 
 
 export const openRollouts = () => [...state.rollouts.values()].filter((rollout) => !rollout.endedAt);
 
-/** The bundles without the earlier releases that are only kept for a rollback. */
+/** The project and the service of which a bundle is a release, if there are any. @param {Api.Bundle} [bundle] */
+export function serviceOf(bundle) {
+  const { system = "", systemVersion = "", bundleName } = bundle?.attributes ?? {};
+  const project = bundleName === `${system}-${systemVersion}` ? state.projects.get(system) : undefined;
+  return project && { project, name: systemVersion };
+}
+
+/** All releases of a service. @type {(project: Api.Project, service: string) => Api.Bundle[]} */
+export const releasesOf = (project, service) =>
+  [...state.bundles.values()].filter(({ attributes }) => attributes.system === project.name && attributes.bundleName === `${project.name}-${service}`);
+
+/** @type {(project: Api.Project, service: string) => Placed[]} */
+export const instancesOf = (project, service) => releasesOf(project, service).flatMap(placedOf);
+
+/** @type {(bundle: Api.Bundle) => Placed[]} */
+export const placedOf = (bundle) => bundle.bundleExecutions.map((instance) => ({ bundle, instance }));
+
+/** The services of all projects. `id` is the name of their bundles. */
+export const allServices = () =>
+  [...state.projects.values()].flatMap((project) => project.services.map((service) => ({ project, service, id: `${project.name}-${service.name}` })));
+
+/** The bundles that belong to no project, without the earlier releases that are only kept for a rollback. */
 export const currentBundles = () =>
-  [...state.bundles.values()].filter((bundle) => !bundle.isSpare || state.rolloutOf.has(bundle.bundleId));
+  [...state.bundles.values()].filter((bundle) => (!bundle.isSpare || state.rolloutOf.has(bundle.bundleId)) && !serviceOf(bundle));
 
 /** By its id, its short id or its name. A name means the release that runs. @param {string} reference */
 export function findBundle(reference) {
@@ -221,6 +248,31 @@ export function bundleStatus(bundle) {
   if (missing <= 0) return { tone: bundle.hasError ? "warning" : "good", label };
   if (starting > 0 && !bundle.hasError && !bundle.lastFailure) return { tone: "busy", label };
   return { tone: ready === 0 ? "bad" : "warning", label };
+}
+
+/** @type {(service: Api.ProjectService) => Status} */
+export function serviceStatus({ bundle, ready, scale, state: label }) {
+  const release = state.bundles.get(bundle);
+  if (label === "updating") return { tone: "busy", label: `updating, ${ready} ready` };
+  if (label === "failing") return { tone: ready === 0 ? "bad" : "warning", label: `failing, ${ready} of ${scale} ready` };
+  return release ? bundleStatus(release) : { tone: "idle", label };
+}
+
+/** @type {(release: Api.ProjectRelease) => Status} */
+export function releaseStatus({ state }) {
+  /** @type {Record<Api.ReleaseState, Status["tone"]>} */
+  const tones = { applying: "busy", rollingBack: "warning", succeeded: "good", rolledBack: "bad", failed: "bad", superseded: "idle" };
+  return { tone: tones[state], label: state.replace("Back", " back") };
+}
+
+/** @type {(project: Api.Project) => Status} */
+export function projectStatus({ services, releases }) {
+  const [last, all] = [releases.at(-1), services.map(serviceStatus)];
+  if (last && !last.endedAt) return last.isDown ? { tone: "busy", label: "removing" } : releaseStatus(last);
+  const problems = all.filter(isProblem);
+  if (problems.length > 0) return { tone: problems.some(({ tone }) => tone === "bad") ? "bad" : "warning", label: count(problems.length, "problem") };
+  if (all.some(({ tone }) => tone === "busy")) return { tone: "busy", label: "changing" };
+  return all.some(({ tone }) => tone === "good") ? { tone: "good", label: "running" } : { tone: "idle", label: "stopped" };
 }
 
 /** @type {(instance: Api.Execution) => Status} */

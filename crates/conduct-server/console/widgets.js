@@ -2,7 +2,7 @@
 
 import { ago, errorText, name, plain, shortId } from "./format.js";
 import { bundleHref, nodeHref, queryValue, setQueryValue } from "./router.js";
-import { state } from "./state.js";
+import { serviceOf, state } from "./state.js";
 import { useEffect, useState } from "./vendor/hooks.js";
 import htm from "./vendor/htm.js";
 import { h } from "./vendor/preact.js";
@@ -71,15 +71,34 @@ export function Heading({ title, status, about, children }) {
 export const Section = ({ title, aside, children }) =>
   html`<section><div class="heading"><h2>${title}</h2>${aside}</div>${children}</section>`;
 
+/**
+ * The links to the parts of a page, and the part that the address names.
+ * @template Props
+ * @param {{path: string, title: string, view: (props: Props) => Children}[]} all
+ * @param {string} chosen
+ * @param {(path: string) => string} href
+ * @param {Props} props
+ */
+export function tabs(all, chosen, href, props) {
+  const shown = all.find(({ path }) => path === chosen) ?? all[0];
+  return html`<nav class="tabs" aria-label="Parts of the page">
+      ${all.map((it) => html`<a href=${href(it.path)} aria-current=${it === shown ? "page" : undefined}>${it.title}</a>`)}
+    </nav>
+    <${shown.view} key=${href(shown.path)} ...${props} />`;
+}
+
 /** @param {{children: Children}} props */
 export const Empty = ({ children }) => html`<p class="card muted">${children}</p>`;
+
+/** @type {(items: Children[], otherwise: string) => Children} */
+export const lines = (items, otherwise) => (items.length > 0 ? items.map((item) => html`<div>${item}</div>`) : otherwise);
 
 /** @param {{text?: string}} props */
 export const Failure = ({ text }) => text && html`<p class="notice bad" role="alert"><${Icon} tone="bad" /><span>${text}</span></p>`;
 
 /** @param {{title: string}} props */
 export const NotFound = ({ title }) => html`<${Heading} title=${title} />
-  <${Empty}>It may have been removed, or your token may not see it. <a href="#/">Go to the overview</a><//>`;
+  <${Empty}>It may have been removed, or your token may not see it. <a href="#/">Go to the first page</a><//>`;
 
 /** @param {{role: string, task: string}} props */
 export const NeedsRole = ({ role, task }) =>
@@ -94,10 +113,13 @@ export function BundleLink({ id }) {
   return bundle ? html`<a href=${bundleHref(id)}>${name(bundle.attributes.bundleName)}</a>` : html`<code>${shortId(id)}</code>`;
 }
 
-/** The tag and the id. @param {{id?: string | null}} props */
+/** The image of a service, or else the tag and the id. @param {{id?: string | null}} props */
 export function Release({ id }) {
   if (!id) return "none";
   const bundle = state.bundles.get(id);
+  const releases = serviceOf(bundle)?.project.releases ?? [];
+  const [first] = releases.flatMap(({ number, services }) => services.filter((it) => it.bundle === id).map(({ image }) => ({ number, image })));
+  if (first) return html`<code>${plain(first.image ?? bundle?.attributes.tags[0] ?? "")}</code> <span class="muted nowrap">of release ${first.number}</span>`;
   const code = html`<code class="nowrap">${shortId(id)}</code>`;
   return html`${name(bundle?.attributes.tags[0] ?? "")} ${bundle ? html`<a href=${bundleHref(id)}>${code}</a>` : code}`;
 }
@@ -150,7 +172,8 @@ export function usePage(items, size = 50) {
 
 /**
  * @template T
- * @typedef {{title: string, cell: (row: T) => Children, isMinor?: boolean}} Column A phone leaves minor columns out.
+ * @typedef {{title: string, cell: (row: T) => Children, isMinor?: boolean, isActions?: boolean}} Column
+ * A phone leaves minor columns out.
  */
 
 /**
@@ -160,10 +183,10 @@ export function usePage(items, size = 50) {
 function Table({ label, rows, columns, empty }) {
   const [shown, more] = usePage(rows);
   if (rows.length === 0) return html`<${Empty}>${empty}<//>`;
-  const kind = (/** @type {Column<T>} */ column) => (column.isMinor ? "minor" : undefined);
+  const kind = (/** @type {Column<T>} */ column) => `${column.isMinor ? "minor" : ""} ${column.isActions ? "actions" : ""}`.trim() || undefined;
   return html`<div class="card table" tabindex="0" role="group" aria-label=${label}>
       <table>
-        <thead><tr>${columns.map((column) => html`<th scope="col" class=${kind(column)}>${column.title}</th>`)}</tr></thead>
+        <thead><tr>${columns.map((column) => html`<th scope="col" class=${kind(column)}>${column.isActions ? html`<span class="unseen">${column.title}</span>` : column.title}</th>`)}</tr></thead>
         <tbody>${shown.map((row) => html`<tr>${columns.map((column) => html`<td class=${kind(column)}>${column.cell(row)}</td>`)}</tr>`)}</tbody>
       </table>
     </div>${more}`;

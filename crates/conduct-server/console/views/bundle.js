@@ -1,23 +1,26 @@
-// One release of a service, with a tab for each subject.
+// One bundle, with a tab for each subject. The pages of projects and services use its parts.
 
 import * as actions from "../actions.js";
 import { ActionButton } from "../actions.js";
 import * as api from "../api.js";
 import { UsageCharts } from "../chart.js";
 import { bytes, compare, cpus, list, name, plain, sentence, shortId, urlHost } from "../format.js";
-import { bundleHref, rolloutHref } from "../router.js";
-import { bundleStatus, findBundle, groupBy, instanceStatus, may, mergeEvents, readyOf, scaleOf, state, volumeStatus } from "../state.js";
-import { Badge, Facts, Failure, Heading, Icon, NeedsRole, NodeLink, NotFound, Release, Section, Time, html, table, useLoaded } from "../widgets.js";
-import { eventTable, withoutDetails } from "./events.js";
+import { bundleHref } from "../router.js";
+import { bundleStatus, findBundle, groupBy, instanceStatus, may, placedOf, readyOf, scaleOf, serviceOf, state } from "../state.js";
+import { Badge, Facts, Failure, Heading, Icon, NeedsRole, NodeLink, NotFound, Release, Section, Time, html, lines, table, tabs, useLoaded } from "../widgets.js";
+import { EventsOf } from "./events.js";
 import { Logs } from "./logs.js";
-import { rolloutTable } from "./rollouts.js";
+import { RolloutNotice, rolloutTable } from "./rollouts.js";
+import { TerminalLink } from "./terminal.js";
+import { VolumesOf } from "./volumes.js";
 
 /** @typedef {{bundle: Api.Bundle}} Props */
 
+/** @type {{path: string, title: string, view: (props: Props) => import("preact").ComponentChildren}[]} */
 const TABS = [
   { path: "", title: "Instances", view: Instances },
-  { path: "logs", title: "Logs", view: Logs },
-  { path: "events", title: "Events", view: Events },
+  { path: "logs", title: "Logs", view: ({ bundle }) => html`<${Logs} of="bundles/${bundle.bundleId}" command=${shortId(bundle.bundleId)} />` },
+  { path: "events", title: "Events", view: ({ bundle }) => html`<${EventsOf} bundles=${[bundle]} />` },
   { path: "releases", title: "Releases", view: Releases },
   { path: "settings", title: "Settings", view: Settings },
 ];
@@ -27,7 +30,8 @@ export function BundleView({ id, tab = "" }) {
   const bundle = findBundle(id);
   if (!bundle) return html`<${NotFound} title="There is no bundle ${name(id)}" />`;
   const { bundleId, attributes } = bundle;
-  const [rollout, shown] = [state.rolloutOf.get(bundleId), TABS.find(({ path }) => path === tab) ?? TABS[0]];
+  if (serviceOf(bundle)) return location.replace(bundleHref(bundleId, tab));
+  const rollout = state.rolloutOf.get(bundleId);
   const about = html`${name(attributes.tags.join(" "))} <code>${shortId(bundleId)}</code> in the system ${name(attributes.system)}`;
   const isStopped = scaleOf(bundle) === 0;
   const offered = rollout ? [] : isStopped ? [actions.scale, actions.unload] : [actions.scale, actions.restart, actions.stop];
@@ -35,11 +39,8 @@ export function BundleView({ id, tab = "" }) {
       ${offered.map((action) => html`<${ActionButton} action=${action(bundle)} />`)}
       ${!may("deploy") && html`<${NeedsRole} role="deploy" task="Changing a bundle" />`}
     <//>
-    ${rollout && html`<p class="notice busy"><${Icon} tone="busy" /><span><a href=${rolloutHref(rollout.id)}>A rollout runs</a>: ${plain(rollout.message)}</span></p>`}
-    <nav class="tabs" aria-label="Parts of the bundle">
-      ${TABS.map((it) => html`<a href=${bundleHref(bundleId, it.path)} aria-current=${it === shown ? "page" : undefined}>${it.title}</a>`)}
-    </nav>
-    <${shown.view} key=${bundleId + shown.path} bundle=${bundle} />`;
+    ${rollout && html`<${RolloutNotice} rollout=${rollout} />`}
+    ${tabs(TABS, tab, (path) => bundleHref(bundleId, path), { bundle })}`;
 }
 
 /** Why a bundle misses instances, as `conduct why` says it. @param {Props} props */
@@ -61,19 +62,19 @@ export function Reasons({ bundle }) {
   </ul>`;
 }
 
-/** @param {Props} props */
-function Instances({ bundle }) {
+/** @param {Props & {releases?: Api.Bundle[]}} props A service shows the instances of all its releases. */
+export function Instances({ bundle, releases = [bundle] }) {
   const isMissing = !state.rolloutOf.has(bundle.bundleId) && readyOf(bundle) + bundle.completed < scaleOf(bundle);
-  const volumes = [...state.volumes.values()].filter(({ users }) => users.some((user) => user.bundleId === bundle.bundleId));
   const endpoints = Object.entries(bundle.bundleConfig.endpoints);
   return html`${(isMissing || bundle.hasError) && html`<${Section} title="Why it waits"><div class="card"><${Reasons} bundle=${bundle} /></div><//>`}
     <${Section} title="Instances">
-      ${table("Instances", bundle.bundleExecutions, "No instance runs.", [
-        { title: "Instance", isMinor: true, cell: ({ instance }) => html`<code>${instance.slice(0, 7)}</code>` },
-        { title: "Node", cell: (instance) => html`<${NodeLink} ...${instance} />` },
-        { title: "State", cell: (instance) => html`<${Badge} ...${instanceStatus(instance)} />` },
-        { title: "Ports", isMinor: true, cell: (instance) => name(Object.entries(instance.endpoints).map(([it, ports]) => `${it} ${ports.hostPort}`).join(", ")) },
-        { title: "Started", cell: (instance) => html`<${Time} time=${instance.startTime} />` },
+      ${table("Instances", releases.flatMap(placedOf), "No instance runs.", [
+        { title: "Instance", isMinor: true, cell: ({ instance }) => html`<code>${instance.instance.slice(0, 7)}</code>` },
+        { title: "Node", cell: ({ instance }) => html`<${NodeLink} ...${instance} />` },
+        { title: "State", cell: ({ instance }) => html`<${Badge} ...${instanceStatus(instance)} />` },
+        { title: "Ports", isMinor: true, cell: ({ instance }) => name(Object.entries(instance.endpoints).map(([it, ports]) => `${it} ${ports.hostPort}`).join(", ")) },
+        { title: "Started", isMinor: true, cell: ({ instance }) => html`<${Time} time=${instance.startTime} />` },
+        { title: "Actions", isActions: true, cell: ({ instance }) => html`<${TerminalLink} instance=${instance} />` },
       ])}
     <//>
     ${endpoints.length > 0 &&
@@ -81,13 +82,13 @@ function Instances({ bundle }) {
       <${Clashes} bundle=${bundle} />
       ${table("Endpoints", endpoints, "", [
         { title: "Name", cell: ([it]) => name(it) },
-        { title: "From outside", cell: ([, endpoint]) => html`<${Addresses} endpoint=${endpoint} />` },
+        { title: "From outside", cell: ([, endpoint]) => lines(addresses(endpoint), "not published") },
         { title: "Service name", isMinor: true, cell: ([, endpoint]) => name(endpoint.serviceName ?? "none") },
         { title: "Protocol", isMinor: true, cell: ([, endpoint]) => name(endpoint.bindProtocol) },
       ])}
     <//>`}
-    <${UsageCharts} of="bundles" id=${bundle.bundleId} />
-    ${volumes.length > 0 && html`<${Section} title="Volumes">${volumeTable(volumes)}<//>`}`;
+    <${UsageCharts} of="bundles/${bundle.bundleId}" />
+    <${VolumesOf} bundles=${[bundle]} />`;
 }
 
 /** Paths and ports that the bundle asks for, and does not get. @param {Props} props */
@@ -96,10 +97,10 @@ function Clashes({ bundle }) {
   return why?.clashes?.map((clash) => html`<p class="notice warning"><${Icon} tone="warning" /><span>${sentence(clash)}</span></p>`);
 }
 
-/** Where the ingress of the answering node offers an endpoint. @param {{endpoint: Api.BundleEndpoint}} props */
-function Addresses({ endpoint }) {
+/** Where the ingress of the answering node offers an endpoint. @param {Api.BundleEndpoint} endpoint */
+export function addresses(endpoint) {
   const [port, own] = [state.cluster?.ingressPort, urlHost(state.nodes.get(state.cluster?.node ?? "")?.host ?? "")];
-  const addresses = (endpoint.acls ?? []).flatMap(({ http, tcp, udp }) => [
+  return (endpoint.acls ?? []).flatMap(({ http, tcp, udp }) => [
     ...(http?.requests ?? []).map(({ host, method, path, pathBeg, pathRegex }) => {
       const url = `http://${host ?? own}:${port}${path ?? pathBeg}`;
       const isLink = port && !pathRegex && !host?.includes("*") && (method ?? "GET") === "GET";
@@ -110,23 +111,6 @@ function Addresses({ endpoint }) {
     ...(tcp?.requests ?? []).map((port) => html`<code>tcp ${own}:${port}</code>`),
     ...(udp?.requests ?? []).map((port) => html`<code>udp ${own}:${port}</code>`),
   ]);
-  return addresses.length > 0 ? addresses.map((address) => html`<div>${address}</div>`) : "not published";
-}
-
-/** @param {Api.Volume[]} volumes */
-export const volumeTable = (volumes) =>
-  table("Volumes", volumes, "", [
-    { title: "Volume", cell: (volume) => name(volume.id) },
-    { title: "State", cell: (volume) => html`<${Badge} ...${volumeStatus(volume)} />` },
-    { title: "Node", cell: ({ copy }) => (copy ? html`<${NodeLink} ...${copy} />` : "none") },
-    { title: "Size", isMinor: true, cell: ({ sizeBytes }) => (sizeBytes ? bytes(sizeBytes) : "no limit") },
-  ]);
-
-/** @param {Props} props */
-function Events({ bundle: { bundleId } }) {
-  const { value = [], error } = useLoaded(() => api.events(bundleId), bundleId);
-  const events = mergeEvents(state.events.filter((event) => event.bundleId === bundleId), value);
-  return html`<${Failure} text=${error} />${eventTable(withoutDetails(events))}`;
 }
 
 /** @param {Props} props */
@@ -149,21 +133,21 @@ function Releases({ bundle }) {
 }
 
 /** @param {Props} props */
-function Settings({ bundle: { bundleId, attributes, bundleScale } }) {
+export function Settings({ bundle }) {
+  const { bundleId, attributes, bundleScale } = bundle;
   const { value: variables, error } = useLoaded(() => api.environment(bundleId), bundleId);
   const hidden = html`<span class="muted">hidden</span>`;
   return html`<${Facts} items=${[
-      ["CPU for each instance", cpus(attributes.nrOfCpus)],
-      ["Memory", bytes(attributes.memory)],
+      ["CPU reserved for each instance", cpus(attributes.nrOfCpus)],
+      ["Memory reserved", bytes(attributes.memory)],
       ["Disk space", bytes(attributes.diskSpace)],
-      ["Roles", name(attributes.roles.join(", ")) || "none"],
-      ["Compatibility version", name(attributes.compatibilityVersion)],
+      ...(serviceOf(bundle) ? [] : [["Roles", name(attributes.roles.join(", ")) || "none"], ["Compatibility version", name(attributes.compatibilityVersion)]]),
       ["Restarts", bundleScale?.nrOfReschedules ?? 0],
     ]} />
     <${Section} title="Environment">
       <${Failure} text=${error} />
       ${variables &&
-      table("Environment", variables, "The bundle sets no variables.", [
+      table("Environment", variables, "No variables are set.", [
         { title: "Variable", cell: (it) => html`<code>${name(it.name)}</code>` },
         { title: "Value", cell: (it) => (it.secret ? `the secret ${name(it.secret)}` : it.value === null ? hidden : html`<code>${plain(it.value)}</code>`) },
         { title: "Component", isMinor: true, cell: (it) => name(it.component ?? "all") },

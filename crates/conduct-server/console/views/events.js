@@ -1,7 +1,8 @@
+import * as api from "../api.js";
 import { matches, plain } from "../format.js";
 import { queryValue } from "../router.js";
-import { state } from "../state.js";
-import { BundleLink, Choice, Filter, Heading, NodeLink, Time, html, table } from "../widgets.js";
+import { mergeEvents, state } from "../state.js";
+import { BundleLink, Choice, Failure, Filter, Heading, NodeLink, Time, html, table, useLoaded } from "../widgets.js";
 
 /** Events about single steps of what other events say as a whole. */
 const DETAILS = /\.(bundle(Installation|Execution)\w+|written|replicationStarted|archive(Verified|Deleted)|owning|disowned|placed|scaleScheduler\.noted|starting|launched)$/;
@@ -20,6 +21,14 @@ export const eventTable = (events) =>
     },
     { title: "Reported by", isMinor: true, cell: (event) => html`<${NodeLink} ...${event} />` },
   ]);
+
+/** @param {{bundles: Api.Bundle[]}} props */
+export function EventsOf({ bundles }) {
+  const ids = bundles.map((bundle) => bundle.bundleId);
+  const { value = [], error } = useLoaded(() => Promise.all(ids.map((id) => api.events(id))), ids.join());
+  const events = mergeEvents(state.events.filter((event) => ids.includes(event.bundleId ?? "")), value.flat());
+  return html`<${Failure} text=${error} />${eventTable(withoutDetails(events))}`;
+}
 
 export function EventsView() {
   const search = queryValue("search");

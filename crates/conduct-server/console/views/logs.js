@@ -1,7 +1,7 @@
-// The output of a bundle's instances, as it is written.
+// The output of the instances of a bundle or a project, as it is written.
 
 import * as api from "../api.js";
-import { clock, errorText, plain, quoted, shortId } from "../format.js";
+import { clock, errorText, name, plain, quoted } from "../format.js";
 import { queryValue } from "../router.js";
 import { may, state } from "../state.js";
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "../vendor/hooks.js";
@@ -13,36 +13,43 @@ const TYPING_MS = 250;
 const RETRY_MS = 1000;
 const LEVELS = { "": "All levels", info: "Info and above", warn: "Warnings and errors", error: "Errors" };
 
-/** @typedef {{key: number, time: string, host: string, text: string, isError: boolean}} Line */
+/** @typedef {{key: number, time: string, service: string, host: string, text: string, isError: boolean}} Line */
 
-/** @param {{bundle: Api.Bundle}} props */
-export function Logs({ bundle }) {
-  return may("logs") ? html`<${LiveLogs} id=${bundle.bundleId} />` : html`<${NeedsRole} role="logs" task="Reading logs" />`;
-}
+/**
+ * @typedef {object} Props
+ * @property {api.Resource} of
+ * @property {string} command What stands after `conduct logs`.
+ * @property {string} [service] Only the lines of this service of a project.
+ * @property {import("preact").ComponentChildren} [children] More filters.
+ */
 
-/** @param {{id: string}} props */
-function LiveLogs({ id }) {
+/** @param {Props} props */
+export const Logs = (props) => (may("logs") ? html`<${LiveLogs} ...${props} />` : html`<${NeedsRole} role="logs" task="Reading logs" />`);
+
+/** @param {Props} props */
+function LiveLogs({ of, command, service, children }) {
   const [search, level] = [queryValue("search"), queryValue("level")];
   // The node searches, so that it also finds older lines. It expects a regular expression.
   const grep = search && `(?i)${search.replace(/[\\.+*?()|[\]{}^$]/g, "\\$&")}`;
-  const { lines, error } = useLines(id, { ...(grep && { grep }), ...(level && { level }) });
+  const { lines, error } = useLines(of, { ...(service && { service }), ...(grep && { grep }), ...(level && { level }) });
   const area = useRef(/** @type {HTMLElement | null} */ (null));
   /** While a person reads older lines, these stay as they are. */
   const [frozen, setFrozen] = useState(/** @type {Line[] | undefined} */ (undefined));
-  useEffect(() => setFrozen(undefined), [search, level]);
+  useEffect(() => setFrozen(undefined), [search, level, service]);
   const shown = frozen ?? lines;
   useLayoutEffect(() => void (frozen || area.current?.scrollTo(0, area.current.scrollHeight)), [shown, frozen]);
   const onScroll = (/** @type {{currentTarget: HTMLElement}} */ { currentTarget: it }) => {
     if (it.scrollHeight - it.scrollTop - it.clientHeight > 40) setFrozen(shown);
   };
-  const rows = useMemo(
-    () => shown?.map((line) => html`<div key=${line.key}>
-      <span class="muted">${line.time} <span class="minor">${line.host} </span>${line.isError ? "err" : "out"}</span><span>${line.text}</span>
-    </div>`),
-    [shown],
-  );
+  const rows = useMemo(() => {
+    const width = service ? 0 : Math.max(0, ...(shown ?? []).map((line) => line.service.length));
+    return shown?.map((line) => html`<div key=${line.key}>
+      <span class="muted">${line.time} ${width > 0 && html`<strong>${line.service.padEnd(width)} </strong>`}<span class="minor">${line.host} </span>${line.isError ? "err" : "out"}</span><span>${line.text}</span>
+    </div>`);
+  }, [shown]);
   return html`<div class="row">
       <${Filter} label="Search the logs" />
+      ${children}
       <${Choice} label="Level" field="level" options=${LEVELS} />
       <button onClick=${() => setFrozen(frozen ? undefined : (lines ?? []))}>${frozen ? "Follow" : "Pause"}</button>
     </div>
@@ -50,15 +57,15 @@ function LiveLogs({ id }) {
     <div class="card log" ref=${area} role="log" aria-live="off" aria-label="Output" tabindex="0" onScroll=${onScroll}>
       ${rows?.length ? rows : html`<p class="muted">${!rows ? "Loading…" : search || level ? "No line matches." : "No output yet."}</p>`}
     </div>
-    <${Command} text="conduct logs ${shortId(id)} --follow${grep && ` --grep ${quoted(grep)}`}${level && ` --level ${quoted(level)}`}" />`;
+    <${Command} text="conduct logs ${command} --follow${grep && ` --grep ${quoted(grep)}`}${level && ` --level ${quoted(level)}`}" />`;
 }
 
 /**
  * The newest lines. After a failure they are read again, from the node that the page uses then.
- * @param {string} id
+ * @param {api.Resource} of
  * @param {Record<string, string>} filter
  */
-function useLines(id, filter) {
+function useLines(of, filter) {
   const [result, setResult] = useState(/** @type {{lines?: Line[], error?: string}} */ ({}));
   useEffect(() => {
     const stop = new AbortController();
@@ -70,16 +77,16 @@ function useLines(id, filter) {
         drawing = 0;
         if (!stop.signal.aborted) setResult({ lines: [...lines] });
       };
-      const add = (/** @type {Api.LogLine} */ { timestamp, host, message, stream }) => {
+      const add = (/** @type {Api.LogLine} */ { timestamp, host, message, stream }, service = "") => {
         // The copy lets go of a long message, which a slice of it would keep in memory.
-        lines.push({ key: key++, time: clock(timestamp), host, text: structuredClone(plain(message)), isError: stream === "stderr" });
+        lines.push({ key: key++, time: clock(timestamp), service: name(service), host, text: structuredClone(plain(message)), isError: stream === "stderr" });
         if (lines.length > LINES_MAX) lines.shift();
       };
       try {
-        await api.followLogs(id, filter, stop.signal, (name, line) => {
-          if (name === "line") add(line);
-          if (name === "lagged") lines.push({ key: key++, time: clock(Date.now()), host: "", text: "[Some lines were skipped.]", isError: true });
-          if (name || lines.length === 0) drawing ||= setTimeout(draw, DRAW_MS);
+        await api.followLogs(of, filter, stop.signal, (event, data) => {
+          if (event === "line") add(data.line ?? data, data.service);
+          if (event === "lagged") lines.push({ key: key++, time: clock(Date.now()), service: "", host: "", text: "[Some lines were skipped.]", isError: true });
+          if (event || lines.length === 0) drawing ||= setTimeout(draw, DRAW_MS);
         });
       } catch (error) {
         if (!stop.signal.aborted) setResult((before) => ({ ...before, error: errorText(error) }));
@@ -91,6 +98,6 @@ function useLines(id, filter) {
       stop.abort();
       clearTimeout(timer);
     };
-  }, [id, JSON.stringify(filter), state.isLive, document.hidden]);
+  }, [of, JSON.stringify(filter), state.isLive, document.hidden]);
   return result;
 }

@@ -3,16 +3,15 @@ import { UsageCharts } from "../chart.js";
 import { bytes, cpus, name } from "../format.js";
 import { findNode, instanceStatus, may, nodeStatus, state } from "../state.js";
 import { Badge, BundleLink, Heading, Meter, NeedsRole, NotFound, Release, Section, Time, html, table } from "../widgets.js";
-import { volumeTable } from "./bundle.js";
-import { Losses, duties } from "./nodes.js";
+import { Losses, duties, rolesWord } from "./nodes.js";
+import { VolumeTable } from "./volumes.js";
 
 /** @param {{id: string}} props */
 export function NodeView({ id }) {
   const node = findNode(id);
   if (!node) return html`<${NotFound} title="There is no node ${name(id)}" />`;
   const volumes = [...state.volumes.values()].filter((volume) => volume.copy?.node === node.key);
-  const roles = node.roles.length > 0 && ` · roles: ${name(node.roles.join(", "))}`;
-  const about = html`<code>${node.key.slice(0, 7)}</code> · ${duties(node)}${roles} · version ${name(node.version)}`;
+  const about = html`<code>${node.key.slice(0, 7)}</code> · ${duties(node, rolesWord())} · version ${name(node.version)}`;
   /** @type {(label: string, resource: keyof Api.AgentResources, format: (value: number) => string) => unknown} */
   const reserved = (label, resource, format) => {
     const [max, value] = [node.capacity[resource], node.capacity[resource] - node.free[resource]];
@@ -29,14 +28,14 @@ export function NodeView({ id }) {
     <//>`}
     <${Section} title="Instances">
       ${table("Instances", state.instances.get(node.key) ?? [], "No instance runs here.", [
-        { title: "Bundle", cell: ({ bundle }) => html`<${BundleLink} id=${bundle.bundleId} />` },
+        { title: "Service", cell: ({ bundle }) => html`<${BundleLink} id=${bundle.bundleId} />` },
         { title: "State", cell: ({ instance }) => html`<${Badge} ...${instanceStatus(instance)} />` },
         { title: "Release", isMinor: true, cell: ({ bundle }) => html`<${Release} id=${bundle.bundleId} />` },
         { title: "Instance", isMinor: true, cell: ({ instance }) => html`<code>${instance.instance.slice(0, 7)}</code>` },
         { title: "Started", isMinor: true, cell: ({ instance }) => html`<${Time} time=${instance.startTime} />` },
       ])}
     <//>
-    ${node.verdict === "reachable" && html`<${UsageCharts} of="members" id=${node.key} />`}
-    ${volumes.length > 0 && html`<${Section} title="Volumes">${volumeTable(volumes)}<//>`}
+    ${node.verdict === "reachable" && html`<${UsageCharts} of="members/${node.key}" />`}
+    ${volumes.length > 0 && html`<${Section} title="Volumes"><${VolumeTable} volumes=${volumes} /><//>`}
     <${Losses} nodes=${[node]} />`;
 }

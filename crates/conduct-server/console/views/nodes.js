@@ -1,15 +1,15 @@
 // The cluster: all nodes with their load and their instances, and which of them reach each other.
 
 import * as api from "../api.js";
-import { ago, compare, count, list, matches, name, plain, urlHost } from "../format.js";
+import { ago, bytes, compare, count, list, matches, name, plain, urlHost } from "../format.js";
 import { bundleHref, queryValue } from "../router.js";
-import { connect, instanceStatus, nodeStatus, silentNodes, sleep, state } from "../state.js";
+import { connect, currentBundles, instanceStatus, nodeStatus, silentNodes, sleep, state } from "../state.js";
 import { useRef } from "../vendor/hooks.js";
-import { Badge, Empty, Failure, Filter, Heading, Icon, Meter, NodeLink, Section, html, table, useLoaded, usePage } from "../widgets.js";
+import { Badge, Empty, Failure, Filter, Heading, Icon, Meter, NodeLink, Section, html, lines, table, useLoaded, usePage } from "../widgets.js";
 
 const INSTANCES_SHOWN = 12;
 
-/** @typedef {Map<string, {cpu?: number, memory: number}>} Loads Shares from 0 to 1, by the address of the node. */
+/** @typedef {Map<string, {cpu?: number, memory: number, diskBytes: number, diskFreeBytes: number}>} Loads By the address of the node. CPU and memory are from 0 to 1. */
 
 export function NodesView() {
   const [search, loads, silent] = [queryValue("search"), useLoads(), new Set(silentNodes())];
@@ -32,8 +32,6 @@ export function Losses({ nodes }) {
   const { value = [], error } = useLoaded(api.nodeLosses, "losses", 5000);
   const keys = new Set(nodes.map((node) => node.key));
   const [losses, more] = usePage(value.filter((loss) => keys.has(loss.node)).sort((one, other) => compare(one.host, other.host)), 30);
-  /** @param {string[]} texts @param {string} otherwise */
-  const lines = (texts, otherwise) => (texts.length > 0 ? texts.map((text) => html`<div>${text}</div>`) : otherwise);
   if (losses.length === 0) return html`<${Failure} text=${error} />`;
   return html`<${Section} title="If a node is lost">
     ${table("If a node is lost", losses, "", [
@@ -94,37 +92,43 @@ function useLoads() {
     const before = last.current ?? (await api.usage());
     if (!last.current) await sleep(300);
     const readings = (last.current = await api.usage());
-    return new Map(readings.flatMap(({ host, machine, uptimeMs, cpus }) => {
+    return new Map(readings.flatMap(({ host, machine, uptimeMs, cpus, diskBytes, diskFreeBytes }) => {
       if (!machine) return [];
       const earlier = before.find((reading) => reading.host === host);
       const cpu = earlier?.machine ? (machine.cpuMs - earlier.machine.cpuMs) / (uptimeMs - earlier.uptimeMs || 1) / cpus : undefined;
-      return [[host, { cpu: cpu && Math.max(0, Math.min(cpu, 1)), memory: machine.memoryBytes / (machine.memoryLimitBytes ?? Infinity) }]];
+      return [[host, { cpu: cpu && Math.max(0, Math.min(cpu, 1)), memory: machine.memoryBytes / (machine.memoryLimitBytes ?? Infinity), diskBytes, diskFreeBytes }]];
     }));
   };
   return useLoaded(measure, "usage", 3000).value ?? new Map();
 }
 
-/** @param {Api.NodeSummary} node */
-export const duties = (node) => [node.isCore ? "core" : "agent", ...(node.isVoter ? ["voter"] : [])].join(", ");
+/** A Compose file calls the roles of a node its labels. */
+export const rolesWord = () => (currentBundles().length > 0 ? "roles" : "labels");
+
+/** @type {(node: Api.NodeSummary, word: string) => string} */
+export const duties = ({ isCore, isVoter, roles }, word) =>
+  `${isCore ? "core" : "agent"}${isVoter ? ", voter" : ""}${roles.length > 0 ? ` · ${word}: ${name(roles.join(", "))}` : ""}`;
 
 /** @param {{nodes: Api.NodeSummary[], loads: Loads}} props */
 function Cards({ nodes, loads }) {
   const [shown, more] = usePage(nodes, 30);
-  return html`<div class="grid">${shown.map((node) => html`<${Card} key=${node.key} node=${node} load=${loads.get(node.host)} />`)}</div>${more}`;
+  const word = rolesWord();
+  return html`<div class="grid">${shown.map((node) => html`<${Card} key=${node.key} node=${node} about=${duties(node, word)} load=${loads.get(node.host)} />`)}</div>${more}`;
 }
 
-/** @param {{node: Api.NodeSummary, load: ReturnType<Loads["get"]>}} props */
-function Card({ node, load }) {
+/** @param {{node: Api.NodeSummary, about: string, load: ReturnType<Loads["get"]>}} props */
+function Card({ node, about, load }) {
   const { capacity, free } = node;
   const instances = state.instances.get(node.key) ?? [];
   return html`<div class="card stack ${node.verdict === "reachable" ? "" : "away"}">
     <div>
       <div class="heading"><h3><${NodeLink} node=${node.key} host=${node.host} /></h3><${Badge} ...${nodeStatus(node)} /></div>
-      <p class="muted">${duties(node)}${node.roles.length > 0 && ` · roles: ${name(node.roles.join(", "))}`}</p>
+      <p class="muted">${about}</p>
     </div>
     <div>
       ${load && node.verdict === "reachable" && html`<${Meter} label="CPU" value=${load.cpu ?? 0} max=${1} text=${load.cpu === undefined ? "…" : undefined} />
-        <${Meter} label="Memory" value=${load.memory} max=${1} />`}
+        <${Meter} label="Memory" value=${load.memory} max=${1} />
+        <${Meter} label="Disk" value=${load.diskBytes - load.diskFreeBytes} max=${load.diskBytes} text="${bytes(load.diskFreeBytes)} free" />`}
       ${node.runsInstances && html`<${Meter} label="Reserved" max=${1}
         value=${1 - Math.min(free.memory / (capacity.memory || 1), free.nrOfCpus / (capacity.nrOfCpus || 1))} />`}
     </div>

@@ -1,15 +1,20 @@
-// The first screen: what is wrong, what changes, and then what runs.
+// The first page: what is wrong, the projects, and the bundles that belong to none.
 
 import { count, name, sentence } from "../format.js";
-import { bundleHref } from "../router.js";
-import { bundleStatus, currentBundles, groupBy, isProblem, may, nodeStatus, openRollouts, silentNodes, state, volumeStatus } from "../state.js";
-import { Badge, BundleLink, Command, Empty, Heading, Icon, NodeLink, Section, html, usePage } from "../widgets.js";
+import { bundleHref, projectHref, serviceHref } from "../router.js";
+import { allServices, bundleStatus, currentBundles, groupBy, isProblem, may, nodeStatus, openRollouts } from "../state.js";
+import { projectStatus, serviceStatus, silentNodes, state, volumeStatus } from "../state.js";
+import { Badge, BundleLink, Command, Empty, Heading, Icon, NodeLink, Section, Time, html, usePage } from "../widgets.js";
 import { Reasons } from "./bundle.js";
 import { eventTable, withoutDetails } from "./events.js";
 import { Quorum, SplitNotice } from "./nodes.js";
+import { addressesOf } from "./project.js";
 import { rolloutTable } from "./rollouts.js";
 
 const EVENTS_SHOWN = 8;
+const CARDS_SHOWN = 24;
+const LINES_PER_CARD = 8;
+const ADDRESSES_PER_CARD = 2;
 /** Alerts that say the same as another entry of the list. */
 const REPEATING_ALERTS = ["InstancesMissing", "NodeDown", "NoQuorum"];
 
@@ -20,19 +25,18 @@ export function OverviewView() {
   const instances = [...state.instances.values()].flat().filter(({ instance }) => instance.isActive).length;
   const numbers = `${count(instances, "instance")} ready on ${count(state.nodes.size, "node")}`;
   const summary = problems.length > 0 ? `${count(problems.length, "problem")}. ${numbers}.` : `All is well: ${numbers}.`;
-  const applications = html`<${Applications} bundles=${bundles} />`;
-  return html`<${Heading} title="Overview" />
+  return html`<${Heading} title="Projects" />
     <p class="notice large ${problems.length > 0 ? "bad" : "good"}" role="status">
       <${Icon} tone=${problems.length > 0 ? "bad" : "good"} /><strong>${summary}</strong>
     </p>
     ${problems.length > 0 &&
     html`<${Section} title="What is wrong"><ul class="card entries">${shownProblems}</ul>${more}<${SplitNotice} /><${Quorum} /><//>`}
+    ${(state.projects.size > 0 || bundles.length === 0) && html`<${Projects} />`}
     ${rollouts.length > 0 && html`<${Section} title="Running rollouts">${rolloutTable(rollouts)}<//>`}
-    ${problems.length === 0 && applications}
+    ${bundles.length > 0 && html`<${Systems} bundles=${bundles} />`}
     <${Section} title="Last events" aside=${html`<a href="#/events">All events</a>`}>
       ${eventTable(withoutDetails(state.events).slice(0, EVENTS_SHOWN))}
-    <//>
-    ${problems.length > 0 && applications}`;
+    <//>`;
 }
 
 /** @param {Api.Bundle[]} bundles */
@@ -45,6 +49,11 @@ function findProblems(bundles) {
   const volumes = [...state.volumes.values()].filter((volume) => isProblem(volumeStatus(volume)));
   const alerts = state.cluster?.alerts.filter((alert) => !REPEATING_ALERTS.includes(alert.name)) ?? [];
   return [
+    ...allServices().filter(({ service }) => isProblem(serviceStatus(service))).map(({ project, service, id }) => {
+      const bundle = state.bundles.get(service.bundle);
+      const link = html`<a href=${serviceHref(project.name, service.name)}>${name(service.name)} of ${name(project.name)}</a>`;
+      return entry(id, link, serviceStatus(service), bundle && html`<${Reasons} bundle=${bundle} />`);
+    }),
     ...bundles.filter((bundle) => isProblem(bundleStatus(bundle))).map((bundle) =>
       entry(bundle.bundleId, html`<${BundleLink} id=${bundle.bundleId} />`, bundleStatus(bundle), html`<${Reasons} bundle=${bundle} />`)),
     ...nodes.map((node) => entry(node.key, html`Node <${NodeLink} node=${node.key} host=${node.host} />`, nodeStatus(node))),
@@ -54,23 +63,45 @@ function findProblems(bundles) {
   ];
 }
 
-/** The bundles of one system are an application. @param {{bundles: Api.Bundle[]}} props */
-function Applications({ bundles }) {
-  const BUNDLES_SHOWN = 8;
-  const [systems, more] = usePage([...groupBy(bundles, (bundle) => bundle.attributes.system)], 24);
-  return html`<${Section} title="Applications" aside=${html`<a href="#/bundles">All bundles</a>`}>
-    ${systems.length === 0 &&
-    html`<${Empty}>Nothing runs yet.${may("deploy") && " Drop a bundle or a Compose file on this page, or use the command line."}<//>
-      <${Command} text="conduct apply compose.yaml" />`}
+/** @param {{items: {title: string, href: string, status: import("../state.js").Status}[], allHref: string}} props */
+const Members = ({ items, allHref }) => html`<ul class="lines">
+  ${items.slice(0, LINES_PER_CARD).map(({ title, href, status }) => html`<li><a href=${href}>${name(title)}</a><${Badge} ...${status} /></li>`)}
+  ${items.length > LINES_PER_CARD && html`<li><a href=${allHref}>${items.length - LINES_PER_CARD} more</a></li>`}
+</ul>`;
+
+function Projects() {
+  const [projects, more] = usePage([...state.projects.values()], CARDS_SHOWN);
+  if (projects.length === 0) {
+    return html`<${Empty}>Nothing runs yet.${may("deploy") && " Drop a Compose file on this page, or use the command line."}<//>
+      <${Command} text="conduct apply" />`;
+  }
+  return html`<div class="grid">${projects.map((project) => html`<${ProjectCard} key=${project.name} project=${project} />`)}</div>${more}`;
+}
+
+/** @param {{project: Api.Project}} props */
+function ProjectCard({ project }) {
+  const [href, last] = [projectHref(project.name), project.releases.at(-1)];
+  const items = project.services.map((it) => ({ title: it.name, href: serviceHref(project.name, it.name), status: serviceStatus(it) }));
+  const addresses = project.services.flatMap(addressesOf).slice(0, ADDRESSES_PER_CARD);
+  return html`<div class="card stack">
+    <div>
+      <div class="heading"><h2><a href=${href}>${name(project.name)}</a></h2><${Badge} ...${projectStatus(project)} /></div>
+      ${last && html`<p class="muted">Release ${last.number}${last.failure && " failed"}, <${Time} time=${last.startedAt} /></p>`}
+    </div>
+    ${addresses.length > 0 && html`<ul class="lines">${addresses.map((address) => html`<li>${address}</li>`)}</ul>`}
+    <${Members} items=${items} allHref=${href} />
+  </div>`;
+}
+
+/** @param {{bundles: Api.Bundle[]}} props */
+function Systems({ bundles }) {
+  const [systems, more] = usePage([...groupBy(bundles, (bundle) => bundle.attributes.system)], CARDS_SHOWN);
+  const item = (/** @type {Api.Bundle} */ it) => ({ title: it.attributes.bundleName, href: bundleHref(it.bundleId), status: bundleStatus(it) });
+  return html`<${Section} title="Bundles" aside=${html`<a href="#/bundles">All bundles</a>`}>
     <div class="grid">
       ${systems.map(([system, members]) => html`<div class="card stack" key=${system}>
         <h3>${name(system)}</h3>
-        <ul class="lines">
-          ${members.slice(0, BUNDLES_SHOWN).map((bundle) =>
-            html`<li><a href=${bundleHref(bundle.bundleId)}>${name(bundle.attributes.bundleName)}</a><${Badge} ...${bundleStatus(bundle)} /></li>`)}
-          ${members.length > BUNDLES_SHOWN &&
-          html`<li><a href="#/bundles?search=${encodeURIComponent(system)}">${members.length - BUNDLES_SHOWN} more</a></li>`}
-        </ul>
+        <${Members} items=${members.map(item)} allHref="#/bundles?search=${encodeURIComponent(system)}" />
       </div>`)}
     </div>
     ${more}

@@ -1,6 +1,6 @@
 import { ActionButton, changeRollout } from "../actions.js";
 import * as api from "../api.js";
-import { duration, matches, name, sentence } from "../format.js";
+import { duration, matches, name, plain, sentence } from "../format.js";
 import { bundleHref, queryValue, rolloutHref } from "../router.js";
 import { isProblem, may, rolloutStatus, state } from "../state.js";
 import { Badge, Failure, Filter, Heading, Icon, Meter, NeedsRole, NotFound, Release, Section, Time, html, table, useLoaded } from "../widgets.js";
@@ -14,6 +14,10 @@ export const rolloutTable = (rollouts) =>
     { title: "By", isMinor: true, cell: (rollout) => html`<span class="nowrap">${name(rollout.by)}</span>` },
     { title: "Started", cell: (rollout) => html`<${Time} time=${rollout.startedAt} />` },
   ]);
+
+/** @param {{rollout: Api.Rollout}} props */
+export const RolloutNotice = ({ rollout }) =>
+  html`<p class="notice busy"><${Icon} tone="busy" /><span><a href=${rolloutHref(rollout.id)}>A rollout runs</a>: ${plain(rollout.message)}</span></p>`;
 
 export function RolloutsView() {
   const search = queryValue("search");

@@ -1,8 +1,8 @@
-// Finds bundles, instances, nodes and rollouts. The key `/` opens it.
+// Finds projects, services, bundles, instances, nodes and rollouts. The key `/` opens it.
 
 import { matches, name, shortId } from "../format.js";
-import { bundleHref, nodeHref, rolloutHref } from "../router.js";
-import { bundleStatus, currentBundles, instanceStatus, nodeStatus, openRollouts, rolloutStatus, state } from "../state.js";
+import { bundleHref, nodeHref, projectHref, rolloutHref, serviceHref } from "../router.js";
+import { allServices, bundleStatus, currentBundles, instanceStatus, nodeStatus, openRollouts, projectStatus, rolloutStatus, serviceStatus, state } from "../state.js";
 import { useEffect, useRef, useState } from "../vendor/hooks.js";
 import { Badge, html } from "../widgets.js";
 
@@ -10,6 +10,14 @@ const RESULTS_MAX = 10;
 
 /** @param {string} search */
 function* find(search) {
+  for (const project of state.projects.values()) {
+    if (matches(search, project.name)) yield { kind: "Project", title: project.name, href: projectHref(project.name), status: projectStatus(project) };
+  }
+  for (const { project, service, id } of allServices()) {
+    if (matches(search, id, service.image ?? "")) {
+      yield { kind: "Service", title: id, href: serviceHref(project.name, service.name), status: serviceStatus(service) };
+    }
+  }
   for (const bundle of currentBundles()) {
     const { bundleName, system, tags } = bundle.attributes;
     if (matches(search, bundleName, system, bundle.bundleId, shortId(bundle.bundleId), ...tags)) {
@@ -46,7 +54,7 @@ export function Search() {
   };
   useEffect(() => {
     const onKey = (/** @type {KeyboardEvent} */ event) => {
-      const isTyping = event.target instanceof Element && event.target.closest("input, select, dialog[open]");
+      const isTyping = event.target instanceof Element && event.target.closest("input, select, textarea, dialog[open]");
       if (event.key !== "/" || isTyping || event.ctrlKey || event.metaKey) return;
       event.preventDefault();
       open();
@@ -68,7 +76,7 @@ export function Search() {
   };
   return html`<button aria-haspopup="dialog" aria-keyshortcuts="/" onClick=${open}>Search <kbd aria-hidden="true">/</kbd></button>
     <dialog ref=${dialog} class="search" aria-label="Search" closedby="any" onClose=${() => dialog.current?.open || setSearch(undefined)}>
-      <input role="combobox" aria-label="Search" placeholder="Bundle, node, rollout or instance" autocomplete="off" value=${search ?? ""}
+      <input role="combobox" aria-label="Search" placeholder="Project, service, node, rollout or instance" autocomplete="off" value=${search ?? ""}
         aria-expanded=${results.length > 0} aria-controls="results" aria-activedescendant=${results[position] && `result-${position}`}
         onKeyDown=${onKeyDown} onInput=${(/** @type {{currentTarget: HTMLInputElement}} */ event) => type(event.currentTarget.value)} />
       <ul id="results" role="listbox" aria-label="Results" hidden=${results.length === 0}>

@@ -2,13 +2,15 @@
 
 import { showRollout } from "../actions.js";
 import * as api from "../api.js";
-import { errorText, name, plain, quoted, shortId } from "../format.js";
-import { may, redraw, scaleOf, state } from "../state.js";
+import { errorText, name, plain, quoted, sentence, shortId } from "../format.js";
+import { projectHref } from "../router.js";
+import { may, redraw, scaleOf, sleep, state } from "../state.js";
 import { useEffect, useState } from "../vendor/hooks.js";
-import { Command, Failure, Heading, Icon, NeedsRole, Section, html } from "../widgets.js";
+import { Command, Empty, Failure, Heading, Icon, NeedsRole, Section, html } from "../widgets.js";
+import { Changes } from "./project.js";
 
 const TEXT_BYTES_MAX = 1024 * 1024;
-const OUTPUT_CHARS_MAX = 100_000;
+const ARRIVAL_MS_MAX = 3000;
 
 /** The files that wait for the view, and the number of drops so far. */
 const dropped = { files: /** @type {File[]} */ ([]), number: 0 };
@@ -34,7 +36,7 @@ export function UploadView() {
   return html`${heading}
     <label class="card drop">
       <strong>Drop files anywhere on the page, or choose them</strong>
-      <span class="muted">One bundle (.zip), or a Compose file with its .env and the other files that it names</span>
+      <span class="muted">A Compose file with its .env and the other files that it names, or one .zip file</span>
       <input type="file" multiple class="unseen" onChange=${choose} />
     </label>
     ${files.length > 0 && html`<${isBundle ? BundleUpload : ComposeUpload} key=${number} files=${files} />`}`;
@@ -157,12 +159,15 @@ function difference(before, after) {
 function ComposeUpload({ files }) {
   const { run, progress, isBusy } = useTask();
   const [project, setProject] = useState(/** @type {Omit<Api.ComposeRequest, "dryRun"> | undefined} */ (undefined));
-  const [result, setResult] = useState(/** @type {(Api.ComposeResult & {dryRun: boolean}) | undefined} */ (undefined));
+  const [result, setResult] = useState(/** @type {Api.ComposeResult | undefined} */ (undefined));
   /** @type {(request: Omit<Api.ComposeRequest, "dryRun">, dryRun: boolean) => void} */
   const send = (request, dryRun) => {
     setResult(undefined);
-    run(dryRun ? "Pulling images and comparing" : "Applying. The node goes on if you leave this page", async () =>
-      setResult({ ...(await api.compose({ ...request, dryRun })), dryRun }));
+    run(dryRun ? "Pulling images and comparing" : "Applying. The node goes on if you leave this page", async () => {
+      const answer = await api.compose({ ...request, dryRun });
+      if (dryRun || !answer.hasSucceeded) setResult(answer);
+      else await showProject(request.project);
+    });
   };
   const [mistake, setMistake] = useState("");
   useEffect(() => {
@@ -185,25 +190,45 @@ function ComposeUpload({ files }) {
     event.preventDefault();
     send(project, true);
   };
-  const lines = (/** @type {string} */ text) => text.slice(-OUTPUT_CHARS_MAX).split("\n").filter(Boolean);
   return html`<form class="row bottom" onSubmit=${compare}>
       <label>Project<input required pattern="[a-z0-9][a-z0-9_\\-]*" title="Lowercase letters, digits, dashes and underscores"
         value=${project.project} disabled=${isBusy} onInput=${rename} /></label>
       <button type="submit" disabled=${isBusy}>Show changes</button>
     </form>
     ${progress}
-    ${result &&
-    html`<${Section} title=${!result.hasSucceeded ? "Failed" : result.dryRun ? "Changes" : "Applied"}>
-      <${Output} lines=${[...lines(result.stderr), ...lines(result.stdout)]} />
+    ${result?.messages.filter(({ level }) => level !== "note").map((message) => html`<${Message} ...${message} />`)}
+    ${result?.hasSucceeded &&
+    html`<${Section} title="Changes">
+      ${result.changes.length > 0 ? html`<div class="card"><${Changes} changes=${result.changes} /></div>` : html`<${Empty}>The project is up to date.<//>`}
       ${command}
-      ${result.dryRun && result.hasSucceeded && result.stdout &&
-      html`<div class="row end"><button class="primary" onClick=${() => send(project, false)}>Apply</button></div>`}
-    <//>`}`;
+      ${result.changes.length > 0 && html`<div class="row end"><button class="primary" onClick=${() => send(project, false)}>Apply</button></div>`}
+    <//>`}
+    ${result?.hasSucceeded === false && command}`;
+}
+
+/** @param {Api.ProgramMessage} props */
+function Message({ level, message, details, hints }) {
+  const tone = level === "error" ? "bad" : "warning";
+  return html`<div class="notice ${tone}" role=${tone === "bad" ? "alert" : undefined}>
+    <${Icon} tone=${tone} />
+    <div>
+      <p><strong>${sentence(message)}</strong></p>
+      ${details.length > 0 && html`<pre class="output">${plain(details.join("\n"))}</pre>`}
+      ${hints.map((hint) => html`<p>${sentence(hint)}</p>`)}
+    </div>
+  </div>`;
+}
+
+/** Goes to the page of a project, unless the person has left the page of the upload. @param {string} project */
+async function showProject(project) {
+  // The stream reports a new project a moment after the response.
+  for (const end = Date.now() + ARRIVAL_MS_MAX; !state.projects.has(project) && Date.now() < end; ) await sleep(50);
+  if (location.hash === "#/deploy") location.assign(projectHref(project));
 }
 
 /** @param {File[]} files */
 async function readProject(files) {
-  const mistake = "drop one bundle (.zip), or a Compose file with text files of at most 1 MiB together; for more, use conduct apply";
+  const mistake = "drop a Compose file with text files of at most 1 MiB together, or one .zip file; for more, use conduct apply";
   if (files.reduce((sum, file) => sum + file.size, 0) > TEXT_BYTES_MAX) throw new Error(mistake);
   const decode = async (/** @type {File} */ file) => [file.name, new TextDecoder("utf-8", { fatal: true }).decode(await file.arrayBuffer())];
   /** @type {Record<string, string>} */

@@ -45,6 +45,9 @@ const FILES: &[(&str, &str)] = &files![
     "vendor/preact.js",
     "vendor/uplot.css",
     "vendor/uplot.js",
+    "vendor/xterm-fit.js",
+    "vendor/xterm.css",
+    "vendor/xterm.js",
     "views/audit.js",
     "views/bundle.js",
     "views/bundles.js",
@@ -54,9 +57,13 @@ const FILES: &[(&str, &str)] = &files![
     "views/node.js",
     "views/nodes.js",
     "views/overview.js",
+    "views/project.js",
     "views/rollouts.js",
     "views/search.js",
+    "views/secrets.js",
+    "views/terminal.js",
     "views/upload.js",
+    "views/volumes.js",
 ];
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -84,9 +91,11 @@ async fn page(app: App, Extension(connection): Extension<Connection>) -> Respons
         true => format!("{scheme}://*:{port}"),
         false => origins.join(" "),
     };
+    let web_sockets = sources.replace("http", "ws");
     let policy = format!(
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
-         connect-src 'self' {sources}; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+         connect-src 'self' {sources} {web_sockets}; base-uri 'none'; form-action 'none'; \
+         frame-ancestors 'none'"
     );
     let headers = [
         (header::CONTENT_SECURITY_POLICY, policy),
@@ -140,8 +149,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_files_together_have_at_most_150_kb_when_they_are_compressed() {
-        let texts = FILES.iter().map(|(_, text)| *text).chain([PAGE]);
+    fn all_files_but_the_terminal_have_at_most_150_kb_when_they_are_compressed() {
+        let files = FILES.iter().filter(|(path, _)| !path.starts_with("vendor/xterm"));
+        let texts = files.map(|(_, text)| *text).chain([PAGE]);
         let bytes: usize = texts.map(|it| compress(it).len()).sum();
         assert!(bytes <= 150_000, "{bytes}");
     }

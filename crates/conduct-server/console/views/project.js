@@ -1,0 +1,178 @@
+// A project and its services, with a tab for each subject.
+
+import { ActionButton, goBack, ofService } from "../actions.js";
+import { UsageCharts } from "../chart.js";
+import { count, duration, name, plain, quoted, sentence } from "../format.js";
+import { bundleHref, projectHref, queryValue, serviceHref } from "../router.js";
+import { allServices, instancesOf, isProblem, may, projectStatus, releaseStatus, releasesOf, serviceStatus, state } from "../state.js";
+import { Badge, Choice, Heading, Icon, NeedsRole, NotFound, Time, html, table, tabs } from "../widgets.js";
+import { Instances, Reasons, Settings, addresses } from "./bundle.js";
+import { EventsOf } from "./events.js";
+import { Logs } from "./logs.js";
+import { RolloutNotice } from "./rollouts.js";
+import { TerminalLink } from "./terminal.js";
+import { VolumesOf } from "./volumes.js";
+
+/** @typedef {{project: Api.Project}} Props */
+/** @typedef {Props & {service: Api.ProjectService, bundle: Api.Bundle}} ServiceProps */
+/** @template Props @typedef {{path: string, title: string, view: (props: Props) => import("preact").ComponentChildren}[]} Tabs */
+
+/** The release of each service that runs, or ran last. @param {Api.Project} project */
+const bundlesOf = (project) => project.services.flatMap((service) => state.bundles.get(service.bundle) ?? []);
+
+/** Where requests from outside reach a service. @param {Api.ProjectService} service */
+export const addressesOf = (service) => Object.values(state.bundles.get(service.bundle)?.bundleConfig.endpoints ?? {}).flatMap(addresses);
+
+/** @type {Tabs<Props>} */
+const PROJECT_TABS = [
+  { path: "", title: "Services", view: Services },
+  { path: "logs", title: "Logs", view: MergedLogs },
+  { path: "releases", title: "Releases", view: Releases },
+  { path: "events", title: "Events", view: ({ project }) => html`<${EventsOf} bundles=${bundlesOf(project)} />` },
+];
+
+/** @param {{id: string, tab?: string}} props */
+export function ProjectView({ id, tab = "" }) {
+  const project = state.projects.get(id);
+  const last = project?.releases.at(-1);
+  if (!project || !last) return html`<${NotFound} title="There is no project ${name(id)}" />`;
+  const about = html`Release ${last.number} ${last.endedAt ? releaseStatus(last).label : "started"} <${Time} time=${last.endedAt ?? last.startedAt} /> · by ${name(last.by)}`;
+  return html`<${Heading} title=${name(project.name)} status=${projectStatus(project)} about=${about}>
+      <ul class="addresses" aria-label="Addresses">
+        ${project.services.flatMap((service) => addressesOf(service).map((address) => html`<li><span class="muted">${name(service.name)}</span>${address}</li>`))}
+      </ul>
+    <//>
+    <div role="status">${last.state !== "succeeded" && html`<${Progress} release=${last} />`}</div>
+    ${tabs(PROJECT_TABS, tab, (path) => projectHref(project.name, path), { project })}`;
+}
+
+/** @type {Record<Api.ServiceProgress, import("../state.js").Status["tone"]>} */
+const PROGRESS_TONES = { waiting: "idle", starting: "busy", replacing: "busy", done: "good" };
+
+/** A release that has not ended, or has failed. @param {{release: Api.ProjectRelease}} props */
+function Progress({ release }) {
+  const { tone } = releaseStatus(release);
+  const steps = release.services.flatMap(({ name, progress, message }) => (progress ? [{ name, progress, message }] : []));
+  return html`<div class="stack">
+    <p class="notice ${tone}"><${Icon} tone=${tone} /><span><strong>Release ${release.number}: </strong><${Outcome} release=${release} /></span></p>
+    ${steps.length > 0 &&
+    html`<ol class="steps">
+      ${steps.map((step) => html`<li aria-current=${PROGRESS_TONES[step.progress] === "busy" ? "step" : undefined}>
+        <${Icon} tone=${PROGRESS_TONES[step.progress]} />${name(step.name)}: ${plain(step.message ?? step.progress)}
+      </li>`)}
+    </ol>`}
+  </div>`;
+}
+
+/** @param {{release: Api.ProjectRelease}} props */
+function Outcome({ release: { message, failure, failedBundle } }) {
+  const hasOutput = failedBundle && may("logs") && allServices().some(({ id }) => id === state.bundles.get(failedBundle)?.attributes.bundleName);
+  return html`${plain(message)}${failure && !message.includes(failure) && `\n${sentence(failure)}`}
+    ${hasOutput && html`${"\n"}<a href=${bundleHref(failedBundle, "logs")}>Read its output</a>`}`;
+}
+
+/** @type {(project: Api.Project, service: Api.ProjectService) => unknown} */
+const buttons = (project, service) => ofService(project, service).map((action) => html`<${ActionButton} key=${action.label} action=${action} />`);
+
+/** @param {Props} props */
+function Services({ project }) {
+  const bundles = bundlesOf(project);
+  const hasRoutes = bundles.some(({ bundleConfig }) => Object.values(bundleConfig.endpoints).some(({ acls }) => acls?.some(({ http }) => http)));
+  const image = (/** @type {Api.ProjectService} */ service) => html`<code>${plain(service.image ?? "")}</code>`;
+  const status = (/** @type {Api.ProjectService} */ service) => {
+    const [status, bundle] = [serviceStatus(service), state.bundles.get(service.bundle)];
+    return html`<${Badge} ...${status} />${isProblem(status) && bundle && html`<${Reasons} bundle=${bundle} />`}`;
+  };
+  const actions = (/** @type {Api.ProjectService} */ service) => {
+    const ready = instancesOf(project, service.name).find(({ instance }) => instance.isActive);
+    return html`<div class="row end">${ready && html`<${TerminalLink} instance=${ready.instance} />`}${buttons(project, service)}</div>`;
+  };
+  return html`${table("Services", project.services, "The project has no services.", [
+      { title: "Service", cell: (it) => html`<a href=${serviceHref(project.name, it.name)}>${name(it.name)}</a><div class="narrow muted">${image(it)}</div>` },
+      { title: "Image", isMinor: true, cell: image },
+      { title: "State", cell: status },
+      { title: "Actions", isActions: true, isMinor: true, cell: actions },
+    ])}
+    ${!may("deploy") && html`<${NeedsRole} role="deploy" task="Changing a service" />`}
+    <${UsageCharts} of="projects/${project.name}" hasRoutes=${hasRoutes} />
+    ${!hasRoutes && html`<p class="muted">Requests and errors are counted for the HTTP routes of <code>x-conduct.routes</code>. This project has none.</p>`}
+    <${VolumesOf} bundles=${bundles} />`;
+}
+
+/** @type {(project: Api.Project, service: string, filter?: unknown) => import("preact").ComponentChildren} */
+const logs = (project, service, filter) =>
+  html`<${Logs} of="projects/${project.name}" service=${service} command="${service && `${quoted(service)} `}--project ${project.name}">${filter}<//>`;
+
+/** @param {Props} props */
+function MergedLogs({ project }) {
+  const options = { "": "All services", ...Object.fromEntries(project.services.map((it) => [it.name, name(it.name)])) };
+  return logs(project, queryValue("service"), html`<${Choice} label="Service" field="service" options=${options} />`);
+}
+
+/** @param {Props} props */
+function Releases({ project }) {
+  const current = project.releases.findLast((release) => !["rollingBack", "rolledBack"].includes(release.state));
+  return html`<ol class="card entries">
+    ${project.releases.toReversed().map((release) => {
+      const { number, by, commit, startedAt, endedAt, rollbackTo } = release;
+      const took = endedAt && ` · took ${duration(Date.parse(endedAt) - Date.parse(startedAt))}`;
+      return html`<li key=${release.id} class="stack">
+        <div class="heading">
+          <div>
+            <div class="row"><h2>Release ${number}${rollbackTo && `, back to ${rollbackTo}`}</h2><${Badge} ...${releaseStatus(release)} /></div>
+            <p class="muted"><${Time} time=${startedAt} /> by ${name(by)}${took}${commit && html` · commit <code>${name(commit)}</code>`}</p>
+          </div>
+          ${release === current
+            ? html`<span class="muted">Current</span>`
+            : release.state === "succeeded" && html`<${ActionButton} action=${goBack(project, release)} />`}
+        </div>
+        ${release.failure && html`<p class="notice bad"><${Icon} tone="bad" /><span><${Outcome} release=${release} /></span></p>`}
+        <${Changes} changes=${changesOf(release)} />
+      </li>`;
+    })}
+  </ol>`;
+}
+
+/** @type {(release: Api.ProjectRelease) => Api.ComposeChange[]} */
+const changesOf = ({ services, removed, secrets }) => [
+  ...services.filter(({ action }) => action !== "keep").map(({ action, name, image, replicas, changes }) => {
+    const hasImage = !image || changes.some((change) => change.startsWith("image"));
+    const details = [...(hasImage ? [] : [`image: ${image}`]), ...(action === "scale" && changes.length === 0 ? [count(replicas, "instance")] : changes)];
+    return { action, kind: "service", name, details };
+  }),
+  ...removed.map((name) => ({ action: "remove", kind: "service", name, details: [] })),
+  ...secrets.map((name) => ({ action: "set", kind: "secret", name, details: [] })),
+];
+
+/** What a release changes, in the words of `conduct diff`. @param {{changes: Api.ComposeChange[]}} props */
+export const Changes = ({ changes }) =>
+  html`<ul class="changes">
+    ${changes.map((change) => html`<li>
+      <span>${sentence(change.action)} ${change.kind} <strong>${name(change.name)}</strong></span>
+      <ul>${change.details.map((detail) => html`<li><code>${plain(detail)}</code></li>`)}</ul>
+    </li>`)}
+    ${changes.length === 0 && html`<li class="muted">Nothing has changed.</li>`}
+  </ul>`;
+
+/** @type {Tabs<ServiceProps>} */
+const SERVICE_TABS = [
+  { path: "", title: "Instances", view: ({ project, service, bundle }) => html`<${Instances} bundle=${bundle} releases=${releasesOf(project, service.name)} />` },
+  { path: "logs", title: "Logs", view: ({ project, service }) => logs(project, service.name) },
+  { path: "events", title: "Events", view: ({ project, service }) => html`<${EventsOf} bundles=${releasesOf(project, service.name)} />` },
+  { path: "settings", title: "Settings", view: Settings },
+];
+
+/** @param {{id: string, tab?: string}} props */
+export function ServiceView({ id, tab = "" }) {
+  const found = allServices().find((it) => it.id === id);
+  const bundle = found && state.bundles.get(found.service.bundle);
+  if (!bundle) return html`<${NotFound} title="There is no service ${name(id)}" />`;
+  const [{ project, service }, rollout] = [found, state.rolloutOf.get(bundle.bundleId)];
+  const about = html`<code>${plain(service.image ?? "")}</code> in the project <a href=${projectHref(project.name)}>${name(project.name)}</a>`;
+  return html`<${Heading} title=${name(service.name)} status=${serviceStatus(service)} about=${about}>
+      ${buttons(project, service)}
+      ${!may("deploy") && html`<${NeedsRole} role="deploy" task="Changing a service" />`}
+    <//>
+    ${rollout && html`<${RolloutNotice} rollout=${rollout} />`}
+    ${tabs(SERVICE_TABS, tab, (path) => serviceHref(project.name, service.name, path), { project, service, bundle })}`;
+}
