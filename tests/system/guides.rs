@@ -176,9 +176,8 @@ fn in_a_sandbox(name: &str, folder: &Path, missing: &[&str]) {
     );
 }
 
-#[test]
-#[ignore = "long: cargo soak runs it"]
-fn the_guide_to_databases_is_correct() {
+/// Runs a guide that starts its own sandbox, with images and volumes.
+fn in_a_sandbox_with_images(name: &str, is_real: bool) {
     if !images::available() || !have("runc", "runc") || !have("restic", "restic") {
         return;
     }
@@ -193,19 +192,24 @@ fn the_guide_to_databases_is_correct() {
     let setting = Setting {
         variables: &[range, registry.variable()],
         addresses: Some(("127.0.10.", prefix.to_owned())),
+        is_real,
         finally: Some("sandbox stop --all --purge"),
         ..Setting::default()
     };
-    transcript::run_with(&guide("databases.md"), &setting);
+    transcript::run_with(&guide(name), &setting);
+}
+
+#[test]
+#[ignore = "long: cargo soak runs it"]
+fn the_guide_to_databases_is_correct() {
+    in_a_sandbox_with_images("databases.md", false);
 }
 
 #[test]
 fn the_readme_is_correct() {
-    if !have("curl", "curl") {
-        return;
+    if have("curl", "curl") {
+        in_a_sandbox_with_images("../../README.md", true);
     }
-    let folder = tempfile::tempdir().expect("a folder");
-    in_a_sandbox("../../README.md", folder.path(), &[]);
 }
 
 #[test]
