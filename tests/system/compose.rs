@@ -81,7 +81,7 @@ fn a_project_changes_only_where_its_files_change_and_a_failed_update_is_rolled_b
     let before = web();
     let again = conduct("apply");
     assert_eq!(again.stderr, "migrate: unchanged\nextra: unchanged\nweb: unchanged\n");
-    let exported = conduct("export shop");
+    let exported = conduct("project export shop");
     assert!(!exported.ok().contains("first-secret"));
     write("exported.yaml", exported.ok());
     assert_eq!(conduct("diff --exit-code exported.yaml").ok(), "");

@@ -49,6 +49,7 @@ mod node_keys;
 mod observability;
 mod original_client;
 mod packages;
+mod projects;
 mod recovery;
 mod registry;
 mod rollouts;

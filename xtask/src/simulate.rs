@@ -22,7 +22,14 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     sim(&["--soak".to_owned(), minutes.to_string()])?;
     let mut tests = cargo(&["test", "--workspace", "--test", "system"]);
     // They mostly wait while a fault lasts.
-    tests.args(["--", "databases", "keeps_running::", "--include-ignored", "--show-output"]);
+    tests.args([
+        "--",
+        "databases",
+        "keeps_running::",
+        "projects::",
+        "--include-ignored",
+        "--show-output",
+    ]);
     tests.args(["--test-threads", "4"]).env("CONDUCT_LONG_TESTS", "1");
     if !shown(tests)?.ok {
         return Err("the tests of databases or of a project with faults failed".to_owned());

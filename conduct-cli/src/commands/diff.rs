@@ -1,6 +1,6 @@
 //! `conduct diff`
 
-use conduct_api::ServiceAction as Action;
+use conduct_api::{ComposeChange, ServiceAction as Action};
 use serde_json::json;
 
 use crate::compose::{Plan, PlanOptions};
@@ -29,7 +29,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let mut add = |action: &str, kind: &str, name: &str, details: Vec<String>| {
         text += &format!("{action} {kind} {}\n", plain(name));
         text.extend(details.iter().map(|line| format!("  {line}\n")));
-        changes.push(json!({"action": action, "kind": kind, "name": name, "details": details}));
+        let [action, kind, name] = [action, kind, name].map(str::to_owned);
+        changes.push(ComposeChange { action, kind, name, details });
     };
     plan.secrets
         .keys()

@@ -119,11 +119,34 @@ pub struct ComposeRequest {
     pub dry_run: bool,
 }
 
-/// How `conduct diff` or `conduct apply` has ended.
+/// How `conduct diff` or `conduct apply --detach` has ended.
 #[derive(Clone, PartialEq, Debug, Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ComposeResult {
     pub has_succeeded: bool,
-    pub stdout: String,
-    pub stderr: String,
+    pub messages: Vec<ProgramMessage>,
+    /// What a dry run has found.
+    pub changes: Vec<ComposeChange>,
+}
+
+/// A line of `conduct --json-messages`.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ProgramMessage {
+    /// `note`, `warning` or `error`.
+    pub level: String,
+    pub message: String,
+    pub details: Vec<String>,
+    pub hints: Vec<String>,
+}
+
+/// An entry of `conduct diff -o json`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ComposeChange {
+    /// `create`, `replace`, `scale`, `retry`, `remove` or `set`.
+    pub action: String,
+    /// `service` or `secret`.
+    pub kind: String,
+    pub name: String,
+    pub details: Vec<String>,
 }

@@ -40,8 +40,8 @@ pub use bundles::{
     Installation, InstanceFailure, LoadQuery, Scale, ScaleQuery, Why, WhyNode,
 };
 pub use console::{
-    ClusterSummary, ComposeRequest, ComposeResult, LoginState, NodeSummary, Overview,
-    ReleaseTraffic, RolloutTraffic, UsagePoint, Variable,
+    ClusterSummary, ComposeChange, ComposeRequest, ComposeResult, LoginState, NodeSummary,
+    Overview, ProgramMessage, ReleaseTraffic, RolloutTraffic, UsagePoint, Variable,
 };
 pub use instances::{
     FailingCheck, InstanceChecks, InstanceUsage, NodeUsage, SESSION_PROTOCOL, SessionAction,

@@ -59,6 +59,8 @@ pub struct ProjectRollback {
 #[serde(rename_all = "camelCase", default)]
 pub struct Project {
     pub name: String,
+    /// The node that carries out its releases. Another takes over if it fails.
+    pub owner: Option<String>,
     /// Each comes after those that it depends on.
     pub services: Vec<ProjectService>,
     /// The last ten, oldest first.

@@ -41,6 +41,8 @@ pub struct View {
     pub rollouts: BTreeMap<SystemName, Rollout>,
     /// How far the present or last apply of each project is. Requests and results are objects.
     pub projects: BTreeMap<SystemName, Project>,
+    /// The node that has last decided for each project.
+    pub project_owners: BTreeMap<SystemName, NodeKey>,
     /// The history of each schedule, by `SYSTEM/NAME`.
     pub schedules: BTreeMap<String, Runs>,
     /// The objects that operators set.
@@ -410,6 +412,10 @@ impl Node {
                 .assignments
                 .iter()
                 .filter_map(|(system, it)| Some((system.clone(), it.rollout.clone()?)))
+                .collect(),
+            project_owners: (cluster.assignments.iter())
+                .filter(|(_, it)| it.project.is_some())
+                .map(|(system, it)| (system.clone(), it.version.epoch.owner))
                 .collect(),
             projects: cluster
                 .assignments

@@ -461,6 +461,7 @@ mod tests {
         let node = conduct_model::NodeKey::from_digest(Digest::of(b"node"));
         let view = View {
             projects: BTreeMap::new(),
+            project_owners: BTreeMap::new(),
             volumes: BTreeMap::new(),
             rollouts: BTreeMap::new(),
             schedules: BTreeMap::new(),

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::RegistryLogin;
 use conduct_client::Credentials;
@@ -207,17 +207,12 @@ impl Triggers {
         let created =
             format!("create token {name} with the role deploy for {}", stored.scopes.join(","));
         self.change(created, Command::set(&name, &stored)).await?;
-        let output = self.program.run(arguments, files, token, DEPLOY_SPAN_MAX).await;
+        let answer = self.program.run(arguments, files, token, DEPLOY_SPAN_MAX).await;
         self.change(format!("revoke token {name}"), Command::delete::<AccessToken>(&name)).await?;
-        let output = output?;
-        let errors = String::from_utf8_lossy(&output.stderr);
-        let error = errors.lines().find_map(|it| it.strip_prefix("error: "));
-        ensure!(
-            output.status.success(),
-            "{}",
-            error.map_or_else(|| format!("conduct ended with {}", output.status), str::to_owned)
-        );
-        Ok(())
+        match answer?.messages.into_iter().find(|it| it.level == "error") {
+            Some(error) => bail!(error.message),
+            None => Ok(()),
+        }
     }
 }
 

@@ -1,16 +1,17 @@
 //! Runs the program `conduct` against this node, for triggers and for the console. So the daemon never
 //! reads an image or a Compose file from outside. If the daemon is root, the program runs as another user.
+//! It answers in JSON.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
-use std::process::{Output, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use conduct_api::{ComposeRequest, ComposeResult, Login};
+use conduct_api::{Login, ProgramMessage};
 use conduct_model::Span;
 use nix::unistd::geteuid;
 
@@ -27,6 +28,12 @@ pub(crate) struct ClientProgram {
     keyring: Arc<Keyring>,
 }
 
+pub(crate) struct Answer {
+    /// The document that the program has printed. Missing if it has failed; then a message says why.
+    pub(crate) document: Option<Vec<u8>>,
+    pub(crate) messages: Vec<ProgramMessage>,
+}
+
 impl ClientProgram {
     pub(crate) fn beside(daemon: &Path, login: Login, keyring: Arc<Keyring>) -> ClientProgram {
         ClientProgram { path: daemon.with_file_name("conduct"), login, keyring }
@@ -39,7 +46,7 @@ impl ClientProgram {
         files: Vec<(PathBuf, String)>,
         token: String,
         limit: Span,
-    ) -> anyhow::Result<Output> {
+    ) -> anyhow::Result<Answer> {
         // The other user cannot enter the state folder, and /tmp may be too small for an image.
         let home = tempfile::Builder::new()
             .prefix("conduct-client-")
@@ -64,7 +71,11 @@ impl ClientProgram {
             ["https_proxy", "no_proxy", "ssl_cert_file", "ssl_cert_dir"]
                 .contains(&name.to_lowercase().as_str())
         };
-        command.arg0("conduct").args(arguments).env_clear();
+        command
+            .arg0("conduct")
+            .args(arguments)
+            .args(["--output=json", "--json-messages"])
+            .env_clear();
         command.envs(
             std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_for_network)),
         );
@@ -84,39 +95,23 @@ impl ClientProgram {
         }
         let output =
             tokio::time::timeout(Duration::from_millis(limit.as_millis()), command.output()).await;
-        Ok(output.with_context(|| format!("it took longer than {limit}"))??)
-    }
-
-    /// Runs `conduct diff` or `conduct apply`. An error says why the program could not run, or did not end
-    /// in time.
-    pub(crate) async fn run_compose(
-        &self,
-        request: ComposeRequest,
-        token: Option<String>,
-        limit: Span,
-    ) -> Result<ComposeResult, String> {
-        const FOLDER: &str = "project";
-        let command = if request.dry_run { "diff" } else { "apply" };
-        // Otherwise `${CONDUCT_TOKEN}` in a file would hand the token to a container.
-        let mut arguments = vec![
-            command.to_owned(),
-            "--ignore-environment".to_owned(),
-            format!("--project={}", request.project),
-        ];
-        arguments
-            .extend(request.compose_files.iter().map(|name| format!("--file={FOLDER}/{name}")));
-        let files =
-            request.files.into_iter().map(|(name, text)| (Path::new(FOLDER).join(name), text));
-        // A node that needs no token accepts any.
-        let token = token.unwrap_or_else(|| Login::token("anyone", 0));
-        let output = self.run(arguments, files.collect(), token, limit).await;
-        let output =
-            output.map_err(|error| format!("could not run conduct {command}: {error:#}"))?;
-        let text = |bytes| String::from_utf8_lossy(bytes).replace(&format!(" {FOLDER}/"), " ");
-        Ok(ComposeResult {
-            has_succeeded: output.status.success(),
-            stdout: text(&output.stdout),
-            stderr: text(&output.stderr),
-        })
+        let output = output.with_context(|| format!("it took longer than {limit}"))??;
+        let error = |message| ProgramMessage {
+            level: "error".to_owned(),
+            message,
+            ..ProgramMessage::default()
+        };
+        // The program refuses wrong options before it knows that it is to answer in JSON.
+        let read =
+            |line: &str| serde_json::from_str(line).unwrap_or_else(|_| error(line.to_owned()));
+        let mut messages: Vec<_> =
+            String::from_utf8_lossy(&output.stderr).lines().map(read).collect();
+        if !output.status.success() {
+            let has_reason = messages.iter().any(|it| it.level == "error");
+            messages.extend(
+                (!has_reason).then(|| error(format!("conduct ended with {}", output.status))),
+            );
+        }
+        Ok(Answer { document: output.status.success().then_some(output.stdout), messages })
     }
 }

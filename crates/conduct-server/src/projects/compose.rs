@@ -1,10 +1,12 @@
 //! Applies the Compose files that people drop on the console.
 
+use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use axum::Json;
 use axum::body::{Body, to_bytes};
-use conduct_api::{ComposeRequest, ComposeResult, quoted};
+use conduct_api::{ComposeRequest, ComposeResult, Login, quoted};
 use conduct_model::Span;
 use conduct_tasks::spawn_once;
 use tokio::sync::Semaphore;
@@ -14,11 +16,11 @@ use crate::base::app::App;
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::route::{BODY_TIME_MAX, Route};
-use crate::projects::client_program::ClientProgram;
+use crate::projects::client_program::{Answer, ClientProgram};
 
 const COMPOSE_BYTES_MAX: usize = 2 * 1024 * 1024;
 const COMPOSE_FILES_MAX: usize = 100;
-/// To pull the images, and to start or replace all services.
+/// To pull, pack and upload the images.
 const COMPOSE_SPAN_MAX: Span = Span::secs(30 * 60);
 
 /// Compose projects that are applied at a time.
@@ -30,7 +32,7 @@ pub(crate) fn routes() -> Vec<Route> {
             Role::Admin,
             "/v2/compose",
             compose,
-            "Runs `conduct diff` or `conduct apply` on this node, in the name of the caller. It goes on \
+            "Runs `conduct diff` or `conduct apply --detach` on this node, in the name of the caller. It goes on \
              if the caller hangs up. Images are pulled, but not built.",
         )
         .upload()
@@ -68,12 +70,41 @@ async fn compose(app: App, caller: Caller, body: Body) -> Result<Json<ComposeRes
             .token
             .map(|it| app.part::<Sessions>().delegate(&person.name, it, COMPOSE_SPAN_MAX));
         let token = delegation.as_ref().map(|it| it.token.clone());
-        let result =
-            app.part::<ClientProgram>().run_compose(request, token, COMPOSE_SPAN_MAX).await;
+        let result = run(app.part::<ClientProgram>(), request, token)
+            .await
+            .map_err(|error| format!("{error:#}"));
         drop(slot);
         result
     });
     work.await.map_err(ApiError::internal)?.map(Json).map_err(ApiError::internal)
+}
+
+/// An error says why the program could not run, or did not end in time.
+async fn run(
+    program: &ClientProgram,
+    request: ComposeRequest,
+    token: Option<String>,
+) -> anyhow::Result<ComposeResult> {
+    const FOLDER: &str = "project";
+    let command: &[&str] = if request.dry_run { &["diff"] } else { &["apply", "--detach"] };
+    let mut arguments: Vec<_> = command.iter().map(|it| (*it).to_owned()).collect();
+    // Otherwise `${CONDUCT_TOKEN}` in a file would hand the token to a container.
+    arguments.extend(["--ignore-environment".to_owned(), format!("--project={}", request.project)]);
+    arguments.extend(request.compose_files.iter().map(|name| format!("--file={FOLDER}/{name}")));
+    let files = request.files.into_iter().map(|(name, text)| (Path::new(FOLDER).join(name), text));
+    // A node that needs no token accepts any.
+    let token = token.unwrap_or_else(|| Login::token("anyone", 0));
+    let answer = program.run(arguments, files.collect(), token, COMPOSE_SPAN_MAX).await;
+    let Answer { document, mut messages } = answer.context("could not run conduct")?;
+    // People know their files without the folder.
+    for it in &mut messages {
+        it.message = it.message.replace(&format!(" {FOLDER}/"), " ");
+    }
+    let changes = match &document {
+        Some(document) if request.dry_run => serde_json::from_slice(document)?,
+        _ => Vec::new(),
+    };
+    Ok(ComposeResult { has_succeeded: document.is_some(), messages, changes })
 }
 
 fn check(request: &ComposeRequest) -> Result<(), String> {

@@ -84,6 +84,7 @@ pub(crate) fn describe(view: &View, project: &SystemName) -> api::Project {
     let history = applies.0.iter().map(|(id, it)| describe_release(view, project, id.request, it));
     api::Project {
         name: project.to_string(),
+        owner: view.project_owners.get(project).map(|it| host_of(view, *it)),
         services: in_order(view, view.services(project)).into_iter().map(service).collect(),
         releases: history.collect(),
     }

@@ -1,0 +1,235 @@
+//! Projects in the cluster: the commands that a user of Compose knows, and applies that lose their
+//! client or a node.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use conduct_tests::images::{self, Registry};
+use conduct_tests::tools::have;
+use conduct_tests::{Cluster, Load, Ran, eventually, holds, run, runs_long_tests, variable_of};
+use serde_json::Value;
+
+/// Each depends on the one before.
+const SERVICES: [&str; 5] = ["db", "queue", "api", "pages", "web"];
+
+const CHAIN: &str = r#"
+name: chain
+x-service: &service
+  image: busybox
+  command: [sh, -c, '[ -z "$$BROKEN" ] || exit 3; echo "release $$RELEASE is up"; mkdir /www; echo $$RELEASE > /www/index.html; exec httpd -f -h /www']
+  environment: {RELEASE: '${RELEASE}'}
+  healthcheck: {test: 'wget -qO- 127.0.0.1', interval: 1s}
+  stop_signal: KILL
+  deploy: {update_config: {monitor: 0s}}
+services:
+  db: *service
+  queue: {<<: *service, depends_on: [db]}
+  api: {<<: *service, depends_on: [queue], secrets: [key]}
+  pages: {<<: *service, depends_on: [api]}
+  web:
+    <<: *service
+    depends_on: [pages]
+    environment: {RELEASE: '${RELEASE}', BROKEN: '${BROKEN:-}'}
+    ports: ['${PORT}:80']
+    deploy: {replicas: 2, update_config: {monitor: 0s}}
+secrets:
+  key: {environment: RELEASE}
+"#;
+
+struct Chain {
+    cluster: Cluster,
+    registry: Registry,
+    folder: PathBuf,
+    port: u16,
+}
+
+impl Chain {
+    /// Runs the release 0.
+    fn start(nodes: u8) -> Option<Chain> {
+        if !images::available() || !have("runc", "runc") {
+            return None;
+        }
+        let cluster = Cluster::with(nodes, &["conduct.ingress.enabled=on"]);
+        // The addresses belong to this cluster, but another program may listen on all addresses.
+        let port =
+            (8080..9000).find(|it| TcpListener::bind((cluster[0].ip(), *it)).is_ok()).unwrap();
+        let folder = cluster.folder().join("chain");
+        fs::create_dir(&folder).unwrap();
+        fs::write(folder.join("compose.yaml"), CHAIN).unwrap();
+        fs::write(folder.join(".env"), format!("PORT={port}\nRELEASE=0\n")).unwrap();
+        let chain = Chain { cluster, registry: images::registry(), folder, port };
+        chain.run("up").ok();
+        Some(chain)
+    }
+
+    fn conduct(&self, node: usize, line: &str) -> Command {
+        let mut command = self.cluster[node].conduct(&Vec::from_iter(line.split(' ')));
+        command.current_dir(&self.folder).envs([self.registry.variable()]);
+        command
+    }
+
+    fn run(&self, line: &str) -> Ran {
+        run(&mut self.conduct(0, line))
+    }
+
+    fn spawn(&self, node: usize, line: &str) -> Child {
+        self.conduct(node, line).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
+    }
+
+    /// The last release of the project, as a node sees it.
+    fn last(&self, node: usize) -> Result<Value, String> {
+        let project = self.cluster[node].json("/v2/projects/chain")?;
+        Ok(project["releases"].as_array().and_then(|it| it.last()).cloned().unwrap_or_default())
+    }
+
+    /// Waits until the release with this number has begun with a service, or has got further.
+    #[track_caller]
+    fn wait_for_step(&self, node: usize, number: u64, service: usize) {
+        eventually("the release reaches the service", || {
+            let last = self.last(node)?;
+            let has_begun = last["services"][service]["progress"] != "waiting";
+            holds(last["number"] == number && has_begun, last)
+        });
+    }
+
+    /// Waits until only the instances of one release run, with its secret.
+    #[track_caller]
+    fn wait_until_all_are(&self, release: usize) {
+        let (node, release) = (&self.cluster[0], release.to_string());
+        eventually(&format!("all instances have the release {release}"), || {
+            let mut seen = Vec::new();
+            for id in node.bundles()? {
+                for it in node.instances(&id)? {
+                    let key = fs::read_to_string(format!("/proc/{}/root/run/secrets/key", it.pid));
+                    seen.push((it.is_ready, variable_of(it.pid, "RELEASE"), key.ok()));
+                }
+            }
+            let keys = Vec::from_iter(seen.iter().filter_map(|(.., key)| key.as_ref()));
+            let are_right = seen.iter().all(|it| it.0 && it.1.as_ref() == Some(&release));
+            holds(seen.len() == 6 && are_right && keys == [&release], &seen)
+        });
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Victim {
+    Client,
+    OwnersDaemon,
+    OwnersMachine,
+    OtherMachine,
+}
+
+#[test]
+fn an_apply_ends_all_new_or_all_old_whoever_dies_at_whichever_step() {
+    use Victim::{Client, OtherMachine, OwnersDaemon, OwnersMachine};
+    let Some(mut chain) = Chain::start(3) else { return };
+    let mut rounds = vec![(Client, 1, false), (OwnersMachine, 2, true)];
+    if runs_long_tests() {
+        let victims = [Client, OwnersDaemon, OwnersMachine, OtherMachine];
+        rounds = (0..20).map(|it| (victims[it % 4], it / 4, it % 3 == 2)).collect();
+    }
+    let mut running = 0;
+    for (release, (victim, step, is_broken)) in (1..).zip(rounds) {
+        let project = chain.cluster[0].json("/v2/projects/chain").unwrap();
+        let is_owner = |it: &usize| project["owner"] == chain.cluster[*it].ip().to_string();
+        let owner = (0..3).find(is_owner).unwrap();
+        let (other, witness) = ((owner + 1) % 3, (owner + 2) % 3);
+        let address = SocketAddr::from((chain.cluster[witness].ip(), chain.port));
+        eventually("the page answers", || {
+            let response = conduct_tests::http::request(address, "GET", "/", &[], b"")?;
+            holds(response.status == 200, response)
+        });
+        let load = Load::with_new_connections(address, "/", 20);
+        let broken = if is_broken { "yes" } else { "" };
+        let line = format!("apply --env RELEASE={release} --env BROKEN={broken}");
+        let mut client = chain.spawn(witness, &line);
+        chain.wait_for_step(witness, release as u64 + 1, step);
+        match victim {
+            Client => client.kill().unwrap(),
+            OwnersDaemon => chain.cluster[owner].kill(),
+            OwnersMachine => chain.cluster[owner].kill_all(),
+            OtherMachine => chain.cluster[other].kill_all(),
+        }
+        let ended = eventually("the release ends by itself", || {
+            let last = chain.last(witness)?;
+            holds(last["endedAt"].is_string(), &last).map(|()| last)
+        });
+        let client = client.wait_with_output().unwrap();
+        match victim {
+            Client => {}
+            OwnersDaemon | OwnersMachine => chain.cluster.start_node(owner),
+            OtherMachine => chain.cluster.start_node(other),
+        }
+        chain.cluster.settle();
+        assert_eq!(ended["state"], if is_broken { "rolledBack" } else { "succeeded" }, "{ended}");
+        let code = Some(i32::from(is_broken)).filter(|_| victim != Client);
+        assert_eq!(client.status.code(), code, "{}", String::from_utf8_lossy(&client.stderr));
+        running = if is_broken { running } else { release };
+        chain.wait_until_all_are(running);
+        let (time, tally) = (load.elapsed(), load.end());
+        let (step, state) = (SERVICES[step], &ended["state"]);
+        println!("{victim:?} at {step}: {state} after {time:.1?}; {}", tally.line());
+        assert!(tally.succeeded > 0 && tally.failed == 0, "{:?}", tally.failures);
+    }
+}
+
+#[test]
+fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
+    let Some(chain) = Chain::start(1) else { return };
+    let services_in = |line: &str| {
+        let listed = chain.run(line);
+        let rows = listed.ok().lines().skip(1);
+        Vec::from_iter(rows.map(|it| it.split(' ').next().unwrap().to_owned()))
+    };
+    assert_eq!(services_in("ps"), ["db", "queue", "api", "pages", "web", "web"]);
+    chain.run("scale web=1 db=2").ok();
+    eventually("the scales hold", || {
+        let services = services_in("ps db web");
+        holds(services == ["db", "db", "web"], services)
+    });
+    chain.run("scale db=1 shop=2").failed(3, "shop");
+    eventually("the logs of all services are merged", || {
+        let logs = chain.run("logs");
+        let lines = logs.ok().lines().filter(|it| it.ends_with("| release 0 is up"));
+        let names = BTreeSet::from_iter(lines.filter_map(|it| it.split(' ').next()));
+        holds(names == SERVICES.into(), &logs)
+    });
+    assert_eq!(chain.run("exec api cat /run/secrets/key").ok(), "0");
+    let job = chain.run("run --once api -- cat /run/secrets/key /proc/self/environ");
+    assert!(job.ok().starts_with('0') && job.stdout.contains("RELEASE=0"), "{job:?}");
+    chain.run("stop pages").ok();
+    assert!(chain.run("ps pages").ok().contains("stopped"));
+    chain.run("start pages").ok();
+    chain.run("restart queue").ok();
+
+    // The first never ends by itself: its last service is never ready.
+    fs::write(chain.folder.join("stuck.yaml"), "services: {web: {healthcheck: {test: 'false'}}}")
+        .unwrap();
+    let first = chain.spawn(0, "apply -f compose.yaml -f stuck.yaml --env RELEASE=1");
+    chain.wait_for_step(0, 2, 0);
+    let second = chain.run("apply --detach --env RELEASE=2");
+    assert_eq!(second.ok(), "Release 3 of chain is accepted.\n");
+    let first = first.wait_with_output().unwrap();
+    let said = String::from_utf8_lossy(&first.stderr);
+    assert!(first.status.code() == Some(5) && said.contains("has taken over"), "{said}");
+    chain.wait_until_all_are(2);
+    eventually("it has ended", || {
+        chain.last(0).and_then(|it| holds(it["state"] == "succeeded", it))
+    });
+
+    assert_eq!(chain.run("rollback").ok(), "chain is back at release 1.\n");
+    chain.wait_until_all_are(0);
+    for line in ["ps", "history", "history web", "project list", "status", "why web", "top"] {
+        let shown = chain.run(line);
+        let text = format!("{}{}", shown.ok(), shown.stderr).to_lowercase();
+        let foreign = ["bundle", "system", "compatib", "role", "akka"];
+        assert!(!foreign.iter().any(|it| text.contains(it)), "{line}: {text}");
+    }
+    chain.run("down").ok();
+    eventually("nothing is left", || {
+        chain.cluster[0].bundles().and_then(|it| holds(it.is_empty(), it))
+    });
+}
