@@ -118,6 +118,7 @@ async fn service(
                 .hint(format_args!("Bring it there: {}", session.command("apply")))
                 .into());
         }
+        project.services[0].is_job = true;
         let (bundle, configuration) =
             pack_service(&project.name, &project.services[0], sources, session).await?;
         return Ok(Some((project.name, bundle, configuration)));

@@ -79,15 +79,18 @@ impl Session<'_> {
         }
         let all = self.client()?.bundles().await?;
         let is_whole = |it: &&Bundle| it.name() == reference || !it.name().starts_with(reference);
-        let is_project = all.iter().any(|it| it.attributes.system == reference);
-        match crate::bundles::find(&all, reference).iter().any(is_whole) || is_project {
+        // With --project, a command never reaches another one.
+        let is_meant =
+            |it: &&Bundle| self.options.project.is_none() || it.attributes.system == project.name;
+        let found = crate::bundles::find(&all, reference);
+        match found.iter().any(|it| is_whole(it) && is_meant(it)) || reference == project.name {
             true => Ok(reference.to_owned()),
             false => Err(unknown_service(&project, reference).into()),
         }
     }
 
     /// Services of the present project, all of them without names. One name may also be that of a bundle,
-    /// or of another project.
+    /// or, where no project is present, of a project.
     pub(crate) async fn choose(&mut self, names: &[String]) -> Result<Chosen, Error> {
         let project = match names {
             [name] => match self.present_project().await? {
@@ -131,6 +134,26 @@ impl Session<'_> {
             .as_ref()
             .and_then(|it| bundle_name.strip_prefix(it.as_str())?.strip_prefix('-'));
         plain(service.unwrap_or(bundle_name))
+    }
+
+    /// A command line about a project. It names that, unless the folder does.
+    pub(crate) async fn command_in(&mut self, project: &str, words: &str) -> String {
+        let is_known = self.project_name().await.is_ok_and(|it| it.as_deref() == Some(project));
+        let command = self.command(&plain(words));
+        if is_known { command } else { format!("{command} --project {}", plain(project)) }
+    }
+
+    /// A command line about a release. It names the service, if that belongs to a project.
+    pub(crate) async fn command_for(&mut self, verb: &str, id: &str) -> Result<String, Error> {
+        let bundles = self.bundles().await?;
+        let named = bundles.iter().find(|it| it.bundle_id == id).map(|it| &it.attributes);
+        if let Some(it) =
+            named.filter(|it| it.bundle_name == format!("{}-{}", it.system, it.system_version))
+            && self.client()?.project(&it.system).await?.is_some()
+        {
+            return Ok(self.command_in(&it.system, &format!("{verb} {}", it.system_version)).await);
+        }
+        Ok(self.command(&format!("{verb} {}", self.id(id))))
     }
 
     /// The URL of an ingress. Nodes do not report theirs, so outside of a sandbox this assumes the defaults.

@@ -36,7 +36,7 @@ pub(crate) async fn follow(
     release: ProjectRelease,
     session: &mut Session<'_>,
 ) -> Result<Option<Project>, Error> {
-    let history = session.command(&format!("history {}", plain(name)));
+    let history = session.command_in(name, "history").await;
     let goes_on = format!("The cluster goes on with release {}. See it: {history}", release.number);
     let followed = tokio::select! {
         followed = watch(name, release, session) => followed,
@@ -69,7 +69,10 @@ pub(crate) async fn follow(
         (ReleaseState::RolledBack, None) => {
             format!("Rolled back: nothing of {name} runs. Its volumes stay.")
         }
-        _ => format!("{name} has not gone back. See what runs: {}", session.command("ps")),
+        _ => format!(
+            "{name} has not gone back. See what runs: {}",
+            session.command_in(name, "ps").await
+        ),
     };
     Err(failure.hint(plain(&hint)).into())
 }

@@ -104,6 +104,19 @@ impl RolloutOptions {
         RolloutOptions { queue: self.queue || is_queued, ..self.clone() }
     }
 
+    /// Whether an option says how to replace instances.
+    pub(crate) fn has_plan(&self) -> bool {
+        let counts = [self.scale, self.max_surge, self.max_unavailable, self.pause_after];
+        let times = [self.min_ready, self.monitor, self.deadline, self.max_p99, self.interval];
+        self.strategy != RolloutStrategy::Rolling
+            || counts.iter().any(Option::is_some)
+            || times.iter().any(Option::is_some)
+            || self.min_success.is_some()
+            || !self.steps.is_empty()
+            || self.sticky
+            || self.queue
+    }
+
     pub(crate) const fn waits(&self) -> bool {
         !self.follow.no_wait
     }

@@ -393,6 +393,11 @@ impl<'o> Session<'o> {
         plain(&halves.collect::<Vec<_>>().join("-"))
     }
 
+    /// The id of an instance, in the length that was asked for.
+    pub(crate) fn instance_id(&self, id: &str) -> String {
+        self.id(id.split('-').next().filter(|_| !self.options.output.long_ids).unwrap_or(id))
+    }
+
     /// The folder for settings and caches.
     pub(crate) fn folder(&self) -> PathBuf {
         self.options.folder()

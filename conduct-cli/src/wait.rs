@@ -195,7 +195,7 @@ pub(crate) async fn with_output(
         }
     };
     lines.dedup();
-    let logs = session.command(&format!("logs {} --previous", session.id(id)));
+    let logs = session.command_for("logs", id).await? + " --previous";
     let failure = lines.iter().fold(Failure::new(Exit::Failed, plain(message)), Failure::detail);
     Ok(failure.hint(format_args!("All output: {logs}")))
 }
@@ -300,7 +300,7 @@ impl Instances {
 /// The host and the first port, which tells instances on one host apart.
 fn address(execution: &Execution) -> String {
     let host = plain(&execution.host);
-    match execution.endpoints.values().next() {
+    match execution.endpoints.values().find(|it| it.host_port != 0) {
         Some(ports) => format!("{host}:{}", ports.host_port),
         None => host,
     }

@@ -31,7 +31,7 @@ pub(crate) struct NodeOptions {
     /// Start no ingress
     #[arg(long)]
     no_default_features: bool,
-    /// Port of the ingress, where requests from outside reach bundles
+    /// Port of the ingress, where requests from outside reach services
     #[arg(
         long,
         value_name = "PORT",

@@ -155,7 +155,7 @@ fn show_started(
     let state = if args.no_wait { "started" } else { "ready" };
     session.output.note(format_args!("{count} {state} after {}", seconds(took)));
     if let Some(ingress) = record.ingress() {
-        session.output.note(format_args!("Requests from outside reach bundles at {ingress}"));
+        session.output.note(format_args!("Requests from outside reach services at {ingress}"));
     }
     if record.has_networks {
         let namespace = network::namespace(&record.nodes[0]);
@@ -163,7 +163,7 @@ fn show_started(
             "Run a command in the network of node 1: ip netns exec {namespace} COMMAND"
         ));
     }
-    session.output.note("Try next: conduct load BUNDLE.zip && conduct run BUNDLE --scale 2");
+    session.output.note("Try next, in the folder of a Compose file: conduct up");
     Ok(())
 }
 

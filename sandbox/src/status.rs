@@ -106,7 +106,7 @@ pub(crate) async fn status(_: &StatusArgs, session: &mut Session<'_>) -> Result<
     if session.format == Format::Table {
         session.output.note(record.sides_text());
         if let Some(ingress) = record.ingress() {
-            session.output.note(format_args!("Requests from outside reach bundles at {ingress}"));
+            session.output.note(format_args!("Requests from outside reach services at {ingress}"));
         }
         session.output.note(format_args!("Logs and state are in {}", folder.path().display()));
     }

@@ -94,7 +94,7 @@ fn a_project_changes_only_where_its_files_change_and_a_failed_update_is_rolled_b
     write(".env", "COLOUR=blue");
     conduct("apply --prune").ok();
     eventually("all are replaced", || holds(colours() == ["blue"; 2], colours()));
-    assert_eq!(node.bundles().unwrap().len(), 3, "the previous release of web stays loaded");
+    assert_eq!(node.bundles().unwrap().len(), 5, "the releases of the history stay loaded");
 
     let before = web();
     conduct("apply --env WEB_EXIT=7").failed(1, "Rolled back");

@@ -210,6 +210,8 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
         .unwrap();
     let first = chain.spawn(0, "apply -f compose.yaml -f stuck.yaml --env RELEASE=1");
     chain.wait_for_step(0, 2, 0);
+    let set = chain.run("secret set chain/key --file compose.yaml");
+    set.failed(5, "release 2 of chain sets the secret chain/key");
     let second = chain.run("apply --detach --env RELEASE=2");
     assert_eq!(second.ok(), "Release 3 of chain is accepted.\n");
     let first = first.wait_with_output().unwrap();
@@ -228,6 +230,7 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
         let foreign = ["bundle", "system", "compatib", "role", "akka"];
         assert!(!foreign.iter().any(|it| text.contains(it)), "{line}: {text}");
     }
+    chain.run("rollback --strategy canary").failed(2, "without options");
     chain.run("down").ok();
     eventually("nothing is left", || {
         chain.cluster[0].bundles().and_then(|it| holds(it.is_empty(), it))

@@ -88,10 +88,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     if args.detach {
         let text = format!("Release {} of {} is accepted.\n", release.number, project.name);
         session.show(if session.output.quiet { "" } else { &text }, &json!(release))?;
-        session.hint(format_args!(
-            "See it: {}",
-            session.command(&format!("history {}", project.name))
-        ));
+        let history = session.command_in(&project.name, "history").await;
+        session.hint(format_args!("See it: {history}"));
         return Ok(Exit::Done);
     }
     for name in plan.secrets.keys() {

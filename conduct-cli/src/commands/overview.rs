@@ -38,7 +38,9 @@ pub(super) fn text(conduct: &Command, groups: &[Group]) -> String {
             let commands =
                 modules.iter().filter_map(|it| conduct.find_subcommand(it.replace('_', "-")));
             let commands = commands.filter(|it| !it.is_hide_set());
-            let names: Vec<&str> = commands.clone().map(Command::get_name).collect();
+            let names =
+                commands.clone().flat_map(|it| it.get_visible_aliases().chain([it.get_name()]));
+            let names: Vec<&str> = names.collect();
             match row {
                 Row::Shared(text) => lines.push((names.join(", "), (*text).to_owned())),
                 Row::OneEach => {

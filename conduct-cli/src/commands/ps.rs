@@ -47,7 +47,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
                 let cells = [
                     text("project"),
                     text("service"),
-                    session.id(&text("id")),
+                    session.instance_id(&text("id")),
                     text("image"),
                     text("host"),
                     text("state"),
@@ -61,7 +61,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     let ids = documents.iter().filter_map(|it| it["id"].as_str());
     let text = if session.output.quiet {
-        ids.map(|it| session.id(it) + "\n").collect()
+        ids.map(|it| session.instance_id(it) + "\n").collect()
     } else {
         table.text()
     };

@@ -51,6 +51,15 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             (project, Some(name))
         }
     };
+    if args.rollout.has_plan() {
+        let failure = Failure::new(
+            Exit::Usage,
+            "a project goes back as its Compose file says, without options for a rollout",
+        );
+        return Err(failure
+            .hint("Leave them out. The file has them under deploy.update_config.")
+            .into());
+    }
     let (client, subject) = (session.client()?, plain(service.as_ref().unwrap_or(&project.name)));
     let request = ProjectRollback { service, to };
     let release: ProjectRelease =

@@ -105,9 +105,11 @@ pub(crate) async fn scale(
         session.answer(client.scale(&before.bundle_id, scale, affinity, take_over)).await?;
     let (name, id) = (session.label(before.name()), session.id(&before.bundle_id));
     let previous = before.bundle_scale.as_ref().map_or(0, |it| it.scale);
+    let is_service = session.named_project.is_some();
+    let subject = if is_service { name.clone() } else { format!("{name} {id}") };
     let headline = match before.is_global && scale > 0 {
-        true => format!("{name} {id}  one instance on each node"),
-        false => format!("{name} {id}  {previous} → {scale} instances"),
+        true => format!("{subject}  one instance on each node"),
+        false => format!("{subject}  {previous} → {scale} instances"),
     };
     if options.no_wait {
         let text =
@@ -140,6 +142,7 @@ pub(crate) async fn scale(
         super::acls::warn_of_ports(session, bundle).await?;
     }
     let reference = match outcome.end {
+        _ if is_service => name.clone(),
         End::Reached | End::Failed => id,
         End::NoRoom(_) | End::Timeout => session.reference(before).await?,
     };

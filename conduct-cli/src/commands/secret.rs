@@ -13,8 +13,8 @@ use crate::{Exit, Failure, OrFail as _, Table, plain, times};
 
 /// Manage secrets: passwords and keys that only instances can read
 ///
-/// A secret belongs to a system. Bundles of that system name it in bundle.conf, or get it with `conduct
-/// load --secret`.
+/// A secret belongs to a project. `conduct apply` sets those of the Compose file; set the external ones
+/// here.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct secret set shop/db-password < password.txt")]
 pub(crate) struct Args {
@@ -32,7 +32,7 @@ enum Action {
     List,
     /// Remove a secret that no running bundle uses
     Remove {
-        #[arg(value_name = "SYSTEM/NAME")]
+        #[arg(value_name = "PROJECT/NAME")]
         secret: SecretId,
     },
 }
@@ -40,7 +40,7 @@ enum Action {
 #[derive(Debug, clap::Args)]
 struct Set {
     /// Such as shop/db-password
-    #[arg(value_name = "SYSTEM/NAME")]
+    #[arg(value_name = "PROJECT/NAME")]
     secret: SecretId,
     /// Read the value from this file, byte for byte
     #[arg(long, value_name = "FILE")]

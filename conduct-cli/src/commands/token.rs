@@ -83,7 +83,7 @@ async fn create(wanted: &Create, session: &mut Session<'_>) -> Result<(), Error>
 async fn list(session: &mut Session<'_>) -> Result<(), Error> {
     let client = session.client()?;
     let tokens = session.answer(client.tokens()).await?;
-    let mut table = Table::new(&["NAME", "ROLE", "BUNDLES", "EXPIRES", "CREATED BY"]);
+    let mut table = Table::new(&["NAME", "ROLE", "SCOPES", "EXPIRES", "CREATED BY"]);
     for token in &tokens {
         let bundles =
             if token.scopes.is_empty() { "all".to_owned() } else { token.scopes.join(",") };

@@ -17,11 +17,11 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Show the CPU, memory and network that nodes and instances use
 ///
-/// 100% is one processor. RESTARTS counts for all instances of a bundle together.
+/// 100% is one processor. RESTARTS counts for all instances of a service together.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct top --watch")]
 pub(crate) struct Args {
-    /// Only instances of bundles whose name begins with this, or of the bundle with this id
+    /// Only instances of this service, or of those whose name begins so
     #[arg(value_name = "SERVICE")]
     name: Option<String>,
     /// Show new numbers every second, until Ctrl-C
@@ -106,7 +106,7 @@ fn instances(before: &[NodeUsage], now: &[NodeUsage], bundles: &[Bundle]) -> (St
     for (bundle, instance, load) in rows {
         let restarts = bundle.bundle_scale.as_ref().map_or(0, |it| it.nr_of_reschedules);
         let (id, name, host) = (&instance.instance, bundle.name(), &instance.host);
-        let names = [name.to_owned(), id.chars().take(8).collect(), host.clone()];
+        let names = [name.to_owned(), id.chars().take(7).collect(), host.clone()];
         table.row(names.into_iter().chain(load.cells()).chain([restarts.to_string()]));
         documents.push(
             json!({"id": id, "name": name, "host": host, "restarts": restarts, "usage": load}),

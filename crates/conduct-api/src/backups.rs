@@ -84,6 +84,7 @@ pub struct SavedObject {
 
 impl SavedObject {
     pub const TOKEN_KIND: &str = "access-token";
+    pub const APPLY_KIND: &str = "apply";
 }
 
 /// What only an encrypted backup has.

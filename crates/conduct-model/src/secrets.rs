@@ -32,7 +32,7 @@ pub struct SecretUse {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SecretIdError {
-    #[error("write SYSTEM/NAME, such as shop/db-password, with the system of your bundle")]
+    #[error("write PROJECT/NAME, such as shop/db-password")]
     NoSystem,
     #[error(transparent)]
     Name(#[from] WordError),

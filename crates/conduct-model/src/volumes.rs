@@ -66,7 +66,7 @@ pub struct VolumeUse {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeIdError {
-    #[error("write SYSTEM/NAME, such as shop/data, with the system of your bundle")]
+    #[error("write PROJECT/NAME, such as shop/data")]
     NoSystem,
     #[error(transparent)]
     Name(#[from] WordError),

@@ -156,7 +156,8 @@ impl View {
             return Err(rollout_runs(open, "wait for it, or abort it"));
         }
         let (applies, running) = (self.objects.applies(project), self.services(project));
-        if applies.0.len() >= APPLIES_MAX {
+        let is_down = ask.kind == ApplyKind::Down;
+        if applies.0.len() >= APPLIES_MAX * if is_down { 2 } else { 1 } {
             let text =
                 format!("too many releases of {project} have taken over; let one of them end");
             return Err(NotAdmitted::Running(text));
@@ -230,7 +231,7 @@ impl View {
             self.objects.version::<Secret>(&id.to_string()) != Some(**version)
         });
         apply.changed_secrets = changed.map(|(name, _)| name.clone()).collect();
-        apply.removed.extend(running.into_keys().filter(|_| current.is_some()));
+        apply.removed.extend(running.into_keys().filter(|_| current.is_some() || is_down));
         apply.removed.retain(|it| !apply.services.contains_key(it));
         if apply.services.len() > SERVICES_MAX || apply.secrets.len() > SECRETS_MAX {
             return Err(NotAdmitted::Malformed(format!(

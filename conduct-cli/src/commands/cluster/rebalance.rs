@@ -28,7 +28,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let client = session.client()?;
     let moves = session.answer(client.rebalance(args.dry_run)).await?;
-    let mut table = Table::new(&["BUNDLE", "INSTANCE", "FROM", "TO"]);
+    let mut table = Table::new(&["SERVICE", "INSTANCE", "FROM", "TO"]);
     moves.iter().for_each(|it| {
         table.row([&it.bundle_name, &it.instance.chars().take(7).collect(), &it.from, &it.to]);
     });

@@ -133,7 +133,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let mut problems = Problems::default();
     volumes::reserve(&volumes, &client).await?;
     let steps = load_all(steps, backup.as_ref(), &mut problems, session).await?;
-    for Item { item, .. } in &items {
+    // The owner of a project unloads the stopped releases that leave its history. So that comes last.
+    let (history, others): (Vec<_>, Vec<_>) = items.iter().map(|it| &it.item).partition(
+        |it| matches!(it, RestoreItem::Object(it) if it.kind == SavedObject::APPLY_KIND),
+    );
+    for item in others {
         client.restore(item, false).await?;
     }
     for (volume, why) in volumes::restore(&volumes, session).await? {
@@ -150,6 +154,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         ));
     }
     let started = scale_all(&steps, &mut problems, session).await?;
+    for item in history {
+        client.restore(item, false).await?;
+    }
     for step in steps.iter().filter(|step| step.unloads) {
         let id = step.after.id.to_string();
         wait(session, &id, None, Goal::Ready(0), args.wait.limit()).await?;

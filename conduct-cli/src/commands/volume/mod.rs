@@ -24,8 +24,8 @@ const RESTART_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Manage volumes: folders that keep the data of instances
 ///
-/// A volume belongs to a system and is on one node. Instances start only there. The first start of a
-/// bundle creates its volumes.
+/// A volume belongs to a project and is on one node. Instances start only there. The first start of a
+/// service creates its volumes.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct volume move shop/data --to 10.0.0.3")]
 pub(crate) struct Args {
@@ -95,7 +95,7 @@ enum Action {
 #[derive(Debug, clap::Args)]
 struct Named {
     /// Such as shop/data
-    #[arg(value_name = "SYSTEM/NAME")]
+    #[arg(value_name = "PROJECT/NAME")]
     volume: VolumeId,
 }
 

@@ -19,13 +19,13 @@ pub(crate) enum Action {
     /// Its instances are paused for a moment, so that the files fit together. The snapshot is kept on
     /// two other nodes, unless the cluster has a destination.
     Snapshot {
-        #[arg(value_name = "SYSTEM/NAME")]
+        #[arg(value_name = "PROJECT/NAME")]
         volume: VolumeId,
     },
     /// List the snapshots of a volume, also if the volume or its node is gone
     #[command(needs = AccessRole::View)]
     Snapshots {
-        #[arg(value_name = "SYSTEM/NAME")]
+        #[arg(value_name = "PROJECT/NAME")]
         volume: VolumeId,
     },
     /// Show or set where snapshots are kept
@@ -174,7 +174,7 @@ async fn destination(args: &Destination, session: &mut Session<'_>) -> Result<()
     let text = format!(
         "Snapshots are kept {}.\n",
         match &location {
-            Some(location) => plain(&format!("in {location}/SYSTEM/NAME")),
+            Some(location) => plain(&format!("in {location}/PROJECT/NAME")),
             None => "on the nodes of the cluster".to_owned(),
         }
     );

@@ -585,15 +585,24 @@ impl RolloutOwner {
 
     /// The records to write, once a quorum has the assignment.
     fn ends(&self, desired: &DesiredState, assignment: &Assignment) -> Vec<RolloutEnd> {
-        let Some(rollout) = &assignment.rollout else { return Vec::new() };
         let end =
             |(id, (request, command)): (&RequestId, &(RolloutRequest, Option<RolloutCommand>))| {
                 let is_aborted = command.is_some_and(|it| it.action == RolloutAction::Abort);
+                let aborted = RolloutResult::RolledBack(RolloutFailure::Aborted);
+                // Without a rollout before, it waits only for an apply.
+                let Some(rollout) = &assignment.rollout else {
+                    let has_ended = is_aborted && !request.is_step && assignment.is_applying();
+                    return has_ended.then(|| RolloutEnd {
+                        id: *id,
+                        scales: Vec::new(),
+                        result: aborted,
+                    });
+                };
                 let result = match &rollout.stage {
                     _ if request.is_step => return None,
                     Stage::Ended(result) if *id == rollout.id => result.clone(),
                     _ if *id == rollout.id || rollout.earlier.contains(id) => return None,
-                    _ if is_aborted => RolloutResult::RolledBack(RolloutFailure::Aborted),
+                    _ if is_aborted => aborted,
                     Stage::Ended(_) => return None,
                     _ if request.is_queued => return None,
                     _ => RolloutResult::Refused { running: rollout.id },

@@ -19,7 +19,7 @@ use conduct_model::{
     BundleId, Digest, InstanceId, RequestId, SecretId, SecretName, SecretUse, SystemName,
 };
 use conduct_net::{Net, Sender};
-use conduct_node::{Command, Duty, InstanceState, Secret, Status, View};
+use conduct_node::{Command, Duty, InstanceState, Object as _, Secret, Status, View};
 use conduct_runtime::{Runtime, SecretValue};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -41,6 +41,9 @@ use crate::base::secrets_key::SecretsKey;
 
 /// Every node has all secrets in memory, encrypted.
 const SECRETS_MAX: u32 = 4_096;
+/// The values that projects keep for going back: of the cluster, and of the projects of one scope.
+const KEPT_MAX: usize = 8_192;
+const KEPT_PER_SCOPE_MAX: usize = 1_024;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -90,6 +93,7 @@ async fn set(
     if is_limited {
         view = current_view(&app).await?;
     }
+    check_no_apply_sets(&view, &id)?;
     let is_counted = is_limited && !exists(&view, &id);
     if is_counted {
         quotas::check_secrets(&view, &caller, &id.system, 1)?;
@@ -179,7 +183,10 @@ async fn remove(
 ) -> Result<Json<Done>, ApiError> {
     let id = allowed_id(&caller, &name)?;
     let view = app.view().await?;
-    if !exists(&view, &id) {
+    // A release that has gone back leaves only these.
+    let mut kept = view.objects.secret_versions(&id.system);
+    kept.retain(|(name, _, is_kept)| *is_kept && *name == id.name);
+    if !exists(&view, &id) && kept.is_empty() {
         let text = format!("there is no secret {id}\nsee all: conduct secret list");
         return Err(ApiError::new(StatusCode::NOT_FOUND, "unknown-secret", text));
     }
@@ -189,12 +196,43 @@ async fn remove(
         let text = format!("{name} uses the secret {id}\nstop it first: conduct stop {reference}");
         return Err(ApiError::conflict(text));
     }
-    let versions = view.objects.secret_versions(&id.system);
-    for (_, version, _) in versions.iter().filter(|(name, _, is_kept)| *is_kept && *name == id.name)
-    {
-        app.send(Command::delete::<Secret>(&Secret::kept_name(&id, *version))).await?;
+    check_no_apply_sets(&view, &id)?;
+    for (_, version, _) in kept {
+        app.send(Command::delete::<Secret>(&Secret::kept_name(&id, version))).await?;
     }
     change(&app, caller, "remove secret", &name, Command::delete::<Secret>(&name)).await
+}
+
+/// The owner of the project would undo another change.
+fn check_no_apply_sets(view: &View, id: &SecretId) -> Result<(), ApiError> {
+    let applies = view.objects.applies(&id.system).0;
+    let open = applies.values().find(|it| it.ended.is_none() && it.secrets.contains_key(&id.name));
+    open.map_or(Ok(()), |it| {
+        Err(ApiError::conflict(format!(
+            "release {} of {} sets the secret {id}, and has not ended\nwait for it, or apply the new value",
+            it.number, id.system
+        )))
+    })
+}
+
+/// The values that projects keep, with their versions.
+pub(crate) fn kept(view: &View) -> impl Iterator<Item = (SecretId, RequestId)> {
+    let names = view.objects.encoded().filter(|(kind, ..)| *kind == Secret::KIND);
+    names.filter_map(|(_, name, _)| Secret::parse_name(name).and_then(|(id, it)| Some((id, it?))))
+}
+
+fn check_room_to_keep(view: &View, caller: &Caller, more: usize) -> Result<(), ApiError> {
+    let own = kept(view).filter(|(id, _)| caller.check_system(id.system.as_str()).is_ok()).count();
+    let limit = match () {
+        () if more == 0 => return Ok(()),
+        () if !caller.sees_all() && own + more > KEPT_PER_SCOPE_MAX => KEPT_PER_SCOPE_MAX,
+        () if kept(view).count() + more > KEPT_MAX => KEPT_MAX,
+        () => return Ok(()),
+    };
+    Err(ApiError::conflict(format!(
+        "the projects keep {limit} values of secrets for going back, which is the most\n\
+         remove a project that is not needed: conduct down --project NAME"
+    )))
 }
 
 fn check_room(view: &View, more: u32) -> Result<(), ApiError> {
@@ -231,8 +269,12 @@ pub(crate) fn plan_versions(
             let name = Secret::kept_name(&id, version);
             view.objects.version::<Secret>(&name).is_none().then(|| Command::set(&name, secret))
         };
-        let mut writes =
-            Vec::from_iter(present.as_ref().and_then(|(version, it)| keep(*version, it)));
+        let mut writes = Vec::from_iter(present.as_ref().and_then(|(version, it)| {
+            // A rotation of keys may have passed this name already.
+            let encrypted =
+                key.reencrypt(&id, &it.encrypted).unwrap_or_else(|| it.encrypted.clone());
+            keep(*version, &Secret { encrypted, ..it.clone() })
+        }));
         let is_present = |value: &Vec<u8>| {
             let present = present.as_ref().and_then(|(_, it)| key.decrypt(&id, &it.encrypted));
             present.is_some_and(|it| Digest::of(&it) == Digest::of(value))
@@ -259,6 +301,7 @@ pub(crate) fn plan_versions(
         quotas::check_secrets(view, caller, project, added)?;
         check_room(view, added)?;
     }
+    check_room_to_keep(view, caller, versions.iter().map(|it| it.writes.len()).sum())?;
     Ok(versions)
 }
 

@@ -200,15 +200,23 @@ impl KeyRotation {
                 removed: view.objects.revoked_nodes(),
             },
             RotationStep::Write(next) => next,
-            RotationStep::EncryptAndWrite(next) => self.reencrypt(&view).await.map(|()| next)?,
+            RotationStep::EncryptAndWrite(next) => {
+                // The owner of a project may copy a value meanwhile, so the last pass must find none.
+                if self.reencrypt(&view).await? > 0
+                    && self.reencrypt(&*self.read_quorum().await?).await? > 0
+                {
+                    return Ok(());
+                }
+                next
+            }
         };
         change(&self.app.node, next.command()).await?;
         tracing::info!(target: "audit", number = next.number, phase = ?next.phase, "keys are rotated");
         Ok(())
     }
 
-    /// Gives all secrets the present key.
-    async fn reencrypt(&self, view: &View) -> anyhow::Result<()> {
+    /// Gives all secrets the present key, and returns how many had another.
+    async fn reencrypt(&self, view: &View) -> anyhow::Result<usize> {
         let key = self.keyring.secrets_key().context("this is no core node")?;
         let mut count = 0;
         for (name, secret) in view.objects.iter::<Secret>() {
@@ -226,7 +234,7 @@ impl KeyRotation {
             }
             tokio::task::yield_now().await;
         }
-        Ok(())
+        Ok(count)
     }
 
     async fn end_admissions_of_left_nodes(&self, view: &View) -> anyhow::Result<()> {

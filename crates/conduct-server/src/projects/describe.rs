@@ -118,7 +118,13 @@ pub(crate) fn describe_release(
     let service = |(name, release): (String, BundleId)| {
         let it = &apply.services[&name];
         let planned = present.and_then(|it| it.releases.get(&release));
+        // It may have been begun for the apply that this one has taken over from.
+        let is_rolling =
+            view.rollouts.get(project).is_some_and(|it| it.new == release && !it.has_ended());
         let progress = match (state, planned.map(|it| it.progress)) {
+            (ReleaseState::Applying, Some(Progress::Waiting)) if is_rolling => {
+                Some(ServiceProgress::Replacing)
+            }
             (ReleaseState::Applying, Some(Progress::Replacing)) => Some(ServiceProgress::Replacing),
             _ if it.is_kept => None,
             (ReleaseState::Succeeded, _)

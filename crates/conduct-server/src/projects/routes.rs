@@ -14,6 +14,7 @@ use conduct_api::{
 use conduct_compose::is_project_name;
 use conduct_model::{
     BundleId, RequestId, RolloutPlan, SECRET_BYTES_MAX, SecretId, SecretName, Span, SystemName,
+    Wall,
 };
 use conduct_node::{
     Apply, ApplyAsk, ApplyKind, Command, ProjectService, Secret, ServiceChange, View, rollout_name,
@@ -41,6 +42,9 @@ const CHANGES_PER_SERVICE_MAX: usize = 20;
 
 /// What a client has sent for an apply that never came is removed after this time.
 const UNUSED_SPAN_MAX: Span = Span::secs(3_600);
+
+/// For the deadline of a service, and for each time that it is watched.
+const WAIT_MAX: Span = Span::secs(24 * 3_600);
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -109,6 +113,10 @@ async fn apply(
     caller.check_system(project.as_str())?;
     if asked.services.is_empty() || asked.deadline_ms == Some(0) {
         return Err(ApiError::malformed("an apply needs a service, and a deadline above 0"));
+    }
+    let waits = asked.services.values().flat_map(|it| [Some(it.min_ready_ms), it.monitor_ms]);
+    if waits.chain([asked.deadline_ms]).flatten().any(|it| it > WAIT_MAX.as_millis()) {
+        return Err(ApiError::malformed("an apply waits for a service at most 24 hours"));
     }
     let view = current_view(&app).await?;
     let deadline = asked.deadline_ms.map_or(Apply::DEADLINE, Span::millis);
@@ -224,6 +232,9 @@ async fn submit(
     if let Some(repeated) = view.objects.get::<Apply>(&name) {
         return Ok(Json(describe_release(view, project, id, &repeated)));
     }
+    if let Err(error) = remove_unused_values(app, view).await {
+        tracing::warn!("could not remove unused values of secrets: {}", error.text);
+    }
     let versions = secrets::plan_versions(app, view, &caller, project, values)?;
     ask.secrets = versions.iter().map(|it| (it.id.name.clone(), it.version)).collect();
     let apply = view.admit_apply(project, ask).map_err(not_admitted)?;
@@ -234,18 +245,13 @@ async fn submit(
     for release in started.clone().map(|it| it.release) {
         secrets::check_secrets_will_be_set(view, release, &apply.secrets)?;
     }
-    // The id of the caller's request is for the apply.
-    let another = || {
-        let mut caller = caller.clone();
-        caller.author.request_id = random_id();
-        caller
-    };
     for release in started.map(|it| it.release) {
         claims::acquire(app, view, &caller, release, false).await?;
     }
     for Version { id, writes, .. } in versions {
         for write in writes {
-            app.change(another(), "keep a value of the secret", &id.to_string(), write).await?;
+            app.change(another(&caller), "keep a value of the secret", &id.to_string(), write)
+                .await?;
         }
     }
     let action = match apply.kind {
@@ -257,20 +263,31 @@ async fn submit(
         apply.changed_secrets.iter().map(|it| format!(", with a new value of the secret {it}"));
     let subject =
         format!("project {project} as release {}{}", apply.number, changed.collect::<String>());
-    app.change(caller, action, &subject, Command::set(&name, &apply)).await?;
-    if let Err(error) = remove_unused(app, project).await {
-        tracing::warn!(%project, "could not remove unused releases and secrets: {}", error.text);
+    app.change(caller.clone(), action, &subject, Command::set(&name, &apply)).await?;
+    if let Err(error) = remove_unused_releases(app, &caller, project).await {
+        tracing::warn!(%project, "could not remove unused releases: {}", error.text);
     }
     Ok(Json(describe_release(view, project, id, &apply)))
 }
 
-/// Removes the releases and values that were sent for an apply that was refused, or whose client died.
-async fn remove_unused(app: &App, project: &SystemName) -> Result<(), ApiError> {
+/// The id of the caller's request is for the apply.
+fn another(caller: &Caller) -> Caller {
+    let mut caller = caller.clone();
+    caller.author.request_id = random_id();
+    caller
+}
+
+fn is_old(at: Wall) -> bool {
+    wall().as_millis().saturating_sub(at.as_millis()) > UNUSED_SPAN_MAX.as_millis()
+}
+
+/// Removes the releases that were sent for an apply that was refused, or whose client died.
+async fn remove_unused_releases(
+    app: &App,
+    caller: &Caller,
+    project: &SystemName,
+) -> Result<(), ApiError> {
     let view = app.view().await?;
-    let applies = view.objects.applies(project);
-    let is_old = |at: conduct_model::Wall| {
-        wall().as_millis().saturating_sub(at.as_millis()) > UNUSED_SPAN_MAX.as_millis()
-    };
     let (spare, used) = (view.spare_releases(), view.objects.releases_in_histories());
     for release in view.releases_by_service(project).into_values().flatten() {
         let bundle = &view.bundles[&release];
@@ -279,20 +296,32 @@ async fn remove_unused(app: &App, project: &SystemName) -> Result<(), ApiError> 
             && bundle.instances.is_empty()
             && loaded_at(bundle).is_some_and(is_old)
         {
-            app.send(Command::Unload { bundle: release }).await?;
+            let unload = Command::Unload { bundle: release };
+            app.change(another(caller), "unload the unused release", &release.short(), unload)
+                .await?;
         }
     }
-    let versions = view.objects.secret_versions(project);
-    let present = versions.iter().filter(|(.., is_kept)| !is_kept).map(|(_, it, _)| *it);
-    let applied = applies.0.values().flat_map(|it| it.secrets.values().copied());
-    let before = view.projects.get(project).into_iter().flat_map(|it| it.secrets_before.values());
-    let used: BTreeSet<RequestId> =
-        present.chain(applied).chain(before.flatten().copied()).collect();
-    for (name, version, _) in versions.iter().filter(|(_, it, _)| !used.contains(it)) {
-        let name =
-            Secret::kept_name(&SecretId { system: project.clone(), name: name.clone() }, *version);
-        if view.objects.get::<Secret>(&name).is_some_and(|it| is_old(it.changed_at)) {
-            app.send(Command::delete::<Secret>(&name)).await?;
+    Ok(())
+}
+
+/// Removes the values of secrets that were sent for such an apply, of any project: there may be no other
+/// apply of the same.
+async fn remove_unused_values(app: &App, view: &View) -> Result<(), ApiError> {
+    let projects: BTreeSet<SystemName> = secrets::kept(view).map(|(id, _)| id.system).collect();
+    for project in projects {
+        let (applies, versions) =
+            (view.objects.applies(&project), view.objects.secret_versions(&project));
+        let present = versions.iter().filter(|(.., is_kept)| !is_kept).map(|(_, it, _)| *it);
+        let applied = applies.0.values().flat_map(|it| it.secrets.values().copied());
+        let before =
+            view.projects.get(&project).into_iter().flat_map(|it| it.secrets_before.values());
+        let used: BTreeSet<RequestId> =
+            present.chain(applied).chain(before.flatten().copied()).collect();
+        for (name, version, _) in versions.into_iter().filter(|(_, it, _)| !used.contains(it)) {
+            let name = Secret::kept_name(&SecretId { system: project.clone(), name }, version);
+            if view.objects.get::<Secret>(&name).is_some_and(|it| is_old(it.changed_at)) {
+                app.send(Command::delete::<Secret>(&name)).await?;
+            }
         }
     }
     Ok(())
