@@ -31,7 +31,9 @@ fn have_tools() -> bool {
     let has_all = tools.iter().all(|(tool, package)| have(tool, package));
     if has_all {
         let _only_one = conduct_tests::lock("npm");
-        if !sources().join("node_modules/.package-lock.json").exists() {
+        let changed_at =
+            |file| fs::metadata(sources().join(file)).and_then(|it| it.modified()).ok();
+        if changed_at("node_modules/.package-lock.json") < changed_at("package.json") {
             npm(&["install", "--prefer-offline", "--no-audit", "--no-fund", "--ignore-scripts"]);
         }
     }

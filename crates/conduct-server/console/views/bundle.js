@@ -62,22 +62,32 @@ export function Reasons({ bundle }) {
   </ul>`;
 }
 
+/** @type {import("../widgets.js").Column<import("../state.js").Placed>} */
+const PORTS = {
+  title: "Ports",
+  isMinor: true,
+  cell: ({ instance }) => name(Object.entries(instance.endpoints).map(([it, ports]) => `${it} ${ports.hostPort}`).join(", ")),
+};
+
 /** @param {Props & {releases?: Api.Bundle[]}} props A service shows the instances of all its releases. */
 export function Instances({ bundle, releases = [bundle] }) {
   const isMissing = !state.rolloutOf.has(bundle.bundleId) && readyOf(bundle) + bundle.completed < scaleOf(bundle);
-  const endpoints = Object.entries(bundle.bundleConfig.endpoints);
+  const [endpoints, isService] = [Object.entries(bundle.bundleConfig.endpoints), Boolean(serviceOf(bundle))];
+  const published = endpoints.flatMap(([, endpoint]) => addresses(endpoint));
   return html`${(isMissing || bundle.hasError) && html`<${Section} title="Why it waits"><div class="card"><${Reasons} bundle=${bundle} /></div><//>`}
     <${Section} title="Instances">
       ${table("Instances", releases.flatMap(placedOf), "No instance runs.", [
         { title: "Instance", isMinor: true, cell: ({ instance }) => html`<code>${instance.instance.slice(0, 7)}</code>` },
         { title: "Node", cell: ({ instance }) => html`<${NodeLink} ...${instance} />` },
         { title: "State", cell: ({ instance }) => html`<${Badge} ...${instanceStatus(instance)} />` },
-        { title: "Ports", isMinor: true, cell: ({ instance }) => name(Object.entries(instance.endpoints).map(([it, ports]) => `${it} ${ports.hostPort}`).join(", ")) },
+        ...(isService ? [] : [PORTS]),
         { title: "Started", isMinor: true, cell: ({ instance }) => html`<${Time} time=${instance.startTime} />` },
         { title: "Actions", isActions: true, cell: ({ instance }) => html`<${TerminalLink} instance=${instance} />` },
       ])}
     <//>
-    ${endpoints.length > 0 &&
+    ${isService && published.length > 0 &&
+    html`<${Section} title="Addresses"><${Clashes} bundle=${bundle} /><div class="card">${lines(published, "")}</div><//>`}
+    ${!isService && endpoints.length > 0 &&
     html`<${Section} title="Endpoints">
       <${Clashes} bundle=${bundle} />
       ${table("Endpoints", endpoints, "", [

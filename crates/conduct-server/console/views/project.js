@@ -2,7 +2,7 @@
 
 import { ActionButton, goBack, ofService } from "../actions.js";
 import { UsageCharts } from "../chart.js";
-import { count, duration, name, plain, quoted, sentence } from "../format.js";
+import { duration, name, plain, quoted, sentence } from "../format.js";
 import { bundleHref, projectHref, queryValue, serviceHref } from "../router.js";
 import { allServices, instancesOf, isProblem, may, projectStatus, releaseStatus, releasesOf, serviceStatus, state } from "../state.js";
 import { Badge, Choice, Heading, Icon, NeedsRole, NotFound, Time, html, table, tabs } from "../widgets.js";
@@ -28,7 +28,7 @@ const PROJECT_TABS = [
   { path: "", title: "Services", view: Services },
   { path: "logs", title: "Logs", view: MergedLogs },
   { path: "releases", title: "Releases", view: Releases },
-  { path: "events", title: "Events", view: ({ project }) => html`<${EventsOf} bundles=${bundlesOf(project)} />` },
+  { path: "events", title: "Events", view: Events },
 ];
 
 /** @param {{id: string, tab?: string}} props */
@@ -42,7 +42,7 @@ export function ProjectView({ id, tab = "" }) {
         ${project.services.flatMap((service) => addressesOf(service).map((address) => html`<li><span class="muted">${name(service.name)}</span>${address}</li>`))}
       </ul>
     <//>
-    <div role="status">${last.state !== "succeeded" && html`<${Progress} release=${last} />`}</div>
+    <div role="status">${(!last.endedAt || (last.failure && tab === "")) && html`<${Progress} release=${last} />`}</div>
     ${tabs(PROJECT_TABS, tab, (path) => projectHref(project.name, path), { project })}`;
 }
 
@@ -54,7 +54,7 @@ function Progress({ release }) {
   const { tone } = releaseStatus(release);
   const steps = release.services.flatMap(({ name, progress, message }) => (progress ? [{ name, progress, message }] : []));
   return html`<div class="stack">
-    <p class="notice ${tone}"><${Icon} tone=${tone} /><span><strong>Release ${release.number}: </strong><${Outcome} release=${release} /></span></p>
+    <p class="notice ${tone}"><${Icon} tone=${tone} /><span><strong>Release ${release.number}. </strong><${Outcome} release=${release} /></span></p>
     ${steps.length > 0 &&
     html`<ol class="steps">
       ${steps.map((step) => html`<li aria-current=${PROGRESS_TONES[step.progress] === "busy" ? "step" : undefined}>
@@ -67,7 +67,7 @@ function Progress({ release }) {
 /** @param {{release: Api.ProjectRelease}} props */
 function Outcome({ release: { message, failure, failedBundle } }) {
   const hasOutput = failedBundle && may("logs") && allServices().some(({ id }) => id === state.bundles.get(failedBundle)?.attributes.bundleName);
-  return html`${plain(message)}${failure && !message.includes(failure) && `\n${sentence(failure)}`}
+  return html`${sentence(message)}${failure && !message.includes(failure) && `\n${sentence(failure)}`}
     ${hasOutput && html`${"\n"}<a href=${bundleHref(failedBundle, "logs")}>Read its output</a>`}`;
 }
 
@@ -109,6 +109,12 @@ function MergedLogs({ project }) {
   return logs(project, queryValue("service"), html`<${Choice} label="Service" field="service" options=${options} />`);
 }
 
+/** Those of the last release too, which may have failed. @param {Props} props */
+function Events({ project }) {
+  const last = project.releases.at(-1)?.services.flatMap((service) => state.bundles.get(service.bundle) ?? []) ?? [];
+  return html`<${EventsOf} bundles=${[...new Set([...bundlesOf(project), ...last])]} />`;
+}
+
 /** @param {Props} props */
 function Releases({ project }) {
   const current = project.releases.findLast((release) => !["rollingBack", "rolledBack"].includes(release.state));
@@ -136,8 +142,9 @@ function Releases({ project }) {
 /** @type {(release: Api.ProjectRelease) => Api.ComposeChange[]} */
 const changesOf = ({ services, removed, secrets }) => [
   ...services.filter(({ action }) => action !== "keep").map(({ action, name, image, replicas, changes }) => {
-    const hasImage = !image || changes.some((change) => change.startsWith("image"));
-    const details = [...(hasImage ? [] : [`image: ${image}`]), ...(action === "scale" && changes.length === 0 ? [count(replicas, "instance")] : changes)];
+    // A rollback lists no changes.
+    const result = [...(image && action !== "scale" ? [`image: ${image}`] : []), `replicas: ${replicas}`];
+    const details = action === "create" || changes.length === 0 ? result : changes;
     return { action, kind: "service", name, details };
   }),
   ...removed.map((name) => ({ action: "remove", kind: "service", name, details: [] })),

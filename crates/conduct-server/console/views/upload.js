@@ -10,6 +10,7 @@ import { Command, Empty, Failure, Heading, Icon, NeedsRole, Section, html } from
 import { Changes } from "./project.js";
 
 const TEXT_BYTES_MAX = 1024 * 1024;
+const MESSAGE_CHARS_MAX = 100_000;
 const ARRIVAL_MS_MAX = 3000;
 
 /** The files that wait for the view, and the number of drops so far. */
@@ -209,11 +210,13 @@ function ComposeUpload({ files }) {
 /** @param {Api.ProgramMessage} props */
 function Message({ level, message, details, hints }) {
   const tone = level === "error" ? "bad" : "warning";
+  // A mistake in a file comes with the lines that show its place.
+  const [first, ...rest] = [...message.replace(/^(error|warning): /, "").split("\n"), ...details];
   return html`<div class="notice ${tone}" role=${tone === "bad" ? "alert" : undefined}>
     <${Icon} tone=${tone} />
     <div>
-      <p><strong>${sentence(message)}</strong></p>
-      ${details.length > 0 && html`<pre class="output">${plain(details.join("\n"))}</pre>`}
+      <p><strong>${sentence(first)}</strong></p>
+      ${rest.length > 0 && html`<pre class="output">${plain(rest.join("\n"), MESSAGE_CHARS_MAX)}</pre>`}
       ${hints.map((hint) => html`<p>${sentence(hint)}</p>`)}
     </div>
   </div>`;
