@@ -59,6 +59,20 @@ impl Session<'_> {
         match found.as_slice() {
             [one] => Ok((*one).clone()),
             [] => {
+                let is_service = |it: &&Bundle| {
+                    it.attributes.system_version == reference
+                        && it.name() == format!("{}-{reference}", it.attributes.system)
+                };
+                if let Some(project) =
+                    all.iter().find(is_service).map(|it| plain(&it.attributes.system))
+                {
+                    let text = format!(
+                        "{reference} is a service of {project}, and this is not its folder"
+                    );
+                    return Err(Failure::new(Exit::NotFound, text)
+                        .hint(format_args!("Add: --project {project}"))
+                        .into());
+                }
                 let failure =
                     Failure::new(Exit::NotFound, format_args!("no bundle matches {reference}"));
                 let near = nearest_name(&reference, all.iter().map(Bundle::name));

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
+use std::io::IsTerminal as _;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use conduct_bundle::archive::{self as zip, CONF_NAME, Limits, Mode, Packing, Sta
 use conduct_client::{ByteCounter, Client, ClientError, Upload};
 use conduct_hocon::Value;
 use conduct_model::{Check, SecretName};
+use tokio::io::AsyncReadExt as _;
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
@@ -30,11 +32,16 @@ const QUIET: Duration = Duration::from_secs(2);
 /// A node that restarts, or a job that stops, can take so long.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+/// What a pipe has for the job is there by the time that its image is packed.
+const INPUT_WAIT: Duration = Duration::from_millis(20);
+
+const FOR_SCALES: [&str; 4] = ["scale", "affinity", "take_over", "no_wait"];
+
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Jobs", mut_group("JobSettings", |it| it.requires("once")))]
+#[command(next_help_heading = "Jobs", mut_group("JobSettings", |it| it.conflicts_with_all(FOR_SCALES)))]
 pub(crate) struct JobOptions {
     /// Run it once as a job, show its output, and exit with its status
-    #[arg(long, alias = "rm", conflicts_with_all = ["scale", "affinity", "take_over", "no_wait"])]
+    #[arg(long, alias = "rm", conflicts_with_all = FOR_SCALES)]
     pub once: bool,
     #[command(flatten)]
     settings: JobSettings,
@@ -44,7 +51,8 @@ pub(crate) struct JobOptions {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct JobSettings {
-    /// Command of the job; write -- before it if it has options [default: that of the image]
+    /// Command of the job, with its options [default: that of the image]
+    #[arg(trailing_var_arg = true)]
     command: Vec<String>,
     /// Variable for the job
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = bndl::variable)]
@@ -60,14 +68,50 @@ pub(crate) struct JobSettings {
     memory: Option<Value>,
 }
 
+impl JobOptions {
+    /// As with Docker Compose, a service with a command is a job.
+    pub(crate) fn is_job(&self) -> bool {
+        let JobSettings { command, env, system, secret, memory } = &self.settings;
+        let has_settings =
+            !env.is_empty() || system.is_some() || !secret.is_empty() || memory.is_some();
+        self.once || !command.is_empty() || has_settings
+    }
+}
+
+/// A migration that gets none of its script would succeed without doing anything.
+async fn refuse_input(source: &str, session: &Session<'_>) -> Result<(), Failure> {
+    let (mut stdin, mut byte) = (tokio::io::stdin(), [0]);
+    if source == "-"
+        || std::io::stdin().is_terminal()
+        || !matches!(timeout(INPUT_WAIT, stdin.read(&mut byte)).await, Ok(Ok(1..)))
+    {
+        return Ok(());
+    }
+    Err(Failure::new(Exit::Usage, "a job cannot read standard input")
+        .hint(format_args!(
+            "A command in a running instance can: {}",
+            session.command("exec SERVICE COMMAND")
+        ))
+        .hint("If the input is not meant for the job, add: < /dev/null"))
+}
+
 pub(crate) async fn run(
     source: &str,
     options: &JobOptions,
     wait: &WaitOptions,
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
-    let id = match service(source, &options.sources, session).await? {
+    let service = service(source, &options.sources, session).await?;
+    refuse_input(source, session).await?;
+    let id = match service {
         Some(service) => load_service(source, service, &options.settings, session).await?,
+        None if !options.once => {
+            let text = format!(
+                "{} is no service; a job from an image or a file needs --once",
+                plain(source)
+            );
+            return Err(Failure::new(Exit::Usage, text).into());
+        }
         None => load(source, None, &options.settings, &options.sources, session).await?,
     };
     let client = session.client()?;
@@ -105,7 +149,7 @@ async fn service(
     session: &mut Session<'_>,
 ) -> Result<Option<PackedService>, Error> {
     let (files, named) = (FileOptions::default(), [name.to_owned()]);
-    if FileOptions::has_default() && files.declares(name, session).await? {
+    if session.has_compose_file() && files.declares(name, session).await? {
         let mut project = files.read(&named, session).await?.project;
         project.keep_only(&named, false);
         // Another value would restart the running users of a secret, with no way back.

@@ -18,10 +18,14 @@ pub(crate) enum Chosen {
 }
 
 impl Session<'_> {
+    pub(crate) fn has_compose_file(&self) -> bool {
+        !self.options.compose_files.is_empty() || FileOptions::has_default()
+    }
+
     /// The name that `--project`, a variable, or the Compose file in this folder gives.
     pub(crate) async fn project_name(&mut self) -> Result<Option<String>, Error> {
         match self.options.project.clone().or_else(|| variable("COMPOSE_PROJECT_NAME")) {
-            None if FileOptions::has_default() => {
+            None if self.has_compose_file() => {
                 FileOptions::default().project_name(self).await.map(Some)
             }
             name => Ok(name),

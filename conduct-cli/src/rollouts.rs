@@ -81,7 +81,7 @@ pub(crate) struct RolloutOptions {
     /// Keep each caller with one release during the canary, by a cookie
     #[arg(long)]
     sticky: bool,
-    /// Wait for other rollouts of the system, instead of being refused
+    /// Wait for other rollouts of the project, instead of being refused
     #[arg(long)]
     queue: bool,
     #[command(flatten)]
@@ -159,6 +159,9 @@ impl RolloutOptions {
 pub(crate) fn headline(rollout: &Rollout, session: &Session<'_>) -> String {
     let (service, new) = (session.label(&rollout.service), session.id(&rollout.new));
     match &rollout.old {
+        Some(old) if *old == rollout.new && session.named_project.is_some() => {
+            format!("{service}  restart")
+        }
         Some(old) if *old == rollout.new => format!("{service}  restart of {new}"),
         Some(old) => format!("{service}  {} → {new}", session.id(old)),
         None => format!("{service}  first release {new}"),
@@ -186,9 +189,14 @@ impl FollowOptions {
         }
         let (service, new) = (session.label(&rollout.service), session.id(&rollout.new));
         let ready = count(rollout.new_ready as usize, "instance", "instances");
+        let subject = if session.named_project.is_some() {
+            service.clone()
+        } else {
+            format!("{service} {new}")
+        };
         let (text, next) = match rollout.state {
             RolloutState::Succeeded => (
-                format!("{service} {new} runs with {ready}, after {}.\n", seconds(begin.elapsed())),
+                format!("{subject} runs with {ready}, after {}.\n", seconds(begin.elapsed())),
                 None,
             ),
             RolloutState::Paused if expects_pause => {

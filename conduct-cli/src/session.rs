@@ -25,10 +25,14 @@ pub(crate) struct GlobalOptions {
         long = "project",
         id = "project_name",
         alias = "project-name",
+        value_parser = clap::builder::NonEmptyStringValueParser::new(),
         value_name = "NAME",
         global = true
     )]
     pub project: Option<String>,
+    /// `-f` before a command that has no such option.
+    #[arg(long = "compose-file", value_name = "FILE", global = true, hide = true)]
+    pub compose_files: Vec<String>,
     #[command(flatten)]
     pub cluster: ClusterOptions,
     #[command(flatten)]

@@ -143,7 +143,7 @@ pub(crate) async fn wait(
     Ok(Outcome { end, bundle, took: begin.elapsed() })
 }
 
-/// Prints the health checks that fail while a command waits for a release.
+/// Prints the health checks that fail, and why no node takes an instance, while a command waits for a release.
 pub(crate) struct FailingChecks {
     next_look: Instant,
     shown: Vec<String>,
@@ -168,11 +168,18 @@ impl FailingChecks {
         self.next_look = Instant::now() + CHECKS_LOOK_INTERVAL;
         // The wait itself reports a node that does not answer.
         let Ok(why) = answer else { return Ok(()) };
-        for check in why.failing_checks.iter().filter(|it| !self.shown.contains(it)) {
+        let mut problems = why.failing_checks;
+        if why.unplaceable > 0 {
+            let reasons: std::collections::BTreeSet<_> =
+                why.nodes.iter().map(|it| &it.reason).collect();
+            problems
+                .extend(reasons.into_iter().map(|it| format!("no node takes an instance: {it}")));
+        }
+        for check in problems.iter().filter(|it| !self.shown.contains(it)) {
             session.output.note(format_args!("{prefix}{}", plain(check)));
             self.next_look = Instant::now() + CHECKS_PAUSE;
         }
-        self.shown = why.failing_checks;
+        self.shown = problems;
         Ok(())
     }
 }

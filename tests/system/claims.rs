@@ -48,14 +48,14 @@ fn only_an_administrator_takes_over_a_name() {
     conduct(eve, &load(&early)).ok();
     conduct(admin, &load(&claiming(&cluster, "billing", "pay", "/pay").with(PORT))).ok();
     conduct(admin, "run billing").ok();
-    let taken = "the service name pay belongs to the system billing";
+    let taken = "the service name pay belongs to billing";
     conduct(eve, "run eve-early").failed(5, taken);
     assert_eq!(cluster[0].put("/v2/bundles/eve-early?scaleOffset=1").status, 409);
     conduct(eve, "run eve-early --take-over").failed(5, "needs the role admin");
     for (service, path, more, reason) in [
         ("pay", "/eve", "", taken),
-        ("eve", "/pay", "", "the path /pay… belongs to the system billing"),
-        ("eve", "/eve", PORT, "the port 7078 belongs to the system billing"),
+        ("eve", "/pay", "", "the path /pay… belongs to billing"),
+        ("eve", "/eve", PORT, "the port 7078 belongs to billing"),
         ("eve", "/pay/login", "", "would take requests from the path /pay… of the system billing"),
         ("pay", "/pay", "system = billing", "not the system billing"),
     ] {
@@ -78,7 +78,7 @@ fn only_an_administrator_takes_over_a_name() {
     conduct(admin, "run eve-early --take-over").ok();
     wait_owner(&cluster, "pay", "eve-early");
     let why = conduct(admin, "why next");
-    assert!(why.ok().contains("/pay… belongs to the system eve-early"), "{why:?}");
+    assert!(why.ok().contains("/pay… belongs to eve-early"), "{why:?}");
     conduct(eve, "stop eve-early").ok();
     conduct(eve, "unload eve-early").ok();
     wait_owner(&cluster, "pay", "next");

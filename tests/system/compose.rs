@@ -108,6 +108,13 @@ fn a_project_changes_only_where_its_files_change_and_a_failed_update_is_rolled_b
     conduct("apply").ok();
     eventually("the new secret restarts its users", || holds(web().is_disjoint(&before), web()));
 
+    let job = || node.json("/v2/projects/shop").unwrap()["services"][0].clone();
+    let first = job();
+    conduct("apply --env JOB_EXIT=00").ok();
+    assert_ne!(job()["bundle"], first["bundle"]);
+    conduct("rollback").ok();
+    assert_eq!((&job()["bundle"], job()["scale"].as_u64()), (&first["bundle"], Some(0)));
+
     assert_eq!(conduct("down").stderr, "web: removed\nmigrate: removed\n");
     assert!(node.bundles().unwrap().is_empty());
 }

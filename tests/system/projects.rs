@@ -197,9 +197,14 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
         let names = BTreeSet::from_iter(lines.filter_map(|it| it.split(' ').next()));
         holds(names == SERVICES.into(), &logs)
     });
-    assert_eq!(chain.run("exec api cat /run/secrets/key").ok(), "0");
-    let job = chain.run("run --once api -- cat /run/secrets/key /proc/self/environ");
+    assert_eq!(chain.run("exec -it api cat /run/secrets/key").ok(), "0");
+    let job = chain.run("run --rm api cat -u /run/secrets/key /proc/self/environ");
     assert!(job.ok().starts_with('0') && job.stdout.contains("RELEASE=0"), "{job:?}");
+    let mut fed = chain.conduct(0, "run --once api cat");
+    let fed = fed.stdin(fs::File::open(chain.folder.join(".env")).unwrap()).output().unwrap();
+    assert!(String::from_utf8_lossy(&fed.stderr).contains("cannot read standard input"), "{fed:?}");
+    assert_eq!(chain.run("logs --tail 0").ok(), "");
+    chain.run("down -v").failed(2, "Volumes stay");
     chain.run("stop pages").ok();
     assert!(chain.run("ps pages").ok().contains("stopped"));
     chain.run("start pages").ok();
@@ -212,6 +217,7 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
     chain.wait_for_step(0, 2, 0);
     let set = chain.run("secret set chain/key --file compose.yaml");
     set.failed(5, "release 2 of chain sets the secret chain/key");
+    chain.run("stop db").failed(5, "release 2 of chain has not ended");
     let second = chain.run("apply --detach --env RELEASE=2");
     assert_eq!(second.ok(), "Release 3 of chain is accepted.\n");
     let first = first.wait_with_output().unwrap();

@@ -123,7 +123,12 @@ async fn candidates(
     } else {
         if option.is_none() && positionals == 0 {
             let shown = command.get_subcommands().filter(|it| !it.is_hide_set());
-            found.extend(shown.map(|it| (it.get_name().to_owned(), text(it.get_about()))));
+            for it in shown {
+                let up = it.get_visible_aliases().filter(|it| *it == "up");
+                found.extend(
+                    up.chain([it.get_name()]).map(|name| (name.to_owned(), text(it.get_about()))),
+                );
+            }
         }
         let repeated = || {
             command

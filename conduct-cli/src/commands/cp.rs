@@ -14,7 +14,7 @@ use crate::{Exit, Failure, OrFail as _};
 
 /// Copy a file or folder into a running instance, or out of it
 ///
-/// One side is BUNDLE:PATH, or the id of an instance in place of BUNDLE. The image needs no programs
+/// One side is SERVICE:PATH, or the id of an instance in place of SERVICE. The image needs no programs
 /// for it. Files outside of volumes end with the instance.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct cp shop-web:/etc/nginx/nginx.conf .")]
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
         _ => {
             let failure =
-                Failure::new(Exit::Usage, "exactly one side of a copy must be BUNDLE:PATH");
+                Failure::new(Exit::Usage, "exactly one side of a copy must be SERVICE:PATH");
             return Err(failure.hint("Write ./ before a local name that contains a colon.").into());
         }
     };
@@ -78,7 +78,7 @@ fn share(file: &File) -> Result<tokio::fs::File, Failure> {
     file.try_clone().map(Into::into).or_fail(Exit::Failed, "could not open a temporary file")
 }
 
-/// Splits `BUNDLE:PATH`. The bundle can be `NAME:TAG`.
+/// Splits `SERVICE:PATH`. The bundle can be `NAME:TAG`.
 fn remote(argument: &str) -> Option<(&str, &str)> {
     let colon = argument.split('/').next()?.rfind(':')?;
     let path = &argument[colon + 1..];

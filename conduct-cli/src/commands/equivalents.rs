@@ -103,14 +103,62 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["help"], "List all commands: conduct --help"),
 ];
 
-/// Explains an unknown command. `None` if clap's message, which knows similar words, is better.
+/// Options of Docker Compose that our commands do not have, and the hint for them.
+const OPTIONS: &[(&[&str], &str)] = &[
+    (
+        &["down --volumes"],
+        "Volumes stay. Delete each afterwards: conduct volume remove PROJECT/NAME",
+    ),
+    (&["apply --force-recreate"], "Replace the instances of unchanged services: conduct restart"),
+    (&["apply --scale"], "Change the number of instances afterwards: conduct scale SERVICE=NUMBER"),
+    (&["apply --dry-run"], "Show what would change: conduct diff"),
+    (
+        &["apply --pull"],
+        "The registry is always asked for the newest image of a tag: conduct apply",
+    ),
+    (&["ps --format", "ps --status", "ps --filter"], "For scripts: conduct ps --output json"),
+    (&["ps --services"], "Show the services of a project: conduct project show"),
+    (&["exec --index"], "In place of the service, name one of the instances of: conduct ps"),
+    (
+        &["exec -u", "exec --user", "exec -w", "exec --workdir", "exec -e", "exec --env"],
+        "The command has the user, folder and variables of the service. Change them in it: conduct exec SERVICE sh -c COMMAND",
+    ),
+    (
+        &[
+            "stop -t",
+            "stop --timeout",
+            "down -t",
+            "down --timeout",
+            "restart -t",
+            "restart --timeout",
+        ],
+        "Set stop_grace_period in the Compose file, then: conduct apply",
+    ),
+];
+
+fn explain_option(
+    conduct: &Command,
+    arguments: &[OsString],
+    error: &clap::Error,
+) -> Option<Failure> {
+    let ContextValue::String(option) = error.get(ContextKind::InvalidArg)? else { return None };
+    let command = arguments.iter().skip(1).find_map(|it| conduct.find_subcommand(it))?.get_name();
+    let typed = format!("{command} {option}");
+    let (_, hint) = OPTIONS.iter().find(|(options, _)| options.contains(&typed.as_str()))?;
+    Some(
+        Failure::new(Exit::Usage, format_args!("conduct {command} has no option {option}"))
+            .hint(hint),
+    )
+}
+
+/// Explains an unknown command or option. `None` if clap's message, which knows similar words, is better.
 pub(super) fn explain(
     conduct: &Command,
     arguments: &[OsString],
     error: &clap::Error,
 ) -> Option<Failure> {
-    let ContextValue::String(word) = error.get(ContextKind::InvalidSubcommand)? else {
-        return None;
+    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
+        return explain_option(conduct, arguments, error);
     };
     let (mut parent, mut words) = (conduct, Vec::new());
     for argument in arguments.iter().skip(1).take_while(|it| *it != word.as_str()) {
@@ -150,7 +198,7 @@ mod tests {
     #[test]
     fn every_hint_is_shown_and_names_a_command_that_exists() {
         let conduct = command_line();
-        for (commands, hint) in EQUIVALENTS {
+        for (commands, hint) in EQUIVALENTS.iter().chain(OPTIONS) {
             for command in *commands {
                 let shown = hints(&format!("conduct {command}")).unwrap_or_default();
                 assert!(shown.contains(hint), "conduct {command}: {shown}");

@@ -14,7 +14,7 @@ use crate::session::Session;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct exec db -- psql -U postgres")]
 pub(crate) struct Args {
-    /// Service or bundle, or the id of one of its instances
+    /// Service, or the id of one of its instances
     #[arg(value_name = "SERVICE")]
     bundle: String,
     /// Program and its arguments [default: sh]

@@ -99,6 +99,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             }
             for it in rollouts_of(&project, &name, session).await? {
                 let (id, tag) = (session.id(&it.new), it.tag.clone().unwrap_or_default());
+                let is_restart = it.old.as_ref() == Some(&it.new);
+                let [id, tag] = [id, tag].map(|it| if is_restart { String::new() } else { it });
                 let cells =
                     [id, time(&it.started_at), it.by.clone(), String::new(), tag, result(&it)];
                 rows.push((it.started_at, cells, json!(it)));

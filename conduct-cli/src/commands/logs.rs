@@ -31,19 +31,12 @@ const RELEASES_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct logs -f web worker")]
 pub(crate) struct Args {
-    /// Services, a project, a bundle, or the id of a release [default: all services of the project]
+    /// Services, a project, or the id of a release [default: all services of the project]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// Number of the newest lines of each service, up to 100 [default: 100; of a bundle 10, with --follow 50]
-    #[arg(
-        short = 'n',
-        long,
-        visible_alias = "tail",
-        value_name = "NUMBER",
-        default_value_t = 0,
-        hide_default_value = true
-    )]
-    lines: u32,
+    /// Number of the newest lines of each service, up to 100 [default: 100 in a project, else 10; with --follow 50]
+    #[arg(short = 'n', long, visible_alias = "tail", value_name = "NUMBER", value_parser = lines)]
+    lines: Option<u32>,
     /// Begin each line of a service with its time
     #[arg(short, long)]
     timestamps: bool,
@@ -68,6 +61,10 @@ pub(crate) struct Args {
     /// Print times in UTC
     #[arg(long)]
     utc: bool,
+}
+
+fn lines(text: &str) -> Result<u32, std::num::ParseIntError> {
+    if text == "all" { Ok(LINES_MAX) } else { text.parse() }
 }
 
 /// Whose lines are shown.
@@ -104,26 +101,29 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         (false, false) => LINES,
     };
     let query = LogQuery {
-        count: Some(if args.lines == 0 { usual } else { args.lines }),
+        count: Some(args.lines.unwrap_or(usual).max(1)),
         previous: args.previous,
         grep: args.grep.clone(),
         since: args.since,
         level: args.level,
         ..LogQuery::default()
     };
-    let mut lines = Vec::new();
+    let (mut lines, mut warned) = (Vec::new(), None);
     // Streams would send the earlier lines of one service after those of the other.
-    for (id, service) in source.releases.iter().filter(|_| !args.follow || source.project.is_some())
+    for (id, service) in source
+        .releases
+        .iter()
+        .filter(|_| !args.follow || source.project.is_some() || args.lines == Some(0))
     {
         let client = session.client()?;
         let (own, silent) = session.answer(client.logs_and_silent_nodes(id, &query)).await?;
-        if let Some(hosts) = silent {
-            let hosts = plain(&hosts);
+        if let Some(hosts) = silent.filter(|it| warned.as_ref() != Some(it)) {
+            let hosts = plain(warned.insert(hosts));
             session.output.warning(format_args!(
                 "lines may be missing, because these nodes did not answer: {hosts}"
             ));
         }
-        if has_filter && args.lines == 0 && own.len() >= LINES_MAX as usize {
+        if has_filter && args.lines.is_none() && own.len() >= LINES_MAX as usize {
             session.hint(format_args!("These are the newest {LINES_MAX} lines that match."));
         }
         lines.extend(own.into_iter().map(|line| (service.clone(), line)));
@@ -137,6 +137,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             _ = tokio::signal::ctrl_c() => Ok(Exit::Done),
         };
     }
+    lines.retain(|_| args.lines != Some(0));
     let text = if source.project.is_some() {
         lines
             .iter()
@@ -198,11 +199,14 @@ fn time(session: &Session<'_>, line: &LogLine, utc: bool) -> String {
 async fn follow(
     args: &Args,
     mut source: Source,
-    (earlier, query): (Vec<(String, LogLine)>, LogQuery),
+    (mut earlier, query): (Vec<(String, LogLine)>, LogQuery),
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
     let (client, (sender, mut received)) = (session.client()?, mpsc::channel(QUEUE_MAX));
     let (mut streams, mut retry, mut shown) = (JoinSet::new(), Retry::default(), BTreeMap::new());
+    if args.lines == Some(0) {
+        shown.extend(earlier.drain(..).map(|(_, it)| (it.instance, it.sequence)));
+    }
     let mut show = |source: &Source, service: &str, line: LogLine, session: &mut Session<'_>| {
         // A new stream begins with lines that the one before has had.
         if shown.get(&line.instance).is_none_or(|last| line.sequence > *last || line.sequence == 0)

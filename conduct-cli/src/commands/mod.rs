@@ -16,6 +16,7 @@ mod down;
 mod equivalents;
 mod events;
 mod exec;
+mod habits;
 mod history;
 mod info;
 mod init;
@@ -180,6 +181,7 @@ fn command_line() -> clap::Command {
 pub fn main(output: &mut Output) -> Result<Exit, Failure> {
     let command = command_line();
     let arguments = backup::rename_output_option(&command, std::env::args_os().collect());
+    let arguments = habits::rewrite(&command, arguments);
     let cli = command.try_get_matches_from(&arguments).and_then(|it| Args::from_arg_matches(&it));
     let cli = cli.map_err(|error| {
         equivalents::explain(&command_line(), &arguments, &error).unwrap_or_else(|| error.exit())

@@ -18,7 +18,7 @@ use crate::{Exit, plain};
     }
 )]
 pub(crate) struct Args {
-    /// Services to restart, or a bundle [default: all running services of the project]
+    /// Services to restart [default: all running services of the project]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]

@@ -65,6 +65,14 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let release: ProjectRelease =
         client.post(paths::PROJECT_ROLLBACK, &project.name, &request).await?;
     let (to, mut text) = (release.rollback_to.unwrap_or_default(), "goes back to");
+    let has_new_secrets =
+        project.releases.iter().any(|it| it.number > to && !it.secrets.is_empty());
+    if request.service.is_some() && has_new_secrets {
+        let whole = session.command(&format!("rollback --to {to}"));
+        session.output.warning(format_args!(
+            "secrets keep their new values; they go back with the whole project: {whole}"
+        ));
+    }
     let mut document = json!(release);
     if args.rollout.waits() {
         let (id, now) =

@@ -52,7 +52,7 @@ pub(crate) struct StartOptions {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    if args.job.once {
+    if args.job.is_job() {
         return job::run(&args.bundle, &args.job, &args.options.wait, session).await;
     }
     let bundle = session.bundle(&args.bundle).await?;

@@ -6,11 +6,11 @@ use crate::errors::Error;
 use crate::projects::{Chosen, release_of};
 use crate::session::{Session, WaitOptions};
 
-/// Stop all instances of services or of a bundle, and wait until they have ended
+/// Stop all instances of services, and wait until they have ended
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct stop worker")]
 pub(crate) struct Args {
-    /// Services to stop, or a bundle [default: all services of the project]
+    /// Services to stop [default: all services of the project]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]

@@ -12,7 +12,7 @@ use crate::{Exit, plain};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct why web")]
 pub(crate) struct Args {
-    /// Service or bundle to explain
+    /// Service to explain
     #[arg(value_name = "SERVICE")]
     bundle: String,
 }
@@ -40,14 +40,16 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "clashes": why.clashes,
         "stays": why.stays,
     });
-    session.show(&text(&session.label(bundle.name()), &bundle, &id, scale, &why), &document)?;
+    let name = session.label(bundle.name());
+    let subject = if session.named_project.is_some() { name } else { format!("{name} {id}") };
+    session.show(&text(&subject, &bundle, scale, &why), &document)?;
     Ok(Exit::Done)
 }
 
-fn text(name: &str, bundle: &Bundle, id: &str, scale: u32, why: &Why) -> String {
+fn text(subject: &str, bundle: &Bundle, scale: u32, why: &Why) -> String {
     let mut lines = vec![match scale {
-        0 => format!("{name} {id}  not running: nobody has asked for instances"),
-        _ => format!("{name} {id}  {} of {scale} ready", bundle.started()),
+        0 => format!("{subject}  not running: nobody has asked for instances"),
+        _ => format!("{subject}  {} of {scale} ready", bundle.started()),
     }];
     // Several instances often wait for the same.
     let mut waits: Vec<String> = why.waits.iter().chain(&why.archive).map(|it| plain(it)).collect();

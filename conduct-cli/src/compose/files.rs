@@ -211,7 +211,7 @@ impl FileOptions {
     }
 
     async fn open(&self, session: &mut Session<'_>) -> Result<(Reader, Vec<Value>), Error> {
-        let mut named = self.files.clone();
+        let mut named = [&session.options.compose_files[..], &self.files].concat();
         if named.is_empty() {
             let folder = self.project_directory.as_deref().unwrap_or(Path::new("."));
             named = match std::env::var("COMPOSE_FILE") {

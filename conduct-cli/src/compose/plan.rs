@@ -198,10 +198,13 @@ fn check_names(project: &Project, bundles: &[Bundle]) -> Result<(), Failure> {
         let is_foreign = |it: &Bundle| {
             (&it.attributes.system, &it.attributes.system_version) != (&project.name, &service.name)
         };
-        if bundles.iter().any(|it| it.name() == name && is_foreign(it)) {
-            let message = format!("{name} exists and is no part of this project");
+        if let Some(other) = bundles.iter().find(|it| it.name() == name && is_foreign(it)) {
+            let message = format!(
+                "{name} exists and is no part of this project, but of {}",
+                plain(&other.attributes.system)
+            );
             return Err(Failure::new(Exit::Refused, message)
-                .hint("Remove it, or choose another name: --project NAME"));
+                .hint("Rename the service, or the project: --project NAME"));
         }
     }
     Ok(())

@@ -266,7 +266,8 @@ impl View {
         for (name, it) in
             target.services.iter().filter(|it| service.is_none_or(|name| name == it.0))
         {
-            if it.is_job && service.is_none() && running.contains_key(name) {
+            let has_run = it.is_job && service.is_none() && running.contains_key(name);
+            if has_run && running[name] == it.release {
                 keeps.insert(name.clone());
                 continue;
             }
@@ -279,7 +280,7 @@ impl View {
             let scaled = scale
                 .map(|it| it.scale())
                 .filter(|scale| *scale > 0 && last.is_some_and(|it| it.replicas != *scale));
-            let replicas = scaled.unwrap_or(it.replicas);
+            let replicas = if has_run { 0 } else { scaled.unwrap_or(it.replicas) };
             let changes = Vec::new();
             let back = ProjectService { is_kept: false, plan, replicas, changes, ..it.clone() };
             services.insert(name.clone(), (back, true));

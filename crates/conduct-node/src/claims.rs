@@ -59,10 +59,7 @@ impl<'a> Owners<'a> {
         let taken = bundle.names.iter().filter(|name| !self.allow(name, bundle));
         let described = taken.filter_map(|name| {
             let (owner, own) = (self.of(name)?, &bundle.system.name);
-            Some((
-                owner,
-                format!("{name} belongs to the system {}, not to {own}", owner.system.name),
-            ))
+            Some((owner, format!("{name} belongs to {}, not to {own}", owner.system.name)))
         });
         described.collect()
     }
@@ -243,7 +240,7 @@ impl Node {
                 cluster.descriptor(&it.bundle).filter(|it| it.system.name != own.system.name)?;
             let name =
                 other.names.iter().find(|it| own.names.contains(it) && owners.of(it).is_none())?;
-            let reason = format!("{name} is being claimed by the system {}", other.system.name);
+            let reason = format!("{name} is being claimed by {}", other.system.name);
             Some((it.bundle, Refusal::NameTaken(reason)))
         });
         rivals.min_by_key(|(bundle, _)| *bundle)

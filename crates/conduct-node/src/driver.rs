@@ -525,8 +525,8 @@ pub enum Refusal {
     #[error("no quorum of the voters answered in time, try again")]
     QuorumSilent,
     #[error(
-        "{0}\nchoose another one, unload the bundles of that system, or as an administrator add \
-         --take-over"
+        "{0}\nchoose another one, or remove what has it; an administrator can take it with: \
+         conduct run --take-over"
     )]
     NameTaken(String),
     #[error("the request id was used for another command")]

@@ -316,7 +316,7 @@ async fn remove(session: &mut Session<'_>, args: &Remove) -> Result<Done, Error>
     let volume = client.volume(&id).await?;
     let copy = args.copy.map(|it| it.to_string());
     if let Some(user) = volume.users.iter().find(|it| it.scale > 0 && copy.is_none()) {
-        let stop = session.command(&format!("stop {}", session.id(&user.bundle_id)));
+        let stop = session.command_for("stop", &user.bundle_id).await?;
         let message = format!("{} uses the volume {id}", plain(&user.name));
         return Err(Failure::new(Exit::Refused, message)
             .hint(format_args!("Stop it first: {stop}"))

@@ -17,7 +17,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::access::quotas;
 use crate::access::secrets::check_secrets_are_set;
-use crate::base::app::{App, PerView, UNREADABLE, host_of, name_of, schedule_of};
+use crate::base::app::{App, PerView, UNREADABLE, current_view, host_of, name_of, schedule_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::{ApiError, with_causes};
 use crate::base::node::random_id;
@@ -193,6 +193,20 @@ fn zip(archive: OpenArchive) -> Response {
     (headers, Body::from_stream(ReaderStream::with_capacity(file, PIECE_BYTES))).into_response()
 }
 
+/// Says which apply would undo another scale of this release.
+fn open_apply(view: &View, bundle: BundleId) -> Option<String> {
+    let descriptor = view.bundles.get(&bundle)?.descriptor.as_ref()?;
+    let (project, service) = (&descriptor.system.name, descriptor.service()?);
+    let applies = view.objects.applies(project).0;
+    let open =
+        applies.values().rfind(|it| it.ended.is_none() && it.services.contains_key(service))?;
+    Some(format!(
+        "release {} of {project} has not ended, and would undo this\n\
+         wait for it, or take over with conduct rollback or conduct down",
+        open.number
+    ))
+}
+
 async fn scale(
     app: App,
     caller: Caller,
@@ -204,6 +218,12 @@ async fn scale(
         Some(other) => Some(app.bundle(&caller, other).await?.1),
         None => None,
     };
+    // The node that has just reported the end of the apply may be another one.
+    if open_apply(&view, bundle).is_some()
+        && let Some(text) = open_apply(&*current_view(&app).await?, bundle)
+    {
+        return Err(ApiError::conflict(text));
+    }
     let is_autoscaled = view.bundles.get(&bundle).is_some_and(|it| it.autoscaled.is_some());
     let command = match (query.scale, query.scale_offset) {
         (Some(scale), None) => Command::Scale { bundle, scale, affinity },

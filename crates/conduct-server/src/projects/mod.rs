@@ -29,5 +29,6 @@ pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
     let program = ClientProgram::beside(&setup.program, login, Arc::clone(keyring));
     setup.keep(Arc::new(program));
     setup.keep(Arc::new(ComposeSlots::default()));
+    setup.keep(Arc::new(routes::Turns::default()));
     Ok(())
 }

@@ -2,6 +2,7 @@
 //! its client: `conduct-scheduler`, `controllers/projects.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, PoisonError, Weak};
 
 use axum::Json;
 use axum::body::Body;
@@ -19,6 +20,7 @@ use conduct_model::{
 use conduct_node::{
     Apply, ApplyAsk, ApplyKind, Command, ProjectService, Secret, ServiceChange, View, rollout_name,
 };
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::access::secrets::{self, Version};
 use crate::base::app::{App, current_view, loaded_at};
@@ -78,6 +80,21 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
+/// The requests for one project take turns on a node, so that each release gets its own number.
+#[derive(Default)]
+pub(crate) struct Turns(std::sync::Mutex<BTreeMap<String, Weak<Mutex<()>>>>);
+
+async fn take_turn(app: &App, project: &str) -> OwnedMutexGuard<()> {
+    let turn = {
+        let mut all = app.part::<Turns>().0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, it| it.strong_count() > 0);
+        let turn = all.get(project).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(project.to_owned(), Arc::downgrade(&turn));
+        turn
+    };
+    turn.lock_owned().await
+}
+
 async fn list(app: App, caller: Caller) -> Result<List<api::Project>, ApiError> {
     Ok(List(visible(&*app.view().await?, &caller)))
 }
@@ -118,6 +135,7 @@ async fn apply(
     if waits.chain([asked.deadline_ms]).flatten().any(|it| it > WAIT_MAX.as_millis()) {
         return Err(ApiError::malformed("an apply waits for a service at most 24 hours"));
     }
+    let _turn = take_turn(&app, &name).await;
     let view = current_view(&app).await?;
     let deadline = asked.deadline_ms.map_or(Apply::DEADLINE, Span::millis);
     let changes_max = (CHANGES_MAX / asked.services.len()).min(CHANGES_PER_SERVICE_MAX);
@@ -186,6 +204,7 @@ async fn roll_back(
     Path(name): Path<String>,
     Json(ProjectRollback { service, to }): Json<ProjectRollback>,
 ) -> Result<Json<ProjectRelease>, ApiError> {
+    let _turn = take_turn(&app, &name).await;
     let view = current_view(&app).await?;
     let (project, author) = (find(&view, &caller, &name)?, (caller.person.name.clone(), wall()));
     let ask =
@@ -203,6 +222,7 @@ async fn down(
     caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<ProjectRelease>, ApiError> {
+    let _turn = take_turn(&app, &name).await;
     let view = current_view(&app).await?;
     let project = find(&view, &caller, &name)?;
     let ask = ApplyAsk {

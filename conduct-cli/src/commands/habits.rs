@@ -1,0 +1,86 @@
+//! The options that users of Docker Compose have in their fingers. Where they mean something else to
+//! ConductR's client or stand in another place, they are rewritten before the command line is read.
+
+use std::ffi::OsString;
+
+use clap::Command;
+
+/// Compose wants them before the command.
+const FILE_OPTIONS: [&str; 5] = ["-f", "--file", "--profile", "--env-file", "--project-directory"];
+
+pub(super) fn rewrite(conduct: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
+    let mut words = arguments.into_iter().peekable();
+    let (mut line, mut moved) = (Vec::from_iter(words.next()), Vec::new());
+    let command = loop {
+        let Some(word) = words.next() else { return [line, moved.concat()].concat() };
+        if let Some(command) = conduct.find_subcommand(&word) {
+            line.push(word);
+            break command;
+        } else if FILE_OPTIONS.iter().any(|it| word == *it) {
+            moved.push(Vec::from_iter([word].into_iter().chain(words.next())));
+        } else if names_project(&word, words.peek()) {
+            line.extend(["--project".into()].into_iter().chain(words.next()));
+        } else {
+            line.push(word);
+        }
+    };
+    let reads_files = command.get_arguments().any(|it| it.get_long() == Some("profile"));
+    for option in moved {
+        match (option[0].to_str(), &option[1..]) {
+            (Some("-f" | "--file"), [file]) if !reads_files => {
+                line.extend(["--compose-file".into(), file.clone()]);
+            }
+            // The cluster knows the services of all profiles.
+            (Some("--profile"), _) if !reads_files => {}
+            _ => line.extend(option),
+        }
+    }
+    // Only up to the first word that is no option: a program with options of its own may follow.
+    while let Some(word) = words.next_if(|it| it != "--" && it.as_encoded_bytes().starts_with(b"-"))
+    {
+        match (command.get_name(), word.to_str().unwrap_or_default()) {
+            ("exec", "-i" | "-t" | "-it" | "-ti" | "--interactive" | "--tty")
+            | ("run", "-it" | "-ti" | "-T" | "--no-deps")
+            | ("down", "--remove-orphans") => {}
+            ("down", "-v") => line.push("--volumes".into()),
+            _ if names_project(&word, words.peek()) => {
+                line.extend(["--project".into()].into_iter().chain(words.next()));
+            }
+            _ => line.push(word),
+        }
+    }
+    line.extend(words);
+    line
+}
+
+/// With a number, `-p` is the port of the cluster.
+fn names_project(word: &OsString, next: Option<&OsString>) -> bool {
+    let is_name = |it: &str| it.starts_with(char::is_alphabetic);
+    word == "-p" && next.and_then(|it| it.to_str()).is_some_and(is_name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::command_line;
+
+    #[test]
+    fn lines_of_compose_are_understood_and_those_of_conductr_stay() {
+        for (typed, meant) in [
+            ("exec -it db psql -t -i", "exec db psql -t -i"),
+            ("-p logs ps", "--project logs ps"),
+            ("ps -p shop", "ps --project shop"),
+            ("-f a.yaml --profile x up -d", "up -f a.yaml --profile x -d"),
+            ("-f a.yaml --profile x logs -f", "logs --compose-file a.yaml -f"),
+            ("run --rm -it db psql -h db -p x", "run --rm db psql -h db -p x"),
+            ("run -i 10.0.0.1 -p 9005 shop", "run -i 10.0.0.1 -p 9005 shop"),
+        ] {
+            let words = |line: &str| {
+                Vec::from_iter(format!("conduct {line}").split(' ').map(OsString::from))
+            };
+            let line = rewrite(&command_line(), words(typed));
+            assert_eq!(line, words(meant));
+            command_line().try_get_matches_from(line).expect(typed);
+        }
+    }
+}
