@@ -72,9 +72,7 @@ pub(crate) fn check_canaries(cluster: &Cluster, node: &Node) {
         assert_eq!((&again.text()[..2], again.header("set-cookie")), (&answer.text()[..2], None));
     }
     conduct(node, "restart web").failed(5, "--queue");
-    assert!(
-        conduct(node, "rollout abort web").ok().contains("rolled back: an operator aborted it")
-    );
+    assert!(conduct(node, "rollout abort web").ok().contains("rolled back: it was aborted"));
 
     let (before, load) = (running(node), start_load(node));
     let failed = conduct(node, &format!("deploy {two} {canary} --env FAULT=errors"));

@@ -51,10 +51,22 @@ pub(crate) struct StartOptions {
     utc: bool,
 }
 
+impl StartOptions {
+    pub(super) fn check(&self, session: &mut Session<'_>) -> Result<(), Error> {
+        if self.affinity.is_some() && session.cluster()?.api == ApiVersion::One {
+            return Err(
+                Failure::new(Exit::Usage, "--affinity needs version 2 of the control API").into()
+            );
+        }
+        Ok(())
+    }
+}
+
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     if args.job.is_job() {
         return job::run(&args.bundle, &args.job, &args.options.wait, session).await;
     }
+    args.options.check(session)?;
     let bundle = session.bundle(&args.bundle).await?;
     // With Docker Compose these words run a job. Here they would scale the service to one instance.
     if session.named_project.is_some() && args.options.scale.is_none() {
@@ -79,11 +91,6 @@ pub(super) async fn start(
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
     let affinity = match &options.affinity {
-        Some(_) if session.cluster()?.api == ApiVersion::One => {
-            return Err(
-                Failure::new(Exit::Usage, "--affinity needs version 2 of the control API").into()
-            );
-        }
         Some(reference) => Some(session.bundle(reference).await?.bundle_id),
         None => None,
     };

@@ -20,6 +20,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    args.options.check(session)?;
     let (project, services) = match session.choose(&args.services).await? {
         Chosen::Bundle(bundle) => return run::start(&bundle, &args.options, session).await,
         Chosen::Services(project, services) => (project, services),

@@ -107,16 +107,27 @@ impl View {
     pub fn kept_rollouts(&self) -> Vec<KeptRollout> {
         let mut kept = self.objects.rollouts();
         for (system, project) in self.projects.iter().filter(|(_, it)| !it.steps.is_empty()) {
-            let apply = self.objects.applies(system).0.remove(&project.apply);
-            let (by, at) = apply.map(|it| (it.by, it.at)).unwrap_or_default();
-            kept.extend(project.steps.iter().map(|step| {
+            let applies = self.objects.applies(system).0;
+            // The owner has no clock for people, so a step has the times of its apply.
+            kept.extend(project.steps.iter().filter_map(|step| {
+                let apply = applies.get(&step.apply);
+                let (by, at) = match apply {
+                    None if step.result.is_some() => return None,
+                    _ => apply.map(|it| (it.by.clone(), it.at)).unwrap_or_default(),
+                };
+                let ended_at = apply.and_then(|it| it.ended.as_ref()).map_or(at, |(at, _)| *at);
                 let RolloutRequest { old, new, .. } = step.request;
-                KeptRollout {
+                Some(KeptRollout {
                     system: system.clone(),
                     id: step.id,
-                    request: RolloutRequest { by: by.clone(), at, ..step.request.clone() },
-                    ended: step.result.clone().map(|result| EndedRollout { result, at, old, new }),
-                }
+                    request: RolloutRequest { by, at, ..step.request.clone() },
+                    ended: step.result.clone().map(|result| EndedRollout {
+                        result,
+                        at: ended_at,
+                        old,
+                        new,
+                    }),
+                })
             }));
         }
         kept

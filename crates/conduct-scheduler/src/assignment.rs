@@ -222,6 +222,8 @@ pub enum Progress {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProjectStep {
     pub id: RequestId,
+    /// The apply that it was begun for.
+    pub apply: ApplyId,
     pub request: RolloutRequest,
     /// Of the new release afterwards, before autoscaling.
     pub scale: u32,

@@ -329,7 +329,7 @@ impl RolloutFailure {
             RolloutFailure::Deadline => {
                 "no new instance became ready within the deadline".to_owned()
             }
-            RolloutFailure::Aborted => "an operator aborted it".to_owned(),
+            RolloutFailure::Aborted => "it was aborted".to_owned(),
             RolloutFailure::ScaleChanged => "another command changed the scale".to_owned(),
             RolloutFailure::Unloaded => "the new release is not loaded".to_owned(),
         }

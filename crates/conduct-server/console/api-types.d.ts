@@ -72,8 +72,10 @@ declare namespace Api {
   type PortAcl = { "requests": Array<number> };
   type Program = { "digest": string; "version": string };
   type ProgramMessage = { "details": Array<string>; "hints": Array<string>; "level": string; "message": string };
-  type Project = { "name": string; "releases": Array<ProjectRelease>; "services": Array<ProjectService> };
+  type Project = { "name": string; "owner": string | null; "releases": Array<ProjectRelease>; "services": Array<ProjectService> };
+  type ProjectApply = { "commit": string | null; "deadlineMs": number | null; "keep": Array<string> | null; "noRollback": boolean; "secrets": Record<string, string | null>; "services": Record<string, ServiceApply> };
   type ProjectRelease = { "by": string; "commit": string | null; "endedAt": Timestamp | null; "failedBundle": string | null; "failure": string | null; "id": string; "isDown": boolean; "message": string; "number": number; "removed": Array<string>; "rollbackTo": number | null; "secrets": Array<string>; "services": Array<ReleaseService>; "startedAt": Timestamp; "state": ReleaseState };
+  type ProjectRollback = { "service": string | null; "to": number | null };
   type ProjectService = { "bundle": string; "dependsOn": Array<string>; "image": string | null; "isJob": boolean; "name": string; "problem": string | null; "ready": number; "replicas": number; "scale": number; "state": string };
   type Quota = { "id": string; "limits": QuotaAmounts; "used": QuotaAmounts };
   type QuotaAmounts = { "cpus": number | null; "diskBytes": number | null; "instances": number | null; "memoryBytes": number | null; "secrets": number | null; "volumes": number | null };
@@ -86,7 +88,7 @@ declare namespace Api {
   type RestoreEffect = "add" | "replace" | "none" | "keep";
   type RestoreItem = { "object": SavedObject } | { "secret": SavedSecret } | { "bundle": SavedBundle };
   type RestoreRequest = { "dryRun": boolean; "item": RestoreItem };
-  type Rollout = { "by": string; "endedAt": Timestamp | null; "hasFailed": boolean; "id": string; "message": string; "new": string; "newReady": number; "old": string | null; "oldReady": number; "percent": number | null; "problem": string | null; "service": string; "startedAt": Timestamp; "state": RolloutState; "steps": Array<number>; "strategy": RolloutStrategy; "tag": string | null };
+  type Rollout = { "by": string; "endedAt": Timestamp | null; "hasFailed": boolean; "id": string; "isStep": boolean; "message": string; "new": string; "newReady": number; "old": string | null; "oldReady": number; "percent": number | null; "problem": string | null; "service": string; "startedAt": Timestamp; "state": RolloutState; "steps": Array<number>; "strategy": RolloutStrategy; "tag": string | null };
   type RolloutAction = "pause" | "resume" | "abort" | "promote";
   type RolloutChange = { "action": RolloutAction };
   type RolloutStart = { "bundle": string; "deadlineMs": number | null; "intervalMs": number | null; "maxP99Ms": number | null; "maxSurge": number | null; "maxUnavailable": number | null; "minReadyMs": number | null; "minSuccess": number | null; "monitorMs": number | null; "pauseAfter": number | null; "queue": boolean; "replace": string | null; "scale": number | null; "steps": Array<number>; "sticky": boolean; "strategy": RolloutStrategy };
@@ -111,6 +113,7 @@ declare namespace Api {
   type SecretInfo = { "changedAt": Timestamp; "changedBy": string; "id": string; "usedBy": Array<string> };
   type ServerAddress = { "host": string; "port": number };
   type ServiceAction = "create" | "replace" | "scale" | "retry" | "keep";
+  type ServiceApply = { "bundle": string; "changes": Array<string>; "image": string | null; "isJob": boolean; "minReadyMs": number; "monitorMs": number | null; "parallelism": number | null; "replicas": number; "stopsFirst": boolean };
   type ServiceHost = { "authorization": string | null; "hostName": string | null; "ipv4Host": string | null; "ipv6Host": string | null; "path": string | null; "port": number; "protocol": string; "userInfo": string | null };
   type ServiceLogLine = { "line": LogLine; "service": string };
   type ServiceProgress = "waiting" | "starting" | "replacing" | "done";

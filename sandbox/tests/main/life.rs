@@ -16,7 +16,7 @@ fn three_nodes_are_ready_are_found_and_leave_nothing() {
         assert!(line.contains(&world.address(node)), "{run:#?}");
     }
     assert!(run.stderr.contains("3 nodes ready after"), "{run:#?}");
-    assert!(run.stderr.contains("conduct load"), "{run:#?}");
+    assert!(run.stderr.contains("conduct up"), "{run:#?}");
 
     let members = world.conduct("members");
     assert_eq!(members.code, 0, "{members:#?}");

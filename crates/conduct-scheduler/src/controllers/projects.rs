@@ -708,10 +708,17 @@ fn begin_step(slots: &mut Slots, goal: &Goal, old: BundleId) {
         at: Wall::default(),
         is_step: true,
     };
-    let id = next_id(slots);
+    let (id, apply) = (next_id(slots), project(slots).apply);
     let steps = &mut project(slots).steps;
     steps.drain(..steps.len().saturating_sub(Project::STEPS_MAX - 1));
-    steps.push(ProjectStep { id, request, scale: goal.scale, is_aborted: false, result: None });
+    steps.push(ProjectStep {
+        id,
+        apply,
+        request,
+        scale: goal.scale,
+        is_aborted: false,
+        result: None,
+    });
 }
 
 /// Takes the result of the project's rollout, if that has ended.

@@ -525,6 +525,6 @@ mod tests {
         for number in 0..3000_u32 {
             tries.add(IpAddr::from(number.to_be_bytes()), at(100));
         }
-        assert_eq!(tries.0.lock().unwrap().len(), ADDRESSES_MAX);
+        assert_eq!(tries.0.lock().unwrap().len(), TRYING_ADDRESSES_MAX);
     }
 }

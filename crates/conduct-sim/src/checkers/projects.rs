@@ -12,6 +12,7 @@ use conduct_node::{
 use super::Rules;
 use super::instances::BACK_OFF_MAX;
 use crate::fact::Fact;
+use crate::history::Request;
 use crate::projects::{SERVICES, secret, system};
 use crate::time::secs;
 use crate::world::{Checker, Recovery, World};
@@ -84,12 +85,18 @@ impl AllOrNothing {
             running.entry(service).or_default().push((*release, planned.scale));
         }
         let version = view.objects.version::<Secret>(&secret().to_string());
+        // Then the project forgets its own scale.
+        let is_scaled_by_client = |release| {
+            let mut operations = world.history.operations.iter().filter(|it| it.bundle == release);
+            operations.any(|it| matches!(it.request, Request::Scale(_) | Request::Offset(_)))
+        };
         let is_whole = |apply: &Option<&Apply>| {
             let services = || apply.iter().flat_map(|it| &it.services);
             let wanted = apply.and_then(|it| it.secrets.values().next());
             running.keys().all(|name| services().any(|it| it.0 == name))
                 && services().all(|(name, it)| match running.get(name.as_str()) {
                     found if it.is_kept => found.is_none_or(|it| it.len() == 1),
+                    None => it.replicas == 0 || is_scaled_by_client(it.release),
                     found => found == Some(&vec![(it.release, it.replicas)]),
                 })
                 && (!with_secret || wanted.is_none() || version.as_ref() == wanted)

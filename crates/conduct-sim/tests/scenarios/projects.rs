@@ -127,7 +127,7 @@ fn a_new_secret_restarts_only_its_users_and_a_scale_of_a_client_lasts_until_the_
 }
 
 #[test]
-fn a_rollback_keeps_the_job_and_old_applies_leave_with_their_releases_and_secrets() {
+fn a_rollback_runs_no_job_and_old_applies_leave_with_their_releases_and_secrets() {
     let (mut sim, first) = running_project(6);
     let mut all = vec![first];
     for _ in 0..10 {
@@ -138,9 +138,9 @@ fn a_rollback_keeps_the_job_and_old_applies_leave_with_their_releases_and_secret
     let (name, author) = (PROJECT.parse().expect("a name"), (String::new(), Wall::default()));
     let ask = view(&sim).rollback_ask(&name, (None, None), author).expect("an earlier release");
     assert_eq!(carry_out(&mut sim, ask), ApplyResult::Succeeded);
-    let job = all[10].0["migrate"];
-    all[9].0.insert("migrate", job);
+    let (job, _) = all[9].0.remove("migrate").expect("a job");
     assert_runs(&sim, &all[9]);
+    assert_eq!((view(&sim).services(&name)["migrate"], sim.starts(job).len()), (job, 1));
     let counts = |view: View| {
         [view.objects.count::<Apply>(), view.bundles.len(), view.objects.count::<Secret>()]
     };
