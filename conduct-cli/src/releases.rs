@@ -139,7 +139,7 @@ async fn show(
         let instances = count(service.replicas as usize, "instance", "instances");
         match action {
             ServiceAction::Keep if is_restart => {
-                session.output.note(format_args!("{name}: restarting"))
+                session.output.note(format_args!("{name}: restarting"));
             }
             ServiceAction::Keep => {}
             ServiceAction::Replace => session.output.note(format_args!("{name}: replacing")),

@@ -44,7 +44,7 @@ pub(super) fn text(conduct: &Command, groups: &[Group]) -> String {
             match row {
                 Row::Shared(text) => lines.push((names.join(", "), (*text).to_owned())),
                 Row::OneEach => {
-                    lines.extend(commands.map(|it| (it.get_name().to_owned(), about(it))))
+                    lines.extend(commands.map(|it| (it.get_name().to_owned(), about(it))));
                 }
                 Row::NamesOnly => {
                     lines.extend(

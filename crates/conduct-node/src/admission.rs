@@ -13,7 +13,7 @@ use conduct_scheduler::{
 };
 
 use crate::cluster::{Applies, Descriptor, KeptRollout, SCALE_MAX, Secret};
-use crate::view::View;
+use crate::view::{BundleView, View};
 
 /// Rollouts of a system that have not ended.
 const QUEUE_MAX: usize = 8;
@@ -48,7 +48,7 @@ pub struct RolloutAsk {
 pub enum AdmittedRollout {
     /// The same rollout was requested before.
     Known(RequestId),
-    New(RolloutRequest),
+    New(Box<RolloutRequest>),
 }
 
 /// What a client asks of a project.
@@ -146,7 +146,7 @@ impl View {
         if open.is_empty() {
             self.check_rollout_quota(&request)?;
         }
-        Ok(AdmittedRollout::New(request))
+        Ok(AdmittedRollout::New(Box::new(request)))
     }
 
     /// The whole project, with the services that the client has not named.
@@ -278,7 +278,7 @@ impl View {
                 running.get(name).map(|it| &self.bundles[it]).filter(|it| it.autoscaled.is_none());
             let last = applies.current().and_then(|(_, it)| it.services.get(name));
             let scaled = scale
-                .map(|it| it.scale())
+                .map(BundleView::scale)
                 .filter(|scale| *scale > 0 && last.is_some_and(|it| it.replicas != *scale));
             let replicas = if has_run { 0 } else { scaled.unwrap_or(it.replicas) };
             let changes = Vec::new();

@@ -222,7 +222,7 @@ impl Node {
                 self.end_claim(id, Some(Reply::Refused(refusal)));
             }
             Ok(Some(_)) => {
-                _ = self.claims.insert(id, Claiming { due: now + LOOK_SPAN, ..claiming })
+                self.claims.insert(id, Claiming { due: now + LOOK_SPAN, ..claiming });
             }
             Ok(None) => {
                 self.grant((client, id), bundle, epoch);

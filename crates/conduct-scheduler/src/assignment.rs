@@ -175,7 +175,7 @@ pub enum ApplyFailure {
     Service {
         name: String,
         release: BundleId,
-        cause: ServiceFailure,
+        cause: Box<ServiceFailure>,
     },
     SecretLost(SecretName),
     /// The nodes that had the request failed before a quorum had it.

@@ -269,7 +269,7 @@ impl ApplyStage {
 impl ApplyFailure {
     pub fn sentence(&self, node: &dyn Fn(NodeKey) -> String) -> String {
         match self {
-            ApplyFailure::Service { name, cause, .. } => match cause {
+            ApplyFailure::Service { name, cause, .. } => match &**cause {
                 ServiceFailure::Rollout(failure) => format!("{name}: {}", failure.sentence(node)),
                 ServiceFailure::Ended(termination) => format!("{name} {termination}"),
                 ServiceFailure::NoRoom => format!("no node has room for all instances of {name}"),

@@ -157,7 +157,7 @@ impl World {
                 };
                 let plan = |_| Ok(RolloutPlan { deadline: DEADLINE, ..RolloutPlan::default() });
                 if let Ok(AdmittedRollout::New(restart)) = view.admit_rollout(ask, plan) {
-                    self.send_change(node, Command::set(&rollout_name(&system(), id), &restart));
+                    self.send_change(node, Command::set(&rollout_name(&system(), id), &*restart));
                 }
             }
             3 => _ = self.apply(node, self.apply_ask(&BTreeMap::new(), RequestId::from_u128(0))),

@@ -69,7 +69,7 @@ impl Output {
         match self.is_json {
             _ if self.quiet => {}
             true => {
-                self.say(&format!("{}\n", json!({"level": "note", "message": text.to_string()})))
+                self.say(&format!("{}\n", json!({"level": "note", "message": text.to_string()})));
             }
             false => self.say(&format!("{text}\n")),
         }

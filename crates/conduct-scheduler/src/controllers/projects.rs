@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Controller, Effect, Notice, Requests};
 use crate::assignment::{
-    ApplyFailure, ApplyId, ApplyResult, ApplyStage, BundleAssignment, Content, Desired, Planned,
-    Progress, Project, ProjectStep, RolloutFailure, RolloutRequest, RolloutResult, ServiceFailure,
-    Stage, Version,
+    ApplyFailure, ApplyId, ApplyResult, ApplyStage, Assigned, BundleAssignment, Content, Desired,
+    Planned, Progress, Project, ProjectStep, RolloutFailure, RolloutRequest, RolloutResult,
+    ServiceFailure, Stage, Version,
 };
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
@@ -549,7 +549,11 @@ impl Projects {
 
 impl Goal {
     fn failure(&self, cause: ServiceFailure) -> ApplyFailure {
-        ApplyFailure::Service { name: self.service.clone(), release: self.release, cause }
+        ApplyFailure::Service {
+            name: self.service.clone(),
+            release: self.release,
+            cause: Box::new(cause),
+        }
     }
 }
 
@@ -584,7 +588,7 @@ fn set_scale(slots: &mut Slots, release: BundleId, scale: u32) {
 
 fn count_ready(slots: &Slots, cluster: &ClusterView, release: BundleId) -> u32 {
     let instances =
-        slots.assignment.bundles.get(&release).into_iter().flat_map(|it| it.instances());
+        slots.assignment.bundles.get(&release).into_iter().flat_map(BundleAssignment::instances);
     instances.filter(|it| cluster.is_ready(it)).count() as u32
 }
 
@@ -616,7 +620,7 @@ fn is_any_ending(slots: &Slots) -> bool {
         let is_rolling = slots.assignment.rollout.as_ref().filter(|it| !it.has_ended());
         let is_rolling = is_rolling.is_some_and(|it| it.new == *release);
         let counted = assigned.instances().filter(|it| it.counts()).count();
-        assigned.instances().any(|it| it.is_stopping()) || !is_rolling && counted > scale as usize
+        assigned.instances().any(Assigned::is_stopping) || !is_rolling && counted > scale as usize
     })
 }
 
@@ -744,7 +748,7 @@ fn end_step(slots: &mut Slots) -> Result<(), ApplyFailure> {
             (planned.progress, planned.secrets) = (Progress::Waiting, 0);
             if is_forward && !step.is_aborted {
                 let name = desired.requirements.system.version.to_string();
-                let cause = ServiceFailure::Rollout(failure);
+                let cause = Box::new(ServiceFailure::Rollout(failure));
                 return Err(ApplyFailure::Service { name, release: new, cause });
             }
             planned.failed_tries += u8::from(!step.is_aborted);

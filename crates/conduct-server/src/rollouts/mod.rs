@@ -125,7 +125,7 @@ pub(crate) async fn start(
         at: wall(),
     };
     let request = match view.admit_rollout(ask, |can_overlap| plan(asked, can_overlap)) {
-        Ok(AdmittedRollout::New(request)) => request,
+        Ok(AdmittedRollout::New(request)) => *request,
         Ok(AdmittedRollout::Known(id)) => return Ok(id),
         Err(refusal) => return Err(not_admitted(refusal)),
     };
