@@ -172,3 +172,16 @@ fn a_node_that_dies_during_its_claim_blocks_no_name() {
     assert!(matches!(sim.command(0, claim(second)), Reply::Acknowledged { .. }));
     assert!(matches!(sim.command(2, claim(first)), Reply::Refused(Refusal::NameTaken(_))));
 }
+
+#[test]
+fn down_stops_what_was_started_by_hand_after_a_first_apply_has_gone_back() {
+    let mut sim = Sim::with_seed(8).start();
+    let first = prepare(&mut sim, "front");
+    assert!(matches!(apply(&mut sim, &first), ApplyResult::RolledBack(_)));
+    let worker = first.0["worker"].0;
+    sim.ok(0, worker, Request::Scale(1));
+    sim.until_ready(worker, 1, secs(10));
+    let down = sim.apply_ask(&Releases::new(), first.1);
+    sim.apply(0, down).expect("it is admitted");
+    sim.until(secs(20), "nothing is left", |world| view(world).bundles.is_empty());
+}
