@@ -3,11 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use conduct_model::{BundleId, RequestId, SecretId, SystemName};
+use conduct_model::{BundleId, RequestId, SecretId, Span, SystemName};
 use conduct_scheduler::{Apply, ProjectWrite, RolloutCommand};
 
-use crate::cluster::{Applies, Secret, rollout_name};
+use crate::cluster::{Applies, LoadedBundle, Secret, rollout_name};
 use crate::node::Node;
+
+/// For so long, a release that nothing names may belong to an apply that is still uploading.
+const UPLOAD_SPAN: Span = Span::secs(30 * 60);
 
 impl Node {
     pub(crate) fn write_for_project(&mut self, system: &SystemName, write: ProjectWrite) {
@@ -49,6 +52,13 @@ impl Node {
         }
     }
 
+    fn is_just_loaded(&self, release: BundleId) -> bool {
+        let records = self.shared.state.loads(release).iter();
+        let mut loads = records.filter_map(|it| self.shared.payload::<LoadedBundle>(it));
+        let now = self.shared.now.wall.as_millis();
+        loads.any(|it| now.saturating_sub(it.at.as_millis()) < UPLOAD_SPAN.as_millis())
+    }
+
     /// Removes the oldest applies, with the releases and the values of secrets that only they have used.
     /// The records of the applies go last, so that another owner can finish this.
     fn tidy_project(&mut self, system: &SystemName) {
@@ -58,17 +68,19 @@ impl Node {
         let removed = Applies(surplus.iter().filter_map(|it| kept.0.remove_entry(it)).collect());
 
         let mut unused: BTreeSet<BundleId> = removed.releases().collect();
+        let rollouts = cluster.objects.rollouts();
+        let deployed =
+            rollouts.iter().flat_map(|it| it.replaced().into_iter().chain([it.release()]));
         if is_down {
             let names: BTreeSet<_> = removed.0.values().flat_map(|it| it.services.keys()).collect();
+            let deployed: BTreeSet<_> = deployed.collect();
             let loaded = cluster.systems.get(system).into_iter().flatten();
             unused.extend(loaded.filter(|it| {
                 let service = cluster.descriptor(it).and_then(|it| it.service());
                 names.iter().any(|name| service == Some(name.as_str()))
+                    && (deployed.contains(*it) || !self.is_just_loaded(**it))
             }));
         } else {
-            let rollouts = cluster.objects.rollouts();
-            let deployed =
-                rollouts.iter().flat_map(|it| it.replaced().into_iter().chain([it.release()]));
             kept.releases().chain(deployed).for_each(|it| _ = unused.remove(&it));
         }
         unused.retain(|it| {
