@@ -32,8 +32,8 @@ const QUIET: Duration = Duration::from_secs(2);
 /// A node that restarts, or a job that stops, can take so long.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// What a pipe has for the job is there by the time that its image is packed.
-const INPUT_WAIT: Duration = Duration::from_millis(20);
+/// A pipe that stays open and has nothing for so long is not meant for the job.
+const PIPE_WAIT: Duration = Duration::from_secs(1);
 
 const FOR_SCALES: [&str; 4] = ["scale", "affinity", "take_over", "no_wait"];
 
@@ -81,9 +81,11 @@ impl JobOptions {
 /// A migration that gets none of its script would succeed without doing anything.
 async fn refuse_input(source: &str, session: &Session<'_>) -> Result<(), Failure> {
     let (mut stdin, mut byte) = (tokio::io::stdin(), [0]);
+    let is_file = std::fs::metadata("/dev/stdin").is_ok_and(|it| it.is_file());
+    let wait = if is_file { PATIENCE } else { PIPE_WAIT };
     if source == "-"
         || std::io::stdin().is_terminal()
-        || !matches!(timeout(INPUT_WAIT, stdin.read(&mut byte)).await, Ok(Ok(1..)))
+        || !matches!(timeout(wait, stdin.read(&mut byte)).await, Ok(Ok(1..)))
     {
         return Ok(());
     }
