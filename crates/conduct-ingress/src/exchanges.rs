@@ -12,13 +12,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::instances::{Instance, InstanceStream, Promptness};
+use crate::instances::{Instance, InstanceStream, Promptness, RequestUnderWay};
 use crate::routes::Routes;
 use crate::traffic::{Attempt, TrafficCounter};
 
 /// The instance of a connection.
 pub(crate) struct Target {
     pub(crate) instance: Arc<Instance>,
+    /// Any open connection may carry a request, so the stop of the instance waits for it.
+    pub(crate) _request: RequestUnderWay,
     pub(crate) promptness: Arc<Promptness>,
     pub(crate) traffic: Arc<TrafficCounter>,
     pub(crate) routes: watch::Receiver<Arc<Routes>>,

@@ -384,10 +384,10 @@ impl ReservedConnection {
 
 /// Counts as a request of the instance until it is dropped.
 #[derive(Debug)]
-struct RequestUnderWay(Arc<Instance>);
+pub(crate) struct RequestUnderWay(Arc<Instance>);
 
 impl RequestUnderWay {
-    fn new(instance: &Arc<Instance>) -> RequestUnderWay {
+    pub(crate) fn new(instance: &Arc<Instance>) -> RequestUnderWay {
         instance.requests.fetch_add(1, Ordering::SeqCst);
         RequestUnderWay(Arc::clone(instance))
     }

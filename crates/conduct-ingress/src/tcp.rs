@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::connection::{identify_caller, tunnel};
 use crate::exchanges::{Exchanges, Target};
-use crate::instances::InstanceStream;
+use crate::instances::{InstanceStream, RequestUnderWay};
 use crate::routes::Routes;
 use crate::settings::Settings;
 use crate::traffic::TrafficCounter;
@@ -167,8 +167,10 @@ impl TcpPorts {
         let mut last_error = io::Error::from(io::ErrorKind::NotConnected);
         for _ in 0..INSTANCES_MAX {
             let target = self.routes.borrow().tcp.get(&port).and_then(|all| {
+                let instance = all.choose_for(all.next_number(), refused.as_ref())?;
                 Some(Target {
-                    instance: all.choose_for(all.next_number(), refused.as_ref())?,
+                    _request: RequestUnderWay::new(&instance),
+                    instance,
                     promptness: Arc::clone(&all.promptness),
                     traffic: Arc::clone(&self.traffic),
                     routes: self.routes.clone(),

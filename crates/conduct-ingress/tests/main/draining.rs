@@ -54,21 +54,30 @@ async fn callers_that_come_before_the_first_routing_wait_for_it() {
 
 #[tokio::test]
 async fn it_is_said_that_an_instance_is_out_once_its_last_request_is_answered() {
-    let (one, two) = (Instance::start("one").await, Instance::start("two").await);
-    let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[one.at])], settings()).await;
-    let at = ingress.http;
-    let slow = tokio::spawn(async move { get(at, "/slow").await });
-    within(async {
-        while one.seen().is_empty() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
-    ingress.publish(2, &[endpoint("shop", &["path-beg=/"], &[two.at])]);
-    within(async { while get(at, "/").await.line("instance ") != Some("two") {} }).await;
-    assert_eq!(*ingress.ingress.applied().borrow(), 1, "its request is not answered yet");
-    ingress.wait_until_applied(2).await;
-    assert!(slow.is_finished() || slow.await.unwrap().status == 200);
+    let port = free_port();
+    for rule in ["path-beg=/", &format!("tcp={}", port.port())] {
+        let (one, two) = (Instance::start("one").await, Instance::start("two").await);
+        let mut settings = settings();
+        settings.limits.drain_time_max = Duration::from_secs(600);
+        let ingress = embedded(&[endpoint("shop", &[rule], &[one.at])], settings).await;
+        let at = if rule.starts_with("tcp") { port } else { ingress.http };
+        let mut socket = connect_when_open(at).await;
+        let half = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\nConnection: close\r\n\r\n1";
+        socket.write_all(half).await.unwrap();
+        within(async {
+            while one.seen().is_empty() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        })
+        .await;
+        ingress.publish(2, &[endpoint("shop", &[rule], &[two.at])]);
+        within(async { while get(at, "/").await.line("instance ") != Some("two") {} }).await;
+        assert_eq!(*ingress.ingress.applied().borrow(), 1, "{rule}: its request is not answered yet");
+        socket.write_all(b"2").await.unwrap();
+        assert!(head(&mut socket).await.starts_with("HTTP/1.1 200"));
+        drop(socket);
+        ingress.wait_until_applied(2).await;
+    }
 }
 
 #[tokio::test]
