@@ -237,36 +237,11 @@ fn the_page_names_all_crates() {
 }
 
 #[test]
-fn no_two_files_import_each_other() {
-    let crates = std::fs::read_dir(root().join("crates")).unwrap().map(|it| it.unwrap().path());
-    for folder in crates.chain(["conductd", "conduct-cli", "sandbox"].map(|it| root().join(it))) {
-        let src = folder.join("src");
-        let modules = sources(&src).into_iter().map(|file| {
-            let path = file.strip_prefix(&src).unwrap().with_extension("").display().to_string();
-            let import = format!("\nuse crate::{}::", path.replace('/', "::"));
-            (import, std::fs::read_to_string(&file).unwrap(), file)
-        });
-        let modules: Vec<_> = modules.collect();
-        for (import, code, file) in &modules {
-            for (other_import, other_code, other) in &modules {
-                let is_circle = code.contains(other_import) && other_code.contains(import);
-                assert!(file == other || !is_circle, "{file:?} and {other:?}");
-            }
-        }
-    }
-}
-
-/// In these crates, the files of a folder still import the `mod.rs` that lists them.
-const WITH_CIRCLES: &[&str] = &["conduct-node", "conduct-scheduler", "conduct-sim", "conduct-cli"];
-
-#[test]
 fn no_files_import_each_other_in_a_circle() {
     let crates = std::fs::read_dir(root().join("crates")).unwrap().map(|it| it.unwrap().path());
-    for folder in crates.chain(["conductd", "sandbox"].map(|it| root().join(it))) {
-        if !WITH_CIRCLES.iter().any(|it| folder.ends_with(it)) {
-            let circles = in_circles(&imports(&modules(&folder))).join(", ");
-            assert!(circles.is_empty(), "in {}: {circles}", folder.display());
-        }
+    for folder in crates.chain(["conductd", "conduct-cli", "sandbox"].map(|it| root().join(it))) {
+        let circles = in_circles(&imports(&modules(&folder))).join(", ");
+        assert!(circles.is_empty(), "in {}: {circles}", folder.display());
     }
 }
 

@@ -81,10 +81,6 @@ impl Value {
         &self.kind
     }
 
-    pub fn into_kind(self) -> Kind {
-        self.kind
-    }
-
     pub fn is_null(&self) -> bool {
         matches!(self.kind, Kind::Null)
     }

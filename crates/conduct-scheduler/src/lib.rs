@@ -31,6 +31,7 @@ mod ownership;
 mod placement;
 mod quotas;
 mod reconcile;
+mod requests;
 mod restarts;
 mod scheduler;
 mod slots;
@@ -49,21 +50,18 @@ pub use cluster_view::{
     NodeStatus, Offer, Order, Rejection, ReportedInstance, Resource, Revision, RoleMatching, Seed,
     SeedEndpoint, Update, Updates, VolumeOrder, VolumeProblem, VolumeWait,
 };
-pub use controllers::Requests;
-pub use controllers::autoscaling::{Autoscaling, LoadQuery, LoadSample};
-pub use controllers::projects::{
-    Apply, ApplyKind, ProjectRequests, ProjectService, ProjectWrite, ServiceChange,
-};
 pub use controllers::quotas::reserved;
-pub use controllers::rollouts::{RolloutAction, RolloutCommand, RolloutEnd, RolloutRequests};
-pub use controllers::schedules::Schedule;
-pub use controllers::volumes::{VolumeAction, VolumeRequest, VolumeRequests};
 pub use explain::{Decision, DecisionEvent, Wait, Why, why};
 pub use ownership::{
     Claim, Participation, Promise, PromiseWrites, PromisesStored, SchedulerMessage, StoredPromises,
 };
 pub use placement::{Move, Moves, Neighbours, NewInstance, place, rebalance, shortage};
 pub use quotas::{Amounts, Excess, Ledger, Measure, Quota, QuotaState, covers, matches};
+pub use requests::{
+    Apply, ApplyKind, Autoscaling, LoadQuery, LoadSample, ProjectRequests, ProjectService,
+    ProjectWrite, Requests, RolloutAction, RolloutCommand, RolloutEnd, RolloutRequests, Schedule,
+    ServiceChange, VolumeAction, VolumeRequest, VolumeRequests,
+};
 pub use scheduler::{Scheduler, SchedulerEffect, SchedulerInput};
 pub use volume_access::epochs;
 

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::assignment::{Assignment, Epoch, Version, hash_of_node, mix};
 use crate::cluster_view::{InstanceReport, Order, Updates, VolumeOrder};
-use crate::controllers::autoscaling::LoadSample;
+use crate::requests::LoadSample;
 
 /// A voter that received a message from an owner within this time refuses others.
 const OWNER_SPAN: Span = Span::secs(3);
@@ -108,14 +108,6 @@ pub enum Answer {
         /// Not before is it worth asking again.
         wait: Span,
     },
-}
-
-impl SchedulerMessage {
-    /// Whether it may be sent before the writes of this step are on disk: rejections change
-    /// nothing on their node.
-    pub fn is_independent_of_disk(&self) -> bool {
-        matches!(self, SchedulerMessage::Updates(it) if it.updates.iter().all(|update| matches!(update.report, InstanceReport::Rejected(_))))
-    }
 }
 
 /// What this node takes part in.

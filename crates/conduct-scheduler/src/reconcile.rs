@@ -13,9 +13,10 @@ use conduct_model::{NodeKey, SystemName, Time};
 
 use crate::assignment::{Assignment, DesiredState, Epoch, Version};
 use crate::cluster_view::{ClusterView, InstanceReport, InstanceState, Order, Update};
-use crate::controllers::{Controllers, Effect, Notice, Requests};
+use crate::controllers::{Controllers, Effect, Notice};
 use crate::explain::DecisionEvent;
 use crate::orders::Orders;
+use crate::requests::Requests;
 use crate::slots::Slots;
 use crate::{gate, restarts};
 

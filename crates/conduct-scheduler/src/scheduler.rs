@@ -12,10 +12,8 @@ use crate::assignment::{Assignment, DesiredState, Epoch, Version};
 use crate::cluster_view::{
     ClusterView, NodeStatus, Offer, ReportedInstance, RoleMatching, Update, Updates,
 };
-use crate::controllers::projects::ProjectWrite;
-use crate::controllers::rollouts::RolloutEnd;
 use crate::controllers::volumes::reservation;
-use crate::controllers::{Effect, Notice, Requests};
+use crate::controllers::{Effect, Notice};
 use crate::explain::{Decision, DecisionEvent};
 use crate::ownership::{
     ElectionEffect, Elections, Participation, PromiseWrites, PromisesStored, SchedulerMessage,
@@ -23,6 +21,7 @@ use crate::ownership::{
 };
 use crate::quotas::{Amounts, Ledger};
 use crate::reconcile::{Decisions, Reconciler};
+use crate::requests::{ProjectWrite, Requests, RolloutEnd};
 
 /// At most this many owners with unplaced instances look for room per millisecond. With thousands of
 /// them, each change of the cluster would otherwise keep this node busy until after the next.

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use conduct_node::{Command, ForceMajority};
 
-use crate::checkers::AFTER_RECOVERY;
 use crate::disk::{Crash, DiskFault, Records};
 use crate::fact::Fact;
 use crate::history::{ClientKind, Outcome, Request};
@@ -538,6 +537,20 @@ impl fmt::Display for Fault {
         }
     }
 }
+
+/// The rules that hold after an operator has forced voters. The others assume that no acknowledged change
+/// is missing.
+const AFTER_RECOVERY: &[&str] = &[
+    "the events of a node add up to its state",
+    "no two generations of nodes have the same uid",
+    "every instance runs once and is known to its daemon",
+    "no node crashes again and again for one cause",
+    "states merge to the same in any order",
+    "nodes that know the same writes hold the same records",
+    "a node that reaches a quorum leaves quarantine",
+    "all nodes see the same members",
+    "every start ends in time",
+];
 
 impl World {
     // Executing faults.

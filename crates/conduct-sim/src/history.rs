@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use conduct_model::{BundleId, Digest, InstanceId, RequestId, Uid};
-use conduct_node::{Apply, ClientHandle, Descriptor, Reply};
+use conduct_model::{BundleId, Digest, InstanceId, RequestId, System, Uid};
+use conduct_node::{Apply, ClientHandle, Descriptor, Endpoint, Reply};
 
 use crate::instance::Program;
 use crate::time::{Dice, Moment};
@@ -100,6 +100,20 @@ impl Operation {
 pub struct Bundle {
     pub descriptor: Arc<Descriptor>,
     pub program: Program,
+}
+
+/// A bundle of one plain process with one endpoint.
+pub fn descriptor(name: &str, system: &str) -> Descriptor {
+    let name_of = |text: &str| text.parse().expect("simulated bundles have simple names");
+    let system = System { name: name_of(system), version: name_of("1") };
+    let endpoint = Endpoint {
+        protocol: "http".to_owned(),
+        service_name: Some(name.to_owned()),
+        ..Endpoint::default()
+    };
+    let mut descriptor = Descriptor::plain(name, system);
+    descriptor.endpoints.insert(name.to_owned(), endpoint);
+    descriptor
 }
 
 /// The service that an operator deploys again and again.

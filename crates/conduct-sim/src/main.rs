@@ -6,6 +6,7 @@
     reason = "this is the program that people run"
 )]
 
+mod cores;
 mod measure;
 
 use std::collections::BTreeMap;
@@ -14,9 +15,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::str::FromStr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use clap::Parser;
@@ -26,6 +27,8 @@ use conduct_sim::faults::FaultKind;
 use conduct_sim::run::{Report, run};
 use conduct_sim::{Coverage, Moment, Plan, Recording, Violation, millis, trace};
 use mimalloc::MiMalloc;
+
+use crate::cores::{CpuTime, on_all_cores};
 
 /// Nodes allocate with every packet, and this takes half the time for it.
 #[global_allocator]
@@ -320,24 +323,6 @@ fn play_many(args: &Args, Seeds(from, to): Seeds, limit: Duration) -> Result<boo
     Ok(false)
 }
 
-/// Calls `play` with each number of a range, on all cores, until it returns false.
-fn on_all_cores(from: u64, to: u64, play: impl Fn(u64) -> bool + Sync) {
-    let next = AtomicU64::new(from);
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
-                    if number >= to || !play(number) {
-                        return;
-                    }
-                }
-            });
-        }
-    });
-}
-
 /// Plays a world and adds it to the summary. False if a rule was broken.
 fn play_into(args: &Args, seed: u64, summary: &Mutex<Summary>) -> bool {
     let nodes = args.nodes.unwrap_or(3 + (seed % 5) as usize);
@@ -389,40 +374,5 @@ fn count_failures(failures: &[(Plan, Violation)]) {
             let (seed, nodes, at) = (plan.seed, plan.nodes, violation.at);
             println!("  seed {seed} nodes {nodes} at {at}: {}", violation.what);
         }
-    }
-}
-
-/// The processor time of this process since `start`; wall time on other kernels than Linux.
-struct CpuTime {
-    used: Option<Duration>,
-    wall: Instant,
-}
-
-/// The kernel counts in hundredths of a second.
-const TICK: Duration = Duration::from_millis(10);
-/// The place of user time behind the program's name in the kernel's line; system time follows.
-const USER_FIELD: usize = 11;
-
-impl CpuTime {
-    fn start() -> CpuTime {
-        let (used, wall) = (CpuTime::used(), Instant::now());
-        CpuTime { used, wall }
-    }
-
-    fn elapsed(&self) -> Duration {
-        let used = CpuTime::used().zip(self.used).map(|(now, begun)| now - begun);
-        used.unwrap_or_else(|| self.wall.elapsed())
-    }
-
-    fn node_hours_per_minute(&self, node_time: Duration) -> f64 {
-        node_time.as_secs_f64() / 60.0 / self.elapsed().as_secs_f64().max(1e-3)
-    }
-
-    fn used() -> Option<Duration> {
-        let line = fs::read_to_string("/proc/self/stat").ok()?;
-        let (_, fields) = line.rsplit_once(')')?;
-        let times = fields.split_whitespace().skip(USER_FIELD).take(2);
-        let ticks: Option<u32> = times.map(|ticks| ticks.parse::<u32>().ok()).sum();
-        Some(TICK * ticks?)
     }
 }

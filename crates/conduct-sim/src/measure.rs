@@ -15,7 +15,7 @@ use conduct_sim::{
     descriptor, millis, mins, secs,
 };
 
-use crate::{CpuTime, on_all_cores};
+use crate::cores::{CpuTime, on_all_cores};
 
 type Part = (&'static str, fn(&mut Table));
 

@@ -3,10 +3,10 @@
 
 use conduct_model::{BundleId, OnQuarantine, Span, System, VolumeUse};
 use conduct_node::runtime::ExitStatus;
-use conduct_node::{Descriptor, Duty, Endpoint, Profile};
+use conduct_node::{Descriptor, Duty, Profile};
 
 use crate::faults::{Fault, FaultKind, KINDS};
-use crate::history::Request;
+use crate::history::{Request, descriptor};
 use crate::instance::{Ending, Program, Start};
 use crate::time::{Dice, Moment, PerMillion, millis, secs};
 use crate::world::{Needs, World};
@@ -299,20 +299,6 @@ fn add_volumes(dice: &mut Dice, bundles: &mut [(Descriptor, Program)]) {
             descriptor.volumes.push(VolumeUse { name, size_bytes: None, is_shared });
         }
     }
-}
-
-/// A bundle of one plain process with one endpoint.
-pub fn descriptor(name: &str, system: &str) -> Descriptor {
-    let name_of = |text: &str| text.parse().expect("simulated bundles have simple names");
-    let system = System { name: name_of(system), version: name_of("1") };
-    let endpoint = Endpoint {
-        protocol: "http".to_owned(),
-        service_name: Some(name.to_owned()),
-        ..Endpoint::default()
-    };
-    let mut descriptor = Descriptor::plain(name, system);
-    descriptor.endpoints.insert(name.to_owned(), endpoint);
-    descriptor
 }
 
 #[cfg(test)]

@@ -3,10 +3,9 @@
 use conduct_model::{BundleId, Restart, Span, Traffic, Wall};
 use conduct_node::{Autoscaling, Command, Rebalancing, Schedule};
 
-use crate::history::Request;
+use crate::history::{Request, descriptor};
 use crate::instance::{Ending, Program};
 use crate::machine::EPOCH_MILLIS;
-use crate::plan::descriptor;
 use crate::time::{Dice, millis, secs};
 use crate::world::World;
 

@@ -14,9 +14,8 @@ use conduct_node::{
 };
 
 use crate::bugs::Bug;
-use crate::history::{ClientKind, Request, SentClaim};
+use crate::history::{ClientKind, Request, SentClaim, descriptor};
 use crate::instance::{Ending, Program, Start};
-use crate::plan::descriptor;
 use crate::time::{Dice, Moment, millis, secs};
 use crate::world::World;
 

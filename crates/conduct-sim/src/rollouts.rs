@@ -5,9 +5,8 @@ use conduct_model::{BundleId, RequestId, RolloutPlan, Span, Strategy, SystemName
 use conduct_node::runtime::ExitStatus;
 use conduct_node::{Command, RolloutAction, RolloutCommand, RolloutRequest, View, rollout_name};
 
-use crate::history::Request;
+use crate::history::{Request, descriptor};
 use crate::instance::{Program, Start};
-use crate::plan::descriptor;
 use crate::time::{Dice, PerMillion, millis};
 use crate::world::World;
 

@@ -26,10 +26,9 @@ use conduct_node::{Command, Config, Descriptor, Node, Reply, Status};
 
 use crate::checkers;
 use crate::fact::Recording;
-use crate::history::{ClientKind, OperationId, Outcome, Request};
+use crate::history::{ClientKind, OperationId, Outcome, Request, descriptor};
 use crate::instance::Program;
 use crate::machine::{Pause, index_of};
-use crate::plan::descriptor;
 use crate::time::{Moment, millis, secs};
 use crate::world::World;
 

@@ -72,7 +72,11 @@ async fn it_is_said_that_an_instance_is_out_once_its_last_request_is_answered() 
         .await;
         ingress.publish(2, &[endpoint("shop", &[rule], &[two.at])]);
         within(async { while get(at, "/").await.line("instance ") != Some("two") {} }).await;
-        assert_eq!(*ingress.ingress.applied().borrow(), 1, "{rule}: its request is not answered yet");
+        assert_eq!(
+            *ingress.ingress.applied().borrow(),
+            1,
+            "{rule}: its request is not answered yet"
+        );
         socket.write_all(b"2").await.unwrap();
         assert!(head(&mut socket).await.starts_with("HTTP/1.1 200"));
         drop(socket);

@@ -6,7 +6,7 @@ use conduct_membership::Delivery;
 use conduct_model::{InstanceId, Restart, Span, Time};
 use conduct_scheduler::{Cause, Closed, InstanceState, Phase, SchedulerMessage, Updates};
 
-use super::{LocalInstance, LocalInstances};
+use super::{FailingDisk, LocalInstance, LocalInstances};
 use crate::messages::Message;
 use crate::shared::Shared;
 
@@ -15,12 +15,6 @@ const PATIENCE_SPAN: Span = Span::secs(2);
 
 /// Ends are repeated so often: a connection may break, or an owner be replaced.
 const REPEAT_SPAN: Span = Span::millis(500);
-
-/// These times need no timer, because membership wakes the node more often.
-pub(super) struct FailingDisk {
-    since: Time,
-    next_ends: Time,
-}
 
 impl LocalInstances {
     pub(crate) fn set_disk_failing(&mut self, now: Time, is_failing: bool) {

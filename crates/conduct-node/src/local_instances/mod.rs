@@ -27,7 +27,6 @@ use conduct_scheduler::{
     VolumeOrder, shortage,
 };
 
-use self::failing_disk::FailingDisk;
 use crate::archives::Archives;
 use crate::cluster::{Descriptor, ListedInstance, digests};
 use crate::driver::{Config, Effect, Refusal, Reply};
@@ -166,6 +165,12 @@ struct LocalInstance {
     ended_at: Time,
     /// How often in a row this node has restarted it without a quorum, each time soon after its start.
     own_restarts: u32,
+}
+
+/// These times need no timer, because membership wakes the node more often.
+struct FailingDisk {
+    since: Time,
+    next_ends: Time,
 }
 
 impl LocalInstances {

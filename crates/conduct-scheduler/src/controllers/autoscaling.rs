@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
 use conduct_model::{BundleId, NodeKey, Span, Time};
-use serde::{Deserialize, Serialize};
 
-use super::{Controller, Notice, Requests};
+use super::interface::{Controller, Notice};
 use crate::assignment::{Autoscaled, Load, Metric, Requirements};
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
+use crate::requests::{Autoscaling, LoadSample, Requests};
 use crate::slots::Slots;
 
 /// The load is judged so often.
@@ -24,38 +24,6 @@ const TOLERANCE_PERCENT: u128 = 10;
 
 /// One step doubles the scale at most, or adds so many instances.
 const SMALL_STEP: u32 = 4;
-
-/// What an operator asks for a service. Of several targets, the one that needs the most instances counts.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Autoscaling {
-    pub min: u32,
-    pub max: u32,
-    /// Of the CPUs that an instance reserves.
-    pub cpu_percent: Option<u32>,
-    /// Thousandths of requests a second, for each instance.
-    pub request_millis: Option<u64>,
-    pub query: Option<LoadQuery>,
-    /// The scale falls after the load has been lower for so long.
-    pub calm: Span,
-}
-
-/// A query to Prometheus whose result is the load of the whole service.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct LoadQuery {
-    pub url: String,
-    pub text: String,
-    /// Thousandths, for each instance.
-    pub target_millis: u64,
-}
-
-/// What a node has measured of a bundle. Requests are counted as for rollouts.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum LoadSample {
-    /// Thousandths of CPUs that the ready instances on this node use together.
-    Cpu { millis: u64, instances: u32 },
-    /// In thousandths.
-    Query(u64),
-}
 
 impl Load {
     fn needed(&self) -> u32 {

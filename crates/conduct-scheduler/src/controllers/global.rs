@@ -5,7 +5,7 @@
 
 use conduct_model::BundleId;
 
-use super::Controller;
+use super::interface::Controller;
 use crate::assignment::{Autoscaled, Content, Desired, Load, Metric, Slot};
 use crate::cluster_view::{Closed, ClusterView, Node};
 use crate::explain::Decision;

@@ -7,12 +7,13 @@ use std::mem::take;
 
 use conduct_model::Restart;
 
+use super::interface::Controller;
 use super::schedules::publish_run;
-use super::{Controller, Requests};
 use crate::assignment::{Assigned, Cause, Phase, Run, RunState, SlotId, StopReason, Termination};
 use crate::backoff::restart_delay;
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
+use crate::requests::Requests;
 use crate::slots::Slots;
 
 #[derive(Debug, Default)]

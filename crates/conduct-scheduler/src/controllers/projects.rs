@@ -14,9 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use conduct_model::{
     BundleId, Digest, RequestId, Restart, RolloutPlan, SecretName, Span, Time, Wall,
 };
-use serde::{Deserialize, Serialize};
 
-use super::{Controller, Effect, Notice, Requests};
+use super::interface::{Controller, Effect, Notice};
 use crate::assignment::{
     ApplyFailure, ApplyId, ApplyResult, ApplyStage, Assigned, BundleAssignment, Content, Desired,
     Planned, Progress, Project, ProjectStep, RolloutFailure, RolloutRequest, RolloutResult,
@@ -24,92 +23,8 @@ use crate::assignment::{
 };
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
+use crate::requests::{Apply, ProjectRequests, ProjectWrite, Requests};
 use crate::slots::{REPEAT_SPAN, Slots};
-
-/// A whole project, as a client wants it. It stays as the history of the project.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Apply {
-    /// Counts from 1. A higher number takes over from a lower one.
-    pub number: u64,
-    pub kind: ApplyKind,
-    pub services: BTreeMap<String, ProjectService>,
-    /// The services that leave the project.
-    pub removed: BTreeSet<String>,
-    /// The version that each secret of the project's files should have.
-    pub secrets: BTreeMap<SecretName, RequestId>,
-    /// Those of them that had another value, for people.
-    pub changed_secrets: Vec<SecretName>,
-    pub rolls_back: bool,
-    /// A service that is not ready after so long has failed.
-    pub deadline: Span,
-    pub by: String,
-    pub at: Wall,
-    /// Of the files, if they are in Git.
-    pub commit: Option<String>,
-    /// The owner writes it.
-    pub ended: Option<(Wall, ApplyResult)>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ApplyKind {
-    Files,
-    /// To the apply with this number.
-    Rollback(u64),
-    Down,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ProjectService {
-    pub release: BundleId,
-    pub replicas: u32,
-    /// The services that depend on it wait until it has completed.
-    pub is_job: bool,
-    /// It stays as it runs. `release` and `replicas` only say how that was.
-    pub is_kept: bool,
-    pub plan: RolloutPlan,
-    pub image: Option<String>,
-    /// How it differs from what ran before, for people.
-    pub change: ServiceChange,
-    pub changes: Vec<String>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum ServiceChange {
-    Create,
-    Replace,
-    Scale,
-    Retry,
-    #[default]
-    Keep,
-}
-
-/// What the records say of one project.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct ProjectRequests {
-    /// Those without a result.
-    pub applies: BTreeMap<ApplyId, Apply>,
-    pub has_history: bool,
-    /// Whether records and releases wait for their removal.
-    pub is_untidy: bool,
-    /// The version of each secret. Like the next, it is filled only while there is an open apply.
-    pub secrets: BTreeMap<SecretName, RequestId>,
-    /// The versions whose values are kept.
-    pub kept_secrets: BTreeSet<(SecretName, RequestId)>,
-}
-
-/// A record that the node writes for the owner. Each is asked for again until the records show it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ProjectWrite {
-    /// Give the secret the value of this version, or remove it.
-    Secret(SecretName, Option<RequestId>),
-    Result(RequestId, ApplyResult),
-    /// Remove what has left the history.
-    Tidy,
-}
-
-impl Apply {
-    pub const DEADLINE: Span = Span::secs(300);
-}
 
 /// A program without a check is ready as soon as it runs. Most wrong settings end it within this time.
 const SETTLE_SPAN: Span = Span::secs(1);

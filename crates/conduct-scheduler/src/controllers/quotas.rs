@@ -12,12 +12,13 @@ use std::collections::BTreeMap;
 
 use conduct_model::{BundleId, Span, SystemName, Time, VolumeName};
 
-use super::volumes::{VolumeRequests, requested_sizes};
-use super::{Controller, Effect, Notice, Requests};
+use super::interface::{Controller, Effect, Notice};
+use super::volumes::requested_sizes;
 use crate::assignment::{Assignment, Content, Desired, DesiredState, Version, mix};
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
 use crate::quotas::{Amounts, Excess, Ledger, Quota, QuotaState, Shares};
+use crate::requests::{Requests, VolumeRequests};
 use crate::slots::Slots;
 
 impl Shares {

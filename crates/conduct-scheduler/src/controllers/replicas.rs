@@ -6,8 +6,8 @@ use std::mem::{discriminant, take};
 
 use conduct_model::{BundleId, InstanceId, NodeKey, Restart, Span, Time};
 
+use super::interface::Controller;
 use super::rollouts::restart_node;
-use super::{Controller, Requests};
 use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Content, Desired, DesiredState, Phase, Requirements,
     SlotId, StopReason,
@@ -20,6 +20,7 @@ use crate::placement::{
     Crowd, Moves, Neighbours, NewInstance, can_move, place, place_volumes, rejection, rejections,
     stays, suits,
 };
+use crate::requests::Requests;
 use crate::slots::Slots;
 use crate::volume_access;
 

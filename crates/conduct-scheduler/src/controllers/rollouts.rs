@@ -12,9 +12,9 @@ use std::sync::Arc;
 use conduct_model::{
     BundleId, InstanceId, NodeKey, RequestId, RolloutPlan, Span, Strategy, Time, Traffic,
 };
-use serde::{Deserialize, Serialize};
 
-use super::{Controller, Effect, Notice, Requests, global};
+use super::global;
+use super::interface::{Controller, Effect, Notice};
 use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Cause, Desired, DesiredState, Outcome, Phase, Project,
     Requirements, Rollout, RolloutFailure, RolloutRequest, RolloutResult, SlotId, Stage,
@@ -22,37 +22,8 @@ use crate::assignment::{
 };
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
+use crate::requests::{Requests, RolloutAction, RolloutCommand, RolloutEnd, RolloutRequests};
 use crate::slots::{REPEAT_SPAN, Slots};
-
-/// The latest command of an operator for a rollout.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct RolloutCommand {
-    /// Counts from 1, so that each command has its effect once.
-    pub number: u32,
-    pub action: RolloutAction,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum RolloutAction {
-    Pause,
-    Resume,
-    Abort,
-    /// Skips the remaining steps of a canary, and all pauses.
-    Promote,
-}
-
-/// The requests of a system that have no result yet.
-pub type RolloutRequests = BTreeMap<RequestId, (RolloutRequest, Option<RolloutCommand>)>;
-
-/// The records that end a request. The node writes the scales first: a node that knows the result
-/// knows them too.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RolloutEnd {
-    pub id: RequestId,
-    pub result: RolloutResult,
-    /// With their affinities.
-    pub scales: Vec<(BundleId, u32, Option<BundleId>)>,
-}
 
 /// With fewer requests in a stage, a release fails only if most of them fail.
 const REQUESTS_MIN: u64 = 20;

@@ -7,47 +7,14 @@
 use std::collections::BTreeMap;
 use std::mem::take;
 
-use conduct_model::{BundleId, Span, Time, Wall};
-use serde::{Deserialize, Serialize};
+use conduct_model::{Time, Wall};
 
-use super::{Controller, Notice, Requests};
+use super::interface::{Controller, Notice};
 use crate::assignment::{Assigned, Phase, Run, RunState, Runs, StopReason};
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
+use crate::requests::{Requests, Schedule};
 use crate::slots::Slots;
-
-/// What an operator asks for.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Schedule {
-    /// A bundle that never restarts.
-    pub job: BundleId,
-    pub cron: String,
-    pub time_zone: String,
-    /// Earlier times do not count.
-    pub since: Wall,
-    pub is_paused: bool,
-    pub may_overlap: bool,
-    /// Whether the last time that was missed during an outage runs afterwards.
-    pub catches_up: bool,
-    pub retries: u32,
-    /// For each attempt.
-    pub time_limit: Option<Span>,
-    /// When an operator last asked for a run.
-    pub triggered_at: Wall,
-    /// Runs that were due until then are stopped.
-    pub cancelled_at: Wall,
-}
-
-impl Schedule {
-    /// Of one system.
-    pub const COUNT_MAX: usize = 16;
-
-    /// With [`Schedule::may_overlap`], so many runs are active at most.
-    pub const OVERLAP_MAX: usize = 4;
-
-    /// A time that is handled later than this was missed.
-    pub const LATE_SPAN: Span = Span::secs(60);
-}
 
 /// By name.
 #[derive(Debug, Default)]

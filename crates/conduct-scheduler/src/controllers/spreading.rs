@@ -5,7 +5,7 @@
 
 use conduct_model::{BundleId, InstanceId, NodeKey, Span, Time};
 
-use super::Controller;
+use super::interface::Controller;
 use super::replicas::QUICK_ENDS_MAX;
 use crate::assignment::{Desired, Version};
 use crate::cluster_view::ClusterView;

@@ -9,7 +9,7 @@ use std::mem::take;
 
 use conduct_model::{InstanceId, Span, Time};
 
-use super::{Controller, Notice};
+use super::interface::{Controller, Notice};
 use crate::assignment::{Assignment, Phase, Stranded};
 use crate::cluster_view::{Closed, ClusterView, NodeStatus};
 use crate::slots::Slots;

@@ -13,12 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, InstanceId, NodeKey, RequestId, Restart, Span, SystemName, Time, VolumeCopy,
-    VolumeEpoch, VolumeId, VolumeName, VolumeUse,
+    BundleId, InstanceId, NodeKey, Restart, Span, SystemName, Time, VolumeCopy, VolumeEpoch,
+    VolumeId, VolumeName, VolumeUse,
 };
-use serde::{Deserialize, Serialize};
 
-use super::{Controller, Effect, Requests};
+use super::interface::{Controller, Effect};
 use crate::assignment::{
     Assigned, Assignment, DesiredState, Location, Operation, OperationKind, Phase, SlotId,
     StopReason, Version, Volume, VolumeDecision, VolumeFailure, mix,
@@ -27,51 +26,9 @@ use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeOrder};
 use crate::explain::{Decision, DecisionEvent};
 use crate::placement::place_volumes;
 use crate::quotas::Excess;
+use crate::requests::{Requests, VolumeAction, VolumeRequests};
 use crate::slots::{REPEAT_SPAN, Slots};
 use crate::volume_access::{declared_size, uncreated, unknown_copy, users};
-
-/// What an operator asks for. The owner handles each request at most once.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct VolumeRequest {
-    /// The [`Volume::revision`] that the operator saw; `None` for an unknown volume. Any other
-    /// revision makes the request void, so an old request never replaces newer data.
-    pub based_on: Option<u64>,
-    pub action: VolumeAction,
-}
-
-/// The owner chooses a node that is `None`. A size that is `None` stays, or is that of the bundles.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum VolumeAction {
-    Create {
-        node: Option<NodeKey>,
-        size_bytes: Option<u64>,
-    },
-    /// Also moves the volumes that bundles use together with this one.
-    Move {
-        node: Option<NodeKey>,
-        size_bytes: Option<u64>,
-    },
-    /// The copy that was present stays on its node.
-    Restore {
-        snapshot: Arc<str>,
-        node: Option<NodeKey>,
-        size_bytes: Option<u64>,
-    },
-    /// Makes another copy the present one, as `Restore` does with a new one.
-    UseCopy(VolumeEpoch),
-    DeleteCopy(VolumeEpoch),
-    /// Deletes the present copy, if its node answers. All other copies stay.
-    Remove,
-    /// Removes the volume and deletes no copy, even if its node has returned meanwhile.
-    Abandon,
-    /// Ends the operation that is under way.
-    Cancel,
-    /// The volume has data in another cluster, so it must not be created empty unless an operator asks.
-    AwaitRestore,
-}
-
-/// The latest request for each volume of a system.
-pub type VolumeRequests = BTreeMap<VolumeName, (RequestId, VolumeRequest)>;
 
 /// How long a node that could not create a volume is not asked again.
 const VOLUME_FAILURE_SPAN: Span = Span::secs(20);

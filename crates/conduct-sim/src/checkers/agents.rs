@@ -5,7 +5,7 @@ use conduct_node::hostile::{FORGED_INSTANCE, FORGED_NAME};
 use conduct_node::{Duty, EventKind};
 use conduct_state::{Rank, RecordKey};
 
-use super::Rules;
+use super::rules::Rules;
 use crate::fact::Fact;
 use crate::machine::index_of;
 use crate::world::{Checker, World};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use conduct_model::{BundleId, InstanceId, SystemName};
 use conduct_node::{Cause, Decision, EventKind, QuarantineReason};
 
-use super::Rules;
+use super::rules::Rules;
 use crate::disk::DiskFault;
 use crate::fact::Fact;
 use crate::history::{Operation, Request};

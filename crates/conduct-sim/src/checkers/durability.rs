@@ -10,7 +10,7 @@ use conduct_model::{BundleId, NodeKey};
 use conduct_node::{EventKind, Reply, state_on_disk};
 use conduct_state::{Pool, State};
 
-use super::Rules;
+use super::rules::Rules;
 use crate::disk::Records;
 use crate::fact::Fact;
 use crate::history::{History, Operation, Outcome, Request};

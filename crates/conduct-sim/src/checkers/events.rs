@@ -5,7 +5,7 @@ use std::fmt::Debug;
 
 use conduct_node::Status;
 
-use super::Rules;
+use super::rules::Rules;
 use crate::fact::Fact;
 use crate::views::NodeView;
 use crate::world::{Checker, World};

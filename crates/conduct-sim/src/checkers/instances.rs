@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use conduct_model::{BundleId, InstanceId};
 use conduct_node::{Decision, Descriptor, EventKind};
 
-use super::{Rules, down_within};
+use super::rules::{Rules, down_within};
 use crate::disk::DiskFault;
 use crate::fact::Fact;
 use crate::history::{Bundle, Request};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use conduct_model::Uid;
 use conduct_node::{EventKind, Node, Status};
 
-use super::{Rules, one_view_within};
+use super::rules::{Rules, one_view_within};
 use crate::fact::Fact;
 use crate::machine::index_of;
 use crate::time::{Moment, secs};

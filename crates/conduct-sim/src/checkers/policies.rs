@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use conduct_model::{InstanceId, Wall};
 use conduct_node::{Autoscaling, Schedule};
 
-use super::Rules;
 use super::instances::{can_be_ended, may_wait};
+use super::rules::Rules;
 use crate::fact::Fact;
 use crate::policies::{JOB, SERVICE};
 use crate::time::{Moment, secs};

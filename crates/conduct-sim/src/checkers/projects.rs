@@ -9,8 +9,8 @@ use conduct_node::{
     Apply, ApplyResult, ApplyStage, Decision, EventKind, PendingClaim, Reply, Secret, View,
 };
 
-use super::Rules;
 use super::instances::BACK_OFF_MAX;
+use super::rules::Rules;
 use crate::fact::Fact;
 use crate::history::Request;
 use crate::projects::{SERVICES, secret, system};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use conduct_node::{EventKind, Reply};
 
-use super::{Rules, one_view_within};
+use super::rules::{Rules, one_view_within};
 use crate::disk::DiskFault;
 use crate::fact::Fact;
 use crate::instance::Instance;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use conduct_model::Wall;
 
-use super::Rules;
+use super::rules::Rules;
 use crate::fact::Fact;
 use crate::time::{Moment, secs};
 use crate::world::{Checker, World};

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use conduct_model::{BundleId, InstanceId};
 use conduct_node::{Decision, EventKind, Rollout, RolloutResult, Stage, StopReason, View};
 
-use super::Rules;
 use super::instances::BACK_OFF_MAX;
+use super::rules::Rules;
 use crate::fact::Fact;
 use crate::instance::Instance;
 use crate::projects::PROJECT;

@@ -1,7 +1,7 @@
 //! Replicas are on different nodes while there are enough.
 
-use super::Rules;
 use super::instances::may_wait;
+use super::rules::Rules;
 use crate::disk::DiskFault;
 use crate::time::{Moment, secs};
 use crate::world::{Recovery, World};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use conduct_model::InstanceId;
 use conduct_node::{Decision, EventKind};
 
-use super::Rules;
+use super::rules::Rules;
 use crate::fact::Fact;
 use crate::instance::Instance;
 use crate::time::{Moment, millis, secs};

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use conduct_node::Node;
 use conduct_state::{State, Summary, WriterId, codec};
 
-use super::{Rules, one_view_within};
+use super::rules::{Rules, one_view_within};
 use crate::bugs::Bug;
 use crate::time::{Moment, secs};
 use crate::world::{Checker, Recovery, World};

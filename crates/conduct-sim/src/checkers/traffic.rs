@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 use conduct_model::InstanceId;
 use conduct_node::{EventKind, Status};
 
-use super::Rules;
+use super::rules::Rules;
 use crate::disk::DiskFault;
 use crate::fact::Fact;
 use crate::machine::index_of;

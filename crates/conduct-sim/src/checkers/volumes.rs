@@ -3,8 +3,8 @@
 
 use conduct_model::{VolumeCopy, VolumeId};
 
-use super::Rules;
 use super::instances::{can_be_ended, may_wait};
+use super::rules::Rules;
 use crate::fact::Fact;
 use crate::folders::Data;
 use crate::instance::{Instance, Phase};
