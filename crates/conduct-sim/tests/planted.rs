@@ -433,6 +433,11 @@ fn a_rollout_that_stops_too_many_instances_is_noticed() {
     }
 }
 
+#[test]
+fn an_apply_that_stops_too_many_instances_is_noticed() {
+    assert_caught(Bug::EarlyReady, &["a rollout keeps the minimum of ready instances"], apply_twice);
+}
+
 fn apply_twice(sim: &mut Sim) {
     for broken in ["", "front"] {
         let (releases, secret) = prepare(sim, broken);

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use conduct_model::{BundleId, NodeKey};
-use conduct_node::{EventKind, Reply, state_on_disk};
+use conduct_node::{ApplyKind, EventKind, Reply, state_on_disk};
 use conduct_state::{Pool, State};
 
 use super::rules::Rules;
@@ -44,6 +44,8 @@ struct AcknowledgedIsDurable {
     /// The last reads keep the shared records in memory.
     records: Pool,
     read: BTreeMap<NodeKey, State>,
+    /// When a release of the project was first unloaded, after an operator had asked to remove it.
+    taken_down: BTreeMap<BundleId, Moment>,
 }
 
 /// All nodes know a load after this, unless something is wrong.
@@ -56,11 +58,19 @@ const SYNCED_WITHIN: Moment = secs(10);
 
 impl Checker for AcknowledgedIsDurable {
     fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
+        if let Fact::Published(event) = fact
+            && let (EventKind::BundleRemoved, Some(bundle)) = (&event.kind, event.bundle)
+            && is_taken_down(&world.history, bundle)
+        {
+            self.taken_down.entry(bundle).or_insert(world.now);
+        }
         let Fact::Answered(id, Reply::Acknowledged { .. }) = fact else {
             return None;
         };
         let asked = world.history.get(*id);
-        if world.is_poison(asked.bundle) || !is_alone(world, asked) {
+        // The owner's unload is as concurrent as that of a client.
+        let is_overtaken = self.taken_down.get(&asked.bundle).is_some_and(|at| *at >= asked.begun);
+        if world.is_poison(asked.bundle) || is_overtaken || !is_alone(world, asked) {
             return None;
         }
         // The disk of the answering node counts first. Once there are enough disks, no other is
@@ -127,6 +137,13 @@ impl AcknowledgedIsDurable {
         self.read.insert(machine.key(), state);
         is_there
     }
+}
+
+/// Whether an apply has named the release, and a later one removes the project.
+fn is_taken_down(history: &History, release: BundleId) -> bool {
+    let applies = history.applies.iter().map(|(_, it)| it);
+    let mut since = applies.skip_while(|it| it.services.values().all(|it| it.release != release));
+    since.any(|it| it.kind == ApplyKind::Down)
 }
 
 /// The records that a disk has lost during the request. Its confirmation may have been on its way.

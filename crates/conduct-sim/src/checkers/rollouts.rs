@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use conduct_model::{BundleId, InstanceId};
+use conduct_model::{BundleId, InstanceId, RequestId};
 use conduct_node::{Decision, EventKind, Rollout, RolloutResult, Stage, StopReason, View};
 
 use super::instances::BACK_OFF_MAX;
 use super::rules::Rules;
 use crate::fact::Fact;
 use crate::instance::Instance;
-use crate::projects::PROJECT;
+use crate::projects::{PROJECT, system};
 use crate::time::{Moment, secs};
 use crate::world::{Checker, Recovery, World};
 
@@ -25,35 +25,40 @@ const UNNOTICED: Moment = secs(40);
 
 #[derive(Default)]
 struct KeepsCapacity {
-    /// Of the rollout that each node has last decided about as an owner.
-    minimums: BTreeMap<usize, u32>,
-    /// The instances that rollouts stop, with the minimum at that decision.
-    stopped: BTreeMap<InstanceId, u32>,
+    /// By service, of the rollout that each node has last decided about as an owner.
+    minimums: BTreeMap<(usize, String), u32>,
+    /// The instances that rollouts stop, with their service and its minimum at that decision.
+    stopped: BTreeMap<InstanceId, (String, u32)>,
 }
 
 impl Checker for KeepsCapacity {
     fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
+        let descriptor = |bundle: &BundleId| &world.history.bundles[bundle].descriptor;
         match fact {
             Fact::Published(event) => match &event.kind {
-                EventKind::Scheduling(Decision::Rollout(rollout))
-                    if !rollout.service.starts_with(PROJECT) =>
-                {
+                EventKind::Scheduling(Decision::Rollout(rollout)) => {
                     // It also ends if the old release cannot come back.
                     let is_over =
                         matches!(rollout.stage, Stage::Ended(RolloutResult::RolledBack(_)));
                     let minimum = if is_over { 0 } else { rollout.minimum() };
-                    self.minimums.insert(node, minimum);
+                    self.minimums.insert((node, rollout.service.clone()), minimum);
                     // The stops of this rollout may overtake those of the one before.
-                    self.stopped.values_mut().for_each(|it| *it = minimum.min(*it));
+                    let stopped = self.stopped.values_mut().filter(|it| it.0 == rollout.service);
+                    stopped.for_each(|(_, it)| *it = minimum.min(*it));
                 }
                 EventKind::Scheduling(Decision::Stopping(
                     StopReason::ScaledDown | StopReason::Restarted,
                 )) => {
-                    let bundle = event.bundle.filter(|it| world.releases.all.contains(it))?;
-                    let system = &world.history.bundles[&bundle].descriptor.system.name;
+                    let (bundle, view) = (event.bundle?, world.view(node)?);
+                    let (service, system) = (&descriptor(&bundle).name, &descriptor(&bundle).system);
                     // Another owner may have begun the rollout.
-                    let known = world.view(node)?.rollouts.get(system).map(Rollout::minimum);
-                    let minimum = self.minimums.get(&node).copied().min(known)?;
+                    let known = view.rollouts.get(&system.name).filter(|it| it.service == *service);
+                    let decided = self.minimums.get(&(node, service.clone())).copied();
+                    let mut minimum = decided.min(known.map(Rollout::minimum))?;
+                    // An apply may also want fewer replicas, or remove the service.
+                    if let Some(name) = descriptor(&bundle).service().filter(|_| system.name.as_str() == PROJECT) {
+                        minimum = minimum.min(least_replicas(world, &view, name));
+                    }
                     // A node ends an instance by itself when it finds that the record is lost.
                     let id = event.instance?;
                     let mut copies = world.machines.iter().filter_map(|it| it.instances.get(&id));
@@ -62,19 +67,19 @@ impl Checker for KeepsCapacity {
                             || it.lost_record.is_some_and(|at| world.now.since(at) < secs(1))
                     });
                     if !ends_anyway {
-                        self.stopped.insert(id, minimum);
+                        self.stopped.insert(id, (service.clone(), minimum));
                     }
                 }
                 _ => {}
             },
             Fact::Stopping(id) => {
-                let minimum = *self.stopped.get(id)?;
+                let (service, minimum) = self.stopped.get(id)?;
                 world.instance(node, *id)?.ready?;
                 let counts = |(other, it): &(&InstanceId, &Instance)| {
                     let is_stopped =
                         *other == id || it.stopping.is_some() && self.stopped.contains_key(other);
                     let gone = it.stopping.or(it.ended);
-                    world.releases.all.contains(&it.bundle)
+                    descriptor(&it.bundle).name == *service
                         && it.ready.is_some()
                         && !is_stopped
                         && gone.is_none_or(|at| world.now.since(at) < UNNOTICED)
@@ -84,7 +89,7 @@ impl Checker for KeepsCapacity {
                 // A node that was away stops its instance long after the decision.
                 let is_late = world.now.since(world.machines[node].disturbed) < UNNOTICED
                     && world.views.of(node).quarantined;
-                return (ready < minimum as usize && !is_late).then(|| {
+                return (ready < *minimum as usize && !is_late).then(|| {
                     format!("{ready} of {minimum} are ready after the stop of {}", id.short())
                 });
             }
@@ -92,6 +97,17 @@ impl Checker for KeepsCapacity {
         }
         None
     }
+}
+
+/// The fewest replicas that a service of the project may have to have now: by an apply that has not
+/// ended, or by the last that succeeded.
+fn least_replicas(world: &World, view: &View, service: &str) -> u32 {
+    let known = view.objects.applies(&system());
+    let last = known.succeeded().next().map(|(id, _)| id.request);
+    let has_failed = |id: &RequestId| known.0.iter().any(|(it, apply)| it.request == *id && apply.ended.is_some()) && last != Some(*id);
+    let applies = world.history.applies.iter().skip_while(|it| last.is_some_and(|id| it.0 != id));
+    let replicas = applies.filter(|it| !has_failed(&it.0)).map(|(_, it)| it.services.get(service).map_or(0, |it| it.replicas));
+    replicas.chain(last.is_none().then_some(0)).min().unwrap_or(0)
 }
 
 fn scale_of(view: &View, release: BundleId) -> u32 {
