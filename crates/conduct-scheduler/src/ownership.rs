@@ -17,7 +17,7 @@ use conduct_model::{BundleId, NodeKey, Span, SystemName, Time, Traffic, Voters};
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{Assignment, Epoch, Version, hash_of_node, mix};
-use crate::cluster_view::{InstanceReport, Order, Updates, VolumeOrder};
+use crate::cluster_view::{Order, Updates, VolumeOrder};
 use crate::requests::LoadSample;
 
 /// A voter that received a message from an owner within this time refuses others.

@@ -435,7 +435,18 @@ fn a_rollout_that_stops_too_many_instances_is_noticed() {
 
 #[test]
 fn an_apply_that_stops_too_many_instances_is_noticed() {
-    assert_caught(Bug::EarlyReady, &["a rollout keeps the minimum of ready instances"], apply_twice);
+    for bug in [None, Some(Bug::EarlyReady)] {
+        let only = &["a rollout keeps the minimum of ready instances"];
+        let mut sim = Sim::with_seed(23).only_rules(only).start().allowing_violations();
+        for bug in [None, bug] {
+            bug.inspect(|bug| sim.plant(*bug));
+            let (releases, secret) = prepare(&mut sim, "");
+            let ask = sim.apply_ask(&releases, secret);
+            sim.apply(0, ask);
+            sim.run(secs(40));
+        }
+        assert_eq!(sim.violations.is_empty(), bug.is_none(), "{bug:?}\n{}", sim.timeline());
+    }
 }
 
 fn apply_twice(sim: &mut Sim) {

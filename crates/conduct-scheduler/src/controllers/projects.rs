@@ -18,9 +18,10 @@ use conduct_model::{
 use super::interface::{Controller, Effect, Notice};
 use crate::assignment::{
     ApplyFailure, ApplyId, ApplyResult, ApplyStage, Assigned, BundleAssignment, Content, Desired,
-    Planned, Progress, Project, ProjectStep, RolloutFailure, RolloutRequest, RolloutResult,
+    Phase, Planned, Progress, Project, ProjectStep, RolloutFailure, RolloutRequest, RolloutResult,
     ServiceFailure, Stage, Version,
 };
+use crate::backoff::QUICK_END_SPAN;
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
 use crate::requests::{Apply, ProjectRequests, ProjectWrite, Requests};
@@ -64,6 +65,15 @@ struct Wait {
     no_room_since: Option<Time>,
 }
 
+/// A release that has crashed shows that it runs again: twice as long as the instance before.
+#[derive(Clone, Copy, Debug)]
+struct Trial {
+    deadline: Time,
+    /// [`BundleAssignment::restarts`] when it began.
+    restarts: u64,
+    passes_at: Option<Time>,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Projects {
     requests: ProjectRequests,
@@ -71,6 +81,7 @@ pub(crate) struct Projects {
     rollouts: BTreeSet<RequestId>,
     reading: Option<(ApplyId, Reading)>,
     waits: BTreeMap<BundleId, Wait>,
+    trials: BTreeMap<BundleId, Trial>,
     /// Since when only the ends of instances are missing.
     finished_at: Option<Time>,
     /// The decision that last changed the stage: records are written once it is confirmed.
@@ -151,7 +162,8 @@ impl Controller for Projects {
         });
         let others =
             [tried_at.map(|at| at + REPEAT_SPAN), self.finished_at.map(|at| at + deadline)];
-        slots.next_of(waits.chain(others).flatten())
+        let trials = self.trials.values().flat_map(|it| [Some(it.deadline), it.passes_at]);
+        slots.next_of(waits.chain(trials).chain(others).flatten())
     }
 }
 
@@ -224,6 +236,7 @@ impl Projects {
         (slots.has_changed, self.last_decision) = (true, slots.next_version.sequence);
         (self.finished_at, self.written_at) = (None, None);
         self.waits.clear();
+        self.trials.clear();
     }
 
     /// Takes the next steps that are possible now.
@@ -259,6 +272,7 @@ impl Projects {
         for goal in &goals {
             planned(slots, goal.release);
         }
+        note_starts_with_other_secrets(slots);
         for goal in may_begin(slots, &goals) {
             begin_service(slots, cluster, goal);
         }
@@ -271,7 +285,10 @@ impl Projects {
                 (Err(_), _) => planned(slots, goal.release).progress = Progress::Done,
             }
         }
-        let are_done = goals.iter().all(|it| progress(slots, it.release) == Progress::Done);
+        let mut are_done = goals.iter().all(|it| progress(slots, it.release) == Progress::Done);
+        for goal in goals.iter().filter(move |_| are_done) {
+            are_done &= self.has_recovered(slots, cluster, goal).map_err(|it| goal.failure(it))?;
+        }
         let has_leftovers = stop_leftovers(slots, &goals, are_done);
         if !are_done || has_leftovers || project(slots).step().is_some() {
             return Ok(());
@@ -363,11 +380,8 @@ impl Projects {
         }
         let (desired, deadline) = (&slots.requested[&release], self.deadline(slots));
         let assigned = slots.assignment.bundles.get(&release);
-        if let Some(termination) = assigned.filter(|it| has_failed(it, desired)) {
-            return Err(termination
-                .last_failure
-                .clone()
-                .map_or(ServiceFailure::Rollout(RolloutFailure::Deadline), ServiceFailure::Ended));
+        if let Some(assigned) = assigned.filter(|it| has_failed(it, desired)) {
+            return Err(last_failure(assigned));
         }
         let ready = if goal.is_job { 0 } else { count_ready(slots, cluster, release) };
         let scale = slots.assignment.scale(release, desired.scale, desired.request);
@@ -391,6 +405,43 @@ impl Projects {
             return Err(ServiceFailure::Rollout(RolloutFailure::Deadline));
         }
         Ok(())
+    }
+
+    /// Whether a new release runs well again, if it has crashed since its turn. That is judged last,
+    /// because it may have needed a service whose turn came later.
+    fn has_recovered(
+        &mut self,
+        slots: &Slots,
+        cluster: &ClusterView,
+        goal: &Goal,
+    ) -> Result<bool, ServiceFailure> {
+        let (release, now, deadline) = (goal.release, slots.now, self.deadline(slots));
+        let planned = slots.assignment.project.as_ref().and_then(|it| it.releases.get(&release));
+        let is_new =
+            goal.is_asked && !goal.is_job && planned.is_some_and(|it| it.scale_before == 0);
+        let Some(assigned) = slots.assignment.bundles.get(&release).filter(|_| is_new) else {
+            return Ok(true);
+        };
+        let mut crashed = assigned.slots.values().filter(|it| it.quick_ends > 0).peekable();
+        if crashed.peek().is_none() && assigned.failed_starts == 0 {
+            self.trials.remove(&release);
+            return Ok(true);
+        }
+        let new = Trial { deadline: now + deadline, restarts: assigned.restarts, passes_at: None };
+        let trial = self.trials.entry(release).or_insert(new);
+        let is_ready = assigned.failed_starts == 0
+            && crashed.all(|it| it.assigned().is_some_and(|it| cluster.is_ready(it)));
+        let lasted = assigned.last_failure.as_ref().map_or(Span::ZERO, |it| it.lasted);
+        let proof =
+            if lasted < QUICK_END_SPAN { lasted.times(2).max(SETTLE_SPAN) } else { SETTLE_SPAN };
+        trial.passes_at = trial.passes_at.or(Some(now + proof)).filter(|_| is_ready);
+        let is_over = now >= trial.deadline;
+        if (assigned.restarts > trial.restarts || is_over && !is_ready)
+            && has_failed(assigned, &slots.requested[&release])
+        {
+            return Err(last_failure(assigned));
+        }
+        Ok(is_over || trial.passes_at.is_some_and(|at| now >= at))
     }
 
     /// Releases that have completed keep their scale until here: going back must not run them again.
@@ -523,6 +574,26 @@ fn has_failed(assigned: &BundleAssignment, desired: &Desired) -> bool {
         || desired.requirements.restart == Restart::Never
             && has_ended
             && assigned.last_failure.is_some()
+}
+
+fn last_failure(assigned: &BundleAssignment) -> ServiceFailure {
+    let failure = assigned.last_failure.clone();
+    failure.map_or(ServiceFailure::Rollout(RolloutFailure::Deadline), ServiceFailure::Ended)
+}
+
+/// An instance that starts before the turn of its service gets the new secrets. Going back replaces it.
+fn note_starts_with_other_secrets(slots: &mut Slots) {
+    let Slots { assignment, requested, .. } = slots;
+    let Some(project) = &mut assignment.project else { return };
+    for (release, planned) in &mut project.releases {
+        let mut instances =
+            assignment.bundles.get(release).into_iter().flat_map(BundleAssignment::instances);
+        if requested.get(release).is_some_and(|it| it.secrets != planned.secrets)
+            && instances.any(|it| matches!(it.phase, Phase::Pending | Phase::HoldsGate))
+        {
+            planned.secrets = 0;
+        }
+    }
 }
 
 /// Whether instances of the project stop, or have to.

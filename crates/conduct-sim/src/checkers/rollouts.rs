@@ -50,13 +50,16 @@ impl Checker for KeepsCapacity {
                     StopReason::ScaledDown | StopReason::Restarted,
                 )) => {
                     let (bundle, view) = (event.bundle?, world.view(node)?);
-                    let (service, system) = (&descriptor(&bundle).name, &descriptor(&bundle).system);
+                    let (service, system) =
+                        (&descriptor(&bundle).name, &descriptor(&bundle).system);
                     // Another owner may have begun the rollout.
                     let known = view.rollouts.get(&system.name).filter(|it| it.service == *service);
                     let decided = self.minimums.get(&(node, service.clone())).copied();
                     let mut minimum = decided.min(known.map(Rollout::minimum))?;
                     // An apply may also want fewer replicas, or remove the service.
-                    if let Some(name) = descriptor(&bundle).service().filter(|_| system.name.as_str() == PROJECT) {
+                    if let Some(name) =
+                        descriptor(&bundle).service().filter(|_| system.name.as_str() == PROJECT)
+                    {
                         minimum = minimum.min(least_replicas(world, &view, name));
                     }
                     // A node ends an instance by itself when it finds that the record is lost.
@@ -104,9 +107,14 @@ impl Checker for KeepsCapacity {
 fn least_replicas(world: &World, view: &View, service: &str) -> u32 {
     let known = view.objects.applies(&system());
     let last = known.succeeded().next().map(|(id, _)| id.request);
-    let has_failed = |id: &RequestId| known.0.iter().any(|(it, apply)| it.request == *id && apply.ended.is_some()) && last != Some(*id);
+    let has_failed = |id: &RequestId| {
+        known.0.iter().any(|(it, apply)| it.request == *id && apply.ended.is_some())
+            && last != Some(*id)
+    };
     let applies = world.history.applies.iter().skip_while(|it| last.is_some_and(|id| it.0 != id));
-    let replicas = applies.filter(|it| !has_failed(&it.0)).map(|(_, it)| it.services.get(service).map_or(0, |it| it.replicas));
+    let replicas = applies
+        .filter(|it| !has_failed(&it.0))
+        .map(|(_, it)| it.services.get(service).map_or(0, |it| it.replicas));
     replicas.chain(last.is_none().then_some(0)).min().unwrap_or(0)
 }
 

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use conduct_model::{BundleId, RequestId, Wall};
+use conduct_model::{BundleId, RequestId, Span, Wall};
 use conduct_node::{
-    Apply, ApplyAsk, ApplyFailure, ApplyResult, ClaimedName, Command, Refusal, Reply, Secret, View,
+    Apply, ApplyAsk, ApplyFailure, ApplyResult, ClaimedName, Command, EndedRollout, Refusal, Reply,
+    RolloutAction, RolloutCommand, Secret, View,
 };
 use conduct_sim::projects::{PROJECT, SERVICES};
-use conduct_sim::{Request, Sim, World, bundle, millis, secs};
+use conduct_sim::{Request, Sim, Start, World, bundle, millis, secs};
 
 pub(crate) type Releases = BTreeMap<&'static str, (BundleId, u32)>;
 
@@ -80,6 +81,53 @@ fn a_failed_service_takes_back_the_others_the_secret_and_a_removal_and_no_job_ru
     assert_eq!(sim.ready(first.0["api"].0), 2);
 }
 
+fn kill_first(sim: &mut Sim, release: BundleId) {
+    let (node, instance) = sim.instances_on(&sim.everyone(), release)[0];
+    sim.kill_instance(node, instance);
+}
+
+#[test]
+fn a_release_that_crashes_after_its_turn_takes_the_project_back_unless_it_recovers() {
+    for (crashes, lasts) in [(1, 6), (3, 1), (3, 6)] {
+        let (mut sim, first) = running_project(9);
+        let second = prepare(&mut sim, "");
+        let mut ask = sim.apply_ask(&second.0, second.1);
+        ask.services.get_mut("front").expect("a service").0.plan.monitor = Span::secs(10);
+        let (id, db) = (sim.apply(0, ask).expect("it is admitted"), second.0["db"].0);
+        sim.until_ready(second.0["front"].0, 2, secs(60));
+        for _ in 0..crashes {
+            sim.until_ready(db, 1, secs(10));
+            sim.run(secs(lasts));
+            kill_first(&mut sim, db);
+            sim.run(millis(100));
+        }
+        // Only this one still crashes when the last service has had its turn.
+        let fails = (crashes, lasts) == (3, 6);
+        match finish(&mut sim, id) {
+            ApplyResult::Succeeded if !fails => assert_runs(&sim, &second),
+            ApplyResult::RolledBack(ApplyFailure::Service { name, .. }) if fails => {
+                assert_eq!(name, "db");
+                assert_runs(&sim, &first);
+            }
+            other => panic!("{crashes} crashes after {lasts} s: {other:?}\n{}", sim.timeline()),
+        }
+    }
+}
+
+#[test]
+fn going_back_replaces_an_old_instance_that_has_started_with_the_new_secret() {
+    let (mut sim, first) = running_project(10);
+    let (mut second, api) = (prepare(&mut sim, "db"), first.0["api"].0);
+    second.0.extend(first.0.iter().filter(|(name, _)| **name != "db"));
+    let ask = sim.apply_ask(&second.0, second.1);
+    let id = sim.apply(0, ask).expect("it is admitted");
+    sim.run(millis(500));
+    kill_first(&mut sim, api);
+    assert!(matches!(finish(&mut sim, id), ApplyResult::RolledBack(_)));
+    assert_runs(&sim, &first);
+    assert_eq!(sim.starts(api).len(), 2 + 1 + 2, "{}", sim.timeline());
+}
+
 #[test]
 fn an_apply_ends_whole_whenever_its_owner_loses_power() {
     for (step, broken) in (0..24).zip(["", "front"].into_iter().cycle()) {
@@ -98,6 +146,27 @@ fn an_apply_ends_whole_whenever_its_owner_loses_power() {
             other => panic!("{other:?}\n{}", sim.timeline()),
         }
     }
+}
+
+#[test]
+fn a_rollout_that_waits_for_the_first_apply_can_be_aborted() {
+    let mut sim = Sim::with_seed(11).start();
+    let first = prepare(&mut sim, "");
+    let mut ask = sim.apply_ask(&first.0, first.1);
+    ask.deadline = Span::secs(100);
+    let front = sim.history.bundles.get_mut(&first.0["front"].0).expect("a release");
+    front.program.start = Start::Ready(secs(20)..secs(21));
+    let other = sim.publish_service(0, "db", false);
+    let apply = sim.apply(0, ask).expect("it is admitted");
+    sim.until_ready(first.0["api"].0, 2, secs(20));
+    let known = view(&sim);
+    let (command, id) = sim.rollout_command(&known, other, |it| it.is_queued = true);
+    sim.command(0, command);
+    let (name, action) = (format!("{PROJECT}/{id}"), RolloutAction::Abort);
+    sim.command(0, Command::set(&name, &RolloutCommand { number: 1, action }));
+    sim.until(secs(3), "it has ended", |it| view(it).objects.get::<EndedRollout>(&name).is_some());
+    assert_eq!(finish(&mut sim, apply), ApplyResult::Succeeded);
+    assert_runs(&sim, &first);
 }
 
 #[test]
