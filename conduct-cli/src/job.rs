@@ -41,7 +41,7 @@ const FOR_SCALES: [&str; 4] = ["scale", "affinity", "take_over", "no_wait"];
 #[command(next_help_heading = "Jobs", mut_group("JobSettings", |it| it.conflicts_with_all(FOR_SCALES)))]
 pub(crate) struct JobOptions {
     /// Run it once as a job, show its output, and exit with its status
-    #[arg(long, alias = "rm", conflicts_with_all = FOR_SCALES)]
+    #[arg(long, alias = "rm", overrides_with = "once", conflicts_with_all = FOR_SCALES)]
     pub once: bool,
     #[command(flatten)]
     settings: JobSettings,
@@ -57,10 +57,10 @@ pub(crate) struct JobSettings {
     /// Variable for the job
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = bndl::variable)]
     env: Vec<(String, String)>,
-    /// Project or system whose host names and secrets the job can use
+    /// Project whose host names and secrets the job can use
     #[arg(long, value_name = "NAME")]
     system: Option<String>,
-    /// Secret of that system, as for conduct load
+    /// Secret of that project, as for conduct load
     #[arg(long, value_name = "NAME[,KEY=VALUE…]", value_parser = bndl::secret, requires = "system")]
     secret: Vec<(SecretName, Value)>,
     /// Memory for the job, such as 2GiB

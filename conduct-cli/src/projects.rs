@@ -1,5 +1,7 @@
 //! The project that a command is about, and its services by their names in the Compose file.
 
+use std::collections::BTreeMap;
+
 use conduct_api::{Bundle, Project, ProjectService};
 
 use crate::compose::{FileOptions, no_service, retry};
@@ -15,6 +17,60 @@ pub(crate) enum Chosen {
     /// Each service comes after those that it depends on.
     Services(Project, Vec<ProjectService>),
     Bundle(Box<Bundle>),
+}
+
+/// Whose logs or events are shown.
+pub(crate) struct Source {
+    /// `None` for a single bundle.
+    pub project: Option<(String, Vec<ProjectService>)>,
+    /// The id of each release, with the name of its service.
+    pub releases: BTreeMap<String, String>,
+}
+
+impl Source {
+    /// A name may also be that of a service which has failed or was removed.
+    pub(crate) async fn of(
+        names: &[String],
+        with_old: bool,
+        session: &mut Session<'_>,
+    ) -> Result<Source, Error> {
+        let (chosen, with_old) = match session.choose(names).await {
+            Ok(chosen) => (chosen, with_old),
+            Err(error) => (session.former_service(names).await.ok_or(error)?, true),
+        };
+        let mut source = Source { project: None, releases: BTreeMap::new() };
+        match chosen {
+            Chosen::Bundle(it) => _ = source.releases.insert(it.bundle_id, String::new()),
+            Chosen::Services(project, services) => {
+                source.project = Some((project.name, services));
+                source.add_releases(&session.bundles().await?, with_old);
+            }
+        }
+        Ok(source)
+    }
+
+    /// Adds the releases that run or ran last, and returns the new ones.
+    pub(crate) fn add_releases(
+        &mut self,
+        bundles: &[Bundle],
+        with_old: bool,
+    ) -> Vec<(String, String)> {
+        let Some((project, services)) = &self.project else { return Vec::new() };
+        let all = services.iter().flat_map(|service| {
+            let releases = releases_of(project, &service.name, bundles);
+            let shown = releases
+                .filter(move |it| with_old || !it.is_spare || !it.bundle_executions.is_empty());
+            shown.map(|it| (it.bundle_id.clone(), service.name.clone()))
+        });
+        let new: Vec<_> = all.filter(|(id, _)| !self.releases.contains_key(id)).collect();
+        self.releases.extend(new.clone());
+        new
+    }
+
+    /// Of the longest name of a service.
+    pub(crate) fn width(&self) -> usize {
+        self.project.iter().flat_map(|(_, all)| all).map(|it| it.name.len()).max().unwrap_or(0)
+    }
 }
 
 impl Session<'_> {
@@ -56,7 +112,7 @@ impl Session<'_> {
 
     /// The project of this folder or of `--project`, if the cluster has it. A name may also mean a bundle,
     /// so a Compose file that cannot be read does not stop a command.
-    async fn present_project(&mut self) -> Result<Option<Project>, Error> {
+    pub(crate) async fn present_project(&mut self) -> Result<Option<Project>, Error> {
         if self.options.project.is_some() {
             return self.project(None).await.map(Some);
         }
@@ -75,7 +131,10 @@ impl Session<'_> {
     /// The name of the bundles of a service of the present project. Any other reference stays as it is,
     /// but it must not be the beginning of a name: that could be a service of another project.
     pub(crate) async fn qualify(&mut self, reference: &str) -> Result<String, Error> {
-        let Some(project) = self.present_project().await? else { return Ok(reference.to_owned()) };
+        let Some(project) = self.present_project().await? else {
+            self.check_not_declared(reference).await?;
+            return Ok(reference.to_owned());
+        };
         if project.services.iter().any(|it| it.name == reference) {
             let name = format!("{}-{reference}", project.name);
             self.named_project = Some(project.name);
@@ -91,6 +150,17 @@ impl Session<'_> {
             true => Ok(reference.to_owned()),
             false => Err(unknown_service(&project, reference).into()),
         }
+    }
+
+    /// Fails if a name means nothing but a service of a Compose file whose project does not run.
+    async fn check_not_declared(&mut self, name: &str) -> Result<(), Error> {
+        if self.has_compose_file()
+            && FileOptions::default().declares(name, self).await.is_ok_and(|it| it)
+            && crate::bundles::find(&self.client()?.bundles().await?, name).is_empty()
+        {
+            self.project(None).await?;
+        }
+        Ok(())
     }
 
     /// Services of the present project, all of them without names. One name may also be that of a bundle,
@@ -115,6 +185,16 @@ impl Session<'_> {
         Ok(Chosen::Services(project, chosen))
     }
 
+    async fn former_service(&mut self, names: &[String]) -> Option<Chosen> {
+        let [name] = names else { return None };
+        let project = self.project(None).await.ok()?;
+        project.releases.iter().flat_map(|it| &it.services).find(|it| it.name == *name)?;
+        Some(Chosen::Services(
+            project,
+            vec![ProjectService { name: name.clone(), ..Default::default() }],
+        ))
+    }
+
     async fn choose_other(&mut self, name: &str, has_project: bool) -> Result<Chosen, Error> {
         let (client, name) = match has_project {
             true => (self.client()?, self.qualify(name).await?),
@@ -127,6 +207,9 @@ impl Session<'_> {
         {
             let services = project.services.clone();
             return Ok(Chosen::Services(project, services));
+        }
+        if !has_project {
+            self.check_not_declared(&name).await?;
         }
         Ok(Chosen::Bundle(Box::new(self.one_of(&all, &name)?)))
     }

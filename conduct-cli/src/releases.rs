@@ -14,6 +14,7 @@ use crate::wait::{FailingChecks, with_output};
 use crate::{Exit, Failure, count, plain, seconds};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const QUORUM_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The node may be restarting, and the next one may not know the release yet.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
@@ -50,6 +51,10 @@ pub(crate) async fn follow(
             let later =
                 project.iter().flat_map(|it| it.releases.last()).find(|it| it.id != release.id);
             let by = later.map(|it| format!(" by {}", plain(&it.by))).unwrap_or_default();
+            if project.is_none() || later.is_some_and(|it| it.is_down) {
+                let text = format!("{name} was taken down{by} during release {}", release.number);
+                return Err(Failure::new(Exit::Refused, text).into());
+            }
             let text =
                 format!("a later release{by} has taken over from release {}", release.number);
             return Err(Failure::new(Exit::Refused, text)
@@ -84,7 +89,18 @@ async fn watch(
 ) -> Result<(Option<Project>, ProjectRelease), Error> {
     let (client, mut answered_at) = (session.client()?, Instant::now());
     let (mut shown, mut state) = (BTreeMap::new(), ReleaseState::Applying);
+    let (mut checked_at, mut has_quorum) = (Instant::now(), true);
     loop {
+        // A node without a quorum still answers, with old news. This call leads on to another one.
+        if checked_at.elapsed() >= QUORUM_INTERVAL {
+            let cut_off = client.ready().await.err().filter(|it| it.code() == Some("quarantined"));
+            let had_quorum = std::mem::replace(&mut has_quorum, cut_off.is_none());
+            if let Some(error) = cut_off.filter(|_| had_quorum) {
+                let why = session.explain(error).message;
+                session.output.warning(format_args!("{why}; the release may go on unseen"));
+            }
+            checked_at = Instant::now();
+        }
         let project = match client.project(name).await {
             Ok(None) if release.is_down => {
                 return Ok((None, ProjectRelease { state: ReleaseState::Succeeded, ..release }));

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::errors::Error;
-use crate::session::Session;
+use crate::session::{Session, WaitOptions};
 use crate::wait::{FailingChecks, with_output};
 use crate::{Exit, Failure, count, plain, seconds};
 
@@ -100,6 +100,10 @@ pub(crate) fn millis(text: &str) -> Result<u64, &'static str> {
 }
 
 impl RolloutOptions {
+    pub(crate) fn wait_options(&self) -> WaitOptions {
+        WaitOptions { wait_timeout: self.follow.wait_timeout, no_wait: self.follow.no_wait }
+    }
+
     pub(crate) fn queued_if(&self, is_queued: bool) -> RolloutOptions {
         RolloutOptions { queue: self.queue || is_queued, ..self.clone() }
     }

@@ -139,7 +139,7 @@ pub(crate) enum Format {
 pub(crate) struct WaitOptions {
     /// Seconds to wait until the command has taken effect
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
-    wait_timeout: u32,
+    pub wait_timeout: u32,
     /// Do not wait: return when the cluster has accepted the request
     #[arg(long)]
     pub no_wait: bool,

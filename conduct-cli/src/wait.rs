@@ -297,7 +297,11 @@ impl Instances {
             self.known.insert(id, seen);
         }
         for Seen { address, was_ready, .. } in gone.values() {
-            let what = if *was_ready { "stopped" } else { "ended before it was ready," };
+            let what = match *was_ready {
+                true => "stopped",
+                false if bundle.is_some_and(|it| it.completed > 0) => "ended",
+                false => "ended before it was ready,",
+            };
             lines.push(format!("  {address}  {what} after {}", seconds(now)));
         }
         lines

@@ -232,7 +232,7 @@ fn a_scope_hides_and_protects_the_bundles_of_others() {
     assert!(info.ok().contains("shop-web") && !info.stdout.contains("billing"), "{info:?}");
     conduct("run shop-web").ok();
     conduct("run billing").failed(3, "no bundle matches billing");
-    load(&cluster[0], &bundles[1]).failed(5, "anna may use only bundles called shop-*");
+    load(&cluster[0], &bundles[1]).failed(5, "anna may use only services called shop-*");
     let in_system = |name, line| load(&cluster[0], &Bundle::ready(cluster.folder(), name, line));
     in_system("shop-spy", "system = billing").failed(5, "not the system billing");
     in_system("shop-cart", "system = shop").ok();
@@ -245,7 +245,7 @@ fn a_scope_hides_and_protects_the_bundles_of_others() {
     let streamed = std::iter::repeat_with(|| stream.next_event().unwrap().data);
     let streamed: String = streamed.take_while(|data| !data.contains("by anna")).collect();
     assert!(!streamed.contains(&billing) && !events.contains(&billing), "{streamed} {events}");
-    cluster[0].get("/metrics").unwrap().check_error(403, "scope", "what concerns all bundles");
+    cluster[0].get("/metrics").unwrap().check_error(403, "scope", "what concerns all services");
     conduct("token create wider --role deploy").failed(5, "this needs the role admin");
     conduct("node drain nobody").failed(3, "no node matches");
     conduct("token list").failed(5, "this needs the role admin, and anna has the role deploy");

@@ -101,7 +101,7 @@ fn a_bundle_that_is_loaded_again_while_its_archive_is_deleted_can_run() {
     let slow_deletion = Tracer::attach(&cluster[0], "?unlink,?unlinkat", "delay_enter=3000000");
     cluster[0].unload(&id);
     eventually("the deletion has started", || {
-        holds(cluster[0].log().contains("no loaded bundle needs it"), "not yet")
+        holds(cluster[0].log().contains("no release needs it"), "not yet")
     });
     assert_eq!(cluster.load(0, &app), id);
     drop(slow_deletion);

@@ -208,6 +208,16 @@ volumes: {old: {external: true, name: '${OLD}'}}";
     assert_eq!(fs::read_to_string(starts).unwrap(), "1\n1\n2\n3\n4\n4\n");
     write("other.yaml", &other.replacen("volumes: ['old:/data']", "tmpfs: [/data]", 1));
     conduct("apply other.yaml --env OLD=folder.data").ok();
+
+    let has_volume = || conduct("volume list").ok().contains("notes/folder.data");
+    conduct("down -v other.yaml --env OLD=folder.data").ok();
+    assert!(has_volume(), "it is external");
+    fs::remove_file(folder.join("data/stray")).unwrap();
+    conduct("down -v compose.yaml").failed(2, "these volumes are deleted: notes/folder.data");
+    assert!(has_volume());
+    let down = conduct("down -v --yes compose.yaml");
+    assert!(down.code == 0 && down.stderr.contains("Removed notes/folder.data"), "{down:?}");
+    assert!(!down.stderr.contains("stays on"), "{down:?}");
 }
 
 const UNCHECKED: &str = r#"

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
@@ -198,17 +199,27 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
         holds(names == SERVICES.into(), &logs)
     });
     assert_eq!(chain.run("exec -it api cat /run/secrets/key").ok(), "0");
+    let line = "exec -u nobody -w /www -e RELEASE=x db sh -c id${IFS}-un;pwd;echo${IFS}$RELEASE";
+    assert_eq!(chain.run(line).ok(), "nobody\n/www\nx\n");
+    chain.run("exec -u nemo db true").failed(1, "the image has no user nemo");
+    chain.run("exec -w /proc/self/fd/7 db true").failed(1, "is not allowed");
+    let below = chain.folder.join("src");
+    fs::create_dir(&below).unwrap();
+    assert_eq!(run(chain.conduct(0, "exec api true").current_dir(&below)).code, 0);
+    fs::set_permissions(&chain.folder, fs::Permissions::from_mode(0o777)).unwrap();
+    run(chain.conduct(0, "exec api true").current_dir(&below)).failed(3, "is not its folder");
     let job = chain.run("run --rm api cat -u /run/secrets/key /proc/self/environ");
     assert!(job.ok().starts_with('0') && job.stdout.contains("RELEASE=0"), "{job:?}");
     let mut fed = chain.conduct(0, "run --once api cat");
     let fed = fed.stdin(fs::File::open(chain.folder.join(".env")).unwrap()).output().unwrap();
     assert!(String::from_utf8_lossy(&fed.stderr).contains("cannot read standard input"), "{fed:?}");
     assert_eq!(chain.run("logs --tail 0").ok(), "");
-    chain.run("down -v").failed(2, "Volumes stay");
-    chain.run("stop pages").ok();
+    chain.run("logs --tail 500").ok();
+    chain.run("stop pages queue").ok();
     assert!(chain.run("ps pages").ok().contains("stopped"));
     chain.run("start pages").ok();
-    chain.run("restart queue").ok();
+    chain.run("restart queue db").ok();
+    assert!(chain.run("ps queue").ok().contains("running"));
 
     // The first never ends by itself: its last service is never ready.
     fs::write(chain.folder.join("stuck.yaml"), "services: {web: {healthcheck: {test: 'false'}}}")
@@ -228,17 +239,40 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
         chain.last(0).and_then(|it| holds(it["state"] == "succeeded", it))
     });
 
+    // The value of the secret that it goes back to was kept under the old key.
+    chain.run("cluster rotate-keys --yes").ok();
     assert_eq!(chain.run("rollback").ok(), "chain is back at release 1.\n");
     chain.wait_until_all_are(0);
-    for line in ["ps", "history", "history web", "project list", "status", "why web", "top"] {
+    for line in [
+        "ps",
+        "history",
+        "history web",
+        "project list",
+        "status",
+        "why web",
+        "top",
+        "events -n 100",
+    ] {
         let shown = chain.run(line);
         let text = format!("{}{}", shown.ok(), shown.stderr).to_lowercase();
         let foreign = ["bundle", "system", "compatib", "role", "akka"];
         assert!(!foreign.iter().any(|it| text.contains(it)), "{line}: {text}");
     }
     chain.run("rollback --strategy canary").failed(2, "without options");
+    assert!(chain.run("events web -n 100").ok().contains("| launched as pid"));
+
+    let failing = "services: {new: {image: busybox, command: [sh, -c, 'echo why; exit 1']}}";
+    fs::write(chain.folder.join("new.yaml"), failing).unwrap();
+    chain.run("apply -f compose.yaml -f new.yaml").failed(1, "conduct logs new --previous");
+    assert!(chain.run("logs new --previous").ok().contains("| why"));
+
+    let mut applies =
+        [3, 4, 5].map(|it| chain.spawn(0, &format!("apply --detach --env RELEASE={it}")));
+    assert!(applies.iter_mut().all(|it| it.wait().unwrap().success()));
+    assert_eq!(chain.last(0).unwrap()["number"], 8, "each release has its own number");
     chain.run("down").ok();
     eventually("nothing is left", || {
         chain.cluster[0].bundles().and_then(|it| holds(it.is_empty(), it))
     });
+    chain.run("cp web:/www .").failed(3, "the cluster has no project chain");
 }

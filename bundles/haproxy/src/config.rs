@@ -229,7 +229,7 @@ fn write_routes(text: &mut String, table: &RoutingTable, settings: &Settings) ->
         write_instances(&mut backends, table, &route.instances, "")?;
     }
     *text += "    default_backend no-route\n\nbackend no-route\n    http-request return status 404 \
-              content-type text/plain string 'no bundle answers this request'\n\n";
+              content-type text/plain string 'no service answers this request'\n\n";
     *text += &backends;
     for (bundle, limit) in &table.rate_limits {
         for (_, name, rate) in counters(bundle, limit) {

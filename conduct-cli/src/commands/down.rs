@@ -1,7 +1,9 @@
 //! `conduct down`
 
+use conduct_model::VolumeId;
 use serde_json::json;
 
+use super::volume;
 use crate::compose::{FileOptions, retry};
 use crate::errors::Error;
 use crate::session::Session;
@@ -9,7 +11,7 @@ use crate::{Exit, Failure, plain, releases};
 
 /// Stop and remove a project, with its history
 ///
-/// Volumes and secrets stay, and the next apply uses them again. conduct volume remove deletes a volume.
+/// Volumes and secrets stay, and the next apply uses them again.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct down --project shop")]
 pub(crate) struct Args {
@@ -17,6 +19,12 @@ pub(crate) struct Args {
     file: Option<String>,
     #[command(flatten)]
     files: FileOptions,
+    /// Also delete the volumes of the Compose file, except external ones, each after a last snapshot
+    #[arg(long)]
+    volumes: bool,
+    /// Do not ask before volumes are deleted
+    #[arg(short, long, requires = "volumes")]
+    yes: bool,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
@@ -28,6 +36,14 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     let (project, client) = (files.project_name(session).await?, session.client()?);
     let present = retry(|| client.project(&project)).await?;
+    let doomed = match args.volumes {
+        true => own_volumes(&files, session).await?,
+        false => Vec::new(),
+    };
+    if !doomed.is_empty() {
+        let names = doomed.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        session.confirm(args.yes, &format!("All files of these volumes are deleted: {names}."))?;
+    }
     let mut documents = Vec::new();
     if let Some(present) = &present {
         let release = retry(|| client.remove_project(&project)).await?;
@@ -36,6 +52,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             session.output.note(format_args!("{}: removed", plain(&service.name)));
             documents.push(json!({"id": service.bundle, "service": service.name}));
         }
+    }
+    for volume in doomed {
+        let said = volume::remove_confirmed(session, volume).await?;
+        session.output.note(said);
     }
     let prefix = format!("{project}/");
     for volume in retry(|| client.volumes()).await?.iter().filter(|it| it.id.starts_with(&prefix)) {
@@ -50,4 +70,21 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     };
     session.show(&text, &json!(documents))?;
     Ok(Exit::Done)
+}
+
+/// Those that exist. Only the files say which are external.
+async fn own_volumes(
+    files: &FileOptions,
+    session: &mut Session<'_>,
+) -> Result<Vec<VolumeId>, Error> {
+    let (project, client) = (files.read(&[], session).await?.project, session.client()?);
+    let used = || project.services.iter().flat_map(|it| &it.volumes);
+    let all = retry(|| client.volumes()).await?.into_iter().filter(|it| it.copy.is_some());
+    let is_own = |id: &VolumeId| {
+        let mut uses = used().filter(|(name, _)| *name == id.name.as_str()).peekable();
+        id.system.as_str() == project.name
+            && uses.peek().is_some()
+            && uses.all(|it| !it.1.is_external)
+    };
+    Ok(all.filter_map(|it| it.id.parse().ok()).filter(is_own).collect())
 }

@@ -105,10 +105,6 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
 
 /// Options of Docker Compose that our commands do not have, and the hint for them.
 const OPTIONS: &[(&[&str], &str)] = &[
-    (
-        &["down --volumes"],
-        "Volumes stay. Delete each afterwards: conduct volume remove PROJECT/NAME",
-    ),
     (&["apply --force-recreate"], "Replace the instances of unchanged services: conduct restart"),
     (&["apply --scale"], "Change the number of instances afterwards: conduct scale SERVICE=NUMBER"),
     (&["apply --dry-run"], "Show what would change: conduct diff"),
@@ -119,10 +115,6 @@ const OPTIONS: &[(&[&str], &str)] = &[
     (&["ps --format", "ps --status", "ps --filter"], "For scripts: conduct ps --output json"),
     (&["ps --services"], "Show the services of a project: conduct project show"),
     (&["exec --index"], "In place of the service, name one of the instances of: conduct ps"),
-    (
-        &["exec -u", "exec --user", "exec -w", "exec --workdir", "exec -e", "exec --env"],
-        "The command has the user, folder and variables of the service. Change them in it: conduct exec SERVICE sh -c COMMAND",
-    ),
     (
         &[
             "stop -t",

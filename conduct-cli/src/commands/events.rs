@@ -4,23 +4,28 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use conduct_api::EventLine;
-use conduct_client::{ClientError, EventStream};
+use conduct_client::{Client, ClientError, EventStream};
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::errors::Error;
+use crate::projects::Source;
 use crate::session::{Format, Session};
-use crate::{Exit, Failure, Table, plain, times};
+use crate::{Exit, Table, plain, times};
 
 /// Another node repeats some events. So many ids are remembered to leave them out.
 const SHOWN_MAX: usize = 1_000;
 
-/// Show what happened to a bundle or in the whole cluster
+/// Show what happened to a service, to the project of this folder, or in the whole cluster
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct events shop --follow")]
+#[command(after_help = "Example: conduct events web --follow")]
 pub(crate) struct Args {
-    /// Only events of this bundle [default: all]
-    bundle: Option<String>,
+    /// Only events of these services, or of the release with this id
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Events of the whole cluster, also in the folder of a project
+    #[arg(short, long, conflicts_with = "services")]
+    all: bool,
     /// Number of events, the newest
     #[arg(short = 'n', long, value_name = "NUMBER", default_value_t = 10)]
     lines: u32,
@@ -33,27 +38,53 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let bundle = match &args.bundle {
-        Some(reference) => Some(session.bundle(reference).await?.bundle_id),
-        None => None,
+    let is_cluster =
+        args.all || args.services.is_empty() && session.present_project().await?.is_none();
+    let source = match is_cluster {
+        true => None,
+        false => Some(Source::of(&args.services, true, session).await?),
     };
     if args.follow {
         return tokio::select! {
-            followed = follow(args, bundle.as_deref(), session) => followed,
+            followed = follow(args, source, session) => followed,
             _ = tokio::signal::ctrl_c() => Ok(Exit::Done),
         };
     }
     let client = session.client()?;
-    let events = match &bundle {
-        Some(id) => session.answer(client.bundle_events(id, args.lines)).await?,
-        None => session.answer(client.events(args.lines)).await?,
-    };
-    let text = match session.format() {
-        Format::Table => table(&events, bundle.is_some()),
-        _ => columns(&events, bundle.is_some(), args.utc),
+    let events = session.answer(newest(&client, source.as_ref(), args.lines)).await?;
+    let text = match &source {
+        Some(source) if source.project.is_some() => {
+            events.iter().map(|it| line(Some(source), it, args, session) + "\n").collect()
+        }
+        _ if session.format() == Format::Table => table(&events, source.is_some()),
+        _ => columns(&events, source.is_some(), args.utc),
     };
     session.show(&text, &json!(events))?;
     Ok(Exit::Done)
+}
+
+async fn newest(
+    client: &Client,
+    source: Option<&Source>,
+    count: u32,
+) -> Result<Vec<EventLine>, ClientError> {
+    let Some(source) = source else { return client.events(count).await };
+    let mut events = Vec::new();
+    for release in source.releases.keys() {
+        match client.bundle_events(release, count).await {
+            // An old release has left the history.
+            Err(error) if source.project.is_some() && error.status() == Some(404) => {}
+            own => events.extend(own?),
+        }
+    }
+    events.sort_by_key(|it| it.timestamp);
+    events.drain(..events.len().saturating_sub(count as usize));
+    Ok(events)
+}
+
+/// Without the ids that follow it.
+fn sentence(event: &EventLine) -> &str {
+    event.description.split(" bundle=").next().unwrap_or_default()
 }
 
 fn table(events: &[EventLine], is_single: bool) -> String {
@@ -61,10 +92,7 @@ fn table(events: &[EventLine], is_single: bool) -> String {
     for event in events {
         let name = event.event.rsplit('.').next().unwrap_or_default();
         // The ids of a single bundle say nothing new.
-        let details = match event.description.split_once(" bundle=") {
-            Some((details, _)) if is_single => details,
-            _ => &event.description,
-        };
+        let details = if is_single { sentence(event) } else { &event.description };
         let age = times::age(&event.timestamp.to_string());
         table.row([age.as_str(), &event.host, name, details]);
     }
@@ -89,17 +117,18 @@ fn columns(events: &[EventLine], is_single: bool, utc: bool) -> String {
     table.text()
 }
 
-/// The stream covers the whole cluster; `only` is the id of a bundle.
-async fn follow(args: &Args, only: Option<&str>, session: &mut Session<'_>) -> Result<Exit, Error> {
+/// The stream covers the whole cluster.
+async fn follow(
+    args: &Args,
+    mut source: Option<Source>,
+    session: &mut Session<'_>,
+) -> Result<Exit, Error> {
     let client = session.client()?;
     let mut stream = client.follow_events(None).await;
     // The stream is opened first, so that no event is lost between both.
-    let earlier = match only {
-        Some(id) => client.bundle_events(id, args.lines).await?,
-        None => client.events(args.lines).await?,
-    };
+    let earlier = newest(&client, source.as_ref(), args.lines).await?;
     for event in &earlier {
-        show(session, event, args.utc)?;
+        session.show_next(&line(source.as_ref(), event, args, session), &json!(event))?;
     }
     let (mut retry, mut last_id) = (Retry::default(), None);
     let mut shown = earlier.into_iter().map(|it| it.id).collect();
@@ -107,7 +136,7 @@ async fn follow(args: &Args, only: Option<&str>, session: &mut Session<'_>) -> R
         match stream {
             Ok(open) => {
                 retry = Retry::default();
-                read(open, (&mut last_id, &mut shown), only, args, session).await?;
+                read(open, (&mut last_id, &mut shown), &mut source, args, session).await?;
             }
             Err(error) => retry.after(error, session)?,
         }
@@ -120,20 +149,31 @@ async fn follow(args: &Args, only: Option<&str>, session: &mut Session<'_>) -> R
 async fn read(
     mut stream: EventStream,
     (last_id, shown): (&mut Option<String>, &mut VecDeque<String>),
-    only: Option<&str>,
+    source: &mut Option<Source>,
     args: &Args,
     session: &mut Session<'_>,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     while let Ok(Some(frame)) = stream.next().await {
-        *last_id = stream.last_id().map(str::to_owned);
         if frame.event.as_deref() == Some("lagged") {
             session.output.warning("some events are missing here: they came too fast");
             *last_id = None;
-        } else if let Ok(event) = serde_json::from_str::<EventLine>(&frame.data)
-            && only.is_none_or(|id| event.bundle_id.as_deref() == Some(id))
+            continue;
+        }
+        if let Some(source) = source.as_mut().filter(|it| it.project.is_some())
+            && frame.event.as_deref() == Some("bundleInfoAdded")
+        {
+            match session.client()?.bundles().await {
+                // The next stream repeats this event.
+                Err(error) if error.is_connection() => break,
+                all => source.add_releases(&all?, true),
+            };
+        }
+        *last_id = stream.last_id().map(str::to_owned);
+        if let Ok(event) = serde_json::from_str::<EventLine>(&frame.data)
+            && source.as_ref().is_none_or(|it| service_of(it, &event).is_some())
             && (event.id.is_empty() || !shown.contains(&event.id))
         {
-            show(session, &event, args.utc)?;
+            session.show_next(&line(source.as_ref(), &event, args, session), &json!(event))?;
             shown.push_front(event.id);
             shown.truncate(SHOWN_MAX);
         }
@@ -141,14 +181,25 @@ async fn read(
     Ok(())
 }
 
-fn show(session: &mut Session<'_>, event: &EventLine, utc: bool) -> Result<(), Failure> {
-    let time = event.timestamp.to_string();
+fn service_of<'s>(source: &'s Source, event: &EventLine) -> Option<&'s String> {
+    source.releases.get(event.bundle_id.as_ref()?)
+}
+
+fn line(source: Option<&Source>, event: &EventLine, args: &Args, session: &Session<'_>) -> String {
+    let (time, host) = (event.timestamp.to_string(), &event.host);
     let time = match session.format() {
-        Format::Table => times::clock(&time, utc),
-        _ => times::full(&time, utc),
+        Format::Table => times::clock(&time, args.utc),
+        _ => times::full(&time, args.utc),
     };
-    let line = plain(&format!("{time} {} {} {}", event.host, event.event, event.description));
-    session.show_next(line.trim_end(), &json!(event))
+    let source = source.filter(|it| it.project.is_some());
+    let line = match source.and_then(|it| Some((service_of(it, event)?, it.width()))) {
+        Some((service, width)) => {
+            let instance = event.instance.as_deref().unwrap_or_default();
+            format!("{time} {host} {service:width$} {instance:7.7} | {}", sentence(event))
+        }
+        None => format!("{time} {host} {} {}", event.event, event.description),
+    };
+    plain(line.trim_end())
 }
 
 /// Opens a stream again that has broken off. A daemon that was killed is back within 15 s, or its peers

@@ -1,6 +1,6 @@
 //! `conduct exec`
 
-use conduct_api::SessionAction;
+use conduct_api::{ExecOptions, SessionAction, TerminalSize};
 
 use crate::Exit;
 use crate::errors::Error;
@@ -26,16 +26,32 @@ pub(crate) struct Args {
     /// Give the command no terminal
     #[arg(short = 'T', long)]
     no_tty: bool,
+    /// Run it as this user of the image
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// Folder in which it starts
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<String>,
+    /// Set a variable
+    #[arg(short, long, value_name = "NAME=VALUE", value_parser = crate::bndl::variable)]
+    env: Vec<(String, String)>,
+}
+
+impl Args {
+    fn action(&self, terminal: Option<TerminalSize>) -> SessionAction {
+        let command =
+            if self.command.is_empty() { vec!["sh".to_owned()] } else { self.command.clone() };
+        let (user, workdir, env) = (self.user.clone(), self.workdir.clone(), self.env.clone());
+        SessionAction::Exec { command, terminal, options: ExecOptions { user, workdir, env } }
+    }
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let command =
-        if args.command.is_empty() { vec!["sh".to_owned()] } else { args.command.clone() };
     #[cfg(unix)]
     if !args.no_tty && terminal::is_present() {
-        return terminal::run(args, command, session).await;
+        return terminal::run(args, session).await;
     }
-    let action = SessionAction::Exec { command, terminal: None };
+    let action = args.action(None);
     let (mut sender, receiver) =
         session.enter(&args.bundle, args.component.as_deref(), &action).await?;
     let sending = sender.send_all(tokio::io::stdin());
@@ -47,7 +63,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 mod terminal {
     use std::io::{self, IsTerminal as _};
 
-    use conduct_api::{SessionAction, SessionFrame, TerminalSize};
+    use conduct_api::{SessionFrame, TerminalSize};
     use conduct_client::SessionSender;
     use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
     use tokio::io::AsyncReadExt as _;
@@ -60,12 +76,8 @@ mod terminal {
         io::stdin().is_terminal() && io::stdout().is_terminal()
     }
 
-    pub(super) async fn run(
-        args: &Args,
-        command: Vec<String>,
-        session: &mut Session<'_>,
-    ) -> Result<Exit, Error> {
-        let action = SessionAction::Exec { command, terminal: Some(terminal_size()) };
+    pub(super) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+        let action = args.action(Some(terminal_size()));
         let (mut sender, receiver) =
             session.enter(&args.bundle, args.component.as_deref(), &action).await?;
         let _raw = RawMode::enter().or_fail(Exit::Failed, "could not set up the terminal")?;

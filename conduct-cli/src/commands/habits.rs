@@ -42,6 +42,9 @@ pub(super) fn rewrite(conduct: &Command, arguments: Vec<OsString>) -> Vec<OsStri
             ("exec", "-i" | "-t" | "-it" | "-ti" | "--interactive" | "--tty")
             | ("run", "-it" | "-ti" | "-T" | "--no-deps")
             | ("down", "--remove-orphans") => {}
+            ("exec", "-u" | "--user" | "-w" | "--workdir" | "-e" | "--env") => {
+                line.extend([word].into_iter().chain(words.next()));
+            }
             ("down", "-v") => line.push("--volumes".into()),
             _ if names_project(&word, words.peek()) => {
                 line.extend(["--project".into()].into_iter().chain(words.next()));
@@ -68,6 +71,7 @@ mod tests {
     fn lines_of_compose_are_understood_and_those_of_conductr_stay() {
         for (typed, meant) in [
             ("exec -it db psql -t -i", "exec db psql -t -i"),
+            ("exec -u root -it db sh", "exec -u root db sh"),
             ("-p logs ps", "--project logs ps"),
             ("ps -p shop", "ps --project shop"),
             ("-f a.yaml --profile x up -d", "up -f a.yaml --profile x -d"),

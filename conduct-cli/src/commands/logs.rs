@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conduct_api::{Bundle, LogLevel, LogLine, LogPattern, LogQuery, ProjectService, Timestamp};
+use conduct_api::{LogLevel, LogLine, LogPattern, LogQuery, Timestamp};
 use conduct_client::{Client, ClientError};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use super::events::Retry;
 use crate::errors::Error;
-use crate::projects::{Chosen, releases_of};
+use crate::projects::Source;
 use crate::session::{Format, Session};
 use crate::{Exit, Failure, Table, plain, times};
 
@@ -64,15 +64,7 @@ pub(crate) struct Args {
 }
 
 fn lines(text: &str) -> Result<u32, std::num::ParseIntError> {
-    if text == "all" { Ok(LINES_MAX) } else { text.parse() }
-}
-
-/// Whose lines are shown.
-struct Source {
-    /// `None` for a single bundle.
-    project: Option<(String, Vec<ProjectService>)>,
-    /// The id of each release, with the name of its service.
-    releases: BTreeMap<String, String>,
+    if text == "all" { Ok(u32::MAX) } else { text.parse() }
 }
 
 enum Received {
@@ -83,17 +75,7 @@ enum Received {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let source = match session.choose(&args.services).await? {
-        Chosen::Bundle(it) => {
-            Source { project: None, releases: [(it.bundle_id, String::new())].into() }
-        }
-        Chosen::Services(project, services) => {
-            let mut source =
-                Source { project: Some((project.name, services)), releases: BTreeMap::new() };
-            source.add_releases(&session.bundles().await?, args.previous);
-            source
-        }
-    };
+    let source = Source::of(&args.services, args.previous, session).await?;
     let has_filter = args.grep.is_some() || args.since.is_some() || args.level.is_some();
     let usual = match (has_filter || source.project.is_some(), args.follow) {
         (true, _) => LINES_MAX,
@@ -101,14 +83,14 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         (false, false) => LINES,
     };
     let query = LogQuery {
-        count: Some(args.lines.unwrap_or(usual).max(1)),
+        count: Some(args.lines.unwrap_or(usual).clamp(1, LINES_MAX)),
         previous: args.previous,
         grep: args.grep.clone(),
         since: args.since,
         level: args.level,
         ..LogQuery::default()
     };
-    let (mut lines, mut warned) = (Vec::new(), None);
+    let (mut lines, mut warned, mut is_cut) = (Vec::new(), None, false);
     // Streams would send the earlier lines of one service after those of the other.
     for (id, service) in source
         .releases
@@ -123,10 +105,15 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
                 "lines may be missing, because these nodes did not answer: {hosts}"
             ));
         }
-        if has_filter && args.lines.is_none() && own.len() >= LINES_MAX as usize {
-            session.hint(format_args!("These are the newest {LINES_MAX} lines that match."));
-        }
+        is_cut |= own.len() >= LINES_MAX as usize;
         lines.extend(own.into_iter().map(|line| (service.clone(), line)));
+    }
+    if is_cut && args.lines > Some(LINES_MAX) {
+        session
+            .output
+            .warning(format_args!("only the newest {LINES_MAX} lines of a service can be shown"));
+    } else if is_cut && has_filter && args.lines.is_none() {
+        session.hint(format_args!("These are the newest {LINES_MAX} lines that match."));
     }
     if source.project.is_some() {
         lines.sort_by_key(|(_, line)| line.timestamp);
@@ -141,7 +128,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let text = if source.project.is_some() {
         lines
             .iter()
-            .map(|(service, line)| source.text(args, service, line, session) + "\n")
+            .map(|(service, line)| text(&source, args, (service, line), session) + "\n")
             .collect()
     } else {
         let mut table = Table::new(&["TIME", "HOST", "LOG"]);
@@ -154,30 +141,18 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     Ok(Exit::Done)
 }
 
-impl Source {
-    /// Adds the releases that run or ran last, and returns the new ones.
-    fn add_releases(&mut self, bundles: &[Bundle], with_old: bool) -> Vec<(String, String)> {
-        let Some((project, services)) = &self.project else { return Vec::new() };
-        let all = services.iter().flat_map(|service| {
-            let releases = releases_of(project, &service.name, bundles);
-            let shown = releases
-                .filter(move |it| with_old || !it.is_spare || !it.bundle_executions.is_empty());
-            shown.map(|it| (it.bundle_id.clone(), service.name.clone()))
-        });
-        let new: Vec<_> = all.filter(|(id, _)| !self.releases.contains_key(id)).collect();
-        self.releases.extend(new.clone());
-        new
+fn text(
+    source: &Source,
+    args: &Args,
+    (service, line): (&str, &LogLine),
+    session: &Session<'_>,
+) -> String {
+    let time = time(session, line, args.utc);
+    if source.project.is_none() {
+        return plain(&format!("{time} {} {}", line.host, line.message));
     }
-
-    fn text(&self, args: &Args, service: &str, line: &LogLine, session: &Session<'_>) -> String {
-        let time = time(session, line, args.utc);
-        let Some((_, services)) = &self.project else {
-            return plain(&format!("{time} {} {}", line.host, line.message));
-        };
-        let width = services.iter().map(|it| it.name.len()).max().unwrap_or(0);
-        let time = if args.timestamps { time + " " } else { String::new() };
-        plain(&format!("{service:width$} {:.7} | {time}{}", line.instance, line.message))
-    }
+    let (time, width) = (if args.timestamps { time + " " } else { String::new() }, source.width());
+    plain(&format!("{service:width$} {:.7} | {time}{}", line.instance, line.message))
 }
 
 fn document(service: &str, line: &LogLine) -> serde_json::Value {
@@ -212,7 +187,7 @@ async fn follow(
         if shown.get(&line.instance).is_none_or(|last| line.sequence > *last || line.sequence == 0)
         {
             session.show_next(
-                &source.text(args, service, &line, session),
+                &text(source, args, (service, &line), session),
                 &document(service, &line),
             )?;
             shown.insert(line.instance, line.sequence);

@@ -90,6 +90,7 @@ commands! {
         Shared("See what services do, and why one does not run") => {
             Ps => ps needs View,
             Logs => logs needs Logs,
+            Events => events needs View,
             Top => top needs View,
             Why => why needs View,
         }
@@ -141,7 +142,6 @@ commands! {
             Load => load needs Deploy,
             Unload => unload needs Deploy,
             Deploy => deploy needs Deploy,
-            Events => events needs View,
             ServiceNames => service_names needs View,
             Acls => acls needs View,
             Members => members needs View,

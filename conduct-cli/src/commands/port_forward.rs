@@ -21,9 +21,10 @@ const CONNECTIONS_MAX: usize = 256;
 ///
 /// The ports need not be public. Each new connection goes to an instance that runs at that moment.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct port-forward shop-db 15432:5432")]
+#[command(after_help = "Example: conduct port-forward db 15432:5432")]
 pub(crate) struct Args {
-    /// Bundle, or the id of one of its instances
+    /// Service, or the id of one of its instances
+    #[arg(value_name = "SERVICE")]
     bundle: String,
     /// Ports to forward; :REMOTE takes a free local port [default: all of its endpoints]
     #[arg(value_name = "[LOCAL:]REMOTE", value_parser = parse_ports)]

@@ -1,14 +1,16 @@
 //! `conduct restart`
 
+use super::run::scale;
 use crate::errors::Error;
-use crate::projects::Chosen;
+use crate::projects::{Chosen, release_of};
 use crate::rollouts::RolloutOptions;
 use crate::session::Session;
 use crate::{Exit, plain};
 
 /// Replace all instances of services by new ones, one at a time
 ///
-/// A new instance is ready before an old one stops, unless the two would share volumes or ports.
+/// A new instance is ready before an old one stops, unless the two would share volumes or ports. A stopped
+/// service starts.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example: conduct restart web",
@@ -18,7 +20,7 @@ use crate::{Exit, plain};
     }
 )]
 pub(crate) struct Args {
-    /// Services to restart [default: all running services of the project]
+    /// Services to restart [default: all of the project]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
@@ -33,6 +35,17 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             for it in services {
                 if it.scale > 0 && !it.is_job && it.state != "completed" {
                     ids.push(it.bundle);
+                } else if it.scale == 0 && it.replicas > 0 && !it.is_job {
+                    let release = release_of(&it, &session.bundles().await?);
+                    scale(
+                        session,
+                        &release,
+                        it.replicas,
+                        None,
+                        false,
+                        &args.rollout.wait_options(),
+                    )
+                    .await?;
                 } else {
                     let (name, state) = (plain(&it.name), plain(&it.state));
                     let start = session.command(&format!("start {name}"));

@@ -38,7 +38,7 @@ pub(crate) struct StartOptions {
     /// Number of instances [default: 1]
     #[arg(long, value_name = "NUMBER")]
     pub scale: Option<u32>,
-    /// Use only nodes where this service or bundle runs
+    /// Use only nodes where this service runs
     #[arg(long, value_name = "SERVICE")]
     affinity: Option<String>,
     /// Take its service names, paths and ports from others; needs the role admin
@@ -215,7 +215,7 @@ async fn failed_start(
     accepted: &Accepted,
 ) -> Result<Failure, Error> {
     let (client, id) = (session.client()?, &accepted.bundle_id);
-    let name = plain(bundle.name());
+    let name = session.label(bundle.name());
     let events = client.bundle_events(id, EVENTS_MAX).await.unwrap_or_default();
     let message = match bundle.last_failure.as_ref().filter(|_| bundle.completed > 0) {
         Some(of_job) => format!("{name} {}", plain(&of_job.reason)),
@@ -234,6 +234,9 @@ async fn failed_start(
         failure.detail(format_args!("{stream}  {}", plain(&line.message)))
     });
     let failure = match lines.iter().rev().find_map(|line| missing_variable(&line.message)) {
+        Some(variable) if session.named_project.is_some() => {
+            failure.hint(format_args!("Set {variable} in the environment of the service."))
+        }
         Some(variable) => {
             failure.hint(format_args!("Fix it with: conduct load FILE --env {variable}=…"))
         }

@@ -7,8 +7,6 @@ use crate::session::Session;
 use crate::{Exit, plain};
 
 /// Start stopped services again, with the replicas of their last apply
-///
-/// For a bundle of ConductR, it is the same as conduct run.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct start worker")]
 pub(crate) struct Args {

@@ -21,7 +21,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct top --watch")]
 pub(crate) struct Args {
-    /// Only instances of this service, or of those whose name begins so
+    /// Only instances of this service, or of those whose name begins so [default: of the project of this folder, or all]
     #[arg(value_name = "SERVICE")]
     name: Option<String>,
     /// Show new numbers every second, until Ctrl-C
@@ -42,18 +42,25 @@ async fn show(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
         Some(name) => session.qualify(name).await?,
         None => String::new(),
     };
+    if args.name.is_none() {
+        session.named_project = session.present_project().await?.map(|it| it.name);
+    }
     let mut before = client.usage().await?;
     loop {
         tokio::time::sleep(INTERVAL).await;
         let (mut now, mut bundles) = tokio::try_join!(client.usage(), client.bundles())?;
         now.sort_by_key(|node| by_address(&node.host));
-        if bundles.iter().any(|it| it.name().starts_with(name)) {
+        if let Some(project) = &session.named_project {
+            bundles.retain(|it| {
+                it.attributes.system == *project && (name.is_empty() || it.name() == name)
+            });
+        } else if bundles.iter().any(|it| it.name().starts_with(name)) {
             bundles.retain(|it| it.name().starts_with(name));
         } else {
             bundles = crate::bundles::find(&bundles, name).into_iter().cloned().collect();
         }
         let (nodes_text, nodes) = nodes(&before, &now);
-        let (instances_text, instances) = instances(&before, &now, &bundles);
+        let (instances_text, instances) = instances(&before, &now, &bundles, session);
         let text = format!("{nodes_text}\n{instances_text}");
         let document = json!({"nodes": nodes, "instances": instances});
         match session.format() {
@@ -81,7 +88,12 @@ fn nodes(before: &[NodeUsage], now: &[NodeUsage]) -> (String, Vec<Value>) {
     (table.text(), documents)
 }
 
-fn instances(before: &[NodeUsage], now: &[NodeUsage], bundles: &[Bundle]) -> (String, Vec<Value>) {
+fn instances(
+    before: &[NodeUsage],
+    now: &[NodeUsage],
+    bundles: &[Bundle],
+    session: &Session<'_>,
+) -> (String, Vec<Value>) {
     let mut rows = Vec::new();
     for bundle in bundles {
         for instance in &bundle.bundle_executions {
@@ -106,7 +118,7 @@ fn instances(before: &[NodeUsage], now: &[NodeUsage], bundles: &[Bundle]) -> (St
     for (bundle, instance, load) in rows {
         let restarts = bundle.bundle_scale.as_ref().map_or(0, |it| it.nr_of_reschedules);
         let (id, name, host) = (&instance.instance, bundle.name(), &instance.host);
-        let names = [name.to_owned(), id.chars().take(7).collect(), host.clone()];
+        let names = [session.label(name), id.chars().take(7).collect(), host.clone()];
         table.row(names.into_iter().chain(load.cells()).chain([restarts.to_string()]));
         documents.push(
             json!({"id": id, "name": name, "host": host, "restarts": restarts, "usage": load}),

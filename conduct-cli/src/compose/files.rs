@@ -54,6 +54,28 @@ pub(crate) fn default_file(folder: &Path) -> Option<PathBuf> {
     FILE_NAMES.iter().map(|name| folder.join(name)).find(|path| path.exists())
 }
 
+/// This folder if it has a Compose file, or else the nearest above. A file of another user does not count
+/// there: anyone can write one into `/tmp`.
+fn default_folder() -> Option<PathBuf> {
+    if default_file(Path::new(".")).is_some() {
+        return Some(".".into());
+    }
+    let here = std::env::current_dir().ok()?;
+    let mut above = here.ancestors().skip(1);
+    let (folder, file) = above.find_map(|it| Some((it, default_file(it)?)))?;
+    #[cfg(unix)]
+    {
+        use std::os::unix::fs::MetadataExt as _;
+        let owner = fs::symlink_metadata(&file).ok()?.uid();
+        // Others could add an override file or variables.
+        let is_open = fs::metadata(folder).ok()?.mode() & 0o002 != 0;
+        if is_open || owner != nix::unistd::geteuid().as_raw() {
+            return None;
+        }
+    }
+    file.is_file().then(|| folder.to_owned())
+}
+
 #[derive(Debug)]
 struct ThisMachine;
 
@@ -144,7 +166,7 @@ fn canonical(path: &Path) -> Result<PathBuf, Failure> {
 impl FileOptions {
     /// Whether a command that names no file has one.
     pub(crate) fn has_default() -> bool {
-        default_file(Path::new(".")).is_some() || crate::session::variable("COMPOSE_FILE").is_some()
+        default_folder().is_some() || crate::session::variable("COMPOSE_FILE").is_some()
     }
 
     /// Takes the first word for a Compose file, if it cannot be the name of a service. Returns the others.
@@ -213,7 +235,8 @@ impl FileOptions {
     async fn open(&self, session: &mut Session<'_>) -> Result<(Reader, Vec<Value>), Error> {
         let mut named = [&session.options.compose_files[..], &self.files].concat();
         if named.is_empty() {
-            let folder = self.project_directory.as_deref().unwrap_or(Path::new("."));
+            let folder =
+                self.project_directory.clone().or_else(default_folder).unwrap_or(".".into());
             named = match std::env::var("COMPOSE_FILE") {
                 Ok(list) if !list.is_empty() => list.split(':').map(str::to_owned).collect(),
                 _ => vec![folder.display().to_string()],

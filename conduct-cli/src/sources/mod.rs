@@ -38,8 +38,13 @@ pub(crate) struct SourceOptions {
     /// Use earlier downloads only [env: CONDUCTR_OFFLINE_MODE]
     #[arg(long)]
     offline: bool,
-    /// Folder for downloaded bundles [env: CONDUCTR_BUNDLE_RESOLVE_CACHE_DIR]
-    #[arg(long, value_name = "DIR", hide_short_help = true)]
+    /// Folder for downloads [default: in the folder for settings]
+    #[arg(
+        long = "cache-dir",
+        alias = "bundle-resolve-cache-dir",
+        value_name = "DIR",
+        hide_short_help = true
+    )]
     bundle_resolve_cache_dir: Option<PathBuf>,
     /// Folder for downloaded configurations [env: CONDUCTR_CONFIGURATION_RESOLVE_CACHE_DIR]
     #[arg(long, value_name = "DIR", hide_short_help = true)]
@@ -164,7 +169,7 @@ impl Sources {
             }
             let pipe = fs::File::open(path);
             let pipe = pipe.or_fail(Exit::Failed, format_args!("could not read {path}"))?;
-            return copy_pipe(pipe, path, || format!("{path} is empty"));
+            return copy_pipe(pipe, kind, path, || format!("{path} is empty"));
         }
         let no_file =
             Failure::new(Exit::NotFound, format_args!("there is no file or folder {named}"));
@@ -416,17 +421,20 @@ fn stdin(kind: Kind) -> Result<Fetched, Failure> {
             Failure::new(Exit::Usage, format!("no {what} is given, and stdin is a terminal"));
         return Err(failure.hint(format!("Name a file or folder, or pipe something in: {example}")));
     }
-    copy_pipe(stdin, "stdin", || format!("no {what} is given, and stdin is empty"))
+    copy_pipe(stdin, kind, "stdin", || format!("no {what} is given, and stdin is empty"))
 }
 
 /// A pipe, such as `<(bndl shop)`, can be read only once and only from its beginning.
 fn copy_pipe(
-    mut pipe: impl io::Read,
+    pipe: impl io::Read,
+    kind: Kind,
     name: &str,
     if_empty: impl FnOnce() -> String,
 ) -> Result<Fetched, Failure> {
     let mut file = NamedTempFile::new().or_fail(Exit::Failed, "could not make a temporary file")?;
-    let copied = io::copy(&mut pipe, file.as_file_mut());
+    // The reader of Compose files refuses far less, and says so.
+    let bytes_max = if kind == Kind::Compose { 64 << 20 } else { u64::MAX };
+    let copied = io::copy(&mut pipe.take(bytes_max), file.as_file_mut());
     if copied.or_fail(Exit::Failed, format_args!("could not read {name}"))? == 0 {
         return Err(Failure::new(Exit::Usage, if_empty()));
     }

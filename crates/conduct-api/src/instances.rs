@@ -98,20 +98,25 @@ pub enum SessionAction {
     Exec {
         command: Vec<String>,
         terminal: Option<TerminalSize>,
+        #[serde(default)]
+        options: ExecOptions,
     },
     /// Input and output are those of a TCP connection.
-    Connect {
-        port: u16,
-    },
+    Connect { port: u16 },
     /// The output is an archive of this file or folder.
-    Download {
-        path: String,
-    },
+    Download { path: String },
     /// The input is such an archive. If `path` is a folder, the copy gets `name` inside it.
-    Upload {
-        path: String,
-        name: String,
-    },
+    Upload { path: String, name: String },
+}
+
+/// How a command in a container differs from the container's own.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ExecOptions {
+    /// `user` or `user:group`, names or ids.
+    pub user: Option<String>,
+    pub workdir: Option<String>,
+    pub env: Vec<(String, String)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

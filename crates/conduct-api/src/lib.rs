@@ -44,9 +44,9 @@ pub use console::{
     Overview, ProgramMessage, ReleaseTraffic, RolloutTraffic, UsagePoint, Variable,
 };
 pub use instances::{
-    FailingCheck, InstanceChecks, InstanceUsage, NodeUsage, SESSION_PROTOCOL, SessionAction,
-    SessionFrame, SessionFrameError, SessionQuery, SessionRequest, TerminalSize, Usage,
-    VolumeUsage,
+    ExecOptions, FailingCheck, InstanceChecks, InstanceUsage, NodeUsage, SESSION_PROTOCOL,
+    SessionAction, SessionFrame, SessionFrameError, SessionQuery, SessionRequest, TerminalSize,
+    Usage, VolumeUsage,
 };
 pub use keys::{
     AUTHORITIES_HEADER, JoinDuty, JoinToken, JoinTokenError, JoinTokenInfo, JoinTokenRequest,

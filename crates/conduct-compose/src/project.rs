@@ -11,6 +11,8 @@ use crate::service::Service;
 use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, map_texts, text};
 
 const SERVICES_MAX: usize = 200;
+/// Of `PROJECT-SERVICE`.
+const FULL_NAME_BYTES_MAX: usize = 128;
 
 pub struct Project {
     pub name: String,
@@ -119,6 +121,12 @@ fn read_services(
     add_awaited_healthchecks(&mut definitions);
     let (mut jobs, mut pending) = (BTreeSet::new(), Vec::new());
     for (name, definition) in &definitions {
+        let bytes_max = FULL_NAME_BYTES_MAX.saturating_sub(project.len() + 1);
+        if name.len() > bytes_max {
+            let message =
+                format!("the name of a service of {project} has at most {bytes_max} bytes");
+            return Err(Mistake::at(definition, message));
+        }
         let dependencies = dependencies(definition, &definitions, &mut jobs, reader);
         let dependencies = reader.problems.keep(dependencies).unwrap_or_default();
         let depends_on = dependencies.into_iter().map(str::to_owned).collect();

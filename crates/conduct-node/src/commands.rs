@@ -799,7 +799,7 @@ impl Node {
                     Some(winner) => raced(winner.amount()),
                     None => "another was asked for at the same time".to_owned(),
                 },
-                LostTo::Unload => "the bundle was unloaded".to_owned(),
+                LostTo::Unload => "the release was removed".to_owned(),
             };
             self.superseded(request, bundle, by);
         }

@@ -497,7 +497,7 @@ pub enum Refusal {
     #[error("the archive of bundle {} is not on this node", .0.short())]
     ArchiveMissing(BundleId),
     /// A load needs two copies of its archives.
-    #[error("no second node has room for the archive of bundle {}", .0.short())]
+    #[error("no second node has room for the archive of {}", .0.short())]
     NoRoomForArchive(BundleId),
     /// `exclusive = true` with `on-quarantine = keep`: it could run twice.
     #[error("a bundle that is exclusive or has volumes cannot keep running in quarantine")]
@@ -508,7 +508,7 @@ pub enum Refusal {
     HasVolume(VolumeId),
     #[error("the value takes {bytes} bytes, at most {max} fit into a record")]
     RecordSize { bytes: usize, max: usize },
-    #[error("a bundle has at most {max} instances, {wanted} were asked for")]
+    #[error("a service has at most {max} instances, {wanted} were asked for")]
     ScaleSize { wanted: u32, max: u32 },
     #[error("node {} is no member", .0.short())]
     NoSuchNode(NodeKey),

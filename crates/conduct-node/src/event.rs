@@ -258,10 +258,10 @@ impl EventKind {
                 format!("{} is damaged or missing here, fetching it again", archive.short())
             }
             K::ArchiveDeleted { archive } => {
-                format!("deleted {}, no loaded bundle needs it", archive.short())
+                format!("deleted {}, no release needs it", archive.short())
             }
             K::Scheduling(decision) => decision.sentence(name),
-            K::Starting { seeds: 0 } => "starting, first of its system".to_owned(),
+            K::Starting { seeds: 0 } => "starting as the first instance".to_owned(),
             K::Starting { seeds } => {
                 format!("starting beside {}", counted(*seeds, "other", "others"))
             }

@@ -12,9 +12,9 @@ pub(crate) type ImageFailure = Box<dyn std::error::Error + Send + Sync>;
 pub enum RuntimeError {
     #[error("the archive {0} is not on this node")]
     NoArchive(String),
-    #[error("could not unpack the bundle")]
+    #[error("could not unpack the release")]
     Unpack(#[source] ArchiveError),
-    #[error("the bundle cannot be used: {0}")]
+    #[error("the release cannot be used: {0}")]
     Descriptor(String),
     #[error("could not {what} {path}")]
     File { what: &'static str, path: PathBuf, source: io::Error },

@@ -1,25 +1,28 @@
 //! The helper process `enter`: runs the command or the copy of a session inside an instance.
 //!
-//! A command gets no more rights than the component has. The helper stays outside and outlives it,
+//! A command gets no more rights than the component could have. The helper stays outside and outlives it,
 //! because an instance cannot end while one of its processes is not reaped.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter};
+use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use conduct_api::{SessionAction, SessionRequest};
+use conduct_api::{ExecOptions, SessionAction, SessionRequest};
 use conduct_image::copy::{pack, unpack};
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::libc;
 use nix::sched::{CloneFlags, setns};
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::{Mode, umask};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{self, Gid, Pid, Uid, alarm, geteuid};
 
 use crate::cgroup::Cgroups;
-use crate::container::Plan;
+use crate::container::{Plan, exec_process};
 use crate::folder::{RunFolder, read_json};
 use crate::isolation::Entrance;
 use crate::network::Namespaces;
@@ -106,10 +109,16 @@ impl Target {
             Namespaces::of_process(read(&self.folder.shim_pid())?)?.enter()?;
         }
         match (&request.action, &self.component.container) {
-            (SessionAction::Exec { command, terminal }, Some(container)) => {
-                self.run_in_container(container, command, terminal.is_some())
+            (
+                SessionAction::Exec { options, .. },
+                None | Some(ContainerSpec { engine: Engine::Docker(_), .. }),
+            ) if *options != ExecOptions::default() => {
+                Err(io::Error::other("--user, --workdir and --env need a component with an image"))
             }
-            (SessionAction::Exec { command, terminal }, None) => {
+            (SessionAction::Exec { command, terminal, options }, Some(container)) => {
+                self.run_in_container(container, command, options, terminal.is_some())
+            }
+            (SessionAction::Exec { command, terminal, .. }, None) => {
                 let mut script = self.script();
                 script.args(command).envs(terminal.map(|_| ("TERM", "xterm")));
                 self.run_as_process(script, terminal.is_some())
@@ -162,28 +171,42 @@ impl Target {
         &self,
         container: &ContainerSpec,
         command: &[String],
+        options: &ExecOptions,
         has_terminal: bool,
     ) -> io::Result<u8> {
         let pid_file = tempfile::NamedTempFile::new_in(self.folder.path())?;
+        // Variables may hold passwords, so they are neither on a disk nor in an argument.
+        let mut process = File::from(memfd_create(c"process", MFdFlags::MFD_CLOEXEC)?);
         let mut engine;
         match &container.engine {
             Engine::Runc(runc) => {
+                let name = &self.component.name;
+                let plan: Plan = read(&self.folder.container_plan(name))?;
+                let config = read(&self.folder.container_bundle(name).join("config.json"))?;
+                serde_json::to_writer(
+                    &mut process,
+                    &exec_process(&plan, config, command, options, has_terminal)?,
+                )?;
+                fcntl(&process, FcntlArg::F_SETFD(FdFlag::empty()))?;
                 engine = Command::new(&runc.program);
                 engine
                     .arg("--root")
                     .arg(&runc.states)
                     .args(["exec", "--pid-file"])
                     .arg(pid_file.path());
+                engine.arg(format!("--process=/proc/self/fd/{}", process.as_raw_fd()));
+                engine.args(["--", &container.id]);
             }
             Engine::Docker(docker) => {
                 engine = Command::new(docker);
                 engine.args(["exec", "--interactive"]);
+                if has_terminal {
+                    engine.args(["--tty", "--env", "TERM=xterm"]);
+                }
+                engine.args(["--", &container.id]).args(command);
             }
         }
-        if has_terminal {
-            engine.args(["--tty", "--env", "TERM=xterm"]);
-        }
-        engine.args(["--", &container.id]).args(command).env_remove("NOTIFY_SOCKET");
+        engine.env_remove("NOTIFY_SOCKET");
         let signals = detach(&mut engine, has_terminal)?;
         let pid = engine.spawn()?.id();
         // After the end of the command, runc still waits for processes that have its output open.

@@ -138,7 +138,7 @@ impl Decision {
                 format!("no node can take {missing} more{}", each.collect::<String>())
             }
             Decision::AllPlaced => "every instance has a node".to_owned(),
-            Decision::StartOrdered { seeds: 0 } => "starts as the first of its system".to_owned(),
+            Decision::StartOrdered { seeds: 0 } => "starts first".to_owned(),
             Decision::StartOrdered { seeds } => format!("starts beside {seeds} running instances"),
             Decision::Started { took } => format!("ready after {took}"),
             Decision::StartFailed { termination, attempt } => {
@@ -289,9 +289,7 @@ impl RolloutResult {
             RolloutResult::RolledBack(failure) => {
                 format!("rolled back: {}", failure.sentence(name))
             }
-            RolloutResult::Refused { .. } => {
-                "refused: another rollout of its system was running".to_owned()
-            }
+            RolloutResult::Refused { .. } => "refused: another rollout was running".to_owned(),
         }
     }
 }
@@ -397,8 +395,7 @@ impl VolumeWait {
             VolumeProblem::Changing(node) => format!("is being prepared on {}", name(*node)),
             VolumeProblem::Stopping => "is used by an instance that stops".to_owned(),
             VolumeProblem::InUse { by } => format!(
-                "allows one writer, and {by} uses it. For several instances, declare it with shared \
-                 = true or per-node = true"
+                "allows one writer, and {by} uses it. For several instances, declare it as shared or per-node"
             ),
             VolumeProblem::NodeDown(node) => format!("is on {}, which is down", name(*node)),
             VolumeProblem::Missing(node) => format!("is missing on the disk of {}", name(*node)),
@@ -426,7 +423,7 @@ impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             StopReason::ScaledDown => "fewer instances are desired",
-            StopReason::Unloaded => "its bundle was unloaded",
+            StopReason::Unloaded => "its release was removed",
             StopReason::Moved => "it moves to another node",
             StopReason::TimeLimit => "its time limit is over",
             StopReason::Cancelled => "an operator has stopped the run",
@@ -437,7 +434,7 @@ impl fmt::Display for StopReason {
                 "it is not ready yet, and a working release needs the start gate"
             }
             StopReason::Unhealthy => "its health check failed too often",
-            StopReason::CrashLoop => "its bundle is in a crash loop",
+            StopReason::CrashLoop => "its release is in a crash loop",
             StopReason::Overdue => "it did not become ready in time",
         })
     }
@@ -509,7 +506,7 @@ impl fmt::Display for Rejection {
             Rejection::VolumeFailed { why } => write!(f, "could not create a volume: {why}"),
             Rejection::TooManyVolumes => write!(
                 f,
-                "gets no more volumes: a node has at most 500, and a system {}",
+                "gets no more volumes: a node has at most 500, and a project {}",
                 Assignment::VOLUMES_MAX
             ),
             Rejection::HasVolume => f.write_str("has the volume now"),
@@ -518,7 +515,7 @@ impl fmt::Display for Rejection {
             }
             Rejection::SystemFull => write!(
                 f,
-                "gets no more of this system: it has {} instances, the most that a system may",
+                "gets no more of this project: it has {} instances, the most that a project may",
                 Assignment::SLOTS_MAX
             ),
         }
@@ -528,7 +525,7 @@ impl fmt::Display for Rejection {
 impl fmt::Display for Closed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Closed::CoreOnly => "runs no bundles",
+            Closed::CoreOnly => "runs no instances",
             Closed::Draining | Closed::Emptying => "is being drained",
             Closed::Quarantined => "is quarantined",
             Closed::Adopting => "has just started and still looks for its instances",

@@ -2,6 +2,7 @@
 
 mod snapshots;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use conduct_api::{NodeUsage, SnapshotReason, Volume, VolumeAction, VolumeChange, VolumeLocation};
@@ -41,7 +42,7 @@ enum Action {
     /// Show everything about a volume
     #[command(needs = AccessRole::View)]
     Show(Named),
-    /// Create an empty volume before a bundle needs it
+    /// Create an empty volume before a service needs it
     Create {
         #[command(flatten)]
         named: Named,
@@ -55,7 +56,7 @@ enum Action {
     /// Move a volume and its instances to another node
     ///
     /// The files are copied while the instances run. Then the instances stop, the rest is copied, and
-    /// they start on the new node. Volumes that a bundle uses together move together.
+    /// they start on the new node. Volumes that a service uses together move together.
     Move {
         #[command(flatten)]
         named: Named,
@@ -82,7 +83,7 @@ enum Action {
     Restore(Restore),
     /// Cancel a move or a restore. The volume stays as it was
     Cancel(Named),
-    /// Delete a volume that no running bundle uses
+    /// Delete a volume that no running service uses
     ///
     /// A last snapshot is taken. All snapshots of the volume are deleted after 7 days. Only the
     /// copy that instances use is deleted, and only if its node answers. Other copies stay until you
@@ -259,9 +260,13 @@ async fn show(session: &mut Session<'_>, id: &VolumeId) -> Result<Exit, Error> {
     let volume = session.answer(client.volume(&id.to_string())).await?;
     let (used, document) = with_usage(&volume, &client.usage().await?);
     let copy = |it: &VolumeLocation| format!("{} on {}", it.epoch, it.host);
-    let users = volume.users.iter().map(|it| {
-        format!("{} {} ({} of {} ready)", it.name, session.id(&it.bundle_id), it.ready, it.scale)
-    });
+    let mut users = BTreeMap::<&str, (u32, u32)>::new();
+    for user in &volume.users {
+        let (ready, scale) = users.entry(&user.name).or_default();
+        (*ready, *scale) = (*ready + user.ready, *scale + user.scale);
+    }
+    let users =
+        users.iter().map(|(name, (ready, scale))| format!("{name} ({ready} of {scale} ready)"));
     let text = labelled([
         ("Volume", Some(volume.id.clone())),
         ("State", Some(volume.state.clone())),
@@ -309,6 +314,15 @@ async fn restore(session: &mut Session<'_>, args: &Restore) -> Result<Done, Erro
         }
     }
     Ok(carry_out(session, &id, &change).await?.said("Restored", "on"))
+}
+
+/// Returns what to tell the person.
+pub(super) async fn remove_confirmed(
+    session: &mut Session<'_>,
+    volume: VolumeId,
+) -> Result<String, Error> {
+    let args = Remove { named: Named { volume }, copy: None, no_snapshot: false, yes: true };
+    Ok(remove(session, &args).await?.text)
 }
 
 async fn remove(session: &mut Session<'_>, args: &Remove) -> Result<Done, Error> {

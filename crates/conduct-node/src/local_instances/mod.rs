@@ -666,7 +666,7 @@ impl LocalInstances {
             return self.kill(shared, instance, Cause::OrderExpired);
         }
         let Some(descriptor) = local.find_descriptor(shared) else {
-            let why = "nothing is known of its bundle here any more".into();
+            let why = "nothing is known of its release here any more".into();
             return self.end(shared, instance, Cause::NotLaunched(why), false);
         };
         local.started_at = Some(now);

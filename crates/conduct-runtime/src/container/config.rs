@@ -93,16 +93,18 @@ pub(super) fn config(
     config
 }
 
-fn process_of(plan: &Plan, process: &Process) -> Value {
-    let environment: Vec<String> =
-        process.environment.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let Account { user, group, groups } = &plan.root.account;
+pub(super) fn user_of(plan: &Plan, Account { user, group, groups }: &Account) -> Value {
     // Without root only one user can be mapped, and that is 0 inside.
-    let user = if plan.ids.count > 1 {
+    if plan.ids.count > 1 {
         json!({ "uid": user, "gid": group, "additionalGids": groups, "umask": 0o022 })
     } else {
         json!({ "uid": 0, "gid": 0, "umask": 0o022 })
-    };
+    }
+}
+
+fn process_of(plan: &Plan, process: &Process) -> Value {
+    let environment: Vec<String> =
+        process.environment.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let capabilities: Vec<_> =
         plan.options.capabilities.iter().map(|name| format!("CAP_{name}")).collect();
     let ulimits = plan.options.ulimits.iter().map(|(name, (soft, hard))| {
@@ -110,7 +112,7 @@ fn process_of(plan: &Plan, process: &Process) -> Value {
     });
     json!({
         "terminal": false,
-        "user": user,
+        "user": user_of(plan, &plan.root.account),
         "args": process.args,
         "env": environment,
         "cwd": plan.root.working_folder,

@@ -16,4 +16,4 @@ pub use runc::{ComponentSupport, can_run, detect_component_support};
 
 pub(crate) use plan::{ContainerRoot, Plan};
 pub(crate) use prepare::{plan_container, prepare_containers};
-pub(crate) use runc::{CREATE_MAX, Runc, container_main};
+pub(crate) use runc::{CREATE_MAX, Runc, container_main, exec_process};

@@ -195,7 +195,7 @@ pub(crate) fn plan_container(
     let capabilities = capabilities(container);
     if is_isolated && capabilities.contains(&"SYS_ADMIN") {
         let why = "privileged and SYS_ADMIN weaken the isolation; remove them, or ask the operator \
-                   to add the bundle to conduct.isolation.exempt";
+                   to add the service to conduct.isolation.exempt";
         return Err(refused(why.to_owned()));
     }
     // Images that expect a mounted secret often read it after they have changed their user.

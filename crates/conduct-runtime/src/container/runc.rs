@@ -11,12 +11,15 @@ use std::process::{Command, ExitCode, ExitStatus, Stdio};
 use std::str::FromStr;
 use std::time::Duration;
 
+use conduct_api::ExecOptions;
+use conduct_image::unpack::find_account;
 use conduct_model::FileSystemType;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::RuntimeError;
-use crate::container::config::{Process, config};
+use crate::container::config::{Process, config, user_of};
 use crate::container::plan::{CONTAINER_INIT, Plan};
 use crate::container::rootfs::{mount_rootfs, mount_sys};
 use crate::expansion::{Expansion, ExpansionError};
@@ -192,14 +195,17 @@ pub(crate) fn container_main(folder: PathBuf, component: &str) -> ExitCode {
 }
 
 fn create_container(folder: &RunFolder, component: &str) -> Result<(), CreateError> {
-    let plan: Plan = read_json(&folder.container_plan(component))?
+    let mut plan: Plan = read_json(&folder.container_plan(component))?
         .ok_or_else(|| RuntimeError::Shim("the plan of the container is missing".to_owned()))?;
     let Expansion { args, variables } = Expansion::read(io::stdin().lock())?;
     let of_node = || nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
     let host_name = plan.options.hostname.clone().unwrap_or_else(of_node);
     let environment = environment(&plan, variables, &host_name);
     let process = Process { args: command_line(args, &plan)?, environment };
-    let mut plan = with_checked_working_folder(plan)?;
+    if plan.root.working_folder.is_empty() {
+        "/".clone_into(&mut plan.root.working_folder);
+    }
+    check_working_folder(&plan.root.working_folder)?;
     fit_ulimits(&mut plan.options.ulimits).map_err(CreateError::Ulimits)?;
     let bundle = folder.container_bundle(component);
     std::fs::create_dir_all(&bundle).map_err(RuntimeError::file("create", &bundle))?;
@@ -301,19 +307,46 @@ fn environment(
 
 /// Refuses working folders that can be open files of runc. Old versions let containers escape that
 /// way (CVE-2024-21626).
-fn with_checked_working_folder(mut plan: Plan) -> Result<Plan, CreateError> {
-    let folder = &mut plan.root.working_folder;
-    if folder.is_empty() {
-        "/".clone_into(folder);
-    }
-    let path = Path::new(folder.as_str());
+fn check_working_folder(folder: &str) -> Result<(), CreateError> {
+    let path = Path::new(folder);
     let is_odd = !path.is_absolute()
         || path.starts_with("/proc")
         || path.components().any(|part| part.as_os_str() == "..");
-    if is_odd {
-        return Err(CreateError::WorkingFolder(folder.clone()));
+    if is_odd { Err(CreateError::WorkingFolder(folder.to_owned())) } else { Ok(()) }
+}
+
+/// The `process` for `runc exec`: that of the container's `config`, with another command.
+pub(crate) fn exec_process(
+    plan: &Plan,
+    mut config: Value,
+    command: &[String],
+    options: &ExecOptions,
+    has_terminal: bool,
+) -> io::Result<Value> {
+    let mut process = config["process"].take();
+    (process["args"], process["terminal"]) = (json!(command), json!(has_terminal));
+    if let Some(folder) = &options.workdir {
+        check_working_folder(folder).map_err(io::Error::other)?;
+        process["cwd"] = json!(folder);
     }
-    Ok(plan)
+    if let Some(name) = &options.user {
+        let account = find_account(&plan.root.rootfs, name)
+            .map_err(|_| io::Error::other(format!("the image has no user {name}")))?;
+        if account.user.max(account.group) >= plan.ids.count {
+            return Err(io::Error::other(format!(
+                "the containers of this node cannot have the user {name}"
+            )));
+        }
+        process["user"] = user_of(plan, &account);
+    }
+    let terminal = has_terminal.then(|| ("TERM".to_owned(), "xterm".to_owned()));
+    let mut all: Vec<String> = serde_json::from_value(process["env"].take())?;
+    for (name, value) in terminal.iter().chain(&options.env) {
+        all.retain(|it| it.split('=').next() != Some(name));
+        all.push(format!("{name}={value}"));
+    }
+    process["env"] = json!(all);
+    Ok(process)
 }
 
 /// Time limit for a program to print its version.

@@ -475,7 +475,7 @@ impl Secrets {
 
     async fn fetch(&self, view: &View, bundle: &BundleId) -> Result<Vec<SecretValue>, String> {
         if !view.bundles.contains_key(bundle) {
-            return Err(format!("the bundle {} is not loaded", bundle.short()));
+            return Err(format!("the release {} is not loaded", bundle.short()));
         }
         let mut values = Vec::new();
         for secret in secrets_of(view, bundle) {

@@ -249,13 +249,13 @@ async fn set(
     let all: Vec<_> = view.objects.by_system::<Schedule>().collect();
     if let Some((other, ..)) = all.iter().find(|(of, it, _)| *it == name && of != system) {
         return Err(ApiError::conflict(format_args!(
-            "the schedule {name} belongs to the system {other}\nremove it first: conduct schedule remove {name}"
+            "the schedule {name} belongs to {other}\nremove it first: conduct schedule remove {name}"
         )));
     }
     if before.is_none() && all.iter().filter(|(of, ..)| of == system).count() >= Schedule::COUNT_MAX
     {
         return Err(ApiError::conflict(format_args!(
-            "a system has at most {} schedules",
+            "a project has at most {} schedules",
             Schedule::COUNT_MAX
         )));
     }

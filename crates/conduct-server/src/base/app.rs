@@ -207,7 +207,7 @@ pub(crate) fn find_service<'v>(
     let descriptor = releases.max_by_key(|it| it.scale()).and_then(|it| it.descriptor.as_deref());
     let descriptor = descriptor.ok_or_else(|| {
         ApiError::not_found(format_args!(
-            "no bundle is called {}\nsee all: conduct info",
+            "no service is called {}\nsee all: conduct info",
             quoted(name)
         ))
     })?;

@@ -135,7 +135,7 @@ impl Caller {
     pub(crate) fn check_bundle(&self, bundle: &str) -> Result<(), ApiError> {
         match self.sees(bundle) {
             true => Ok(()),
-            false => Err(self.out_of_scope(&format!("the bundle {bundle}"))),
+            false => Err(self.out_of_scope(&format!("the service {bundle}"))),
         }
     }
 
@@ -144,7 +144,7 @@ impl Caller {
     pub(crate) fn check_system(&self, system: &str) -> Result<(), ApiError> {
         match self.sees_all() || self.patterns().any(|pattern| covers(pattern, system)) {
             true => Ok(()),
-            false => Err(self.out_of_scope(&format!("the system {system}"))),
+            false => Err(self.out_of_scope(&format!("the project {system}"))),
         }
     }
 
@@ -152,7 +152,7 @@ impl Caller {
     pub(crate) fn check_sees_all(&self) -> Result<(), ApiError> {
         match self.sees_all() {
             true => Ok(()),
-            false => Err(self.out_of_scope("what concerns all bundles")),
+            false => Err(self.out_of_scope("what concerns all services")),
         }
     }
 
@@ -169,7 +169,7 @@ impl Caller {
     fn out_of_scope(&self, what: &str) -> ApiError {
         let (name, scopes) = (&self.person.name, self.patterns().collect::<Vec<_>>());
         let text = format!(
-            "{name} may use only bundles called {}, not {what}\nan administrator can create another \
+            "{name} may use only services called {}, not {what}\nan administrator can create another \
              token: conduct token create",
             scopes.join(" or ")
         );

@@ -251,7 +251,7 @@ fn check_rights(
     let privilege = conf.components.values().find_map(|it| conf::extra_privilege(&it.container));
     if let Some(privilege) = privilege.filter(|_| !trusts(caller, query)) {
         let text = match (&caller.person.name, caller.person.role) {
-            (_, Role::Admin) => format!("an untrusted bundle cannot have {privilege}"),
+            (_, Role::Admin) => format!("an untrusted service cannot have {privilege}"),
             (name, role) => {
                 format!("{privilege} needs the role admin, and {name} has the role {role}")
             }

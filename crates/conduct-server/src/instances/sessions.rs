@@ -192,8 +192,9 @@ async fn token_ends(app: &App, caller: &Caller) {
 /// Without the arguments of a command, which often contain passwords.
 fn describe(action: &SessionAction) -> String {
     let mut text = match action {
-        SessionAction::Exec { command, .. } => {
-            format!("exec {}", command.first().map_or("", String::as_str))
+        SessionAction::Exec { command, options, .. } => {
+            let user = options.user.as_ref().map(|it| format!("as {it} ")).unwrap_or_default();
+            format!("exec {user}{}", command.first().map_or("", String::as_str))
         }
         SessionAction::Connect { port } => format!("connect to port {port}"),
         SessionAction::Download { path } => format!("copy from {path}"),

@@ -170,7 +170,7 @@ fn plan(asked: &RolloutStart, can_overlap: bool) -> Result<RolloutPlan, &'static
         (max_surge == 0 && max_unavailable == 0, "max-surge and max-unavailable cannot both be 0"),
         (
             !can_overlap && (max_surge > 0 || !is_rolling),
-            "an old instance has to stop before a new one starts, because the bundle is exclusive, or has \
+            "an old instance has to stop before a new one starts, because the service is exclusive, or has \
              volumes or ports of its node\nuse the strategy rolling, without max-surge",
         ),
         (max_surge == 0 && !is_rolling, "only the strategy rolling works without a surge"),

@@ -259,7 +259,7 @@ impl<'a> Scope<'a> {
                     let grant = grant_for(own);
                     let (own, theirs) = (name_of_rule(own), name_of_rule(&theirs));
                     let text = format!(
-                        "{own} would take requests from {theirs} of the system {}\nchoose another \
+                        "{own} would take requests from {theirs} of {}\nchoose another \
                          one, or let somebody whose token covers both systems load and run the bundle, or \
                          ask for a token that also has: --scope '{grant}'",
                         other.system.name

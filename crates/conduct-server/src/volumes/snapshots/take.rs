@@ -371,7 +371,11 @@ impl Job<'_> {
         let request = SessionRequest {
             instance,
             component: self.policy.component.clone(),
-            action: SessionAction::Exec { command: words.to_vec(), terminal: None },
+            action: SessionAction::Exec {
+                command: words.to_vec(),
+                terminal: None,
+                options: Default::default(),
+            },
             // The command comes from the bundle itself.
             is_admin: true,
         };
