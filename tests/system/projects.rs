@@ -7,6 +7,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use conduct_tests::images::{self, Registry};
 use conduct_tests::tools::have;
@@ -148,12 +149,14 @@ fn an_apply_ends_all_new_or_all_old_whoever_dies_at_whichever_step() {
         let line = format!("apply --env RELEASE={release} --env BROKEN={broken}");
         let mut client = chain.spawn(witness, &line);
         chain.wait_for_step(witness, release as u64 + 1, step);
+        let killed_at = load.elapsed();
         match victim {
             Client => client.kill().unwrap(),
             OwnersDaemon => chain.cluster[owner].kill(),
             OwnersMachine => chain.cluster[owner].kill_all(),
             OtherMachine => chain.cluster[other].kill_all(),
         }
+        let dying = killed_at..load.elapsed() + Duration::from_secs(2);
         let ended = eventually("the release ends by itself", || {
             let last = chain.last(witness)?;
             holds(last["endedAt"].is_string(), &last).map(|()| last)
@@ -173,7 +176,10 @@ fn an_apply_ends_all_new_or_all_old_whoever_dies_at_whichever_step() {
         let (time, tally) = (load.elapsed(), load.end());
         let (step, state) = (SERVICES[step], &ended["state"]);
         println!("{victim:?} at {step}: {state} after {time:.1?}; {}", tally.line());
-        assert!(tally.succeeded > 0 && tally.failed == 0, "{:?}", tally.failures);
+        // A request that an instance has accepted is lost with its machine.
+        let is_lost = |at| matches!(victim, OwnersMachine | OtherMachine) && dying.contains(at);
+        let lost = tally.failures.iter().filter(|(at, _)| is_lost(at)).count() as u64;
+        assert!(tally.succeeded > 0 && tally.failed == lost, "{dying:?}: {:?}", tally.failures);
     }
 }
 

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use conduct_api::{ProjectApply, ProjectRelease, ReleaseState, ServiceAction, ServiceApply, paths};
+use conduct_api::{
+    ProjectApply, ProjectRelease, ReleaseState, ServiceAction, ServiceApply, Why, paths,
+};
 use conduct_client::{ByteCounter, Upload};
 use conduct_compose::{Origin, field};
 use serde_json::json;
@@ -159,7 +161,12 @@ async fn summary(project: &str, plan: &Plan<'_>, session: &mut Session<'_>) -> R
             && bundle.started() > 0
             && field(&step.service.definition, "healthcheck").is_none();
         if !addresses.is_empty() || may_lack_check {
-            let why = retry(|| client.why(&step.id)).await?;
+            // The release has succeeded, so a script must not see a failure.
+            let why = retry(|| client.why(&step.id)).await.unwrap_or_else(|error| {
+                let error = session.explain(error).message;
+                session.output.warning(format_args!("{name}: could not check its ports: {error}"));
+                Why::default()
+            });
             for clash in why.clashes {
                 session.output.warning(format_args!("{name}: {}", plain(&clash)));
             }

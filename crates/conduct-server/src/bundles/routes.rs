@@ -11,6 +11,7 @@ use conduct_bundle::archive::{Archive, ArchiveName, Limits};
 use conduct_bundle::conf::{Conf, ConfTexts};
 use conduct_model::{BundleId, Digest, NodeKey};
 use conduct_node::{Command, View};
+use futures_util::future::OptionFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::io::AsyncReadExt as _;
 use tokio_util::io::ReaderStream;
@@ -299,10 +300,10 @@ async fn why(app: App, caller: Caller, Path(name): Path<String>) -> Result<Json<
         clashes: clashes.unwrap_or_default(),
         ..Why::default()
     };
-    if let Some(descriptor) = descriptor {
-        answer.clashes.extend(held_ports_of(&app, &view, descriptor).await);
-    }
-    add_checks(&app, &caller, &view, bundle, &mut answer).await;
+    // At once: each may wait for a silent node nearly as long as a client waits.
+    let held = OptionFuture::from(descriptor.map(|it| held_ports_of(&app, &view, it)));
+    let (held, ()) = tokio::join!(held, add_checks(&app, &caller, &view, bundle, &mut answer));
+    answer.clashes.extend(held.into_iter().flatten());
     if let Some(why) = app.node.why(bundle).await? {
         let on_node = |(node, reason): (NodeKey, String)| WhyNode {
             node: node.to_string(),

@@ -23,36 +23,37 @@ pub(crate) async fn add_checks(
 ) {
     // During a rollout, the name of a service means its old release.
     let new = view.rollout_of(bundle).map(|it| it.new).filter(|new| *new != bundle);
-    for (release, adjective) in [(Some(bundle), ""), (new, "new ")] {
-        let Some(known) = release.and_then(|it| view.bundles.get(&it)) else { continue };
-        let running_on = |node: NodeKey| -> Vec<InstanceId> {
-            let here = known.instances.iter().filter(|(_, it)| it.node == node);
-            let running = here
-                .filter(|(_, it)| it.state.has_process() && it.state != InstanceState::Stopping);
-            running.map(|(id, _)| *id).collect()
-        };
-        let nodes = reachable(view, |node, _| !running_on(*node).is_empty());
-        let answers = ask_nodes(nodes, |node| app.call(node, ReadChecks(running_on(node)))).await;
-        // Of a node that does not answer, nothing can be said.
-        for (node, answer) in answers {
-            for checks in answer.into_iter().flatten() {
-                if release == Some(bundle) {
-                    why.has_check = Some(checks.has_check);
-                }
-                let (instance, host) = (checks.instance.short(), host_of(view, node));
-                for FailingCheck { name, is_start, output } in checks.failing {
-                    let state = match (is_start, &output) {
-                        (_, None) => "has not finished yet",
-                        (true, _) => "has not passed yet",
-                        (false, _) => "fails",
-                    };
-                    let output = output.filter(|_| caller.person.role >= Role::Logs);
-                    let output = output.map(|it| format!(": {it}")).unwrap_or_default();
-                    why.failing_checks.push(format!(
-                        "the health check ({name}) of the {adjective}instance {instance} on {host} \
+    let releases = [Some(bundle), new].into_iter().flatten().filter_map(|it| view.bundles.get(&it));
+    let running = releases.flat_map(|it| &it.instances);
+    let running =
+        running.filter(|(_, it)| it.state.has_process() && it.state != InstanceState::Stopping);
+    let running: Vec<(InstanceId, NodeKey)> = running.map(|(id, it)| (*id, it.node)).collect();
+    let running_on = |node| Vec::from_iter(running.iter().filter(|it| it.1 == node).map(|it| it.0));
+    let nodes = reachable(view, |node, _| !running_on(*node).is_empty());
+    let answers = ask_nodes(nodes, |node| app.call(node, ReadChecks(running_on(node)))).await;
+    // Of a node that does not answer, nothing can be said.
+    for (node, answer) in answers {
+        for checks in answer.into_iter().flatten() {
+            let is_new = new
+                .and_then(|it| view.bundles.get(&it))
+                .is_some_and(|it| it.instances.contains_key(&checks.instance));
+            if !is_new {
+                why.has_check = Some(checks.has_check);
+            }
+            let adjective = if is_new { "new " } else { "" };
+            let (instance, host) = (checks.instance.short(), host_of(view, node));
+            for FailingCheck { name, is_start, output } in checks.failing {
+                let state = match (is_start, &output) {
+                    (_, None) => "has not finished yet",
+                    (true, _) => "has not passed yet",
+                    (false, _) => "fails",
+                };
+                let output = output.filter(|_| caller.person.role >= Role::Logs);
+                let output = output.map(|it| format!(": {it}")).unwrap_or_default();
+                why.failing_checks.push(format!(
+                    "the health check ({name}) of the {adjective}instance {instance} on {host} \
                          {state}{output}"
-                    ));
-                }
+                ));
             }
         }
     }
