@@ -234,7 +234,7 @@ fn a_scope_hides_and_protects_the_bundles_of_others() {
     conduct("run billing").failed(3, "no bundle matches billing");
     load(&cluster[0], &bundles[1]).failed(5, "anna may use only services called shop-*");
     let in_system = |name, line| load(&cluster[0], &Bundle::ready(cluster.folder(), name, line));
-    in_system("shop-spy", "system = billing").failed(5, "not the system billing");
+    in_system("shop-spy", "system = billing").failed(5, "not the project billing");
     in_system("shop-cart", "system = shop").ok();
     for path in ["/v2/bundles/billing?scale=1", "/v2/bundles/billing"] {
         assert_eq!(cluster[0].put(path).status, 404, "{path}");

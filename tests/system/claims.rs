@@ -56,8 +56,8 @@ fn only_an_administrator_takes_over_a_name() {
         ("pay", "/eve", "", taken),
         ("eve", "/pay", "", "the path /pay… belongs to billing"),
         ("eve", "/eve", PORT, "the port 7078 belongs to billing"),
-        ("eve", "/pay/login", "", "would take requests from the path /pay… of the system billing"),
-        ("pay", "/pay", "system = billing", "not the system billing"),
+        ("eve", "/pay/login", "", "would take requests from the path /pay… of billing"),
+        ("pay", "/pay", "system = billing", "not the project billing"),
     ] {
         let bundle = claiming(&cluster, "eve-late", service, path).with(more);
         conduct(eve, &load(&bundle)).failed(5, reason);

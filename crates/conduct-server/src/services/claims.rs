@@ -218,7 +218,7 @@ impl<'a> Scope<'a> {
     fn check_names(&self) -> Result<(), ApiError> {
         let refuse = |name: &Name, grant: String| {
             let text = format!(
-                "{name} is outside the scope of {}\nan administrator can load and run the bundle once, or \
+                "{name} is outside the scope of {}\nan administrator can deploy it once, or \
                  create a token that also has: --scope '{grant}'",
                 self.caller.person.name
             );
@@ -260,7 +260,7 @@ impl<'a> Scope<'a> {
                     let (own, theirs) = (name_of_rule(own), name_of_rule(&theirs));
                     let text = format!(
                         "{own} would take requests from {theirs} of {}\nchoose another \
-                         one, or let somebody whose token covers both systems load and run the bundle, or \
+                         one, or let somebody whose token covers both projects deploy it, or \
                          ask for a token that also has: --scope '{grant}'",
                         other.system.name
                     );
