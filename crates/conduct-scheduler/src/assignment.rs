@@ -201,6 +201,8 @@ pub struct Planned {
     pub scale_before: u32,
     /// [`Desired::secrets`] that its instances have.
     pub secrets: u64,
+    /// The apply has replaced its instances for the sake of a secret.
+    pub is_restarted: bool,
     pub progress: Progress,
     /// Rollouts to it that have failed on the way back.
     pub failed_tries: u8,
@@ -729,6 +731,7 @@ impl Planned {
             request: desired.request,
             scale_before: desired.scale,
             secrets: desired.secrets,
+            is_restarted: false,
             progress: Progress::Waiting,
             failed_tries: 0,
         }

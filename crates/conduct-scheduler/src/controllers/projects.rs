@@ -71,6 +71,8 @@ struct Trial {
     deadline: Time,
     /// [`BundleAssignment::restarts`] when it began.
     restarts: u64,
+    /// How long it has to stay ready.
+    proof: Span,
     passes_at: Option<Time>,
 }
 
@@ -407,7 +409,7 @@ impl Projects {
         Ok(())
     }
 
-    /// Whether a new release runs well again, if it has crashed since its turn. That is judged last,
+    /// Whether a changed service runs well again, if it has crashed since its turn. That is judged last,
     /// because it may have needed a service whose turn came later.
     fn has_recovered(
         &mut self,
@@ -416,28 +418,40 @@ impl Projects {
         goal: &Goal,
     ) -> Result<bool, ServiceFailure> {
         let (release, now, deadline) = (goal.release, slots.now, self.deadline(slots));
-        let planned = slots.assignment.project.as_ref().and_then(|it| it.releases.get(&release));
-        let is_new =
-            goal.is_asked && !goal.is_job && planned.is_some_and(|it| it.scale_before == 0);
-        let Some(assigned) = slots.assignment.bundles.get(&release).filter(|_| is_new) else {
+        let project =
+            slots.assignment.project.as_ref().filter(|it| it.stage == ApplyStage::Applying);
+        let is_changed = |it: &Planned| it.is_restarted || goal.is_asked && it.scale_before == 0;
+        let is_judged = !goal.is_job
+            && project.and_then(|it| it.releases.get(&release)).is_some_and(is_changed);
+        let Some(assigned) = slots.assignment.bundles.get(&release).filter(|_| is_judged) else {
             return Ok(true);
         };
+        let desired = &slots.requested[&release];
+        if desired.requirements.restart == Restart::Never && has_failed(assigned, desired) {
+            return Err(last_failure(assigned));
+        }
         let mut crashed = assigned.slots.values().filter(|it| it.quick_ends > 0).peekable();
-        if crashed.peek().is_none() && assigned.failed_starts == 0 {
-            self.trials.remove(&release);
+        if crashed.peek().is_none()
+            && assigned.failed_starts == 0
+            && !self.trials.contains_key(&release)
+        {
             return Ok(true);
         }
-        let new = Trial { deadline: now + deadline, restarts: assigned.restarts, passes_at: None };
-        let trial = self.trials.entry(release).or_insert(new);
+        let trial = self.trials.entry(release).or_insert(Trial {
+            deadline: now + deadline,
+            restarts: assigned.restarts,
+            proof: SETTLE_SPAN,
+            passes_at: None,
+        });
+        let lasted =
+            assigned.last_failure.as_ref().map(|it| it.lasted).filter(|it| *it < QUICK_END_SPAN);
+        trial.proof = trial.proof.max(lasted.unwrap_or(Span::ZERO).times(2));
         let is_ready = assigned.failed_starts == 0
             && crashed.all(|it| it.assigned().is_some_and(|it| cluster.is_ready(it)));
-        let lasted = assigned.last_failure.as_ref().map_or(Span::ZERO, |it| it.lasted);
-        let proof =
-            if lasted < QUICK_END_SPAN { lasted.times(2).max(SETTLE_SPAN) } else { SETTLE_SPAN };
-        trial.passes_at = trial.passes_at.or(Some(now + proof)).filter(|_| is_ready);
+        trial.passes_at = trial.passes_at.or(Some(now + trial.proof)).filter(|_| is_ready);
         let is_over = now >= trial.deadline;
-        if (assigned.restarts > trial.restarts || is_over && !is_ready)
-            && has_failed(assigned, &slots.requested[&release])
+        if is_over && !is_ready
+            || assigned.restarts > trial.restarts && has_failed(assigned, desired)
         {
             return Err(last_failure(assigned));
         }
@@ -675,6 +689,7 @@ fn begin_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal) {
     };
     let planned = planned(slots, release);
     (planned.progress, planned.secrets) = (progress, desired.secrets);
+    planned.is_restarted |= needs_restart;
 }
 
 /// Asks the controller of rollouts to replace `old`, which may be the release itself.

@@ -88,9 +88,13 @@ fn kill_first(sim: &mut Sim, release: BundleId) {
 
 #[test]
 fn a_release_that_crashes_after_its_turn_takes_the_project_back_unless_it_recovers() {
-    for (crashes, lasts) in [(1, 6), (3, 1), (3, 6)] {
+    for (crashes, lasts, is_new) in [(1, 6, true), (3, 1, true), (3, 6, true), (3, 6, false)] {
         let (mut sim, first) = running_project(9);
-        let second = prepare(&mut sim, "");
+        let mut second = prepare(&mut sim, "");
+        if !is_new {
+            // Only its secret changes.
+            second.0.insert("db", first.0["db"]);
+        }
         let mut ask = sim.apply_ask(&second.0, second.1);
         ask.services.get_mut("front").expect("a service").0.plan.monitor = Span::secs(10);
         let (id, db) = (sim.apply(0, ask).expect("it is admitted"), second.0["db"].0);
@@ -112,6 +116,28 @@ fn a_release_that_crashes_after_its_turn_takes_the_project_back_unless_it_recove
             other => panic!("{crashes} crashes after {lasts} s: {other:?}\n{}", sim.timeline()),
         }
     }
+}
+
+#[test]
+fn a_service_that_is_never_restarted_takes_the_project_back_if_it_fails_after_its_turn() {
+    let (mut sim, first) = running_project(12);
+    let mut second = prepare(&mut sim, "");
+    let job = sim.history.bundles[&second.0["migrate"].0].descriptor.clone();
+    let mut worker = (*sim.history.bundles[&second.0["worker"].0].descriptor).clone();
+    (worker.restart, worker.on_quarantine) = (job.restart, job.on_quarantine);
+    let worker = sim.add_bundle(bundle("store-worker").describe(|it| *it = worker));
+    sim.history.deployed.insert("store-worker".to_owned());
+    sim.ok(0, worker, Request::Load);
+    second.0.insert("worker", (worker, 1));
+    let mut ask = sim.apply_ask(&second.0, second.1);
+    ask.services.get_mut("front").expect("a service").0.plan.monitor = Span::secs(10);
+    let id = sim.apply(0, ask).expect("it is admitted");
+    sim.until_ready(worker, 1, secs(60));
+    sim.run(secs(3));
+    kill_first(&mut sim, worker);
+    let result = finish(&mut sim, id);
+    assert!(matches!(result, ApplyResult::RolledBack(_)), "{result:?}\n{}", sim.timeline());
+    assert_runs(&sim, &first);
 }
 
 #[test]
