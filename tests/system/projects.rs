@@ -7,7 +7,6 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use conduct_tests::images::{self, Registry};
 use conduct_tests::tools::have;
@@ -156,7 +155,11 @@ fn an_apply_ends_all_new_or_all_old_whoever_dies_at_whichever_step() {
             OwnersMachine => chain.cluster[owner].kill_all(),
             OtherMachine => chain.cluster[other].kill_all(),
         }
-        let dying = killed_at..load.elapsed() + Duration::from_secs(2);
+        let (before, load) = (load, Load::with_new_connections(address, "/", 20));
+        // A request that an instance has accepted is lost with its machine.
+        let is_lost = |at| matches!(victim, OwnersMachine | OtherMachine) && at >= killed_at;
+        let before = before.end();
+        assert!(before.failures.iter().all(|(at, _)| is_lost(*at)), "{:?}", before.failures);
         let ended = eventually("the release ends by itself", || {
             let last = chain.last(witness)?;
             holds(last["endedAt"].is_string(), &last).map(|()| last)
@@ -176,10 +179,8 @@ fn an_apply_ends_all_new_or_all_old_whoever_dies_at_whichever_step() {
         let (time, tally) = (load.elapsed(), load.end());
         let (step, state) = (SERVICES[step], &ended["state"]);
         println!("{victim:?} at {step}: {state} after {time:.1?}; {}", tally.line());
-        // A request that an instance has accepted is lost with its machine.
-        let is_lost = |at| matches!(victim, OwnersMachine | OtherMachine) && dying.contains(at);
-        let lost = tally.failures.iter().filter(|(at, _)| is_lost(at)).count() as u64;
-        assert!(tally.succeeded > 0 && tally.failed == lost, "{dying:?}: {:?}", tally.failures);
+        println!("  until the kill: {}", before.line());
+        assert!(tally.succeeded > 0 && tally.failed == 0, "{:?}", tally.failures);
     }
 }
 
@@ -220,7 +221,11 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
     let fed = fed.stdin(fs::File::open(chain.folder.join(".env")).unwrap()).output().unwrap();
     assert!(String::from_utf8_lossy(&fed.stderr).contains("cannot read standard input"), "{fed:?}");
     assert_eq!(chain.run("logs --tail 0").ok(), "");
-    chain.run("logs --tail 500").ok();
+    chain.run("exec api sh -c (seq${IFS}150)>/proc/1/fd/1").ok();
+    eventually("logs that are cut say so", || {
+        let logs = chain.run("logs --tail 500 api");
+        holds(logs.ok().lines().count() == 100 && logs.stderr.contains("newest 100 lines"), &logs)
+    });
     chain.run("stop pages queue").ok();
     assert!(chain.run("ps pages").ok().contains("stopped"));
     chain.run("start pages").ok();

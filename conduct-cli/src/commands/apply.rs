@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use conduct_api::{
-    ProjectApply, ProjectRelease, ReleaseState, ServiceAction, ServiceApply, Why, paths,
-};
+use conduct_api::{ProjectApply, ProjectRelease, ReleaseState, ServiceAction, ServiceApply, paths};
 use conduct_client::{ByteCounter, Upload};
 use conduct_compose::{Origin, field};
 use serde_json::json;
@@ -99,7 +97,14 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     releases::follow(&project.name, release, session).await?;
     plan.pruned.iter().for_each(|name| session.output.note(format_args!("{name}: removed")));
-    summary(&project.name, &plan, session).await
+    // A script must not take the release for a failure.
+    if let Err(error) = summary(&project.name, &plan, session).await {
+        let error = session.explain(error).message;
+        session.output.warning(format_args!(
+            "the release has succeeded, but its summary is missing: {error}"
+        ));
+    }
+    Ok(Exit::Done)
 }
 
 /// Whether another release would change nothing.
@@ -161,12 +166,7 @@ async fn summary(project: &str, plan: &Plan<'_>, session: &mut Session<'_>) -> R
             && bundle.started() > 0
             && field(&step.service.definition, "healthcheck").is_none();
         if !addresses.is_empty() || may_lack_check {
-            // The release has succeeded, so a script must not see a failure.
-            let why = retry(|| client.why(&step.id)).await.unwrap_or_else(|error| {
-                let error = session.explain(error).message;
-                session.output.warning(format_args!("{name}: could not check its ports: {error}"));
-                Why::default()
-            });
+            let why = retry(|| client.why(&step.id)).await?;
             for clash in why.clashes {
                 session.output.warning(format_args!("{name}: {}", plain(&clash)));
             }

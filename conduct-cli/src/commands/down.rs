@@ -1,5 +1,6 @@
 //! `conduct down`
 
+use conduct_compose::Project;
 use conduct_model::VolumeId;
 use serde_json::json;
 
@@ -19,7 +20,7 @@ pub(crate) struct Args {
     file: Option<String>,
     #[command(flatten)]
     files: FileOptions,
-    /// Also delete the volumes of the Compose file, except external ones, each after a last snapshot
+    /// Also delete the named volumes of the Compose file, except external and per-node ones, each after a last snapshot
     #[arg(long)]
     volumes: bool,
     /// Do not ask before volumes are deleted
@@ -34,12 +35,16 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         let stop = session.command(&format!("stop {}", plain(name)));
         return Err(failure.hint(format_args!("Stop one service: {stop}")).into());
     }
-    let (project, client) = (files.project_name(session).await?, session.client()?);
-    let present = retry(|| client.project(&project)).await?;
-    let doomed = match args.volumes {
-        true => own_volumes(&files, session).await?,
-        false => Vec::new(),
+    let (project, doomed) = match args.volumes {
+        true => {
+            let project = files.read(&[], session).await?.project;
+            let doomed = own_volumes(&project, session).await?;
+            (project.name, doomed)
+        }
+        false => (files.project_name(session).await?, Vec::new()),
     };
+    let client = session.client()?;
+    let present = retry(|| client.project(&project)).await?;
     if !doomed.is_empty() {
         let names = doomed.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         session.confirm(args.yes, &format!("All files of these volumes are deleted: {names}."))?;
@@ -73,11 +78,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 }
 
 /// Those that exist. Only the files say which are external.
-async fn own_volumes(
-    files: &FileOptions,
-    session: &mut Session<'_>,
-) -> Result<Vec<VolumeId>, Error> {
-    let (project, client) = (files.read(&[], session).await?.project, session.client()?);
+async fn own_volumes(project: &Project, session: &mut Session<'_>) -> Result<Vec<VolumeId>, Error> {
+    let client = session.client()?;
     let used = || project.services.iter().flat_map(|it| &it.volumes);
     let all = retry(|| client.volumes()).await?.into_iter().filter(|it| it.copy.is_some());
     let is_own = |id: &VolumeId| {
@@ -86,5 +88,10 @@ async fn own_volumes(
             && uses.peek().is_some()
             && uses.all(|it| !it.1.is_external)
     };
-    Ok(all.filter_map(|it| it.id.parse().ok()).filter(is_own).collect())
+    let mut own = Vec::new();
+    for (id, volume) in all.filter_map(|it| Some((it.id.parse().ok().filter(is_own)?, it))) {
+        volume::check_deletable(&volume, session)?;
+        own.push(id);
+    }
+    Ok(own)
 }

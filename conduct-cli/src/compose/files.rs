@@ -20,6 +20,7 @@ use crate::{Exit, Failure, OrFail as _, Output, plain};
 
 const FILE_NAMES: [&str; 4] =
     ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
+const OVERRIDES: [&str; 2] = ["override.yaml", "override.yml"];
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct FileOptions {
@@ -63,17 +64,23 @@ fn default_folder() -> Option<PathBuf> {
     let here = std::env::current_dir().ok()?;
     let mut above = here.ancestors().skip(1);
     let (folder, file) = above.find_map(|it| Some((it, default_file(it)?)))?;
-    #[cfg(unix)]
-    {
-        use std::os::unix::fs::MetadataExt as _;
-        let owner = fs::symlink_metadata(&file).ok()?.uid();
-        // Others could add an override file or variables.
-        let is_open = fs::metadata(folder).ok()?.mode() & 0o002 != 0;
-        if is_open || owner != nix::unistd::geteuid().as_raw() {
-            return None;
-        }
-    }
-    file.is_file().then(|| folder.to_owned())
+    let overrides = OVERRIDES.map(|it| file.with_extension(it));
+    let files = overrides.into_iter().chain([folder.join(".env"), file]);
+    are_own(folder, files).then(|| folder.to_owned())
+}
+
+/// Whether those that exist are of this user, and not everyone can add more.
+#[cfg(unix)]
+fn are_own(folder: &Path, files: impl Iterator<Item = PathBuf>) -> bool {
+    use std::os::unix::fs::MetadataExt as _;
+    let mut present = files.filter_map(|it| fs::symlink_metadata(it).ok());
+    fs::metadata(folder).is_ok_and(|it| it.mode() & 0o002 == 0)
+        && present.all(|it| it.uid() == nix::unistd::geteuid().as_raw())
+}
+
+#[cfg(not(unix))]
+fn are_own(folder: &Path, _: impl Iterator<Item = PathBuf>) -> bool {
+    std::env::home_dir().is_some_and(|home| folder.starts_with(home))
 }
 
 #[derive(Debug)]
@@ -368,7 +375,7 @@ fn files_in(folder: &Path, allowed: &[PathBuf]) -> Result<Vec<PathBuf>, Failure>
         )
         .hint("Name a file, or create one: conduct init")
     })?;
-    let overrides = ["override.yaml", "override.yml"].map(|it| main.with_extension(it));
+    let overrides = OVERRIDES.map(|it| main.with_extension(it));
     let paths =
         Vec::from_iter([main].into_iter().chain(overrides.into_iter().find(|it| it.exists())));
     let folder = canonical(folder)?;

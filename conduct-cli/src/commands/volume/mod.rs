@@ -186,7 +186,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
                 session.answer(client.change_volume(&id, &change(VolumeAction::Cancel))).await?;
             Done::at_once(volume).with_text(format!("{id} stays as it is."))
         }
-        Action::Remove(args) => remove(session, args).await?,
+        Action::Remove(args) => {
+            let volume = client.volume(&args.named.volume.to_string()).await?;
+            remove(session, args, volume).await?
+        }
     };
     let mut document = json!(done.volume);
     document["pauseMs"] = json!(done.pause.map(|it| it.as_millis() as u64));
@@ -316,18 +319,30 @@ async fn restore(session: &mut Session<'_>, args: &Restore) -> Result<Done, Erro
     Ok(carry_out(session, &id, &change).await?.said("Restored", "on"))
 }
 
-/// Returns what to tell the person.
+/// Fails unless the files of the volume can be saved and deleted now.
+pub(super) fn check_deletable(volume: &Volume, session: &Session<'_>) -> Result<(), Failure> {
+    if is_readable(volume) {
+        return Ok(());
+    }
+    let (id, state) = (plain(&volume.id), plain(&volume.state));
+    let remove = session.command(&format!("volume remove {id}"));
+    Err(Failure::new(Exit::Refused, format_args!("cannot delete {id}, whose state is: {state}"))
+        .hint(format_args!("Try again later, or give it up: {remove}")))
+}
+
+/// Deletes the files after a last snapshot. Returns what to tell the person.
 pub(super) async fn remove_confirmed(
     session: &mut Session<'_>,
     volume: VolumeId,
 ) -> Result<String, Error> {
+    let present = session.client()?.volume(&volume.to_string()).await?;
     let args = Remove { named: Named { volume }, copy: None, no_snapshot: false, yes: true };
-    Ok(remove(session, &args).await?.text)
+    check_deletable(&present, session)?;
+    Ok(remove(session, &args, present).await?.text)
 }
 
-async fn remove(session: &mut Session<'_>, args: &Remove) -> Result<Done, Error> {
+async fn remove(session: &mut Session<'_>, args: &Remove, volume: Volume) -> Result<Done, Error> {
     let (client, id) = (session.client()?, args.named.volume.to_string());
-    let volume = client.volume(&id).await?;
     let copy = args.copy.map(|it| it.to_string());
     if let Some(user) = volume.users.iter().find(|it| it.scale > 0 && copy.is_none()) {
         let stop = session.command_for("stop", &user.bundle_id).await?;
@@ -358,9 +373,10 @@ async fn remove(session: &mut Session<'_>, args: &Remove) -> Result<Done, Error>
         let taken =
             snapshots::take(session, &args.named.volume, SnapshotReason::BeforeRemove).await;
         let (snapshot, told) = taken.map_err(|error| {
+            let anyway = session.command(&format!("volume remove {id} --no-snapshot"));
             error
                 .into_failure()
-                .hint("Nothing was removed. To remove it anyway, add --no-snapshot.")
+                .hint(format_args!("The volume stays. To remove it anyway: {anyway}"))
         })?;
         session.output.note(told);
         let end = times::date(snapshot["expiresAt"].as_str().unwrap_or_default());

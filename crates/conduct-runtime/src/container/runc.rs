@@ -311,6 +311,7 @@ fn check_working_folder(folder: &str) -> Result<(), CreateError> {
     let path = Path::new(folder);
     let is_odd = !path.is_absolute()
         || path.starts_with("/proc")
+        || path.starts_with("/dev/fd")
         || path.components().any(|part| part.as_os_str() == "..");
     if is_odd { Err(CreateError::WorkingFolder(folder.to_owned())) } else { Ok(()) }
 }
@@ -330,8 +331,11 @@ pub(crate) fn exec_process(
         process["cwd"] = json!(folder);
     }
     if let Some(name) = &options.user {
+        // The audit log cuts longer names.
         let account = find_account(&plan.root.rootfs, name)
-            .map_err(|_| io::Error::other(format!("the image has no user {name}")))?;
+            .ok()
+            .filter(|_| name.len() <= 64)
+            .ok_or_else(|| io::Error::other(format!("the image has no user {name}")))?;
         if account.user.max(account.group) >= plan.ids.count {
             return Err(io::Error::other(format!(
                 "the containers of this node cannot have the user {name}"

@@ -193,7 +193,7 @@ async fn token_ends(app: &App, caller: &Caller) {
 fn describe(action: &SessionAction) -> String {
     let mut text = match action {
         SessionAction::Exec { command, options, .. } => {
-            let user = options.user.as_ref().map(|it| format!("as {it} ")).unwrap_or_default();
+            let user = options.user.as_ref().map(|it| format!("as {it:.64} ")).unwrap_or_default();
             format!("exec {user}{}", command.first().map_or("", String::as_str))
         }
         SessionAction::Connect { port } => format!("connect to port {port}"),
