@@ -150,7 +150,7 @@ pub struct RolloutEnd {
 /// What an operator asks for. The owner handles each request at most once.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VolumeRequest {
-    /// The [`Volume::revision`] that the operator saw; `None` for an unknown volume. Any other
+    /// The revision of the volume that the operator saw; `None` for an unknown volume. Any other
     /// revision makes the request void, so an old request never replaces newer data.
     pub based_on: Option<u64>,
     pub action: VolumeAction,
