@@ -31,6 +31,14 @@ struct KeepsCapacity {
     stopped: BTreeMap<InstanceId, (String, u32)>,
 }
 
+impl KeepsCapacity {
+    /// The stops of a later rollout or apply may overtake those that were decided before.
+    fn lower(&mut self, service: &str, minimum: u32) {
+        let stopped = self.stopped.values_mut().filter(|it| it.0 == service);
+        stopped.for_each(|(_, it)| *it = minimum.min(*it));
+    }
+}
+
 impl Checker for KeepsCapacity {
     fn fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
         let descriptor = |bundle: &BundleId| &world.history.bundles[bundle].descriptor;
@@ -42,9 +50,7 @@ impl Checker for KeepsCapacity {
                         matches!(rollout.stage, Stage::Ended(RolloutResult::RolledBack(_)));
                     let minimum = if is_over { 0 } else { rollout.minimum() };
                     self.minimums.insert((node, rollout.service.clone()), minimum);
-                    // The stops of this rollout may overtake those of the one before.
-                    let stopped = self.stopped.values_mut().filter(|it| it.0 == rollout.service);
-                    stopped.for_each(|(_, it)| *it = minimum.min(*it));
+                    self.lower(&rollout.service, minimum);
                 }
                 EventKind::Scheduling(Decision::Stopping(
                     StopReason::ScaledDown | StopReason::Restarted,
@@ -52,16 +58,15 @@ impl Checker for KeepsCapacity {
                     let (bundle, view) = (event.bundle?, world.view(node)?);
                     let (service, system) =
                         (&descriptor(&bundle).name, &descriptor(&bundle).system);
+                    // An apply may also want fewer replicas, or remove the service.
+                    let name = descriptor(&bundle).service();
+                    let name = name.filter(|_| system.name.as_str() == PROJECT);
+                    let wanted = name.map_or(u32::MAX, |it| least_replicas(world, &view, it));
+                    self.lower(service, wanted);
                     // Another owner may have begun the rollout.
                     let known = view.rollouts.get(&system.name).filter(|it| it.service == *service);
                     let decided = self.minimums.get(&(node, service.clone())).copied();
-                    let mut minimum = decided.min(known.map(Rollout::minimum))?;
-                    // An apply may also want fewer replicas, or remove the service.
-                    if let Some(name) =
-                        descriptor(&bundle).service().filter(|_| system.name.as_str() == PROJECT)
-                    {
-                        minimum = minimum.min(least_replicas(world, &view, name));
-                    }
+                    let minimum = decided.min(known.map(Rollout::minimum))?.min(wanted);
                     // A node ends an instance by itself when it finds that the record is lost.
                     let id = event.instance?;
                     let mut copies = world.machines.iter().filter_map(|it| it.instances.get(&id));
