@@ -6,7 +6,7 @@ use crate::projects::{Chosen, release_of};
 use crate::session::Session;
 use crate::{Exit, plain};
 
-/// Start stopped services again, with the replicas of their last apply
+/// Start stopped services again, with as many instances as they had
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct start worker")]
 pub(crate) struct Args {

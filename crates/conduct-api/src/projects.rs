@@ -74,7 +74,7 @@ pub struct ProjectService {
     /// The id of the release that runs, or ran last. Its other releases have the same bundle name.
     pub bundle: String,
     pub image: Option<String>,
-    /// As the last apply has asked.
+    /// As the last apply has asked. If it was stopped since, the number of instances before that.
     pub replicas: u32,
     /// The desired number of instances now.
     pub scale: u32,

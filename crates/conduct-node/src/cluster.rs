@@ -159,6 +159,8 @@ pub(crate) struct DesiredScale {
     pub replaced: Vec<RequestId>,
     /// Those of them that were made at the same moment. Their clients get an event.
     pub overtook: Vec<RequestId>,
+    /// If this request stops the bundle, the scale that it had; else 0.
+    pub scale_before_stop: u32,
 }
 
 /// The tasks of a node.

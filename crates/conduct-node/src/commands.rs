@@ -513,6 +513,11 @@ impl Node {
             affinity,
             replaced: self.replaced_requests(bundle),
             overtook: Vec::new(),
+            scale_before_stop: match self.requested_scale(bundle) {
+                _ if scale > 0 => 0,
+                Some((running @ 1.., _)) => running,
+                _ => self.scale_before_stop(bundle),
+            },
         };
         let clock = Reading::Own(self.shared.now.wall);
         let written = self.shared.state.set_scale(clock, bundle, scale, desired)?;

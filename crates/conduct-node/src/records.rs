@@ -654,6 +654,12 @@ impl Node {
         desired.collect()
     }
 
+    /// 0 unless a client has stopped the bundle, and no apply has set its scale since.
+    pub(crate) fn scale_before_stop(&self, bundle: BundleId) -> u32 {
+        let record = self.shared.read::<DesiredScale>(&scale_key(bundle));
+        record.filter(|_| self.planned_scale(bundle).is_none()).map_or(0, |it| it.scale_before_stop)
+    }
+
     /// Only on nodes where this bundle runs.
     pub(crate) fn affinity(&self, bundle: &BundleId) -> Option<BundleId> {
         self.shared.read::<DesiredScale>(&scale_key(*bundle))?.affinity

@@ -339,6 +339,8 @@ pub struct DesiredView {
     pub scale: u32,
     /// Only on nodes where this bundle runs.
     pub affinity: Option<BundleId>,
+    /// The scale before a client stopped it; else 0.
+    pub before_stop: u32,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -567,8 +569,11 @@ impl Node {
             installations: replicas.filter(|node| self.shared.counts(node)).collect(),
             assigned: slots.filter_map(|slot| Some(slot.assigned()?.node)).collect(),
             instances: BTreeMap::new(),
-            desired: (recorded.is_some() || scale > 0)
-                .then(|| DesiredView { scale, affinity: self.affinity(&bundle) }),
+            desired: (recorded.is_some() || scale > 0).then(|| DesiredView {
+                scale,
+                affinity: self.affinity(&bundle),
+                before_stop: self.scale_before_stop(bundle),
+            }),
             autoscaled: current.and_then(|it| it.autoscaled),
             restarts: assigned.map_or(0, |it| it.restarts),
             error,

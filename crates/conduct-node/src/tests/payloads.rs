@@ -50,6 +50,7 @@ fn payloads_of_the_first_version_are_still_read() {
         affinity: Some(bundle),
         replaced: vec![request],
         overtook: Vec::new(),
+        scale_before_stop: 0,
     };
     let report = NodeReport {
         address: config(1).address,

@@ -8,7 +8,8 @@ use conduct_api::{
 };
 use conduct_model::{BundleId, RequestId, SystemName};
 use conduct_node::{
-    Applies, Apply, ApplyFailure, ApplyKind, ApplyResult, ApplyStage, Progress, ServiceChange, View,
+    Applies, Apply, ApplyFailure, ApplyKind, ApplyResult, ApplyStage, DesiredView, Progress,
+    ServiceChange, View,
 };
 
 use crate::base::app::host_of;
@@ -71,7 +72,10 @@ pub(crate) fn describe(view: &View, project: &SystemName) -> api::Project {
             bundle: release.to_string(),
             // A release from `conduct deploy` knows only the tag of its image.
             image: image.or_else(|| bundle.descriptor.as_ref()?.tags.first().cloned()),
-            replicas: applied.map_or(bundle.scale(), |it| it.replicas),
+            replicas: match bundle.desired {
+                Some(DesiredView { scale: 0, before_stop: before @ 1.., .. }) => before,
+                _ => applied.map_or(bundle.scale(), |it| it.replicas),
+            },
             scale: bundle.scale(),
             ready,
             state: state.to_owned(),
