@@ -59,10 +59,7 @@ impl Session<'_> {
         match found.as_slice() {
             [one] => Ok((*one).clone()),
             [] => {
-                let is_service = |it: &&Bundle| {
-                    it.attributes.system_version == reference
-                        && it.name() == format!("{}-{reference}", it.attributes.system)
-                };
+                let is_service = |it: &&Bundle| it.service() == Some(&reference);
                 if let Some(project) =
                     all.iter().find(is_service).map(|it| plain(&it.attributes.system))
                 {
@@ -74,13 +71,15 @@ impl Session<'_> {
                         .into());
                 }
                 let failure =
-                    Failure::new(Exit::NotFound, format_args!("no bundle matches {reference}"));
+                    Failure::new(Exit::NotFound, format_args!("no service matches {reference}"));
                 let near = nearest_name(&reference, all.iter().map(Bundle::name));
                 let failure = match near {
                     Some(near) => failure.hint(format_args!("Did you mean {}?", plain(near))),
                     None => failure,
                 };
-                Err(failure.hint(format_args!("All bundles: {}", self.command("info"))).into())
+                let has_others = all.iter().any(|it| it.service().is_none());
+                let list = self.command(if has_others { "info" } else { "project list" });
+                Err(failure.hint(format_args!("See what the cluster has: {list}")).into())
             }
             several => {
                 let message =

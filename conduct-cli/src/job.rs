@@ -175,11 +175,7 @@ async fn service(
     };
     // A name with a tag or a folder is that of an image or a file.
     let all = if name.contains([':', '/']) { Vec::new() } else { session.bundles().await? };
-    let is_service = |it: &Bundle| {
-        let attributes = &it.attributes;
-        it.name() == qualified
-            && qualified == format!("{}-{}", attributes.system, attributes.system_version)
-    };
+    let is_service = |it: &Bundle| it.name() == qualified && it.service().is_some();
     let Some(release) = all
         .iter()
         .filter(|it| is_service(it) && it.configuration_digest.is_some())

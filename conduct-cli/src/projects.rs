@@ -233,12 +233,11 @@ impl Session<'_> {
     /// A command line about a release. It names the service, if that belongs to a project.
     pub(crate) async fn command_for(&mut self, verb: &str, id: &str) -> Result<String, Error> {
         let bundles = self.bundles().await?;
-        let named = bundles.iter().find(|it| it.bundle_id == id).map(|it| &it.attributes);
-        if let Some(it) =
-            named.filter(|it| it.bundle_name == format!("{}-{}", it.system, it.system_version))
-            && self.client()?.project(&it.system).await?.is_some()
+        if let Some(it) = bundles.iter().find(|it| it.bundle_id == id)
+            && let Some(service) = it.service()
+            && self.client()?.project(&it.attributes.system).await?.is_some()
         {
-            return Ok(self.command_in(&it.system, &format!("{verb} {}", it.system_version)).await);
+            return Ok(self.command_in(&it.attributes.system, &format!("{verb} {service}")).await);
         }
         Ok(self.command(&format!("{verb} {}", self.id(id))))
     }

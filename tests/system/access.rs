@@ -231,7 +231,7 @@ fn a_scope_hides_and_protects_the_bundles_of_others() {
     let info = conduct("info");
     assert!(info.ok().contains("shop-web") && !info.stdout.contains("billing"), "{info:?}");
     conduct("run shop-web").ok();
-    conduct("run billing").failed(3, "no bundle matches billing");
+    conduct("run billing").failed(3, "no service matches billing");
     load(&cluster[0], &bundles[1]).failed(5, "anna may use only services called shop-*");
     let in_system = |name, line| load(&cluster[0], &Bundle::ready(cluster.folder(), name, line));
     in_system("shop-spy", "system = billing").failed(5, "not the project billing");

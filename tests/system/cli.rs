@@ -71,8 +71,8 @@ fn errors_have_an_exit_code_and_a_hint() {
     let conduct = |arguments: &[&str]| run(&mut cluster[0].conduct(arguments));
     conduct(&["load", "-q", archive]).ok();
     let near = conduct(&["run", "helo"]);
-    near.failed(3, "error: no bundle matches helo\nDid you mean hello?\n");
-    conduct(&["info", "nothing"]).failed(3, "no bundle matches nothing");
+    near.failed(3, "error: no service matches helo\nDid you mean hello?\n");
+    conduct(&["info", "nothing"]).failed(3, "no service matches nothing");
     conduct(&["runn", "hello"]).failed(2, "'run'");
     conduct(&["cordon", "a"]).failed(2, "conduct node drain NODE");
     conduct(&["load", "missing.zip"]).failed(3, "missing.zip");
@@ -298,7 +298,7 @@ fn only_terminals_without_no_color_get_colours() {
     let coloured = on_a_terminal("");
     assert!(coloured.contains("\x1b["), "{coloured:?}");
     let plain = on_a_terminal("1");
-    assert!(plain.contains("no bundle matches nothing"), "{plain:?}");
+    assert!(plain.contains("no service matches nothing"), "{plain:?}");
     assert!(!plain.contains("\x1b["), "{plain:?}");
 }
 

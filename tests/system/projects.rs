@@ -221,14 +221,19 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
     let fed = fed.stdin(fs::File::open(chain.folder.join(".env")).unwrap()).output().unwrap();
     assert!(String::from_utf8_lossy(&fed.stderr).contains("cannot read standard input"), "{fed:?}");
     assert_eq!(chain.run("logs --tail 0").ok(), "");
-    chain.run("exec api sh -c (seq${IFS}150)>/proc/1/fd/1").ok();
-    eventually("logs that are cut say so", || {
-        let logs = chain.run("logs --tail 500 api");
-        holds(logs.ok().lines().count() == 100 && logs.stderr.contains("newest 100 lines"), &logs)
+    chain.run("exec api sh -c (seq${IFS}1500)>/proc/1/fd/1").ok();
+    eventually("all lines can be read", || {
+        let logs = chain.run("logs --tail all api");
+        holds(logs.ok().lines().count() == 1501 && logs.stderr.is_empty(), &logs.stderr)
     });
+    let logs = chain.run("logs api");
+    assert!(logs.ok().lines().count() == 1000 && logs.stderr.contains("--tail all"), "{logs:?}");
+    chain.run("scale pages=2").ok();
     chain.run("stop pages queue").ok();
+    chain.run("stop pages").ok();
     assert!(chain.run("ps pages").ok().contains("stopped"));
     chain.run("start pages").ok();
+    assert_eq!(services_in("ps pages"), ["pages", "pages"]);
     chain.run("restart queue db").ok();
     assert!(chain.run("ps queue").ok().contains("running"));
 
@@ -240,6 +245,11 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
     let set = chain.run("secret set chain/key --file compose.yaml");
     set.failed(5, "release 2 of chain sets the secret chain/key");
     chain.run("stop db").failed(5, "release 2 of chain has not ended");
+    eventually("why is about the release that is stuck", || {
+        let why = chain.run("why web");
+        holds(why.ok().starts_with("web of release 2  0 of 2 ready"), &why)
+    });
+    chain.run("cluster rotate-keys --yes").ok();
     let second = chain.run("apply --detach --env RELEASE=2");
     assert_eq!(second.ok(), "Release 3 of chain is accepted.\n");
     let first = first.wait_with_output().unwrap();
@@ -251,7 +261,6 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
     });
 
     // The value of the secret that it goes back to was kept under the old key.
-    chain.run("cluster rotate-keys --yes").ok();
     assert_eq!(chain.run("rollback").ok(), "chain is back at release 1.\n");
     chain.wait_until_all_are(0);
     for line in [

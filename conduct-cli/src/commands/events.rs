@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use conduct_api::EventLine;
+use conduct_api::{Bundle, EventLine};
 use conduct_client::{Client, ClientError, EventStream};
 use serde_json::json;
 use tokio::time::Instant;
@@ -56,7 +56,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         Some(source) if source.project.is_some() => {
             events.iter().map(|it| line(Some(source), it, args, session) + "\n").collect()
         }
-        _ if session.format() == Format::Table => table(&events, source.is_some()),
+        _ if session.format() == Format::Table => table(&events, &session.bundles().await?),
         _ => columns(&events, source.is_some(), args.utc),
     };
     session.show(&text, &json!(events))?;
@@ -87,14 +87,15 @@ fn sentence(event: &EventLine) -> &str {
     event.description.split(" bundle=").next().unwrap_or_default()
 }
 
-fn table(events: &[EventLine], is_single: bool) -> String {
-    let mut table = Table::new(&["AGE", "NODE", "EVENT", "DETAILS"]);
+fn table(events: &[EventLine], bundles: &[Bundle]) -> String {
+    let mut table = Table::new(&["AGE", "NODE", "SERVICE", "INSTANCE", "EVENT"]);
     for event in events {
-        let name = event.event.rsplit('.').next().unwrap_or_default();
-        // The ids of a single bundle say nothing new.
-        let details = if is_single { sentence(event) } else { &event.description };
+        let id = event.bundle_id.as_deref().unwrap_or_default();
+        let known = bundles.iter().find(|it| it.bundle_id == id);
+        let service = known.map_or_else(|| format!("{id:.7}"), |it| it.name().to_owned());
+        let instance = format!("{:.7}", event.instance.as_deref().unwrap_or_default());
         let age = times::age(&event.timestamp.to_string());
-        table.row([age.as_str(), &event.host, name, details]);
+        table.row([&age, &event.host, &service, &instance, sentence(event)]);
     }
     table.text()
 }
@@ -196,6 +197,9 @@ fn line(source: Option<&Source>, event: &EventLine, args: &Args, session: &Sessi
         Some((service, width)) => {
             let instance = event.instance.as_deref().unwrap_or_default();
             format!("{time} {host} {service:width$} {instance:7.7} | {}", sentence(event))
+        }
+        None if session.format() == Format::Table => {
+            format!("{time} {host} {}", event.description.replace(" bundle=", " release="))
         }
         None => format!("{time} {host} {} {}", event.event, event.description),
     };

@@ -18,8 +18,9 @@ use crate::{Exit, Failure, Table, plain, times};
 
 const LINES: u32 = 10;
 const LINES_TO_FOLLOW: u32 = 50;
-/// The limit of the API.
-const LINES_MAX: u32 = 100;
+const LINES_IN_PROJECT: u32 = 1_000;
+/// ConductR knows only `count`, which has this limit.
+const COUNT_MAX: u32 = 100;
 /// Of more instances, `--follow` forgets which lines it has shown.
 const INSTANCES_MAX: usize = 10_000;
 /// Lines that wait to be printed. Then the streams wait.
@@ -34,7 +35,7 @@ pub(crate) struct Args {
     /// Services, a project, or the id of a release [default: all services of the project]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// Number of the newest lines of each service, up to 100 [default: 100 in a project, else 10; with --follow 50]
+    /// Number of the newest lines of each service, up to 10,000, or all [default: 1,000 in a project, else 10; with --follow 50]
     #[arg(short = 'n', long, visible_alias = "tail", value_name = "NUMBER", value_parser = lines)]
     lines: Option<u32>,
     /// Begin each line of a service with its time
@@ -78,19 +79,21 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let source = Source::of(&args.services, args.previous, session).await?;
     let has_filter = args.grep.is_some() || args.since.is_some() || args.level.is_some();
     let usual = match (has_filter || source.project.is_some(), args.follow) {
-        (true, _) => LINES_MAX,
+        (true, _) => LINES_IN_PROJECT,
         (false, true) => LINES_TO_FOLLOW,
         (false, false) => LINES,
     };
+    let wanted = args.lines.unwrap_or(usual).clamp(1, LogQuery::TAIL_MAX);
     let query = LogQuery {
-        count: Some(args.lines.unwrap_or(usual).clamp(1, LINES_MAX)),
+        count: Some(wanted.min(COUNT_MAX)),
+        tail: Some(wanted).filter(|it| *it > COUNT_MAX),
         previous: args.previous,
         grep: args.grep.clone(),
         since: args.since,
         level: args.level,
         ..LogQuery::default()
     };
-    let (mut lines, mut warned, mut is_cut) = (Vec::new(), None, false);
+    let (mut lines, mut warned, mut is_cut, mut is_full) = (Vec::new(), None, false, false);
     // Streams would send the earlier lines of one service after those of the other.
     for (id, service) in source
         .releases
@@ -98,22 +101,23 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         .filter(|_| !args.follow || source.project.is_some() || args.lines == Some(0))
     {
         let client = session.client()?;
-        let (own, silent) = session.answer(client.logs_and_silent_nodes(id, &query)).await?;
-        if let Some(hosts) = silent.filter(|it| warned.as_ref() != Some(it)) {
+        let own = session.answer(client.logs_with_gaps(id, &query)).await?;
+        if let Some(hosts) = own.silent.filter(|it| warned.as_ref() != Some(it)) {
             let hosts = plain(warned.insert(hosts));
             session.output.warning(format_args!(
                 "lines may be missing, because these nodes did not answer: {hosts}"
             ));
         }
-        is_cut |= own.len() >= LINES_MAX as usize;
-        lines.extend(own.into_iter().map(|line| (service.clone(), line)));
+        is_cut |= own.is_cut;
+        is_full |= own.lines.len() >= wanted as usize;
+        lines.extend(own.lines.into_iter().map(|line| (service.clone(), line)));
     }
-    if is_cut && args.lines > Some(LINES_MAX) {
-        session
-            .output
-            .warning(format_args!("only the newest {LINES_MAX} lines of a service can be shown"));
-    } else if is_cut && has_filter && args.lines.is_none() {
-        session.hint(format_args!("These are the newest {LINES_MAX} lines that match."));
+    if is_cut || is_full && args.lines > Some(wanted) {
+        session.output.warning(
+            "older lines are left out: a service shows at most 10,000, and 3 MiB from each node",
+        );
+    } else if is_full && args.lines.is_none() && usual == LINES_IN_PROJECT && !args.follow {
+        session.hint("These are the newest 1,000 lines of each service. For more, add: --tail all");
     }
     if source.project.is_some() {
         lines.sort_by_key(|(_, line)| line.timestamp);
@@ -236,7 +240,8 @@ async fn read_stream(
                     if frame.event.as_deref() == Some("lagged") {
                         sender.send(Received::Lagged).await.ok()?;
                     } else if let Ok(line) = serde_json::from_str::<LogLine>(&frame.data) {
-                        (query.count, query.since) = (Some(LINES_MAX), Some(line.timestamp));
+                        (query.tail, query.since) =
+                            (Some(LogQuery::TAIL_MAX), Some(line.timestamp));
                         sender.send(Received::Line(service.clone(), line)).await.ok()?;
                     }
                 }

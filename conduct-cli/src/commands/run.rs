@@ -17,14 +17,14 @@ use crate::{Exit, Failure, plain, seconds};
 const SHOWN_LINES: usize = 5;
 const EVENTS_MAX: u32 = 100;
 
-/// Run a job with --once; or start a bundle or change its number of instances
+/// Run a job with --once; or start what conduct load has loaded
 ///
 /// A job of a service has the image, variables, secrets and mounted files of that service, as the Compose
 /// file in this folder has them; without a file, as the cluster runs it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct run --once web -- ./manage.py migrate")]
 pub(crate) struct Args {
-    /// With --once a service, or an image or file as for conduct load; else the bundle to run
+    /// With --once a service, or an image or file as for conduct load; else the name or id of what was loaded
     #[arg(value_name = "SERVICE")]
     bundle: String,
     #[command(flatten)]

@@ -1,6 +1,6 @@
 //! `conduct why`
 
-use conduct_api::{Bundle, Why};
+use conduct_api::{Bundle, ReleaseService, ServiceProgress, Why};
 use serde_json::json;
 
 use crate::bundles::by_address;
@@ -18,12 +18,18 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let bundle = session.bundle(&args.bundle).await?;
+    let present = session.bundle(&args.bundle).await?;
+    let coming = coming_release(&present, session).await?;
+    let bundle = match &coming {
+        Some((_, it)) => session.bundle(&it.bundle).await?,
+        None => present,
+    };
     let client = session.client()?;
     let mut why = session.answer(client.why(&bundle.bundle_id)).await?;
     why.nodes.sort_by_key(|node| by_address(&node.host));
     let id = session.id(&bundle.bundle_id);
     let scale = bundle.bundle_scale.as_ref().map_or(0, |it| it.scale);
+    let scale = coming.as_ref().map_or(scale, |(_, it)| bundle.scale_for(it.replicas));
     let nodes = why.nodes.iter();
     let nodes = nodes.map(|it| json!({"node": it.node, "host": it.host, "reason": it.reason}));
     let document = json!({
@@ -41,9 +47,28 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "stays": why.stays,
     });
     let name = session.label(bundle.name());
-    let subject = if session.named_project.is_some() { name } else { format!("{name} {id}") };
+    let subject = match coming {
+        Some((number, _)) => format!("{name} of release {number}"),
+        None if session.named_project.is_some() => name,
+        None => format!("{name} {id}"),
+    };
     session.show(&text(&subject, &bundle, scale, &why), &document)?;
     Ok(Exit::Done)
+}
+
+/// What an apply puts in the place of a service now, with the number of that apply. The old instances
+/// serve meanwhile, so the question is about the new ones.
+async fn coming_release(
+    present: &Bundle,
+    session: &mut Session<'_>,
+) -> Result<Option<(u64, ReleaseService)>, Error> {
+    let (Some(name), Some(service)) = (session.named_project.clone(), present.service()) else {
+        return Ok(None);
+    };
+    let Some(last) = session.project(Some(&name)).await?.releases.pop() else { return Ok(None) };
+    let is_replacing =
+        |it: &ReleaseService| it.name == service && it.progress == Some(ServiceProgress::Replacing);
+    Ok(last.services.into_iter().find(is_replacing).map(|it| (last.number, it)))
 }
 
 fn text(subject: &str, bundle: &Bundle, scale: u32, why: &Why) -> String {

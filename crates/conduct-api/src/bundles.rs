@@ -177,6 +177,12 @@ impl Bundle {
         &self.attributes.bundle_name
     }
 
+    /// Its name in a Compose file, if it is named as the service of a project.
+    pub fn service(&self) -> Option<&str> {
+        let service = self.name().strip_prefix(&self.attributes.system)?.strip_prefix('-')?;
+        Some(service).filter(|it| *it == self.attributes.system_version)
+    }
+
     pub fn tag(&self) -> Option<&str> {
         self.attributes.tags.first().map(String::as_str)
     }

@@ -53,8 +53,8 @@ pub use keys::{
     KeyStatus, KeyedNode, NewJoinToken, RotationPhase,
 };
 pub use logs::{
-    EventLine, EventQuery, LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPosition,
-    LogPositions, LogQuery, LogRequest, LogStream, SILENT_HEADER,
+    CUT_HEADER, EventLine, EventQuery, LogLevel, LogLine, LogPage, LogPart, LogPattern,
+    LogPosition, LogPositions, LogQuery, LogRequest, LogStream, SILENT_HEADER,
 };
 pub use members::{
     Agent, AgentObserver, AgentResources, Done, DrainQuery, Member, MemberDetail, Members,

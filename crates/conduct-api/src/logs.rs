@@ -160,6 +160,10 @@ pub struct LogQuery {
     /// Number of lines, 1 to 100, the newest ones (default: 10)
     #[serde(deserialize_with = "from_text")]
     pub count: Option<u32>,
+    /// In place of `count`: up to 10,000 lines. A node sends at most 3 MiB of them; the header
+    /// `conduct-cut` says that it has left out older ones
+    #[serde(deserialize_with = "from_text")]
+    pub tail: Option<u32>,
     /// Only lines written at this time or later
     #[serde(deserialize_with = "from_text")]
     #[param(value_type = Option<String>)]
@@ -188,6 +192,10 @@ pub struct LogQuery {
     /// to run
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub job: bool,
+}
+
+impl LogQuery {
+    pub const TAIL_MAX: u32 = 10_000;
 }
 
 /// Selects events.
@@ -246,12 +254,14 @@ pub struct LogPage {
     pub positions: LogPositions,
     /// There are more lines after these positions.
     pub has_more: bool,
-    /// Lines before these were skipped: the reader is too slow, or the files are gone.
+    /// Lines before these were skipped: the reader is too slow, the files are gone, or the lines are too long.
     pub has_gap: bool,
 }
 
 /// The header of a response that lists the hosts whose logs or events are missing in it.
 pub const SILENT_HEADER: &str = "conduct-silent";
+/// The header of a response that has fewer log lines than requested, because they are so long.
+pub const CUT_HEADER: &str = "conduct-cut";
 
 #[cfg(test)]
 mod tests {

@@ -16,6 +16,15 @@ use crate::streams::EventStream;
 
 type Answer<T> = Result<T, ClientError>;
 
+#[derive(Debug, Serialize)]
+pub struct Logs {
+    pub lines: Vec<LogLine>,
+    /// The hosts whose lines are missing, separated by commas.
+    pub silent: Option<String>,
+    /// A node has left out older lines, because they are so long.
+    pub is_cut: bool,
+}
+
 impl Client {
     pub(crate) async fn call<T: DeserializeOwned>(
         &self,
@@ -70,20 +79,16 @@ impl Client {
 
     /// Log lines of a bundle, oldest first.
     pub async fn logs(&self, bundle: &str, query: &LogQuery) -> Answer<Vec<LogLine>> {
-        Ok(self.logs_and_silent_nodes(bundle, query).await?.0)
+        Ok(self.logs_with_gaps(bundle, query).await?.lines)
     }
 
-    /// Also returns the hosts whose lines are missing, separated by commas.
-    pub async fn logs_and_silent_nodes(
-        &self,
-        bundle: &str,
-        query: &LogQuery,
-    ) -> Answer<(Vec<LogLine>, Option<String>)> {
+    pub async fn logs_with_gaps(&self, bundle: &str, query: &LogQuery) -> Answer<Logs> {
         let request = Request::get(self.path(paths::BUNDLE_LOGS, bundle)?).query(query);
         let answer = self.send(&request).await?;
         let silent = answer.response.headers().get(conduct_api::SILENT_HEADER);
         let silent = silent.and_then(|it| Some(it.to_str().ok()?.to_owned()));
-        Ok((answer.json("a list of log lines").await?, silent))
+        let is_cut = answer.response.headers().contains_key(conduct_api::CUT_HEADER);
+        Ok(Logs { lines: answer.json("a list of log lines").await?, silent, is_cut })
     }
 
     /// The certificate of the cluster's authority, as PEM.

@@ -32,6 +32,7 @@ mod web;
 mod tests;
 
 pub use audit::AuditStream;
+pub use calls::Logs;
 pub use client::{Client, Limits};
 pub use contexts::{Context, Contexts, machine_socket};
 pub use error::{Attempt, ClientError};

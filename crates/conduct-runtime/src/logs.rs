@@ -26,6 +26,8 @@ pub(crate) const FILE_BYTES_MAX: u64 = 10 * 1024 * 1024;
 const BLOCK_BYTES: u64 = 64 * 1024;
 /// New lines in one page. As JSON they are up to ten times as long.
 const PAGE_BYTES_MAX: u64 = 256 * 1024;
+/// The newest lines of one node as JSON. A response between nodes has at most 4 MiB.
+const NEWEST_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// A reader that is further behind continues with the newest lines.
 const UNREAD_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
@@ -59,12 +61,35 @@ pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeEr
         };
         let position = read().map_err(RuntimeError::file("read", &path))?;
         page.positions.extend(position.map(|position| (instance, position)));
-    }
-    page.lines.sort_by_key(|line| line.timestamp);
-    if let LogPart::Newest(count) = request.part {
-        page.lines.drain(..page.lines.len().saturating_sub(count));
+        page.lines.sort_by_key(|line| line.timestamp);
+        if let LogPart::Newest(count) = request.part {
+            keep_newest(&mut page, count);
+        }
     }
     Ok(page)
+}
+
+fn keep_newest(page: &mut LogPage, count: usize) {
+    let wanted = count.min(page.lines.len());
+    let mut bytes = 0;
+    let fitting = page.lines.iter().rev().take(wanted).take_while(|line| {
+        bytes += json_bytes(line);
+        bytes <= NEWEST_BYTES_MAX
+    });
+    let fitting = fitting.count();
+    page.has_gap |= fitting < wanted;
+    page.lines.drain(..page.lines.len() - fitting);
+}
+
+/// At least the size of a line as JSON.
+fn json_bytes(line: &LogLine) -> usize {
+    const FIELDS_BYTES: usize = 180;
+    let escaped = line.message.bytes().map(|byte| match byte {
+        ..b' ' => 6,
+        b'"' | b'\\' => 2,
+        _ => 1,
+    });
+    FIELDS_BYTES + escaped.sum::<usize>()
 }
 
 pub(crate) fn bundle_of(folder: &RunFolder) -> Result<Option<BundleId>, RuntimeError> {
@@ -131,11 +156,12 @@ impl Log<'_> {
     fn newest(&self, count: usize, page: &mut LogPage) -> io::Result<u64> {
         let mut newest: Vec<LogLine> = Vec::new();
         let mut last_end = None;
-        let mut end = self.bytes;
-        while end > 0 && newest.len() < count {
+        let (mut end, mut bytes) = (self.bytes, 0);
+        while end > 0 && newest.len() < count && bytes <= NEWEST_BYTES_MAX {
             let block = self.read(end.saturating_sub(BLOCK_BYTES), end)?;
             last_end.get_or_insert(block.end);
             let mut lines = self.selected(&block.text);
+            bytes += lines.iter().map(json_bytes).sum::<usize>();
             lines.append(&mut newest);
             newest = lines;
             let first = block.text.split(|byte| *byte == b'\n').find_map(parse_line);
@@ -413,7 +439,9 @@ pub(crate) mod tests {
         assert_eq!(newest(3), [20_002, 20_003, 20_004]);
         assert_eq!(newest(7), (19_998..20_005).collect::<Vec<_>>());
         assert_eq!(newest(15_000), (5_005..20_005).collect::<Vec<_>>());
-        assert_eq!(newest(100_000), (1..20_005).collect::<Vec<_>>());
+        let (lines, page) = writer.read(LogPart::Newest(100_000), None);
+        assert!(page.has_gap && lines.len() > 15_000 && lines.last() == Some(&20_004));
+        assert!(serde_json::to_vec(&page.lines).unwrap().len() <= NEWEST_BYTES_MAX);
         let since = writer.read(LogPart::Newest(100_000), Some(19_000)).0;
         assert_eq!(since, (19_000..20_005).collect::<Vec<_>>());
     }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Path, Query};
+use axum::http::HeaderValue;
 use axum::response::{IntoResponse, Response};
 use conduct_api::{
-    Frame, LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPositions, LogQuery, LogRequest,
-    Timestamp, paths,
+    CUT_HEADER, Frame, LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPositions, LogQuery,
+    LogRequest, Timestamp, paths,
 };
 use conduct_model::{BundleId, NodeKey, SystemName};
 use conduct_net::Sender;
@@ -99,15 +100,24 @@ async fn list(
         stream: query.stream,
         grep: query.grep,
         level: query.level,
-        part: match query.job && query.follow {
-            true => LogPart::After(LogPositions::new()),
-            false => LogPart::Newest(count(query.count, "lines", &bundle.to_string())?),
+        part: match query.tail {
+            _ if query.job && query.follow => LogPart::After(LogPositions::new()),
+            Some(tail @ 1..=LogQuery::TAIL_MAX) => LogPart::Newest(tail as usize),
+            Some(_) => {
+                let text = format!("tail is a number from 1 to {}", LogQuery::TAIL_MAX);
+                return Err(ApiError::malformed(text));
+            }
+            None => LogPart::Newest(count(query.count, "lines", &bundle.to_string())?),
         },
     };
     let mut reader = LogReader::new(&app, request);
     if !query.follow {
         let read = reader.read().await?;
-        return Ok((silent_nodes(&read.view, &read.answers), List(read.lines)).into_response());
+        let mut headers = silent_nodes(&read.view, &read.answers);
+        if read.has_gap() {
+            headers.insert(CUT_HEADER, HeaderValue::from_static("true"));
+        }
+        return Ok((headers, List(read.lines)).into_response());
     }
     let follower = Follower {
         reader,
@@ -138,6 +148,16 @@ struct Read {
     lines: Vec<LogLine>,
     /// The pages, without their lines.
     answers: Answers<LogPage>,
+}
+
+impl Read {
+    fn pages(&self) -> impl Iterator<Item = &LogPage> {
+        self.answers.iter().flat_map(|(_, answer)| answer)
+    }
+
+    fn has_gap(&self) -> bool {
+        self.pages().any(|page| page.has_gap)
+    }
 }
 
 impl LogReader {
@@ -231,9 +251,8 @@ impl Follower {
             let mut text = String::new();
             match self.reader.read().await {
                 Ok(read) => {
-                    let pages = || read.answers.iter().flat_map(|(_, answer)| answer);
-                    self.has_more = pages().any(|page| page.has_more);
-                    if pages().any(|page| page.has_gap) {
+                    self.has_more = read.pages().any(|page| page.has_more);
+                    if read.has_gap() {
                         text += &Frame::event("lagged", "").text();
                     }
                     let lines = read.lines.iter();
@@ -353,11 +372,10 @@ impl ProjectFollower {
                         continue;
                     }
                 };
-                let pages = || read.answers.iter().flat_map(|(_, answer)| answer);
-                if pages().any(|page| page.has_gap) {
+                if read.has_gap() {
                     text += &Frame::event("lagged", "").text();
                 }
-                if pages().any(|page| page.has_more) {
+                if read.pages().any(|page| page.has_more) {
                     self.pause.reset_immediately();
                 } else if is_stopped(&view.bundles[&reader.request.bundle]) {
                     self.ended.insert(reader.request.bundle);
