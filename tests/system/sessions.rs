@@ -166,7 +166,7 @@ fn a_session_needs_its_role_and_scope_and_ends_with_its_token() {
         command
     };
     run(&mut exec(&["a", "--role", "logs"], "web")).failed(5, "role deploy");
-    run(&mut exec(&["b", "--role", "deploy", "--scope", "shop"], "web")).failed(3, "no bundle");
+    run(&mut exec(&["b", "--role", "deploy", "--scope", "shop"], "web")).failed(3, "no service");
     run(&mut exec(&["c", "--role", "deploy"], "free")).failed(1, "needs the role admin");
     let (mut open, line) = Background::start(exec(&["d", "--role", "deploy"], "web"));
     assert_eq!(line, "in");
