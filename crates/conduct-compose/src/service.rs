@@ -856,19 +856,9 @@ fn has_writer(volume: &str, document: &Value, folder: &Folder) -> bool {
         .any(|name| name == volume)
 }
 
-/// Nodes have roles instead of labels: `node.labels.disk == ssd` asks for the role `disk.ssd`.
 fn constraint(value: &Value) -> Parsed<Constraint> {
     let text = value.as_str()?;
-    let operator = if text.contains("!=") { "!=" } else { "==" };
-    let (key, wanted) = text.split_once(operator).unwrap_or_default();
-    let (key, wanted) = (key.trim(), wanted.trim());
-    let own = match (key, key.strip_prefix("node.labels.")) {
-        ("node.role", _) => Some(format!("role {operator} {wanted}")),
-        ("node.ip" | "node.hostname", _) => Some(format!("address {operator} {wanted}")),
-        (_, Some(label)) if wanted == "true" => Some(format!("role {operator} {label}")),
-        (_, label) => label.map(|label| format!("role {operator} {label}.{wanted}")),
-    };
-    own.and_then(|it| it.parse().ok()).ok_or_else(|| {
+    text.parse().map_err(|_| {
         unsupported(value, &format!("the constraint {text}"))
             .help("use node.role, node.labels.NAME or node.ip")
     })

@@ -73,7 +73,7 @@ impl Spread {
     pub const LABELS_MAX: usize = 4;
 }
 
-/// Limits the nodes that can run a bundle: `role == db`, `address != 10.0.0.1`.
+/// Limits the nodes that can run a bundle: `role == db`, `node.labels.disk == ssd`, `address != 10.0.0.1`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Constraint {
     property: NodeProperty,
@@ -85,6 +85,13 @@ pub struct Constraint {
 enum NodeProperty {
     Role(Role),
     Address(IpAddr),
+    /// Nodes have roles instead of labels: `disk.ssd` is the label `disk` with the value `ssd`, and
+    /// `db` the label `db` with the value `true`.
+    Label {
+        name: String,
+        value: String,
+        role: Role,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -94,7 +101,7 @@ pub struct ConstraintError;
 impl Constraint {
     pub fn allows(&self, address: Option<IpAddr>, roles: &Roles) -> bool {
         let has_property = match &self.property {
-            NodeProperty::Role(role) => roles.contains(role),
+            NodeProperty::Role(role) | NodeProperty::Label { role, .. } => roles.contains(role),
             NodeProperty::Address(wanted) => address == Some(*wanted),
         };
         has_property == self.is_required
@@ -107,10 +114,18 @@ impl FromStr for Constraint {
     fn from_str(text: &str) -> Result<Constraint, ConstraintError> {
         let equal = text.split_once("==");
         let (key, value) = equal.or_else(|| text.split_once("!=")).ok_or(ConstraintError)?;
-        let property = match key.trim() {
-            "role" => value.trim().parse().ok().map(NodeProperty::Role),
-            "address" => value.trim().parse().ok().map(NodeProperty::Address),
-            _ => None,
+        let (key, value) = (key.trim(), value.trim());
+        let property = match key {
+            "role" | "node.role" => value.parse().ok().map(NodeProperty::Role),
+            "address" | "node.ip" | "node.hostname" => {
+                value.parse().ok().map(NodeProperty::Address)
+            }
+            _ => key.strip_prefix("node.labels.").and_then(|name| {
+                let role =
+                    if value == "true" { name.to_owned() } else { format!("{name}.{value}") };
+                let (name, value) = (name.to_owned(), value.to_owned());
+                Some(NodeProperty::Label { name, value, role: role.parse().ok()? })
+            }),
         };
         Ok(Constraint { property: property.ok_or(ConstraintError)?, is_required: equal.is_some() })
     }
@@ -122,6 +137,34 @@ impl fmt::Display for Constraint {
         match &self.property {
             NodeProperty::Role(role) => write!(f, "role {operator} {role}"),
             NodeProperty::Address(address) => write!(f, "address {operator} {address}"),
+            NodeProperty::Label { name, value, .. } => {
+                write!(f, "node.labels.{name} {operator} {value}")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_constraint_on_a_label_asks_for_a_role_and_is_shown_as_it_was_written() {
+        let roles: Roles = ["db", "disk.ssd", "kernel.6.1"].map(|it| it.parse().unwrap()).into();
+        for (text, is_met) in [
+            ("node.labels.db == true", true),
+            ("node.labels.disk == ssd", true),
+            ("node.labels.disk != ssd", false),
+            ("node.labels.disk == true", false),
+            ("node.labels.kernel == 6.1", true),
+            ("role == disk.ssd", true),
+        ] {
+            let constraint: Constraint = text.parse().unwrap();
+            assert_eq!(constraint.to_string(), text);
+            assert_eq!(constraint.allows(None, &roles), is_met, "{text}");
+        }
+        for text in ["node.labels.disk == s d", "node.id == 1", "node.labels.disk"] {
+            assert_eq!(text.parse::<Constraint>(), Err(ConstraintError), "{text}");
         }
     }
 }
