@@ -187,6 +187,7 @@ fn a_built_service_keeps_its_volume_through_updates_and_a_host_mount_needs_the_r
         |keys: &str| write("compose.override.yaml", &format!("services:\n  app:\n    {keys}"));
     change(&format!("deploy: {{placement: {{constraints: [node.ip != {}]}}}}", app.host));
     conduct("apply").failed(5, &format!("is on {}", app.host));
+    conduct("scale app=2").failed(5, "2 instances of app would write to the volume folder.data");
     change("volumes: ['/etc:/host:ro']");
     conduct("apply").failed(5, "admin");
     assert_eq!(instances(&cluster[0], "notes-app"), [app]);

@@ -5,7 +5,7 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use conduct_api::{self as api, Cpus, Done, QuotaAmounts, paths, quoted};
-use conduct_model::{BundleId, Descriptor as Conf, Resources, SystemName, VolumeAccess};
+use conduct_model::{Descriptor as Conf, Resources, SystemName, VolumeAccess};
 use conduct_node::{Amounts, Command, Descriptor, Measure, Quota, View, covers};
 
 use crate::audit::changes::change;
@@ -140,22 +140,6 @@ pub(crate) fn check(
     match view.quota_excess(&bundle.system.name, more.plus(view.missing_volumes(bundle))) {
         Some(excess) => Err(over_quota(excess, advice.unwrap_or(ADVICE))),
         None => Ok(()),
-    }
-}
-
-/// Refuses a command that asks for more instances than fit.
-pub(crate) fn check_scale(view: &View, id: BundleId, command: &Command) -> Result<(), ApiError> {
-    let bundle = &view.bundles[&id];
-    let scale = match *command {
-        Command::Scale { scale, .. } => scale,
-        Command::Offset { by, .. } => bundle.scale().saturating_add_signed(by),
-        _ => 0,
-    };
-    match (&bundle.descriptor, scale.saturating_sub(bundle.wanted())) {
-        (Some(descriptor), more @ 1..) => {
-            check(view, descriptor, descriptor.cost().times(more), None)
-        }
-        _ => Ok(()),
     }
 }
 

@@ -10,7 +10,7 @@ use conduct_api::{Accepted, Bundle, ScaleQuery, Variable, Why, WhyNode, paths};
 use conduct_bundle::archive::{Archive, ArchiveName, Limits};
 use conduct_bundle::conf::{Conf, ConfTexts};
 use conduct_model::{BundleId, Digest, NodeKey};
-use conduct_node::{Command, View};
+use conduct_node::{Command, Descriptor, View};
 use futures_util::future::OptionFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::io::AsyncReadExt as _;
@@ -208,6 +208,19 @@ fn open_apply(view: &View, bundle: BundleId) -> Option<String> {
     ))
 }
 
+/// A Compose file with these replicas would be refused too.
+fn check_writers(descriptor: &Descriptor, scale: u32) -> Result<(), ApiError> {
+    let volume = descriptor.volumes.iter().find(|it| !it.is_shared);
+    match descriptor.service().zip(volume) {
+        Some((service, volume)) if scale > 1 => Err(ApiError::conflict(format_args!(
+            "{scale} instances of {service} would write to the volume {}\n\
+             if the program allows that, add x-conduct: {{shared: true}} to the top-level volume",
+            volume.name
+        ))),
+        _ => Ok(()),
+    }
+}
+
 async fn scale(
     app: App,
     caller: Caller,
@@ -239,8 +252,16 @@ async fn scale(
     };
     if matches!(command, Command::Scale { scale: 1.., .. } | Command::Offset { by: 1.., .. }) {
         // A request that is repeated has been counted already.
-        if app.audit().author(caller.request).is_none() {
-            quotas::check_scale(&view, bundle, &command)?;
+        if app.audit().author(caller.request).is_none()
+            && let Some(loaded) = view.bundles.get(&bundle)
+            && let Some(descriptor) = &loaded.descriptor
+        {
+            let offset = || loaded.scale().saturating_add_signed(query.scale_offset.unwrap_or(0));
+            let scale = query.scale.unwrap_or_else(offset);
+            check_writers(descriptor, scale)?;
+            if let more @ 1.. = scale.saturating_sub(loaded.wanted()) {
+                quotas::check(&view, descriptor, descriptor.cost().times(more), None)?;
+            }
         }
         check_secrets_are_set(&app, bundle).await?;
         claims::acquire(&app, &view, &caller, bundle, query.take_over).await?;
