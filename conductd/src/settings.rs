@@ -290,6 +290,11 @@ impl Effective {
                     ("host", NetworkMode::Host),
                 ],
             )?,
+            network_range: self.parsed(
+                "conduct.network.range",
+                "private IPv4 addresses such as 10.224.0.0/12, with a prefix of 8 to 18 bits",
+            )?,
+            tunnel_port: self.port("conduct.network.port")?,
             control_names: self.list("conduct.control.names", "host names")?,
             is_anonymous: self.one_of("conduct.control.anonymous", SWITCH)?,
             control_tls: self.tls("conduct.control.tls.certificate", "conduct.control.tls.key")?,

@@ -119,6 +119,7 @@ impl Suspicions {
     fn check_ports(&mut self, settings: &Settings) {
         let mut ports = vec![
             ("conduct.cluster.port", settings.ip, settings.cluster_port),
+            ("conduct.network.port", settings.ip, settings.tunnel_port),
             ("conduct.control.port", settings.control_ip, settings.control_port),
             ("conduct.status.port", settings.local_ip(), settings.status_port),
             ("conduct.locator.port", settings.local_ip(), settings.locator_port),
@@ -330,6 +331,7 @@ mod tests {
         dns.port=9008
         statsd="203.0.113.1:8125"
         network.mode=host
+        network.port=9004
         ingress.port=9005 ingress.enabled=on
         ingress.status-port=9000 ingress.enabled=on
         ingress.tls.port=9000 ingress.enabled=on ingress.tls.certificate=a.pem
@@ -367,6 +369,7 @@ mod tests {
 
     /// These have no suspicious value of their own, or `conductd doctor` tries them on the machine.
     const NEVER_SUSPICIOUS: &str = "duty zone match-roles profile cluster.port control.ip control.tls.certificate \
+        network.range \
         control.tls.key annotations ingress.enabled ingress.ip ingress.tls.certificate \
         ingress.tls.key ingress.send-proxy ingress.access-log release-key runc docker restic \
         isolation.mode isolation.exempt locator.external upgrade.min-version log.format";

@@ -1,10 +1,10 @@
 """Evaluates each line that it receives on port 8080 or 80, and responds with the value."""
 
-import http.client, os, socket, threading, time
+import concurrent.futures, contextlib, http.client, os, socket, threading, time
 
 ME = os.environ.get("CONDUCT_INSTANCE", "outside")
 BLOCK = 128 << 10
-kept = []
+kept, flows, heard = [], {}, set()
 
 
 def connect(host, port):
@@ -26,6 +26,30 @@ def call(host, port, line="ME"):
 def keep(host, port):
     kept.append(connect(host, port))
     return ask(kept[-1], "ME")
+
+
+def attempt(host, port, source=""):
+    """What becomes of a connection: open, refused or silent."""
+    try:
+        socket.create_connection((host, port), 1, (source, 0)).close()
+        return "open"
+    except TimeoutError:
+        return "silent"
+    except OSError:
+        return "refused"
+
+
+def attempts(*targets):
+    with concurrent.futures.ThreadPoolExecutor(len(targets)) as pool:
+        return " ".join(pool.map(lambda target: attempt(*target), targets))
+
+
+def datagram(host, port=53, text="?"):
+    """Who answers. All datagrams to one address belong to one flow."""
+    flow = flows.setdefault((host, port), socket.socket(type=socket.SOCK_DGRAM))
+    flow.settimeout(0.5)
+    flow.sendto(text.encode(), (host, port))
+    return flow.recv(9000).decode().split()[0]
 
 
 def count(connection):
@@ -65,7 +89,7 @@ def locate(service):
 
 
 def serve(connection):
-    with connection:
+    with connection, contextlib.suppress(ConnectionError):
         for line in connection.makefile():
             try:
                 value = eval(line)
@@ -79,12 +103,6 @@ def accept(listener):
         threading.Thread(target=serve, args=[listener.accept()[0]]).start()
 
 
-def serve_in_child(port):
-    listener = socket.create_server(("", port))
-    if os.fork() == 0:
-        accept(listener)
-
-
 listeners = [socket.create_server(address) for address in [("", 8080), ("", 80)]]
 for listener in listeners:
     threading.Thread(target=accept, args=[listener]).start()
@@ -93,4 +111,6 @@ echo.bind(("", 53))
 if "BUNDLE_ID" in os.environ:
     request("CONDUCTR_STATUS", "PUT", "/bundles/%s?isStarted=true" % os.environ["BUNDLE_ID"])
 while True:
-    echo.sendto(*echo.recvfrom(100))
+    text, sender = echo.recvfrom(9000)
+    heard.add(sender[0])
+    echo.sendto(ME.encode() + b" " + text, sender)

@@ -1,17 +1,19 @@
 //! Looks at own networks from the inside, with the program `networks.py`.
 
+use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use nix::sched::{CloneFlags, unshare};
+use nix::sched::{CloneFlags, setns, unshare};
 
 use crate::tools::skip;
 use crate::{Bundle, Node, eventually, holds, run};
 
-const PROGRAM: &str = include_str!("networks.py");
+pub const PROGRAM: &str = include_str!("networks.py");
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// Its endpoint `web` has port 8080 and the service name `name`.
@@ -42,7 +44,8 @@ pub fn evaluate(at: SocketAddr, expression: &str) -> String {
     exchange().map_or_else(|error| error.to_string(), Option::unwrap_or_default)
 }
 
-/// Another machine with the same program. It is the only neighbour of this thread.
+/// Another machine with the same program. It is the only neighbour of this thread, and stands in for
+/// the metadata service of a cloud.
 #[derive(Debug)]
 pub struct Outside(Child);
 
@@ -50,6 +53,7 @@ impl Outside {
     pub const IP: &str = "203.0.113.2";
     /// The address of this thread's machine.
     pub const OWN_IP: &str = "203.0.113.1";
+    pub const OWN_IPV6: &str = "2001:db8::1";
 
     /// Moves this thread, and everything that it starts, to its own network and mounts. `None` without
     /// root. There all users may open `/dev/net/tun`, as on most machines.
@@ -60,6 +64,7 @@ impl Outside {
         let outside = Outside(program.expect("Python starts"));
         unshare(CloneFlags::CLONE_NEWNET).expect("it has worked before");
         let (pid, own, other) = (outside.0.id(), Outside::OWN_IP, Outside::IP);
+        let own6 = Outside::OWN_IPV6;
         let script = format!(
             "mount --make-rprivate /
             if [ -c /dev/net/tun ]; then
@@ -70,7 +75,10 @@ impl Outside {
             ip link set lo up
             ip link add wire up type veth peer name wire netns {pid}
             ip address add {own}/24 dev wire
-            nsenter -t {pid} -n sh -ec 'ip address add {other}/24 dev wire; ip link set wire up'
+            ip address add {own6}/64 dev wire nodad
+            nsenter -t {pid} -n sh -ec 'ip link set wire up; ip link set lo up
+                ip address add {other}/24 dev wire; ip address add 2001:db8::2/64 dev wire nodad
+                ip address add 169.254.169.254 dev wire'
             ip route add default via {other}"
         );
         run(Command::new("sh").args(["-ec", &script])).ok();
@@ -85,5 +93,74 @@ impl Drop for Outside {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
+    }
+}
+
+/// Three sites, 80 ms apart, with a path of 1,400 bytes between them. The first has a public address, and
+/// is the network of this thread. The two others are behind masquerading.
+#[derive(Debug)]
+pub struct Sites {
+    networks: Vec<File>,
+    processes: Vec<Child>,
+}
+
+impl Sites {
+    pub const IPS: [[u8; 4]; 3] = [[203, 0, 113, 1], [192, 168, 2, 2], [192, 168, 3, 2]];
+
+    /// `capture` gets all packets between the sites.
+    pub fn start(capture: &Path) -> Sites {
+        let mut sites = Sites { networks: Vec::new(), processes: Vec::new() };
+        let [first, second, third, second_gateway, third_gateway] = [(); 5].map(|()| {
+            let mut holder = Command::new("sleep");
+            #[expect(unsafe_code, reason = "the namespace is created between fork and exec")]
+            // SAFETY: the closure makes one system call.
+            unsafe {
+                holder.pre_exec(|| Ok(unshare(CloneFlags::CLONE_NEWNET)?))
+            };
+            sites.processes.push(holder.arg("3600").spawn().expect("root can create a network"));
+            let pid = sites.processes.last().expect("it was added").id();
+            sites.networks.push(File::open(format!("/proc/{pid}/ns/net")).expect("it runs"));
+            pid
+        });
+        let mut wan = Command::new("python3");
+        wan.args(["-c", include_str!("wan.py")]).arg(capture).stdout(Stdio::piped());
+        let wan = wan.args([first, second_gateway, third_gateway].map(|it| it.to_string())).spawn();
+        sites.processes.push(wan.expect("Python starts"));
+        let output = sites.processes.last_mut().and_then(|it| it.stdout.take()).expect("a pipe");
+        BufReader::new(output).lines().next().expect("it gets ready").expect("a line");
+        setns(&sites.networks[0], CloneFlags::CLONE_NEWNET).expect("root can enter a network");
+        run(Command::new("ip").args(["link", "set", "lo", "up"])).ok();
+        for (number, node, gateway) in [(2, second, second_gateway), (3, third, third_gateway)] {
+            let script = format!(
+                "ip link add lan netns {gateway} up type veth peer name lan netns {node}
+                nsenter -t {gateway} -n sh -ec 'ip address add 192.168.{number}.1/24 dev lan
+                    echo 1 > /proc/sys/net/ipv4/ip_forward
+                    nft \"table ip nat {{ chain out {{ type nat hook postrouting priority 100; oifname wan masquerade random; }}; }}\"'
+                nsenter -t {node} -n sh -ec 'ip link set lo up; ip link set lan up
+                    ip address add 192.168.{number}.2/24 dev lan; ip route add default via 192.168.{number}.1'"
+            );
+            run(Command::new("sh").args(["-ec", &script])).ok();
+        }
+        sites
+    }
+
+    /// Programs and connections that `work` starts are at this site. Numbers start at 0.
+    pub fn at<T>(&self, site: usize, work: impl FnOnce() -> T) -> T {
+        let enter = |site: usize| {
+            setns(&self.networks[site], CloneFlags::CLONE_NEWNET).expect("it has worked before")
+        };
+        enter(site);
+        let result = work();
+        enter(0);
+        result
+    }
+}
+
+impl Drop for Sites {
+    fn drop(&mut self) {
+        for process in &mut self.processes {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
     }
 }

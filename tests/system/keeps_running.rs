@@ -164,17 +164,14 @@ fn a_project_serves_while_daemons_links_and_a_machine_fail() {
     println!("two daemons are killed");
     let tallies =
         shop.measure(home, fault_time(), |it| others.iter().for_each(|node| it[*node].kill()));
-    assert_none_failed(&tallies[0]);
-    // Queries that other replicas had got before the ingress knew of their daemons.
-    assert!(tallies[1].failures.iter().all(|(at, _)| *at < Duration::from_secs(5)));
-    assert!(tallies[1].failed < 10, "{}", tallies[1].line());
+    tallies.iter().for_each(assert_none_failed);
     let refused = run(&mut shop.cluster[home].conduct(&["stop", "shop-web"]));
     assert_ne!(refused.code, 0, "{refused:?}");
     others.iter().for_each(|node| shop.cluster.start_node(*node));
     assert_eq!(shop.wait_until_whole(), processes);
 
     println!("the daemon of the database is killed");
-    assert_none_failed(&shop.measure(others[0], fault_time(), |it| it[home].kill())[0]);
+    shop.measure(others[0], fault_time(), |it| it[home].kill()).iter().for_each(assert_none_failed);
     assert!(processes.iter().all(|pid| is_alive(*pid)));
     shop.cluster.start_node(home);
     assert_eq!(shop.wait_until_whole(), processes);

@@ -1,15 +1,18 @@
-//! Own networks, service addresses and DNS.
+//! The network of containers: addresses, names, separation, published ports, and the paths between nodes.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::{PermissionsExt, chown};
+use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use conduct_tests::networks::{Outside, address, bundle, evaluate};
+use conduct_tests::images::{self, Registry};
+use conduct_tests::networks::{Outside, PROGRAM, Sites, address, bundle, evaluate};
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Addresses, Bundle, Cluster, Node, eventually, holds, http, kill, run, wait_ended,
+    Bundle, Cluster, Instance, Node, Ran, eventually, holds, http, kill, lock, run,
+    runs_long_tests, variable_of, wait_ended, within,
 };
 
 const PRIVATE: &str = "components.web.endpoints.web { service-name = null, acls = [] }";
@@ -33,16 +36,19 @@ fn start(node: &Node, bundle: &Bundle) -> (String, SocketAddr) {
     (id, address)
 }
 
-fn shim_of(pid: u64) -> u32 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    status.lines().find_map(|it| it.strip_prefix("PPid:")?.trim().parse().ok()).expect("a parent")
+/// Once, because a condition that only becomes true in the end would pass with `eventually`.
+#[track_caller]
+fn assert_value(at: SocketAddr, expression: &str, expected: &str) {
+    assert_eq!(evaluate(at, expression), expected, "{expression}");
 }
 
-/// The relay is the first of them.
-fn children_of(shim: u32) -> Vec<u64> {
-    let children = fs::read_to_string(format!("/proc/{shim}/task/{shim}/children"));
-    children.expect("it runs").split(' ').filter_map(|it| it.parse().ok()).collect()
+fn router_of(node: &Node) -> Option<u32> {
+    let name = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/comm"));
+    node.processes().into_iter().find(|pid| name(pid).is_ok_and(|it| it == "conduct-router\n"))
 }
+
+const OWN_ADDRESS: &str = "socket.gethostbyname(socket.gethostname())";
+const CALLER: &str = "connection.getpeername()[0]";
 
 #[test]
 fn instances_on_one_node_share_a_port_and_reach_only_what_is_declared_also_without_the_daemon() {
@@ -57,9 +63,11 @@ fn instances_on_one_node_share_a_port_and_reach_only_what_is_declared_also_witho
     let (_, stranger) = start(node, &bundle(place, "stranger", ""));
     let db =
         node.load(&bundle(place, "store", &format!("system = shop\nhostnames = [db]\n{PRIVATE}")));
-    wait_value(front, "socket.gethostbyname('db')[:4]", "127.");
+    wait_value(front, "socket.gethostbyname('db')[:3]", "10.");
+    assert_value(front, "attempt('db', 8080)", "refused");
     node.scale(&db, 1);
     assert_eq!(address(node, &db, "web").port(), 0, "it has no host port");
+    cluster.run(0, &cluster.load(0, &Bundle::web(place, "original")), 1);
 
     let name_at = |target: &str| format!("call({target}, 'os.environ[\"BUNDLE_NAME\"]')");
     for (target, name) in [
@@ -72,20 +80,15 @@ fn instances_on_one_node_share_a_port_and_reach_only_what_is_declared_also_witho
     ] {
         wait_value(front, &name_at(target), name);
     }
+    for target in ["'original.conduct', 80", "*locate('original')"] {
+        wait_value(front, &format!("call({target}, 'GET / HTTP/1.0\\r\\n\\r')[9:12]"), "200");
+    }
     wait_value(stranger, &name_at("'front', 8080"), "front");
     assert_ne!(evaluate(front, &name_at("'stranger', 8080")), "stranger");
-    assert_eq!(evaluate(front, "upload('db', 80, 100)"), "True");
-    assert_eq!(evaluate(front, "call('db', 80, 'connection.getpeername()[0]')"), "10.254.254.3");
-    let db_ip = evaluate(front, "socket.gethostbyname('db')");
-    for target in [
-        "'db.conduct', 8080",
-        "'front', 80",
-        &format!("'{db_ip}', 8080"),
-        &format!("'{}', 9005", node.ip()),
-    ] {
-        let refusal = evaluate(stranger, &name_at(target));
-        assert!(refusal.ends_with("rror"), "{target}: {refusal}");
-    }
+    assert_value(front, "upload('db', 80, 100)", "True");
+    assert_value(front, "attempt('db', 81)", "refused");
+    assert_value(front, &format!("call('db', 80, '{CALLER}') == {OWN_ADDRESS}"), "True");
+    assert_value(front, "socket.create_server(('self', 7000)).close()", "None");
     let udp = UdpSocket::bind((node.ip(), 0)).unwrap();
     udp.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
     eventually("a datagram comes back", || {
@@ -93,49 +96,94 @@ fn instances_on_one_node_share_a_port_and_reach_only_what_is_declared_also_witho
         udp.recv(&mut [0; 4]).map_err(|it| it.to_string())
     });
 
-    let instance = evaluate(front, "keep('db', 8080)");
+    println!("another router takes the place of one that is killed");
+    let (instance, router) = (evaluate(front, "call('db', 8080)"), router_of(node).unwrap());
+    kill(router, "KILL");
+    wait_ended(router.into());
+    wait_value(front, "keep('db', 8080)", &instance);
+
+    println!("without the daemon, the router notices the end of an instance");
+    let pid = node.instances(&db).unwrap()[0].pid;
     cluster[0].kill();
-    assert_eq!(evaluate(front, "ask(kept[0], 'ME')"), instance);
-    assert_eq!(evaluate(front, "kept.append(connect('db', 8080))"), "None");
-    cluster.start_node(0);
-    assert_eq!(evaluate(front, "ask(kept[1], 'ME')"), instance);
+    assert_value(front, "ask(kept[-1], 'ME')", &instance);
+    assert_value(front, "call('db', 8080)", &instance);
+    kill(pid, "KILL");
+    wait_value(front, "socket.gethostbyname_ex('tasks.db')", "gaierror");
 }
 
 #[test]
-fn a_service_address_spreads_connections_over_nodes_and_skips_dead_instances() {
+fn connections_and_names_work_across_nodes_while_no_daemon_runs_and_leave_dead_instances() {
     if !have_tools() {
         return;
     }
     let mut cluster = Cluster::start(3);
-    let (id, front) = start(&cluster[0], &bundle(cluster.folder(), "front", ""));
-    let db = cluster.load(0, &bundle(cluster.folder(), "db", ""));
+    let place = cluster.folder();
+    let (id, front) =
+        start(&cluster[0], &bundle(place, "front", "system = shop\nhostnames = [front]"));
+    let db = cluster.load(0, &bundle(place, "db", "system = shop\nhostnames = [db]"));
     cluster.run(0, &db, 3);
-    wait_value(front, "len({keep('db', 8080) for _ in range(12)})", "3");
-
-    evaluate(front, "kept.clear()");
-    let near = cluster.number_of(&cluster[0].instances(&id).unwrap()[0]);
-    let (dead, alive) = ((near + 1) % 3, (near + 2) % 3);
-    let instances = cluster[0].instances(&db).unwrap();
-    let victim = instances.iter().find(|it| cluster.number_of(it) == dead).unwrap();
-    let host = r#"call('db', 8080, 'os.environ["BUNDLE_HOST_IP"]')"#;
-    // Two instances refuse connections, while the cluster still takes them for ready.
-    let close = format!(
-        r#"os.environ["BUNDLE_HOST_IP"] == "{}" and listeners[0].shutdown(0)"#,
-        cluster[near].ip()
+    wait_value(front, "len({call('db', 8080) for _ in range(3)})", "3");
+    assert_value(front, "len({keep('db', 8080) for _ in range(6)})", "3");
+    let tasks = "socket.gethostbyname_ex('tasks.db')[2]";
+    let by_name = format!("len({{call(socket.gethostbyaddr(it)[0], 80) for it in {tasks}}})");
+    assert_value(front, &by_name, "3");
+    assert_value(
+        front,
+        &format!("{{call(it, 80, '{CALLER}') for it in {tasks}}} == {{{OWN_ADDRESS}}}"),
+        "True",
     );
-    wait_value(front, &format!("call('db', 8080, '{close}')"), "None");
-    cluster[dead].kill();
-    kill(victim.pid, "KILL");
-    wait_value(front, host, &cluster[alive].ip().to_string());
-    for _ in 0..8 {
-        assert_eq!(evaluate(front, host), cluster[alive].ip().to_string());
-    }
-    wait_value(front, "upload('db', 8080, 100)", "True");
-    eventually("the locator omits the dead instance", || {
-        let hosts =
-            http::request(cluster[near].locator(), "GET", "/service-hosts/db", &[], b"")?.text();
-        holds(!hosts.contains(&victim.host), hosts)
+    assert_value(front, &format!("all(upload(it, 80, 100) for it in {tasks})"), "True");
+    wait_value(front, &format!("len({{datagram(it, 53, '?' * 4000) for it in {tasks}}})"), "3");
+    let checked = run(&mut cluster[0].conduct(&["node", "check"]));
+    assert_eq!(
+        checked.ok().lines().filter(|it| it.contains("direct") && it.contains("1420")).count(),
+        6,
+        "{checked:?}"
+    );
+
+    println!("all daemons are killed");
+    (0..3).for_each(|node| cluster[node].kill());
+    let (began, time) =
+        (Instant::now(), Duration::from_secs(if runs_long_tests() { 60 } else { 4 }));
+    let assert_all_work = || {
+        assert_value(front, "len({ask(it, 'ME') for it in kept})", "3");
+        assert_value(front, "len({call('db', 8080) for _ in range(6)})", "3");
+        assert_value(front, &by_name, "3");
+    };
+    within(time * 10, "the daemons were away", || {
+        assert_all_work();
+        holds(began.elapsed() > time, "not yet")
     });
+    (0..3).for_each(|node| cluster.start_node(node));
+    cluster.settle();
+    assert_value(front, "len({ask(it, 'ME') for it in kept})", "3");
+    wait_value(front, "len({call('db', 8080) for _ in range(6)})", "3");
+
+    println!("a flow of UDP leaves a machine that is switched off");
+    let near = cluster[cluster.number_of(&cluster[0].instances(&id).unwrap()[0])].ip().to_string();
+    let instances = cluster[0].instances(&db).unwrap();
+    let victim = eventually("the flow goes to another node", || {
+        let chosen = evaluate(front, "flows.clear() or datagram('db')");
+        let is_chosen =
+            |it: &&Instance| variable_of(it.pid, "CONDUCT_INSTANCE").as_ref() == Some(&chosen);
+        instances.iter().find(is_chosen).filter(|it| it.host != near).ok_or(chosen.clone())
+    });
+    let (dead, lost) = (cluster.number_of(victim), evaluate(front, "datagram('db')"));
+    cluster[dead].kill_all();
+    eventually("another instance answers", || {
+        let answer = evaluate(front, "datagram('db')");
+        holds(answer.len() == lost.len() && answer != lost, answer)
+    });
+    assert_value(front, "attempts(*[('db', 8080)] * 4)", "open open open open");
+    let checked = run(&mut cluster[(dead + 1) % 3].conduct(&["node", "check"]));
+    let advice = format!("{}", cluster[dead].ip());
+    assert!(checked.code == 1 && checked.stdout.contains("broken"), "{checked:?}");
+    assert!(
+        [&checked.stdout, &checked.stderr]
+            .iter()
+            .any(|it| it.contains(&advice) && it.contains("9003")),
+        "{checked:?}"
+    );
 }
 
 #[test]
@@ -201,43 +249,56 @@ fn resolve_on_loopback() -> tempfile::NamedTempFile {
     conf
 }
 
+/// A node at the address of this thread's machine.
+fn start_public_node(place: &Path, settings: &[&str], user: u32) -> Node {
+    chown(place, Some(user), Some(user)).unwrap();
+    let settings: Vec<String> = settings.iter().map(|it| (*it).to_owned()).collect();
+    let mut node = Node::new(Outside::OWN_IP.parse().unwrap(), &place.join("state"), &settings);
+    if user != 0 {
+        node.run_as(user);
+    }
+    node.init(None);
+    node.start(&[]);
+    eventually("the node is ready", || node.ready());
+    node
+}
+
+/// The tests of real software share the address of [`Outside::OWN_IP`], and with it control groups.
+fn start_outside() -> Option<(File, Outside)> {
+    let only_one = lock("outside");
+    Some((only_one, Outside::start()?))
+}
+
 #[test]
-fn each_uplink_reaches_the_outside_but_not_the_node_and_leaves_nothing_after_a_kill() {
-    let addresses = Addresses::reserve();
+fn each_uplink_reaches_the_outside_but_not_the_node_and_leaves_nothing_behind() {
     let tools =
         [("pasta", "passt"), ("runc", "runc"), ("umoci", "umoci"), ("busybox", "busybox-static")];
     let has_tools = have_tools() && tools.iter().all(|(tool, package)| have(tool, package));
-    let Some(_outside) = has_tools.then(Outside::start).flatten() else {
+    let Some(_outside) = has_tools.then(start_outside).flatten() else {
         return;
     };
     let _conf = resolve_on_loopback();
-    let _on_loopback = TcpListener::bind("127.0.0.1:7000").unwrap();
-    let has_tun = fs::File::open("/dev/net/tun").is_ok();
-    let uplinks = [(1, "veth", 0), (2, "pasta", 0), (3, "auto", 65_534)];
-    for (number, mode, user) in uplinks.into_iter().filter(|it| it.1 == "veth" || has_tun) {
+    let _on_node = TcpListener::bind("0.0.0.0:7000").unwrap();
+    let has_tun = File::open("/dev/net/tun").is_ok();
+    let uplinks = [("veth", 0), ("pasta", 0), ("auto", 65_534)];
+    for (mode, user) in uplinks.into_iter().filter(|it| it.0 == "veth" || has_tun) {
         eprintln!("{mode} as user {user}");
         let folder = tempfile::tempdir().unwrap();
-        let place = folder.path();
-        chown(place, Some(user), Some(user)).unwrap();
-        let settings = [
-            format!("conduct.network.mode={mode}"),
-            "conduct.isolation.read-only-paths=[]".to_owned(),
-        ];
-        let mut node = Node::new(addresses.ip(number), &place.join("state"), &settings);
-        if user != 0 {
-            node.run_as(user);
-        }
-        node.init(None);
-        node.start(&[]);
-        eventually("the node is ready", || node.ready());
+        let (place, mode) = (folder.path(), format!("conduct.network.mode={mode}"));
+        let mut node =
+            start_public_node(place, &[&mode, "conduct.isolation.read-only-paths=[]"], user);
         let doctor = run(&mut node.conductd(&["doctor"])).stdout;
         assert!(doctor.contains("reach the outside through"), "{doctor}");
 
-        let (id, front) = start(&node, &bundle(place, "front", ""));
-        let seen_as =
-            "call(socket.gethostbyname('example.org'), 80, 'connection.getpeername()[0]')";
-        wait_value(front, seen_as, Outside::OWN_IP);
-        assert_eq!(evaluate(front, "connect('127.0.0.1', 7000)"), "ConnectionRefusedError");
+        let (_, front) = start(&node, &bundle(place, "front", ""));
+        let seen_as = format!("call(socket.gethostbyname('example.org'), 80, '{CALLER}')");
+        wait_value(front, &seen_as, Outside::OWN_IP);
+        let forbidden =
+            "('127.0.0.1', 7000), ('host.docker.internal', 7000), ('169.254.169.254', 80)";
+        assert_value(front, &format!("attempts({forbidden})"), "refused refused refused");
+        let (_, local) =
+            start(&node, &bundle(place, "local", "networking.host-gateways = [machine]"));
+        assert_value(local, "attempts(('machine', 7000), ('169.254.169.254', 80))", "open refused");
 
         let container = Bundle::sample(place, "hello-image").with(
             "hostnames = [page], stop-grace = 1s
@@ -246,34 +307,385 @@ fn each_uplink_reaches_the_outside_but_not_the_node_and_leaves_nothing_after_a_k
         let page = node.load(&container);
         node.scale(&page, 1);
         address(&node, &page, "hello");
-        wait_value(front, "call('hello-image', 80, 'GET / HTTP/1.0\\r\\n\\r')[9:12]", "200");
+        let fetch = "call('hello-image', 80, 'GET / HTTP/1.0\\r\\n\\r')[9:12]";
+        wait_value(front, fetch, "200");
         let pid = node.instances(&page).unwrap()[0].pid;
         let hosts = fs::read_to_string(format!("/proc/{pid}/root/etc/hosts")).unwrap();
-        assert!(hosts.contains("192.0.2.9 mail\n10.254.254.2 box\n"), "{hosts}");
+        assert!(hosts.contains("192.0.2.9 mail\n10.224.") && hosts.contains(" box\n"), "{hosts}");
         // The host name of another system is an outside name.
         wait_value(front, "socket.gethostbyname('page')", Outside::IP);
-        node.scale(&page, 0);
-        node.wait_instances(&page, &[]);
 
-        let pid = node.instances(&id).unwrap()[0].pid;
-        kill(children_of(shim_of(pid))[0], "KILL");
-        wait_ended(pid);
-        let shim = shim_of(eventually("an instance without its relay is replaced", || {
-            let new = node.instances(&id)?.into_iter().find(|it| it.is_ready && it.pid != pid);
-            Ok(new.ok_or("none is ready")?.pid)
-        }));
+        let router = router_of(&node).unwrap();
+        kill(router, "KILL");
+        wait_ended(router.into());
+        wait_value(front, fetch, "200");
+        assert_value(front, &seen_as, Outside::OWN_IP);
+        assert_eq!(node.instances(&page).unwrap()[0].pid, pid);
 
-        let children = children_of(shim);
-        node.kill();
-        kill(shim, "KILL");
-        eventually("no interface and no process is left", || {
-            let links = run(Command::new("ip").arg("link")).stdout;
-            // A process that has ended has no command line.
-            let words = |pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).ok();
-            let left: String = children.iter().filter_map(words).collect();
-            holds(!links.contains("conduct") && left.is_empty(), (links, left))
+        node.bundles().unwrap().iter().for_each(|id| node.scale(id, 0));
+        run(&mut node.conductd(&["leave"])).ok();
+        node.wait_exit();
+        let left = run(Command::new("sh")
+            .args(["-c", "ip link; nft list tables; cat /proc/sys/net/ipv4/ip_forward"]));
+        assert!(!left.ok().contains("conduct") && left.stdout.ends_with("\n0\n"), "{left:?}");
+    }
+
+    run(Command::new("ip").args(["route", "add", "10.230.0.0/16", "dev", "wire"])).ok();
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::new(Outside::OWN_IP.parse().unwrap(), folder.path(), &[]);
+    let doctor = run(&mut node.conductd(&["doctor"]));
+    assert!(
+        doctor.code == 1 && doctor.stdout.contains("overlap the route to 10.230.0.0/16 on wire"),
+        "{doctor:?}"
+    );
+}
+
+fn apply(node: &Node, registry: &Registry, text: &str) -> Ran {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("compose.yaml"), text).unwrap();
+    fs::write(folder.path().join("program.py"), PROGRAM).unwrap();
+    run(node.conduct(&["apply"]).arg(folder.path()).envs([registry.variable()]))
+}
+
+/// Runs `networks.py`.
+const PYTHON: &str = "x-python: &python
+  image: python:3
+  command: [python3, /program.py]
+  volumes: ['./program.py:/program.py:ro']
+  stop_signal: KILL";
+
+const SEPARATED: &str = "
+name: shop
+services:
+  web: {<<: *python, networks: [front, back, proxy], ports: ['7001:80']}
+  db: {<<: *python, networks: [back], ports: ['7002:80'], sysctls: {net.ipv4.tcp_syn_retries: 3}}
+  cache: {<<: *python, networks: [front], ports: ['7003:80'], deploy: {mode: global}}
+networks: {front: , back: {internal: true}, proxy: {external: true}}";
+
+const HOSTILE: &str = "
+name: evil
+services:
+  box: {<<: *python, ports: ['7004:80'], cap_add: [NET_ADMIN]}
+  edge: {<<: *python, ports: ['7005:80'], networks: [proxy]}
+networks: {proxy: {external: true}}";
+
+#[test]
+fn a_hostile_container_reaches_nothing_beyond_its_networks_even_with_forged_addresses() {
+    if !have_tools() || !have("runc", "runc") || !images::available() {
+        return;
+    }
+    let (registry, mut cluster) =
+        (images::registry(), Cluster::with(1, &["conduct.ingress.enabled=on"]));
+    let agent = cluster.add_agent();
+    cluster.start_node(agent);
+    eventually("the agent is ready", || cluster[agent].ready());
+    let node = &cluster[0];
+    let [shop, evil] = [SEPARATED, HOSTILE].map(|it| format!("{PYTHON}{it}"));
+    run(&mut node.conduct(&["network", "create", "proxy", "--allow", "shop"])).ok();
+    apply(node, &registry, &shop).ok();
+    let refused = apply(node, &registry, &evil);
+    assert!(
+        refused.code != 0 && refused.stderr.contains("does not allow the project evil"),
+        "{refused:?}"
+    );
+    run(&mut node.conduct(&["network", "create", "proxy", "--allow", "shop", "evil"])).ok();
+    apply(node, &registry, &evil).ok();
+    let in_use = run(&mut node.conduct(&["network", "remove", "proxy"]));
+    assert!(in_use.code != 0 && in_use.stderr.contains("evil-edge, shop-web"), "{in_use:?}");
+
+    let [web, db, cache, hostile, edge] =
+        [7001, 7002, 7003, 7004, 7005].map(|it| SocketAddr::from((node.ip(), it)));
+    wait_value(web, "len(socket.gethostbyname_ex('tasks.cache')[2])", "2");
+    wait_value(
+        web,
+        "attempts(('db', 80), ('cache', 80), ('cache', 80), ('edge', 80))",
+        "open open open open",
+    );
+    wait_value(edge, "attempts(('web', 80))", "open");
+    assert_value(db, "open('/proc/sys/net/ipv4/tcp_syn_retries').read(1)", "3");
+    assert_value(
+        web,
+        "os.system('busybox ping -c 1 -W 5 db && busybox ping -c 1 -W 5 tasks.cache')",
+        "0",
+    );
+
+    let addresses = |service: &str| {
+        let all = evaluate(
+            web,
+            &format!(
+                "' '.join(socket.gethostbyname_ex('tasks.{service}')[2] + [call('edge', 80, 'socket.gethostbyname(\"web\")') if '{service}' == 'web' else socket.gethostbyname('{service}')])"
+            ),
+        );
+        all.split(' ').map(|it| it.parse().expect(&all)).collect::<Vec<Ipv4Addr>>()
+    };
+    let [of_web, of_db, of_cache] = ["web", "db", "cache"].map(addresses);
+    let assert_closed = |from, targets: Vec<String>| {
+        let results = evaluate(from, &format!("attempts({})", targets.join(", ")));
+        let is_closed = |it| it == "silent" || it == "refused";
+        assert!(results.split(' ').all(is_closed), "{from}: {targets:?}: {results}");
+    };
+    let at = |ips: &[Ipv4Addr], port| {
+        ips.iter().map(|ip| format!("('{ip}', {port})")).collect::<Vec<_>>()
+    };
+    assert_closed(cache, at(&of_db, 80));
+    assert_closed(db, at(&of_cache, 80));
+    assert_closed(edge, [at(&of_db, 80), at(&of_cache, 80)].concat());
+    let all = [of_web.clone(), of_db, of_cache.clone()].concat();
+    let of_router = |last| {
+        of_cache[..2]
+            .iter()
+            .map(|it| Ipv4Addr::from_bits(it.to_bits() & !1023 | last))
+            .collect::<Vec<_>>()
+    };
+    let routers = [of_router(1), of_router(2), of_router(3)].concat();
+    let nodes = [node.ip(), cluster[agent].ip()];
+    assert_closed(
+        hostile,
+        [at(&all, 80), at(&routers, 9), at(&routers, 9005), at(&nodes, 9004), at(&nodes, 9005)]
+            .concat(),
+    );
+    assert_value(db, "socket.gethostbyname('cache')", "gaierror");
+
+    println!("addresses are forged, which shows in what the targets have heard");
+    let send = |source: &Ipv4Addr| {
+        let sent = format!(
+            "[s.sendto(b'?', (it, 53)) for s in [socket.socket(type=socket.SOCK_DGRAM)] if not s.bind(('{source}', 0)) for it in {:?}] and 'sent'",
+            Vec::from_iter(all.iter().map(ToString::to_string))
+        );
+        assert_value(
+            hostile,
+            &format!(
+                "os.system('busybox ip address replace {source}/32 dev eth0 || busybox ip address add {source}/32 dev eth0')"
+            ),
+            "0",
+        );
+        assert_value(hostile, &sent, "sent");
+        assert_value(
+            hostile,
+            &format!("os.system('busybox ip address del {source}/32 dev eth0')"),
+            "0",
+        );
+    };
+    [of_web[0], of_cache[0], of_cache[1], [198, 51, 100, 7].into()].iter().for_each(send);
+    assert_value(hostile, &format!("datagram('{}')", of_web[0]), "TimeoutError");
+    // A datagram that takes the same way later does arrive.
+    let everywhere = "socket.gethostbyname_ex('tasks.cache')[2] + ['db']";
+    assert_value(
+        web,
+        &format!("[call(it, 80, 'heard') for it in {everywhere}] + [str(heard)] == ['set()'] * 4"),
+        "True",
+    );
+    assert_value(web, &format!("len({{datagram(it) for it in {everywhere}}})"), "3");
+    assert_value(db, "len(heard)", "1");
+
+    println!("an administrator takes a project out of the shared network");
+    run(&mut node.conduct(&["network", "create", "proxy", "--allow", "shop"])).ok();
+    wait_value(edge, &format!("attempt('{}', 80)", of_web[0]), "silent");
+}
+
+const REAL: &str = r#"
+name: real
+services:
+  web:
+    image: nginx:1
+    ports: ['8080:80', '127.0.0.1:8081:80', {target: 80, published: 8082, mode: host}]
+    deploy: {replicas: 3}
+  redis:
+    image: redis:7
+    command: redis-server --cluster-enabled yes --protected-mode no
+    expose: [6379]
+    deploy: {replicas: 3}
+"#;
+
+/// A program of this machine in the network of the project `real`.
+fn start_tool(node: &Node, place: &Path, name: &str, script: &str, more: &str) -> String {
+    let program = format!("import os; os.execv('/bin/sh', ['sh', '-c', {script:?}])");
+    let more = format!(
+        "network = own, system = real, system-version = {name}, hostnames = [{name}], memory = 512 MiB
+        components.web.health.start.type = none
+        {more}"
+    );
+    let id = node.load(&Bundle::python(place, name, &program, &more));
+    node.scale(&id, 1);
+    id
+}
+
+#[test]
+fn real_software_finds_replicas_speaks_udp_waits_for_ports_and_sees_its_clients() {
+    let tools = [
+        ("runc", "runc"),
+        ("prometheus", "prometheus"),
+        ("dnsmasq", "dnsmasq-base"),
+        ("wait-for-it", "wait-for-it"),
+        ("dig", "bind9-dnsutils"),
+    ];
+    let has_tools = have_tools()
+        && images::available()
+        && tools.iter().all(|(tool, package)| have(tool, package));
+    let Some(_outside) = has_tools.then(start_outside).flatten() else { return };
+    let (folder, registry) = (tempfile::tempdir().unwrap(), images::registry());
+    let place = folder.path();
+    let node =
+        start_public_node(place, &["conduct.network.mode=auto", "conduct.ingress.enabled=on"], 0);
+    let has_said = |id: &str, text: &str| {
+        eventually(text, || {
+            let output = node.output(id)?;
+            holds(output.iter().any(|it| it.contains(text)), output)
+        });
+    };
+    let waiter = start_tool(
+        &node,
+        place,
+        "waiter",
+        "wait-for-it -t 1 web:80 || echo closed; wait-for-it -t 600 web:80 -- echo opened; exec sleep 999",
+        "",
+    );
+    has_said(&waiter, "closed");
+    apply(&node, &registry, REAL).ok();
+    has_said(&waiter, "opened");
+
+    let outside = SocketAddr::new(Outside::IP.parse().unwrap(), 80);
+    for (host, port) in
+        [(Outside::OWN_IP, 8080), (Outside::OWN_IP, 8082), (Outside::OWN_IPV6, 8080)]
+    {
+        let path = format!("/via-{port}-{}", host.len());
+        wait_value(
+            outside,
+            &format!("call('{host}', {port}, 'GET {path} HTTP/1.0\\r\\n\\r')[9:12]"),
+            "404",
+        );
+        eventually("nginx has logged the client", || {
+            let logs = run(&mut node.conduct(&["logs", "real-web", "--grep", &path])).stdout;
+            holds(host.contains(':') || logs.contains(&format!("{} - - ", Outside::IP)), logs)
         });
     }
+    assert_eq!(
+        http::request(([127, 0, 0, 1], 8081).into(), "GET", "/x", &[], b"").unwrap().status,
+        404
+    );
+    assert_value(outside, &format!("attempt('{}', 8081)", Outside::OWN_IP), "refused");
+
+    let dnsmasq = "exec /usr/sbin/dnsmasq --no-daemon --no-resolv --log-queries --address=/shop.test/192.0.2.7";
+    let ports = "networking.ports = [{ protocol = udp, published = 5353, target = 53 }]";
+    let holder = UdpSocket::bind((node.ip(), 5353)).unwrap();
+    let dns = start_tool(&node, place, "dns", dnsmasq, ports);
+    eventually("the taken port is named", || {
+        let ran = run(&mut node.conduct(&["info", "dns"]));
+        holds(ran.stderr.contains("port 5353 on 203.0.113.1 is held by"), ran)
+    });
+    drop(holder);
+    let asker = start_tool(
+        &node,
+        place,
+        "asker",
+        "while true; do dig +short +notcp @dns shop.test; sleep 1; done",
+        "",
+    );
+    has_said(&asker, "192.0.2.7");
+    let dig = format!(
+        "os.popen('dig +short +notcp +tries=1 -p 5353 @{} shop.test').read().strip()",
+        node.ip()
+    );
+    wait_value(outside, &dig, "192.0.2.7");
+    has_said(&dns, &format!("shop.test from {}", Outside::IP));
+
+    let prometheus = "cd /tmp; echo 'scrape_configs: [{job_name: web, scrape_interval: 1s, dns_sd_configs: [{names: [tasks.web], type: A, port: 80}]}]' > p.yml
+        exec prometheus --config.file p.yml --storage.tsdb.path data --web.listen-address :$WEB_BIND_PORT";
+    let prometheus = address(&node, &start_tool(&node, place, "prometheus", prometheus, ""), "web");
+    eventually("Prometheus has three targets", || {
+        let targets = http::request(prometheus, "GET", "/api/v1/targets", &[], b"")?.text();
+        holds(targets.matches("server returned HTTP status 404").count() == 3, targets)
+    });
+
+    let form = "members=$(busybox nslookup -type=a tasks.redis | busybox awk '/^Name/ { getline; print $2 \":6379\" }')
+        redis-cli --cluster create $members --cluster-yes && until redis-cli -c -h redis set a 1 | grep OK; do sleep 1; done
+        redis-cli cluster info";
+    let formed = run(&mut node.conduct(&[
+        "exec",
+        "real-redis",
+        "--",
+        "busybox",
+        "timeout",
+        "100",
+        "sh",
+        "-c",
+        form,
+    ]));
+    assert!(
+        formed.ok().contains("cluster_known_nodes:3") && formed.stdout.contains("\nOK"),
+        "{formed:?}"
+    );
+}
+
+const DISTANT: &str = "
+name: far
+services:
+  app: {<<: *python, ports: ['7001:80'], deploy: {placement: {constraints: [node.ip == 192.168.2.2]}}}
+  db:
+    image: redis:7
+    command: redis-server --protected-mode no
+    deploy: {placement: {constraints: [node.ip == 192.168.3.2]}}";
+
+#[test]
+fn sites_behind_nat_join_by_dialling_out_and_talk_encrypted_through_the_reachable_one() {
+    if !have_tools() || !have("runc", "runc") || !images::available() {
+        return;
+    }
+    let (_only_one, folder) = (lock("outside"), tempfile::tempdir().unwrap());
+    let capture = folder.path().join("capture");
+    let sites = Sites::start(&capture);
+    let (registry, settings) =
+        (images::registry(), ["conduct.profile=wan", "conduct.ingress.enabled=on"]);
+    let core = start_public_node(folder.path(), &settings, 0);
+    let agents = [1, 2].map(|site| {
+        let settings = [&settings[..], &["conduct.duty=agent"]].concat();
+        let settings: Vec<String> = settings.into_iter().map(str::to_owned).collect();
+        let mut node = Node::new(
+            Sites::IPS[site].into(),
+            &folder.path().join(format!("site{site}")),
+            &settings,
+        );
+        let token = run(&mut core.conductd(&["token", "--quiet"]));
+        sites.at(site, || {
+            run(node
+                .conductd(&["join", "203.0.113.1:9004"])
+                .env("CONDUCT_JOIN_TOKEN", token.ok().trim()))
+            .ok();
+            node.start(&[]);
+            eventually("the agent is ready", || node.ready());
+        });
+        node
+    });
+    apply(&core, &registry, &format!("{PYTHON}{DISTANT}")).ok();
+
+    let app = SocketAddr::from((core.ip(), 7001));
+    let store = "(it := __import__('redis').Redis('db', socket_timeout=20)).set('k', 'PLANTED' * 30000) and it.get('k')[-7:].decode()";
+    wait_value(app, store, "PLANTED");
+    assert_value(app, CALLER, "203.0.113.1");
+    sites.at(2, || wait_value((agents[1].ip(), 7001).into(), CALLER, "192.168.3.2"));
+    eventually("the check shows the detour and the MTU", || {
+        let checked = run(&mut core.conduct(&["node", "check"]));
+        let count = |text| {
+            checked.stdout.lines().filter(|it| it.contains(text) && it.contains("1340")).count()
+        };
+        holds(checked.code == 0 && count("via 203.0.113.1") == 2 && count("direct") == 4, &checked)
+    });
+    let captured = fs::read(&capture).unwrap();
+    assert!(captured.len() > 800_000 && !captured.windows(7).any(|it| it == b"PLANTED"));
+
+    println!("a removed node is out");
+    let db = evaluate(app, "socket.gethostbyname('tasks.db')");
+    let mut agents = agents;
+    agents[1].kill();
+    assert_value(app, &format!("keep('{db}', 6379)[:4]"), "-ERR");
+    eventually("the node is removed", || {
+        let removed = run(&mut core.conduct(&["node", "remove", "192.168.3.2", "--yes"]));
+        holds(removed.code == 0, removed)
+    });
+    eventually("its open connections get no more answers", || {
+        let answer = evaluate(app, "kept[0].settimeout(2) or ask(kept[0], 'PING')");
+        holds(answer.ends_with("Error"), answer)
+    });
 }
 
 #[test]

@@ -25,6 +25,8 @@ const TOOLS: &[Tool] = &[
     Tool { program: "ip", package: "iproute2", serves: "networks that split" },
     Tool { program: "nft", package: "nftables", serves: "own networks of instances" },
     Tool { program: "pasta", package: "passt", serves: "own networks without root" },
+    Tool { program: "dnsmasq", package: "dnsmasq-base", serves: "UDP between instances" },
+    Tool { program: "wait-for-it", package: "wait-for-it", serves: "ports that are still closed" },
     Tool { program: "dig", package: "bind9-dnsutils", serves: "tests of DNS" },
     Tool { program: "prlimit", package: "util-linux", serves: "daemons that run out of files" },
     Tool {

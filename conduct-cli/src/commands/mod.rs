@@ -27,6 +27,7 @@ mod logout;
 mod logs;
 mod members;
 mod monitor;
+mod network;
 mod node;
 mod overview;
 mod port_forward;
@@ -125,6 +126,7 @@ commands! {
             Service => service needs Deploy,
             Rollout => rollout needs Deploy,
             Volume => volume needs Deploy,
+            Network => network needs Admin,
             Secret => secret needs Deploy,
             Schedule => schedule needs Deploy,
             Node => node,

@@ -4,6 +4,6 @@ services:
     command: sleep infinity
     security_opt: ["seccomp:unconfined"] # error: seccomp:unconfined is not supported
     extra_hosts:
-      - host.docker.internal:host-gateway # error: host-gateway is not supported
+      - host.docker.internal:host-gateway
     volumes:
       - ..:/workspace:cached # error: outside the folder of the project

@@ -1,6 +1,6 @@
 # valid: server
 networks:
-  gitea: # warning: the network gitea has no effect
+  gitea:
     external: false
 services:
   server:

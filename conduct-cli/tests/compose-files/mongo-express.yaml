@@ -3,7 +3,7 @@ services:
   mongo:
     image: mongo:7.0
     ports:
-      - "127.0.0.1:27017:27017" # warning: port 27017 stays private
+      - "127.0.0.1:27017:27017"
   express:
     image: mongo-express
     links: ["mongo:database"]

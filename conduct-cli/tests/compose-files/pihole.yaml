@@ -3,6 +3,6 @@ services:
     image: pihole/pihole
     ports:
       - "53:53/tcp"
-      - "53:53/udp" # error: udp is not supported
+      - "53:53/udp"
       - "192.168.1.2:80:80" # error: a port on a single address is not supported
-    dns: [127.0.0.1] # error: dns is not supported
+    dns: [127.0.0.1] # error: neither loopback nor link-local

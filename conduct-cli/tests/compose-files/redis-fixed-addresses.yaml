@@ -5,5 +5,5 @@ services:
       shared:
         ipv4_address: 172.28.0.11 # error: ipv4_address is not supported
 networks:
-  shared: # error: an external network is not supported
+  shared:
     external: true

@@ -2,7 +2,7 @@ services:
   vpn:
     image: lscr.io/linuxserver/wireguard
     cap_add: [NET_ADMIN]
-    sysctls: # error: sysctls is not supported
+    sysctls:
       - net.ipv4.ip_forward=1
   client:
     image: alpine

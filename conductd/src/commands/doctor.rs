@@ -14,8 +14,8 @@ use conduct_model::Wall;
 use conduct_net::Validity;
 use conduct_node::Duty;
 use conduct_runtime::{
-    NetworkSupport, Uplink, detect_component_support, detect_network_support, test_limits,
-    test_volume_sizes,
+    NetworkMode, NetworkSupport, Uplink, colliding_route, detect_component_support,
+    detect_network_support, test_limits, test_volume_sizes,
 };
 use conduct_server::{
     Keys, KeysError, Settings, check_duty, daemon_pid, find_restic, free_bytes, get_from_daemon,
@@ -420,7 +420,19 @@ fn check_isolation(settings: &Settings) -> Finding {
 
 fn check_network(settings: &Settings) -> Finding {
     const SUBJECT: &str = "network";
-    if settings.duty == Duty::Core {
+    let range = settings.network_range;
+    match colliding_route(range) {
+        _ if settings.network_mode == NetworkMode::Host => {}
+        Ok(None) => {}
+        Ok(Some(route)) => {
+            let text = format!(
+                "the addresses of containers, {range}, overlap the route to {route}; give all nodes another conduct.network.range, such as 172.28.0.0/14"
+            );
+            return error(SUBJECT, text);
+        }
+        Err(why) => return warning(SUBJECT, format!("could not read the routes: {why}")),
+    }
+    if settings.duty == Duty::Core && settings.ingress.is_none() {
         return ok(SUBJECT, "this node runs no instances");
     }
     let own = |outside| ok(SUBJECT, format!("containers have own networks, and reach {outside}"));

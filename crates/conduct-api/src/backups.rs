@@ -85,6 +85,7 @@ pub struct SavedObject {
 impl SavedObject {
     pub const TOKEN_KIND: &str = "access-token";
     pub const APPLY_KIND: &str = "apply";
+    pub const NETWORK_KIND: &str = "network";
 }
 
 /// What only an encrypted backup has.

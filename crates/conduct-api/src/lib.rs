@@ -14,6 +14,7 @@ mod keys;
 mod logs;
 mod members;
 mod monitoring;
+mod networks;
 pub mod paths;
 mod policies;
 mod projects;
@@ -64,6 +65,7 @@ pub use monitoring::{
     Alert, Forwarding, LogContent, LogProtocol, LogTarget, LogTargetAccess, LogTargetRequest,
     LogTargetSettings, ScrapeQuery, ScrapeTarget, SupportFile,
 };
+pub use networks::{NetworkCheck, NetworkFailure, NetworkLink, SharedNetwork};
 pub use policies::{
     Autoscaling, AutoscalingPolicy, AutoscalingQuery, JobRun, JobRunState, Move, RateLimit,
     Schedule, ScheduleAction, ScheduleChange, SchedulePolicy,

@@ -62,6 +62,10 @@ pub const SECRET: &str = "/v2/secrets/{*secret}";
 pub const QUOTAS: &str = "/v2/quotas";
 pub const QUOTA: &str = "/v2/quotas/{name}";
 
+pub const NETWORKS: &str = "/v2/networks";
+pub const NETWORK: &str = "/v2/networks/{name}";
+pub const NETWORK_CHECK: &str = "/v2/network-check";
+
 pub const VOLUMES: &str = "/v2/volumes";
 pub const VOLUME: &str = "/v2/volumes/{*volume}";
 

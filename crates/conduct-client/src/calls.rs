@@ -2,8 +2,8 @@
 
 use conduct_api::{
     Accepted, Access, Agent, Bundle, Done, DrainQuery, EventLine, EventQuery, LogLine, LogQuery,
-    Members, Move, NewToken, NodeUsage, Project, ProjectRelease, RemovalQuery, Rollout,
-    RolloutAction, RolloutChange, RolloutStart, Routes, ScaleQuery, SecretInfo, Token,
+    Members, Move, NetworkCheck, NewToken, NodeUsage, Project, ProjectRelease, RemovalQuery,
+    Rollout, RolloutAction, RolloutChange, RolloutStart, Routes, ScaleQuery, SecretInfo, Token,
     TokenRequest, TrafficReport, Volume, VolumeChange, Why, paths,
 };
 use reqwest::Method;
@@ -262,6 +262,12 @@ impl Client {
 
     pub async fn delete(&self, path: &str, name: &str) -> Answer<Done> {
         self.call(Request::new(Method::DELETE, self.path(path, name)?), "an acceptance").await
+    }
+
+    /// The nodes test their paths to each other, which takes some seconds.
+    pub async fn check_network(&self) -> Answer<NetworkCheck> {
+        let request = Request::get(paths::NETWORK_CHECK);
+        self.send_within(&request, self.limits.change).await?.json("a list of links").await
     }
 
     pub async fn rebalance(&self, is_dry_run: bool) -> Answer<Vec<Move>> {

@@ -246,14 +246,14 @@ fn long_form(service: &Value, folder: &Path) -> Parsed<Value> {
         };
         let changed = match key {
             _ if value.is_null() => value.clone(),
-            "environment" | "labels" | "annotations" | "depends_on" | "networks" => {
+            "environment" | "labels" | "annotations" | "depends_on" | "networks" | "sysctls" => {
                 pairs(value, &['='])?
             }
             "extra_hosts" => pairs(value, &['=', ':'])?,
             "extends" => rebase(wrap(value, "service"), "file", folder)?,
             "env_file" => each(&|it| with_path(it, "path"))?,
             "secrets" | "configs" => each(&|it| Ok(wrap(it, "source")))?,
-            "tmpfs" => each(&|it| Ok(it.clone()))?,
+            "dns" | "dns_search" | "tmpfs" => each(&|it| Ok(it.clone()))?,
             "volumes" => each(&|it| long_volume(it, folder))?,
             "x-conduct" if text(value, "bundle")?.is_some_and(|it| it.starts_with('.')) => {
                 with_path(value, "bundle")?

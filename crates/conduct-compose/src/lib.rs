@@ -1,13 +1,14 @@
 //! Reads Compose files into a [`Project`]. A service becomes the bundle `PROJECT-SERVICE` of the system
 //! `PROJECT`: its image is the archive, and its settings and mounted files are the configuration.
 //!
-//! A [`Reader`] makes one document of the texts (`yaml`, `syntax`, `document`). `project` and `service`
-//! say what its keys mean, and [`overlay()`] writes that as `bundle.conf`. The files that a project names
-//! come through a [`Disk`], so this crate opens none itself.
+//! A [`Reader`] makes one document of the texts (`yaml`, `syntax`, `document`). `project`, `service` and
+//! `networking` say what its keys mean, and [`overlay()`] writes that as `bundle.conf`. The files that a
+//! project names come through a [`Disk`], so this crate opens none itself.
 
 mod build;
 mod document;
 mod folder;
+mod networking;
 mod overlay;
 mod project;
 mod record;

@@ -146,7 +146,7 @@ fn set_image_defaults(
     // A worker often runs the image of a server with another command, and never opens its ports.
     let has = |key| field(&service.definition, key).is_some();
     let is_worker = (has("command") || has("entrypoint"))
-        && service.ports.is_empty()
+        && service.ports.tcp.is_empty()
         && routes(service).is_empty();
     let test = if (service.is_job || is_worker) && !has("healthcheck") { "none" } else { "auto" };
     for check in ["start", "liveness"] {
@@ -188,8 +188,14 @@ fn set_endpoints(
     component: &mut Value,
 ) -> Parsed<()> {
     let mut names: BTreeMap<u16, &str> = BTreeMap::new();
+    let has_only_udp = service.ports.has_only_udp() && routes(service).is_empty();
     for (name, endpoint) in entries(original.get("endpoints")) {
         if let Base::Image(_) = base {
+            // The start check would wait for a TCP port of the image, which may never open.
+            if has_only_udp && endpoint.get("bind-protocol") != Some(&"udp".into()) {
+                component.set(&["endpoints", name], Value::null());
+                continue;
+            }
             // Service names are cluster-wide, and two projects may run the same image.
             component.set(&["endpoints", name, "service-name"], Value::null());
         }
@@ -203,7 +209,7 @@ fn set_endpoints(
         mapping(&requests, [(family, mapping(&requests, [("requests", requests.clone())]))])
     };
     let mut acls: BTreeMap<u16, Vec<Value>> = BTreeMap::new();
-    for (port, public) in &service.ports {
+    for (port, public) in &service.ports.tcp {
         let requests = Value::list(public.iter().map(|it| u32::from(*it).into()));
         acls.entry(*port).or_default().extend((!public.is_empty()).then(|| acl("tcp", requests)));
     }

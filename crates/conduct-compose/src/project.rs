@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use conduct_hocon::Value;
+use conduct_model::{Networking, Transport};
 
 use crate::document::Reader;
 use crate::overlay::{Base, overlay};
@@ -100,16 +101,8 @@ fn read_services(
             format_args!("a project needs 1 to {SERVICES_MAX} services"),
         ));
     }
-    for (name, network) in entries(document.get("networks")) {
-        if field(network, "external").is_some_and(|it| *it != false.into()) {
-            let mistake = Mistake::at(network, "an external network is not supported");
-            reader.problems.add(*mistake.help("other projects are reached by service names").0);
-        } else if name != "default" || entries(Some(network)).next().is_some() {
-            let message = format!(
-                "the network {name} has no effect here: all services of a project reach each other and the outside"
-            );
-            reader.problems.warn(network, message);
-        }
+    if let Some(networks) = field(document, "networks") {
+        networks.as_object().map_err(|it| it.named("networks"))?;
     }
     // Mistakes in these paths are reported when a service uses the secret.
     let secrets = entries(document.get("secrets"))
@@ -137,11 +130,12 @@ fn read_services(
     for service in &mut pending {
         service.is_job |= jobs.contains(service.name.as_str());
         overlay(project, service, Base::Unknown, &mut reader.problems);
-        for port in service.ports.values().flatten() {
-            if let Some(other) = publishers.insert(*port, service.name.clone()) {
+        for (transport, port) in service.ports.published() {
+            if let Some(other) = publishers.insert((transport, port), service.name.clone()) {
+                let suffix = if transport == Transport::Udp { "/udp" } else { "" };
                 return Err(Mistake::at(
                     &service.definition,
-                    format_args!("{other} already publishes port {port}"),
+                    format_args!("{other} already publishes port {port}{suffix}"),
                 ));
             }
         }
@@ -205,8 +199,11 @@ fn replace_links(definitions: &mut Definitions) -> Parsed<()> {
     }
     for (name, definition) in definitions {
         if let Some(mut aliases) = aliases.remove(name) {
-            aliases.extend_from_slice(items(definition.at("networks.default.aliases")));
-            definition.set(&["networks", "default", "aliases"], aliases);
+            // An alias counts in all networks of a service, and must not add one to them.
+            let (network, usage) = entries(definition.get("networks")).next().unzip();
+            aliases.extend_from_slice(items(usage.and_then(|it| it.get("aliases"))));
+            let network = network.unwrap_or(Networking::DEFAULT_NETWORK).to_owned();
+            definition.set(&["networks", &network, "aliases"], aliases);
         }
     }
     Ok(())

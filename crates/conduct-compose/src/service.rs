@@ -2,7 +2,6 @@
 //! they have to be converted; the reader of `bundle.conf` checks the others.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,7 +12,8 @@ use conduct_model::{Constraint, SECRET_BYTES_MAX};
 use crate::build::Build;
 use crate::document::Reader;
 use crate::folder::{Entry, Folder};
-use crate::syntax::{bytes, millis, port_range, words};
+use crate::networking::{self, Ports};
+use crate::syntax::{bytes, millis, words};
 use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, mapping, required, text};
 
 const SUPPORTED: &[&str] = &[
@@ -27,6 +27,8 @@ const SUPPORTED: &[&str] = &[
     "cpus",
     "depends_on",
     "deploy",
+    "dns",
+    "dns_search",
     "entrypoint",
     "env_file",
     "environment",
@@ -55,6 +57,7 @@ const SUPPORTED: &[&str] = &[
     "shm_size",
     "stop_grace_period",
     "stop_signal",
+    "sysctls",
     "tmpfs",
     "ulimits",
     "user",
@@ -65,7 +68,6 @@ const SUPPORTED: &[&str] = &[
 const IGNORED: &[&str] = &["attach", "develop", "logging", "pull_policy", "stdin_open", "tty"];
 
 pub(crate) const REPLICAS_MAX: u32 = 1000;
-const PORTS_MAX: usize = 256;
 
 /// Docker has no time limit for a start, and databases create their files during the first one.
 pub(crate) const START_MILLIS_MIN: u64 = 120_000;
@@ -118,8 +120,7 @@ pub struct Service {
     pub(crate) conf: Value,
     /// Keys for the main component.
     pub(crate) component: Value,
-    /// Its TCP ports, and for each the public ports that lead to it.
-    pub(crate) ports: BTreeMap<u16, BTreeSet<u16>>,
+    pub(crate) ports: Ports,
     pub constraints: Vec<Constraint>,
     /// Services of the project that should run on other nodes.
     pub(crate) apart_from: Vec<String>,
@@ -167,7 +168,7 @@ impl Service {
             declarations: Value::object(),
             conf: mapping(definition, [("hostnames", hostnames(name, definition).into())]),
             component: mapping(definition, []),
-            ports: BTreeMap::new(),
+            ports: Ports::default(),
             constraints: Vec::new(),
             apart_from: Vec::new(),
             volumes: BTreeMap::new(),
@@ -189,6 +190,9 @@ impl Service {
                 reader.problems.keep(result);
             }
         }
+        service.ports.write(definition, &mut service.conf);
+        let results = (&mut service.conf, &mut service.declarations);
+        networking::read_networks(definition, document, results, &mut reader.problems);
         for (name, volume) in &service.volumes {
             if service.is_global() {
                 let message =
@@ -241,14 +245,18 @@ impl Service {
                 container(Value::list(value.as_strings()?.into_iter().map(short)));
             }
             "extra_hosts" => {
+                let mut gateways = Vec::new();
                 for (host, address) in entries(Some(value)) {
-                    let text = address.as_str()?.trim_matches(['[', ']']);
-                    if text == "host-gateway" {
-                        return Err(
-                            unsupported(address, text).help("write the address of the machine")
-                        );
+                    match address.as_str()?.trim_matches(['[', ']']) {
+                        "host-gateway" => gateways.push(derived(address, host)),
+                        text => {
+                            let keys = ["container", "extra-hosts", host];
+                            self.component.set(&keys, derived(address, text));
+                        }
                     }
-                    self.component.set(&["container", "extra-hosts", host], derived(address, text));
+                }
+                if !gateways.is_empty() {
+                    self.conf.set(&["networking", "host-gateways"], derived(value, gateways));
                 }
             }
             "environment" => self.component.set(&[key], value.clone()),
@@ -269,13 +277,10 @@ impl Service {
             "network_mode" => match value.as_str()? {
                 "host" => self.conf.set(&["network"], derived(value, "host")),
                 "bridge" => {}
-                other => return Err(unsupported(value, &format!("network_mode {other}"))),
+                other => return Err(Mistake::unsupported(value, &format!("network_mode {other}"))),
             },
-            "networks" => {
-                for (name, network) in entries(Some(value)) {
-                    reader.problems.check_keys(network, &["aliases"], &["priority"]);
-                    self.declarations.set(&[key, name], Value::object());
-                }
+            "dns" | "dns_search" | "sysctls" => {
+                networking::read_setting(key, value, &self.definition, &mut self.conf)?;
             }
             "security_opt" => match value.as_str()?.replace('=', ":").as_str() {
                 // All containers run so.
@@ -283,7 +288,7 @@ impl Service {
                 "label:disable" => {
                     reader.problems.warn(value, "security_opt has no effect here");
                 }
-                other => return Err(unsupported(value, &format!("security_opt {other}"))),
+                other => return Err(Mistake::unsupported(value, &format!("security_opt {other}"))),
             },
             "tmpfs" => {
                 let (target, options) =
@@ -298,7 +303,9 @@ impl Service {
                 self.mount_tmpfs(target, size.map(|it| derived(value, it)).as_ref(), value)?;
             }
             "restart" => self.read_restart(value, reader)?,
-            "ports" | "expose" => self.read_port(value, key == "ports", reader)?,
+            "ports" | "expose" => {
+                self.ports.read(value, key == "ports", &self.definition, &mut reader.problems)?;
+            }
             "volumes" => self.read_volume(value, document, reader)?,
             "secrets" => self.read_secret(value, document, reader)?,
             "configs" => self.read_config(value, document, reader)?,
@@ -355,58 +362,6 @@ impl Service {
         Ok(())
     }
 
-    /// `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`, or a mapping.
-    fn read_port(&mut self, port: &Value, is_public: bool, reader: &mut Reader) -> Parsed<()> {
-        let (target, published, address, protocol) = if port.as_object().is_ok() {
-            let supported = ["host_ip", "protocol", "published", "target"];
-            reader.problems.check_keys(port, &supported, &["app_protocol", "mode", "name"]);
-            let target = required(port, "target")?.as_str()?;
-            (target, text(port, "published")?, text(port, "host_ip")?, text(port, "protocol")?)
-        } else {
-            let (numbers, protocol) = port.as_str()?.split_once('/').unzip();
-            let mut parts = numbers.unwrap_or(port.as_str()?).rsplitn(3, ':');
-            (parts.next().unwrap_or_default(), parts.next(), parts.next(), protocol)
-        };
-        if let Some(other) = protocol.filter(|it| !it.eq_ignore_ascii_case("tcp")) {
-            return Err(
-                unsupported(port, other).help("proxies forward only TCP; use network_mode: host")
-            );
-        }
-        let targets = port_range(target, port)?;
-        if self.ports.len() + targets.len() > PORTS_MAX {
-            return Err(Mistake::at(port, format_args!("a service has at most {PORTS_MAX} ports")));
-        }
-        for target in targets.clone() {
-            self.ports.entry(target).or_default();
-        }
-        let address = address.map(|it| it.trim_matches(['[', ']']).parse::<IpAddr>()).transpose();
-        let address =
-            address.map_err(|it| Mistake::at(port, it))?.filter(|it| !it.is_unspecified());
-        match (published.filter(|it| !matches!(*it, "" | "0")), address) {
-            _ if !is_public => {}
-            (Some(published), None) => {
-                let published = port_range(published, port)?;
-                if targets.len() > 1 && published.len() != targets.len() {
-                    return Err(Mistake::at(port, "the two ranges have different lengths"));
-                }
-                for (target, published) in targets.zip(published) {
-                    self.ports.entry(target).or_default().insert(published);
-                }
-            }
-            (_, Some(address)) if !address.is_loopback() => {
-                return Err(
-                    unsupported(port, "a port on a single address").help("leave the address out")
-                );
-            }
-            // The ingress would open to everybody what was meant for one machine.
-            _ => reader.problems.warn(
-                port,
-                format!("port {target} stays private; reach it with conduct port-forward"),
-            ),
-        }
-        Ok(())
-    }
-
     /// The top-level entry that the `source` of `usage` names.
     fn declaration<'d>(
         &mut self,
@@ -458,7 +413,7 @@ impl Service {
         place: &Value,
     ) -> Parsed<()> {
         if self.component.get("volumes").is_some_and(|it| it.get(name).is_some()) {
-            return Err(unsupported(place, "mounting a volume twice in one service"));
+            return Err(Mistake::unsupported(place, "mounting a volume twice in one service"));
         }
         keys.set(&["path"], derived(place, target));
         self.component.set(&["volumes", name], keys);
@@ -491,11 +446,11 @@ impl Service {
                 text(declared, "name")?.unwrap_or(name).to_owned()
             }
             ("bind", Some(source)) if source.ends_with("/docker.sock") => {
-                return Err(unsupported(volume, "the socket of Docker")
+                return Err(Mistake::unsupported(volume, "the socket of Docker")
                     .help("Docker does not run these containers"));
             }
             ("bind", Some("/")) => {
-                return Err(unsupported(volume, "mounting the root folder of a node"));
+                return Err(Mistake::unsupported(volume, "mounting the root folder of a node"));
             }
             ("bind", _) => {
                 let path = required(volume, "source")?;
@@ -525,7 +480,7 @@ impl Service {
                 );
                 name
             }
-            (other, _) => return Err(unsupported(volume, &format!("the type {other}"))),
+            (other, _) => return Err(Mistake::unsupported(volume, &format!("the type {other}"))),
         };
         if is_read_only {
             let message =
@@ -726,7 +681,8 @@ impl Service {
                 self.conf.set(&["global"], derived(required(deploy, "mode")?, true));
             }
             Some(other) => {
-                let mistake = unsupported(required(deploy, "mode")?, &format!("the mode {other}"));
+                let mistake =
+                    Mistake::unsupported(required(deploy, "mode")?, &format!("the mode {other}"));
                 return Err(mistake.help("use replicated, global or replicated-job"));
             }
         }
@@ -779,10 +735,6 @@ fn block(
     block
 }
 
-fn unsupported(place: &Value, what: &str) -> Mistake {
-    Mistake::at(place, format_args!("{what} is not supported"))
-}
-
 fn replicas(value: &Value) -> Parsed<u32> {
     Ok(value.as_whole(0..=REPLICAS_MAX.into())? as u32)
 }
@@ -813,7 +765,7 @@ fn volume_keys(declared: &Value, reader: &mut Reader) -> Parsed<Value> {
     let supported = ["driver", "driver_opts", "external", "name", "x-conduct"];
     reader.problems.check_keys(declared, &supported, &["labels"]);
     if let Some(driver) = text(declared, "driver")?.filter(|it| *it != "local") {
-        return Err(unsupported(declared, &format!("the driver {driver}")));
+        return Err(Mistake::unsupported(declared, &format!("the driver {driver}")));
     }
     let mut keys = mapping(declared, []);
     if let Some(size) = field(&block(declared, "driver_opts", &["size"], &[], reader), "size") {
@@ -859,7 +811,7 @@ fn has_writer(volume: &str, document: &Value, folder: &Folder) -> bool {
 fn constraint(value: &Value) -> Parsed<Constraint> {
     let text = value.as_str()?;
     text.parse().map_err(|_| {
-        unsupported(value, &format!("the constraint {text}"))
+        Mistake::unsupported(value, &format!("the constraint {text}"))
             .help("use node.role, node.labels.NAME or node.ip")
     })
 }

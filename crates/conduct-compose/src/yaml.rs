@@ -28,6 +28,10 @@ impl Mistake {
         Mistake::in_span(value.span(), message)
     }
 
+    pub(crate) fn unsupported(place: &Value, what: &str) -> Mistake {
+        Mistake::at(place, format_args!("{what} is not supported"))
+    }
+
     fn in_span(span: &Span, message: impl Display) -> Mistake {
         Mistake(Box::new(Diagnostic::error(span, message.to_string())))
     }

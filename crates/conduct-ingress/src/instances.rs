@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
@@ -31,6 +31,24 @@ const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
 /// An answer within this time is prompt.
 pub(crate) const PROMPT_TIME: Duration = Duration::from_secs(1);
 const RESPONSE_HEADERS_MAX: usize = 256;
+
+/// Opens connections to instances. It gets the address of the client, if the instance should see that.
+#[derive(Clone)]
+pub struct Dialer(pub Arc<dyn Fn(SocketAddr, Option<IpAddr>) -> Dialing + Send + Sync>);
+
+type Dialing = Pin<Box<dyn Future<Output = io::Result<TcpStream>> + Send>>;
+
+impl Default for Dialer {
+    fn default() -> Dialer {
+        Dialer(Arc::new(|address, _| Box::pin(TcpStream::connect(address))))
+    }
+}
+
+impl std::fmt::Debug for Dialer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Dialer")
+    }
+}
 
 /// The ready instances behind a route.
 #[derive(Debug)]
@@ -120,6 +138,7 @@ impl Promptness {
 #[derive(Debug)]
 pub(crate) struct Instance {
     pub(crate) address: SocketAddr,
+    dialer: Dialer,
     /// The one that was used last is at the back.
     unused: Mutex<VecDeque<UnusedConnection>>,
     /// Requests under way.
@@ -145,9 +164,10 @@ struct UnusedConnection {
 }
 
 impl Instance {
-    pub(crate) fn new(address: SocketAddr) -> Instance {
+    pub(crate) fn new(address: SocketAddr, dialer: Dialer) -> Instance {
         Instance {
             address,
+            dialer,
             unused: Mutex::default(),
             requests: AtomicUsize::new(0),
             is_removed: AtomicBool::new(false),
@@ -180,7 +200,7 @@ impl Instance {
     /// Breaks all connections to the instance if its machine is gone. A machine that is switched off
     /// resets none of them. If only its daemon is silent, they go on.
     pub(crate) async fn probe_machine(self: Arc<Instance>) {
-        if !answers(self.address).await {
+        if !self.answers(self.address).await {
             tracing::info!(instance = %self.address, "machine lost, connections closed");
             self.lost.cancel();
         }
@@ -196,8 +216,8 @@ impl Instance {
         }
         let (instance, node) = (Arc::clone(self), SocketAddr::new(self.address.ip(), status_port));
         spawn_once("ingress-probe", async move {
-            let is_back = answers(instance.address).await;
-            let is_cut_off = !is_back && !answers(node).await;
+            let is_back = instance.answers(instance.address).await;
+            let is_cut_off = !is_back && !instance.answers(node).await;
             if is_cut_off && !instance.is_cut_off.load(Ordering::SeqCst) {
                 tracing::warn!(instance = %instance.address, "the machine of an instance does not answer");
             }
@@ -205,6 +225,12 @@ impl Instance {
             instance.is_unreachable.store(!is_back, Ordering::SeqCst);
             instance.is_probed.store(false, Ordering::SeqCst);
         });
+    }
+
+    /// Whether a connection is accepted or refused.
+    async fn answers(&self, address: SocketAddr) -> bool {
+        let connected = timeout(PROBE_TIME_MAX, (self.dialer.0)(address, None)).await;
+        connected.is_ok_and(|it| !it.is_err_and(|error| is_silence(&error)))
     }
 
     pub(crate) fn has_requests(&self) -> bool {
@@ -224,12 +250,16 @@ impl Instance {
 
     /// A new connection. An instance that refuses it is avoided for a moment, and one that does not
     /// answer until a probe reaches it.
-    pub(crate) async fn connect(&self, time_max: Duration) -> io::Result<InstanceStream> {
+    pub(crate) async fn connect(
+        &self,
+        time_max: Duration,
+        client: Option<IpAddr>,
+    ) -> io::Result<InstanceStream> {
         let connect = async {
             // With a token of its own, a connection shares no lock with the others.
             let mut lost = Box::pin(self.lost.child_token().cancelled_owned());
             let socket = tokio::select! {
-                socket = timeout(time_max, TcpStream::connect(self.address)) => socket??,
+                socket = timeout(time_max, (self.dialer.0)(self.address, client)) => socket??,
                 () = &mut lost => return Err(io::Error::from(io::ErrorKind::HostUnreachable)),
             };
             socket.set_nodelay(true)?;
@@ -258,7 +288,7 @@ impl Instance {
     }
 
     async fn connect_http(&self, time_max: Duration) -> io::Result<SendRequest<RequestBody>> {
-        let socket = TokioIo::new(self.connect(time_max).await?);
+        let socket = TokioIo::new(self.connect(time_max, None).await?);
         let handshake = http1::Builder::new().max_headers(RESPONSE_HEADERS_MAX).handshake(socket);
         let (sender, connection) = handshake.await.map_err(io::Error::other)?;
         let instance = self.address;
@@ -293,12 +323,6 @@ impl Instance {
 fn is_silence(error: &io::Error) -> bool {
     use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
     matches!(error.kind(), TimedOut | HostUnreachable | NetworkUnreachable)
-}
-
-/// Whether a connection is accepted or refused.
-async fn answers(address: SocketAddr) -> bool {
-    let connected = timeout(PROBE_TIME_MAX, TcpStream::connect(address)).await;
-    connected.is_ok_and(|it| !it.is_err_and(|error| is_silence(&error)))
 }
 
 /// A connection to an instance. Reading fails when the machine of the instance is lost.
@@ -408,7 +432,8 @@ mod tests {
     fn instances(count: u16) -> Instances {
         let endpoint =
             EndpointId { bundle: "shop".parse().unwrap(), endpoint: "web".parse().unwrap() };
-        let instance = |port| Arc::new(Instance::new(([127, 0, 0, 1], port).into()));
+        let instance =
+            |port| Arc::new(Instance::new(([127, 0, 0, 1], port).into(), Dialer::default()));
         Instances::new(endpoint, (1..=count).map(instance).collect())
     }
 
@@ -429,12 +454,12 @@ mod tests {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let full = socket.listen(1).unwrap();
-        let instance = Arc::new(Instance::new(full.local_addr().unwrap()));
+        let instance = Arc::new(Instance::new(full.local_addr().unwrap(), Dialer::default()));
         let mut queue = Vec::new();
         for _ in 0..2 {
-            queue.push(instance.connect(Duration::from_secs(60)).await.unwrap());
+            queue.push(instance.connect(Duration::from_secs(60), None).await.unwrap());
         }
-        instance.connect(Duration::from_millis(10)).await.unwrap_err();
+        instance.connect(Duration::from_millis(10), None).await.unwrap_err();
         instance.avoided_until.store(0, Ordering::Relaxed);
         let is_avoided_after_probe = async || {
             instance.probe_if_unreachable(1);
@@ -454,7 +479,7 @@ mod tests {
         for (count, is_chosen) in [(2, false), (1, true)] {
             let instances = instances(count);
             let failed = instances.choose(None).unwrap();
-            failed.connect(Duration::from_secs(5)).await.unwrap_err();
+            failed.connect(Duration::from_secs(5), None).await.unwrap_err();
             for failed_now in [None, Some(&failed)] {
                 for _ in 0..4 {
                     let chosen = instances.choose(failed_now).unwrap();

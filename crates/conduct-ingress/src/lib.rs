@@ -33,6 +33,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use instances::Dialer;
 pub use routes::Routing;
 pub use settings::{Limits, Settings};
 pub use tcp::PortSockets;
@@ -54,6 +55,7 @@ pub struct Sockets {
     pub status: TcpListener,
     /// For the ports of tcp rules.
     pub ports: PortSockets,
+    pub dialer: Dialer,
 }
 
 /// The running ingress.
@@ -120,12 +122,19 @@ pub fn serve(
     let (metrics, tracer) = (Arc::new(Metrics::new()), Arc::new(Tracer::default()));
 
     let state = (routing, routes_in, applied_in, Arc::clone(&metrics), shutdown.clone());
-    let limits = settings.limits;
+    let (limits, dialer) = (settings.limits, sockets.dialer);
     // Nodes have the same status port. Without one, the refusal of another port is an answer too.
     let status_port = sockets.status.local_addr().map_or(1, |it| it.port());
     tasks.spawn(supervised("ingress-routes", move || {
         let (routing, routes, applied, metrics, shutdown) = state.clone();
-        routes::follow(routing, routes, applied, (limits, status_port), metrics, shutdown)
+        routes::follow(
+            routing,
+            routes,
+            applied,
+            (limits, status_port, dialer.clone()),
+            metrics,
+            shutdown,
+        )
     }));
     let status_routes = routes.clone();
     tasks.spawn(serve_status_page(sockets.status, shutdown.clone(), move || {

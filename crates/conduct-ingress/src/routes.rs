@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use crate::instances::{Instance, Instances, Promptness};
+use crate::instances::{Dialer, Instance, Instances, Promptness};
 use crate::metrics::{Meter, Metrics};
 use crate::settings::Limits;
 
@@ -27,7 +27,7 @@ const UNUSED_CHECK: Duration = Duration::from_secs(1);
 pub struct Routing {
     pub version: u64,
     pub table: RoutingTable,
-    /// The hosts of nodes that do not answer.
+    /// The addresses of nodes that do not answer, and those of their instances.
     pub silent_hosts: BTreeSet<IpAddr>,
     /// Why load balancers should use other nodes. Requests are served all the same.
     pub problem: Option<String>,
@@ -69,7 +69,7 @@ pub(crate) async fn follow(
     mut routing: watch::Receiver<Option<Arc<Routing>>>,
     routes: watch::Sender<Arc<Routes>>,
     applied: watch::Sender<u64>,
-    (limits, status_port): (Limits, u16),
+    (limits, status_port, dialer): (Limits, u16, Dialer),
     metrics: Arc<Metrics>,
     shutdown: CancellationToken,
 ) {
@@ -92,7 +92,7 @@ pub(crate) async fn follow(
                 version = new.version;
                 let wanted = new.table.instances();
                 for address in &wanted {
-                    let new = || Arc::new(Instance::new(*address));
+                    let new = || Arc::new(Instance::new(*address, dialer.clone()));
                     instances.entry(*address).or_insert_with(new);
                 }
                 let next = Routes::new(&new, &instances, &routes.borrow(), &metrics);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -148,7 +148,7 @@ impl TcpPorts {
         source: SocketAddr,
     ) -> Result<(), ConnectionError> {
         let caller = identify_caller(&mut socket, source, &self.settings).await?;
-        let (mut stream, target) = self.connect(port).await?;
+        let (mut stream, target) = self.connect(port, caller.source.ip()).await?;
         if self.settings.send_proxy.contains(&port) {
             stream.write_all(&proxy_protocol::write(caller)).await?;
         }
@@ -162,7 +162,11 @@ impl TcpPorts {
     }
 
     /// Connects to an instance, or to another one if the first refuses.
-    async fn connect(&self, port: NonZeroU16) -> io::Result<(InstanceStream, Target)> {
+    async fn connect(
+        &self,
+        port: NonZeroU16,
+        client: IpAddr,
+    ) -> io::Result<(InstanceStream, Target)> {
         let mut refused = None;
         let mut last_error = io::Error::from(io::ErrorKind::NotConnected);
         for _ in 0..INSTANCES_MAX {
@@ -177,7 +181,8 @@ impl TcpPorts {
                 })
             });
             let Some(target) = target else { break };
-            match target.instance.connect(self.settings.limits.connect_time_max).await {
+            match target.instance.connect(self.settings.limits.connect_time_max, Some(client)).await
+            {
                 Ok(stream) => return Ok((stream, target)),
                 Err(error) => last_error = error,
             }

@@ -1,6 +1,7 @@
 //! Receives DNS queries over UDP and TCP. The caller decides what they mean.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ pub enum Transport {
 pub async fn serve<F>(
     udp: UdpSocket,
     tcp: TcpListener,
-    answer: impl Fn(Vec<u8>, Transport) -> F + Clone + Send + Sync + 'static,
+    answer: impl Fn(Vec<u8>, Transport, IpAddr) -> F + Clone + Send + Sync + 'static,
 ) where
     F: Future<Output = Option<Vec<u8>>> + Send + 'static,
 {
@@ -41,12 +42,13 @@ pub async fn serve<F>(
         tasks: TaskTracker::new(),
         shutdown: CancellationToken::new(),
     };
-    let connections = listener.run(|mut socket, _| {
+    let connections = listener.run(|mut socket, caller| {
         let answer = answer.clone();
         async move {
             loop {
                 let query = timeout(IDLE_TIME_MAX, read_message(&mut socket)).await??;
-                let response = answer(query, Transport::Tcp).await.ok_or("not a DNS query")?;
+                let response =
+                    answer(query, Transport::Tcp, caller.ip()).await.ok_or("not a DNS query")?;
                 timeout(IDLE_TIME_MAX, write_message(&mut socket, &response)).await??;
             }
         }
@@ -57,7 +59,7 @@ pub async fn serve<F>(
         while let Ok(permit) = Arc::clone(&queries).acquire_owned().await {
             let Ok((length, caller)) = udp.recv_from(&mut buffer).await else { continue };
             let (udp, response) =
-                (Arc::clone(&udp), answer(buffer[..length].to_vec(), Transport::Udp));
+                (Arc::clone(&udp), answer(buffer[..length].to_vec(), Transport::Udp, caller.ip()));
             spawn_once("dns-query", async move {
                 if let Some(response) = response.await
                     && let Err(error) = udp.send_to(&response, caller).await

@@ -15,8 +15,8 @@ use crate::names::{
     ServiceName, Tag, VolumeName, text_type,
 };
 use crate::{
-    Constraint, Resources, Roles, SecretUse, SnapshotPolicy, Span, Spread, System, Volume,
-    VolumeAccess, VolumeUse,
+    Constraint, Networking, Resources, Roles, SecretUse, SnapshotPolicy, Span, Spread, System,
+    Volume, VolumeAccess, VolumeUse,
 };
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -56,6 +56,7 @@ pub struct Descriptor {
     pub network: Option<Network>,
     /// Instances of the same system reach all endpoints of this bundle by these names.
     pub hostnames: Vec<Hostname>,
+    pub networking: Networking,
 }
 
 /// One process or container of a bundle.

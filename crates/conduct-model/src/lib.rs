@@ -11,6 +11,7 @@ mod descriptor;
 mod ids;
 mod images;
 mod names;
+mod network;
 mod rates;
 mod resources;
 mod rollouts;
@@ -43,6 +44,10 @@ pub use names::{
     BundleName, CompatibilityVersion, ComponentName, EndpointName, EnvName, FormatVersion,
     Hostname, MountPoint, MountPointError, Role, SecretName, ServiceName, SystemName, Tag,
     VolumeName, WordError,
+};
+pub use network::{
+    AddressRange, AddressRangeError, NetworkKind, Networking, PortScope, PublishedPort, Subnet,
+    Transport, TunnelEnd,
 };
 pub use rates::{Rate, RateError, RateLimit};
 pub use resources::{Constraint, ConstraintError, Resources, Roles, Spread, ZONE, label};

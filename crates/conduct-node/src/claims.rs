@@ -4,6 +4,8 @@
 //! grants the [`Claim`] only if it then knows no rival. Of two nodes that do this at once, at least one
 //! sees the claim of the other, so no clock decides. A pending claim counts only as long as the process
 //! that made it, so a crash blocks no name.
+//!
+//! The claim to a subnet has the same stages. Its rules are in `subnets.rs`.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +15,10 @@ use conduct_state::codec;
 use crate::cluster::{Claim, ClaimedName, Descriptor, Object, Objects, PendingClaim};
 use crate::confirmations::Purpose;
 use crate::driver::{ClientHandle, Refusal, Reply};
-use crate::node::{Claiming, ClaimingStage, Node};
+use crate::node::{Claimed, Claiming, ClaimingStage, Node, Pending};
 use crate::quorum_reads::Reader;
 use crate::shared::is_there;
+use crate::subnets::{PendingSubnet, SubnetDecision};
 use crate::view::View;
 
 /// How long a node waits for another node to grant or withdraw a pending claim.
@@ -77,7 +80,7 @@ impl Node {
     pub(crate) fn begin_claim(
         &mut self,
         (client, id): (ClientHandle, RequestId),
-        (bundle, takes_over): (BundleId, bool),
+        subject: Claimed,
     ) -> Option<Reply> {
         if self.claims.len() >= CLAIMS_MAX || self.claims.contains_key(&id) {
             return Some(Reply::Refused(Refusal::Busy { waiting: self.claims.len() }));
@@ -86,8 +89,7 @@ impl Node {
         let refused = refused.or_else(|| self.reads.begin(&mut self.shared, Reader::Claim(id)));
         if refused.is_none() {
             let (stage, until) = (ClaimingStage::Reading, self.shared.now.time + QUORUM_SPAN_MAX);
-            self.claims
-                .insert(id, Claiming { client, bundle, takes_over, stage, until, due: until });
+            self.claims.insert(id, Claiming { client, subject, stage, until, due: until });
         }
         refused
     }
@@ -97,14 +99,14 @@ impl Node {
         let Some(claiming) = self.claims.get(&id).copied() else { return };
         let next = match claiming.stage {
             ClaimingStage::Reading => self.write_pending(id, claiming),
-            ClaimingStage::Writing(epoch) => {
+            ClaimingStage::Writing(pending) => {
                 match self.reads.begin(&mut self.shared, Reader::Claim(id)) {
                     Some(refused) => Err(refused),
-                    None => Ok(Some((ClaimingStage::ReadingRivals(epoch), QUORUM_SPAN_MAX))),
+                    None => Ok(Some((ClaimingStage::ReadingRivals(pending), QUORUM_SPAN_MAX))),
                 }
             }
-            ClaimingStage::ReadingRivals(epoch) => {
-                Ok(Some((ClaimingStage::Waiting(epoch), RIVAL_SPAN_MAX)))
+            ClaimingStage::ReadingRivals(pending) => {
+                Ok(Some((ClaimingStage::Waiting(pending), RIVAL_SPAN_MAX)))
             }
             ClaimingStage::Waiting(_) => return,
         };
@@ -169,14 +171,30 @@ impl Node {
         )
     }
 
-    /// The epoch is above those of pending claims too: if a node that counts as down grants its claim
-    /// after all, it loses.
     fn write_pending(
         &mut self,
         id: RequestId,
-        Claiming { client, bundle, takes_over, .. }: Claiming,
+        Claiming { client, subject, .. }: Claiming,
     ) -> Result<Option<(ClaimingStage, Span)>, Reply> {
         self.refuses_changes().map_or(Ok(()), Err)?;
+        let pending = match subject {
+            Claimed::Names { bundle, takes_over } => {
+                self.write_pending_names((client, id), (bundle, takes_over))?
+            }
+            Claimed::Subnet { node, subnets } => {
+                Some(Pending::Subnet(self.write_pending_subnet(id, node, subnets)?))
+            }
+        };
+        Ok(pending.map(|it| (ClaimingStage::Writing(it), QUORUM_SPAN_MAX)))
+    }
+
+    /// The epoch is above those of pending claims too: if a node that counts as down grants its claim
+    /// after all, it loses.
+    fn write_pending_names(
+        &mut self,
+        (client, id): (ClientHandle, RequestId),
+        (bundle, takes_over): (BundleId, bool),
+    ) -> Result<Option<Pending>, Reply> {
         self.check_free(bundle, takes_over)?;
         let objects = &self.shared.cluster.objects;
         let epoch = self.next_claim_epoch(id);
@@ -191,7 +209,7 @@ impl Node {
         let change = self.set_object(id, PendingClaim::KIND, &id.to_string(), value);
         let change = change.map_err(Reply::Refused)?;
         self.confirm(change, Purpose::Claim(id));
-        Ok(Some((ClaimingStage::Writing(epoch), QUORUM_SPAN_MAX)))
+        Ok(Some(Pending::Names { bundle, epoch }))
     }
 
     fn next_claim_epoch(&self, id: RequestId) -> u64 {
@@ -201,16 +219,38 @@ impl Node {
         granted.chain(pending.map(|(_, it)| it.epoch)).max().unwrap_or(0).saturating_add(1)
     }
 
-    /// Of two pending claims that know each other, the one with the higher bundle id gives up.
     fn look_at_claim(&mut self, id: RequestId) {
         let (claiming, now) = (self.claims[&id], self.shared.now.time);
-        let Claiming { client, bundle, stage, until, .. } = claiming;
-        let ClaimingStage::Waiting(epoch) = stage else {
-            if until <= now {
+        match claiming.stage {
+            ClaimingStage::Waiting(Pending::Names { bundle, epoch }) => {
+                self.look_at_names(id, claiming, (bundle, epoch));
+            }
+            _ if claiming.until <= now => {
                 self.end_claim(id, Some(Reply::Refused(Refusal::QuorumSilent)));
             }
-            return;
-        };
+            ClaimingStage::Waiting(Pending::Subnet(name)) => {
+                match self.decide_subnet((claiming.client, id), name) {
+                    SubnetDecision::Ended(reply) => self.end_claim(id, reply),
+                    SubnetDecision::Contested(number) if claiming.until <= now + LOOK_SPAN => {
+                        self.end_claim(id, Some(Reply::Refused(Refusal::SubnetContested(number))));
+                    }
+                    SubnetDecision::Contested(_) => {
+                        self.claims.insert(id, Claiming { due: now + LOOK_SPAN, ..claiming });
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Of two pending claims that know each other, the one with the higher bundle id gives up.
+    fn look_at_names(
+        &mut self,
+        id: RequestId,
+        claiming: Claiming,
+        (bundle, epoch): (BundleId, u64),
+    ) {
+        let (Claiming { client, until, .. }, now) = (claiming, self.shared.now.time);
         // Others may have taken this node for down, and ignored its claim.
         let pending = self.shared.cluster.objects.get::<PendingClaim>(&id.to_string());
         if pending.is_none_or(|it| self.is_claim_alive(&it) != Some(true)) {
@@ -257,8 +297,15 @@ impl Node {
 
     /// A node that knows the removal of the pending claim also knows the grant before it.
     fn end_claim(&mut self, id: RequestId, reply: Option<Reply>) {
-        let Some(Claiming { client, .. }) = self.claims.remove(&id) else { return };
-        self.remove_object::<PendingClaim>(&id.to_string());
+        let Some(Claiming { client, stage, .. }) = self.claims.remove(&id) else { return };
+        match stage {
+            ClaimingStage::Writing(Pending::Subnet(name))
+            | ClaimingStage::ReadingRivals(Pending::Subnet(name))
+            | ClaimingStage::Waiting(Pending::Subnet(name)) => {
+                self.remove_object::<PendingSubnet>(&name.to_string());
+            }
+            _ => self.remove_object::<PendingClaim>(&id.to_string()),
+        }
         reply.into_iter().for_each(|reply| self.shared.reply(client, id, reply));
     }
 }

@@ -3,9 +3,9 @@
 //! A new kind of record that operators set only needs an [`Object`].
 //!
 //! Nodes of other versions read these records by the position of each field. So a new field may
-//! only be added at the end of the *whole payload*: at the end of [`DesiredScale`], [`SetObject`]
-//! or an object, and at the end of [`Descriptor`] and [`Offer`], which end [`LoadedBundle`] and
-//! [`NodeReport`]. Nodes without the field ignore it. Where it is missing it is `None`, `false`, 0
+//! only be added at the end of the *whole payload*: at the end of [`DesiredScale`], [`SetObject`],
+//! [`NodeReport`] or an object, and at the end of [`Descriptor`], which ends [`LoadedBundle`].
+//! Nodes without the field ignore it. Where it is missing it is `None`, `false`, 0
 //! or empty. In any other place, for example in a list item, it would shift the following fields.
 //! Then the kind needs a new format number (`RecordKey::format` in `conduct-state`), and older
 //! nodes leave the record to others. The test `payloads_of_the_first_version_are_still_read` finds
@@ -14,15 +14,16 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::num::NonZeroU16;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use conduct_model::{
-    AccessRole, BundleId, Constraint, Digest, InstanceId, NodeKey, OnQuarantine, RateLimit,
-    RequestId, Resources, Restart, Roles, SecretId, SecretName, SecretUse, SnapshotPolicy, Span,
-    Spread, System, SystemName, VolumeId, VolumeName, VolumeUse, Wall,
+    AccessRole, BundleId, Constraint, Digest, InstanceId, Networking, NodeKey, OnQuarantine,
+    RateLimit, RequestId, Resources, Restart, Roles, SecretId, SecretName, SecretUse,
+    SnapshotPolicy, Span, Spread, System, SystemName, TunnelEnd, VolumeId, VolumeName, VolumeUse,
+    Wall,
 };
 use conduct_scheduler::{
     Apply, ApplyId, ApplyKind, ApplyResult, Assignment, Autoscaling, ComponentKind, InstanceState,
@@ -134,6 +135,9 @@ pub struct Descriptor {
     pub spread: Spread,
     /// The service names, paths and ports of its endpoints.
     pub names: Vec<ClaimedName>,
+    pub networking: Networking,
+    /// Each instance has an address of its own. Otherwise it uses the network of its node.
+    pub has_own_network: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -186,6 +190,7 @@ pub(crate) struct NodeReport {
     /// The resources, roles and component kinds that it offers. The lists of its instances are
     /// records of their own.
     pub offer: Offer,
+    pub tunnel: Option<TunnelEnd>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -210,6 +215,8 @@ pub(crate) struct ListedInstance {
     pub bind_ports: BTreeMap<String, u16>,
     /// Its health check fails, but not often enough yet to end it. It gets no requests.
     pub fails_check: bool,
+    /// Its own address. `None` in the network of its node.
+    pub address: Option<Ipv4Addr>,
 }
 
 /// A page of the archives that a node has on its disk, in ascending order.
@@ -285,6 +292,19 @@ pub struct PendingClaim {
 
 impl Object for PendingClaim {
     const KIND: &'static str = "pending-claim";
+}
+
+/// A network that an administrator has created for several systems. Its name is that of the network.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SharedNetwork {
+    /// The systems that may join.
+    pub projects: Vec<String>,
+    /// It does not lead to the outside.
+    pub is_internal: bool,
+}
+
+impl Object for SharedNetwork {
+    const KIND: &'static str = "network";
 }
 
 /// What only one system can have.
@@ -894,6 +914,8 @@ impl Descriptor {
             burst: Resources::default(),
             spread: Spread::default(),
             names: Vec::new(),
+            networking: Networking::default(),
+            has_own_network: false,
         }
     }
 

@@ -23,7 +23,7 @@ use crate::confirmations::{Objection, Purpose, Stage};
 use crate::driver::{ClientHandle, Command, Load, Refusal, Reply, Request};
 use crate::event::EventKind;
 use crate::messages::ConfirmationId;
-use crate::node::{Node, ReportIs};
+use crate::node::{Claimed, Node, ReportIs};
 use crate::persistence::{AfterWrite, Entry, RequestRecord};
 use crate::quorum_reads::Reader;
 use crate::shared::About;
@@ -94,7 +94,12 @@ impl Node {
                 let what = format!("run {} {more}", by.unsigned_abs());
                 self.change(from, (what, Some(bundle)), |node| node.offset(id, bundle, by))
             }
-            Command::Claim { bundle, takes_over } => self.begin_claim(from, (bundle, takes_over)),
+            Command::Claim { bundle, takes_over } => {
+                self.begin_claim(from, Claimed::Names { bundle, takes_over })
+            }
+            Command::GrantSubnet { node, subnets } => {
+                self.begin_claim(from, Claimed::Subnet { node, subnets })
+            }
             Command::Drain { node, is_forced } => {
                 let what = format!("drain {}", node.short());
                 self.change(from, (what, None), |it| {

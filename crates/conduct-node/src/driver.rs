@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use conduct_model::{
     Answer, BundleId, Digest, InstanceId, NodeKey, RequestId, Resources, Roles, Span, SystemName,
-    Time, Traffic, VolumeId, Wall,
+    Time, Traffic, TunnelEnd, VolumeId, Wall,
 };
 use conduct_scheduler::{ComponentKind, LoadSample, RoleMatching};
 use conduct_state::codec;
@@ -53,6 +53,8 @@ pub struct Config {
     pub may_bootstrap: bool,
     /// The program's version, as people see it.
     pub build: String,
+    /// How other nodes reach its containers, if they can.
+    pub tunnel: Option<TunnelEnd>,
 }
 
 /// The timing of membership.
@@ -84,6 +86,7 @@ impl Config {
             seeds: Vec::new(),
             may_bootstrap: true,
             build: String::new(),
+            tunnel: None,
         }
     }
 }
@@ -356,6 +359,9 @@ pub enum Command {
         /// Also those that belong to other systems.
         takes_over: bool,
     },
+    /// Give a member one of the subnet numbers below `subnets`. The reply is `Done` if it has one.
+    /// After a refusal, repeat the command with a new request id.
+    GrantSubnet { node: NodeKey, subnets: u16 },
     /// Move the instances of a node to other nodes, and give it no new ones.
     Drain {
         node: NodeKey,
@@ -529,6 +535,13 @@ pub enum Refusal {
          conduct run --take-over"
     )]
     NameTaken(String),
+    #[error("another node is getting subnet {0}, try again")]
+    SubnetContested(u16),
+    #[error(
+        "all {0} subnets of the address range are taken\nremove a node that is gone for good, or \
+         choose a larger range"
+    )]
+    NoSubnetLeft(u16),
     #[error("the request id was used for another command")]
     RequestIdReused,
     #[error("{waiting} commands wait for their acknowledgement, try again later")]

@@ -216,5 +216,6 @@ fn forged_instance(id: InstanceId, bundle: BundleId) -> ListedInstance {
         since: Wall::from_millis(u64::MAX),
         bind_ports: BTreeMap::new(),
         fails_check: false,
+        address: None,
     }
 }

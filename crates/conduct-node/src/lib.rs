@@ -37,6 +37,7 @@ mod records;
 mod recovery;
 pub mod runtime;
 mod shared;
+mod subnets;
 mod sync;
 mod view;
 mod watch;
@@ -46,7 +47,7 @@ pub use claims::Owners;
 pub use cluster::{
     AccessToken, Applies, Claim, ClaimedName, Descriptor, Duty, EndedRollout, Endpoint,
     KeptRollout, LateChange, LateChanges, LateOutcome, Object, Objects, PendingClaim, Rebalancing,
-    Recovery, RemovedVolume, Secret, rollout_name,
+    Recovery, RemovedVolume, Secret, SharedNetwork, rollout_name,
 };
 pub use conduct_membership::Status;
 pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, covers, matches};

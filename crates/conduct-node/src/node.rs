@@ -10,6 +10,7 @@
 //! |---|---|
 //! | a client sends a command | `commands.rs`: `handle_request` |
 //! | a client claims the names of a bundle | `claims.rs`: `begin_claim` |
+//! | the daemon asks for the subnet of a member | `claims.rs`: `begin_claim`, with `subnets.rs` |
 //! | the runtime reports an instance | `local_instances/mod.rs`: `handle_runtime_event` |
 //! | an owner sends an order | `local_instances/mod.rs`: `handle_orders` |
 //! | an owner sends an order for a volume | `local_volumes.rs`: `obey` |
@@ -121,25 +122,40 @@ pub(crate) enum ReportIs {
     Written,
 }
 
-/// A claim to the names of a bundle, and the client that waits for it.
+/// A claim, and the client that waits for it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Claiming {
     pub(crate) client: ClientHandle,
-    pub(crate) bundle: BundleId,
-    pub(crate) takes_over: bool,
+    pub(crate) subject: Claimed,
     pub(crate) stage: ClaimingStage,
     /// The node gives up if the stage lasts longer.
     pub(crate) until: Time,
     pub(crate) due: Time,
 }
 
-/// With the epoch of the pending claim.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Claimed {
+    Names { bundle: BundleId, takes_over: bool },
+    Subnet { node: NodeKey, subnets: u16 },
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClaimingStage {
     Reading,
-    Writing(u64),
-    ReadingRivals(u64),
-    Waiting(u64),
+    Writing(Pending),
+    ReadingRivals(Pending),
+    Waiting(Pending),
+}
+
+/// The record that a claim has written.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Pending {
+    Names {
+        bundle: BundleId,
+        epoch: u64,
+    },
+    /// The name of the record.
+    Subnet(u64),
 }
 
 /// A node that leaves or stops, and the client that waits for it.

@@ -4,7 +4,7 @@
 //! could rely on wait here until the write is on disk. So a slow disk delays only these effects.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -341,6 +341,8 @@ pub(crate) struct InstanceRecord {
     pub(crate) instance: ReportedInstance,
     /// The copies that it uses.
     pub(crate) volumes: BTreeMap<VolumeName, VolumeEpoch>,
+    /// Its own address, from its latest launch.
+    pub(crate) address: Option<Ipv4Addr>,
 }
 
 /// A change that a client requested through this node.

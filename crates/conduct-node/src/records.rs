@@ -883,6 +883,7 @@ impl Node {
             build: config.build.clone(),
             routing: self.watch.applied().cloned(),
             offer: self.instances.offer(config),
+            tunnel: config.tunnel,
         }
     }
 

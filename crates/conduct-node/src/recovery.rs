@@ -17,6 +17,17 @@ use crate::cluster::{
 use crate::event::EventKind;
 use crate::node::Node;
 use crate::persistence::{Entry, KnownChange, PendingRecovery};
+use crate::subnets::{PendingSubnet, SubnetGrant};
+
+/// Objects that nodes write by themselves.
+const OWN_KINDS: [&str; 6] = [
+    Claim::KIND,
+    PendingClaim::KIND,
+    SubnetGrant::KIND,
+    PendingSubnet::KIND,
+    Recovery::KIND,
+    LateChanges::KIND,
+];
 
 /// The lost voters cannot change the owner of one system so often before they are found. Nodes believe a
 /// step that is 16 times as large.
@@ -141,10 +152,7 @@ impl Node {
             RecordKey::Bundle(bundle, _) => {
                 self.about(Some(*bundle), &format!("scale by {:+}", record.amount()))
             }
-            RecordKey::Object(kind, name)
-                if ![Claim::KIND, PendingClaim::KIND, Recovery::KIND, LateChanges::KIND]
-                    .contains(&&**kind) =>
-            {
+            RecordKey::Object(kind, name) if !OWN_KINDS.contains(&&**kind) => {
                 let is_set = self.shared.payload::<SetObject>(record)?.value.is_some();
                 format!("{} {kind} {name}", if is_set { "set" } else { "delete" })
             }

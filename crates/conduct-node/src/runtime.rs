@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use conduct_model::{
@@ -116,6 +117,8 @@ pub enum RuntimeEvent {
         pid: u32,
         /// By endpoint.
         ports: BTreeMap<String, Ports>,
+        /// Its own address. `None` in the network of its node.
+        address: Option<Ipv4Addr>,
     },
     /// It could not be prepared or launched: no process of it is left.
     Failed {
@@ -172,6 +175,8 @@ pub enum Adopted {
         ports: BTreeMap<String, Ports>,
         /// Whether its supervisor saw the start signal.
         started: bool,
+        /// Its own address. `None` in the network of its node.
+        address: Option<Ipv4Addr>,
     },
     Ended(Exit),
 }

@@ -1,13 +1,13 @@
 //! The view of a node: everything that it knows, for clients.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use conduct_membership::{Member, Status};
 use conduct_model::{
-    BundleId, Generation, InstanceId, NodeKey, Now, Resources, Restart, Roles, SystemName, Time,
-    Uid, VolumeId, Wall,
+    BundleId, Generation, InstanceId, NodeKey, Now, Resources, Restart, Roles, Subnet, SystemName,
+    Time, TunnelEnd, Uid, VolumeId, Wall,
 };
 use conduct_scheduler::{
     Assignment, Autoscaled, Autoscaling, Closed, ClusterView, Content, CopyState, DesiredState,
@@ -272,6 +272,9 @@ pub struct MemberView {
     /// It has started, and has not said yet which of its instances still run.
     pub adopting: bool,
     pub build: String,
+    pub tunnel: Option<TunnelEnd>,
+    /// The numbers of its subnets, ascending. Normally one; two if two core nodes have granted at once.
+    pub subnets: Vec<u16>,
 }
 
 /// A bundle, as this node sees it.
@@ -347,6 +350,8 @@ pub struct DesiredView {
 pub struct InstanceView {
     pub node: NodeKey,
     pub host: Option<IpAddr>,
+    /// Its own address. `None` in the network of its node, and where this node has no tunnel.
+    pub address: Option<Ipv4Addr>,
     pub pid: Option<u32>,
     /// When its processes were started.
     pub since: Wall,
@@ -395,12 +400,14 @@ impl Node {
         let bundles = cluster.loaded_bundles();
         let mut bundles: BTreeMap<BundleId, BundleView> =
             bundles.map(|bundle| (bundle, self.bundle(bundle))).collect();
+        let mut subnets = cluster.objects.subnets_by_node();
         for (node, instance) in cluster.instances() {
             if instance.scheduled.state.takes_room()
                 && self.shared.counts(&node)
                 && let Some(bundle) = bundles.get_mut(&instance.scheduled.bundle)
             {
-                let view = self.instance(node, instance);
+                let view =
+                    self.instance(node, instance, subnets.get(&node).map_or(&[], Vec::as_slice));
                 bundle.instances.insert(instance.id(), view);
             }
         }
@@ -408,7 +415,7 @@ impl Node {
         self.note_volume_problems(&mut bundles, &volumes);
         let members = self.shared.membership.members();
         let (removed, members) = members
-            .map(|it| (it.key, self.member(it)))
+            .map(|it| (it.key, self.member(it, subnets.remove(&it.key).unwrap_or_default())))
             .partition(|(key, _)| self.shared.is_removed(key));
         let voters = self.shared.membership.voters();
         View {
@@ -504,7 +511,7 @@ impl Node {
         member.map_or_else(|| node.short(), |member| member.address().ip().to_string())
     }
 
-    fn member(&self, member: &Member) -> MemberView {
+    fn member(&self, member: &Member, subnets: Vec<u16>) -> MemberView {
         let report = self.shared.report_of(member.key);
         let offer = report.as_ref().map(|report| &report.offer);
         let is_draining = offer.is_some_and(|offer| offer.closed == Some(Closed::Emptying));
@@ -528,6 +535,8 @@ impl Node {
                     offer.adopting || offer.revision.generation < member.generation.number
                 }),
             },
+            tunnel: report.as_ref().and_then(|report| report.tunnel),
+            subnets,
             build: report.map(|report| report.build.clone()).unwrap_or_default(),
         }
     }
@@ -583,7 +592,16 @@ impl Node {
         }
     }
 
-    fn instance(&self, node: NodeKey, instance: &ListedInstance) -> InstanceView {
+    fn instance(&self, node: NodeKey, instance: &ListedInstance, subnets: &[u16]) -> InstanceView {
+        // An agent could otherwise lead callers to any address.
+        let range = self.shared.config.tunnel.map(|it| it.range);
+        let is_its_own = |ip: &Ipv4Addr| {
+            let subnet = Subnet::of(*ip);
+            *ip > subnet.host()
+                && subnets
+                    .iter()
+                    .any(|it| range.and_then(|range| range.subnet(*it)) == Some(subnet))
+        };
         let address = instance.scheduled.address.iter();
         let endpoints = address.flat_map(|seed| &seed.endpoints);
         let endpoints = endpoints.map(|(name, endpoint)| {
@@ -595,6 +613,7 @@ impl Node {
         InstanceView {
             node,
             host: member.map(|member| member.address().ip()),
+            address: instance.address.filter(is_its_own),
             pid: instance.pid,
             since: instance.since,
             state: instance.scheduled.state.clone(),

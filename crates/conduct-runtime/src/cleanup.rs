@@ -20,6 +20,7 @@ use crate::container::ContainerRoot;
 use crate::disk::{mebibytes, tree_bytes};
 use crate::error::{RuntimeError, with_causes};
 use crate::folder::{Record, RunFolder, read_json};
+use crate::network::end_router;
 use crate::processes::{processes_of, reap_orphans, shims_of, signal};
 use crate::protocol::{CONNECT_TIMEOUT, ContainerSpec, ShimSpec, ToShim};
 use crate::secrets::remove_secrets;
@@ -281,7 +282,7 @@ pub fn stop_all(runs: &Path, name: &str, grace: Duration) -> Result<(), RuntimeE
         groups.remove();
     }
     node.remove();
-    Ok(())
+    end_router(runs).map_err(RuntimeError::Network)
 }
 
 /// What systemd runs at a shutdown, for instances that no daemon has stopped. Each gets its own stop

@@ -7,11 +7,12 @@ use std::path::PathBuf;
 use std::pin::Pin;
 
 use conduct_bundle::conf::MEMORY_LIMIT_BYTES_MIN;
-use conduct_model::{BundleId, Descriptor, Digest, NodeKey, VolumeCopy};
+use conduct_model::{AddressRange, BundleId, Descriptor, Digest, NodeKey, VolumeCopy};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::cgroup::Limits;
+use crate::network::Plan;
 use crate::secrets::SecretValue;
 
 /// Work that the daemon does for the runtime. The error is a reason for people.
@@ -38,6 +39,13 @@ pub struct RuntimeConfig {
     /// No instance can bind these, at any address of the node.
     pub daemon_ports: BTreeSet<u16>,
     pub network: NetworkMode,
+    pub range: AddressRange,
+    /// UDP, for WireGuard.
+    pub tunnel_port: u16,
+    /// The present plan for the router.
+    pub network_plan: Box<dyn Fn() -> Hook<Plan> + Send + Sync>,
+    /// The ingress reaches own networks. Other proxies need host ports.
+    pub has_ingress: bool,
     /// Control API of this node.
     pub control: Service,
     /// Status service, which receives the start signals of instances.
@@ -175,7 +183,7 @@ pub enum NetworkMode {
     Host,
 }
 
-/// How outgoing connections leave an own network.
+/// How outgoing connections leave the network of containers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Uplink {

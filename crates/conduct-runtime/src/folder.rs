@@ -18,7 +18,7 @@
 //!   layers/<component>/        what a container has written, and files that it mounts
 //!   runc/          runc's state of the containers
 //!   shim.json shim.process shim.sock shim.log init.process
-//!   relay.sock hosts resolv.conf       the instance's network
+//!   hosts resolv.conf                  the instance's network
 //!   secrets        link to a folder in memory
 //!   checks.json    the health checks that do not pass
 //!   log/           output of the instance
@@ -215,11 +215,6 @@ impl RunFolder {
         self.0.join("shim.sock")
     }
 
-    /// Exists only for an instance with an own network.
-    pub(crate) fn relay_socket(&self) -> PathBuf {
-        self.0.join("relay.sock")
-    }
-
     /// The instance's version of a file in `/etc`.
     pub(crate) fn name_file(&self, file: &str) -> PathBuf {
         self.0.join(file.trim_start_matches("/etc/"))
@@ -278,7 +273,7 @@ pub(crate) enum Stage {
     /// The folder is complete. No process was started yet.
     Prepared,
     /// The shim was started, or was about to be.
-    Started { ports: BTreeMap<String, Ports>, has_lease: bool },
+    Started { ports: BTreeMap<String, Ports>, address: Option<std::net::Ipv4Addr>, has_lease: bool },
 }
 
 impl Record {

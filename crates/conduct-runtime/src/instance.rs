@@ -30,6 +30,7 @@ use crate::launch::ports::{PortPool, release_ports};
 use crate::launch::prepared::Prepared;
 use crate::launch::unpack::prepare;
 use crate::launch::{Launched, Launcher};
+use crate::network::Network;
 use crate::processes::supervised;
 use crate::protocol::{CONNECT_TIMEOUT, ExitRecord, FromShim, ToShim};
 use crate::secrets::{Rotation, SecretValue, remove_secrets, rotate_secrets};
@@ -52,6 +53,7 @@ pub(crate) enum Command {
 pub(crate) struct Shared {
     pub(crate) config: Arc<RuntimeConfig>,
     pub(crate) pool: PortPool,
+    pub(crate) network: Network,
     pub(crate) groups: NodeGroups,
     /// The last contact with a quorum, in milliseconds since boot.
     pub(crate) lease: watch::Sender<u64>,
@@ -153,6 +155,7 @@ impl InstanceTask {
 
     async fn fail(&mut self, why: &RuntimeError) {
         self.state = State::New;
+        self.shared.network.release(self.instance);
         let why = why.with_causes();
         self.report(RuntimeEvent::Failed { instance: self.instance, why }).await;
     }
@@ -213,8 +216,8 @@ impl InstanceTask {
             Err(why) => return self.fail(&why).await,
         };
         let (instance, pid, ports) = (self.instance, launched.pid, launched.ports);
-        let known_ports = ports.clone();
-        self.report(RuntimeEvent::Launched { instance, pid, ports: known_ports }).await;
+        let (known_ports, address) = (ports.clone(), launched.address);
+        self.report(RuntimeEvent::Launched { instance, pid, ports: known_ports, address }).await;
         match connection {
             Some((status, reader, writer)) => {
                 if status.started {
@@ -244,14 +247,14 @@ impl InstanceTask {
             Some(prepared) => prepared,
             None => self.unpack(start.bundle, Arc::clone(&start.descriptor)).await?,
         };
-        let Shared { config, pool, groups, volumes, .. } = &*self.shared;
+        let Shared { config, pool, network, groups, volumes, .. } = &*self.shared;
         let (settings, folder, order) = (Arc::clone(config), self.folder.clone(), start.clone());
         let attached = spawn_blocking(move || prepared.with_volumes(&settings, &folder, &order));
         let prepared = attached.await.map_err(|error| RuntimeError::Shim(error.to_string()))?;
         if let Err(RuntimeError::VolumeMissing(copy)) = &prepared {
             volumes.report_missing(copy.clone()).await;
         }
-        let launcher = Launcher { config, pool, groups, input };
+        let launcher = Launcher { config, pool, network, groups, input };
         let launched = launcher.launch(&self.folder, &prepared?, start).await?;
         self.update_reservations();
         Ok((launched, connect_to_shim(&self.folder, FIRST_CONNECT_TIMEOUT).await))
@@ -327,6 +330,7 @@ impl InstanceTask {
 
     async fn end(&mut self, exit: Exit) {
         self.state = State::Ended(exit);
+        self.shared.network.release(self.instance);
         self.update_reservations();
         self.report(RuntimeEvent::Ended { instance: self.instance, exit }).await;
     }
@@ -525,7 +529,7 @@ async fn adopt_instance(
     folder: RunFolder,
     record: Record,
 ) -> FoundInstance {
-    let Stage::Started { ports, .. } = record.stage else {
+    let Stage::Started { ports, address, .. } = record.stage else {
         // Its start unpacks it again: the descriptor is read only from the archives.
         return (instance, Adopted::Prepared, State::New);
     };
@@ -535,8 +539,9 @@ async fn adopt_instance(
         for port in ports.values() {
             shared.pool.mark_used(port.host);
         }
+        shared.network.mark_used(instance, address);
         let running = Running { ports: ports.clone(), shim: None, reader, writer };
-        let adopted = Adopted::Alive { pid: status.pid, ports, started: status.started };
+        let adopted = Adopted::Alive { pid: status.pid, ports, address, started: status.started };
         return (instance, adopted, State::Running(Box::new(running)));
     }
     let exit_record = spawn_blocking(move || {

@@ -56,11 +56,12 @@ pub use instance::renew_leases;
 pub use isolation::test_isolation;
 pub use logs::read_logs;
 pub use network::{
-    DOMAIN, Destination, NetworkSupport, ServiceCall, ServiceListener, ServiceRequest,
-    detect_network_support,
+    DOMAIN, Link, Network, NetworkSupport, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness,
+    Release, colliding_route, connection_owner, detect_network_support, end_router, host_name,
+    tunnel_key,
 };
 pub use pause::Pause;
-pub use processes::{connection_owner, listed_children, other_listener};
+pub use processes::{listed_children, other_listener};
 pub use runtime::{Runtime, run_helper};
 pub use secrets::SecretValue;
 pub use shim::read_checks;

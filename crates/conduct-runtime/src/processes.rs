@@ -87,14 +87,14 @@ fn is_shim(pid: u32, folder: &Path) -> bool {
     words.next() == Some(b"shim") && words.next() == Some(folder.as_os_str().as_bytes())
 }
 
+pub(crate) fn shim_of(folder: &RunFolder) -> Option<u32> {
+    read_json(&folder.shim_pid()).ok()?.filter(|pid| is_shim(*pid, folder.path()))
+}
+
 /// All processes below the shim of an instance. The shim adopts orphans, so no process can leave this
 /// tree, and none can enter it.
 pub(crate) fn supervised(folder: &RunFolder) -> Vec<u32> {
-    let shim: Option<u32> = read_json(&folder.shim_pid()).ok().flatten();
-    let Some(shim) = shim.filter(|pid| is_shim(*pid, folder.path())) else {
-        return Vec::new();
-    };
-    let mut found = listed_children(shim);
+    let mut found = shim_of(folder).map(listed_children).unwrap_or_default();
     let mut next = 0;
     while let Some(parent) = found.get(next) {
         found.extend(listed_children(*parent));
@@ -126,7 +126,7 @@ pub(crate) fn reap_orphans() {
     let own = std::process::id();
     let serves_network = |pid: u32| {
         let name = program_name(pid).unwrap_or_default();
-        name.as_bytes() == RELAY_NAME.to_bytes()
+        name.as_bytes() == ROUTER_NAME.to_bytes()
             || name.starts_with("pasta")
             || name.starts_with("passt")
     };
@@ -166,7 +166,7 @@ fn stat(path: &Path) -> Option<Stat> {
 
 /// Finds the instance whose socket is bound to `remote` and connected to `local`, among some instances
 /// in `runs`. `None` also if the socket is closed already.
-pub fn connection_owner(
+pub(crate) fn socket_owner(
     runs: &Path,
     remote: SocketAddr,
     local: SocketAddr,
@@ -265,4 +265,4 @@ fn is_address(text: &str, address: SocketAddr) -> bool {
 pub(crate) const INSTANCE_OOM_SCORE: i32 = 300;
 
 /// The name of the process.
-pub(crate) const RELAY_NAME: &CStr = c"conduct-relay";
+pub(crate) const ROUTER_NAME: &CStr = c"conduct-router";

@@ -13,7 +13,6 @@ use conduct_model::InstanceId;
 use conduct_node::runtime::{RuntimeEvent, RuntimeOrder};
 use conduct_tasks::{spawn_once, supervised};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 
 use crate::cgroup::NodeGroups;
@@ -29,14 +28,14 @@ use crate::health::probe_main;
 use crate::instance::{COMMANDS_MAX, Command, InstanceTask, Shared, State, adopt_instances};
 use crate::isolation::test_isolation_main;
 use crate::launch::ports::PortPool;
-use crate::network::{Origin, relay_main};
+use crate::network::{Network, router_main};
 use crate::pause::Pause;
 use crate::secrets::SecretValue;
+use crate::session;
 use crate::shim::shim_main;
 use crate::tool::tool_main;
 use crate::usage::{read_disk_use, read_usage};
 use crate::volumes::Volumes;
-use crate::{network, session};
 
 /// Clones share the same state. Instances keep running when it is dropped.
 #[derive(Clone)]
@@ -65,6 +64,7 @@ impl Runtime {
         let shared = Arc::new(Shared {
             volumes: Volumes::open(Arc::clone(&config), events.clone()).await?,
             pool: PortPool::new(config.host_ip, config.ports.clone()),
+            network: Network::new(Arc::clone(&config)),
             groups,
             lease: watch::Sender::new(0),
             cleanup: Arc::default(),
@@ -122,19 +122,8 @@ impl Runtime {
         }
     }
 
-    /// Connects to any port in the own network of an instance, also on its loopback. Without an own
-    /// network, the port must be the bind port of an endpoint.
-    pub async fn connect(&self, instance: InstanceId, port: u16) -> std::io::Result<TcpStream> {
-        network::connect(&self.shared.config, instance, port, Origin::Loopback).await
-    }
-
-    /// The same for another instance, which must neither reach the loopback nor seem to be there.
-    pub async fn connect_from_outside(
-        &self,
-        instance: InstanceId,
-        port: u16,
-    ) -> std::io::Result<TcpStream> {
-        network::connect(&self.shared.config, instance, port, Origin::Outside).await
+    pub fn network(&self) -> &Network {
+        &self.shared.network
     }
 
     /// Serves a session in an instance until it ends. The caller gets errors as frames.
@@ -151,7 +140,8 @@ impl Runtime {
                     let failed = |why| {
                         std::io::Error::other(format!("could not connect to port {port}: {why}"))
                     };
-                    let connection = self.connect(request.instance, port).await.map_err(failed)?;
+                    let connection =
+                        self.network().connect(request.instance, port).await.map_err(failed)?;
                     return session::forward(caller, connection).await;
                 }
                 SessionAction::Exec { terminal, .. } => terminal,
@@ -223,7 +213,7 @@ impl Runtime {
 }
 
 /// Runs a helper process of an instance if `args` ask for one: `check …` by the program's name,
-/// `shim FOLDER`, `relay FOLDER`, `container FOLDER COMPONENT`, `docker FOLDER COMPONENT`, `probe`,
+/// `shim FOLDER`, `router FOLDER`, `container FOLDER COMPONENT`, `docker FOLDER COMPONENT`, `probe`,
 /// `enter FOLDER`, `copy`, `tool ARGUMENT…`, `stop-instances RUNS` or `test-isolation`. `args` include
 /// the program's name.
 pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
@@ -235,7 +225,7 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let (mode, args) = args.split_first()?;
     match (mode.to_str()?, args) {
         ("shim", [folder]) => Some(shim_main(PathBuf::from(folder))),
-        ("relay", [folder]) => Some(relay_main(PathBuf::from(folder))),
+        ("router", [folder]) => Some(router_main(PathBuf::from(folder))),
         ("container", [folder, name]) => Some(container_main(folder.into(), name.to_str()?)),
         ("docker", [folder, name]) => Some(docker_main(folder.into(), name.to_str()?)),
         ("enter", [folder]) => Some(enter_main(folder.into())),

@@ -110,7 +110,7 @@ fn process_memory(pid: u32) -> Option<u64> {
     field(format!("/proc/{pid}/status"), "VmRSS:").map(|kibibytes| kibibytes * 1024)
 }
 
-/// Bytes in the network of a process. Connections to services use its loopback, which has no direction.
+/// Bytes in the network of a process. Its loopback has no direction.
 fn traffic(pid: u32) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/net/dev")).ok()?;
     let mut interfaces = text.lines().filter_map(|line| line.trim_start().split_once(':'));

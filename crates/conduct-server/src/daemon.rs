@@ -231,6 +231,7 @@ impl Base {
             secrets.clone(),
             (own, net.clone()),
             peer_server.clone(),
+            services::network::planner(peer_server.clone()),
         )?;
         let isolates_instances = !config.isolation.is_off;
         let state = (settings.clone(), kinds, runtime_events.clone());
@@ -318,6 +319,7 @@ fn node_config(settings: &Settings, key: conduct_model::NodeKey) -> anyhow::Resu
         seeds,
         may_bootstrap: BootstrapPermit::of(&settings.state_dir).exists()?,
         build: env!("CARGO_PKG_VERSION").to_owned(),
+        tunnel: services::network::tunnel_end(settings),
         ..Config::local(key, address)
     })
 }

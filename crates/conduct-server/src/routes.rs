@@ -74,6 +74,7 @@ fn sections() -> Vec<Section> {
             ]
             .concat(),
         ),
+        section("Networks", Port::Control, services::network_routes::routes()),
         section("Schedules", Port::Control, automation::schedules::routes()),
         section(
             "Instances",

@@ -203,6 +203,7 @@ impl Instance {
                 pid: self.pid,
                 ports: self.ports.clone(),
                 started: self.is_ready_known,
+                address: None,
             }),
             Phase::Ended(exit) => Some(Adopted::Ended(exit)),
         }

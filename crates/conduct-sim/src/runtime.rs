@@ -172,7 +172,7 @@ impl World {
         let ports = instance.ports.clone();
         self.fact(node, &Fact::Forked(id));
         self.write_volumes(node, id);
-        let launched = |instance| RuntimeEvent::Launched { instance, pid, ports };
+        let launched = |instance| RuntimeEvent::Launched { instance, pid, ports, address: None };
         self.report_instance(node, launched(id));
         let (ready, ends) = program.draw_fate(&mut dice_of(self.seed, id));
         if let Some(after) = ready {

@@ -1,6 +1,7 @@
 //! `conduct node`
 
 mod add;
+mod check;
 mod drain;
 mod list;
 mod remove;
@@ -10,7 +11,7 @@ mod undrain;
 
 use super::tree::{Needs as _, subcommands};
 
-/// List, add, drain and remove the machines of the cluster
+/// List, check, add, drain and remove the machines of the cluster
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct node add root@10.0.0.1 root@10.0.0.2 root@10.0.0.3")]
 pub(crate) struct Args {
@@ -20,6 +21,7 @@ pub(crate) struct Args {
 
 subcommands! {
     List => list needs View,
+    Check => check needs View,
     Add => add,
     Remove => remove needs Admin,
     Drain => drain needs Admin,

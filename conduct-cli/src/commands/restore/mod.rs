@@ -132,11 +132,17 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let mut problems = Problems::default();
     volumes::reserve(&volumes, &client).await?;
+    let is_of = |it: &RestoreItem, kind| matches!(it, RestoreItem::Object(it) if it.kind == kind);
+    // The cluster refuses to load a bundle whose external network is missing.
+    let (networks, others): (Vec<_>, Vec<_>) =
+        items.iter().map(|it| &it.item).partition(|it| is_of(it, SavedObject::NETWORK_KIND));
+    for item in networks {
+        client.restore(item, false).await?;
+    }
     let steps = load_all(steps, backup.as_ref(), &mut problems, session).await?;
     // The owner of a project unloads the stopped releases that leave its history. So that comes last.
-    let (history, others): (Vec<_>, Vec<_>) = items.iter().map(|it| &it.item).partition(
-        |it| matches!(it, RestoreItem::Object(it) if it.kind == SavedObject::APPLY_KIND),
-    );
+    let (history, others): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(|it| is_of(it, SavedObject::APPLY_KIND));
     for item in others {
         client.restore(item, false).await?;
     }

@@ -248,7 +248,7 @@ fn limit_pair(reader: &mut Reader<'_>, value: &Value) -> Option<LimitPair> {
     Some(LimitPair { soft: soft?, hard: hard? })
 }
 
-fn block<'v>(
+pub(crate) fn block<'v>(
     reader: &mut Reader<'_>,
     parent: Fields<'v>,
     key: &str,

@@ -17,7 +17,7 @@ use crate::conf::values::{
     COMPONENT, ConfKind, Fields, LIVENESS, Reader, Reading, Rules, SECRET_KEYS, TOP, annotations,
     bytes, choice, count, cpu_millis, duration, list, name, prose, refusal, text, words, wrong,
 };
-use crate::conf::{container, docker, volumes};
+use crate::conf::{container, docker, networking, volumes};
 
 const STOP_GRACE_MAX: Duration = Duration::secs(3600);
 /// A program with volumes is often a database, which needs time to write its data.
@@ -53,6 +53,10 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
     let secrets = secrets(reader, fields, system.as_ref());
     let restart = reader.optional(fields, "restart", |it| choice("restart", Restart::WORDS, it));
     let network = reader.optional(fields, "network", |it| choice("network", Network::WORDS, it));
+    let networking = networking::read(reader, fields);
+    if network == Some(Network::Host) {
+        networking::refuse_own_settings(reader, fields, "network is host");
+    }
     let constraints = short_list(reader, fields, "constraints");
     let spread = spread(reader, fields);
     let hostnames = short_list(reader, fields, "hostnames");
@@ -97,7 +101,7 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
     warn_of_unset_variables(reader, fields, &components);
     let mut seen = BTreeSet::new();
     let tags = tags.unwrap_or_default().into_iter().filter(|tag| seen.insert(tag.clone()));
-    Some(Descriptor {
+    let descriptor = Descriptor {
         version: version?,
         name: name?,
         compatibility_version: compatibility_version?,
@@ -121,7 +125,13 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         disk_limit_bytes,
         network,
         hostnames,
-    })
+        networking,
+    };
+    if network != Some(Network::Host) && !container::wants_own_network(&descriptor) {
+        let reason = "a process gets one only with network = own, and a docker component never";
+        networking::refuse_own_settings(reader, fields, reason);
+    }
+    Some(descriptor)
 }
 
 fn short_list<T: FromStr<Err: Error>>(

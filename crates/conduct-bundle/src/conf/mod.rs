@@ -9,11 +9,13 @@ mod descriptor;
 mod docker;
 mod document;
 mod endpoints;
+mod networking;
 mod values;
 mod volumes;
 
 pub use container::{MEMORY_LIMIT_BYTES_MIN, capabilities, extra_privilege, wants_own_network};
 pub use docker::{DOCKER_ARGS, docker_host_options};
 pub use document::{CONF_SOURCE, CONFIGURATION_SOURCE, Conf, ConfTexts, read};
+pub use networking::check_network_name;
 pub use values::{ConfKind, Reading, Rules, SECRET_KEYS};
 pub use volumes::{IMAGE_VOLUME_PREFIX, VOLUME_KEYS};

@@ -254,3 +254,63 @@ fn only_a_configuration_can_give_docker_access_to_the_host() {
     );
     assert!(configured.descriptor.is_some(), "{:?}", configured.diagnostics);
 }
+
+#[test]
+fn the_block_networking_is_read() {
+    use conduct_model::{NetworkKind, Networking, PortScope, PublishedPort, Transport};
+    let block = r#"network = own, networking {
+        networks { back = internal, "a.b" = external, gone = null }
+        ports = [{ protocol = udp, published = 53 }
+                 { protocol = tcp, published = 53, target = 80, scope = loopback }]
+        dns = ["9.9.9.9"], dns-search = [example.com], host-gateways = [host.docker.internal]
+        sysctls { "net.core.somaxconn" = 1024 }
+    }"#;
+    let port = |transport, target, scope| PublishedPort { transport, published: 53, target, scope };
+    let expected = Networking {
+        networks: [("back".into(), NetworkKind::Internal), ("a.b".into(), NetworkKind::External)]
+            .into(),
+        ports: vec![
+            port(Transport::Udp, 53, PortScope::Cluster),
+            port(Transport::Tcp, 80, PortScope::Loopback),
+        ],
+        dns: vec![[9, 9, 9, 9].into()],
+        dns_search: vec!["example.com".into()],
+        sysctls: [("net.core.somaxconn".into(), "1024".into())].into(),
+        host_gateways: ["host.docker.internal".into()].into(),
+    };
+    assert_eq!(descriptor(MINIMAL, Some(block)).networking, expected);
+}
+
+#[test]
+fn networking_refuses_what_could_harm_a_node() {
+    let errors = |network: &str, keys: &str| {
+        let reading = read(MINIMAL, Some(&format!("network = {network}, networking {{ {keys} }}")));
+        reading.errors().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+    };
+    let udp = "{ protocol = udp, published = 53 }";
+    for (keys, expected) in [
+        (r#"networks { "a b" = normal }"#, "cannot be the name of a network"),
+        ("networks { a = open }", "normal, internal or external"),
+        ("ports = [{ protocol = tcp, published = 80 }]", "acls"),
+        ("ports = [{ protocol = udp, published = 0 }]", "65535"),
+        (&format!("ports = [{udp}, {udp}]"), "53/udp is published twice"),
+        (r#"dns = ["::ffff:127.0.0.1"]"#, "neither loopback"),
+        (r#"dns = ["169.254.169.254"]"#, "neither loopback"),
+        (r#"dns = ["0.0.0.0"]"#, "neither loopback"),
+        (r#"dns = ["1.1.1.1", "1.1.1.2", "1.1.1.3", "1.1.1.4"]"#, "at most 3"),
+        (r#"dns-search = ["a\nnameserver"]"#, "a host name"),
+        (r#"host-gateways = ["a b"]"#, "a host name"),
+        (r#"sysctls { "kernel.panic" = 1 }"#, "not the name of a sysctl"),
+        (r#"sysctls { "net...kernel" = 1 }"#, "not the name of a sysctl"),
+        (r#"sysctls { "net.a/b" = 1 }"#, "not the name of a sysctl"),
+        (r#"sysctls { "net.a" = "1\n2" }"#, "one line"),
+    ] {
+        assert!(errors("own", keys).contains(expected), "{keys}: {}", errors("own", keys));
+    }
+    for network in ["host", "null"] {
+        for keys in [&format!("ports = [{udp}]"), r#"dns = ["1.1.1.1"]"#, r#"sysctls."net.a" = 1"#]
+        {
+            assert!(errors(network, keys).contains("needs a network of its own"), "{keys}");
+        }
+    }
+}

@@ -121,7 +121,7 @@ pub(crate) async fn sockets(settings: &Settings, ports: PortSockets) -> Sockets 
         false => Some(bind().await),
         true => None,
     };
-    Sockets { http: bind().await, https, status: bind().await, ports }
+    Sockets { http: bind().await, https, status: bind().await, ports, dialer: Default::default() }
 }
 
 impl Embedded {

@@ -71,6 +71,7 @@ impl LocalInstances {
                 version: assignment.version,
                 requirements: Arc::clone(&known.requirements),
                 volumes: epochs(assignment, &known.requirements),
+                address: None,
                 instance: ReportedInstance {
                     id,
                     bundle: slot.bundle,
@@ -108,10 +109,10 @@ impl LocalInstances {
         let Requirements { start_timeout, stop_grace, .. } = *local.record.requirements;
         local.record.instance.state = match (found, local.state().clone()) {
             (_, ended @ InstanceState::Ended(_)) => ended,
-            (Some(Adopted::Alive { pid, ports, started }), state) => {
+            (Some(Adopted::Alive { pid, ports, started, address }), state) => {
                 let since =
                     shared.cluster.started_at(&shared.me, instance).unwrap_or(shared.now.wall);
-                local.launched(shared, (pid, since), ports);
+                local.launched(shared, (pid, since), (address, ports));
                 local.was_ready |= started;
                 local.may_have_signalled = shared.membership.has_forgotten();
                 local.started_at = Some(now);

@@ -14,6 +14,7 @@ mod without_owner;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use conduct_membership::{Delivery, Input as MembershipInput};
@@ -252,6 +253,7 @@ impl LocalInstances {
                 since: local.since,
                 bind_ports: ports.map(|(name, ports)| (name.clone(), ports.bind)).collect(),
                 fails_check: local.fails_check,
+                address: local.record.address,
             }
         })
     }
@@ -449,7 +451,14 @@ impl LocalInstances {
                     };
                     self.admit(
                         shared,
-                        InstanceRecord { system, version, requirements, instance, volumes },
+                        InstanceRecord {
+                            system,
+                            version,
+                            requirements,
+                            instance,
+                            volumes,
+                            address: None,
+                        },
                     );
                 }
                 Action::Start { .. } | Action::Stop | Action::Report => {
@@ -715,9 +724,9 @@ impl LocalInstances {
                     _ => None,
                 });
             }
-            RuntimeEvent::Launched { instance, pid, ports } => {
+            RuntimeEvent::Launched { instance, pid, ports, address } => {
                 if let Some(local) = self.instances.get_mut(&instance) {
-                    local.launched(shared, (pid, shared.now.wall), ports);
+                    local.launched(shared, (pid, shared.now.wall), (address, ports));
                 }
                 self.publish(shared, instance, EventKind::Launched { pid });
                 self.advance(shared, instance, |local, _| match local.state() {
@@ -1239,7 +1248,7 @@ impl LocalInstance {
         &mut self,
         shared: &Shared,
         (pid, since): (u32, Wall),
-        ports: BTreeMap<String, Ports>,
+        (address, ports): (Option<Ipv4Addr>, BTreeMap<String, Ports>),
     ) {
         let descriptor = self.find_descriptor(shared);
         let protocol = |name: &String| {
@@ -1252,6 +1261,7 @@ impl LocalInstance {
         });
         let seed = Seed { host: shared.config.address.ip(), endpoints: endpoints.collect() };
         self.record.instance.address = Some(Arc::new(seed));
+        self.record.address = address;
         (self.pid, self.since, self.ports) = (Some(pid), since, ports);
     }
 

@@ -85,6 +85,7 @@ impl LocalInstances {
         let (mut record, own_restarts) = (local.record.clone(), local.quick_ends());
         let (state, address, is_outdated) = (InstanceState::Preparing, None, false);
         record.instance = ReportedInstance { state, address, is_outdated, ..record.instance };
+        record.address = None;
         *local = LocalInstance { own_restarts, ..LocalInstance::admitted(record) };
         self.due.retain(|(_, instance)| *instance != id);
         self.publish(shared, id, EventKind::Scheduling(Decision::RestartedLocally));

@@ -219,7 +219,12 @@ impl Host {
     }
 
     fn launched(&mut self, instance: InstanceId) {
-        self.runtime(RuntimeEvent::Launched { instance, pid: 7, ports: BTreeMap::new() });
+        self.runtime(RuntimeEvent::Launched {
+            instance,
+            pid: 7,
+            ports: BTreeMap::new(),
+            address: None,
+        });
     }
 
     fn ended(&mut self, instance: InstanceId, status: ExitStatus) {
@@ -520,7 +525,7 @@ fn a_restarted_daemon_takes_over_what_the_runtime_finds() {
     host.order(version(1), id(8), Action::Report);
     assert_eq!(host.last_report(), Some(&InstanceReport::Adopting));
 
-    let alive = || Adopted::Alive { pid: 7, ports: BTreeMap::new(), started: true };
+    let alive = || Adopted::Alive { pid: 7, ports: BTreeMap::new(), started: true, address: None };
     let ended = |code| Adopted::Ended(Exit::seen(ExitStatus::Code(code), Wall::default()));
     let instances = [
         (id(1), alive()),
@@ -543,6 +548,22 @@ fn a_restarted_daemon_takes_over_what_the_runtime_finds() {
 }
 
 #[test]
+fn the_address_of_an_instance_is_listed_through_a_restart_of_the_daemon() {
+    let (mut host, instance) = (Host::new(), id(1));
+    let listed = |host: &Host| host.node.instances.list().next().unwrap().address;
+    let [first, second] = [4, 5].map(|it| Some([10, 224, 0, it].into()));
+    host.launch(1, instance);
+    let ports = BTreeMap::new;
+    host.runtime(RuntimeEvent::Launched { instance, pid: 7, ports: ports(), address: first });
+    host.restart();
+    assert!(host.node.instances.is_adopting());
+    assert_eq!(listed(&host), first);
+    let alive = Adopted::Alive { pid: 7, ports: ports(), started: true, address: second };
+    host.runtime(RuntimeEvent::Adopted { instances: [(instance, alive)].into() });
+    assert_eq!(listed(&host), second);
+}
+
+#[test]
 fn an_instance_whose_record_cannot_be_read_stops_only_if_no_assignment_names_it() {
     let mut host = Host::new();
     host.web.resources = Resources::default();
@@ -554,7 +575,7 @@ fn an_instance_whose_record_cannot_be_read_stops_only_if_no_assignment_names_it(
     }
     host.restart();
     host.close(Closed::Quarantined, true);
-    let alive = || Adopted::Alive { pid: 7, ports: BTreeMap::new(), started: true };
+    let alive = || Adopted::Alive { pid: 7, ports: BTreeMap::new(), started: true, address: None };
     let instances = [(id(1), alive()), (id(2), alive())].into();
     host.runtime(RuntimeEvent::Adopted { instances });
     let is_stop = |it: &Effect| matches!(it, Effect::Runtime(RuntimeOrder::Stop { .. }));

@@ -58,6 +58,7 @@ fn payloads_of_the_first_version_are_still_read() {
         build: "1.0".to_owned(),
         routing: None,
         offer: Offer { capacity: config(1).capacity, ..Offer::default() },
+        tunnel: None,
     };
     let instance = |n: u128, state| ListedInstance {
         scheduled: ReportedInstance {
@@ -75,6 +76,7 @@ fn payloads_of_the_first_version_are_still_read() {
         since: Wall::from_millis(9),
         bind_ports: std::collections::BTreeMap::new(),
         fails_check: false,
+        address: None,
     };
     let ended = Termination {
         cause: Cause::Exited(1),

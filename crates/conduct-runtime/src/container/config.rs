@@ -48,12 +48,13 @@ pub(super) struct Process {
     pub(super) environment: BTreeMap<String, String>,
 }
 
-/// `rootfs` and `sys` are the paths of the root file system and of `/sys` as runc sees them.
+/// `rootfs` and `sys` are the paths of the root file system and of `/sys` as runc sees them. `users` is that
+/// of a user namespace to join.
 pub(super) fn config(
     plan: &Plan,
     process: &Process,
     (rootfs, sys): (&Path, &Path),
-    host_name: &str,
+    (host_name, users): (&str, Option<&str>),
 ) -> Value {
     let mut config = json!({
         "ociVersion": "1.0.2",
@@ -65,7 +66,7 @@ pub(super) fn config(
         "linux": {
             "uidMappings": mapping(plan.ids, geteuid().as_raw()),
             "gidMappings": mapping(plan.ids, getegid().as_raw()),
-            "namespaces": namespaces(),
+            "namespaces": namespaces(users),
             "resources": { "devices": [{ "allow": false, "access": "rwm" }] },
         },
     });
@@ -127,9 +128,10 @@ fn process_of(plan: &Plan, process: &Process) -> Value {
 }
 
 /// Containers inherit the network of their shim.
-fn namespaces() -> Value {
-    let kinds = ["pid", "ipc", "uts", "mount", "user", "cgroup"];
-    kinds.iter().map(|kind| json!({ "type": kind })).collect()
+fn namespaces(users: Option<&str>) -> Value {
+    let users = users.map_or(json!({ "type": "user" }), |it| json!({ "type": "user", "path": it }));
+    let others = ["pid", "ipc", "uts", "mount", "cgroup"].map(|kind| json!({ "type": kind }));
+    others.into_iter().chain([users]).collect()
 }
 
 fn mapping(ids: IdRange, own: u32) -> Value {
@@ -151,7 +153,7 @@ fn mounts(plan: &Plan, sys: &Path) -> Vec<Value> {
         ),
         mount("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm_size]),
         mount("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
-        // runc cannot mount a new one: the container's user namespace does not own its network.
+        // runc can mount a new one only if the container's user namespace owns its network.
         bind(sys, "/sys", &["rbind", "nosuid", "noexec", "nodev", "ro"]),
         mount("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", "ro"]),
     ];
@@ -335,7 +337,7 @@ mod tests {
             args: vec!["/bin/web".to_owned()],
             environment: BTreeMap::from([("A".to_owned(), "1 2".to_owned())]),
         };
-        config(&plan(), &process, (Path::new("/mnt"), Path::new("/run/sys")), "host")
+        config(&plan(), &process, (Path::new("/mnt"), Path::new("/run/sys")), ("host", None))
     }
 
     #[test]

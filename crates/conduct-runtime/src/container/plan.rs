@@ -84,6 +84,8 @@ pub(crate) struct Options {
     pub(crate) environment: BTreeMap<String, String>,
     /// `None`: that of the node.
     pub(crate) hostname: Option<String>,
+    /// It joins the user namespace that owns the network of its shim.
+    pub(crate) owns_network: bool,
     /// Without the prefix `CAP_`.
     pub(crate) capabilities: Vec<String>,
     pub(crate) is_privileged: bool,

@@ -23,7 +23,7 @@ use crate::error::{ImageFailure, RuntimeError};
 use crate::folder::{RunFolder, read_json, write_json};
 use crate::ids::container_ids;
 use crate::launch::prepared::Prepared;
-use crate::network::NAME_FILES;
+use crate::network::{NAME_FILES, NetworkSpec};
 use crate::processes::INSTANCE_VARIABLE;
 use crate::programs::find_program;
 use crate::protocol::{ContainerSpec, Engine};
@@ -167,7 +167,7 @@ pub(crate) fn plan_container(
     prepared: &Prepared,
     start: &StartInstance,
     groups: &Cgroups,
-    name: &ComponentName,
+    (name, network): (&ComponentName, Option<&NetworkSpec>),
 ) -> Result<Option<ContainerSpec>, RuntimeError> {
     let descriptor = &prepared.descriptor;
     let Some(component) = descriptor.components.get(name) else {
@@ -211,8 +211,14 @@ pub(crate) fn plan_container(
     let ulimits = container.ulimits.iter();
     let options = Options {
         environment: prepared.variables(name),
-        hostname: container.hostname.as_ref().map(ToString::to_string),
+        hostname: container
+            .hostname
+            .as_ref()
+            .map(|it| it.as_str())
+            .or(network.map(|it| it.host_name.as_str()))
+            .map(str::to_owned),
         capabilities: capabilities.into_iter().map(str::to_owned).collect(),
+        owns_network: network.is_some_and(|it| it.owner.is_some()),
         is_privileged: container.privileged,
         needs_admin: extra_privilege(container).is_some(),
         is_read_only: container.read_only,

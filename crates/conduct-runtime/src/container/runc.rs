@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, Read};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, ExitStatus, Stdio};
@@ -24,6 +25,7 @@ use crate::container::plan::{CONTAINER_INIT, Plan};
 use crate::container::rootfs::{mount_rootfs, mount_sys};
 use crate::expansion::{Expansion, ExpansionError};
 use crate::folder::{RunFolder, read_json};
+use crate::network::network_owner;
 use crate::programs::{PATH_DEFAULT, find_program, wait};
 use crate::secrets::{CONTAINER_SECRETS, SECRETS_VARIABLE};
 
@@ -212,7 +214,11 @@ fn create_container(folder: &RunFolder, component: &str) -> Result<(), CreateErr
     let rootfs = mount_rootfs(&mut plan, folder, component).map_err(CreateError::MountRootfs)?;
     let sys = bundle.join("sys");
     mount_sys(&sys).map_err(CreateError::MountSys)?;
-    let config = config(&plan, &process, (rootfs, &sys), &host_name);
+    let users =
+        plan.options.owns_network.then(network_owner).transpose().map_err(RuntimeError::Network)?;
+    let users_path =
+        users.as_ref().map(|it| format!("/proc/{}/fd/{}", std::process::id(), it.as_raw_fd()));
+    let config = config(&plan, &process, (rootfs, &sys), (&host_name, users_path.as_deref()));
     let path = bundle.join("config.json");
     write_config(&plan, &path, &config.to_string()).map_err(RuntimeError::file("write", &path))?;
 

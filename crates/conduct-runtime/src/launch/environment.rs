@@ -7,7 +7,7 @@ use conduct_model::{BundleId, Descriptor, FileSystemType};
 use conduct_node::runtime::{Ports, Seed};
 
 use crate::config::{RuntimeConfig, Service};
-use crate::network::{INSTANCE_IP, NODE_IP};
+use crate::network::NetworkSpec;
 
 /// Variables that instances inherit from the daemon. They inherit no others.
 const INHERITED: &[&str] = &["HOME", "LANG", "LC_ALL", "PATH", "TMPDIR", "TZ", "USER", "JAVA_HOME"];
@@ -19,7 +19,7 @@ pub(crate) struct Instance<'a> {
     pub(crate) bundle: BundleId,
     pub(crate) descriptor: &'a Descriptor,
     pub(crate) ports: &'a BTreeMap<String, Ports>,
-    pub(crate) has_own_network: bool,
+    pub(crate) network: Option<&'a NetworkSpec>,
     pub(crate) seeds: &'a [Seed],
 }
 
@@ -42,9 +42,9 @@ pub(crate) fn environment(
     set("BUNDLE_TAGS", tags.join(","));
     set("BUNDLE_HOST_IP", config.host_ip.to_string());
     set_service(&mut set, "CONDUCTR_CONTROL", config.control, "");
-    let reachable = |service: Service| match instance.has_own_network {
-        true => Service { ip: NODE_IP.into(), ..service },
-        false => service,
+    let reachable = |service: Service| match instance.network {
+        Some(network) => Service { ip: network.gateway().into(), ..service },
+        None => service,
     };
     set_service(&mut set, "CONDUCTR_STATUS", reachable(config.status), "");
     set_service(&mut set, "SERVICE_LOCATOR", reachable(config.locator), "/services");
@@ -56,7 +56,7 @@ pub(crate) fn environment(
     });
     for (kind, name, endpoint) in endpoints {
         // The node's address does not exist in another network.
-        let bind_ip = match instance.has_own_network || kind == FileSystemType::Docker {
+        let bind_ip = match instance.network.is_some() || kind == FileSystemType::Docker {
             true => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             false => config.host_ip,
         };
@@ -65,9 +65,9 @@ pub(crate) fn environment(
         let ports = ports.unwrap_or(Ports { bind: 0, host: 0 });
         let protocol = endpoint.bind_protocol.as_str();
         set(&format!("{prefix}_PROTOCOL"), protocol.to_owned());
-        let host = match ports.host {
-            0 => SocketAddr::from((INSTANCE_IP, ports.bind)),
-            port => SocketAddr::new(config.host_ip, port),
+        let host = match (instance.network, ports.host) {
+            (Some(network), 0) => SocketAddr::from((network.address, ports.bind)),
+            (_, port) => SocketAddr::new(config.host_ip, port),
         };
         set(&format!("{prefix}_HOST"), format!("{protocol}://{host}"));
         set(&format!("{prefix}_HOST_PORT"), host.port().to_string());

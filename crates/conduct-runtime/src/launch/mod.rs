@@ -10,7 +10,7 @@ pub(crate) mod unpack;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -38,9 +38,7 @@ use crate::launch::environment::{Instance, environment};
 use crate::launch::ports::{PortPool, release_ports};
 use crate::launch::prepared::Prepared;
 use crate::launch::script::{shell_quoted, shell_words, write_script};
-use crate::network::{
-    INSTANCE_IP, NAME_FILES, NetworkSpec, choose_uplink, is_private, write_name_files,
-};
+use crate::network::{NAME_FILES, Network, NetworkSpec, gets_own_network, write_name_files};
 use crate::port_guard::guard_ports;
 use crate::processes::{INSTANCE_VARIABLE, signal_number};
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ProberSpec, ShimSpec, ShimStart};
@@ -65,6 +63,7 @@ const GRACE_DEFAULT: Span = Span::secs(10);
 pub(crate) struct Launched {
     pub(crate) pid: u32,
     pub(crate) ports: BTreeMap<String, Ports>,
+    pub(crate) address: Option<Ipv4Addr>,
     /// The caller must wait for this process.
     pub(crate) shim: Child,
 }
@@ -72,6 +71,7 @@ pub(crate) struct Launched {
 pub(crate) struct Launcher<'a> {
     pub(crate) config: &'a RuntimeConfig,
     pub(crate) pool: &'a PortPool,
+    pub(crate) network: &'a Network,
     pub(crate) groups: &'a NodeGroups,
     /// Standard input of the shim.
     pub(crate) input: OwnedFd,
@@ -86,14 +86,20 @@ impl Launcher<'_> {
         start: &StartInstance,
     ) -> Result<Launched, RuntimeError> {
         let descriptor = &prepared.descriptor;
-        let uplink = choose_uplink(self.config, descriptor).await?;
-        write_name_files(folder, descriptor, uplink.is_some())?;
-        let ports = self.allocate_ports(prepared, uplink.is_some())?;
-        let network =
-            uplink.map(|it| NetworkSpec::new(self.config, start.instance, descriptor, &ports, it));
-        let launched = self.launch_with(folder, prepared, start, &ports, network).await;
-        match launched {
-            Ok((pid, shim)) => Ok(Launched { pid, ports, shim }),
+        let has_own_network = gets_own_network(self.config, descriptor).await?;
+        let ports = self.allocate_ports(prepared, has_own_network)?;
+        let launch = async {
+            let network = match has_own_network {
+                true => Some(self.network.prepare(start, descriptor, &ports).await),
+                false => None,
+            };
+            let network = network.transpose().map_err(RuntimeError::Network)?;
+            write_name_files(folder, descriptor, network.as_ref())?;
+            let address = network.as_ref().map(|it| it.address);
+            Ok((self.launch_with(folder, prepared, start, &ports, network).await?, address))
+        };
+        match launch.await {
+            Ok(((pid, shim), address)) => Ok(Launched { pid, ports, address, shim }),
             Err(why) => {
                 release_ports(self.pool, &ports);
                 remove_secrets(folder);
@@ -122,7 +128,9 @@ impl Launcher<'_> {
             .spec(folder, prepared, start, ports, network, &groups)
             .inspect_err(|_| groups.remove())?;
         write_json(&folder.shim_spec(), &spec)?;
-        let stage = Stage::Started { ports: ports.clone(), has_lease: start.lease.is_some() };
+        let address = spec.network.as_ref().map(|it| it.address);
+        let stage =
+            Stage::Started { ports: ports.clone(), address, has_lease: start.lease.is_some() };
         // From here on a crash can leave processes. The record tells the next daemon to look for
         // them.
         Record { instance: start.instance, bundle: start.bundle, boot: boot_id(), stage }
@@ -152,7 +160,7 @@ impl Launcher<'_> {
             bundle: start.bundle,
             descriptor,
             ports,
-            has_own_network,
+            network: network.as_ref(),
             seeds: &start.seeds,
         };
         let mut environment = environment(self.config, &instance);
@@ -174,10 +182,17 @@ impl Launcher<'_> {
             environment.insert("HOME".to_owned(), isolation.home.display().to_string());
             environment.insert("USER".to_owned(), USER_NAME.to_owned());
         }
-        let ip = if has_own_network { INSTANCE_IP.into() } else { self.config.host_ip };
+        let ip = network.as_ref().map_or(self.config.host_ip, |it| it.address.into());
         let mut components = Vec::new();
         for (name, component) in &descriptor.components {
-            let container = plan_container(self.config, folder, prepared, start, groups, name)?;
+            let container = plan_container(
+                self.config,
+                folder,
+                prepared,
+                start,
+                groups,
+                (name, network.as_ref()),
+            )?;
             if let Some(ContainerSpec { id, engine: Engine::Docker(docker) }) = &container {
                 let run = DockerRun {
                     docker: docker.clone(),
@@ -395,8 +410,11 @@ impl Launcher<'_> {
         });
         for (kind, name, endpoint) in endpoints {
             let bind = endpoint.bind_port;
+            // Only the locator and proxies in the node's network hand out host ports.
+            let is_proxied = !endpoint.acls.is_empty() && !self.config.has_ingress;
+            let needs_host_port = bind == 0 || endpoint.service_name.is_some() || is_proxied;
             let host = match (kind, bind) {
-                _ if has_own_network && is_private(endpoint) => Ok(0),
+                _ if has_own_network && !needs_host_port => Ok(0),
                 _ if has_own_network => self.pool.allocate(),
                 // A Docker container has its own network, so it can bind any port.
                 (_, 0) | (FileSystemType::Docker, _) => self.pool.allocate(),

@@ -1,28 +1,43 @@
-//! The own network of an instance: a network namespace that all its components share.
+//! The network of containers. Each instance has a network namespace with its own address. Each node has
+//! one more namespace, which routes between them.
 //!
 //! ```text
-//!              ┌─ namespace ─────────────────────────────────┐
-//! host port ──▶│ relay ──▶ program ──▶ 127.64.x.y:P ──▶ relay│──▶ an instance that the daemon chooses
-//!              │              └──────▶ eth0                  │──▶ veth pair or pasta: the outside
-//!              └─────────────────────────────────────────────┘
+//! instance ── veth ─┐ ┌─ the router's namespace ─┐
+//! instance ── veth ─┴─┤ routes, nftables, DNS    ├── wg0: WireGuard to the other nodes
+//!                     └────────────┬─────────────┘
+//!                                eth0: a veth pair or pasta to the outside
 //! ```
 //!
-//! The *relay* is a child of the shim with sockets on both sides, so it works while the daemon
-//! restarts. All namespaces have the same addresses, and no packet travels between two of them.
+//! The *router* is the process that holds this namespace. It outlives the daemon, which only sends it a
+//! new [`Plan`] after each change. So the node's own routes and firewall stay nearly untouched, several
+//! nodes can share a machine, and everything works without root too.
 
-mod names;
+mod conntrack;
+mod control;
+mod directory;
+mod dns;
+mod forward;
+mod instance;
+mod links;
 mod namespace;
+mod netlink;
+mod plan;
 mod protocol;
-mod relay;
-mod spec;
+mod router;
+mod rules;
+mod tunnel;
+mod uplink;
 
-pub use namespace::{NetworkSupport, detect_network_support};
-pub use protocol::{Destination, ServiceCall, ServiceListener, ServiceRequest};
-pub use spec::DOMAIN;
-
-pub(crate) use namespace::{Namespaces, OwnNetwork, choose_uplink};
-pub(crate) use protocol::{Origin, connect};
-pub(crate) use relay::relay_main;
-pub(crate) use spec::{
-    INSTANCE_IP, NAME_FILES, NODE_IP, NetworkSpec, is_private, write_name_files,
+pub use control::{Network, connection_owner, end_router, tunnel_key};
+pub use links::Link;
+pub use plan::{
+    DOMAIN, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, host_name,
 };
+pub use uplink::{NetworkSupport, colliding_route, detect_network_support};
+
+pub(crate) use instance::{
+    NAME_FILES, NetworkSpec, enter_own_network, network_owner, write_name_files,
+};
+pub(crate) use namespace::Namespaces;
+pub(crate) use router::router_main;
+pub(crate) use uplink::gets_own_network;

@@ -1,249 +1,144 @@
-//! Calls between the daemon and relays. Each is one Unix connection with one request and one response
-//! in JSON, and both can carry a TCP socket. A relay can be older than the daemon, so messages are only
-//! ever added.
+//! Calls to the router. Each is one Unix connection with one request and one response: four bytes of
+//! length, which can carry a socket, and JSON. A router can be older than the daemon, so messages are
+//! only ever added.
 
-use std::fs::Permissions;
-use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
+use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use conduct_model::InstanceId;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, Interest};
-use tokio::net::{TcpStream, UnixListener, UnixStream};
-use tokio::time::{sleep, timeout};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::net::UnixStream;
+use tokio::time::timeout;
 
-use crate::config::RuntimeConfig;
-use crate::folder::{Record, RunFolder, Stage};
-use crate::network::spec::SERVICES_SOCKET;
+use crate::network::plan::{Plan, Setup};
 use crate::socket;
 
-/// The kernel delivers a message of this size in one piece.
-const MESSAGE_BYTES_MAX: usize = 1024;
-pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
-/// Pause after the kernel had no file descriptor left for a connection.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const MESSAGE_BYTES_MAX: usize = 256 << 20;
+/// A busy machine that starts many instances needs this long.
+const CALL_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// What an instance has connected to.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Destination {
-    /// The name is in lower case.
-    Name { name: String, port: u16 },
-    /// An endpoint on a node with a loopback address.
-    HostPort(SocketAddr),
-}
-
+/// Each response is a `Result` with a reason for people.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum ToDaemon {
-    /// The response says whether the name exists.
-    Resolve(InstanceId, String),
-    /// With the caller's socket. The response is a [`Route`].
-    Connect(InstanceId, Destination),
+pub(super) enum Request {
+    /// Answered when the kernel has the new rules.
+    Apply(Box<(Setup, Plan)>),
+    /// From a shim that has created its namespace.
+    Attach(InstanceId),
+    /// A TCP socket in the router's namespace, or in that of an instance.
+    Socket(Option<InstanceId>),
+    /// The instance for which the router has connected from the first address to the second.
+    Caller(SocketAddr, SocketAddr),
+    Status,
+    /// Never answered. The daemon sees the end of the router, and the router that of the daemon.
+    Watch,
 }
 
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum Route {
-    /// With the socket of the target. The relay copies the bytes, and then closes the call.
-    Local,
-    /// The daemon copies the bytes, and then closes the call.
-    Remote,
-    Refused,
+/// The files of a node's network, in its state folder.
+#[derive(Clone)]
+pub(super) struct Files(pub(super) PathBuf);
+
+impl Files {
+    /// The folder is next to that of the runs.
+    pub(super) fn beside(runs: &Path) -> Files {
+        Files(runs.with_file_name("network"))
+    }
+
+    /// The router ends when this file is gone.
+    pub(super) fn socket(&self) -> PathBuf {
+        self.0.join("router.sock")
+    }
+
+    pub(super) fn key(&self) -> PathBuf {
+        self.0.join("wireguard.key")
+    }
+
+    pub(super) fn service_addresses(&self) -> PathBuf {
+        self.0.join("service-addresses.json")
+    }
+
+    pub(super) fn log(&self) -> PathBuf {
+        self.0.join("router.log")
+    }
+
+    pub(super) async fn ask<T: DeserializeOwned>(
+        &self,
+        request: &Request,
+    ) -> io::Result<(T, Option<OwnedFd>)> {
+        let ask = async {
+            let mut call = Call::open(self)?;
+            call.send(request, None).await?;
+            let (response, socket) = call.receive::<Result<T, String>>().await?;
+            Ok((response.map_err(io::Error::other)?, socket))
+        };
+        timeout(CALL_TIME_MAX, ask).await?
+    }
+
+    pub(super) fn ask_blocking<T: DeserializeOwned>(&self, request: &Request) -> io::Result<T> {
+        let (mut stream, body) = (socket::connect(&self.socket())?, serde_json::to_vec(request)?);
+        stream.set_read_timeout(Some(CALL_TIME_MAX))?;
+        stream.write_all(&[&(body.len() as u32).to_be_bytes(), body.as_slice()].concat())?;
+        stream.read_exact(&mut [0; 4])?;
+        serde_json::from_reader::<_, Result<T, String>>(stream)?.map_err(io::Error::other)
+    }
 }
 
-/// The response has the socket, or else the reason as a text.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum ToRelay {
-    Connect(u16, Origin),
-}
-
-/// Where a connection into an own network seems to come from.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Origin {
-    Outside,
-    Loopback,
-}
-
-pub(super) struct Call(UnixStream);
+pub(super) struct Call(pub(super) UnixStream);
 
 impl Call {
-    pub(super) fn open(path: &Path) -> io::Result<Call> {
-        UnixStream::from_std(socket::connect_without_waiting(path)?).map(Call)
+    pub(super) fn open(files: &Files) -> io::Result<Call> {
+        UnixStream::from_std(socket::connect_without_waiting(&files.socket())?).map(Call)
     }
 
-    pub(super) async fn accept(listener: &UnixListener) -> Call {
-        loop {
-            match listener.accept().await {
-                Ok((stream, _)) => return Call(stream),
-                Err(error) => tracing::warn!(%error, "could not accept a call, trying again"),
-            }
-            sleep(ACCEPT_PAUSE).await;
-        }
-    }
-
-    /// Never waits, because the connection has nothing else in its buffer.
-    pub(super) fn send(
-        &self,
+    pub(super) async fn send(
+        &mut self,
         message: &impl Serialize,
         socket: Option<BorrowedFd<'_>>,
     ) -> io::Result<()> {
-        let (bytes, socket) = (serde_json::to_vec(message)?, socket.map(|it| it.as_raw_fd()));
-        let rights = [ControlMessage::ScmRights(socket.as_slice())];
-        sendmsg::<()>(
-            self.0.as_raw_fd(),
-            &[IoSlice::new(&bytes)],
-            &rights,
-            MsgFlags::MSG_NOSIGNAL,
-            None,
-        )?;
-        Ok(())
+        let (body, socket) = (serde_json::to_vec(message)?, socket.map(|it| it.as_raw_fd()));
+        let length = (body.len() as u32).to_be_bytes();
+        // This never waits, because the connection has nothing else in its buffer.
+        let (parts, rights) =
+            ([IoSlice::new(&length)], [ControlMessage::ScmRights(socket.as_slice())]);
+        sendmsg::<()>(self.0.as_raw_fd(), &parts, &rights, MsgFlags::MSG_NOSIGNAL, None)?;
+        self.0.write_all(&body).await
     }
 
     pub(super) async fn receive<T: DeserializeOwned>(
-        &self,
-    ) -> io::Result<(T, Option<std::net::TcpStream>)> {
-        let receive = || {
-            let (mut bytes, mut space) = ([0; MESSAGE_BYTES_MAX], nix::cmsg_space!(RawFd));
-            let mut parts = [IoSliceMut::new(&mut bytes)];
-            let message = recvmsg::<()>(
-                self.0.as_raw_fd(),
-                &mut parts,
-                Some(&mut space),
-                MsgFlags::MSG_CMSG_CLOEXEC,
-            )?;
+        &mut self,
+    ) -> io::Result<(T, Option<OwnedFd>)> {
+        let receive_length = || {
+            let (mut length, mut space) = ([0; 4], nix::cmsg_space!(RawFd));
+            let (mut parts, flags) = ([IoSliceMut::new(&mut length)], MsgFlags::MSG_CMSG_CLOEXEC);
+            let message = recvmsg::<()>(self.0.as_raw_fd(), &mut parts, Some(&mut space), flags)?;
             let mut socket = None;
             if let Some(ControlMessageOwned::ScmRights(descriptors)) = message.cmsgs()?.next() {
                 for descriptor in descriptors {
                     #[expect(unsafe_code, reason = "nix returns received files as numbers")]
                     // SAFETY: the kernel has just created this descriptor, so nothing else owns it.
                     let file = unsafe { OwnedFd::from_raw_fd(descriptor) };
-                    socket = Some(file.into());
+                    socket = Some(file);
                 }
             }
-            let length = message.bytes;
-            Ok((serde_json::from_slice(&bytes[..length])?, socket))
+            match message.bytes {
+                4 => Ok((u32::from_be_bytes(length) as usize, socket)),
+                _ => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the router has ended")),
+            }
         };
-        self.0.async_io(Interest::READABLE, receive).await
+        let (length, socket) = self.0.async_io(Interest::READABLE, receive_length).await?;
+        let mut body = vec![0; length.min(MESSAGE_BYTES_MAX)];
+        self.0.read_exact(&mut body).await?;
+        Ok((serde_json::from_slice(&body)?, socket))
     }
 
     pub(super) async fn closed(mut self) {
         // No more bytes are sent, so any result means the end.
         let _ = self.0.read_u8().await;
-    }
-}
-
-/// Replaces the socket of an earlier process. Only the daemon's user can connect.
-pub(super) fn listen(path: &Path) -> io::Result<UnixListener> {
-    if path.exists() {
-        std::fs::remove_file(path)?;
-    }
-    let listener = socket::listen(path)?;
-    std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
-    listener.set_nonblocking(true)?;
-    UnixListener::from_std(listener)
-}
-
-/// Connects to a port of an instance on this node.
-pub(crate) async fn connect(
-    config: &RuntimeConfig,
-    instance: InstanceId,
-    port: u16,
-    origin: Origin,
-) -> io::Result<TcpStream> {
-    let folder = RunFolder::for_instance(&config.runs, instance);
-    let connect = async {
-        let call = match Call::open(&folder.relay_socket()) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                return TcpStream::connect((config.host_ip, host_port(&folder, port)?)).await;
-            }
-            call => call?,
-        };
-        call.send(&ToRelay::Connect(port, origin), None)?;
-        let (why, socket) = call.receive::<String>().await?;
-        TcpStream::from_std(socket.ok_or_else(|| io::Error::other(why))?)
-    };
-    let socket = timeout(CONNECT_TIME_MAX, connect).await??;
-    socket.set_nodelay(true)?;
-    Ok(socket)
-}
-
-/// In the node's network, all ports but those of its endpoints belong to others.
-fn host_port(folder: &RunFolder, port: u16) -> io::Result<u16> {
-    let record =
-        Record::read(folder).map_err(io::Error::other)?.filter(|_| !folder.exit().exists());
-    let Some(Record { stage: Stage::Started { ports, .. }, .. }) = record else {
-        return Err(io::Error::other("the instance does not run on this node"));
-    };
-    ports.values().find(|it| it.bind == port).map(|it| it.host).ok_or_else(|| {
-        io::Error::other(format!(
-            "the instance has no own network, and no endpoint with port {port}"
-        ))
-    })
-}
-
-/// Receives what instances in own networks ask the daemon.
-pub struct ServiceListener(UnixListener);
-
-impl ServiceListener {
-    pub fn open(state_folder: &Path) -> io::Result<ServiceListener> {
-        listen(&state_folder.join(SERVICES_SOCKET)).map(ServiceListener)
-    }
-
-    pub async fn accept(&self) -> ServiceCall {
-        ServiceCall(Call::accept(&self.0).await)
-    }
-}
-
-/// If a call is dropped without a response, the relay repeats it.
-pub struct ServiceCall(Call);
-
-pub enum ServiceRequest {
-    /// Whether the instance knows a service by this name, which is in lower case.
-    Resolve(String),
-    Connect(Destination, std::net::TcpStream),
-}
-
-impl ServiceCall {
-    pub async fn request(&self) -> io::Result<(InstanceId, ServiceRequest)> {
-        match self.0.receive().await? {
-            (ToDaemon::Resolve(caller, name), _) => Ok((caller, ServiceRequest::Resolve(name))),
-            (ToDaemon::Connect(caller, to), Some(socket)) => {
-                Ok((caller, ServiceRequest::Connect(to, socket)))
-            }
-            (ToDaemon::Connect(..), None) => Err(io::Error::other("the call has no socket")),
-        }
-    }
-
-    pub fn resolve(self, exists: bool) -> io::Result<()> {
-        self.0.send(&exists, None)
-    }
-
-    /// The caller's connection is reset.
-    pub fn refuse(self) -> io::Result<()> {
-        self.0.send(&Route::Refused, None)
-    }
-
-    /// Lets the relay join the caller with `target`, and waits for the end of their connection. The
-    /// connection does not depend on this process.
-    pub async fn hand_over(self, target: TcpStream) -> io::Result<()> {
-        self.0.send(&Route::Local, Some(target.as_fd()))?;
-        drop(target);
-        self.0.closed().await;
-        Ok(())
-    }
-
-    /// The daemon serves the caller's socket. It counts towards the instance's limit until this call is
-    /// dropped.
-    pub fn take_over(&self) -> io::Result<()> {
-        self.0.send(&Route::Remote, None)
     }
 }

@@ -24,7 +24,7 @@ use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json, write_json};
 use crate::health::CheckKind;
 use crate::isolation::Isolation;
-use crate::network::OwnNetwork;
+use crate::network::enter_own_network;
 use crate::pause::Paused;
 use crate::processes::supervised;
 use crate::protocol::{ExitRecord, FromShim, ShimSpec, ShimStart, ToShim};
@@ -86,7 +86,6 @@ struct Shim {
     folder: RunFolder,
     groups: Cgroups,
     isolation: Option<Isolation>,
-    network: Option<OwnNetwork>,
     volume_locks: Vec<CopyLock>,
     children: Children,
     checks: Checks,
@@ -125,8 +124,9 @@ impl Shim {
         let _ = std::fs::write("/proc/self/oom_score_adj", SHIM_OOM_SCORE.to_string());
         let groups = Cgroups::from_paths(spec.cgroups.clone(), spec.cgroups_aside.clone());
         write_json(&folder.shim_pid(), &std::process::id())?;
-        let network = spec.network.as_ref().map(|it| OwnNetwork::enter(&folder, it)).transpose();
-        let network = network.map_err(RuntimeError::Network)?;
+        if let Some(network) = &spec.network {
+            enter_own_network(&folder, network).map_err(RuntimeError::Network)?;
+        }
         // Init is a copy of this process. It must not inherit the socket and the log.
         let isolation = spec.isolation.as_ref().map(Isolation::create).transpose();
         let isolation = isolation.map_err(RuntimeError::Isolation)?;
@@ -148,7 +148,6 @@ impl Shim {
             folder,
             groups,
             isolation,
-            network,
             volume_locks,
             children,
             checks,
@@ -198,7 +197,6 @@ impl Shim {
             }
 
             self.check_lease(now);
-            self.check_network(now);
             self.check_memory(now);
             if self.continue_stop(now) {
                 return self.finish();
@@ -392,17 +390,6 @@ impl Shim {
         }
     }
 
-    fn check_network(&mut self, now: u64) {
-        if self.stopping.is_none() && self.network.as_ref().is_some_and(|it| !it.is_served()) {
-            self.output.log(
-                "the instance is stopped, because the relay or pasta of its network has ended",
-            );
-            // The program may exit with 0 now, and must be replaced nevertheless.
-            self.first_exit = Some((ExitStatus::Unknown, wall_millis()));
-            self.stop(self.grace_millis, now);
-        }
-    }
-
     fn check_memory(&mut self, now: u64) {
         if now < self.memory_checked_at + MEMORY_CHECK_MILLIS {
             return;
@@ -449,17 +436,14 @@ impl Shim {
         self.without_helpers(self.groups.pids().into_iter().chain(adopted))
     }
 
-    /// Leaves out the processes that hold the isolation and the network.
+    /// Leaves out the process that holds the isolation.
     fn without_helpers(&self, pids: impl Iterator<Item = u32>) -> BTreeSet<u32> {
         let init = self.isolation.as_ref().map(Isolation::init_pid);
-        let helpers: Vec<u32> =
-            self.network.iter().flat_map(OwnNetwork::pids).chain(init).collect();
-        pids.filter(|pid| !helpers.contains(pid)).collect()
+        pids.filter(|pid| Some(*pid) != init).collect()
     }
 
     /// Writes the exit record, where the daemon finds it now or later.
     fn finish(mut self) -> ExitCode {
-        drop(self.network.take());
         if let Some(isolation) = self.isolation.take() {
             isolation.end();
         }

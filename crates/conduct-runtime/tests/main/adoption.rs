@@ -20,7 +20,7 @@ async fn a_new_daemon_adopts_running_instances_with_their_pids() {
 
     assert_eq!(
         host.adopted[&first],
-        Adopted::Alive { pid: first_pid, ports, started: true },
+        Adopted::Alive { pid: first_pid, ports, address: None, started: true },
         "the start signal is remembered"
     );
     assert!(matches!(

@@ -376,7 +376,9 @@ async fn a_container_keeps_running_without_a_daemon_and_is_adopted() {
     let (instance, pid, ports) = host.start(bundle).await;
     host.lines(instance, 1).await;
     let mut host = host.reopen().await;
-    assert_eq!(host.adopted[&instance], Adopted::Alive { pid, ports, started: false });
+    let Adopted::Alive { address, .. } = host.adopted[&instance] else { panic!("it has ended") };
+    assert!(address.is_some());
+    assert_eq!(host.adopted[&instance], Adopted::Alive { pid, ports, address, started: false });
     assert_eq!(host.stop_and_wait(instance).await.status, ExitStatus::Code(9));
     host.wait_until_nothing_is_left().await;
 }

@@ -159,6 +159,15 @@ pub(crate) fn config(folder: &Folder, setup: &Setup, first_port: u16) -> Runtime
         ports: first_port..=first_port + 19,
         daemon_ports: [9005].into(),
         network: conduct_runtime::NetworkMode::Own(conduct_runtime::Uplink::None),
+        range: conduct_model::AddressRange::DEFAULT,
+        tunnel_port: 0,
+        network_plan: Box::new(|| {
+            let subnet = conduct_model::AddressRange::DEFAULT.subnet(0);
+            Box::pin(std::future::ready(
+                subnet.map(conduct_runtime::Plan::alone).ok_or_else(String::new),
+            ))
+        }),
+        has_ingress: false,
         control: Service { ip, port: 9005 },
         status: Service { ip, port: setup.status_port },
         locator: Service { ip, port: 9008 },
@@ -386,7 +395,7 @@ impl Host {
 
     pub(crate) async fn launched(&mut self, which: InstanceId) -> (u32, BTreeMap<String, Ports>) {
         self.wait(|event| match event {
-            RuntimeEvent::Launched { instance, pid, ports } if *instance == which => {
+            RuntimeEvent::Launched { instance, pid, ports, .. } if *instance == which => {
                 Some((*pid, ports.clone()))
             }
             _ => None,

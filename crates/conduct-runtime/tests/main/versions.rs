@@ -47,6 +47,7 @@ async fn a_shim_of_the_first_version_works_with_this_daemon() {
     assert_eq!(
         host.adopted[&instance],
         Adopted::Alive {
+            address: None,
             pid: 4711,
             ports: BTreeMap::from([("web".to_owned(), ports)]),
             started: true

@@ -16,6 +16,8 @@ const UNSAVED_KINDS: &[&str] = &[
     "revocation",
     "admission",
     "pending-claim",
+    "subnet",
+    "pending-subnet",
     "join-token",
     "join-token-use",
     "key-rotation",

@@ -53,7 +53,7 @@ fn version(file: &Path) -> Option<(SystemTime, u64, u64)> {
     Some((found.modified().ok()?, found.len(), found.ino()))
 }
 
-fn read(file: &Path) -> io::Result<BTreeSet<SocketAddr>> {
+pub(crate) fn read(file: &Path) -> io::Result<BTreeSet<SocketAddr>> {
     match fs::metadata(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
         Err(error) => return Err(error),

@@ -134,6 +134,7 @@ impl From<Refusal> for ApiError {
             R::MajorityPresent => (S::CONFLICT, "majority-present"),
             R::NoCluster => (S::SERVICE_UNAVAILABLE, "no-cluster"),
             R::Full { .. } => (S::FORBIDDEN, "full"),
+            R::SubnetContested(_) | R::NoSubnetLeft(_) => (S::CONFLICT, "conflict"),
             R::NoCore(_) => (S::SERVICE_UNAVAILABLE, "no-core"),
         };
         ApiError::of(status, code, &refusal)

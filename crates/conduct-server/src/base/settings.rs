@@ -9,7 +9,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use conduct_client::ReleaseKey;
-use conduct_model::{Roles, Span};
+use conduct_model::{AddressRange, Roles, Span};
 use conduct_node::{Duty, Profile, RoleMatching};
 use conduct_runtime::{IsolationPolicy, LimitPolicy, NetworkMode};
 use conduct_tls::{CORE_NAME, TlsFiles};
@@ -49,6 +49,8 @@ pub struct Settings {
     pub dns_ip: Option<IpAddr>,
     pub dns_port: u16,
     pub network_mode: NetworkMode,
+    pub network_range: AddressRange,
+    pub tunnel_port: u16,
     /// Names by which callers may address this node.
     pub control_names: Vec<String>,
     /// Callers of the control API need no token.
@@ -106,6 +108,7 @@ impl Settings {
             ingress.flat_map(|it| [it.port, it.status_port].into_iter().chain(it.https_port));
         [self.cluster_port, self.control_port, self.status_port, self.locator_port, self.dns_port]
             .into_iter()
+            .chain([self.tunnel_port])
             .chain(ingress)
             .chain(self.statsd_address.map(|it| it.port()))
             .filter(|port| *port != 0)
@@ -155,7 +158,7 @@ impl Settings {
 }
 
 /// The addresses of all interfaces, without those that are valid on one network only.
-fn machine_addresses() -> impl Iterator<Item = IpAddr> {
+pub(crate) fn machine_addresses() -> impl Iterator<Item = IpAddr> {
     let addresses = getifaddrs().into_iter().flatten().filter_map(|it| it.address);
     let ips = addresses.filter_map(|address| {
         let v4 = address.as_sockaddr_in().map(|it| IpAddr::from(it.ip()));

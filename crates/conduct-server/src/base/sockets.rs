@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use conduct_ingress::PortSockets;
+use conduct_ingress::{Dialer, PortSockets};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
 use crate::base::process::{store_socket, take_stored_sockets};
@@ -59,12 +59,13 @@ pub(crate) struct IngressSockets {
 }
 
 impl IngressSockets {
-    pub(crate) fn open(&self) -> std::io::Result<conduct_ingress::Sockets> {
+    pub(crate) fn open(&self, dialer: Dialer) -> std::io::Result<conduct_ingress::Sockets> {
         Ok(conduct_ingress::Sockets {
             http: async_listener(&self.http)?,
             https: self.https.as_ref().map(async_listener).transpose()?,
             status: async_listener(&self.status)?,
             ports: self.ports.clone(),
+            dialer,
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Loading bundles: from the body of a request to a record that the cluster keeps.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -28,8 +28,8 @@ use crate::base::route::Route;
 use crate::bundles::multipart::Form;
 use crate::bundles::routes::change_bundle;
 use crate::bundles::transfers::{Transfers, Upload, UploadError};
-use crate::services::claims;
 use crate::services::claims::Grant;
+use crate::services::{claims, network_routes};
 
 /// Uploads at a time. Each needs a disk and a processor for its digest.
 const UPLOADS_MAX: usize = 4;
@@ -51,7 +51,7 @@ pub(crate) fn routes() -> Vec<Route> {
         )
         .raw_body::<LoadForm>("multipart/form-data")
         .error(400, "A part is missing, misplaced, or malformed")
-        .error(403, "No node has enough disk space, or a container needs the role admin")
+        .error(403, "No node has enough disk space, a container needs the role admin, or an external network does not allow the project")
         .error(408, "The body comes too slowly")
         .error(409, "A service name, path or port belongs to another system")
         .error(413, "The archives are too large")
@@ -107,7 +107,7 @@ async fn receive(
 
     let described = read_confs(form, CONF_BYTES_MAX).await?;
     if let Some(conf) = &described {
-        check_rights(&view, &caller, conf, query)?;
+        check_rights(&view, &app.settings.own_ports(), &caller, conf, query)?;
         check_room(&view, conf)?;
     }
     let archives = receive_archives(app, form).await?;
@@ -184,6 +184,7 @@ pub(crate) async fn store(
     let is_trusted = trusts(&caller, query) || known.is_some_and(|it| it.is_trusted);
     let is_scoped =
         (is_team(&latest, &caller) || query.scoped) && known.is_none_or(|it| it.is_scoped);
+    let own_ports = app.settings.own_ports();
     let finish = move || {
         let texts = read_archives(&bundle, configuration.as_ref())?;
         let conf = parse(&texts)?;
@@ -191,7 +192,7 @@ pub(crate) async fn store(
             let text = "bundleConf and bundleConfOverlay differ from those in the archives";
             return Err(ApiError::malformed(text));
         }
-        check_rights(&latest, &owner, &conf, query)?;
+        check_rights(&latest, &own_ports, &owner, &conf, query)?;
         let bundle_bytes = bundle.finish()?;
         let configuration_bytes = configuration.map(Upload::finish).transpose()?;
         Ok((conf, texts.digest(), bundle_bytes, configuration_bytes.unwrap_or(0)))
@@ -242,6 +243,7 @@ fn check_fixed_ports(caller: &Caller, conf: &Conf) -> Result<(), ApiError> {
 
 fn check_rights(
     view: &View,
+    own_ports: &BTreeSet<u16>,
     caller: &Caller,
     conf: &Conf,
     query: LoadQuery,
@@ -268,7 +270,12 @@ fn check_rights(
     if is_team(view, caller) && !conf::wants_own_network(conf) {
         check_fixed_ports(caller, conf)?;
     }
-    claims::check(view, caller, &descriptor(conf, &[]), query.take_over)
+    if is_team(view, caller) {
+        network_routes::check_team(caller, &conf.networking)?;
+    }
+    let bundle = descriptor(conf, &[]);
+    network_routes::check_bundle(view, own_ports, &bundle)?;
+    claims::check(view, caller, &bundle, query.take_over)
 }
 
 /// What clients of version 1 send instead of `bundleConf`. The archive says the same.
@@ -475,6 +482,8 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         can_overlap: conf.can_overlap(),
         burst: crate::access::quotas::burst(conf),
         hostnames: conf.hostnames.iter().map(ToString::to_string).collect(),
+        networking: conf.networking.clone(),
+        has_own_network: conf::wants_own_network(conf),
         conf_digest: None,
         is_trusted: false,
         is_scoped: false,

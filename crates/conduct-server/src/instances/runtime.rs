@@ -11,7 +11,8 @@ use conduct_net::Net;
 use conduct_node::runtime::RuntimeEvent;
 use conduct_node::{ComponentKind, Duty};
 use conduct_runtime::{
-    IsolationPolicy, RuntimeConfig, Service, can_run, detect_component_support, test_isolation,
+    Hook, IsolationPolicy, Plan, RuntimeConfig, Service, can_run, detect_component_support,
+    test_isolation,
 };
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -38,6 +39,7 @@ pub(crate) fn config(
     secrets: Secrets,
     (node, net): (NodeKey, Net),
     peer_server: PeerServer,
+    network_plan: Box<dyn Fn() -> Hook<Plan> + Send + Sync>,
 ) -> anyhow::Result<RuntimeConfig> {
     let service = |port| Service { ip: settings.local_ip(), port };
     let folder = |name| settings.state_dir.join(name);
@@ -57,6 +59,10 @@ pub(crate) fn config(
         ports: settings.endpoint_ports.clone(),
         daemon_ports: settings.own_ports(),
         network: settings.network_mode,
+        range: settings.network_range,
+        tunnel_port: settings.tunnel_port,
+        network_plan,
+        has_ingress: settings.ingress.is_some(),
         control: Service { ip: settings.control_address().ip(), port: settings.control_port },
         status: service(settings.status_port),
         locator: service(settings.locator_port),

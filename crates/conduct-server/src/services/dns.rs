@@ -33,7 +33,7 @@ pub(super) fn start(address: SocketAddr, node: NodeHandle) -> std::io::Result<()
     // The server supervises its own loops.
     spawn_once("dns", async move {
         node.settled().await;
-        let answer = move |query: Vec<u8>, transport| {
+        let answer = move |query: Vec<u8>, transport, _| {
             let (locator, view) = (Arc::clone(&locator), node.latest_view());
             async move { answer(&locator, &view, &query, transport).await }
         };

@@ -2,12 +2,11 @@
 //! it. The node gets what the ingress has applied and counted.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
-use std::num::NonZeroU16;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conduct_ingress::{Ingress, Routing, TrafficCounter};
+use conduct_ingress::{Dialer, Ingress, Routing, TrafficCounter};
 use conduct_model::BundleId;
 use conduct_node::{
     BundleView, Command, InstanceState, MemberView, QuarantineReason, Quarantined, Status, View,
@@ -31,18 +30,21 @@ pub(crate) fn start(setup: &mut Setup, sockets: &Sockets) -> anyhow::Result<()> 
         return Ok(());
     };
     let (routing, received) = watch::channel(None);
+    let runtime = setup.app.runtime.clone();
+    let dialer = Dialer(Arc::new(move |address, client| {
+        let runtime = runtime.clone();
+        Box::pin(async move { runtime.network().dial(address, client).await })
+    }));
     let ingress = conduct_ingress::serve(
         settings.proxy.clone(),
-        sockets.open()?,
+        sockets.open(dialer)?,
         received,
         &setup.app.stopping,
     )?;
     ingress.register_metrics(&mut setup.app.registry);
     let (applied, traffic) = (ingress.applied(), ingress.traffic());
     setup.keep(Arc::new(Some(ingress)));
-    setup.server_task("ingress-routing", move |app| {
-        feed_ingress(app.node.clone(), routing.clone(), app.settings.reserved_ports())
-    });
+    setup.server_task("ingress-routing", move |app| feed_ingress(app, routing.clone()));
     setup.server_task("ingress-applied", move |app| report_applied(app, applied.clone()));
     setup.server_task("ingress-traffic", move |app| report_traffic(app, Arc::clone(&traffic)));
     Ok(())
@@ -53,11 +55,8 @@ pub(crate) fn ingress_of(app: &App) -> Option<&Ingress> {
 }
 
 /// Gives the ingress its routing as soon as the node knows its instances, and after each change.
-async fn feed_ingress(
-    node: NodeHandle,
-    routing: watch::Sender<Option<Arc<Routing>>>,
-    reserved_ports: BTreeSet<NonZeroU16>,
-) {
+async fn feed_ingress(app: App, routing: watch::Sender<Option<Arc<Routing>>>) {
+    let (node, reserved_ports) = (app.node.clone(), app.settings.reserved_ports());
     node.settled().await;
     let mut views = node.views();
     let (mut last, mut clashes) = (None, Vec::new());
@@ -66,16 +65,13 @@ async fn feed_ingress(
         let (version, problem) = (view.routing_version, find_problem(&view));
         // A scale can change while no instance does.
         let wanted = view.bundles.iter().filter(|(_, it)| it.scale() > 0).map(|(id, _)| *id);
-        let without_daemon = hosts(&view, |it| it.status == Status::Restarting);
-        let inputs =
-            Some((version, wanted.collect::<Vec<_>>(), problem.clone(), without_daemon.clone()));
+        let inputs = Some((version, wanted.collect::<Vec<_>>(), problem.clone()));
         if last != inputs {
             last = inputs;
-            let mut endpoints = exposed_endpoints(&view);
-            endpoints.iter_mut().for_each(|it| avoid(&mut it.instances, &without_daemon));
+            let endpoints = exposed_endpoints(&view, true);
             let table = RoutingTable::new(&endpoints, &reserved_ports);
             let known = std::mem::replace(&mut clashes, table.clashes.clone());
-            let silent_hosts = hosts(&view, is_silent);
+            let silent_hosts = silent_hosts(&view);
             routing.send_replace(Some(Arc::new(Routing { version, table, silent_hosts, problem })));
             for clash in clashes.iter().filter(|it| !known.contains(it)) {
                 report_clash(&node, &view, clash).await;
@@ -87,17 +83,12 @@ async fn feed_ingress(
     }
 }
 
-fn hosts(view: &View, is_chosen: fn(&MemberView) -> bool) -> BTreeSet<IpAddr> {
-    let members = view.members.values().filter(|it| is_chosen(it));
-    members.filter_map(|it| Some(it.address?.ip().to_canonical())).collect()
-}
-
-/// An instance reaches other services through the daemon of its node. So one without a daemon gets
-/// requests only if there is no other.
-fn avoid(instances: &mut Vec<SocketAddr>, hosts: &BTreeSet<IpAddr>) {
-    if instances.iter().any(|it| !hosts.contains(&it.ip())) {
-        instances.retain(|it| !hosts.contains(&it.ip()));
-    }
+fn silent_hosts(view: &View) -> BTreeSet<IpAddr> {
+    let members = view.members.values().filter(|it| is_silent(it));
+    let instances = view.bundles.values().flat_map(|it| it.instances.values());
+    let instances = instances.filter(|it| view.members.get(&it.node).is_some_and(is_silent));
+    let hosts = members.filter_map(|it| Some(it.address?.ip().to_canonical()));
+    hosts.chain(instances.filter_map(|it| Some(IpAddr::from(it.address?)))).collect()
 }
 
 /// Whether not even the kernel of its machine answers.
@@ -191,7 +182,7 @@ async fn report_clash(node: &NodeHandle, view: &View, clash: &Clash) {
 /// Instances are stopped only after the ingress sends no more requests to them.
 async fn report_applied(app: App, mut applied: watch::Receiver<u64>) {
     loop {
-        app.part::<Proxies>().ingress_applied(*applied.borrow_and_update());
+        app.part::<Proxies>().applied_in_daemon("ingress", *applied.borrow_and_update());
         if applied.changed().await.is_err() {
             return;
         }

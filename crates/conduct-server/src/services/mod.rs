@@ -1,32 +1,26 @@
-//! How callers reach services: the ingress and other proxies, service addresses, the locator and DNS,
+//! How callers reach services: the ingress and other proxies, the network of containers, the locator and DNS,
 //! and which system owns a name.
 
-pub(crate) mod addresses;
 pub(crate) mod claims;
 pub(crate) mod dns;
 pub(crate) mod external;
 pub(crate) mod ingress;
 pub(crate) mod locator;
+pub(crate) mod network;
+pub(crate) mod network_routes;
 pub(crate) mod proxies;
 pub(crate) mod rate_limits;
 
 use std::sync::Arc;
 
-use anyhow::Context as _;
-use conduct_runtime::ServiceListener;
-
 use crate::base::app::Shared;
 use crate::base::setup::Setup;
-use crate::services::addresses::{ConnectInstance, ServiceAddresses};
 use crate::services::locator::Locator;
 use crate::services::proxies::{HeldPorts, Proxies};
 
 /// The ingress starts later, with the other servers.
 pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
-    let Shared { settings, node, net, runtime, .. } = &setup.app;
-    let relays = ServiceListener::open(&settings.state_dir)
-        .context("could not open the socket for service addresses")?;
-    let addresses = ServiceAddresses::start(relays, node.clone(), net.clone(), runtime.clone())?;
+    let Shared { settings, node, .. } = &setup.app;
     // The cluster does not need this server, so a port in use must not fail an upgrade.
     let address = settings.dns_address();
     if let Err(error) = dns::start(address, node.clone()) {
@@ -34,10 +28,11 @@ pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
     }
     let locator = Locator::new(settings.external_services.clone());
     setup.keep(Arc::new(locator));
-    setup.keep(addresses);
     setup.keep(Arc::new(Proxies::default()));
     setup.peers.answer::<HeldPorts>();
-    setup.peers.serve::<ConnectInstance>();
+    setup.peers.answer::<network::Links>();
+    setup.server_task("network", network::follow_view);
+    setup.server_task("subnets", network::grant_subnets);
     setup.server_task("proxies", |app| {
         Arc::clone(app.part::<Proxies>()).report_to(app.node.clone())
     });

@@ -14,7 +14,7 @@ use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use conduct_api::{Acl, Frame, Routes, ServerAddress, Timestamp, paths};
-use conduct_model::{BundleId, Strategy};
+use conduct_model::{BundleId, Strategy, Transport};
 use conduct_net::Sender;
 use conduct_node::{ClaimedName, Command, Descriptor, Endpoint, View};
 use conduct_routing::{EndpointId, ExposedEndpoint, RoutingTable, Share};
@@ -68,7 +68,7 @@ pub(crate) fn routes() -> Vec<Route> {
 async fn list(app: App, caller: Caller) -> Result<Json<Routes>, ApiError> {
     app.settled.cancelled().await;
     let view = app.view().await?;
-    let mut endpoints = exposed_endpoints(&view);
+    let mut endpoints = exposed_endpoints(&view, false);
     let mut table = RoutingTable::new(&endpoints, &app.settings.reserved_ports());
     if !caller.sees_all() {
         endpoints.retain(|it| caller.sees(it.id.bundle.as_str()));
@@ -146,7 +146,8 @@ async fn apply(
 }
 
 /// All endpoints that callers outside the cluster can reach, without rules that other systems own.
-pub(crate) fn exposed_endpoints(view: &View) -> Vec<ExposedEndpoint> {
+/// An instance has its host port there, unless it has none or the caller `is_in_network`.
+pub(crate) fn exposed_endpoints(view: &View, is_in_network: bool) -> Vec<ExposedEndpoint> {
     let owners = view.owners();
     let mut exposed = Vec::new();
     for (id, bundle) in &view.bundles {
@@ -155,7 +156,7 @@ pub(crate) fn exposed_endpoints(view: &View) -> Vec<ExposedEndpoint> {
         };
         let endpoints = descriptor.endpoints.iter();
         for (name, endpoint) in endpoints.filter(|(_, it)| !it.acls.is_empty()) {
-            match exposed_endpoint((view, *id), descriptor, name, endpoint) {
+            match exposed_endpoint((view, *id), descriptor, (name, endpoint), is_in_network) {
                 Ok(mut endpoint) => {
                     for acl in &mut endpoint.acls {
                         acl.http.retain(|rule| owners.allow(&name_of_rule(rule), descriptor));
@@ -178,13 +179,17 @@ pub(crate) fn exposed_endpoints(view: &View) -> Vec<ExposedEndpoint> {
 fn exposed_endpoint(
     (view, id): (&View, BundleId),
     descriptor: &Descriptor,
-    name: &str,
-    endpoint: &Endpoint,
+    (name, endpoint): (&str, &Endpoint),
+    is_in_network: bool,
 ) -> Result<ExposedEndpoint, Box<dyn std::error::Error>> {
     let instances = view.serving(id).filter_map(|(_, it)| {
-        let port = it.endpoints.get(name)?.host;
-        let ip = it.host?.to_canonical();
-        (port > 0).then_some(SocketAddr::new(ip, port))
+        let ports = it.endpoints.get(name)?;
+        match it.address.filter(|_| is_in_network || ports.host == 0) {
+            Some(address) => Some(SocketAddr::from((address, ports.bind))),
+            None => {
+                (ports.host > 0).then_some(SocketAddr::new(it.host?.to_canonical(), ports.host))
+            }
+        }
     });
     Ok(ExposedEndpoint {
         id: EndpointId { bundle: descriptor.name.parse()?, endpoint: name.parse()? },
@@ -218,7 +223,7 @@ pub(crate) fn clashes_of(
     bundle: &Descriptor,
     reserved: &BTreeSet<NonZeroU16>,
 ) -> Vec<String> {
-    let table = RoutingTable::new(&exposed_endpoints(view), reserved);
+    let table = RoutingTable::new(&exposed_endpoints(view, false), reserved);
     let clashes = table.clashes.iter().filter(|clash| clash.affects(&bundle.name));
     clashes
         .map(ToString::to_string)
@@ -228,7 +233,9 @@ pub(crate) fn clashes_of(
 
 /// The public ports of a bundle that other programs hold, in sentences.
 pub(crate) async fn held_ports_of(app: &App, view: &View, bundle: &Descriptor) -> Vec<String> {
-    let ports: Vec<u16> = acls_of(bundle).flat_map(|acl| acl.tcp).map(NonZeroU16::get).collect();
+    let of_ingress = acls_of(bundle).flat_map(|acl| acl.tcp).map(|it| (Transport::Tcp, it.get()));
+    let of_router = bundle.networking.ports.iter().map(|it| (it.transport, it.published));
+    let ports: Vec<_> = of_ingress.chain(of_router).collect();
     let nodes = reachable(view, |_, _| !ports.is_empty());
     let mut sentences = Vec::new();
     // Of a node that does not answer, nothing can be said.
@@ -241,9 +248,9 @@ pub(crate) async fn held_ports_of(app: &App, view: &View, bundle: &Descriptor) -
     sentences
 }
 
-/// Asks which of these ports the ingress of a node cannot open, each with the program that holds it.
+/// Asks which of these ports the ingress or the router of a node cannot open, each with the program that holds it.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct HeldPorts(Vec<u16>);
+pub(crate) struct HeldPorts(Vec<(Transport, u16)>);
 
 impl PeerRequest for HeldPorts {
     const NAME: &'static str = "heldPorts";
@@ -257,7 +264,16 @@ impl PeerRequest for HeldPorts {
         /// Each costs a read of the kernel's table of sockets.
         const PORTS_MAX: usize = 64;
         let ip = app.settings.ingress.as_ref().map(|ingress| ingress.ip);
-        let holder = move |port| Some((port, other_listener((ip?, port).into())?));
+        // A node without a router has nothing to add.
+        let closed = app.runtime.network().closed_ports().await.unwrap_or_default();
+        let holder = move |(transport, port)| {
+            let closed = closed.iter().find(|(by, at, _)| (*by, at.port()) == (transport, port));
+            let address = closed.map(|it| it.1).or(ip.map(|ip| (ip, port).into()));
+            let listener = address.filter(|_| transport == Transport::Tcp).and_then(other_listener);
+            let listener =
+                listener.filter(|it| closed.is_some() || !it.starts_with("conduct-router"));
+            Some((port, listener.or(closed.map(|it| format!("another program ({})", it.2)))?))
+        };
         let ports = self.0.into_iter().take(PORTS_MAX);
         Ok(spawn_blocking(move || ports.filter_map(holder).collect()).await?)
     }
@@ -296,11 +312,11 @@ impl Default for Proxies {
 }
 
 impl Proxies {
-    /// The proxy that is part of the daemon has applied the view with this routing version.
-    pub(crate) fn ingress_applied(&self, version: u64) {
+    /// The ingress or the router has applied the view with this routing version.
+    pub(crate) fn applied_in_daemon(&self, proxy: &str, version: u64) {
         let report = Report { version, valid_until: None };
         let insert = |reports: &mut BTreeMap<String, Report>| {
-            reports.insert("ingress".to_owned(), report) != Some(report)
+            reports.insert(proxy.to_owned(), report) != Some(report)
         };
         self.reports.send_if_modified(insert);
     }

@@ -17,6 +17,7 @@ mod recovery;
 mod rollouts;
 mod shutdowns;
 mod spread;
+mod subnets;
 mod volumes;
 mod voters;
 mod without_quorum;

@@ -1,0 +1,197 @@
+//! The own network of an instance, as its programs see it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+
+use conduct_model::{BundleId, Descriptor, InstanceId, Subnet, Transport};
+use conduct_node::runtime::Ports;
+use nix::errno::Errno;
+use nix::libc;
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::socket::{getsockopt, sockopt};
+use nix::unistd::{getegid, geteuid};
+use serde::{Deserialize, Serialize};
+
+use crate::error::RuntimeError;
+use crate::folder::RunFolder;
+use crate::network::namespace::{ip, namespace_of, nft, reset_settings, sysctl};
+use crate::network::plan::Setup;
+use crate::network::protocol::{Files, Request};
+use crate::socket;
+
+const HOSTS: &str = "/etc/hosts";
+pub(super) const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// Instances see their own version of these files: [`RunFolder::name_file`].
+pub(crate) const NAME_FILES: &[&str] = &[RESOLV_CONF, HOSTS];
+
+/// No packet for 127.0.0.1 leaves an instance, so this address stands for a node there.
+pub(super) const NODE_AT_LOCALHOST: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 254);
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct NetworkSpec {
+    pub(super) instance: InstanceId,
+    pub(super) bundle: BundleId,
+    pub(crate) address: Ipv4Addr,
+    pub(crate) host_name: String,
+    /// By endpoint.
+    pub(super) ports: BTreeMap<String, (Transport, Ports)>,
+    pub(super) sysctls: BTreeMap<String, String>,
+    /// What `host-gateway` means.
+    pub(super) node_ip: Ipv4Addr,
+    pub(super) is_node_on_loopback: bool,
+    /// The first id of the containers and the number of their ids, if their user namespace owns the
+    /// network. Only then do `NET_ADMIN` and `NET_RAW` have an effect.
+    pub(crate) owner: Option<(u32, u32)>,
+}
+
+impl NetworkSpec {
+    pub(crate) fn gateway(&self) -> Ipv4Addr {
+        Subnet::of(self.address).gateway()
+    }
+
+    pub(super) fn host_ports(&self) -> impl Iterator<Item = (Transport, u16, SocketAddr)> {
+        let ports = self.ports.values().filter(|(_, it)| it.host != 0);
+        ports.map(|(transport, it)| (*transport, it.host, (self.address, it.bind).into()))
+    }
+
+    /// Sets up the end of the veth pair in the network of this thread.
+    pub(super) fn configure(&self, setup: &Setup) -> io::Result<()> {
+        let (address, bits, gateway) = (self.address, setup.range.prefix_bits(), self.gateway());
+        ip(&format!(
+            "address add {address}/{bits} dev eth0
+             link set eth0 arp off up
+             route add default via {gateway}\n"
+        ))?;
+        if setup.host_ip == Ipv4Addr::LOCALHOST {
+            let (first, last) = (setup.host_ports.start(), setup.host_ports.end());
+            let own = self.ports.values().map(|(_, it)| format!("th dport {} accept\n", it.bind));
+            nft(&format!(
+                "table ip conduct {{
+                    chain output {{
+                        type nat hook output priority -100
+                        {}
+                        ip daddr 127.0.0.1 tcp dport {first}-{last} dnat to {NODE_AT_LOCALHOST}
+                    }}
+                    chain sources {{
+                        type nat hook postrouting priority 100
+                        ip daddr {NODE_AT_LOCALHOST} snat to {address}
+                    }}
+                }}\n",
+                own.collect::<String>()
+            ))?;
+        }
+        Ok(())
+    }
+}
+
+/// Moves this process, a shim, into a new network, so that all its later children are inside. The router
+/// connects that network.
+pub(crate) fn enter_own_network(folder: &RunFolder, spec: &NetworkSpec) -> io::Result<()> {
+    let files = Files::beside(folder.path().parent().ok_or(io::ErrorKind::NotFound)?);
+    let is_root = geteuid().is_root();
+    if !is_root {
+        // Only within its own user namespace may the router add interfaces.
+        let router = getsockopt(&socket::connect(&files.socket())?, sockopt::PeerCredentials)?;
+        setns(namespace_of(router.pid() as u32, "user")?, CloneFlags::CLONE_NEWUSER)?;
+    }
+    match spec.owner {
+        Some(ids) => setns(create_for_containers(ids)?, CloneFlags::CLONE_NEWNET)?,
+        None => unshare(CloneFlags::CLONE_NEWNET)?,
+    }
+    reset_settings(spec.is_node_on_loopback)?;
+    let groups = if is_root { format!("0 {}", i32::MAX) } else { format!("{0} {0}", getegid()) };
+    // Fails if the node itself is in a user namespace. Then only ping is missing.
+    let _ = sysctl("net.ipv4.ping_group_range", &groups);
+    // The other loopback addresses are those of nodes.
+    ip(match spec.is_node_on_loopback {
+        true => "link set lo up\nroute delete local 127.0.0.0/8 dev lo table local\n",
+        false => "link set lo up\n",
+    })?;
+    files.ask_blocking::<()>(&Request::Attach(spec.instance))?;
+    spec.sysctls.iter().try_for_each(|(name, value)| sysctl(name, value))
+}
+
+/// A network in a new user namespace. This process stays outside of that, so a child creates both.
+fn create_for_containers((first, count): (u32, u32)) -> io::Result<File> {
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", "read -r end"]).env_clear().stdin(Stdio::piped());
+    #[expect(unsafe_code, reason = "the namespaces are created between fork and exec")]
+    // SAFETY: the closure makes one system call.
+    unsafe {
+        command.pre_exec(|| Ok(unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET)?))
+    };
+    let mut child = command.spawn()?;
+    let map =
+        |file| fs::write(format!("/proc/{}/{file}", child.id()), format!("0 {first} {count}"));
+    let network =
+        map("uid_map").and_then(|()| map("gid_map")).and_then(|()| namespace_of(child.id(), "net"));
+    child.wait()?;
+    network
+}
+
+/// The user namespace that owns the network of this process.
+#[expect(unsafe_code, reason = "nix has no call for the owner of a namespace")]
+pub(crate) fn network_owner() -> io::Result<OwnedFd> {
+    const NS_GET_USERNS: libc::Ioctl = 0xb701;
+    let network = File::open("/proc/self/ns/net")?;
+    // SAFETY: the call takes only numbers.
+    let owner = Errno::result(unsafe { libc::ioctl(network.as_raw_fd(), NS_GET_USERNS) })?;
+    // SAFETY: the kernel has just created this descriptor, so nothing else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(owner) })
+}
+
+/// Writes the instance's versions of [`NAME_FILES`].
+pub(crate) fn write_name_files(
+    folder: &RunFolder,
+    descriptor: &Descriptor,
+    network: Option<&NetworkSpec>,
+) -> Result<(), RuntimeError> {
+    let read = |path| read_node_file(path).map_err(RuntimeError::file("read", path));
+    let (mut hosts, mut resolver) = (String::new(), read(RESOLV_CONF)?);
+    let (own_ip, node_ip) =
+        network.map_or((Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST), |it| (it.address, it.node_ip));
+    for container in descriptor.components.values().map(|component| &component.container) {
+        hosts.extend(container.extra_hosts.iter().map(|(name, ip)| format!("{ip} {name}\n")));
+        hosts.extend(container.hostname.iter().map(|name| format!("{own_ip} {name}\n")));
+    }
+    let networking = &descriptor.networking;
+    hosts.extend(networking.host_gateways.iter().map(|name| format!("{node_ip} {name}\n")));
+    if let Some(network) = network {
+        // Plain processes keep the host name of the node. A program can bind to all its names.
+        let node = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
+        let names = [network.host_name.clone(), node].into_iter().filter(|it| it != "localhost");
+        let names = names.chain(descriptor.hostnames.iter().map(ToString::to_string));
+        hosts.extend(names.map(|name| format!("{own_ip} {name}\n")));
+        hosts.insert_str(0, "127.0.0.1 localhost\n::1 ip6-localhost ip6-loopback\n");
+        let search = match networking.dns_search.as_slice() {
+            [] => {
+                resolver.lines().rfind(|it| it.starts_with("search")).unwrap_or_default().to_owned()
+            }
+            domains => format!("search {}", domains.join(" ")),
+        };
+        // With ndots:0, `db` is tried before `db.example.com`.
+        resolver = format!("nameserver {}\noptions ndots:0\n{search}\n", network.gateway());
+    } else {
+        hosts = format!("{}\n{hosts}", read(HOSTS)?);
+    }
+    [(HOSTS, hosts), (RESOLV_CONF, resolver)].into_iter().try_for_each(|(file, text)| {
+        let path = folder.name_file(file);
+        fs::write(&path, text)
+            .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o644)))
+            .map_err(RuntimeError::file("write", &path))
+    })
+}
+
+/// A missing file counts as empty.
+pub(super) fn read_node_file(path: &str) -> io::Result<String> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        bytes => Ok(String::from_utf8_lossy(&bytes?).into_owned()),
+    }
+}

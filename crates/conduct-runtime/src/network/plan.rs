@@ -1,0 +1,148 @@
+//! What the daemon tells its router.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+
+use conduct_model::{AddressRange, BundleId, InstanceId, PublishedPort, Subnet, Transport};
+use conduct_node::runtime::Ports;
+use serde::{Deserialize, Serialize};
+
+use crate::config::Uplink;
+
+/// Service names are host names with this ending.
+pub const DOMAIN: &str = ".conduct";
+
+/// At the gateway of each node, other nodes test their path,
+pub(super) const PROBE_PORT: u16 = 7;
+/// and pass on connections that keep the address of their caller.
+pub(super) const ENTRY_PORT: u16 = 9;
+
+/// What a router is started with. It ends when the daemon wants another setup.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Setup {
+    pub(super) range: AddressRange,
+    pub(super) subnet: Subnet,
+    pub(super) uplink: Uplink,
+    pub(super) host_ip: IpAddr,
+    pub(super) tunnel_port: u16,
+    /// Host ports of all instances.
+    pub(super) host_ports: RangeInclusive<u16>,
+    /// Instances reach these at the gateway, with the same ports.
+    pub(super) node_services: [SocketAddr; 2],
+    pub(super) runs: PathBuf,
+}
+
+/// The cluster, as far as the network of one node depends on it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Plan {
+    pub subnet: Subnet,
+    /// Only core nodes carry packets between two other nodes.
+    pub is_core: bool,
+    pub peers: Vec<Peer>,
+    /// The addresses of all members. Instances reach only `public_ports` there.
+    pub node_ips: BTreeSet<Ipv4Addr>,
+    /// All addresses of this machine but loopback, the one for `host.docker.internal` first.
+    pub machine_ips: Vec<Ipv4Addr>,
+    /// Where this node opens published ports, the most important address first.
+    pub public_ips: Vec<IpAddr>,
+    pub public_ports: BTreeSet<(Transport, u16)>,
+    /// Of two systems that publish the same port, the first one here gets it.
+    pub releases: Vec<Release>,
+}
+
+impl Plan {
+    /// A node without peers, whose instances reach nothing but the node's services.
+    pub fn alone(subnet: Subnet) -> Plan {
+        let (peers, node_ips, machine_ips, public_ips, public_ports, releases) = Default::default();
+        Plan {
+            subnet,
+            is_core: true,
+            peers,
+            node_ips,
+            machine_ips,
+            public_ips,
+            public_ports,
+            releases,
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Peer {
+    pub public_key: [u8; 32],
+    /// Where to send packets until some come from it.
+    pub endpoint: SocketAddr,
+    pub subnet: Subnet,
+    /// A core node is trusted to keep its instances to the rules. Packets of agents are checked again.
+    pub is_core: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Release {
+    pub id: BundleId,
+    pub system: String,
+    /// Instances reach each other if they share one. The names are unique in the cluster.
+    pub networks: BTreeSet<String>,
+    /// In lower case.
+    pub hostnames: Vec<String>,
+    pub has_outside: bool,
+    /// It may call all programs of its own node.
+    pub reaches_node: bool,
+    pub name_servers: Vec<IpAddr>,
+    pub endpoints: BTreeMap<String, PlannedEndpoint>,
+    pub published: Vec<PublishedPort>,
+    /// The nodes that run its instances, or are about to.
+    pub subnets: BTreeSet<Subnet>,
+    pub instances: Vec<PlannedInstance>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PlannedEndpoint {
+    pub transport: Transport,
+    /// 0 if the node chooses it.
+    pub bind_port: u16,
+    /// In lower case. With a service name, all systems may call it.
+    pub service_name: Option<String>,
+    /// The ingress of any node may call it.
+    pub is_exposed: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PlannedInstance {
+    pub host_name: String,
+    /// [`Subnet::host`] if it uses the network of its node.
+    pub address: Ipv4Addr,
+    pub node_ip: IpAddr,
+    pub readiness: Readiness,
+    pub ports: BTreeMap<String, Ports>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Readiness {
+    Ready,
+    Starting,
+    /// It is stopping, fails its check, or is out of reach.
+    Withdrawn,
+}
+
+impl PlannedInstance {
+    pub(super) fn has_own_network(&self) -> bool {
+        self.address != Subnet::of(self.address).host()
+    }
+
+    /// The port of an endpoint at [`PlannedInstance::address`].
+    pub(super) fn port(&self, endpoint: &str) -> Option<u16> {
+        let ports = self.ports.get(endpoint)?;
+        Some(if self.has_own_network() { ports.bind } else { ports.host })
+    }
+}
+
+/// The host name of an instance, such as `web-3fa9c01`. It is one label of DNS.
+pub fn host_name(service: &str, instance: InstanceId) -> String {
+    const SERVICE_CHARS_MAX: usize = 48;
+    let label = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
+    let service: String = service.chars().take(SERVICE_CHARS_MAX).map(label).collect();
+    format!("{service}-{}", instance.short())
+}
