@@ -1,9 +1,10 @@
-//! What own networks cost: service addresses against a direct connection, and veth against pasta.
+//! What own networks cost: service addresses against a plain veth pair, and veth against pasta.
 
 use std::net::SocketAddr;
+use std::process::Command;
 
-use conduct_tests::Cluster;
-use conduct_tests::networks::{Outside, address, bundle, evaluate};
+use conduct_tests::networks::{Outside, PROGRAM, address, bundle, evaluate};
+use conduct_tests::{Cluster, eventually, holds};
 
 use crate::report;
 
@@ -28,7 +29,9 @@ fn measure(name: &str, from: SocketAddr, host: &str, port: u16) -> Speed {
         let median = evaluate(from, &format!("median_seconds(lambda: {work}, {times})"));
         median.parse().unwrap_or_else(|_| panic!("{name}: {work}: {median}"))
     };
-    evaluate(from, &format!("keep({to})"));
+    eventually("the service answers", || {
+        holds(evaluate(from, &format!("keep({to})[:0]")).is_empty(), name)
+    });
     let speed = Speed {
         connect_millis: seconds(&format!("call({to})"), 300) * 1000.0,
         round_trip_millis: seconds("ask(kept[-1], '1')", 5000) * 1000.0,
@@ -44,17 +47,28 @@ fn measure(name: &str, from: SocketAddr, host: &str, port: u16) -> Speed {
 }
 
 pub(crate) fn service_address() {
+    // The thread leaves the machine's network.
+    let measured = std::thread::spawn(|| match Outside::start() {
+        Some(_outside) => compare_with_veth(),
+        None => report("service addresses", "needs root", ""),
+    });
+    measured.join().expect("the measurement works");
+}
+
+fn compare_with_veth() {
+    let mut plain = Command::new("python3").args(["-c", PROGRAM]).spawn().expect("Python starts");
+    let from = SocketAddr::from(([127, 0, 0, 1], 8080));
+    eventually("the program listens", || holds(evaluate(from, "1") == "1", "not yet"));
+    let direct = measure("plain veth pair", from, Outside::IP, 8080);
+    plain.kill().and_then(|()| plain.wait()).expect("it ends");
     let mut cluster = Cluster::with(1, &["conduct.match-roles=all"]);
     let client = start(&cluster, "client", "");
     start(&cluster, "near", "");
-    // The direct server must be another process too, and in the client's network.
-    evaluate(client, "serve_in_child(7000)");
-    let (direct, near) =
-        (measure("direct", client, "localhost", 7000), measure("same node", client, "near", 8080));
+    let near = measure("same node", client, "near", 8080);
     let delay = near.round_trip_millis - direct.round_trip_millis;
-    report("a service address adds to a round trip", &format!("{delay:.3} ms"), "0.15 ms");
+    report("a service address adds to a round trip", &format!("{delay:.3} ms"), "0.02 ms");
     let loss = 100.0 * (1.0 - near.mebibytes_per_second / direct.mebibytes_per_second);
-    report("a service address takes of the throughput", &format!("{loss:.0} %"), "15 %");
+    report("a service address takes of the throughput", &format!("{loss:.0} %"), "10 %");
 
     let second = cluster.add();
     cluster.start_node_with(second, &["conduct.roles=[far]"]);

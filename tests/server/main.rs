@@ -25,6 +25,7 @@ const CASES: &[Case] = cases![
     systemd_stops_instances_cleanly_without_the_daemon,
     containers_reach_the_outside_beside_docker_ufw_and_firewalld,
     instances_are_isolated_and_see_in_sys_what_docker_shows,
+    nodes_use_the_wireguard_of_the_kernel_also_through_a_third_one,
     a_node_inside_of_a_container_has_limits,
     a_sandbox_without_root_has_limits,
 ];
@@ -171,9 +172,9 @@ fn containers_reach_the_outside_beside_docker_ufw_and_firewalld(server: &Server)
         let doctor = server.run("conductd doctor");
         assert!(doctor.contains(&format!("the outside through {uplink}")), "{doctor}");
         server.apply("root", "outside", PLAIN_BOX);
-        let inside = format!("{fetch}; busybox ip address | grep -o 10.254.254.2/");
+        let inside = format!("{fetch}; busybox ip address | grep -o -e \"inet 10.224.\"");
         let said = server.run(&format!("conduct exec outside-box -- sh -c '{inside}'"));
-        assert_eq!(said, "{}10.254.254.2/");
+        assert_eq!(said, "{}inet 10.224.");
         server.run("conduct down outside");
     };
     check("a veth pair");
@@ -187,6 +188,38 @@ fn containers_reach_the_outside_beside_docker_ufw_and_firewalld(server: &Server)
     server.run(&format!("ufw disable; {STOP_DOCKER}; systemctl start firewalld"));
     check("pasta");
     server.run("nft list table inet firewalld > /dev/null; systemctl stop firewalld");
+}
+
+/// Two more nodes reach the server and not each other. The second has a narrow link.
+fn nodes_use_the_wireguard_of_the_kernel_also_through_a_third_one(server: &Server) {
+    server.run(
+        r#"for n in 1 2; do
+            ip netns add far$n; ip link add far$n up mtu $((1600 - n * 100)) type veth peer name eth0 mtu $((1600 - n * 100)) netns far$n
+            ip address add 10.9.$n.1/24 dev far$n
+            ip -n far$n -batch - <<END
+link set lo up
+link set eth0 up
+address add 10.9.$n.2/24 dev eth0
+route add 10.0.2.15 via 10.9.$n.1
+END
+            node="nsenter -n/run/netns/far$n conductd -Dconduct.ip=10.9.$n.2 -Dconduct.state-dir=/far$n -Dconduct.duty=agent"
+            CONDUCT_JOIN_TOKEN=$(conductd token --quiet) $node join 10.0.2.15:9004
+            setsid $node run > /far$n.log 2>&1 < /dev/null &
+        done"#,
+    );
+    server.apply("root", "mesh", &PLAIN_BOX.replace("1s}", "1s, deploy: {mode: global}}"));
+    let paths =
+        "conduct node check > paths; cat paths; [ $(grep -c 'via 10.0.2.15.*1340' paths) = 2 ]
+        [ $(grep -c 'direct.*1420' paths) = 2 ]; [ $(grep -c 'direct.*1340' paths) = 2 ]";
+    server.wait_until("all paths are known", paths);
+    let kinds = "for pid in $(pgrep -x conduct-router); do nsenter -t $pid -n ip -brief link show type wireguard; done";
+    assert_eq!(server.run(&format!("{kinds} | grep -c ^wg0")), "3");
+    let pings = r#"for pid in $(pgrep -f '^sleep 100000'); do echo $pid $(nsenter -t $pid -n ip -o address show eth0 | grep -o '10[0-9.]*/' | tr -d /); done > boxes
+        [ $(wc -l < boxes) = 3 ]
+        for pid in $(cut -d' ' -f1 boxes); do for ip in $(cut -d' ' -f2 boxes); do nsenter -t $pid -n busybox ping -c 2 -s 3000 -W 20 $ip; done; done"#;
+    server.wait_until("all containers reach each other", pings);
+    server.run("conduct down mesh; for n in 1 2; do conductd -Dconduct.ip=10.9.$n.2 -Dconduct.state-dir=/far$n leave; ip netns delete far$n; done");
+    assert_eq!(server.run("pgrep -c -x conduct-router"), "1");
 }
 
 /// Prints the file systems in `/sys` that are not an empty cover, and whether they can be written.

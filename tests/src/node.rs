@@ -122,7 +122,8 @@ impl Node {
 
     /// Address of the control API.
     pub fn control(&self) -> SocketAddr {
-        (IpAddr::V4(self.ip), 9005).into()
+        let chosen = self.settings.iter().find_map(|it| it.strip_prefix("conduct.control.ip="));
+        (chosen.and_then(|it| it.parse().ok()).unwrap_or(IpAddr::V4(self.ip)), 9005).into()
     }
 
     /// Address of the service locator.
@@ -170,7 +171,7 @@ impl Node {
             .args(arguments)
             .current_dir(&home)
             .env("HOME", &home)
-            .env("CONDUCTR_HOST", self.ip.to_string())
+            .env("CONDUCTR_HOST", self.control().ip().to_string())
             .env("LC_ALL", "C")
             .env_remove("NO_COLOR");
         if let Some(login) = &self.login {

@@ -176,7 +176,7 @@ fn connections_and_names_work_across_nodes_while_no_daemon_runs_and_leave_dead_i
     });
     assert_value(front, "attempts(*[('db', 8080)] * 4)", "open open open open");
     let checked = run(&mut cluster[(dead + 1) % 3].conduct(&["node", "check"]));
-    let advice = format!("{}", cluster[dead].ip());
+    let advice = cluster[dead].ip().to_string();
     assert!(checked.code == 1 && checked.stdout.contains("broken"), "{checked:?}");
     assert!(
         [&checked.stdout, &checked.stderr]
@@ -249,10 +249,13 @@ fn resolve_on_loopback() -> tempfile::NamedTempFile {
     conf
 }
 
+/// Only there does the control API work without a login.
+const ON_LOOPBACK: &str = "conduct.control.ip=127.0.0.1";
+
 /// A node at the address of this thread's machine.
 fn start_public_node(place: &Path, settings: &[&str], user: u32) -> Node {
     chown(place, Some(user), Some(user)).unwrap();
-    let settings: Vec<String> = settings.iter().map(|it| (*it).to_owned()).collect();
+    let settings = Vec::from_iter(settings.iter().chain([&ON_LOOPBACK]).map(|it| (*it).to_owned()));
     let mut node = Node::new(Outside::OWN_IP.parse().unwrap(), &place.join("state"), &settings);
     if user != 0 {
         node.run_as(user);
@@ -638,7 +641,7 @@ fn sites_behind_nat_join_by_dialling_out_and_talk_encrypted_through_the_reachabl
         (images::registry(), ["conduct.profile=wan", "conduct.ingress.enabled=on"]);
     let core = start_public_node(folder.path(), &settings, 0);
     let agents = [1, 2].map(|site| {
-        let settings = [&settings[..], &["conduct.duty=agent"]].concat();
+        let settings = [&settings[..], &["conduct.duty=agent", ON_LOOPBACK]].concat();
         let settings: Vec<String> = settings.into_iter().map(str::to_owned).collect();
         let mut node = Node::new(
             Sites::IPS[site].into(),

@@ -25,7 +25,6 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
         Outcome::TimedOut(left) => timed_out(left),
         Outcome::Done => {
             wait_for_end(&state_dir)?;
-            conduct_runtime::end_router(&state_dir.join("runs"))?;
             if settings.means_this_machine() {
                 service::disable()?;
             }

@@ -7,7 +7,7 @@ use anyhow::Context;
 use axum::http::Extensions;
 use conduct_net::{JoinHandler, Net};
 use conduct_node::{ArchiveEvent, Config};
-use conduct_runtime::Runtime;
+use conduct_runtime::{Runtime, end_router};
 use conduct_tasks::supervise;
 use futures_util::FutureExt as _;
 use prometheus_client::registry::Registry;
@@ -135,6 +135,12 @@ pub async fn run_node(
     }
     app.audit().close().await;
     app.net.close().await;
+    if matches!(ended, Ok(Ended::Left | Ended::Refused(_))) {
+        let runs = app.runtime.runs().to_owned();
+        if let Err(error) = tokio::task::spawn_blocking(move || end_router(&runs)).await? {
+            tracing::warn!(%error, "could not remove the network of containers");
+        }
+    }
     drop(state_dir);
     // The next program in this process would never learn of a signal that has come meanwhile.
     let reason = signals.stop().now_or_never().map_or(reason, |()| StopReason::Stop);

@@ -136,6 +136,7 @@ fn make_router(app: &App, port: Port) -> Router {
     let Settings { control_names, is_anonymous, .. } = &app.settings;
     let mut access = AccessRules::new(control_names.clone(), *is_anonymous, app.node.views());
     access.sessions = (port == Port::Control).then(|| Arc::clone(app.part::<Sessions>()));
+    access.range = (port != Port::Control).then_some(app.settings.network_range);
     router(port, access)
         .layer(Extension(app.audit().clone()))
         .layer(map_response(complete_error))

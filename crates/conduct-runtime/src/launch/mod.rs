@@ -38,7 +38,7 @@ use crate::launch::environment::{Instance, environment};
 use crate::launch::ports::{PortPool, release_ports};
 use crate::launch::prepared::Prepared;
 use crate::launch::script::{shell_quoted, shell_words, write_script};
-use crate::network::{NAME_FILES, Network, NetworkSpec, gets_own_network, write_name_files};
+use crate::network::{NAME_FILES, Network, NetworkSpec, choose_uplink, write_name_files};
 use crate::port_guard::guard_ports;
 use crate::processes::{INSTANCE_VARIABLE, signal_number};
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ProberSpec, ShimSpec, ShimStart};
@@ -86,12 +86,12 @@ impl Launcher<'_> {
         start: &StartInstance,
     ) -> Result<Launched, RuntimeError> {
         let descriptor = &prepared.descriptor;
-        let has_own_network = gets_own_network(self.config, descriptor).await?;
-        let ports = self.allocate_ports(prepared, has_own_network)?;
+        let uplink = choose_uplink(self.config, descriptor).await?;
+        let ports = self.allocate_ports(prepared, uplink.is_some())?;
         let launch = async {
-            let network = match has_own_network {
-                true => Some(self.network.prepare(start, descriptor, &ports).await),
-                false => None,
+            let network = match uplink {
+                Some(it) => Some(self.network.prepare(start, descriptor, &ports, it).await),
+                None => None,
             };
             let network = network.transpose().map_err(RuntimeError::Network)?;
             write_name_files(folder, descriptor, network.as_ref())?;

@@ -56,18 +56,20 @@ impl Network {
 
     /// Returns when the kernel follows the present plan. Starts the router if none runs.
     pub async fn refresh(&self) -> io::Result<()> {
-        self.refresh_plan().await.map(drop)
+        self.refresh_plan(None).await.map(drop)
     }
 
     /// Returns the setup, and the address for `host-gateway`.
-    async fn refresh_plan(&self) -> io::Result<(Setup, Option<Ipv4Addr>)> {
+    async fn refresh_plan(&self, uplink: Option<Uplink>) -> io::Result<(Setup, Option<Ipv4Addr>)> {
         let mut sent = self.sent.lock().await;
         let plan = (self.config.network_plan)().await.map_err(io::Error::other)?;
         let node_ip = plan.machine_ips.first().copied();
         let before = sent.take().filter(|_| self.is_running());
-        let uplink = match &before {
-            Some((setup, _)) => setup.uplink,
-            None => self.detect_uplink().await?,
+        let uplink = match (uplink, &before) {
+            // A way to the outside that is missing for a moment is no reason for a new router.
+            (None | Some(Uplink::None), Some((setup, _))) => setup.uplink,
+            (Some(uplink), _) => uplink,
+            (None, None) => self.detect_uplink().await?,
         };
         let config = &self.config;
         let setup = Setup {
@@ -156,17 +158,19 @@ impl Network {
         Ok(self.status().await?.closed_ports)
     }
 
-    /// Reserves an address for an instance. The same instance nearly always gets the same one.
+    /// Reserves an address for an instance. The same instance nearly always gets the same one. With
+    /// another `uplink` than before, as after a firewall was switched on, a new router takes over.
     pub(crate) async fn prepare(
         &self,
         start: &StartInstance,
         descriptor: &Descriptor,
         ports: &BTreeMap<String, Ports>,
+        uplink: Uplink,
     ) -> io::Result<NetworkSpec> {
         let owner = self.owner(descriptor)?;
         let deadline = Instant::now() + START_TIME_MAX;
         let (setup, node_ip) = loop {
-            match self.refresh_plan().await {
+            match self.refresh_plan(Some(uplink)).await {
                 Err(why) if why.kind() != ErrorKind::Unsupported && Instant::now() < deadline => {
                     sleep(RETRY_PAUSE).await;
                 }

@@ -242,7 +242,7 @@ pub(super) fn serving<'a>(releases: &[&'a Release]) -> Vec<(&'a Release, &'a Pla
             releases.iter().flat_map(|release| release.instances.iter().map(|it| (*release, it)));
         all.filter(|(_, it)| it.readiness == readiness).collect::<Vec<_>>()
     };
-    Some(with(Readiness::Ready))
-        .filter(|it| !it.is_empty())
-        .unwrap_or_else(|| with(Readiness::Starting))
+    let mut choices =
+        [Readiness::Ready, Readiness::Starting, Readiness::Orphaned].into_iter().map(with);
+    choices.find(|it| !it.is_empty()).unwrap_or_default()
 }

@@ -3,7 +3,7 @@
 //!
 //! [`Links`] only decides. The router sends its probes through the tunnel, and reports the answers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -16,6 +16,8 @@ use crate::network::plan::Peer;
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A path counts as broken after so long without an answer.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// A router that had no processor time for a while must not take all others for lost.
+const UNANSWERED_MAX: u8 = 3;
 /// How long each core node is tried.
 const RELAY_TRIAL_SECONDS: u64 = 4;
 const MTU_CHECK_INTERVAL: Duration = Duration::from_secs(20);
@@ -50,6 +52,8 @@ impl Link {
 pub(super) struct Links(BTreeMap<Subnet, Path>);
 
 struct Path {
+    /// Rounds of probes since the last answer. `None` before the first one.
+    unanswered: Option<u8>,
     is_core: bool,
     via: Option<Subnet>,
     chosen_at: Duration,
@@ -77,6 +81,7 @@ impl Links {
         for Peer { subnet, is_core, .. } in peers.iter().cloned() {
             let (via, direct_answer_at, answer, mtu_check) = Default::default();
             let new = Path {
+                unanswered: None,
                 is_core,
                 via,
                 chosen_at: now,
@@ -120,6 +125,7 @@ impl Links {
                     ..*path
                 };
             }
+            path.unanswered = path.unanswered.map(|it| it.saturating_add(1));
             probes.push((to.probe(), SMALL_BYTES));
             probes.extend(via.map(|_| (to.gateway(), SMALL_BYTES)));
             match path.mtu_check {
@@ -152,6 +158,7 @@ impl Links {
         else {
             return;
         };
+        path.unanswered = Some(0);
         if from == subnet.probe() {
             path.direct_answer_at = Some(now);
         }
@@ -161,6 +168,15 @@ impl Links {
         if let Some((_, found)) = &mut path.mtu_check {
             *found = bytes.clamp(*found, MTU_BYTES_MAX);
         }
+    }
+
+    /// The nodes that have answered before, and now do so on no path.
+    pub(super) fn lost(&self, now: Duration) -> BTreeSet<Subnet> {
+        let lost = self
+            .0
+            .iter()
+            .filter(|(_, it)| it.unanswered > Some(UNANSWERED_MAX) && it.round_trip(now).is_none());
+        lost.map(|(subnet, _)| *subnet).collect()
     }
 
     pub(super) fn links(&self, now: Duration) -> Vec<Link> {

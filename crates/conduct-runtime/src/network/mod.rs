@@ -40,4 +40,4 @@ pub(crate) use instance::{
 };
 pub(crate) use namespace::Namespaces;
 pub(crate) use router::router_main;
-pub(crate) use uplink::gets_own_network;
+pub(crate) use uplink::choose_uplink;

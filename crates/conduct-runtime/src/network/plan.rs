@@ -41,6 +41,8 @@ pub struct Plan {
     /// Only core nodes carry packets between two other nodes.
     pub is_core: bool,
     pub peers: Vec<Peer>,
+    /// The peers whose daemons do not answer.
+    pub silent: BTreeSet<Subnet>,
     /// The addresses of all members. Instances reach only `public_ports` there.
     pub node_ips: BTreeSet<Ipv4Addr>,
     /// All addresses of this machine but loopback, the one for `host.docker.internal` first.
@@ -53,13 +55,37 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// The cluster loses sight of instances with their daemon, but they may well go on serving.
+    pub(super) fn keep_orphans(&mut self, before: &Plan) {
+        for old in before.releases.iter().filter(|_| !self.silent.is_empty()) {
+            let Some(release) = self.releases.iter_mut().find(|it| it.id == old.id) else {
+                continue;
+            };
+            for instance in &old.instances {
+                let subnet = Subnet::of(instance.address);
+                if matches!(instance.readiness, Readiness::Ready | Readiness::Orphaned)
+                    && self.silent.contains(&subnet)
+                    && release.subnets.contains(&subnet)
+                {
+                    release.instances.retain(|it| it.host_name != instance.host_name);
+                    release.instances.push(PlannedInstance {
+                        readiness: Readiness::Orphaned,
+                        ..instance.clone()
+                    });
+                }
+            }
+        }
+    }
+
     /// A node without peers, whose instances reach nothing but the node's services.
     pub fn alone(subnet: Subnet) -> Plan {
-        let (peers, node_ips, machine_ips, public_ips, public_ports, releases) = Default::default();
+        let (peers, silent, node_ips, machine_ips, public_ips, public_ports, releases) =
+            Default::default();
         Plan {
             subnet,
             is_core: true,
             peers,
+            silent,
             node_ips,
             machine_ips,
             public_ips,
@@ -123,6 +149,8 @@ pub struct PlannedInstance {
 pub enum Readiness {
     Ready,
     Starting,
+    /// It was ready when the daemon of its node fell silent, and nothing replaces it.
+    Orphaned,
     /// It is stopping, fails its check, or is out of reach.
     Withdrawn,
 }

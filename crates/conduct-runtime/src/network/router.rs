@@ -40,7 +40,7 @@ use crate::network::forward::{Forwarder, OpenPort, Port, lock};
 use crate::network::instance::NetworkSpec;
 use crate::network::links::{Link, Links, MTU_BYTES_MAX, PROBE_INTERVAL, SMALL_BYTES};
 use crate::network::namespace::{Outside, ip, namespace_of, nft, reset_settings, sysctl, within};
-use crate::network::plan::{PROBE_PORT, Peer, Plan, Setup};
+use crate::network::plan::{PROBE_PORT, Peer, Plan, Readiness, Setup};
 use crate::network::protocol::{Call, Files, Request};
 use crate::network::rules::{LOCAL_MARK, rules};
 use crate::network::tunnel::{Tunnel, forbid_fragments, known_mtu_bytes};
@@ -176,6 +176,8 @@ struct Wanted {
     plan: Plan,
     /// By address, with the network namespace.
     instances: BTreeMap<Ipv4Addr, (NetworkSpec, Arc<File>)>,
+    /// The peers to which no path works.
+    lost: BTreeSet<Subnet>,
     version: u64,
 }
 
@@ -218,7 +220,12 @@ impl Router {
             started_at: Instant::now(),
             peers_changed: Notify::new(),
             directory: watch::Sender::new(Arc::new(directory)),
-            wanted: Mutex::new(Wanted { plan, instances: BTreeMap::new(), version: 1 }),
+            wanted: Mutex::new(Wanted {
+                plan,
+                instances: BTreeMap::new(),
+                lost: BTreeSet::new(),
+                version: 1,
+            }),
             applied: tokio::sync::Mutex::default(),
             daemons: AtomicUsize::new(0),
         });
@@ -288,7 +295,11 @@ impl Router {
                 fs::remove_file(self.files.socket())
             }
             Request::Apply(wanted) => {
-                self.change(|it| it.plan = wanted.1);
+                let mut plan = wanted.1;
+                self.change(|it| {
+                    plan.keep_orphans(&it.plan);
+                    it.plan = plan;
+                });
                 call.send(&reason(self.apply().await), None).await
             }
             Request::Attach(instance) => {
@@ -406,7 +417,13 @@ impl Router {
                 return Ok(());
             }
             let instances = wanted.instances.iter().map(|(ip, (it, _))| (*ip, it.clone()));
-            (wanted.plan.clone(), instances.collect(), wanted.version)
+            let mut plan = wanted.plan.clone();
+            for instance in plan.releases.iter_mut().flat_map(|it| &mut it.instances) {
+                if wanted.lost.contains(&Subnet::of(instance.address)) {
+                    instance.readiness = Readiness::Withdrawn;
+                }
+            }
+            (plan, instances.collect(), wanted.version)
         };
         let before = Arc::clone(&self.directory.borrow());
         let directory =
@@ -520,6 +537,11 @@ impl Router {
                 let links = lock(&self.links).links(now);
                 self.route(&mut routes, &links).await?;
                 tunnel.follow(&peers, &links)?;
+                let lost = lock(&self.links).lost(now);
+                if lost != lock(&self.wanted).lost {
+                    self.change(|it| it.lost = lost);
+                    self.apply().await?;
+                }
                 for (to, bytes) in probes {
                     let socket = if to == Subnet::of(to).probe() { &direct } else { &routed };
                     self.send_probe(socket, (to, bytes), &peers).await;

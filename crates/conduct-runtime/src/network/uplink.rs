@@ -153,13 +153,13 @@ fn has_default_route(pid: u32) -> io::Result<bool> {
     Ok(routes.lines().any(|line| line.split_whitespace().nth(1) == Some("00000000")))
 }
 
-/// Otherwise the instance uses the node's network.
-pub(crate) async fn gets_own_network(
+/// `None`: the instance uses the node's network.
+pub(crate) async fn choose_uplink(
     config: &RuntimeConfig,
     descriptor: &Descriptor,
-) -> Result<bool, RuntimeError> {
+) -> Result<Option<Uplink>, RuntimeError> {
     if !conduct_bundle::conf::wants_own_network(descriptor) {
-        return Ok(false);
+        return Ok(None);
     }
     let is_needed = descriptor.network.is_some()
         || !descriptor.hostnames.is_empty()
@@ -167,17 +167,17 @@ pub(crate) async fn gets_own_network(
     let (mode, host_ip, bundle) = (config.network, config.host_ip, descriptor.name.as_str());
     let support = tokio::task::spawn_blocking(move || detect_network_support(mode, host_ip)).await;
     match support.map_err(|error| RuntimeError::Network(error.into()))? {
-        NetworkSupport::Full(_) => Ok(true),
+        NetworkSupport::Full(uplink) => Ok(Some(uplink)),
         NetworkSupport::Missing(why) if is_needed => {
             Err(RuntimeError::Network(io::Error::other(why)))
         }
         NetworkSupport::NoUplink(why) if is_needed => {
             tracing::warn!(bundle, why, "instance reaches only services of the cluster");
-            Ok(true)
+            Ok(Some(Uplink::None))
         }
         NetworkSupport::Missing(why) | NetworkSupport::NoUplink(why) => {
             tracing::warn!(bundle, why, "instance uses the node's network");
-            Ok(false)
+            Ok(None)
         }
     }
 }

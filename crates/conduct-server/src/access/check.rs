@@ -22,7 +22,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_listener::proxy_protocol::Ends;
-use conduct_model::{Digest, RequestId};
+use conduct_model::{AddressRange, Digest, RequestId};
 use conduct_node::{AccessToken, View};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
@@ -138,6 +138,8 @@ pub(crate) struct AccessRules {
     failures: Failures,
     /// Only the control API has them.
     pub(crate) sessions: Option<Arc<Sessions>>,
+    /// The addresses of containers, on the ports that they may call.
+    pub(crate) range: Option<AddressRange>,
 }
 
 impl AccessRules {
@@ -146,7 +148,14 @@ impl AccessRules {
         is_anonymous: bool,
         views: watch::Receiver<Arc<View>>,
     ) -> AccessRules {
-        AccessRules { names, is_anonymous, views, failures: Failures::default(), sessions: None }
+        AccessRules {
+            names,
+            is_anonymous,
+            views,
+            failures: Failures::default(),
+            sessions: None,
+            range: None,
+        }
     }
 
     async fn check(
@@ -304,7 +313,10 @@ impl AccessRules {
         let bare = name.trim_start_matches('[').trim_end_matches(']');
         if let Ok(ip) = bare.parse::<IpAddr>() {
             let ip = ip.to_canonical();
-            return ip == local || (ip.is_loopback() && local.is_loopback());
+            // The router passes on what instances send to their gateway.
+            let is_gateway =
+                matches!((ip, self.range), (IpAddr::V4(ip), Some(range)) if range.contains(ip));
+            return ip == local || ((ip.is_loopback() || is_gateway) && local.is_loopback());
         }
         let is_name = |known: &str| known.eq_ignore_ascii_case(name);
         (is_name("localhost") && local.is_loopback()) || self.names.iter().any(|it| is_name(it))

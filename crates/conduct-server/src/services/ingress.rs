@@ -92,7 +92,7 @@ fn silent_hosts(view: &View) -> BTreeSet<IpAddr> {
 }
 
 /// Whether not even the kernel of its machine answers.
-fn is_silent(member: &MemberView) -> bool {
+pub(super) fn is_silent(member: &MemberView) -> bool {
     matches!(member.status, Status::Unreachable | Status::Down)
 }
 

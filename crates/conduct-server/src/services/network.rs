@@ -32,6 +32,7 @@ use crate::base::peer_server::PeerServer;
 use crate::base::peers::PeerRequest;
 use crate::base::settings::{Settings, machine_addresses};
 use crate::services::claims::read_acls;
+use crate::services::ingress::is_silent;
 use crate::services::proxies::Proxies;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -49,10 +50,10 @@ fn needs_router(view: &View) -> bool {
 pub(super) async fn follow_view(app: App) {
     app.settled.cancelled().await;
     let (network, mut views, mut problem) = (app.runtime.network(), app.node.views(), None);
-    let mut is_needed = network.is_running();
+    let mut is_needed = false;
     loop {
         let view = Arc::clone(&views.borrow_and_update());
-        is_needed |= needs_router(&view);
+        is_needed = is_needed || needs_router(&view) || network.is_running();
         let is_needed = is_needed && app.settings.network_mode != NetworkMode::Host;
         let result = if is_needed { network.refresh().await } else { Ok(()) };
         if is_needed {
@@ -73,6 +74,7 @@ pub(super) async fn follow_view(app: App) {
             changed = views.changed() => if changed.is_err() { return },
             () = network.ended(), if is_needed && result.is_ok() => {
                 tracing::warn!("the router has ended, and starts again");
+                sleep(CHECK_PAUSE).await;
             }
         }
     }
@@ -209,6 +211,11 @@ fn plan(view: &View, settings: &Settings) -> Result<Plan, String> {
         subnet,
         is_core: settings.duty.is_core(),
         peers: view.members.iter().filter_map(peer).collect(),
+        silent: subnets
+            .iter()
+            .filter(|(it, _)| is_silent(&view.members[it]))
+            .map(|(_, it)| *it)
+            .collect(),
         node_ips: view.members.values().filter_map(|it| v4(it.address?.ip())).collect(),
         machine_ips: own.filter_map(v4).filter(|it| !it.is_loopback()).collect(),
         public_ips: public_ips(ingress.map_or(settings.ip, |it| it.ip), &machine),
