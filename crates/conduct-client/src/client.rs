@@ -50,6 +50,9 @@ const USER_AGENT: &str = concat!("conduct/", env!("CARGO_PKG_VERSION"));
 const JSON: &str = "application/json, */*;q=0.5";
 /// Of the body of an error, so much is kept for people.
 const ERROR_BYTES_MAX: u64 = 64 * 1024;
+/// A node closes an unused connection after ten seconds. A client that packs an image meanwhile would
+/// notice that only with its next request.
+const UNUSED_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A request with a small body, or none.
 #[derive(Debug, Clone)]
@@ -256,7 +259,8 @@ impl Node {
             return Ok(http.clone());
         }
         let Target { scheme, ca_file, authority, .. } = &self.target;
-        let mut builder = http_builder(self.target.is_loopback(), limits.connect);
+        let mut builder = http_builder(self.target.is_loopback(), limits.connect)
+            .pool_idle_timeout(UNUSED_TIME_MAX);
         builder = match (ca_file, authority, scheme) {
             (None, _, Scheme::Http) => builder.tls_certs_only([]),
             (_, Some(authority), _) => {
