@@ -147,7 +147,7 @@ impl Sites {
     /// Programs and connections that `work` starts are at this site. Numbers start at 0.
     pub fn at<T>(&self, site: usize, work: impl FnOnce() -> T) -> T {
         let enter = |site: usize| {
-            setns(&self.networks[site], CloneFlags::CLONE_NEWNET).expect("it has worked before")
+            setns(&self.networks[site], CloneFlags::CLONE_NEWNET).expect("it has worked before");
         };
         enter(site);
         let result = work();

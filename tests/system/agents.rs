@@ -253,7 +253,8 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
         json!({"logs": {"bundle": bank_id, "except": [], "part": {"Newest": 10}}}),
         json!({"events": {"count": 10}}),
         json!({"history": {"subjects": ["machine"], "since": 0}}),
-        json!({"heldPorts": [9005]}),
+        json!({"heldPorts": [["Tcp", 9005]]}),
+        json!("links"),
         json!({"readAudit": {"file": audit_file, "offset": 0}}),
         json!({"takeArchive": {"digest": own_id.bundle}}),
         json!("forwarding"),
@@ -268,7 +269,6 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
     let id = u64::from_str_radix(repository.file_name().unwrap().to_str().unwrap(), 16).unwrap();
     let exec = json!({"exec": {"command": ["sh", "-c", "echo $KEY"]}});
     let present = view.volumes[&bank_data].present().unwrap();
-    let address = json!({"name": {"name": "bank", "port": 80}});
     let streams = [
         json!({"session": {"instance": instance, "action": exec, "is_admin": true}}),
         json!({"snapshot": {"volume": bank_data, "reason": "manual"}}),
@@ -278,7 +278,6 @@ fn an_agent_with_a_changed_program_gets_and_changes_only_what_is_assigned_to_it(
         json!({"replica": {"volume": own_data, "request": {"DeleteAll": id}}}),
         json!({"bucket": {"volume": bank_data, "request": {"List": [0, "Keys"]}}}),
         json!({"volume": {"volume": bank_data, "epoch": present.epoch}}),
-        json!({"service": {"caller": instance, "destination": address, "target": instance}}),
     ];
     for node in [core_key, honest_key] {
         for request in &only_for_cores {

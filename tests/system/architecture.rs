@@ -185,9 +185,13 @@ fn pure_crates_have_no_side_effects() {
     assert!(wrong.is_empty(), "effects in pure crates:\n{}", wrong.join("\n"));
 }
 
-/// These run in helper processes of an instance, whose shim notices when they fail.
-const OUTSIDE_THE_DAEMON: &[&str] =
-    &["conduct-runtime/src/health.rs", "conduct-runtime/src/network/relay.rs"];
+/// These run in helper processes. A shim notices when that of its instance fails, and a panic ends the router.
+const OUTSIDE_THE_DAEMON: &[&str] = &[
+    "conduct-runtime/src/health.rs",
+    "conduct-runtime/src/network/dns.rs",
+    "conduct-runtime/src/network/forward.rs",
+    "conduct-runtime/src/network/router.rs",
+];
 
 #[test]
 fn the_daemon_starts_its_tasks_through_conduct_tasks() {

@@ -111,9 +111,12 @@ fn a_container_runs_whatever_the_umask_survives_its_daemon_and_leaves_no_process
     }
     cluster.run(0, &id, 0);
     wait_ended(before[0].pid);
-    eventually("only the daemon is left", || {
+    eventually("only the daemon and the router are left", || {
         let left = cluster[0].processes();
-        holds(left == [cluster[0].pid()], &left)
+        let name = |pid| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+        let mut names: Vec<String> = left.iter().map(name).collect();
+        names.sort();
+        holds(names == ["conduct-router\n", "conductd\n"], names)
     });
 }
 

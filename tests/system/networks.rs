@@ -118,6 +118,10 @@ fn connections_and_names_work_across_nodes_while_no_daemon_runs_and_leave_dead_i
     }
     let mut cluster = Cluster::start(3);
     let place = cluster.folder();
+    eventually("the check works before any container runs", || {
+        let checked = run(&mut cluster[0].conduct(&["node", "check"]));
+        holds(checked.code == 0, checked)
+    });
     let (id, front) =
         start(&cluster[0], &bundle(place, "front", "system = shop\nhostnames = [front]"));
     let db = cluster.load(0, &bundle(place, "db", "system = shop\nhostnames = [db]"));
@@ -325,17 +329,22 @@ fn each_uplink_reaches_the_outside_but_not_the_node_and_leaves_nothing_behind() 
         assert_value(front, &seen_as, Outside::OWN_IP);
         assert_eq!(node.instances(&page).unwrap()[0].pid, pid);
 
-        node.bundles().unwrap().iter().for_each(|id| node.scale(id, 0));
-        run(&mut node.conductd(&["leave"])).ok();
-        node.wait_exit();
-        let left = run(Command::new("sh")
-            .args(["-c", "ip link; nft list tables; cat /proc/sys/net/ipv4/ip_forward"]));
-        assert!(!left.ok().contains("conduct") && left.stdout.ends_with("\n0\n"), "{left:?}");
+        node.kill();
+        fs::remove_dir_all(node.folder().join("network")).unwrap();
+        eventually("a router without its folder has left nothing in the kernel", || {
+            let script = "ip link; nft list tables; cat /proc/sys/net/ipv4/ip_forward";
+            let left = run(Command::new("sh").args(["-c", script])).stdout;
+            holds(
+                router_of(&node).is_none() && !left.contains("conduct") && left.ends_with("\n0\n"),
+                left,
+            )
+        });
     }
 
     run(Command::new("ip").args(["route", "add", "10.230.0.0/16", "dev", "wire"])).ok();
     let folder = tempfile::tempdir().unwrap();
-    let node = Node::new(Outside::OWN_IP.parse().unwrap(), folder.path(), &[]);
+    let node =
+        Node::new(Outside::OWN_IP.parse().unwrap(), folder.path(), &[ON_LOOPBACK.to_owned()]);
     let doctor = run(&mut node.conductd(&["doctor"]));
     assert!(
         doctor.code == 1 && doctor.stdout.contains("overlap the route to 10.230.0.0/16 on wire"),
@@ -573,8 +582,8 @@ fn real_software_finds_replicas_speaks_udp_waits_for_ports_and_sees_its_clients(
     let holder = UdpSocket::bind((node.ip(), 5353)).unwrap();
     let dns = start_tool(&node, place, "dns", dnsmasq, ports);
     eventually("the taken port is named", || {
-        let ran = run(&mut node.conduct(&["info", "dns"]));
-        holds(ran.stderr.contains("port 5353 on 203.0.113.1 is held by"), ran)
+        let ran = run(&mut node.conduct(&["why", "dns"]));
+        holds(ran.stdout.contains("port 5353 on 203.0.113.1 is held by"), ran)
     });
     drop(holder);
     let asker = start_tool(
@@ -623,11 +632,11 @@ fn real_software_finds_replicas_speaks_udp_waits_for_ports_and_sees_its_clients(
 const DISTANT: &str = "
 name: far
 services:
-  app: {<<: *python, ports: ['7001:80'], deploy: {placement: {constraints: [node.ip == 192.168.2.2]}}}
+  app: {<<: *python, ports: ['7001:80'], deploy: {placement: {constraints: [node.ip == 203.0.113.2]}}}
   db:
     image: redis:7
     command: redis-server --protected-mode no
-    deploy: {placement: {constraints: [node.ip == 192.168.3.2]}}";
+    deploy: {placement: {constraints: [node.ip == 203.0.113.3]}}";
 
 #[test]
 fn sites_behind_nat_join_by_dialling_out_and_talk_encrypted_through_the_reachable_one() {

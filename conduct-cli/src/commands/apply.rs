@@ -165,7 +165,8 @@ async fn summary(project: &str, plan: &Plan<'_>, session: &mut Session<'_>) -> R
         let may_lack_check = step.action == ServiceAction::Replace
             && bundle.started() > 0
             && field(&step.service.definition, "healthcheck").is_none();
-        if !addresses.is_empty() || may_lack_check {
+        let has_ports = !addresses.is_empty() || field(&step.service.definition, "ports").is_some();
+        if has_ports || may_lack_check {
             let why = retry(|| client.why(&step.id)).await?;
             for clash in why.clashes {
                 session.output.warning(format_args!("{name}: {}", plain(&clash)));

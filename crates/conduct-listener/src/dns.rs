@@ -18,7 +18,7 @@ use crate::listener::{Listener, WhenFull};
 pub const DATAGRAM_BYTES_MAX: usize = 4096;
 /// More queries and connections wait in the kernel's queue.
 const QUERIES_MAX: usize = 256;
-const CONNECTIONS_MAX: usize = 64;
+const CONNECTIONS_MAX: usize = 512;
 const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

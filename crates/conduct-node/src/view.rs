@@ -272,6 +272,8 @@ pub struct MemberView {
     /// It has started, and has not said yet which of its instances still run.
     pub adopting: bool,
     pub build: String,
+    /// The address from which it talks to the cluster. An agent cannot choose it, and NAT changes it.
+    pub seen_at: Option<IpAddr>,
     pub tunnel: Option<TunnelEnd>,
     /// The numbers of its subnets, ascending. Normally one; two if two core nodes have granted at once.
     pub subnets: Vec<u16>,
@@ -534,6 +536,10 @@ impl Node {
                 false => offer.is_some_and(|offer| {
                     offer.adopting || offer.revision.generation < member.generation.number
                 }),
+            },
+            seen_at: match member.is_core {
+                true => Some(member.address().ip().to_canonical()),
+                false => offer.and_then(|offer| offer.address),
             },
             tunnel: report.as_ref().and_then(|report| report.tunnel),
             subnets,

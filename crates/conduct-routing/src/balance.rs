@@ -1,4 +1,4 @@
-//! Chooses the instance for a connection to a service address, or for a lookup at the locator.
+//! Chooses the instance for a lookup at the locator.
 
 /// An instance on the caller's node has capacity until its load is this much above that of others.
 const NEAR_LEAD_MAX: usize = 4;

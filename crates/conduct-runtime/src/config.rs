@@ -8,11 +8,10 @@ use std::pin::Pin;
 
 use conduct_bundle::conf::MEMORY_LIMIT_BYTES_MIN;
 use conduct_model::{AddressRange, BundleId, Descriptor, Digest, NodeKey, VolumeCopy};
-use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::cgroup::Limits;
-use crate::network::Plan;
+use crate::network::{Plan, Uplink};
 use crate::secrets::SecretValue;
 
 /// Work that the daemon does for the runtime. The error is a reason for people.
@@ -181,14 +180,4 @@ pub enum NetworkMode {
     Auto,
     Own(Uplink),
     Host,
-}
-
-/// How outgoing connections leave the network of containers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Uplink {
-    Veth,
-    Pasta,
-    /// Instances reach only services.
-    None,
 }

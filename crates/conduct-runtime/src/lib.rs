@@ -47,7 +47,7 @@ mod volumes;
 pub use cgroup::test_limits;
 pub use cleanup::stop_all;
 pub use config::{
-    Hook, IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, RuntimeConfig, Service, Uplink,
+    Hook, IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, RuntimeConfig, Service,
     VolumeStream,
 };
 pub use container::{ComponentSupport, can_run, detect_component_support};
@@ -57,8 +57,8 @@ pub use isolation::test_isolation;
 pub use logs::read_logs;
 pub use network::{
     DOMAIN, Link, Network, NetworkSupport, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness,
-    Release, colliding_route, connection_owner, detect_network_support, end_router, host_name,
-    tunnel_key,
+    Release, Uplink, colliding_route, connection_owner, detect_network_support, end_router,
+    host_name, tunnel_key,
 };
 pub use pause::Pause;
 pub use processes::{listed_children, other_listener};

@@ -59,6 +59,9 @@ declare namespace Api {
   type MemberDetail = { "detectedUnreachable": Array<string>; "isUnreachableFrom": Array<UniqueAddress>; "key": string; "node": UniqueAddress; "roles": Array<string>; "status": string };
   type Members = { "members": Array<Member>; "selfNode": UniqueAddress; "unreachable": Array<Unreachable> };
   type Move = { "bundle": string; "bundleName": string; "from": string; "instance": string; "to": string };
+  type NetworkCheck = { "failures": Array<NetworkFailure>; "links": Array<NetworkLink> };
+  type NetworkFailure = { "message": string; "node": string };
+  type NetworkLink = { "endpoint": string; "from": string; "mtuBytes": number | null; "problem": string | null; "roundTripMicros": number | null; "to": string; "via": string | null };
   type NewJoinToken = { "expiresAt": Timestamp; "id": string; "token": string };
   type NewToken = { "expiresAt": Timestamp; "login": string };
   type NodeLoss = { "host": string; "interrupted": Array<string>; "keepsQuorum": boolean; "node": string; "stopped": Array<string>; "volumes": Array<VolumeLoss> };
@@ -118,6 +121,7 @@ declare namespace Api {
   type ServiceLogLine = { "line": LogLine; "service": string };
   type ServiceProgress = "waiting" | "starting" | "replacing" | "done";
   type Share = { "isSticky": boolean; "numbers": Array<number> | null };
+  type SharedNetwork = { "id": string; "isInternal": boolean; "projects": Array<string>; "services": Array<string> };
   type Snapshot = { "expiresAt": Timestamp | null; "id": string; "keptOn": Array<string>; "reason": SnapshotReason; "sizeBytes": number; "takenAt": Timestamp };
   type SnapshotDestination = { "kind": "nodes" } | { "kind": "folder"; "path": string } | { "accessKeyId": string; "kind": "s3"; "region": string | null; "secretAccessKey": string; "url": string };
   type SnapshotEvent = { "progress": SnapshotProgress } | { "done": SnapshotReport } | { "failed": string };

@@ -352,7 +352,7 @@ mod tests {
             .iter()
             .map(|namespace| namespace["type"].as_str().unwrap())
             .collect();
-        assert_eq!(kinds, ["pid", "ipc", "uts", "mount", "user", "cgroup"]);
+        assert_eq!(kinds, ["pid", "ipc", "uts", "mount", "cgroup", "user"]);
         assert!(config["hooks"].is_null());
         assert_eq!(config["linux"]["resources"]["devices"][0]["allow"], false);
     }

@@ -214,7 +214,7 @@ pub(crate) fn plan_container(
         hostname: container
             .hostname
             .as_ref()
-            .map(|it| it.as_str())
+            .map(conduct_model::Hostname::as_str)
             .or(network.map(|it| it.host_name.as_str()))
             .map(str::to_owned),
         capabilities: capabilities.into_iter().map(str::to_owned).collect(),

@@ -22,14 +22,14 @@ use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::config::{RuntimeConfig, Uplink};
+use crate::config::{NetworkMode, RuntimeConfig};
 use crate::expansion::memory_file;
 use crate::folder::{Record, RunFolder, Stage};
 use crate::ids::container_ids;
 use crate::network::forward::{CONNECT_TIME_MAX, connect_as, lock, outside_client};
 use crate::network::instance::NetworkSpec;
 use crate::network::links::Link;
-use crate::network::plan::{Plan, Setup, host_name};
+use crate::network::plan::{Plan, Setup, Uplink, host_name};
 use crate::network::protocol::{Call, Files, Request};
 use crate::network::router::Status;
 use crate::network::uplink::{NetworkSupport, detect_network_support};
@@ -66,10 +66,13 @@ impl Network {
         let node_ip = plan.machine_ips.first().copied();
         let before = sent.take().filter(|_| self.is_running());
         let uplink = match (uplink, &before) {
-            // A way to the outside that is missing for a moment is no reason for a new router.
-            (None | Some(Uplink::None), Some((setup, _))) => setup.uplink,
-            (Some(uplink), _) => uplink,
+            (Some(uplink), _) | (None, &Some((Setup { uplink, .. }, _))) => uplink,
             (None, None) => self.detect_uplink().await?,
+        };
+        // A way to the outside that is missing for a moment is no reason for a new router.
+        let uplink = match (uplink, self.config.network) {
+            (Uplink::None, NetworkMode::Auto) => self.status().await.map_or(uplink, |it| it.uplink),
+            _ => uplink,
         };
         let config = &self.config;
         let setup = Setup {
@@ -256,7 +259,7 @@ impl Network {
                         ErrorKind::WouldBlock | ErrorKind::NotFound | ErrorKind::ConnectionRefused
                     ) =>
                 {
-                    sleep(RETRY_PAUSE).await
+                    sleep(RETRY_PAUSE).await;
                 }
                 socket => break socket?,
             }

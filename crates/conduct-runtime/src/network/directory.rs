@@ -157,7 +157,11 @@ impl Directory {
                 let exposed = release.endpoints.iter().filter(|(_, it)| it.is_exposed);
                 let exposed =
                     exposed.filter_map(|(name, it)| Some((it.transport, instance.port(name)?)));
-                let published = release.published.iter().map(|it| (it.transport, it.target));
+                let published = release
+                    .published
+                    .iter()
+                    .filter(|it| it.scope != PortScope::Node)
+                    .map(|it| (it.transport, it.target));
                 targets.extend(
                     exposed.chain(published).map(|(by, port)| (instance.address, by, port)),
                 );
@@ -189,7 +193,7 @@ impl Directory {
         for release in &self.plan.releases {
             for instance in release.instances.iter().filter(|it| it.address == subnet.host()) {
                 for (name, endpoint) in &release.endpoints {
-                    let Some(port @ 1..) = instance.port(name) else { continue };
+                    let Some(port) = instance.port(name) else { continue };
                     let target = vec![SocketAddr::new(*host_ip, port)];
                     add(false, endpoint.transport, (subnet.host().into(), port), target, true);
                 }

@@ -26,13 +26,16 @@ const INSTANCE_TTL_SECONDS: u32 = 1;
 /// As in the C library.
 const NAME_SERVERS_MAX: usize = 3;
 const NAME_SERVER_TIME_MAX: Duration = Duration::from_secs(2);
-/// Queries of one instance that wait for the outside. More fail, so that other instances get answers.
-const QUERIES_PER_CALLER_MAX: usize = 64;
+/// Queries that wait for the outside. More fail, so that the names of the cluster still get answers, and
+/// so do other systems.
+const QUERIES_MAX: usize = 192;
+const QUERIES_PER_SYSTEM_MAX: usize = 96;
 
 struct NameServer {
     directory: watch::Receiver<Arc<Directory>>,
     forwarder: Arc<Forwarder>,
-    shares: Mutex<BTreeMap<Ipv4Addr, Arc<Semaphore>>>,
+    queries: Semaphore,
+    shares: Mutex<BTreeMap<String, Arc<Semaphore>>>,
 }
 
 pub(super) fn start(
@@ -43,7 +46,12 @@ pub(super) fn start(
     let udp = std::net::UdpSocket::bind(address)?;
     udp.set_nonblocking(true)?;
     let (udp, tcp) = (UdpSocket::from_std(udp)?, TcpListener::from_std(bind(address)?)?);
-    let server = Arc::new(NameServer { directory, forwarder, shares: Mutex::default() });
+    let server = Arc::new(NameServer {
+        directory,
+        forwarder,
+        queries: Semaphore::new(QUERIES_MAX),
+        shares: Mutex::default(),
+    });
     tokio::spawn(dns::serve(udp, tcp, move |query, by, caller| {
         Arc::clone(&server).answer(query, by, caller)
     }));
@@ -71,7 +79,7 @@ impl NameServer {
                 Some(found) => found,
                 // A query is a way to send data.
                 None if !release.has_outside => Err(ResponseCode::NXDomain),
-                None => match self.forward(caller, release, &bytes, transport).await {
+                None => match self.forward(release, &bytes, transport).await {
                     Some(response) => return Some(response),
                     None => Err(ResponseCode::ServFail),
                 },
@@ -98,14 +106,17 @@ impl NameServer {
     /// Asks from the node's network, so the node's name servers may be on its loopback.
     async fn forward(
         &self,
-        caller: Ipv4Addr,
         release: &Release,
         query: &[u8],
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        let new_share = || Arc::new(Semaphore::new(QUERIES_PER_CALLER_MAX));
-        let share = Arc::clone(lock(&self.shares).entry(caller).or_insert_with(new_share));
-        let _permit = share.try_acquire().ok()?;
+        let share = {
+            let mut shares = lock(&self.shares);
+            shares.retain(|_, it| Arc::strong_count(it) > 1);
+            let new = || Arc::new(Semaphore::new(QUERIES_PER_SYSTEM_MAX));
+            Arc::clone(shares.entry(release.system.clone()).or_insert_with(new))
+        };
+        let _permits = (share.try_acquire().ok()?, self.queries.try_acquire().ok()?);
         let servers = match release.name_servers.is_empty() {
             true => name_servers(&read_node_file(RESOLV_CONF).ok()?),
             false => release.name_servers.clone(),

@@ -27,6 +27,8 @@ use crate::network::plan::ENTRY_PORT;
 pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 /// Connections to one port. More wait in the kernel.
 const CONNECTIONS_MAX: usize = 4096;
+/// All published ports of all nodes share the entry, and have their own limits.
+const ENTRY_CONNECTIONS_MAX: usize = 262_144;
 /// Connections of one instance to programs of its node. More are reset.
 const CONNECTIONS_PER_CALLER_MAX: usize = 1024;
 /// Instances that are tried for one connection.
@@ -40,7 +42,7 @@ const UDP_BYTES_MAX: usize = 65_536;
 
 /// Silence after which the kernel checks that a caller still exists.
 const KEEP_ALIVE_TIME: Duration = Duration::from_secs(60);
-const PIPE_BYTES: usize = 256 * 1024;
+const PIPE_BYTES: usize = 128 * 1024;
 const UNUSED_PIPES_MAX: usize = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -112,7 +114,7 @@ impl Forwarder {
                 true => self.outside.run(move || bind(port.address)).await?,
                 false => bind(port.address)?,
             };
-            listen(socket, move |caller, source| {
+            listen(socket, CONNECTIONS_MAX, move |caller, source| {
                 let targets = current.borrow().clone();
                 Arc::clone(&forwarder).serve(port, caller, source.ip(), targets)
             })?
@@ -145,7 +147,8 @@ impl Forwarder {
                 forwarder.join(&caller, &target).await
             }
         };
-        listen(bind((self.subnet.gateway(), ENTRY_PORT).into())?, serve).map(drop)
+        listen(bind((self.subnet.gateway(), ENTRY_PORT).into())?, ENTRY_CONNECTIONS_MAX, serve)
+            .map(drop)
     }
 
     pub(super) async fn socket(
@@ -191,8 +194,6 @@ impl Forwarder {
         client: IpAddr,
         targets: Vec<SocketAddr>,
     ) -> io::Result<()> {
-        SockRef::from(&caller)
-            .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEP_ALIVE_TIME))?;
         let is_greedy = lock(&self.callers)
             .get(&client)
             .is_some_and(|it| it.len() >= CONNECTIONS_PER_CALLER_MAX);
@@ -361,6 +362,7 @@ async fn return_datagrams(
 
 fn listen<F>(
     socket: std::net::TcpListener,
+    connections_max: usize,
     serve: impl Fn(TcpStream, SocketAddr) -> F + Send + Sync + 'static,
 ) -> io::Result<JoinHandle<()>>
 where
@@ -368,14 +370,16 @@ where
 {
     let listener = Listener {
         socket: TcpListener::from_std(socket)?,
-        connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        connections: Arc::new(Semaphore::new(connections_max)),
         when_full: WhenFull::Wait,
         tasks: TaskTracker::new(),
         shutdown: CancellationToken::new(),
     };
     Ok(tokio::spawn(listener.run(move |socket, source| {
-        let served = serve(socket, source);
-        async { Ok(served.await?) }
+        let kept = SockRef::from(&socket)
+            .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEP_ALIVE_TIME));
+        let served = kept.map(|()| serve(socket, source));
+        async { Ok(served?.await?) }
     })))
 }
 

@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use conduct_model::{BundleId, Descriptor, InstanceId, Subnet, Transport};
+use conduct_model::{BundleId, Descriptor, FileSystemType, InstanceId, Subnet, Transport};
 use conduct_node::runtime::Ports;
 use nix::errno::Errno;
 use nix::libc;
@@ -53,6 +53,12 @@ pub(crate) struct NetworkSpec {
 impl NetworkSpec {
     pub(crate) fn gateway(&self) -> Ipv4Addr {
         Subnet::of(self.address).gateway()
+    }
+
+    /// In the network of this thread.
+    pub(crate) fn set_sysctls(&self) -> Result<(), String> {
+        let set = self.sysctls.iter().try_for_each(|(name, value)| sysctl(name, value));
+        set.map_err(|why| format!("{why}; correct the sysctls of the service"))
     }
 
     pub(super) fn host_ports(&self) -> impl Iterator<Item = (Transport, u16, SocketAddr)> {
@@ -113,8 +119,7 @@ pub(crate) fn enter_own_network(folder: &RunFolder, spec: &NetworkSpec) -> io::R
         true => "link set lo up\nroute delete local 127.0.0.0/8 dev lo table local\n",
         false => "link set lo up\n",
     })?;
-    files.ask_blocking::<()>(&Request::Attach(spec.instance))?;
-    spec.sysctls.iter().try_for_each(|(name, value)| sysctl(name, value))
+    files.ask_blocking(&Request::Attach(spec.instance))
 }
 
 /// A network in a new user namespace. This process stays outside of that, so a child creates both.
@@ -165,7 +170,11 @@ pub(crate) fn write_name_files(
     if let Some(network) = network {
         // Plain processes keep the host name of the node. A program can bind to all its names.
         let node = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
-        let names = [network.host_name.clone(), node].into_iter().filter(|it| it != "localhost");
+        let has_process = descriptor
+            .main_components()
+            .any(|(_, it)| it.file_system_type == FileSystemType::Universal);
+        let node = Some(node).filter(|it| has_process && it != "localhost");
+        let names = [network.host_name.clone()].into_iter().chain(node);
         let names = names.chain(descriptor.hostnames.iter().map(ToString::to_string));
         hosts.extend(names.map(|name| format!("{own_ip} {name}\n")));
         hosts.insert_str(0, "127.0.0.1 localhost\n::1 ip6-localhost ip6-loopback\n");

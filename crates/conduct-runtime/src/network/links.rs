@@ -52,8 +52,8 @@ impl Link {
 pub(super) struct Links(BTreeMap<Subnet, Path>);
 
 struct Path {
-    /// Rounds of probes since the last answer. `None` before the first one.
-    unanswered: Option<u8>,
+    /// Rounds of probes since the last answer.
+    unanswered: u8,
     is_core: bool,
     via: Option<Subnet>,
     chosen_at: Duration,
@@ -81,7 +81,7 @@ impl Links {
         for Peer { subnet, is_core, .. } in peers.iter().cloned() {
             let (via, direct_answer_at, answer, mtu_check) = Default::default();
             let new = Path {
-                unanswered: None,
+                unanswered: 0,
                 is_core,
                 via,
                 chosen_at: now,
@@ -125,21 +125,18 @@ impl Links {
                     ..*path
                 };
             }
-            path.unanswered = path.unanswered.map(|it| it.saturating_add(1));
+            path.unanswered = path.unanswered.saturating_add(1);
             probes.push((to.probe(), SMALL_BYTES));
             probes.extend(via.map(|_| (to.gateway(), SMALL_BYTES)));
             match path.mtu_check {
-                Some((at, found)) if now < at + MTU_CHECK_INTERVAL => {
-                    if now >= at + PROBE_INTERVAL && works {
-                        path.mtu_bytes = Some(found);
-                    }
-                }
-                _ if works => {
+                _ if !works => {}
+                Some((at, _)) if now < at + PROBE_INTERVAL => {}
+                Some((at, found)) if now < at + MTU_CHECK_INTERVAL => path.mtu_bytes = Some(found),
+                _ => {
                     path.mtu_check = Some((now, MTU_BYTES_MIN));
                     let sizes = (MTU_BYTES_MIN..=MTU_BYTES_MAX).step_by(MTU_STEP_BYTES);
                     probes.extend(sizes.skip(1).map(|bytes| (to.gateway(), bytes)));
                 }
-                _ => {}
             }
         }
         probes
@@ -158,7 +155,7 @@ impl Links {
         else {
             return;
         };
-        path.unanswered = Some(0);
+        path.unanswered = 0;
         if from == subnet.probe() {
             path.direct_answer_at = Some(now);
         }
@@ -170,12 +167,12 @@ impl Links {
         }
     }
 
-    /// The nodes that have answered before, and now do so on no path.
+    /// The nodes that answer on no path.
     pub(super) fn lost(&self, now: Duration) -> BTreeSet<Subnet> {
         let lost = self
             .0
             .iter()
-            .filter(|(_, it)| it.unanswered > Some(UNANSWERED_MAX) && it.round_trip(now).is_none());
+            .filter(|(_, it)| it.unanswered > UNANSWERED_MAX && it.round_trip(now).is_none());
         lost.map(|(subnet, _)| *subnet).collect()
     }
 

@@ -31,7 +31,7 @@ mod uplink;
 pub use control::{Network, connection_owner, end_router, tunnel_key};
 pub use links::Link;
 pub use plan::{
-    DOMAIN, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, host_name,
+    DOMAIN, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, Uplink, host_name,
 };
 pub use uplink::{NetworkSupport, colliding_route, detect_network_support};
 

@@ -9,8 +9,6 @@ use conduct_model::{AddressRange, BundleId, InstanceId, PublishedPort, Subnet, T
 use conduct_node::runtime::Ports;
 use serde::{Deserialize, Serialize};
 
-use crate::config::Uplink;
-
 /// Service names are host names with this ending.
 pub const DOMAIN: &str = ".conduct";
 
@@ -18,6 +16,16 @@ pub const DOMAIN: &str = ".conduct";
 pub(super) const PROBE_PORT: u16 = 7;
 /// and pass on connections that keep the address of their caller.
 pub(super) const ENTRY_PORT: u16 = 9;
+
+/// How outgoing connections leave the network of containers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Uplink {
+    Veth,
+    Pasta,
+    /// Instances reach only services.
+    None,
+}
 
 /// What a router is started with. It ends when the daemon wants another setup.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +51,7 @@ pub struct Plan {
     pub peers: Vec<Peer>,
     /// The peers whose daemons do not answer.
     pub silent: BTreeSet<Subnet>,
-    /// The addresses of all members. Instances reach only `public_ports` there.
+    /// The addresses of all members, and those for broadcasts. Instances reach only `public_ports` there.
     pub node_ips: BTreeSet<Ipv4Addr>,
     /// All addresses of this machine but loopback, the one for `host.docker.internal` first.
     pub machine_ips: Vec<Ipv4Addr>,
@@ -163,7 +171,7 @@ impl PlannedInstance {
     /// The port of an endpoint at [`PlannedInstance::address`].
     pub(super) fn port(&self, endpoint: &str) -> Option<u16> {
         let ports = self.ports.get(endpoint)?;
-        Some(if self.has_own_network() { ports.bind } else { ports.host })
+        Some(if self.has_own_network() { ports.bind } else { ports.host }).filter(|it| *it != 0)
     }
 }
 

@@ -30,7 +30,6 @@ use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::config::Uplink;
 use crate::folder::{RunFolder, read_json};
 use crate::isolation::enter_user_namespace;
 use crate::network::conntrack::forget_flows;
@@ -40,9 +39,9 @@ use crate::network::forward::{Forwarder, OpenPort, Port, lock};
 use crate::network::instance::NetworkSpec;
 use crate::network::links::{Link, Links, MTU_BYTES_MAX, PROBE_INTERVAL, SMALL_BYTES};
 use crate::network::namespace::{Outside, ip, namespace_of, nft, reset_settings, sysctl, within};
-use crate::network::plan::{PROBE_PORT, Peer, Plan, Readiness, Setup};
+use crate::network::plan::{PROBE_PORT, Peer, Plan, Readiness, Setup, Uplink};
 use crate::network::protocol::{Call, Files, Request};
-use crate::network::rules::{LOCAL_MARK, rules};
+use crate::network::rules::{CLOSED, LOCAL_MARK, rules};
 use crate::network::tunnel::{Tunnel, forbid_fragments, known_mtu_bytes};
 use crate::network::uplink::{Pasta, add_veth_pair, remove_veth_pair, veth_pair};
 use crate::processes::{ROUTER_NAME, shim_of};
@@ -55,11 +54,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_TIME_MAX: Duration = Duration::from_secs(3);
 /// The headers of IP and UDP.
 const PROBE_HEADER_BYTES: u16 = 28;
+const FRAGMENT_BYTES_MAX: usize = 64 << 20;
 /// The kernel should end any instance before the network of all of them.
 const OOM_SCORE: i32 = -900;
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(super) struct Status {
+    pub(super) uplink: Uplink,
     pub(super) links: Vec<Link>,
     /// Why the node has no tunnel.
     pub(super) tunnel_problem: Option<String>,
@@ -71,6 +72,11 @@ pub(super) struct Status {
 pub(crate) fn router_main(folder: PathBuf) -> ExitCode {
     let report =
         |result: Result<(), String>| writeln!(io::stdout(), "{}", serde_json::json!(result));
+    // The daemon starts another router. One that has lost a task would only seem to work.
+    std::panic::set_hook(Box::new(|panic| {
+        log(&io::Error::other(panic.to_string()));
+        std::process::abort();
+    }));
     let run = || {
         let (setup, plan): (Setup, Plan) = serde_json::from_reader(io::stdin().lock())?;
         let files = Files(folder);
@@ -136,7 +142,11 @@ fn enter_namespace(setup: &Setup) -> io::Result<Outside> {
     let outside = Outside::start()?;
     unshare(CloneFlags::CLONE_NEWNET)?;
     reset_settings(setup.host_ip.is_loopback())?;
+    nft(CLOSED)?;
     sysctl("net.ipv4.ip_forward", "1")?;
+    // Incomplete datagrams of all instances share one memory. Older kernels show only root its settings.
+    let _ = sysctl("net.ipv4.ipfrag_time", "2");
+    let _ = sysctl("net.ipv4.ipfrag_high_thresh", &FRAGMENT_BYTES_MAX.to_string());
     // Each refused datagram is reported to its sender.
     sysctl("net.ipv4.icmp_ratelimit", "0")?;
     let Setup { range, subnet, .. } = setup;
@@ -236,7 +246,7 @@ impl Router {
         })?;
         let setup = router.setup.clone();
         for (instance, _) in router.outside.run(move || running_instances(&setup)).await? {
-            router.connect(instance).await.map(drop).unwrap_or_else(|it| log(&it));
+            router.connect(instance).await.map_or_else(|it| log(&it), drop);
         }
         router.apply().await?;
         tokio::spawn(Arc::clone(&router).watch_links(router.open_probe_sockets()?));
@@ -336,10 +346,13 @@ impl Router {
     }
 
     async fn status(&self) -> Status {
+        // A peer that is not probed yet must be listed too.
+        lock(&self.links).set_peers(&self.directory.borrow().plan.peers, self.started_at.elapsed());
         let applied = self.applied.lock().await;
         let closed =
             applied.closed_ports.iter().map(|(it, why)| (it.transport, it.address, why.clone()));
         Status {
+            uplink: self.setup.uplink,
             links: lock(&self.links).links(self.started_at.elapsed()),
             tunnel_problem: lock(&self.tunnel_problem).clone(),
             closed_ports: closed.collect(),
@@ -504,6 +517,14 @@ impl Router {
                     Duration::from_micros(u64::from_be_bytes(time)),
                 );
                 lock(&self.links).add_answer(*from.ip(), bytes, sent_at, self.started_at.elapsed());
+                if lock(&self.wanted).lost.contains(&Subnet::of(*from.ip()))
+                    && bytes == SMALL_BYTES
+                    && !lock(&self.links)
+                        .lost(self.started_at.elapsed())
+                        .contains(&Subnet::of(*from.ip()))
+                {
+                    self.peers_changed.notify_one();
+                }
             } else {
                 probe[0] = 1;
                 // The sender notices a lost answer.
@@ -540,7 +561,6 @@ impl Router {
                 let lost = lock(&self.links).lost(now);
                 if lost != lock(&self.wanted).lost {
                     self.change(|it| it.lost = lost);
-                    self.apply().await?;
                 }
                 for (to, bytes) in probes {
                     let socket = if to == Subnet::of(to).probe() { &direct } else { &routed };
@@ -550,6 +570,11 @@ impl Router {
             };
             let problem = follow.await.err().map(|it| it.to_string());
             *lock(&self.tunnel_problem) = problem;
+            // Probes must not wait for the rules. The daemon gets the same error with its next plan.
+            if self.applied.try_lock().is_ok_and(|it| it.version != lock(&self.wanted).version) {
+                let router = Arc::clone(&self);
+                tokio::spawn(async move { router.apply().await });
+            }
             if timeout(PROBE_INTERVAL, self.peers_changed.notified()).await.is_err()
                 && let Ok(mut applied) = self.applied.try_lock()
                 && !applied.closed_ports.is_empty()

@@ -13,14 +13,23 @@ use conduct_model::{Subnet, Transport};
 
 use crate::network::directory::{Directory, service_keys, serving};
 use crate::network::instance::NODE_AT_LOCALHOST;
-use crate::network::plan::{DOMAIN, ENTRY_PORT, PROBE_PORT, Readiness, Release};
+use crate::network::plan::{DOMAIN, ENTRY_PORT, PROBE_PORT, Readiness, Release, Uplink};
 
 /// Packets with this mark go to a socket of the router, whatever their address is.
 pub(super) const LOCAL_MARK: u32 = 1;
 
-/// Link-local addresses, and the other addresses at which clouds tell a machine its credentials.
-const NEVER_OUTSIDE: &str =
-    "127.0.0.0/8, 169.254.0.0/16, 168.63.129.16, 100.100.100.200, 192.0.0.192, 198.19.0.0/16";
+/// For a router that is still connecting the instances of the one before.
+pub(super) const CLOSED: &str = "table ip conduct {
+    chain forward { type filter hook forward priority 0; policy drop; }
+    chain input { type filter hook input priority 0; policy drop; }
+}\n";
+
+/// Link-local and multicast addresses, and the other addresses at which clouds tell a machine its credentials.
+const NEVER_OUTSIDE: &str = "127.0.0.0/8, 169.254.0.0/16, 168.63.129.16, 100.100.100.200, 192.0.0.192, 198.19.0.0/16, 224.0.0.0/3";
+
+/// For the DNS queries of one instance, and its connections for them.
+const QUERY_RATE_MAX: &str = "2000/second burst 200 packets";
+const STREAM_RATE_MAX: &str = "20/second burst 50 packets";
 
 const TARGET: &str = "ip daddr . meta l4proto . th dport";
 const TARGET_TYPE: &str = "ipv4_addr . inet_proto . inet_service";
@@ -86,6 +95,11 @@ impl<'a> Table<'a> {
         let (gateway, probe, host) = (subnet.gateway(), subnet.probe(), subnet.host());
         let [status, locator] = setup.node_services.map(|it| it.port());
         let machine = plan.machine_ips.iter();
+        // Pasta binds the source port of a datagram on the node, where it could be that of the daemon.
+        let pasta_ports = match setup.uplink {
+            Uplink::Pasta => "oifname eth0 meta l4proto udp masquerade to :61000-65095",
+            Uplink::Veth | Uplink::None => "",
+        };
         self.set("nodes", "ipv4_addr", plan.node_ips.iter().chain(machine));
         self.set(
             "public",
@@ -97,7 +111,9 @@ impl<'a> Table<'a> {
         let selves: Vec<_> = own.map(|it| format!("{0} . {0}", it.address)).collect();
         self.set("selves", "ipv4_addr . ipv4_addr", selves);
         self.text += &format!(
-            r#"chain refuse {{
+            r#"set queries {{ type ipv4_addr; size 4096; flags dynamic, timeout; timeout 1m; }}
+            set streams {{ type ipv4_addr; size 4096; flags dynamic, timeout; timeout 1m; }}
+            chain refuse {{
                 meta l4proto tcp reject with tcp reset
                 reject
             }}
@@ -116,12 +132,15 @@ impl<'a> Table<'a> {
             }}
             chain sources {{
                 type nat hook postrouting priority 100
+                {pasta_ports}
                 oifname "eth0" masquerade
                 ip saddr . ip daddr @selves oifname "i*" snat to {gateway}
             }}
             chain forward {{
                 type filter hook forward priority 0; policy drop
                 tcp flags syn tcp option maxseg size set rt mtu
+                # Anybody can write an ICMP error about the connection of others.
+                iifname "i*" meta l4proto icmp ct state related goto from_instances
                 ct state established,related accept
                 ct state invalid drop
                 oifname "lo" goto refuse
@@ -130,6 +149,9 @@ impl<'a> Table<'a> {
             }}
             chain input {{
                 type filter hook input priority 0; policy drop
+                iifname "i*" ct state related drop
+                iifname "i*" ip daddr {gateway} udp dport 53 update @queries {{ ip saddr limit rate over {QUERY_RATE_MAX} }} drop
+                iifname "i*" ip daddr {gateway} tcp dport 53 ct state new update @streams {{ ip saddr limit rate over {STREAM_RATE_MAX} }} drop
                 ct state established,related accept
                 iifname "lo" accept
                 iifname "eth0" drop

@@ -18,9 +18,10 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 
-use crate::config::{NetworkMode, RuntimeConfig, Uplink};
+use crate::config::{NetworkMode, RuntimeConfig};
 use crate::error::RuntimeError;
 use crate::network::namespace::{as_administrator, ip, nft, run, sysctl, tool};
+use crate::network::plan::Uplink;
 
 /// The node knows the router behind the interface `conductN` as this address plus N.
 const OUTSIDE_IPS: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 0);

@@ -126,6 +126,7 @@ impl Shim {
         write_json(&folder.shim_pid(), &std::process::id())?;
         if let Some(network) = &spec.network {
             enter_own_network(&folder, network).map_err(RuntimeError::Network)?;
+            network.set_sysctls().map_err(RuntimeError::Shim)?;
         }
         // Init is a copy of this process. It must not inherit the socket and the log.
         let isolation = spec.isolation.as_ref().map(Isolation::create).transpose();

@@ -53,7 +53,7 @@ fn version(file: &Path) -> Option<(SystemTime, u64, u64)> {
     Some((found.modified().ok()?, found.len(), found.ino()))
 }
 
-pub(crate) fn read(file: &Path) -> io::Result<BTreeSet<SocketAddr>> {
+fn read(file: &Path) -> io::Result<BTreeSet<SocketAddr>> {
     match fs::metadata(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
         Err(error) => return Err(error),

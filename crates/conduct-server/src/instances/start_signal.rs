@@ -54,7 +54,7 @@ async fn signal(
     let named = query.instance.map(|id| id.parse()).transpose();
     let named = named.map_err(|error: conduct_model::RequestIdError| ApiError::malformed(error))?;
     let (view, bundle) = app.bundle(&caller, &name).await?;
-    let instance = find_sender(&app, &view, bundle, caller.connection, named)?;
+    let instance = find_sender(&app, &view, bundle, caller.connection, named).await?;
     let command = Command::SignalStarted { instance };
     // Instances may send the same headers with every signal, so these name no request.
     let request = random_id();
@@ -66,7 +66,7 @@ async fn signal(
 
 /// Finds out which instance of the bundle opened the connection. A caller that has closed it already
 /// cannot be identified, and is refused.
-fn find_sender(
+async fn find_sender(
     app: &App,
     view: &View,
     bundle: BundleId,
@@ -85,8 +85,10 @@ fn find_sender(
     if instances.is_empty() {
         return Err(ApiError::not_found(format!("no instance of bundle {bundle} is on this node")));
     }
+    let runs = app.runtime.runs().to_owned();
     let sender =
-        connection_owner(app.runtime.runs(), connection.source, connection.destination, &instances);
+        move || connection_owner(&runs, connection.source, connection.destination, &instances);
+    let sender = tokio::task::spawn_blocking(sender).await.map_err(ApiError::internal)?;
     sender.filter(|sender| named.is_none_or(|it| it == *sender)).ok_or_else(|| {
         let text = "the caller is no instance of this bundle";
         ApiError::new(StatusCode::FORBIDDEN, "forbidden", text)

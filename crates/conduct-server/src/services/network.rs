@@ -21,11 +21,11 @@ use conduct_runtime::{
     Hook, Link, NetworkMode, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release,
     host_name, tunnel_key,
 };
+use nix::ifaddrs::getifaddrs;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::base::app::{App, host_of, loaded_at};
-use crate::base::cuts;
 use crate::base::node::random_id;
 use crate::base::peer_access::Need;
 use crate::base::peer_server::PeerServer;
@@ -36,6 +36,8 @@ use crate::services::ingress::is_silent;
 use crate::services::proxies::Proxies;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The machine can get new addresses, which instances must not reach.
+const ADDRESSES_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a check waits for paths that are not known yet. A request to a peer may take five seconds.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(3500);
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
@@ -56,7 +58,8 @@ pub(super) async fn follow_view(app: App) {
         is_needed = is_needed || needs_router(&view) || network.is_running();
         let is_needed = is_needed && app.settings.network_mode != NetworkMode::Host;
         let result = if is_needed { network.refresh().await } else { Ok(()) };
-        if is_needed {
+        // A router that has not taken the plan still leads connections to the instances of the old one.
+        if is_needed && (result.is_ok() || !network.is_running()) {
             app.part::<Proxies>().applied_in_daemon("network", view.routing_version);
         }
         let has_subnet = subnet_of(&view, view.node, app.settings.network_range).is_some();
@@ -72,6 +75,7 @@ pub(super) async fn follow_view(app: App) {
         }
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
+            () = sleep(ADDRESSES_CHECK_INTERVAL), if is_needed => {}
             () = network.ended(), if is_needed && result.is_ok() => {
                 tracing::warn!("the router has ended, and starts again");
                 sleep(CHECK_PAUSE).await;
@@ -85,21 +89,22 @@ pub(super) async fn grant_subnets(app: App) {
     let mut views = app.node.views();
     loop {
         let view = Arc::clone(&views.borrow_and_update());
-        let waiting = view.members.iter().filter(|(_, it)| it.subnets.is_empty());
-        let mut waiting = waiting.filter_map(|(key, it)| Some((*key, it.tunnel?.range.subnets())));
-        let Some((node, subnets)) = waiting.next().filter(|_| view.is_first_voter()) else {
-            if views.changed().await.is_err() {
+        let waiting =
+            view.members.iter().filter(|(_, it)| it.subnets.is_empty() && it.tunnel.is_some());
+        let (subnets, mut has_failed) = (app.settings.network_range.subnets(), false);
+        for (&node, _) in waiting.filter(|_| view.is_first_voter()) {
+            let request = random_id();
+            let Ok(outcome) =
+                app.node.command(request, Command::GrantSubnet { node, subnets }).await
+            else {
                 return;
+            };
+            if let Err(error) = app.outcome(request, outcome) {
+                tracing::info!(node = host_of(&view, node), ?error, "node got no subnet yet");
+                has_failed = true;
             }
-            continue;
-        };
-        let request = random_id();
-        let Ok(outcome) = app.node.command(request, Command::GrantSubnet { node, subnets }).await
-        else {
-            return;
-        };
-        if let Err(error) = app.outcome(request, outcome) {
-            tracing::info!(node = host_of(&view, node), ?error, "node got no subnet yet");
+        }
+        if has_failed {
             sleep(RETRY_PAUSE).await;
         } else if views.changed().await.is_err() {
             return;
@@ -158,10 +163,8 @@ fn plan(view: &View, settings: &Settings) -> Result<Plan, String> {
     })?;
     let subnets = view.members.keys().filter_map(|it| Some((*it, subnet_of(view, *it, range)?)));
     let subnets: BTreeMap<NodeKey, Subnet> = subnets.collect();
-    let cut = settings.cut_file.as_deref().and_then(|it| cuts::read(it).ok()).unwrap_or_default();
     let peer = |(key, it): (&NodeKey, &MemberView)| {
         let subnet = *subnets.get(key).filter(|_| *key != view.node)?;
-        it.address.filter(|it| !cut.contains(it))?;
         Some(Peer {
             public_key: it.tunnel?.public_key,
             endpoint: tunnel_endpoint(it)?,
@@ -175,6 +178,11 @@ fn plan(view: &View, settings: &Settings) -> Result<Plan, String> {
     };
     let machine: Vec<IpAddr> = machine_addresses().collect();
     let own = [settings.ip].into_iter().chain(machine.iter().copied());
+    let broadcasts = getifaddrs().into_iter().flatten().filter_map(|it| {
+        let (ip, mask) = (it.address?.as_sockaddr_in()?.ip(), it.netmask?.as_sockaddr_in()?.ip());
+        // A link between two addresses has none.
+        (mask.to_bits().count_zeros() > 1).then(|| ip | !mask)
+    });
     let mut bundles: Vec<_> = view.bundles.iter().collect();
     // Of two systems that publish the same port, the one that was loaded first keeps it.
     bundles.sort_by_key(|(_, it)| loaded_at(it));
@@ -216,7 +224,12 @@ fn plan(view: &View, settings: &Settings) -> Result<Plan, String> {
             .filter(|(it, _)| is_silent(&view.members[it]))
             .map(|(_, it)| *it)
             .collect(),
-        node_ips: view.members.values().filter_map(|it| v4(it.address?.ip())).collect(),
+        node_ips: view
+            .members
+            .values()
+            .filter_map(|it| v4(it.seen_at?))
+            .chain(broadcasts)
+            .collect(),
         machine_ips: own.filter_map(v4).filter(|it| !it.is_loopback()).collect(),
         public_ips: public_ips(ingress.map_or(settings.ip, |it| it.ip), &machine),
         public_ports,
@@ -284,7 +297,7 @@ impl Planner<'_> {
                 Some(PlannedInstance {
                     host_name: host_name(descriptor.service().unwrap_or(&descriptor.name), *id),
                     address: it.address.unwrap_or(subnet.host()),
-                    node_ip: it.host?.to_canonical(),
+                    node_ip: self.view.members.get(&it.node)?.seen_at?,
                     readiness: match it.state {
                         _ if is_serving && it.active => Readiness::Ready,
                         InstanceState::Starting if is_serving => Readiness::Starting,
@@ -386,6 +399,10 @@ impl PeerRequest for Links {
                 Some(_) if member.subnets.is_empty() => {
                     Some(format!("{to} has no subnet yet; it gets one from a quorum"))
                 }
+                Some(it) if works.is_none() && is_silent(member) => Some(format!(
+                    "the daemon of {to} does not answer either; if it runs, open UDP port {} and the port of the cluster there",
+                    it.port
+                )),
                 Some(_) => None,
             };
             NetworkLink {

@@ -66,7 +66,7 @@ impl Tunnel {
         if self.peers.len() < peers.len() {
             let (cores, agents): (Vec<_>, Vec<_>) = peers.iter().partition(|it| it.is_core);
             for peer in cores.into_iter().chain(agents) {
-                // An agent must not lock another node out by reporting the key of that node.
+                // An agent must not lock out a core node, or a connected one, by reporting its key.
                 if self.peers.iter().all(|it| it.public_key != peer.public_key) {
                     self.peers.push(peer.clone());
                 }

@@ -128,7 +128,6 @@ impl UserTunnel {
     }
 
     /// A packet that cannot be sent is lost, as anywhere else on its way.
-    #[expect(clippy::needless_pass_by_value, reason = "the result is used up")]
     fn send(&self, result: TunnResult<'_>, to: SocketAddr) -> bool {
         let TunnResult::WriteToNetwork(datagram) = result else { return false };
         let _ = self.socket.send_to(datagram, to);
