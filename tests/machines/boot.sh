@@ -23,6 +23,8 @@ mount -t tmpfs -o mode=755 tmpfs dev
 for device in null zero full random urandom tty; do
     cp -a "/dev/$device" dev/
 done
+mkdir dev/net
+mknod -m 666 dev/net/tun c 10 200
 mkdir dev/pts
 mount -t devpts -o newinstance,ptmxmode=0666,mode=620,gid=5 devpts dev/pts
 ln -s pts/ptmx dev/ptmx

@@ -432,6 +432,16 @@ fn check_network(settings: &Settings) -> Finding {
         }
         Err(why) => return warning(SUBJECT, format!("could not read the routes: {why}")),
     }
+    if let Err(why) = fs::File::options().read(true).write(true).open("/dev/net/tun")
+        && settings.network_mode != NetworkMode::Host
+        && !settings.ip.is_loopback()
+        && !Path::new("/sys/module/wireguard").exists()
+    {
+        let text = format!(
+            "containers may not reach other nodes: /dev/net/tun: {why}; provide that device, or run: modprobe wireguard"
+        );
+        return warning(SUBJECT, text);
+    }
     if settings.duty == Duty::Core && settings.ingress.is_none() {
         return ok(SUBJECT, "this node runs no instances");
     }
