@@ -564,7 +564,9 @@ impl Router {
                 }
                 for (to, bytes) in probes {
                     let socket = if to == Subnet::of(to).probe() { &direct } else { &routed };
-                    self.send_probe(socket, (to, bytes), &peers).await;
+                    let via = links.iter().find(|it| it.to == Subnet::of(to)).and_then(|it| it.via);
+                    let next = peers.iter().find(|it| it.subnet == via.unwrap_or(Subnet::of(to)));
+                    self.send_probe(socket, (to, bytes), next).await;
                 }
                 io::Result::Ok(())
             };
@@ -584,11 +586,15 @@ impl Router {
         }
     }
 
-    /// A probe that cannot be sent gets no answer.
-    async fn send_probe(&self, socket: &UdpSocket, (to, bytes): (Ipv4Addr, u16), peers: &[Peer]) {
+    /// `next` is the first peer on its way. A probe that cannot be sent gets no answer.
+    async fn send_probe(
+        &self,
+        socket: &UdpSocket,
+        (to, bytes): (Ipv4Addr, u16),
+        next: Option<&Peer>,
+    ) {
         if bytes > SMALL_BYTES
-            && let Some(&Peer { endpoint, .. }) =
-                peers.iter().find(|it| it.subnet == Subnet::of(to))
+            && let Some(&Peer { endpoint, .. }) = next
             && self.outside.run(move || known_mtu_bytes(endpoint)).await.is_ok_and(|it| it < bytes)
         {
             return;
