@@ -266,7 +266,7 @@ pub(crate) async fn stop_all(
     }
     for node in &record.nodes {
         // A daemon that was killed leaves its sockets behind.
-        for name in ["daemon.sock", "control.sock", "services.sock"] {
+        for name in ["daemon.sock", "control.sock"] {
             let socket = folder.state(node.number).join(name);
             let removed = unless_missing(fs::remove_file(&socket));
             removed.or_fail(Exit::Failed, format_args!("could not remove {}", socket.display()))?;
