@@ -130,6 +130,14 @@ impl Archive {
         Ok(archive)
     }
 
+    pub(crate) fn of_packing(
+        packing: &zip::Packing<'_>,
+        name: &str,
+        output: &mut Output,
+    ) -> Result<Archive, Failure> {
+        write_temporary(name, None, |target| bndl::write(packing, target, Style::Zip, output))
+    }
+
     pub(crate) fn of_configuration(
         packing: &zip::Packing<'_>,
         name: &str,

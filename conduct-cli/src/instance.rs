@@ -4,6 +4,7 @@ use std::io;
 
 use conduct_api::{Bundle, Execution, SessionAction, SessionFrame};
 use conduct_client::{SessionReceiver, SessionSender};
+use conduct_compose::{SIDECARS_ANNOTATION, sidecar_component};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use crate::errors::Error;
@@ -13,8 +14,12 @@ use crate::{Exit, Failure, OrFail as _, plain};
 impl Session<'_> {
     /// The instance that an id names. For a bundle, its oldest instance that is ready, or else any.
     pub(crate) async fn instance(&mut self, reference: &str) -> Result<(Bundle, Execution), Error> {
+        let host = self.host_of(reference).await?;
         // Of several releases with one name, one that runs is meant.
-        let (name, all) = (self.qualify(reference).await?, self.client()?.bundles().await?);
+        let (name, all) = (
+            self.qualify(host.as_deref().unwrap_or(reference)).await?,
+            self.client()?.bundles().await?,
+        );
         let bundle = match all.iter().find(|it| it.name() == name && it.started() > 0) {
             Some(bundle) => bundle.clone(),
             None => self.one_of(&all, &name)?,
@@ -40,7 +45,10 @@ impl Session<'_> {
         action: &SessionAction,
     ) -> Result<(SessionSender, SessionReceiver), Error> {
         let (bundle, instance) = self.instance(reference).await?;
-        let client = self.client()?;
+        let sidecars = bundle.attributes.annotations.get(SIDECARS_ANNOTATION);
+        let sidecar =
+            sidecars.and_then(|it| it.get(reference)).map(|_| sidecar_component(reference));
+        let (client, component) = (self.client()?, component.or(sidecar.as_deref()));
         Ok(client.open_session(&bundle.bundle_id, &instance.instance, component, action).await?)
     }
 }

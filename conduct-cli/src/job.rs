@@ -154,6 +154,14 @@ async fn service(
     if session.has_compose_file() && files.declares(name, session).await? {
         let mut project = files.read(&named, session).await?.project;
         project.keep_only(&named, false);
+        if project.services[0].name != name {
+            let text =
+                format!("{} is a sidecar, and a job would not have its network", plain(name));
+            let exec = session.command(&format!("exec {} COMMAND", plain(name)));
+            return Err(Failure::new(Exit::Usage, text)
+                .hint(format_args!("Run the command in an instance: {exec}"))
+                .into());
+        }
         // Another value would restart the running users of a secret, with no way back.
         if let Some(secret) =
             changed_secrets(&project.name, &project.services, session).await?.keys().next()
@@ -165,6 +173,7 @@ async fn service(
                 .into());
         }
         project.services[0].is_job = true;
+        project.services[0].sidecars.clear();
         let (bundle, configuration) =
             pack_service(&project.name, &project.services[0], sources, session).await?;
         return Ok(Some((project.name, bundle, configuration)));
@@ -209,6 +218,10 @@ async fn load_service(
     drop(volumes);
     conf.overlay(overlay(&bundle, (None, Some(&project)), options));
     conf.remove(&["annotations", conduct_compose::ANNOTATION]);
+    let sidecars = conf.remove(&["annotations", conduct_compose::SIDECARS_ANNOTATION]);
+    for name in sidecars.iter().filter_map(|it| it.as_object().ok()).flat_map(|it| it.keys()) {
+        conf.set(&["components", &conduct_compose::sidecar_component(name)], Value::null());
+    }
     for key in ["apart-from", "apart-group"] {
         conf.remove(&[key]);
     }

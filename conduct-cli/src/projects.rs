@@ -1,6 +1,7 @@
 //! The project that a command is about, and its services by their names in the Compose file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use conduct_api::{Bundle, Project, ProjectService};
 
@@ -34,7 +35,7 @@ impl Source {
         with_old: bool,
         session: &mut Session<'_>,
     ) -> Result<Source, Error> {
-        let (chosen, with_old) = match session.choose(names).await {
+        let (chosen, with_old) = match session.choose_with_hosts(names).await {
             Ok(chosen) => (chosen, with_old),
             Err(error) => (session.former_service(names).await.ok_or(error)?, true),
         };
@@ -163,6 +164,25 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// The service of the present project that has this sidecar.
+    pub(crate) async fn host_of(&mut self, sidecar: &str) -> Result<Option<String>, Error> {
+        // The next step reports a Compose file that cannot be read.
+        let Ok(Some(name)) = self.project_name().await else { return Ok(None) };
+        let client = self.client()?;
+        let project = self.answer(retry(|| client.project(&name))).await?;
+        let mut services = project.into_iter().flat_map(|it| it.services);
+        Ok(services.find(|it| it.sidecars.contains_key(sidecar)).map(|it| it.name))
+    }
+
+    /// Like [`Session::choose`], but a sidecar stands for the service in whose instances it runs.
+    pub(crate) async fn choose_with_hosts(&mut self, names: &[String]) -> Result<Chosen, Error> {
+        let mut hosts = Vec::new();
+        for name in names {
+            hosts.push(self.host_of(name).await?.unwrap_or_else(|| name.clone()));
+        }
+        self.choose(&hosts).await
+    }
+
     /// Services of the present project, all of them without names. One name may also be that of a bundle,
     /// or, where no project is present, of a project.
     pub(crate) async fn choose(&mut self, names: &[String]) -> Result<Chosen, Error> {
@@ -257,6 +277,11 @@ impl Session<'_> {
 }
 
 pub(crate) fn unknown_service(project: &Project, name: &str) -> Failure {
+    if let Some(host) = project.services.iter().find(|it| it.sidecars.contains_key(name)) {
+        let message = format!("{name} is a sidecar: it runs in the instances of {}", host.name);
+        return Failure::new(Exit::Usage, plain(&message))
+            .hint(plain(&format!("To act on both, name {}.", host.name)));
+    }
     no_service(&project.name, name, project.services.iter().map(|it| it.name.as_str()))
 }
 
@@ -276,8 +301,8 @@ pub(crate) fn release_of(service: &ProjectService, all: &[Bundle]) -> Bundle {
     found.unwrap_or_else(|| Bundle { bundle_id: service.bundle.clone(), ..Bundle::default() })
 }
 
-/// Where requests from outside reach a release.
-pub(crate) fn addresses(bundle: &Bundle, ingress: &str) -> Vec<String> {
+/// Where requests from outside reach a release, or only its instances on one `node`.
+pub(crate) fn addresses(bundle: &Bundle, node: Option<&str>, ingress: &str) -> Vec<String> {
     let (scheme, authority) = ingress.split_once("://").unwrap_or(("http", ingress));
     let (host, http_port) = authority.rsplit_once(':').unwrap_or((authority, "80"));
     let mut all = Vec::new();
@@ -290,6 +315,20 @@ pub(crate) fn addresses(bundle: &Bundle, ingress: &str) -> Vec<String> {
             );
             all.extend(path.map(|path| format!("{scheme}://{host}:{http_port}{path}")));
         }
+    }
+    let nodes = bundle.bundle_executions.iter().map(|it| it.host.as_str());
+    let nodes: BTreeSet<&str> = nodes.filter(|it| node.is_none_or(|node| node == *it)).collect();
+    for port in &bundle.bundle_config.ports {
+        let hosts = match port.scope.as_str() {
+            "node" => nodes.clone(),
+            "loopback" => ["127.0.0.1"].into(),
+            _ => [host].into(),
+        };
+        let suffix = if port.protocol == "udp" { "/udp" } else { "" };
+        all.extend(hosts.into_iter().map(|host| match host.parse() {
+            Ok(ip) => format!("{}{suffix}", SocketAddr::new(ip, port.published)),
+            Err(_) => format!("{host}:{}{suffix}", port.published),
+        }));
     }
     all
 }

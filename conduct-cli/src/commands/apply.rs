@@ -5,7 +5,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{ProjectApply, ProjectRelease, ReleaseState, ServiceAction, ServiceApply, paths};
 use conduct_client::{ByteCounter, Upload};
-use conduct_compose::{Origin, field};
+use conduct_compose::{Origin, Service, field};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -53,7 +53,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let files = args.plan.read(session).await?;
     let project = &files.project;
     if args.check {
-        let names: Vec<&str> = project.services.iter().map(|it| it.name.as_str()).collect();
+        let names: Vec<&str> =
+            project.services.iter().flat_map(Service::parts).map(|it| it.name.as_str()).collect();
         let text = format!("{} is valid: {}\n", project.name, names.join(", "));
         session.show(&text, &json!({"project": project.name, "services": names}))?;
         return Ok(Exit::Done);
@@ -77,7 +78,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let value = |name: &str| plan.secrets.get(name).map(|it| BASE64_STANDARD.encode(it));
     let request = ProjectApply {
         services: plan.steps.iter().map(|it| (it.service.name.clone(), service(it))).collect(),
-        keep: args.plan.prune.then(|| project.declared.iter().cloned().collect()),
+        keep: args.plan.prune.then(|| project.with_instances().map(str::to_owned).collect()),
         secrets: secrets.map(|(name, _)| (name.clone(), value(name))).collect(),
         no_rollback: args.no_rollback,
         deadline_ms: Some(u64::from(args.wait_timeout) * 1_000),
@@ -160,7 +161,7 @@ async fn summary(project: &str, plan: &Plan<'_>, session: &mut Session<'_>) -> R
     for step in &plan.steps {
         let bundle = bundles.iter().find(|it| it.bundle_id == step.id).cloned().unwrap_or_default();
         let (name, replicas) = (&step.service.name, bundle.scale_for(step.service.replicas));
-        let addresses = addresses(&bundle, &ingress);
+        let addresses = addresses(&bundle, None, &ingress);
         // Only a node knows whether the image brings a check. A file that switches it off has chosen so.
         let may_lack_check = step.action == ServiceAction::Replace
             && bundle.started() > 0
@@ -183,6 +184,10 @@ async fn summary(project: &str, plan: &Plan<'_>, session: &mut Session<'_>) -> R
             _ => format!("{} of {replicas}", bundle.started()),
         };
         table.row([name, &ready, &addresses.join(" ")]);
+        step.service
+            .sidecars
+            .iter()
+            .for_each(|it| table.row([&it.name, &ready, &addresses.join(" ")]));
         documents.push(json!({
             "id": step.id,
             "service": name,

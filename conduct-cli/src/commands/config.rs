@@ -30,7 +30,12 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         project.keep_only(named, true);
     }
     let (text, document) = if args.services {
-        let names: Vec<&str> = project.services.iter().map(|it| it.name.as_str()).collect();
+        let names: Vec<&str> = project
+            .services
+            .iter()
+            .flat_map(conduct_compose::Service::parts)
+            .map(|it| it.name.as_str())
+            .collect();
         (names.iter().map(|it| format!("{it}\n")).collect(), json!(names))
     } else {
         let file = project.merged_file().map_err(usage)?;

@@ -156,6 +156,17 @@ impl Deployment {
             // A release that is not running any more still has its configuration.
             let base =
                 old.or(origin.filter(|it| all.iter().any(|own| own.bundle_id == it.bundle_id)));
+            if let Some(base) = base.filter(|it| {
+                keeps_configuration
+                    && origin.is_none()
+                    && it.attributes.annotations.contains_key(conduct_compose::SIDECARS_ANNOTATION)
+            }) {
+                let message =
+                    format!("{} has sidecars, so it has several images", plain(base.name()));
+                let hint =
+                    format!("Change the Compose file, and run: {}", session.command("apply"));
+                return Err(Failure::new(Exit::Refused, message).hint(hint).into());
+            }
             let carried = match base
                 .filter(|it| keeps_configuration && it.configuration_digest.is_some())
             {

@@ -29,13 +29,14 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         let all = session.client()?.projects().await?;
         all.into_iter().map(|it| (it.clone(), it.services)).collect()
     } else {
-        match session.choose(&args.services).await? {
+        match session.choose_with_hosts(&args.services).await? {
             Chosen::Services(project, services) => vec![(project, services)],
             Chosen::Bundle(bundle) => vec![service_of(&bundle, session).await?],
         }
     };
     let (bundles, ingress) = (session.bundles().await?, session.ingress().await?);
-    let headings = ["PROJECT", "SERVICE", "INSTANCE", "IMAGE", "NODE", "STATE", "UP", "ADDRESSES"];
+    let headings =
+        ["PROJECT", "SERVICE", "INSTANCE", "IMAGE", "NODE", "STATE", "UP", "IP", "ADDRESSES"];
     let first = usize::from(!is_cluster);
     let (mut table, mut documents) = (Table::new(&headings[first..]), Vec::new());
     for (project, services) in &chosen {
@@ -52,6 +53,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
                     text("host"),
                     text("state"),
                     times::uptime(&text("startedAt")).unwrap_or_default(),
+                    text("ip"),
                     addresses.collect::<Vec<_>>().join(" "),
                 ];
                 table.row(&cells[first..]);
@@ -59,7 +61,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             }
         }
     }
-    let ids = documents.iter().filter_map(|it| it["id"].as_str());
+    let ids =
+        documents.iter().filter(|it| it["sidecarOf"].is_null()).filter_map(|it| it["id"].as_str());
     let text = if session.output.quiet {
         ids.map(|it| session.instance_id(it) + "\n").collect()
     } else {
@@ -103,14 +106,14 @@ async fn service_of(
     )?)
 }
 
-/// One for each instance. A service without any has one all the same.
+/// One for each instance, and for each of its sidecars. A service without instances has them all the same.
 fn rows(
     project: &Project,
     service: &ProjectService,
     bundles: &[Bundle],
     ingress: &str,
 ) -> Vec<Value> {
-    let row = |release: &Bundle, state: &str| {
+    let row = |release: &Bundle, node: Option<&str>, state: &str| {
         let applied = project.releases.iter().flat_map(|it| &it.services);
         let applied =
             applied.filter(|it| it.bundle == release.bundle_id).find_map(|it| it.image.as_ref());
@@ -120,7 +123,7 @@ fn rows(
             "release": release.bundle_id,
             "image": applied.or(service.image.as_ref()),
             "state": state,
-            "addresses": addresses(release, ingress),
+            "addresses": addresses(release, node, ingress),
         })
     };
     let releases = releases_of(&project.name, &service.name, bundles);
@@ -130,12 +133,25 @@ fn rows(
     let rows = instances.into_iter().map(|(release, it)| {
         let mut row = row(
             release,
+            Some(&it.host),
             if it.state == "running" && !it.is_active { "not ready" } else { &it.state },
         );
         (row["id"], row["host"], row["startedAt"]) =
             (json!(it.instance), json!(it.host), json!(it.start_time));
+        row["ip"] = json!(it.address);
         row
     });
-    let rows: Vec<Value> = rows.collect();
-    if rows.is_empty() { vec![row(&release_of(service, bundles), &service.state)] } else { rows }
+    let mut rows: Vec<Value> = rows.collect();
+    if rows.is_empty() {
+        rows.push(row(&release_of(service, bundles), None, &service.state));
+    }
+    let own = rows.clone();
+    for (name, image) in &service.sidecars {
+        rows.extend(own.iter().cloned().map(|mut row| {
+            (row["service"], row["image"], row["sidecarOf"]) =
+                (json!(name), json!(image), json!(service.name));
+            row
+        }));
+    }
+    rows
 }

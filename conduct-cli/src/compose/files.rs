@@ -213,7 +213,11 @@ impl FileOptions {
         reader.variables.values.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
         let project =
             Project::read(name, &files, (&self.profile, named), &mut reader).map_err(usage)?;
-        project.services.iter().for_each(|it| _ = reader.problems.keep(platform_of(it)));
+        project
+            .services
+            .iter()
+            .flat_map(Service::parts)
+            .for_each(|it| _ = reader.problems.keep(platform_of(it)));
         report(reader.problems, session.output)?;
         if let Some(name) = named.iter().find(|it| !project.declared.contains(*it)) {
             let failure =

@@ -2,15 +2,18 @@
 //! files give equal archives, so a service is unchanged if the cluster has its digests.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
 
 use conduct_api::{Bundle, ServiceAction};
-use conduct_bundle::archive::{CONF_NAME, FileContent, Mode, Packing, Stamp, Trailer};
+use conduct_bundle::archive::{
+    self as zip, CONF_NAME, FileContent, Limits, Mode, Packing, Stamp, Trailer,
+};
 use conduct_compose::{
-    ANNOTATION, Base, Entry, FILES, IMAGE_COMPONENT, Origin, Problems, Project, Record, Service,
-    overlay,
+    ANNOTATION, Base, Entry, IMAGE_COMPONENT, Origin, Problems, Project, Record, Service,
+    add_sidecar_image, overlay,
 };
 use conduct_hocon::Value;
 use conduct_model::{BundleId, Tag};
@@ -96,16 +99,21 @@ impl<'p> Plan<'p> {
 
         let (mut fetched, mut steps) = (Vec::<(&Service, Program)>::new(), Vec::new());
         for service in &project.services {
-            let same = fetched
-                .iter()
-                .find(|(it, _)| (&it.origin, &it.platform) == (&service.origin, &service.platform));
-            let program = match same {
-                Some((_, program)) => program.clone(),
-                None => {
-                    let tools = (&options.files.sources, options.builder);
-                    fetch_program(&project.name, service, tools, session).await?
-                }
-            };
+            let first = fetched.len();
+            for part in service.parts() {
+                let same = fetched
+                    .iter()
+                    .find(|(it, _)| (&it.origin, &it.platform) == (&part.origin, &part.platform));
+                let program = match same {
+                    Some((_, program)) => program.clone(),
+                    None => {
+                        let tools = (&options.files.sources, options.builder);
+                        fetch_program(&project.name, part, tools, session).await?
+                    }
+                };
+                fetched.push((part, program));
+            }
+            let program = with_sidecars(&fetched[first].1, &fetched[first + 1..], session.output)?;
             let (record, configuration) =
                 configure(&project.name, service, &program, session.output)?;
             let bundle = Rc::clone(&program.archive);
@@ -143,14 +151,14 @@ impl<'p> Plan<'p> {
             let differences = differences.iter().map(|line| plain(line)).collect();
             let is_loaded = bundles.iter().any(|it| it.bundle_id == id);
             steps.push(Step { service, id, action, differences, is_loaded, bundle, configuration });
-            fetched.push((service, program));
         }
-        let gone = running.rev().filter(|it| !project.declared.contains(&it.name));
+        let gone = running.rev().filter(|it| project.with_instances().all(|name| name != it.name));
         let mut pruned: Vec<String> = gone.map(|it| plain(&it.name)).collect();
         for name in pruned.extract_if(.., |_| !options.prune) {
-            session
-                .output
-                .warning(format_args!("{name} is no longer in the files; --prune removes it"));
+            session.output.warning(match project.declared.contains(&name) {
+                true => format!("{name} is now a sidecar; --prune removes its old instances"),
+                false => format!("{name} is no longer in the files; --prune removes it"),
+            });
         }
         Ok(Plan { steps, secrets, pruned, present })
     }
@@ -345,6 +353,45 @@ async fn fetch_program(
     Ok(Program { archive: Rc::new(Archive::of_bundle(fetched, conf, session.output)?), image_tag })
 }
 
+/// One archive with the images of a service and of its sidecars.
+fn with_sidecars(
+    host: &Program,
+    sidecars: &[(&Service, Program)],
+    output: &mut Output,
+) -> Result<Program, Failure> {
+    const FAILED: &str = "could not pack the images of services that share a network";
+    if sidecars.is_empty() {
+        return Ok(host.clone());
+    }
+    let open = |it: &Program| {
+        let file = File::open(&it.archive.path).or_fail(Exit::Failed, FAILED)?;
+        let conf = it.archive.conf.clone().expect("a bundle has a bundle.conf");
+        zip::Archive::open(file, Limits::default())
+            .or_fail(Exit::Failed, FAILED)
+            .map(|it| (it, conf))
+    };
+    let (main, mut conf) = open(host)?;
+    let images = sidecars.iter().map(|(_, it)| open(it)).collect::<Result<Vec<_>, _>>()?;
+    let mut packing =
+        Packing::new(IMAGE_COMPONENT, Stamp::EARLIEST).or_fail(Exit::Failed, FAILED)?;
+    packing.archive(&main).or_fail(Exit::Failed, FAILED)?;
+    for ((sidecar, _), (archive, image)) in sidecars.iter().zip(&images) {
+        add_sidecar_image(&mut conf, sidecar, image);
+        for entry in archive.entries().iter().filter(|it| !it.is_folder) {
+            let path = entry.path.below(archive.root());
+            if let Some((IMAGE_COMPONENT, path)) = path.and_then(|it| it.split_once('/')) {
+                let path = format!("{}/{path}", sidecar.component_name());
+                packing
+                    .file(&path, entry.mode, archive.content(entry))
+                    .or_fail(Exit::Failed, FAILED)?;
+            }
+        }
+    }
+    packing.bytes(CONF_NAME, Mode::FILE, conf.to_hocon()).or_fail(Exit::Failed, FAILED)?;
+    let archive = Rc::new(Archive::of_packing(&packing, IMAGE_COMPONENT, output)?);
+    Ok(Program { archive, image_tag: host.image_tag.clone() })
+}
+
 /// Packs the settings and the mounted files of a service.
 fn configure(
     project: &str,
@@ -376,21 +423,23 @@ fn configure(
     conduct_hocon::parse_named(CONF_NAME, &merged.to_hocon())
         .or_fail(Exit::Usage, &failed)
         .map_err(|it| it.hint("Move large variables and the content of configs into files."))?;
-    let mut packing = pack_files(service, FILES).or_fail(Exit::Failed, &failed)?;
+    let mut packing = pack_files(service, "").or_fail(Exit::Failed, &failed)?;
     packing.bytes(CONF_NAME, Mode::FILE, conf.to_hocon()).or_fail(Exit::Failed, &failed)?;
     Ok((record, Archive::of_configuration(&packing, &service.name, output)?))
 }
 
 /// A digest of the mounted files, by the target of the mount.
 fn digests_of_mounts(service: &Service) -> anyhow::Result<BTreeMap<String, String>> {
-    let digest = |target: &str| {
-        let packing = pack_files(service, &format!("{FILES}{target}"))?;
-        Ok((
-            target.to_owned(),
-            packing.write_to(&mut io::sink(), Trailer::Append)?.digest.to_string(),
-        ))
-    };
-    service.copied_mounts().map(digest).collect()
+    let mut digests = BTreeMap::new();
+    for part in service.parts() {
+        let of =
+            if part.name == service.name { String::new() } else { format!(" in {}", part.name) };
+        for (target, path) in part.copied_mounts() {
+            let written = pack_files(part, &path)?.write_to(&mut io::sink(), Trailer::Append)?;
+            digests.insert(format!("{target}{of}"), written.digest.to_string());
+        }
+    }
+    Ok(digests)
 }
 
 fn pack_files(service: &Service, below: &str) -> anyhow::Result<Packing<'static>> {

@@ -91,6 +91,20 @@ pub struct Attributes {
 pub struct BundleConfig {
     /// Endpoints by name.
     pub endpoints: BTreeMap<String, BundleEndpoint>,
+    /// The published ports that the ingress does not serve.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<BundlePort>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct BundlePort {
+    /// `tcp` or `udp`.
+    pub protocol: String,
+    pub published: u16,
+    /// Where it is open. `cluster`: on all nodes. `node`: on those with an instance. `loopback`: on
+    /// 127.0.0.1 of all nodes.
+    pub scope: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -125,6 +139,9 @@ pub struct Scale {
 pub struct Execution {
     /// IP address of its node.
     pub host: String,
+    /// Its own IP address. Missing if it uses the network of its node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pid: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -37,8 +37,8 @@ pub use backups::{
     SavedBundle, SavedObject, SavedSecret, SavedSecrets, SavedState, SavedVolume, StateSnapshot,
 };
 pub use bundles::{
-    Accepted, Attributes, Bundle, BundleConfig, BundleEndpoint, Execution, ExecutionPorts,
-    Installation, InstanceFailure, LoadQuery, Scale, ScaleQuery, Why, WhyNode,
+    Accepted, Attributes, Bundle, BundleConfig, BundleEndpoint, BundlePort, Execution,
+    ExecutionPorts, Installation, InstanceFailure, LoadQuery, Scale, ScaleQuery, Why, WhyNode,
 };
 pub use console::{
     ClusterSummary, ComposeChange, ComposeRequest, ComposeResult, LoginState, NodeSummary,

@@ -85,6 +85,9 @@ pub struct ProjectService {
     pub problem: Option<String>,
     pub is_job: bool,
     pub depends_on: Vec<String>,
+    /// The services that run in its instances and share their network, each with its image.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub sidecars: BTreeMap<String, String>,
 }
 
 /// One apply or rollback of a project.

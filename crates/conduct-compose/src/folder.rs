@@ -47,7 +47,7 @@ pub struct Folder {
 }
 
 /// An entry of a configuration's archive.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Entry {
     File(PathBuf),
     Text(String),

@@ -7,15 +7,12 @@ use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{BundleName, Check, ImageName};
 
 use crate::document::Problems;
-use crate::service::{Origin, REPLICAS_MAX, START_MILLIS_MIN, Service, duration};
+use crate::service::{
+    IMAGE_COMPONENT, Origin, REPLICAS_MAX, START_MILLIS_MIN, Service, UNLIMITED_BYTES, duration,
+};
+use crate::sidecars::add_settings;
 use crate::yaml::{Mistake, Parsed, canonical, derived, entries, field, items, mapping};
 
-/// The name of an image's bundle and component. It is the same for all services, so that the cluster
-/// stores an image once.
-pub const IMAGE_COMPONENT: &str = "main";
-
-/// As under Docker, a service has no limits unless it asks for them. This is the largest size.
-const UNLIMITED_BYTES: u64 = 1 << 50;
 const RESERVED_MEMORY_BYTES: u64 = 64 << 20;
 const RESERVED_DISK_BYTES: u64 = 256 << 20;
 const RESERVED_CPUS: &str = "0.05";
@@ -41,21 +38,37 @@ pub fn overlay(project: &str, service: &Service, base: Base<'_>, problems: &mut 
         .find(|it| *it != Check::COMPONENT)
         .unwrap_or(IMAGE_COMPONENT)
         .to_owned();
-    let original = merged.get("components").and_then(|it| it.get(&main));
-    let original = original.cloned().unwrap_or_else(Value::object);
+    let original = |name: &str| {
+        let component = merged.get("components").and_then(|it| it.get(name));
+        component.cloned().unwrap_or_else(Value::object)
+    };
+    let settings = |service: &Service, name: &str, problems: &mut Problems| {
+        let place = &service.definition;
+        let mut conf = mapping(place, [("max-per-node", REPLICAS_MAX.into())]);
+        let mut component = mapping(place, []);
+        if let Base::Image(_) = base {
+            set_image_defaults(service, &original(name), &mut conf, &mut component, problems);
+        }
+        conf.overlay(service.conf.clone());
+        component.overlay(service.component.clone());
+        // A limit below the reservation that nobody asked for lowers that reservation.
+        let size = |conf: &Value, key| conf.get(key)?.as_bytes().ok();
+        if let (None, Some(limit)) = (size(&service.conf, "memory"), size(&conf, "memory-limit")) {
+            let reserved = size(&conf, "memory").or(size(&merged, "memory")).unwrap_or(limit);
+            conf.set(&["memory"], reserved.min(limit));
+        }
+        problems.keep(set_endpoints(service, base, &original(name), &mut component));
+        component.overlay(extension(service, "component", problems));
+        (conf, component)
+    };
 
-    let mut conf = mapping(place, [("max-per-node", REPLICAS_MAX.into())]);
-    let mut component = mapping(place, []);
-    if let Base::Image(_) = base {
-        set_image_defaults(service, &original, &mut conf, &mut component, problems);
-    }
-    conf.overlay(service.conf.clone());
-    component.overlay(service.component.clone());
-    // A limit below the reservation that nobody asked for lowers that reservation.
-    let size = |conf: &Value, key| conf.get(key)?.as_bytes().ok();
-    if let (None, Some(limit)) = (size(&service.conf, "memory"), size(&conf, "memory-limit")) {
-        let reserved = size(&conf, "memory").or(size(&merged, "memory")).unwrap_or(limit);
-        conf.set(&["memory"], reserved.min(limit));
+    let (mut conf, component) = settings(service, &main, problems);
+    conf.set(&["components", &main], component);
+    for sidecar in &service.sidecars {
+        let name = sidecar.component_name();
+        let (own, component) = settings(sidecar, &name, problems);
+        conf.set(&["components", &name], component);
+        add_settings(&mut conf, service, sidecar, &own);
     }
     if service.is_job {
         conf.set(&["restart"], "never");
@@ -75,9 +88,6 @@ pub fn overlay(project: &str, service: &Service, base: Base<'_>, problems: &mut 
             Value::list(service.constraints.iter().map(|it| it.to_string().into())),
         );
     }
-    problems.keep(set_endpoints(service, base, &original, &mut component));
-    component.overlay(extension(service, "component", problems));
-    conf.set(&["components", &main], component);
 
     let own = extension(service, "conf", problems);
     let name = format!("{project}-{}", service.name);

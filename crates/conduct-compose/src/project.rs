@@ -8,7 +8,8 @@ use conduct_model::{Networking, Transport};
 
 use crate::document::Reader;
 use crate::overlay::{Base, overlay};
-use crate::service::Service;
+use crate::service::{Service, joined_service};
+use crate::sidecars::{find_hosts, move_into_hosts};
 use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, map_texts, text};
 
 const SERVICES_MAX: usize = 200;
@@ -17,7 +18,7 @@ const FULL_NAME_BYTES_MAX: usize = 128;
 
 pub struct Project {
     pub name: String,
-    /// Those of the active profiles. Each comes after those that it depends on.
+    /// Those of the active profiles, with sidecars inside their hosts. Each comes after those that it depends on.
     pub services: Vec<Service>,
     /// The names of the services of all profiles.
     pub declared: BTreeSet<String>,
@@ -44,7 +45,9 @@ impl Project {
 
     /// Leaves out the services that are not named, and that no named one depends on.
     pub fn keep_only(&mut self, named: &[String], with_dependencies: bool) {
-        let mut needed: BTreeSet<String> = named.iter().cloned().collect();
+        let is_named = |service: &&Service| service.parts().any(|it| named.contains(&it.name));
+        let mut needed: BTreeSet<String> =
+            self.services.iter().filter(is_named).map(|it| it.name.clone()).collect();
         for service in self.services.iter().rev().filter(|_| with_dependencies) {
             if needed.contains(&service.name) {
                 needed.extend(service.depends_on.iter().cloned());
@@ -53,10 +56,16 @@ impl Project {
         self.services.retain(|it| needed.contains(&it.name));
     }
 
+    /// The services of all profiles that have instances of their own, which sidecars do not.
+    pub fn with_instances(&self) -> impl Iterator<Item = &str> {
+        let all = entries(self.document.get("services"));
+        all.filter(|(_, it)| joined_service(it).is_none()).map(|(name, _)| name)
+    }
+
     /// One Compose file with the same meaning as all files together.
     pub fn merged_file(&self) -> Parsed<serde_json::Value> {
         let mut file = Value::from(serde_json::json!({"name": self.name, "services": {}}));
-        for service in &self.services {
+        for service in self.services.iter().flat_map(Service::parts) {
             file.set(&["services", &service.name], service.definition.clone());
         }
         let is_shown =
@@ -112,6 +121,7 @@ fn read_services(
     let mut definitions = active_definitions(document, choice, reader)?;
     replace_links(&mut definitions)?;
     add_awaited_healthchecks(&mut definitions);
+    let hosts = find_hosts(&definitions)?;
     let (mut jobs, mut pending) = (BTreeSet::new(), Vec::new());
     for (name, definition) in &definitions {
         let bytes_max = FULL_NAME_BYTES_MAX.saturating_sub(project.len() + 1);
@@ -122,13 +132,19 @@ fn read_services(
         }
         let dependencies = dependencies(definition, &definitions, &mut jobs, reader);
         let dependencies = reader.problems.keep(dependencies).unwrap_or_default();
-        let depends_on = dependencies.into_iter().map(str::to_owned).collect();
+        let dependencies = dependencies.into_iter().chain(joined_service(definition));
+        let depends_on = dependencies.map(str::to_owned).collect();
         let service = Service::read(name, definition, document, reader);
         pending.extend(service.map(|it| Service { depends_on, ..it }));
     }
+    pending.iter_mut().for_each(|it| it.is_job |= jobs.contains(it.name.as_str()));
+    // This finds the circles inside an instance, which the move would hide.
+    let mut services = in_order(pending)?;
+    move_into_hosts(&mut services, &hosts, &mut reader.problems);
+    services.sort_by(|one, other| one.name.cmp(&other.name));
     let mut publishers = BTreeMap::new();
-    for service in &mut pending {
-        service.is_job |= jobs.contains(service.name.as_str());
+    for service in &services {
+        service.check_volumes(reader);
         overlay(project, service, Base::Unknown, &mut reader.problems);
         for (transport, port) in service.ports.published() {
             if let Some(other) = publishers.insert((transport, port), service.name.clone()) {
@@ -140,6 +156,11 @@ fn read_services(
             }
         }
     }
+    in_order(services)
+}
+
+/// Each service comes after those that it depends on.
+fn in_order(mut pending: Vec<Service>) -> Parsed<Vec<Service>> {
     let mut ordered = Vec::new();
     while !pending.is_empty() {
         let waiting: Vec<String> = pending.iter().map(|it| it.name.clone()).collect();
@@ -148,7 +169,15 @@ fn read_services(
         );
         if pending.len() == waiting.len() {
             let message = format!("depends_on forms a circle among {}", waiting.join(", "));
-            return Err(Mistake::at(&pending[0].definition, message));
+            let mistake = Mistake::at(&pending[0].definition, message);
+            let shares =
+                |it: &Service| !it.sidecars.is_empty() || joined_service(&it.definition).is_some();
+            return Err(match pending.iter().any(shares) {
+                true => {
+                    mistake.help("services that share a network start as one; remove a dependency")
+                }
+                false => mistake,
+            });
         }
     }
     Ok(ordered)

@@ -19,34 +19,53 @@ pub struct Record {
     declarations: Value,
     /// A digest of the mounted files, by the target of the mount.
     files: BTreeMap<String, String>,
+    /// Their definitions, by their names.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    sidecars: BTreeMap<String, Value>,
+    /// Only if sidecars make it differ from that of the definition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    depends_on: Option<BTreeSet<String>>,
+}
+
+fn definition_of(service: &Service) -> Value {
+    let mut definition = service.definition.clone();
+    for path in [&["scale"][..], &["profiles"], &["deploy", "replicas"]] {
+        definition.remove(path);
+    }
+    if entries(definition.get("deploy")).next().is_none() {
+        definition.remove(&["deploy"]);
+    }
+    for (name, _) in entries(service.definition.get("depends_on")).filter(|it| it.1.is_null()) {
+        definition.set(&["depends_on", name, "condition"], "service_started");
+    }
+    canonical(&definition).to_json()
 }
 
 impl Record {
     pub fn new(service: &Service, files: BTreeMap<String, String>) -> Record {
-        let mut definition = service.definition.clone();
-        for path in [&["scale"][..], &["profiles"], &["deploy", "replicas"]] {
-            definition.remove(path);
-        }
-        if entries(definition.get("deploy")).next().is_none() {
-            definition.remove(&["deploy"]);
-        }
-        for (name, _) in entries(service.definition.get("depends_on")).filter(|it| it.1.is_null()) {
-            definition.set(&["depends_on", name, "condition"], "service_started");
-        }
+        let written =
+            entries(service.definition.get("depends_on")).map(|(name, _)| name.to_owned());
+        let written: BTreeSet<String> = written.collect();
         Record {
-            definition: canonical(&definition).to_json(),
+            definition: definition_of(service),
             declarations: canonical(&service.declarations).to_json(),
             files,
+            sidecars: service
+                .sidecars
+                .iter()
+                .map(|it| (it.name.clone(), definition_of(it)))
+                .collect(),
+            depends_on: Some(service.depends_on.clone()).filter(|it| *it != written),
         }
     }
 
     pub fn depends_on(&self) -> Vec<String> {
-        self.definition["depends_on"]
-            .as_object()
-            .into_iter()
-            .flat_map(|it| it.keys())
-            .cloned()
-            .collect()
+        let written =
+            self.definition["depends_on"].as_object().into_iter().flat_map(|it| it.keys());
+        match &self.depends_on {
+            Some(names) => names.iter().cloned().collect(),
+            None => written.cloned().collect(),
+        }
     }
 
     /// A line for each key that differs.
@@ -54,6 +73,7 @@ impl Record {
         let mut lines = Vec::new();
         compare("", &self.definition, &new.definition, &mut lines);
         compare("", &self.declarations, &new.declarations, &mut lines);
+        compare("sidecar", &json!(self.sidecars), &json!(new.sidecars), &mut lines);
         for (target, digest) in &new.files {
             if self.files.get(target).is_some_and(|old| old != digest) {
                 lines.push(format!("content of {target}: changed"));
@@ -73,6 +93,9 @@ pub fn export(project: &str, services: &[(&str, &Record, Option<u32>)]) -> Parse
             definition.set(&["deploy", "replicas"], replicas);
         }
         file.set(&["services", name], canonical(&definition));
+        for (name, definition) in &record.sidecars {
+            file.set(&["services", name], conduct_hocon::Value::from(definition.clone()));
+        }
         file.overlay(record.declarations.clone().into());
     }
     Ok(map_texts(&file, &mut |text, _| Ok(text.replace('$', "$$")))?.to_json())

@@ -27,6 +27,7 @@ const SUPPORTED: &[&str] = &[
     "cpus",
     "depends_on",
     "deploy",
+    "devices",
     "dns",
     "dns_search",
     "entrypoint",
@@ -73,7 +74,17 @@ pub(crate) const REPLICAS_MAX: u32 = 1000;
 pub(crate) const START_MILLIS_MIN: u64 = 120_000;
 
 /// The folder of a configuration's archive in which mounted files have the paths of their targets.
-pub const FILES: &str = "files";
+const FILES: &str = "files";
+
+/// The name of an image's bundle and component. It is the same for all services, so that the cluster
+/// stores an image once.
+pub const IMAGE_COMPONENT: &str = "main";
+
+/// As under Docker, a service has no limits unless it asks for them. This is the largest size.
+pub(crate) const UNLIMITED_BYTES: u64 = 1 << 50;
+
+/// A container with `NET_ADMIN` gets this device.
+const TUN: &str = "/dev/net/tun";
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Origin {
@@ -95,6 +106,7 @@ pub struct Update {
     pub monitor: Option<Duration>,
 }
 
+#[derive(Clone)]
 pub struct TrackedVolume {
     /// It has to exist before `apply`.
     pub is_external: bool,
@@ -132,6 +144,8 @@ pub struct Service {
     pub secrets: BTreeMap<String, Option<Vec<u8>>>,
     pub files: BTreeMap<String, Entry>,
     pub update: Update,
+    /// The services that share its network. Its dependencies, volumes, secrets and files include theirs.
+    pub sidecars: Vec<Service>,
 }
 
 /// The names under which other services reach a service.
@@ -141,6 +155,16 @@ fn hostnames(name: &str, definition: &Value) -> Vec<Value> {
         ["container_name", "hostname"].into_iter().filter_map(|key| field(definition, key));
     let all = others.chain(aliases).cloned().chain([derived(definition, name)]);
     all.map(|it| (it.to_line(), it)).collect::<BTreeMap<_, _>>().into_values().collect()
+}
+
+/// The name of a sidecar's component. It sorts after that of the host, which stays the first one.
+pub fn sidecar_component(service: &str) -> String {
+    format!("sidecar-{service}")
+}
+
+/// The NAME of `network_mode: service:NAME`.
+pub(crate) fn joined_service(definition: &Value) -> Option<&str> {
+    definition.get("network_mode")?.as_str().ok()?.strip_prefix("service:")
 }
 
 pub(crate) fn duration(millis: u64) -> Value {
@@ -176,6 +200,7 @@ impl Service {
             secrets: BTreeMap::new(),
             files: BTreeMap::new(),
             update: Update { parallelism: 1, ..Update::default() },
+            sidecars: Vec::new(),
         };
         // `deploy` comes last, because it wins over the older keys with the same meaning.
         let mut keys: Vec<_> = entries(Some(definition)).filter(|it| !it.1.is_null()).collect();
@@ -183,7 +208,14 @@ impl Service {
         for (key, value) in keys {
             let is_list = matches!(
                 key,
-                "configs" | "expose" | "ports" | "secrets" | "security_opt" | "tmpfs" | "volumes"
+                "configs"
+                    | "devices"
+                    | "expose"
+                    | "ports"
+                    | "secrets"
+                    | "security_opt"
+                    | "tmpfs"
+                    | "volumes"
             );
             for value in if is_list { items(Some(value)) } else { std::slice::from_ref(value) } {
                 let result = service.read_key(key, value, document, reader);
@@ -193,27 +225,50 @@ impl Service {
         service.ports.write(definition, &mut service.conf);
         let results = (&mut service.conf, &mut service.declarations);
         networking::read_networks(definition, document, results, &mut reader.problems);
-        for (name, volume) in &service.volumes {
-            if service.is_global() {
+        Some(service)
+    }
+
+    pub(crate) fn check_volumes(&self, reader: &mut Reader) {
+        for (name, volume) in &self.volumes {
+            if self.is_global() {
                 let message =
                     format!("a global service runs on all nodes, and the volume {name} is on one");
                 let help = "for a folder on each node, add x-conduct: {per-node: true} to the top-level volume";
                 reader.problems.add(*Mistake::at(&volume.place, message).help(help).0);
-            } else if service.replicas > 1 && !volume.allows_replicas {
+            } else if self.replicas > 1 && !volume.allows_replicas {
                 let message =
-                    format!("{} replicas would write to the volume {name}", service.replicas);
+                    format!("{} replicas would write to the volume {name}", self.replicas);
                 let help = "if the program allows that, add x-conduct: {shared: true} to the top-level \
                             volume; for a folder on each node, add x-conduct: {per-node: true}";
                 reader.problems.add(*Mistake::at(&volume.place, message).help(help).0);
             }
         }
-        Some(service)
     }
 
-    /// The targets of the mounts whose files are copied from the project.
-    pub fn copied_mounts(&self) -> impl Iterator<Item = &str> {
-        let targets = entries(self.component.at("container.mounts")).map(|(target, _)| target);
-        targets.filter(|it| self.files.contains_key(&format!("{FILES}{it}")))
+    /// The service itself, and then its sidecars.
+    pub fn parts(&self) -> impl Iterator<Item = &Service> {
+        std::iter::once(self).chain(&self.sidecars)
+    }
+
+    /// The name of the component that runs its image.
+    pub fn component_name(&self) -> String {
+        let is_sidecar = joined_service(&self.definition).is_some();
+        if is_sidecar { sidecar_component(&self.name) } else { IMAGE_COMPONENT.to_owned() }
+    }
+
+    /// The path in the configuration's archive of the files that it mounts at `target`.
+    fn mounted_path(&self, target: &str) -> String {
+        match joined_service(&self.definition) {
+            Some(_) => format!("{}{target}", self.component_name()),
+            None => format!("{FILES}{target}"),
+        }
+    }
+
+    /// The mounts whose files are copied from the project: each target, with its path in `files`.
+    pub fn copied_mounts(&self) -> impl Iterator<Item = (&str, String)> {
+        let mounts = entries(self.component.at("container.mounts"));
+        let paths = mounts.map(|(target, _)| (target, self.mounted_path(target)));
+        paths.filter(|(_, path)| self.files.contains_key(path))
     }
 
     /// It has one instance on each node that can run it.
@@ -277,8 +332,10 @@ impl Service {
             "network_mode" => match value.as_str()? {
                 "host" => self.conf.set(&["network"], derived(value, "host")),
                 "bridge" => {}
+                other if other.starts_with("service:") => {}
                 other => return Err(Mistake::unsupported(value, &format!("network_mode {other}"))),
             },
+            "devices" => self.check_device(value)?,
             "dns" | "dns_search" | "sysctls" => {
                 networking::read_setting(key, value, &self.definition, &mut self.conf)?;
             }
@@ -330,6 +387,25 @@ impl Service {
             _ => {}
         }
         Ok(())
+    }
+
+    fn check_device(&self, device: &Value) -> Parsed<()> {
+        let is_tun = device.as_str().is_ok_and(|it| it.split(':').take(2).all(|path| path == TUN));
+        if !is_tun {
+            return Err(Mistake::unsupported(device, "this device")
+                .help(format!("a container can have only {TUN}")));
+        }
+        let added = field(&self.definition, "cap_add").map(Value::as_strings).transpose()?;
+        let is_enough = |name: &&str| {
+            matches!(name.to_uppercase().trim_start_matches("CAP_"), "ALL" | "NET_ADMIN")
+        };
+        if added.iter().flatten().any(is_enough)
+            || flag(&self.definition, "privileged")? == Some(true)
+        {
+            return Ok(());
+        }
+        Err(Mistake::at(device, format_args!("{TUN} needs the capability NET_ADMIN"))
+            .help("add cap_add: [NET_ADMIN]"))
     }
 
     /// In Compose, 0 means that there is no limit.
@@ -469,7 +545,7 @@ impl Service {
                         );
                         reader.problems.warn(volume, message);
                     }
-                    let name = format!("{FILES}{target}");
+                    let name = self.mounted_path(target);
                     self.mount_source(target, "configuration", &name, is_read_only, volume);
                     return reader.folder.collect(path, &name, &mut self.files);
                 }
@@ -538,7 +614,7 @@ impl Service {
             &["labels", "name"],
         );
         let target = absolute("", text(usage, "target")?.unwrap_or(key));
-        let name = format!("{FILES}{target}");
+        let name = self.mounted_path(&target);
         self.mount_source(&target, "configuration", &name, true, usage);
         let content = match (text(declared, "content")?, field(declared, "environment")) {
             (Some(content), _) => content.to_owned(),

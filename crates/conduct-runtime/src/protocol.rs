@@ -69,6 +69,9 @@ pub(crate) struct ComponentSpec {
     pub(crate) stop_signal: Option<i32>,
     #[serde(default)]
     pub(crate) probers: Vec<ProberSpec>,
+    /// It starts when these components run and have passed their start checks.
+    #[serde(default)]
+    pub(crate) after: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -10,7 +10,9 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown, symlink};
 use std::path::{Path, PathBuf};
 
-use conduct_model::{OnChange, ReloadSignal, SecretUse};
+use conduct_model::{
+    Component, ComponentName, Descriptor, Mount, OnChange, ReloadSignal, SecretUse,
+};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
 use crate::error::RuntimeError;
@@ -56,21 +58,28 @@ pub(crate) fn secrets_folder(folder: &RunFolder) -> Option<PathBuf> {
     Some(fs::read_link(folder.secrets()).ok()?.join(FOR_PROCESSES))
 }
 
-/// Copies the files for a container. Returns their folder, if the instance has secrets.
+/// Copies the files for a container. Returns their folder, if the instance has secrets. A secret that
+/// components mount is only for those.
 pub(crate) fn copy_secrets(
     folder: &RunFolder,
-    component: &str,
+    descriptor: &Descriptor,
+    component: &ComponentName,
     reader: Reader,
 ) -> Result<Option<PathBuf>, RuntimeError> {
     let Some(files) = secrets_folder(folder) else {
         return Ok(None);
     };
     let copy = files.with_file_name(format!("{component}.container"));
+    let is_given = |secret: &&SecretUse| {
+        let mount = Mount::Secret(secret.id.name.clone());
+        let mounts = |it: &Component| it.container.mounts.values().any(|it| *it == mount);
+        mounts(&descriptor.components[component]) || !descriptor.components.values().any(mounts)
+    };
     let write = || {
         create_folder(&copy, reader)?;
-        fs::read_dir(&files)?.try_for_each(|file| {
-            let file = file?;
-            write_file(&copy, file.file_name(), &fs::read(file.path())?)
+        descriptor.secrets.iter().filter(is_given).try_for_each(|secret| {
+            let name = secret.file.as_str();
+            write_file(&copy, name, &fs::read(files.join(name))?)
         })
     };
     write().map_err(RuntimeError::file("write secrets to", &copy))?;

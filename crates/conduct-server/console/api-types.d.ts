@@ -18,15 +18,16 @@ declare namespace Api {
   type BackupRequest = { "bundle": string | null; "withSecrets": boolean };
   type BackupResponse = { "hasAuthority": boolean; "isCurrent": boolean; "secrets": SavedSecrets | null; "state": SavedState };
   type Bundle = { "attributes": Attributes; "bundleConfig": BundleConfig; "bundleDigest": string; "bundleExecutions": Array<Execution>; "bundleId": string; "bundleInstallations": Array<Installation>; "bundleScale": Scale | null; "completed": number; "configurationDigest": string | null; "error": string | null; "hasError": boolean; "isGlobal": boolean; "isSpare": boolean; "lastFailure": InstanceFailure | null; "loadedAt": Timestamp | null; "preparing": number };
-  type BundleConfig = { "endpoints": Record<string, BundleEndpoint> };
+  type BundleConfig = { "endpoints": Record<string, BundleEndpoint>; "ports": Array<BundlePort> };
   type BundleEndpoint = { "acls": Array<Acl> | null; "bindProtocol": string; "serviceName": string | null };
+  type BundlePort = { "protocol": string; "published": number; "scope": string };
   type ClusterSummary = { "alerts": Array<Alert>; "ingressPort": number | null; "node": string; "quarantine": string | null };
   type ComposeChange = { "action": string; "details": Array<string>; "kind": string; "name": string };
   type ComposeRequest = { "composeFiles": Array<string>; "dryRun": boolean; "files": Record<string, string>; "project": string };
   type ComposeResult = { "changes": Array<ComposeChange>; "hasSucceeded": boolean; "messages": Array<ProgramMessage> };
   type Done = { "requestId": string };
   type EventLine = { "bundleId": string | null; "description": string; "event": string; "host": string; "id": string; "instance": string | null; "node": string; "requestId": string | null; "timestamp": Timestamp };
-  type Execution = { "endpoints": Record<string, ExecutionPorts>; "host": string; "instance": string; "isActive": boolean; "isStarted": boolean; "node": string; "pid": number | null; "startTime": Timestamp | null; "state": string };
+  type Execution = { "address": string | null; "endpoints": Record<string, ExecutionPorts>; "host": string; "instance": string; "isActive": boolean; "isStarted": boolean; "node": string; "pid": number | null; "startTime": Timestamp | null; "state": string };
   type ExecutionPorts = { "bindPort": number; "hostPort": number };
   type ExposedEndpoint = { "acls": Array<Acl>; "bundleId": string; "bundleName": string; "endpoint": string; "isWanted": boolean; "loadedAt": Timestamp; "rateLimit": RateLimit | null; "servers": Array<ServerAddress>; "share": Share | null; "system": string; "systemVersion": string };
   type Forwarding = { "dropped": number; "pendingBytes": number; "problem": string | null; "sent": number };
@@ -79,7 +80,7 @@ declare namespace Api {
   type ProjectApply = { "commit": string | null; "deadlineMs": number | null; "keep": Array<string> | null; "noRollback": boolean; "secrets": Record<string, string | null>; "services": Record<string, ServiceApply> };
   type ProjectRelease = { "by": string; "commit": string | null; "endedAt": Timestamp | null; "failedBundle": string | null; "failure": string | null; "id": string; "isDown": boolean; "message": string; "number": number; "removed": Array<string>; "rollbackTo": number | null; "secrets": Array<string>; "services": Array<ReleaseService>; "startedAt": Timestamp; "state": ReleaseState };
   type ProjectRollback = { "service": string | null; "to": number | null };
-  type ProjectService = { "bundle": string; "dependsOn": Array<string>; "image": string | null; "isJob": boolean; "name": string; "problem": string | null; "ready": number; "replicas": number; "scale": number; "state": string };
+  type ProjectService = { "bundle": string; "dependsOn": Array<string>; "image": string | null; "isJob": boolean; "name": string; "problem": string | null; "ready": number; "replicas": number; "scale": number; "sidecars": Record<string, string>; "state": string };
   type Quota = { "id": string; "limits": QuotaAmounts; "used": QuotaAmounts };
   type QuotaAmounts = { "cpus": number | null; "diskBytes": number | null; "instances": number | null; "memoryBytes": number | null; "secrets": number | null; "volumes": number | null };
   type RateLimit = { "id": string; "perClient": string | null; "perService": string | null };

@@ -24,7 +24,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             it.image.clone().unwrap_or_default(),
             format!("{} of {}", it.ready, it.scale),
             it.state.clone(),
-            addresses(&release_of(it, &bundles), &ingress).join(" "),
+            addresses(&release_of(it, &bundles), None, &ingress).join(" "),
         ]);
     }
     let mut lines = Vec::new();

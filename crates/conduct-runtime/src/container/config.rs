@@ -24,6 +24,9 @@ const TEMPORARY: &[&str] = &["/tmp", "/run", "/var/tmp"];
 
 const SHM_BYTES_DEFAULT: u64 = 64 << 20;
 
+/// A VPN creates its interface with this device.
+const TUN: &str = "/dev/net/tun";
+
 const MASKED: &[&str] = &[
     "/proc/acpi",
     "/proc/asound",
@@ -75,6 +78,15 @@ pub(super) fn config(
         linux["seccomp"] = seccomp::profile(&options.capabilities);
         linux["maskedPaths"] = json!(MASKED);
         linux["readonlyPaths"] = json!(READ_ONLY);
+    }
+    let is_network_admin =
+        options.owns_network && options.capabilities.iter().any(|it| it == "NET_ADMIN");
+    if is_network_admin && Path::new(TUN).exists() {
+        linux["devices"] = json!([{ "path": TUN, "type": "c", "major": 10, "minor": 200 }]);
+        linux["resources"]["devices"] = json!([
+            { "allow": false, "access": "rwm" },
+            { "allow": true, "access": "rw", "type": "c", "major": 10, "minor": 200 },
+        ]);
     }
     if let Some(group) = &plan.group {
         linux["cgroupsPath"] = json!(group);

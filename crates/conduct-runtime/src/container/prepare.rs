@@ -206,7 +206,7 @@ pub(crate) fn plan_container(
     } else {
         Reader::Daemon
     };
-    let secrets = copy_secrets(folder, name.as_str(), reader)?;
+    let secrets = copy_secrets(folder, descriptor, name, reader)?;
     let mounts = plan_mounts(config, folder, prepared, name, secrets.as_deref(), is_isolated);
     let ulimits = container.ulimits.iter();
     let options = Options {

@@ -18,7 +18,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use conduct_model::{
-    BindProtocol, Component, ComponentName, Descriptor, FileSystemType, Restart, Span, Time, Word,
+    Annotation, BindProtocol, Component, ComponentName, Descriptor, FileSystemType, Restart, Span,
+    Time, Word,
 };
 use conduct_node::runtime::{Ports, StartInstance};
 use nix::unistd::setsid;
@@ -58,6 +59,9 @@ const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Time for the other components to end after the main component has ended.
 const GRACE_DEFAULT: Span = Span::secs(10);
+
+/// The annotation that names the components for which a component waits, with spaces between them.
+const START_AFTER: &str = "conduct-start-after";
 
 /// A started instance.
 pub(crate) struct Launched {
@@ -204,7 +208,7 @@ impl Launcher<'_> {
                     environment: prepared.variables(name),
                     is_isolated,
                     daemon_ports: self.config.daemon_ports.clone(),
-                    secrets: copy_secrets(folder, name.as_str(), Reader::Any)?,
+                    secrets: copy_secrets(folder, descriptor, name, Reader::Any)?,
                 };
                 write_json(&folder.container_plan(name.as_str()), &run)?;
             }
@@ -283,7 +287,11 @@ impl Launcher<'_> {
             write_script(folder.exec_script(name.as_str()), &format!("{start}\n{script}"))?;
         }
         let text = prepared.script(name, &shell_words(&start_command(component)?));
+        let after = Annotation::find(&descriptor.annotations, &[START_AFTER, name.as_str()]);
+        let after =
+            after.and_then(Annotation::as_text).filter(|_| is_ready_without_signal(descriptor));
         Ok(ComponentSpec {
+            after: after.unwrap_or_default().split_whitespace().map(str::to_owned).collect(),
             name: name.to_string(),
             script: write_script(folder.script(name.as_str()), &text)?,
             main: component.check.is_none(),

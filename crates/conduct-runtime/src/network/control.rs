@@ -212,16 +212,16 @@ impl Network {
 
     /// See [`NetworkSpec::owner`].
     fn owner(&self, descriptor: &Descriptor) -> io::Result<Option<(u32, u32)>> {
-        let all_have = |capability| {
-            descriptor.main_components().all(|(_, it)| {
-                it.file_system_type != FileSystemType::Universal
-                    && capabilities(&it.container).contains(&capability)
-            })
+        // Each container keeps its own capabilities in that user namespace.
+        let components = || descriptor.main_components().map(|(_, it)| it);
+        let needs = |capability| {
+            components().all(|it| it.file_system_type != FileSystemType::Universal)
+                && components().any(|it| capabilities(&it.container).contains(&capability))
         };
         // Older kernels hide these settings from such a network.
         let has_core_settings =
             descriptor.networking.sysctls.keys().any(|it| it.starts_with("net.core."));
-        if !all_have("NET_ADMIN") && (has_core_settings || !all_have("NET_RAW")) {
+        if !needs("NET_ADMIN") && (has_core_settings || !needs("NET_RAW")) {
             return Ok(None);
         }
         let ids =

@@ -12,7 +12,7 @@ use conduct_node::runtime::Health;
 use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json, write_json};
 use crate::health::{CheckKind, Probing, Report};
-use crate::protocol::ShimSpec;
+use crate::protocol::{ComponentSpec, ShimSpec};
 use crate::shim::children::Starter;
 use crate::shim::clock::boot_millis;
 use crate::shim::connection::Connection;
@@ -95,12 +95,30 @@ impl Checks {
     }
 
     /// Lets the checks of this kind work, and reads their reports. Returns whether there was one.
-    pub(super) fn run(&mut self, kind: CheckKind, output: &mut Output, now: u64) -> bool {
+    /// The `waiting` components do not run yet.
+    pub(super) fn run(
+        &mut self,
+        kind: CheckKind,
+        waiting: &[ComponentSpec],
+        output: &mut Output,
+        now: u64,
+    ) -> bool {
         if kind == CheckKind::Liveness {
             self.probers.retain(|prober| prober.probing.kind == kind);
         }
         let probers = self.probers.iter_mut().filter(|prober| prober.probing.kind == kind);
+        let probers = probers.filter(|prober| waiting.iter().all(|it| it.name != prober.component));
         probers.fold(false, |any, prober| prober.run(output, now) | any)
+    }
+
+    /// Whether a component has passed its start check. One for a port does not count, because a
+    /// component that waits may be the one to open that port.
+    pub(super) fn has_passed(&self, component: &str) -> bool {
+        let mut own = self
+            .probers
+            .iter()
+            .filter(|it| it.component == component && it.probing.kind == CheckKind::Start);
+        own.all(|it| it.probing.only_waits_for_port() || it.report == Some(Report::Passed))
     }
 
     pub(super) fn has_started(&self) -> bool {

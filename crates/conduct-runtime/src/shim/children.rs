@@ -103,7 +103,7 @@ pub(super) struct Children {
 }
 
 impl Children {
-    /// Starts all components. After an error none of them runs.
+    /// Starts the components that wait for no other. After an error none of them runs.
     pub(super) fn start(
         starter: &Starter<'_>,
         output: &mut Output,
@@ -112,40 +112,40 @@ impl Children {
         let mut children = Children {
             main_pid: 0,
             alive: Vec::new(),
-            containers: spec
-                .components
-                .iter()
-                .filter_map(|component| component.container.clone())
-                .collect(),
+            containers: Vec::new(),
             unclaimed_exits: Vec::new(),
         };
-        for component in &spec.components {
-            match starter.start(component, output) {
-                Ok(pid) => {
-                    if component.main && children.main_pid == 0 {
-                        children.main_pid = pid;
-                    }
-                    let role = if creates_container(component) {
-                        Role::ContainerSetup
-                    } else {
-                        Role::Program
-                    };
-                    children.alive.push(Child {
-                        pid,
-                        name: component.name.clone(),
-                        main: component.main,
-                        role,
-                        stop_signal: component.stop_signal.unwrap_or(Signal::SIGTERM as i32),
-                        is_container: creates_container(component),
-                    });
-                }
-                Err(source) => {
-                    children.alive.iter().for_each(|it| it.signal_group(Signal::SIGKILL as i32));
-                    return Err(RuntimeError::file("start", &component.script)(source));
-                }
+        for component in spec.components.iter().filter(|it| it.after.is_empty()) {
+            if let Err(why) = children.start_component(starter, component, output) {
+                children.alive.iter().for_each(|it| it.signal_group(Signal::SIGKILL as i32));
+                return Err(why);
             }
         }
         Ok(children)
+    }
+
+    pub(super) fn start_component(
+        &mut self,
+        starter: &Starter<'_>,
+        component: &ComponentSpec,
+        output: &mut Output,
+    ) -> Result<(), RuntimeError> {
+        let pid = starter
+            .start(component, output)
+            .map_err(RuntimeError::file("start", &component.script))?;
+        if component.main && self.main_pid == 0 {
+            self.main_pid = pid;
+        }
+        self.containers.extend(component.container.clone());
+        self.alive.push(Child {
+            pid,
+            name: component.name.clone(),
+            main: component.main,
+            role: if creates_container(component) { Role::ContainerSetup } else { Role::Program },
+            stop_signal: component.stop_signal.unwrap_or(Signal::SIGTERM as i32),
+            is_container: creates_container(component),
+        });
+        Ok(())
     }
 
     /// Process of the first main component, which users see.

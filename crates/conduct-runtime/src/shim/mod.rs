@@ -27,7 +27,7 @@ use crate::isolation::Isolation;
 use crate::network::enter_own_network;
 use crate::pause::Paused;
 use crate::processes::supervised;
-use crate::protocol::{ExitRecord, FromShim, ShimSpec, ShimStart, ToShim};
+use crate::protocol::{ComponentSpec, ExitRecord, FromShim, ShimSpec, ShimStart, ToShim};
 use crate::secrets::remove_secrets;
 use crate::shim::clock::{boot_millis, wall_millis};
 use crate::shim::connection::Connection;
@@ -87,7 +87,10 @@ struct Shim {
     groups: Cgroups,
     isolation: Option<Isolation>,
     volume_locks: Vec<CopyLock>,
+    spec: ShimSpec,
     children: Children,
+    /// The components that wait for others before they start.
+    waiting: Vec<ComponentSpec>,
     checks: Checks,
     is_ready_without_signal: bool,
     output: Output,
@@ -151,6 +154,7 @@ impl Shim {
             isolation,
             volume_locks,
             children,
+            waiting: spec.components.iter().filter(|it| !it.after.is_empty()).cloned().collect(),
             checks,
             is_ready_without_signal: spec.is_ready_without_signal,
             output,
@@ -169,6 +173,7 @@ impl Shim {
             first_exit: None,
             last_memory_kills: None,
             memory_checked_at: 0,
+            spec,
         })
     }
 
@@ -366,20 +371,45 @@ impl Shim {
             return;
         }
         if !self.started && self.is_ready_without_signal {
-            self.checks.run(CheckKind::Start, &mut self.output, now);
-            if self.checks.has_started() {
+            self.checks.run(CheckKind::Start, &self.waiting, &mut self.output, now);
+            if self.waiting.is_empty() && self.checks.has_started() {
                 self.started = true;
                 self.daemons.send(&FromShim::Started);
             } else if self.checks.health() == Health::Bad && self.stopping.is_none() {
                 // The status of a `check` component that gives up.
                 self.first_exit = Some((ExitStatus::Code(1), wall_millis()));
                 self.stop(self.grace_millis, now);
+            } else if self.stopping.is_none() {
+                self.start_waiting(now);
             }
         }
-        if self.started && self.checks.run(CheckKind::Liveness, &mut self.output, now) {
+        if self.started && self.checks.run(CheckKind::Liveness, &[], &mut self.output, now) {
             self.daemons.send(&FromShim::Health(self.checks.health()));
         }
         self.checks.save(&self.folder, &mut self.output);
+    }
+
+    /// Starts the next component whose wait is over.
+    fn start_waiting(&mut self, now: u64) {
+        let is_up = |name: &String| {
+            self.waiting.iter().all(|it| it.name != *name) && self.checks.has_passed(name)
+        };
+        let Some(at) = self.waiting.iter().position(|it| it.after.iter().all(is_up)) else {
+            return;
+        };
+        let component = self.waiting.remove(at);
+        let starter = Starter {
+            folder: &self.folder,
+            spec: &self.spec,
+            groups: &self.groups,
+            isolation: self.isolation.as_ref(),
+        };
+        if let Err(why) = self.children.start_component(&starter, &component, &mut self.output) {
+            self.output.log(&why.with_causes());
+            self.is_ready_without_signal = false;
+            self.first_exit = Some((ExitStatus::Code(1), wall_millis()));
+            self.stop(self.grace_millis, now);
+        }
     }
 
     fn check_lease(&mut self, now: u64) {

@@ -3,10 +3,10 @@
 use std::path::Path as FilePath;
 
 use conduct_api::{
-    Acl, Attributes, Bundle, BundleConfig, BundleEndpoint, Cpus, Execution, ExecutionPorts,
-    Installation, InstanceFailure, Scale, Timestamp,
+    Acl, Attributes, Bundle, BundleConfig, BundleEndpoint, BundlePort, Cpus, Execution,
+    ExecutionPorts, Installation, InstanceFailure, Scale, Timestamp,
 };
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Wall};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, PortScope, PublishedPort, Wall};
 use conduct_node::{
     BundleView, Cause, Descriptor, Duty, Endpoint, InstanceState, InstanceView, View,
 };
@@ -111,7 +111,20 @@ fn bundle_config(descriptor: &Descriptor) -> BundleConfig {
         };
         (name.clone(), endpoint)
     };
-    BundleConfig { endpoints: descriptor.endpoints.iter().map(endpoint).collect() }
+    let port = |it: &PublishedPort| BundlePort {
+        protocol: it.transport.to_string(),
+        published: it.published,
+        scope: match it.scope {
+            PortScope::Cluster => "cluster",
+            PortScope::Node => "node",
+            PortScope::Loopback => "loopback",
+        }
+        .to_owned(),
+    };
+    BundleConfig {
+        endpoints: descriptor.endpoints.iter().map(endpoint).collect(),
+        ports: descriptor.networking.ports.iter().map(port).collect(),
+    }
 }
 
 fn is_preparing(execution: &InstanceView) -> bool {
@@ -138,6 +151,7 @@ fn execution(id: InstanceId, execution: &InstanceView) -> Execution {
     });
     Execution {
         host: execution.host.map(|it| it.to_string()).unwrap_or_default(),
+        address: execution.address.map(|it| it.to_string()),
         pid: execution.pid,
         start_time: (execution.since > Wall::default()).then_some(Timestamp(execution.since)),
         endpoints: ports.collect(),

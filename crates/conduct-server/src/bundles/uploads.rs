@@ -519,7 +519,7 @@ fn endpoints(conf: &Conf) -> BTreeMap<String, Endpoint> {
 /// A JSON object, or an empty text.
 fn kept_annotations(annotations: &Annotations, paths: &[String]) -> String {
     let mut kept = Map::new();
-    for path in paths {
+    for path in paths.iter().map(String::as_str).chain([conduct_compose::SIDECARS_ANNOTATION]) {
         let names: Vec<&str> = path.split('.').collect();
         if let Some(found) = Annotation::find(annotations, &names) {
             insert(&mut kept, &names, json(found));

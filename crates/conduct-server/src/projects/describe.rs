@@ -49,6 +49,11 @@ fn in_order(view: &View, mut services: BTreeMap<String, BundleId>) -> Vec<(Strin
     ordered
 }
 
+fn sidecars(descriptor: &conduct_node::Descriptor) -> Option<BTreeMap<String, String>> {
+    let all: serde_json::Value = serde_json::from_str(&descriptor.annotations).ok()?;
+    serde_json::from_value(all.get(conduct_compose::SIDECARS_ANNOTATION)?.clone()).ok()
+}
+
 pub(crate) fn describe(view: &View, project: &SystemName) -> api::Project {
     let (applies, releases) = (view.objects.applies(project), view.releases_by_service(project));
     let current = applies.current().or(applies.0.last_key_value()).map(|(_, it)| it);
@@ -82,6 +87,7 @@ pub(crate) fn describe(view: &View, project: &SystemName) -> api::Project {
             problem: bundle.error.clone().filter(|_| bundle.scale() > 0),
             is_job: applied.is_some_and(|it| it.is_job),
             depends_on: depends_on(view, release).to_vec(),
+            sidecars: bundle.descriptor.as_deref().and_then(sidecars).unwrap_or_default(),
             name,
         }
     };
