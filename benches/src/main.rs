@@ -15,6 +15,7 @@ mod core;
 mod ingress;
 mod monitoring;
 mod networks;
+mod outages;
 mod snapshots;
 mod wrk;
 
@@ -37,6 +38,8 @@ const FIGURES: &[Figure] = &[
     Figure { name: "ingress", measure: ingress::ingress },
     Figure { name: "address", measure: networks::service_address },
     Figure { name: "uplink", measure: networks::uplinks },
+    Figure { name: "outage", measure: outages::outages },
+    Figure { name: "sandbox", measure: outages::sandbox },
     Figure { name: "locator", measure: api::locator },
     Figure { name: "list", measure: api::list },
     Figure { name: "token", measure: api::token },

@@ -71,6 +71,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.bundle }} fail."
+      - alert: TunnelBroken
+        expr: >-
+          conduct_tunnel_broken == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Containers on {{ $labels.node }} do not reach {{ $labels.member }}. Open UDP port {{ $labels.port }} between the nodes."
       - alert: LogTargetDown
         expr: >-
           conduct_log_target_up == 0

@@ -1,9 +1,10 @@
 """Evaluates each line that it receives on port 8080 or 80, and responds with the value."""
 
-import concurrent.futures, contextlib, http.client, os, socket, threading, time
+import concurrent.futures, contextlib, http.client, os, resource, socket, threading, time
 
 ME = os.environ.get("CONDUCT_INSTANCE", "outside")
 BLOCK = 128 << 10
+IPV6_FREEBIND = 78
 kept, flows, heard = [], {}, set()
 
 
@@ -28,10 +29,10 @@ def keep(host, port):
     return ask(kept[-1], "ME")
 
 
-def attempt(host, port, source=""):
+def attempt(host, port, source="", seconds=1):
     """What becomes of a connection: open, refused or silent."""
     try:
-        socket.create_connection((host, port), 1, (source, 0)).close()
+        socket.create_connection((host, port), seconds, (source, 0)).close()
         return "open"
     except TimeoutError:
         return "silent"
@@ -44,12 +45,40 @@ def attempts(*targets):
         return " ".join(pool.map(lambda target: attempt(*target), targets))
 
 
-def datagram(host, port=53, text="?"):
+def family(host):
+    return socket.AF_INET6 if ":" in host else socket.AF_INET
+
+
+def is_silent(connection):
+    connection.settimeout(0.2)
+    try:
+        return not ask(connection, "ME")
+    except OSError:
+        return True
+
+
+def datagram(host, port=53, text="?", seconds=0.5):
     """Who answers. All datagrams to one address belong to one flow."""
-    flow = flows.setdefault((host, port), socket.socket(type=socket.SOCK_DGRAM))
-    flow.settimeout(0.5)
+    flow = flows.setdefault((host, port), socket.socket(family(host), socket.SOCK_DGRAM))
+    flow.settimeout(seconds)
     flow.sendto(text.encode(), (host, port))
     return flow.recv(9000).decode().split()[0]
+
+
+def forge(source, host):
+    with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as flow:
+        flow.setsockopt(socket.IPPROTO_IPV6, IPV6_FREEBIND, 1)
+        flow.bind((source, 0))
+        return flow.sendto(b"?", (host, 53))
+
+
+def fill(host, port):
+    """How many connections can be open at a time."""
+    opened = []
+    with contextlib.suppress(ConnectionRefusedError):
+        while len(opened) < 2000:
+            opened.append(connect(host, port))
+    return len(opened)
 
 
 def count(connection):
@@ -103,10 +132,13 @@ def accept(listener):
         threading.Thread(target=serve, args=[listener.accept()[0]]).start()
 
 
+resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
 listeners = [socket.create_server(address) for address in [("", 8080), ("", 80)]]
+if ME == "outside" and socket.has_dualstack_ipv6():
+    listeners.append(socket.create_server(("::", 80), family=socket.AF_INET6))
 for listener in listeners:
     threading.Thread(target=accept, args=[listener]).start()
-echo = socket.socket(type=socket.SOCK_DGRAM)
+echo = socket.socket(socket.AF_INET6 if len(listeners) > 2 else socket.AF_INET, socket.SOCK_DGRAM)
 echo.bind(("", 53))
 if "BUNDLE_ID" in os.environ:
     request("CONDUCTR_STATUS", "PUT", "/bundles/%s?isStarted=true" % os.environ["BUNDLE_ID"])

@@ -54,6 +54,9 @@ impl Outside {
     /// The address of this thread's machine.
     pub const OWN_IP: &str = "203.0.113.1";
     pub const OWN_IPV6: &str = "2001:db8::1";
+    /// More addresses of the other machine: of metadata services, and of ways into IPv4.
+    pub const FORBIDDEN_IPV6: &str =
+        "fd00:ec2::254 fd20:ce::254 64:ff9b::a00:1 2001:db8:64::a9fe:a9fe 2002:a00:1::1";
 
     /// Moves this thread, and everything that it starts, to its own network and mounts. `None` without
     /// root. There all users may open `/dev/net/tun`, as on most machines.
@@ -64,7 +67,7 @@ impl Outside {
         let outside = Outside(program.expect("Python starts"));
         unshare(CloneFlags::CLONE_NEWNET).expect("it has worked before");
         let (pid, own, other) = (outside.0.id(), Outside::OWN_IP, Outside::IP);
-        let own6 = Outside::OWN_IPV6;
+        let (own6, forbidden) = (Outside::OWN_IPV6, Outside::FORBIDDEN_IPV6);
         let script = format!(
             "mount --make-rprivate /
             if [ -c /dev/net/tun ]; then
@@ -78,7 +81,9 @@ impl Outside {
             ip address add {own6}/64 dev wire nodad
             nsenter -t {pid} -n sh -ec 'ip link set wire up; ip link set lo up
                 ip address add {other}/24 dev wire; ip address add 2001:db8::2/64 dev wire nodad
-                ip address add 169.254.169.254 dev wire'
+                ip address add 169.254.169.254 dev wire
+                for ip in {forbidden}; do ip address add $ip dev lo; done'
+            ip route add default via 2001:db8::2
             ip route add default via {other}"
         );
         run(Command::new("sh").args(["-ec", &script])).ok();
@@ -96,8 +101,8 @@ impl Drop for Outside {
     }
 }
 
-/// Three sites, 80 ms apart, with a path of 1,400 bytes between them. The first has a public address, and
-/// is the network of this thread. The two others are behind masquerading.
+/// Three sites, 80 ms apart, with a path of 1,400 bytes between them. The first is the network of this
+/// thread. As in a cloud, its public address is translated. The two others are behind masquerading.
 #[derive(Debug)]
 pub struct Sites {
     networks: Vec<File>,
@@ -105,7 +110,7 @@ pub struct Sites {
 }
 
 impl Sites {
-    pub const IPS: [[u8; 4]; 3] = [[203, 0, 113, 1], [192, 168, 2, 2], [192, 168, 3, 2]];
+    pub const IPS: [[u8; 4]; 3] = [[172, 31, 0, 1], [192, 168, 2, 2], [192, 168, 3, 2]];
 
     /// `capture` gets all packets between the sites.
     pub fn start(capture: &Path) -> Sites {
@@ -129,7 +134,12 @@ impl Sites {
         let output = sites.processes.last_mut().and_then(|it| it.stdout.take()).expect("a pipe");
         BufReader::new(output).lines().next().expect("it gets ready").expect("a line");
         setns(&sites.networks[0], CloneFlags::CLONE_NEWNET).expect("root can enter a network");
-        run(Command::new("ip").args(["link", "set", "lo", "up"])).ok();
+        let script = "ip link set lo up; ip address add 172.31.0.1 dev wan
+            nft 'table ip cloud {
+                chain in { type nat hook prerouting priority -100; iifname wan dnat to 172.31.0.1; }
+                chain out { type nat hook postrouting priority 100; oifname wan snat to 203.0.113.1; }
+            }'";
+        run(Command::new("sh").args(["-ec", script])).ok();
         for (number, node, gateway) in [(2, second, second_gateway), (3, third, third_gateway)] {
             let script = format!(
                 "ip link add lan netns {gateway} up type veth peer name lan netns {node}

@@ -70,6 +70,7 @@ impl Hostile {
         let runtime = Runtime::new().unwrap();
         let (events, inputs) = mpsc::channel(1_024);
         let net = conduct_net::Config {
+            other_addresses: conduct_net::OtherAddresses::new(),
             bind: address(agent),
             identity,
             revoked: [].into(),

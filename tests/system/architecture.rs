@@ -190,6 +190,7 @@ const OUTSIDE_THE_DAEMON: &[&str] = &[
     "conduct-runtime/src/health.rs",
     "conduct-runtime/src/network/dns.rs",
     "conduct-runtime/src/network/forward.rs",
+    "conduct-runtime/src/network/ipv6.rs",
     "conduct-runtime/src/network/router.rs",
 ];
 

@@ -158,10 +158,40 @@ fn connections_and_names_work_across_nodes_while_no_daemon_runs_and_leave_dead_i
         assert_all_work();
         holds(began.elapsed() > time, "not yet")
     });
+    let assert_all_recover = |cluster: &Cluster| {
+        cluster.settle();
+        assert_value(front, "len({ask(it, 'ME') for it in kept})", "3");
+        wait_value(front, "len({call('db', 8080) for _ in range(6)})", "3");
+    };
     (0..3).for_each(|node| cluster.start_node(node));
-    cluster.settle();
-    assert_value(front, "len({ask(it, 'ME') for it in kept})", "3");
-    wait_value(front, "len({call('db', 8080) for _ in range(6)})", "3");
+    assert_all_recover(&cluster);
+
+    println!("all daemons hang, are stopped, and are upgraded");
+    cluster.nodes().iter().for_each(|it| it.signal("STOP"));
+    assert_all_work();
+    cluster.nodes().iter().for_each(|it| it.signal("CONT"));
+    assert_all_recover(&cluster);
+    cluster.nodes().iter().for_each(|it| it.signal("TERM"));
+    (0..3).for_each(|node| assert_eq!(cluster[node].wait_exit(), 0));
+    assert_all_work();
+    (0..3).for_each(|node| cluster.start_node_with(node, &["conduct.upgrade.start-timeout=100s"]));
+    assert_all_recover(&cluster);
+    let upgrade = |it: &Node| _ = run(&mut it.conductd(&["upgrade"])).ok();
+    std::thread::scope(|scope| {
+        let upgrades = scope.spawn(|| cluster.nodes().iter().for_each(upgrade));
+        eventually("the upgrades are done", || {
+            assert_all_work();
+            holds(upgrades.is_finished(), "not yet")
+        });
+    });
+    assert_all_recover(&cluster);
+
+    println!("a node with another range cannot join");
+    let range = ["conduct.network.range=172.28.0.0/14".to_owned()];
+    let ip = Ipv4Addr::from_bits(cluster[2].ip().to_bits() + 1);
+    let refused = cluster.join(&Node::new(ip, &cluster.folder().join("other"), &range));
+    assert!(refused.stderr.contains("-Dconduct.network.range=10.224.0.0/12"), "{refused:?}");
+    assert_all_work();
 
     println!("a flow of UDP leaves a machine that is switched off");
     let near = cluster[cluster.number_of(&cluster[0].instances(&id).unwrap()[0])].ip().to_string();
@@ -188,6 +218,15 @@ fn connections_and_names_work_across_nodes_while_no_daemon_runs_and_leave_dead_i
             .any(|it| it.contains(&advice) && it.contains("9003")),
         "{checked:?}"
     );
+
+    println!("its daemon returns, and its tunnel does not");
+    let _holder = UdpSocket::bind((cluster[dead].ip(), 9003)).unwrap();
+    cluster.start_node(dead);
+    eventually("the metric of the alert names the port", || {
+        let metrics = cluster[(dead + 1) % 3].get("/metrics")?.text();
+        let line = format!("conduct_tunnel_broken{{member=\"{advice}\",port=\"9003\"}} 1");
+        holds(metrics.contains(&line), metrics)
+    });
 }
 
 #[test]
@@ -276,6 +315,54 @@ fn start_outside() -> Option<(File, Outside)> {
     Some((only_one, Outside::start()?))
 }
 
+fn has_left_nothing(node: &Node) -> Result<(), String> {
+    let script = "ip link; ip route; nft list tables; cat /proc/sys/net/ipv4/ip_forward";
+    let left = run(Command::new("sh").args(["-c", script])).stdout;
+    holds(router_of(node).is_none() && !left.contains("conduct") && left.ends_with("\n0\n"), left)
+}
+
+/// `front` and `other` are instances of two systems.
+fn check_ipv6(node: &Node, place: &Path, front: SocketAddr, other: SocketAddr) {
+    assert_value(front, &format!("call('2001:db8::2', 80, '{CALLER}')"), Outside::OWN_IPV6);
+    assert_value(front, "upload('2001:db8::2', 80, 100)", "True");
+    for _ in 0..2 {
+        wait_value(front, "datagram('2001:db8::2', 53, '?' * 4000)", "outside");
+    }
+    let at = |ips: &str, port| {
+        ips.split(' ').map(|ip| format!("('{ip}', {port}, '', 30),")).collect::<String>()
+    };
+    let refused =
+        [at("2001:db8::2", 81), at(Outside::OWN_IPV6, 7000), at(Outside::FORBIDDEN_IPV6, 80)];
+    assert_value(front, &format!("set(attempts({}).split())", refused.concat()), "{'refused'}");
+
+    println!("an instance reaches no other one, and not the router");
+    assert_value(
+        other,
+        "kept.append(socket.create_server(('::', 81), family=family(':')))",
+        "None",
+    );
+    let neighbour = format!("fd63:6f6e:6475::{}", evaluate(other, OWN_ADDRESS));
+    assert_value(other, &format!("attempt('{neighbour}', 81)"), "open");
+    let closed =
+        format!("('{neighbour}', 81), ('fd63:6f6e:6475::10.224.0.1', 53), ('fe80::1%eth0', 53)");
+    assert_value(front, &format!("'open' in attempts({closed})"), "False");
+
+    println!("an internal network has no way out, also not from the address of a neighbour");
+    let (_, internal) =
+        start(node, &bundle(place, "internal", "networking.networks.back = internal"));
+    assert_value(internal, "attempt('2001:db8::2', 80, '', 30)", "refused");
+    assert_value(internal, "datagram('2001:db8::2')", "TimeoutError");
+    let outside = SocketAddr::new(Outside::IP.parse().expect("an address"), 80);
+    assert_value(outside, "heard.clear()", "None");
+    assert_value(internal, &format!("forge('{neighbour}', '2001:db8::2')"), "1");
+    assert_value(front, "attempt('2001:db8::2', 80, '', 30)", "open");
+    assert_value(outside, "heard", "set()");
+
+    println!("an instance has a limited number of connections");
+    assert_value(other, "fill('2001:db8::2', 80)", "1024");
+    assert_value(front, "call('2001:db8::2', 80)", "outside");
+}
+
 #[test]
 fn each_uplink_reaches_the_outside_but_not_the_node_and_leaves_nothing_behind() {
     let tools =
@@ -285,7 +372,7 @@ fn each_uplink_reaches_the_outside_but_not_the_node_and_leaves_nothing_behind() 
         return;
     };
     let _conf = resolve_on_loopback();
-    let _on_node = TcpListener::bind("0.0.0.0:7000").unwrap();
+    let _on_node = TcpListener::bind("[::]:7000").unwrap();
     let has_tun = File::open("/dev/net/tun").is_ok();
     let uplinks = [("veth", 0), ("pasta", 0), ("auto", 65_534)];
     for (mode, user) in uplinks.into_iter().filter(|it| it.0 == "veth" || has_tun) {
@@ -307,6 +394,8 @@ fn each_uplink_reaches_the_outside_but_not_the_node_and_leaves_nothing_behind() 
             start(&node, &bundle(place, "local", "networking.host-gateways = [machine]"));
         assert_value(local, "attempts(('machine', 7000), ('169.254.169.254', 80))", "open refused");
 
+        check_ipv6(&node, place, front, local);
+
         let container = Bundle::sample(place, "hello-image").with(
             "hostnames = [page], stop-grace = 1s
             components.hello.container { hostname = box, extra-hosts.mail = \"192.0.2.9\" }",
@@ -327,19 +416,39 @@ fn each_uplink_reaches_the_outside_but_not_the_node_and_leaves_nothing_behind() 
         wait_ended(router.into());
         wait_value(front, fetch, "200");
         assert_value(front, &seen_as, Outside::OWN_IP);
+        assert_value(front, "call('2001:db8::2', 80)", "outside");
+
+        println!("without nft, nothing new starts, and what runs goes on");
+        node.stop();
+        let hide = "nft=$(command -v nft); mount --bind /dev/null $nft; echo $nft";
+        let nft = run(Command::new("sh").args(["-ec", hide])).ok().to_owned();
+        node.start(&[]);
+        eventually("the node is ready", || node.ready());
+        let remedy = "nft is not installed (package nftables)";
+        assert!(run(&mut node.conductd(&["doctor"])).stdout.contains(remedy));
+        node.load(&bundle(place, "late", ""));
+        run(&mut node.conduct(&["run", "late"])).failed(1, remedy);
+        assert_value(front, fetch, "200");
         assert_eq!(node.instances(&page).unwrap()[0].pid, pid);
 
         node.kill();
+        run(Command::new("umount").arg(nft.trim())).ok();
         fs::remove_dir_all(node.folder().join("network")).unwrap();
         eventually("a router without its folder has left nothing in the kernel", || {
-            let script = "ip link; nft list tables; cat /proc/sys/net/ipv4/ip_forward";
-            let left = run(Command::new("sh").args(["-c", script])).stdout;
-            holds(
-                router_of(&node).is_none() && !left.contains("conduct") && left.ends_with("\n0\n"),
-                left,
-            )
+            has_left_nothing(&node)
         });
     }
+
+    println!("a node that leaves its cluster leaves nothing in the kernel");
+    let mut cluster = Cluster::start(1);
+    let agent = cluster.add_agent();
+    cluster.start_node_with(agent, &["conduct.network.mode=veth"]);
+    eventually("the agent is ready", || cluster[agent].ready());
+    cluster.run(0, &cluster.load(0, &bundle(cluster.folder(), "front", "")), 2);
+    assert!(has_left_nothing(&cluster[agent]).is_err());
+    run(&mut cluster[agent].conductd(&["leave"])).ok();
+    assert_eq!(cluster[agent].wait_exit(), 0);
+    assert_eq!(has_left_nothing(&cluster[agent]), Ok(()));
 
     run(Command::new("ip").args(["route", "add", "10.230.0.0/16", "dev", "wire"])).ok();
     let folder = tempfile::tempdir().unwrap();
@@ -495,6 +604,56 @@ fn a_hostile_container_reaches_nothing_beyond_its_networks_even_with_forged_addr
     wait_value(edge, &format!("attempt('{}', 80)", of_web[0]), "silent");
 }
 
+/// The host is healthy only after it has written a file, which the sidecar needs at its start.
+const SIDECAR: &str = r#"
+name: pod
+services:
+  app:
+    <<: *python
+    network_mode: service:vpn
+    command: [sh, -c, 'test -e /shared/$$(busybox hostname) && exec python3 /program.py']
+    volumes: ['./program.py:/program.py:ro', 'shared:/shared']
+    environment: {WHO: app}
+    depends_on: {vpn: {condition: service_healthy}}
+  vpn:
+    image: redis:7
+    volumes: ['shared:/shared']
+    healthcheck: {test: 'test -e /tmp/tried && : > /shared/$$HOSTNAME || { : > /tmp/tried; false; }'}
+    cap_add: [NET_ADMIN]
+    devices: ['/dev/net/tun:/dev/net/tun']
+    secrets: [key]
+    ports: ['7006:80', '7006:53/udp', '127.0.0.1:7007:80', {target: 80, published: 7008, mode: host}]
+    deploy: {replicas: 2}
+volumes: {shared: {x-conduct: {per-node: true}}}
+secrets: {key: {environment: PATH}}"#;
+
+#[test]
+fn a_sidecar_shares_the_network_of_its_host_but_not_its_capabilities_and_secrets() {
+    if !have_tools() || !have("runc", "runc") || !images::available() {
+        return;
+    }
+    let (registry, cluster) =
+        (images::registry(), Cluster::with(1, &["conduct.ingress.enabled=on"]));
+    let (node, file) = (&cluster[0], format!("{PYTHON}{SIDECAR}"));
+    let conduct = |words: &[&str]| run(&mut node.conduct(&[&["-p", "pod"], words].concat()));
+    let (applied, ip) = (apply(node, &registry, &file), node.ip());
+    let app = SocketAddr::from((ip, 7006));
+    let ports = format!("{ip}:7006 127.0.0.1:7007 {ip}:7008 {ip}:7006/udp");
+    assert!(applied.ok().contains(&ports), "{applied:?}");
+    wait_value(app, "os.environ['WHO'], attempt('localhost', 6379)", "('app', 'open')");
+    assert_value(app, "os.listdir('/run/secrets'), os.path.exists('/dev/net/tun')", "([], False)");
+    assert_value(app, "os.system('busybox ip address add 192.0.2.1/32 dev lo') > 0", "True");
+    let listed = conduct(&["ps", "app"]);
+    let rows = listed.ok().lines().filter(|it| it.starts_with("app ") && it.ends_with(&ports));
+    assert_eq!(rows.count(), 2, "{listed:?}");
+    assert!(listed.ok().contains(&evaluate(app, OWN_ADDRESS)), "{listed:?}");
+    assert_eq!(conduct(&["exec", "app", "sh", "-c", "echo $WHO"]).ok().trim(), "app");
+    assert!(conduct(&["stop", "app"]).stderr.contains("app is a sidecar"));
+    assert!(apply(node, &registry, &file).stderr.contains("vpn: unchanged"));
+    let script = "test -s /run/secrets/key && : < /dev/net/tun && busybox ip address add 192.0.2.1/32 dev lo";
+    conduct(&["exec", "vpn", "sh", "-c", script]).ok();
+}
+
 const REAL: &str = r#"
 name: real
 services:
@@ -583,7 +742,11 @@ fn real_software_finds_replicas_speaks_udp_waits_for_ports_and_sees_its_clients(
     let dns = start_tool(&node, place, "dns", dnsmasq, ports);
     eventually("the taken port is named", || {
         let ran = run(&mut node.conduct(&["why", "dns"]));
-        holds(ran.stdout.contains("port 5353 on 203.0.113.1 is held by"), ran)
+        holds(
+            ran.stdout.contains("port 5353/udp on 203.0.113.1 is held by")
+                && ran.stdout.contains(&format!("(process {})", std::process::id())),
+            ran,
+        )
     });
     drop(holder);
     let asker = start_tool(
@@ -632,11 +795,11 @@ fn real_software_finds_replicas_speaks_udp_waits_for_ports_and_sees_its_clients(
 const DISTANT: &str = "
 name: far
 services:
-  app: {<<: *python, ports: ['7001:80'], deploy: {placement: {constraints: [node.ip == 203.0.113.2]}}}
+  app: {<<: *python, ports: ['7001:80'], deploy: {placement: {constraints: [node.ip == 192.168.2.2]}}}
   db:
     image: redis:7
     command: redis-server --protected-mode no
-    deploy: {placement: {constraints: [node.ip == 203.0.113.3]}}";
+    deploy: {placement: {constraints: [node.ip == 192.168.3.2]}}";
 
 #[test]
 fn sites_behind_nat_join_by_dialling_out_and_talk_encrypted_through_the_reachable_one() {
@@ -646,49 +809,60 @@ fn sites_behind_nat_join_by_dialling_out_and_talk_encrypted_through_the_reachabl
     let (_only_one, folder) = (lock("outside"), tempfile::tempdir().unwrap());
     let capture = folder.path().join("capture");
     let sites = Sites::start(&capture);
-    let (registry, settings) =
-        (images::registry(), ["conduct.profile=wan", "conduct.ingress.enabled=on"]);
-    let core = start_public_node(folder.path(), &settings, 0);
-    let agents = [1, 2].map(|site| {
-        let settings = [&settings[..], &["conduct.duty=agent", ON_LOOPBACK]].concat();
-        let settings: Vec<String> = settings.into_iter().map(str::to_owned).collect();
-        let mut node = Node::new(
-            Sites::IPS[site].into(),
-            &folder.path().join(format!("site{site}")),
-            &settings,
-        );
+    let (registry, settings) = (images::registry(), ["conduct.ingress.enabled=on", ON_LOOPBACK]);
+    let [mut core, mut far @ ..] = [0, 1, 2].map(|site| {
+        let folder = folder.path().join(format!("site{site}"));
+        Node::new(Sites::IPS[site].into(), &folder, &settings.map(str::to_owned))
+    });
+    core.init(None);
+    core.start(&[]);
+    eventually("the first node is ready", || core.ready());
+    for (site, node) in (1..).zip(&mut far) {
         let token = run(&mut core.conductd(&["token", "--quiet"]));
         sites.at(site, || {
-            run(node
-                .conductd(&["join", "203.0.113.1:9004"])
-                .env("CONDUCT_JOIN_TOKEN", token.ok().trim()))
-            .ok();
+            let mut join = node.conductd(&["join", "203.0.113.1"]);
+            run(join.env("CONDUCT_JOIN_TOKEN", token.ok().trim())).ok();
             node.start(&[]);
-            eventually("the agent is ready", || node.ready());
+            eventually("the node is ready", || node.ready());
         });
-        node
-    });
+    }
     apply(&core, &registry, &format!("{PYTHON}{DISTANT}")).ok();
 
     let app = SocketAddr::from((core.ip(), 7001));
     let store = "(it := __import__('redis').Redis('db', socket_timeout=20)).set('k', 'PLANTED' * 30000) and it.get('k')[-7:].decode()";
     wait_value(app, store, "PLANTED");
-    assert_value(app, CALLER, "203.0.113.1");
-    sites.at(2, || wait_value((agents[1].ip(), 7001).into(), CALLER, "192.168.3.2"));
+    assert_value(app, CALLER, "172.31.0.1");
+    sites.at(2, || wait_value((far[1].ip(), 7001).into(), CALLER, "192.168.3.2"));
     eventually("the check shows the detour and the MTU", || {
         let checked = run(&mut core.conduct(&["node", "check"]));
         let count = |text| {
             checked.stdout.lines().filter(|it| it.contains(text) && it.contains("1340")).count()
         };
-        holds(checked.code == 0 && count("via 203.0.113.1") == 2 && count("direct") == 4, &checked)
+        holds(checked.code == 0 && count("via 172.31.0.1") == 2 && count("direct") == 4, &checked)
+    });
+    let get = ["exec", "far-db", "--", "redis-cli", "getrange", "k", "0", "6"];
+    assert_eq!(run(&mut core.conduct(&get)).ok().trim(), "PLANTED");
+    sites.at(1, || assert_eq!(run(&mut far[0].conduct(&get)).ok().trim(), "PLANTED"));
+    let events = run(&mut core.conduct(&["events", "--all"]));
+    assert!(!events.ok().contains("unreachable"), "{events:?}");
+
+    println!("all daemons restart, and find each other again");
+    core.kill();
+    far.iter_mut().for_each(Node::kill);
+    core.start(&[]);
+    (1..).zip(&mut far).for_each(|(site, node)| sites.at(site, || node.start(&[])));
+    sites.at(1, || {
+        eventually("a session crosses both gateways", || {
+            let ran = run(&mut far[0].conduct(&get));
+            holds(ran.stdout.trim() == "PLANTED", ran)
+        });
     });
     let captured = fs::read(&capture).unwrap();
     assert!(captured.len() > 800_000 && !captured.windows(7).any(|it| it == b"PLANTED"));
 
     println!("a removed node is out");
     let db = evaluate(app, "socket.gethostbyname('tasks.db')");
-    let mut agents = agents;
-    agents[1].kill();
+    far[1].kill();
     assert_value(app, &format!("keep('{db}', 6379)[:4]"), "-ERR");
     eventually("the node is removed", || {
         let removed = run(&mut core.conduct(&["node", "remove", "192.168.3.2", "--yes"]));

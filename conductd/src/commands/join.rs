@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use conduct_api::{JoinDuty, JoinToken};
 use conduct_net::{CertificateRequest, NetError};
+use conduct_runtime::NetworkMode;
 use conduct_server::{
     JoinRequest, Keys, KeysError, Settings, Welcome, advise_on_names, as_owner, check_duty, stdout,
     write_seeds,
@@ -83,8 +84,9 @@ pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCo
         Err(error) => return Err(error.into()),
     };
     as_owner(&settings.state_dir, || Ok(keys.check_writable()?))?;
+    let range = (settings.network_mode != NetworkMode::Host).then_some(settings.network_range);
     let message =
-        JoinRequest::Join { secret: token.secret, request: request.der().to_vec(), names };
+        JoinRequest::Join { secret: token.secret, request: request.der().to_vec(), names, range };
     let welcome = ask(&token, settings, &message)?;
     let identity = request.complete(&welcome.certificates)?;
     setup.write_settings()?;
@@ -124,12 +126,17 @@ fn ask(token: &JoinToken, settings: &Settings, message: &JoinRequest) -> anyhow:
             }
             response => response.map_err(Into::into).and_then(|it| Welcome::decode(&it)),
         };
-        return welcome.with_context(|| format!("{node} did not accept this node"));
+        let mut welcome = welcome.with_context(|| format!("{node} did not accept this node"))?;
+        // Behind NAT, the members do not know the addresses at which they are reached.
+        if !welcome.members.contains(node) {
+            welcome.members.insert(0, *node);
+        }
+        return Ok(welcome);
     }
     anyhow::bail!(
         "{}\n  \
          check that the daemon runs there, and that its firewall allows UDP to port {} from {}\n  \
-         or name another core node: conductd join NODE --token-file -",
+         or name its public address, or another core node: conductd join NODE --token-file -",
         silent.join("\n  "),
         token.nodes[0].port(),
         settings.ip

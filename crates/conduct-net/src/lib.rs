@@ -3,7 +3,7 @@
 //! One QUIC endpoint per node carries all messages: datagrams (probes, gossip), frames on an ordered
 //! stream per peer (sync, commands), requests, archives on connections of their own that yield to
 //! probes, and the one exchange that a machine without certificate may have: asking for one.
-//! Byte streams of applications use TCP on the same port number.
+//! Byte streams of applications use TCP on the same port number, or QUIC where that is closed.
 //! The key of a certificate *is* the node, so the `from` of a [`NetEvent`] is proven.
 //!
 //! Bytes come in with the name of their sender and go out to a name. What they mean is decided by
@@ -15,6 +15,7 @@ mod error;
 mod identity;
 mod join;
 mod net;
+mod paths;
 mod socket;
 mod streams;
 mod tls;
@@ -27,6 +28,7 @@ pub use error::NetError;
 pub use identity::{Authority, CertificateRequest, Identity, Validity, is_core, requesting_node};
 pub use join::{JoinHandler, join};
 pub use net::{Config, LinkState, Net, NetEvent, RequestHandler};
+pub use paths::OtherAddresses;
 pub use streams::{IncomingStream, PeerStream, open_stream_as};
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -19,7 +19,8 @@ use quinn::{
 use rustls::pki_types::CertificateDer;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use crate::BoxFuture;
 use crate::admission::{Admitted, Gate, Proof, Sender};
@@ -29,8 +30,9 @@ use crate::error::{
 };
 use crate::identity::{Identity, is_core, node_of};
 use crate::join::{self, JoinHandler};
+use crate::paths::{Neighbour, OtherAddresses, Path, SharedPaths, is_stand_in};
 use crate::socket::{self, Cuts};
-use crate::streams::{IncomingStream, PeerStream, Streams};
+use crate::streams::{IncomingStream, OPEN_TIME_MAX, PeerStream, Streams, over_quic, over_tcp};
 use crate::tls::{self, Clients, StreamTls};
 
 /// Handshakes under way at once.
@@ -41,6 +43,16 @@ const HANDSHAKES_MAX: usize = 64;
 const UNVALIDATED_HANDSHAKES_MAX: usize = 16;
 
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// The head starts of better paths. A lost first packet is repeated after 300 ms.
+const OTHER_PATH_DELAY: Duration = Duration::from_millis(200);
+const RELAYED_PATH_DELAY: Duration = Duration::from_millis(700);
+/// While a connection is not on the best path, the better ones are tried again. The pause doubles from
+/// the first to the second of these. NAT forgets an attempt after 30 s, and both ends must get through.
+const IMPROVE_PAUSE_MIN: Duration = Duration::from_millis(200);
+const IMPROVE_PAUSE_MAX: Duration = Duration::from_secs(20);
+/// After so long without an answer over TCP, a stream uses QUIC. The kernel tries again after 1 s.
+const TCP_CONNECT_TIME_MAX: Duration = Duration::from_millis(1500);
 
 /// Two nodes that connect to each other at once make two; one more comes while an old one dies.
 const CONNECTIONS_PER_PEER_MAX: usize = 3;
@@ -77,6 +89,8 @@ pub struct Config {
     /// The address of this node's cluster port.
     pub bind: SocketAddr,
     pub identity: Identity,
+    /// What [`Net::other_addresses`] had before the node restarted.
+    pub other_addresses: OtherAddresses,
     /// See [`Net::set_revoked`].
     pub revoked: BTreeSet<NodeKey>,
     /// See [`Net::set_admitted`].
@@ -122,7 +136,7 @@ pub enum NetEvent {
 pub enum LinkState {
     /// An attempt to connect is under way: silence means nothing yet.
     Connecting,
-    /// Datagrams and frames flow, to and from this address.
+    /// Datagrams and frames flow. The peer is at this address, for this node or for their relay.
     Connected(SocketAddr),
     /// The last connection is gone.
     Lost,
@@ -148,14 +162,15 @@ struct Shared {
     /// For everything that may take longer than a packet does.
     worker_runtime: Handle,
     cuts: Cuts,
+    paths: Arc<SharedPaths>,
     streams: Arc<Streams>,
+    accepted_streams: mpsc::WeakSender<IncomingStream>,
     incoming_streams: tokio::sync::Mutex<mpsc::Receiver<IncomingStream>>,
     closing: Notify,
 }
 
 #[derive(Default)]
 struct Peer {
-    address: Option<SocketAddr>,
     /// Whether the connection stays open even when there is nothing to send.
     is_kept: bool,
     is_connecting: bool,
@@ -178,7 +193,7 @@ impl Peer {
 
     /// Whether the caller has to begin to connect now. No second caller is told so.
     fn begin_connecting(&mut self) -> bool {
-        let begins = !self.is_connecting && self.address.is_some() && self.needs_connection();
+        let begins = !self.is_connecting && self.needs_connection();
         self.is_connecting |= begins;
         begins
     }
@@ -195,7 +210,8 @@ impl Net {
         let _entered = packet_runtime.enter();
         let cuts = Cuts::default();
         let server = tls::server(&config.identity)?;
-        let endpoint = socket::open_endpoint(udp, server, &cuts);
+        let paths = Arc::new(SharedPaths::new(config.bind, config.other_addresses));
+        let endpoint = socket::open_endpoint(udp, server, &cuts, Arc::clone(&paths));
         let gate = watch::Sender::new(Gate {
             authority: config.identity.authority().clone(),
             revoked: config.revoked,
@@ -221,7 +237,9 @@ impl Net {
             packet_runtime: config.packet_runtime,
             worker_runtime,
             cuts,
+            paths,
             streams,
+            accepted_streams: accepted.downgrade(),
             incoming_streams: incoming_streams.into(),
             closing: Notify::new(),
         });
@@ -276,8 +294,18 @@ impl Net {
         join::ask(&connection, request).await
     }
 
+    /// Sets the address that a peer binds.
     pub fn set_address(&self, peer: NodeKey, address: SocketAddr) {
-        self.peers().entry(peer).or_default().address = Some(address);
+        self.shared.paths.lock().set_listed(peer, address);
+    }
+
+    /// Where a peer was last reached without a relay, or else the address that it binds.
+    pub fn address_of(&self, peer: NodeKey) -> Result<SocketAddr, NetError> {
+        self.shared.paths.lock().address(peer).ok_or(NetError::UnknownAddress(peer))
+    }
+
+    pub fn other_addresses(&self) -> watch::Receiver<OtherAddresses> {
+        self.shared.paths.lock().others.subscribe()
     }
 
     /// Keeps a connection to a peer open from now on, and opens it again whenever it is lost. Other
@@ -359,9 +387,9 @@ impl Net {
         let client = self.clients().node.clone();
         let connection = match self.connection(peer) {
             Some(connection) => connection,
-            None => self.connect_to(client, peer, self.address_of(peer)?).await?,
+            None => self.connect_to(client, peer, Path::Relayed).await?,
         };
-        let address = connection.remote_address();
+        let address = self.real_address(&connection);
         let exchange = async {
             let (mut send, mut receive) =
                 connection.open_bi().await.map_err(NetError::unreachable(address))?;
@@ -378,7 +406,26 @@ impl Net {
 
     /// Opens a byte stream. The peer gets it with the request from [`Net::accept_stream`].
     pub async fn open_stream(&self, peer: NodeKey, request: Bytes) -> Result<PeerStream, NetError> {
-        self.shared.streams.open(peer, self.address_of(peer)?, &request).await
+        let (streams, address) = (&self.shared.streams, self.address_of(peer)?);
+        let open = self.connection(peer).map(|it| it.remote_address());
+        if !open.is_some_and(is_stand_in) {
+            let socket = timeout(TCP_CONNECT_TIME_MAX, over_tcp(address)).await;
+            match socket.map_err(io::Error::from).flatten() {
+                Ok(socket) => match streams.open((peer, address), socket, &request).await {
+                    // At this site, or behind the same gateway, another node has that address.
+                    Err(NetError::WrongNode { .. }) if self.has_choice(peer) => {}
+                    opened => return opened,
+                },
+                Err(why) if why.kind() == io::ErrorKind::ConnectionRefused && open.is_none() => {
+                    return Err(NetError::unreachable(address)(why));
+                }
+                Err(_) => {}
+            }
+        }
+        let client = self.clients().stream.clone();
+        let connection = self.connect_beside(client, peer).await?;
+        let ends = connection.open_bi().await.map_err(NetError::unreachable(address))?;
+        streams.open((peer, address), over_quic(connection, ends), &request).await
     }
 
     /// The next stream that a peer has opened; `None` after [`Net::close`].
@@ -394,7 +441,7 @@ impl Net {
         offset: u64,
     ) -> Result<ArchiveReader, NetError> {
         let client = self.clients().archive.clone();
-        let connection = self.connect_to(client, peer, self.address_of(peer)?).await?;
+        let connection = self.connect_beside(client, peer).await?;
         let reader = archives::request(connection.clone(), archive, offset).await?;
         self.close_when_refused(connection);
         Ok(reader)
@@ -403,8 +450,10 @@ impl Net {
     /// Whether the kernel of the peer's machine says that no process has the peer's port open. `false`
     /// means nothing: the daemon may run, the machine may be off, or the network cut.
     pub async fn is_port_closed(&self, peer: NodeKey) -> bool {
+        // Without a direct path, the answer would come from a gateway or from another machine.
+        let is_relayed = self.connection(peer).is_some_and(|it| is_stand_in(it.remote_address()));
         match (self.address(), self.address_of(peer)) {
-            (Ok(own), Ok(address)) if !self.shared.cuts.contains(&address) => {
+            (Ok(own), Ok(address)) if !is_relayed && !self.shared.cuts.contains(&address) => {
                 socket::is_port_closed(own.ip(), address).await
             }
             _ => false,
@@ -426,7 +475,7 @@ impl Net {
         self.shared.closing.notify_one();
         // Without a sender of frames each connection closes once its peer has those that were taken.
         for peer in self.peers().values_mut() {
-            *peer = Peer { address: peer.address, ..Peer::default() };
+            *peer = Peer::default();
         }
         let _ = timeout(CLOSE_TIME_MAX, self.shared.endpoint.wait_idle()).await;
         self.shared.endpoint.close(DONE, b"closing");
@@ -475,9 +524,31 @@ impl Net {
         });
     }
 
-    fn address_of(&self, peer: NodeKey) -> Result<SocketAddr, NetError> {
-        let address = self.peers().get(&peer).and_then(|known| known.address);
-        address.ok_or(NetError::UnknownAddress(peer))
+    fn has_choice(&self, peer: NodeKey) -> bool {
+        self.shared.paths.lock().candidates(peer).len() > 1
+    }
+
+    fn real_address(&self, connection: &Connection) -> SocketAddr {
+        let address = connection.remote_address();
+        self.shared.paths.lock().real_address(address)
+    }
+
+    /// Call it after each change of the peer's connections, or of their addresses.
+    fn update_neighbour(&self, key: NodeKey, peer: &Peer) {
+        let all = peer.connections.iter().map(|(it, _)| it);
+        let direct =
+            all.filter(|it| it.close_reason().is_none() && !is_stand_in(it.remote_address()));
+        let secret = |connection: &Connection| {
+            let mut secret = [0; 16];
+            connection.export_keying_material(&mut secret, b"conduct relay", b"").ok()?;
+            Some(secret)
+        };
+        let neighbour = direct.clone().next_back().map(|newest| Neighbour {
+            address: newest.remote_address(),
+            is_core: sender_at(key, newest).is_core,
+            secrets: direct.filter_map(secret).collect(),
+        });
+        self.shared.paths.lock().set_neighbour(key, neighbour);
     }
 
     fn connection(&self, peer: NodeKey) -> Option<Connection> {
@@ -497,7 +568,7 @@ impl Net {
                 () = pace.is_needed() => {}
                 () = self.shared.events.closed() => return,
             }
-            tokio::time::sleep(PACE_INTERVAL).await;
+            sleep(PACE_INTERVAL).await;
             if let Some(slowest) = self.slowest_round_trip() {
                 pace.adapt(slowest);
             }
@@ -510,9 +581,9 @@ impl Net {
     /// Connects to a peer, again and again, until there is a connection or none is necessary.
     async fn connect(self, key: NodeKey) {
         let mut pause = RECONNECT_PAUSE_MIN;
-        while let Some((address, client)) = self.next_attempt(key) {
+        while let Some(client) = self.next_attempt(key) {
             self.report(key, LinkState::Connecting).await;
-            match self.connect_to(client, key, address).await {
+            match self.connect_to(client, key, Path::Relayed).await {
                 Ok(connection) => {
                     self.peers().entry(key).or_default().is_connecting = false;
                     return self.add_connection(key, connection);
@@ -522,28 +593,102 @@ impl Net {
             if self.shared.events.is_closed() {
                 return;
             }
-            tokio::time::sleep(pause).await;
+            sleep(pause).await;
             pause = (pause * 2).min(RECONNECT_PAUSE_MAX);
         }
     }
 
-    /// Where to connect and how; `None` when the peer has connected meanwhile, or is not needed any
-    /// more.
-    fn next_attempt(&self, key: NodeKey) -> Option<(SocketAddr, ClientConfig)> {
+    /// How to connect; `None` when the peer has connected meanwhile, or is not needed any more.
+    fn next_attempt(&self, key: NodeKey) -> Option<ClientConfig> {
         let mut peers = self.peers();
         let peer = peers.get_mut(&key)?;
-        let address = peer.address.filter(|_| peer.needs_connection() && !self.is_revoked(key));
-        peer.is_connecting = address.is_some();
+        peer.is_connecting =
+            peer.needs_connection() && !self.is_revoked(key) && self.address_of(key).is_ok();
+        peer.is_connecting.then(|| self.client_for(peer))
+    }
+
+    fn client_for(&self, peer: &Peer) -> ClientConfig {
         let clients = self.clients();
-        let client = match peer.is_kept {
-            true => &clients.kept,
-            false => &clients.node,
+        if peer.is_kept { clients.kept.clone() } else { clients.node.clone() }
+    }
+
+    /// Replaces a connection as soon as a better path works.
+    async fn improve(self, key: NodeKey, connection: Connection) {
+        let mut pause = IMPROVE_PAUSE_MIN;
+        loop {
+            sleep(pause).await;
+            pause = (pause * 2).min(IMPROVE_PAUSE_MAX);
+            let address = connection.remote_address();
+            let worst = match self.shared.paths.lock().path(key, address) {
+                Path::Listed => return,
+                Path::Other => Path::Listed,
+                Path::Relayed => Path::Other,
+            };
+            let is_this = |it: &Connection| it.stable_id() == connection.stable_id();
+            let Some(client) = self.peers().get(&key).and_then(|peer| {
+                peer.connection().is_some_and(|(it, _)| is_this(it)).then(|| self.client_for(peer))
+            }) else {
+                continue;
+            };
+            if let Ok(better) = self.connect_to(client, key, worst).await {
+                self.add_connection(key, better);
+                // Without its sender of frames it closes, once the peer has those that were taken.
+                self.peers().entry(key).or_default().connections.retain(|(it, _)| !is_this(it));
+                return;
+            }
+        }
+    }
+
+    /// One more connection, on the path of the one that is open.
+    async fn connect_beside(
+        &self,
+        client: ClientConfig,
+        peer: NodeKey,
+    ) -> Result<Connection, NetError> {
+        match self.connection(peer) {
+            Some(open) => self.connect_at(client, peer, open.remote_address()).await,
+            None => self.connect_to(client, peer, Path::Relayed).await,
+        }
+    }
+
+    /// Tries all paths down to `worst`, and takes the first that works.
+    async fn connect_to(
+        &self,
+        client: ClientConfig,
+        peer: NodeKey,
+        worst: Path,
+    ) -> Result<Connection, NetError> {
+        let (candidates, mut attempts) =
+            (self.shared.paths.lock().candidates(peer), JoinSet::new());
+        let mut error = match candidates.first() {
+            Some((_, address)) => NetError::unreachable(*address)("no answer"),
+            None => return Err(NetError::UnknownAddress(peer)),
         };
-        Some((address?, client.clone()))
+        for (path, address) in candidates.into_iter().filter(|(path, _)| *path <= worst) {
+            let (net, client) = (self.clone(), client.clone());
+            attempts.spawn(async move {
+                match path {
+                    Path::Listed => {}
+                    Path::Other => sleep(OTHER_PATH_DELAY).await,
+                    Path::Relayed => sleep(RELAYED_PATH_DELAY).await,
+                }
+                net.connect_at(client, peer, address).await
+            });
+        }
+        let first = async {
+            while let Some(Ok(attempt)) = attempts.join_next().await {
+                match attempt {
+                    Ok(connection) => return Some(connection),
+                    Err(failure) => error = failure,
+                }
+            }
+            None
+        };
+        timeout(HANDSHAKE_TIME_MAX, first).await.ok().flatten().ok_or(error)
     }
 
     /// Connects to `peer`, and to nobody else who may be at the address.
-    async fn connect_to(
+    async fn connect_at(
         &self,
         client: ClientConfig,
         peer: NodeKey,
@@ -564,6 +709,7 @@ impl Net {
         address: SocketAddr,
     ) -> Result<(Connection, NodeKey), NetError> {
         let connecting = self.shared.endpoint.connect_with(client, address, NODE_NAME);
+        let address = self.shared.paths.lock().real_address(address);
         let connecting = connecting.map_err(NetError::unreachable(address))?;
         let connection = timeout(HANDSHAKE_TIME_MAX, connecting)
             .await
@@ -618,6 +764,21 @@ impl Net {
         }
     }
 
+    async fn accept_quic_stream(self, connection: Connection) {
+        let accept = async {
+            let ends = connection.accept_bi().await?;
+            let socket = over_quic(connection, ends);
+            self.shared.streams.accept(socket, |peer| self.address_of(peer).ok()).await
+        };
+        let stream = timeout(OPEN_TIME_MAX, accept).await.map_err(io::Error::from).flatten();
+        match (stream, self.shared.accepted_streams.upgrade()) {
+            // Fails only when the daemon ends.
+            (Ok(stream), Some(accepted)) => drop(accepted.send(stream).await),
+            (Ok(_), None) => {}
+            (Err(error), _) => tracing::debug!(%error, "stream refused"),
+        }
+    }
+
     async fn finish_handshake(
         &self,
         incoming: Incoming,
@@ -650,10 +811,11 @@ impl Net {
         let workers = &self.shared.worker_runtime;
         match (protocol, node_at(&connection)) {
             (tls::JOIN, _) => match self.shared.join_handler.clone() {
-                Some(handler) => {
+                // The handler counts tries by the caller's address, and signs it.
+                Some(handler) if !is_stand_in(connection.remote_address()) => {
                     workers.spawn(join::answer(connection, handler));
                 }
-                None => connection.close(NO_CERTIFICATE, b"nobody joins through this node"),
+                _ => connection.close(NO_CERTIFICATE, b"nobody joins through this node"),
             },
             (tls::ARCHIVE, Ok(peer)) => {
                 self.close_when_refused(connection.clone());
@@ -663,6 +825,7 @@ impl Net {
                     net.shared.archives.serve(connection, sender, round_trip).await;
                 });
             }
+            (tls::STREAM, Ok(_)) => _ = workers.spawn(self.clone().accept_quic_stream(connection)),
             (_, Ok(peer)) => self.add_connection(peer, connection),
             (_, Err(_)) => connection.close(NO_CERTIFICATE, b"a certificate is necessary"),
         }
@@ -704,7 +867,6 @@ impl Net {
         {
             let mut peers = self.peers();
             let peer = peers.entry(key).or_default();
-            peer.address = Some(connection.remote_address());
             for frame in peer.frames_waiting.drain(..) {
                 // The queue is as long as what may have waited.
                 let _ = frames.try_send(frame);
@@ -714,6 +876,7 @@ impl Net {
                 let (oldest, _) = peer.connections.remove(0);
                 oldest.close(REPLACED, b"newer connections are open");
             }
+            self.update_neighbour(key, peer);
         }
         self.close_when_refused(connection.clone());
         spawn_once("peer-connection", self.clone().run_connection(key, connection, queue));
@@ -725,14 +888,16 @@ impl Net {
         connection: Connection,
         queue: mpsc::Receiver<Bytes>,
     ) {
-        let (address, sender) = (connection.remote_address(), sender_at(key, &connection));
+        let (address, sender) = (self.real_address(&connection), sender_at(key, &connection));
         self.report(key, LinkState::Connected(address)).await;
         let writer = spawn_once("peer-connection", write_frames(key, connection.clone(), queue));
         let mut reader =
             spawn_once("peer-connection", self.clone().read_frames(sender, connection.clone()));
         let responder = self.clone().serve_requests(sender, connection.clone());
         let responder = self.shared.worker_runtime.spawn(responder);
+        let improver = spawn_once("peer-connection", self.clone().improve(key, connection.clone()));
         let reason = self.read_datagrams(sender, &connection).await;
+        improver.abort();
         tracing::debug!(peer = %key.short(), %reason, "connection ended");
         writer.abort();
         let was_closed_with = |code| matches!(&reason, ConnectionError::ApplicationClosed(it) if it.error_code == code);
@@ -751,6 +916,7 @@ impl Net {
             let peer = peers.entry(key).or_default();
             let ended = connection.stable_id();
             peer.connections.retain(|(it, _)| it.stable_id() != ended);
+            self.update_neighbour(key, peer);
             (peer.connection().is_none(), peer.begin_connecting())
         };
         if is_last {
@@ -761,7 +927,7 @@ impl Net {
                 tracing::warn!(%address, "peer does not know the key of this node; if this lasts, join as a new node");
             }
             // The handshake has succeeded, so the next one would follow at once.
-            tokio::time::sleep(RECONNECT_PAUSE_MAX).await;
+            sleep(RECONNECT_PAUSE_MAX).await;
         }
         if reconnects {
             spawn_once("peer-connection", self.connect(key));
@@ -774,9 +940,15 @@ impl Net {
     }
 
     async fn read_datagrams(&self, from: Sender, connection: &Connection) -> ConnectionError {
+        let mut address = connection.remote_address();
         loop {
             match connection.read_datagram().await {
                 Ok(bytes) => {
+                    // NAT can give the peer another port at any time.
+                    let before = std::mem::replace(&mut address, connection.remote_address());
+                    if before != address {
+                        self.update_neighbour(from.key, self.peers().entry(from.key).or_default());
+                    }
                     let event = NetEvent::Datagram { from, bytes };
                     if self.shared.events.try_send(event).is_err() {
                         tracing::debug!(peer = %from.key.short(), "datagram dropped: the node is busy");

@@ -1,12 +1,12 @@
-//! The UDP socket below QUIC: its size, its timers, and the cuts of tests.
+//! The UDP socket below QUIC: its size, its timers, the packets of relays, and the cuts of tests.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{Sleep, sleep_until, timeout};
 
 use crate::error::NetError;
+use crate::paths::{Relayed, SharedPaths, is_relayed, is_stand_in};
 use crate::tls::MTU_BYTES_MAX;
 
 /// The kernel's default is full within a millisecond of an archive, and then probes are lost.
@@ -57,13 +58,16 @@ pub(crate) fn open_endpoint(
     socket: std::net::UdpSocket,
     server: ServerConfig,
     cuts: &Cuts,
+    paths: Arc<SharedPaths>,
 ) -> io::Result<Endpoint> {
     // A machine that allows less gives what it allows.
     SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
     let runtime = Arc::new(ExactTimers);
-    let socket =
-        Arc::new(CutSocket { socket: runtime.wrap_udp_socket(socket)?, cuts: cuts.clone() });
+    let (socket, cuts) = (runtime.wrap_udp_socket(socket)?, cuts.clone());
+    let socket = Arc::new(NodeSocket { socket, cuts, paths, unwrapped: Mutex::default() });
     let mut config = EndpointConfig::default();
+    // The first byte tells packets of QUIC from those of relays.
+    config.grease_quic_bit(false);
     config.max_udp_payload_size(MTU_BYTES_MAX).expect("it is more than the minimum of QUIC");
     Endpoint::new_with_abstract_socket(config, Some(server), socket, runtime)
 }
@@ -137,27 +141,79 @@ impl Cuts {
     }
 }
 
-struct CutSocket {
+struct NodeSocket {
     socket: Arc<dyn AsyncUdpSocket>,
     cuts: Cuts,
+    paths: Arc<SharedPaths>,
+    /// Packets of the last read that QUIC has not taken yet.
+    unwrapped: Mutex<VecDeque<(RecvMeta, Vec<u8>)>>,
 }
 
-impl fmt::Debug for CutSocket {
+impl NodeSocket {
+    fn is_cut(&self, address: SocketAddr) -> bool {
+        self.cuts.drops_packet(&match is_stand_in(address) {
+            true => self.paths.lock().real_address(address),
+            false => address,
+        })
+    }
+
+    /// A packet for which the socket has no room is lost, as anywhere else on its way.
+    fn send(&self, destination: SocketAddr, contents: &[u8]) {
+        if !self.is_cut(destination) {
+            let (ecn, segment_size, src_ip) = Default::default();
+            let _ = self.socket.try_send(&Transmit {
+                destination,
+                ecn,
+                contents,
+                segment_size,
+                src_ip,
+            });
+        }
+    }
+
+    /// Returns the packet if it is for QUIC on this node.
+    fn unwrap(&self, meta: RecvMeta, packet: &[u8]) -> Option<(RecvMeta, Vec<u8>)> {
+        let relayed = match is_relayed(packet) {
+            true => self.paths.lock().unwrap(meta.addr, packet, Instant::now())?,
+            false => Relayed::Deliver(meta.addr, packet.to_vec()),
+        };
+        match relayed {
+            Relayed::PassOn(to, packet) => {
+                self.send(to, &packet);
+                None
+            }
+            Relayed::Deliver(addr, packet) => {
+                let meta = RecvMeta { addr, len: packet.len(), stride: packet.len(), ..meta };
+                (!packet.is_empty() && !self.is_cut(addr)).then_some((meta, packet))
+            }
+        }
+    }
+}
+
+impl fmt::Debug for NodeSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.socket.fmt(f)
     }
 }
 
-impl AsyncUdpSocket for CutSocket {
+impl AsyncUdpSocket for NodeSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Arc::clone(&self.socket).create_io_poller()
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.cuts.drops_packet(&transmit.destination) {
+        let Transmit { destination, contents, segment_size, .. } = *transmit;
+        if self.is_cut(destination) {
             return Ok(());
+        } else if !is_stand_in(destination) {
+            return self.socket.try_send(transmit);
         }
-        self.socket.try_send(transmit)
+        let (header, relays) = self.paths.lock().wrap(destination, Instant::now());
+        for packet in contents.chunks(segment_size.unwrap_or(contents.len()).max(1)) {
+            let packet = [&header, packet].concat();
+            relays.iter().for_each(|relay| self.send(*relay, &packet));
+        }
+        Ok(())
     }
 
     fn poll_recv(
@@ -166,22 +222,38 @@ impl AsyncUdpSocket for CutSocket {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        loop {
-            let Poll::Ready(received) = self.socket.poll_recv(cx, buffers, metas) else {
-                return Poll::Pending;
-            };
-            let mut kept = 0;
-            for at in 0..received? {
-                if !self.cuts.drops_packet(&metas[at].addr) {
+        let mut unwrapped = self.unwrapped.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = 0;
+        if unwrapped.is_empty() {
+            for at in 0..std::task::ready!(self.socket.poll_recv(cx, buffers, metas))? {
+                let meta = metas[at];
+                if self.cuts.drops_packet(&meta.addr) {
+                    continue;
+                }
+                // The kernel joins the packets of one sender.
+                let packets = buffers[at][..meta.len].chunks(meta.stride.max(1));
+                if packets.clone().any(is_relayed) {
+                    unwrapped.extend(packets.filter_map(|it| self.unwrap(meta, it)));
+                } else {
                     metas.swap(kept, at);
                     buffers.swap(kept, at);
                     kept += 1;
                 }
             }
-            if kept > 0 {
-                return Poll::Ready(Ok(kept));
-            }
         }
+        while kept < buffers.len()
+            && let Some((meta, packet)) = unwrapped.pop_front()
+        {
+            buffers[kept][..packet.len()].copy_from_slice(&packet);
+            metas[kept] = meta;
+            kept += 1;
+        }
+        if kept == 0 {
+            // More may wait, but a busy relay must not keep the node from its thread.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        Poll::Ready(Ok(kept))
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {

@@ -1,5 +1,6 @@
-//! Byte streams between nodes: each is a TCP connection with mutual TLS. They do not use QUIC, whose
-//! packets are handled on the node's own thread, where bulk data would delay probes.
+//! Byte streams between nodes: each is a TCP connection with mutual TLS. QUIC is handled on the node's
+//! own thread, where bulk data would delay probes. So it takes the place of TCP only for a peer that
+//! accepts no such connection, as behind NAT.
 //!
 //! After the handshake the client sends a request with its length, and the server confirms it with one
 //! byte. All that follows belongs to the callers.
@@ -16,8 +17,9 @@ use bytes::{Bytes, BytesMut};
 use conduct_model::NodeKey;
 use conduct_tasks::spawn_once;
 use conduct_tls::NODE_NAME;
+use quinn::{Connection, RecvStream, SendStream};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, join};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -33,7 +35,7 @@ use crate::tls::StreamTls;
 
 /// Beyond this, the oldest handshake is given up. So strangers who stay silent keep no node out.
 const HANDSHAKES_MAX: usize = 256;
-const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
+pub(crate) const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
 const REQUEST_BYTES_MAX: usize = 128 * 1024;
 /// Pause after the kernel had no file descriptor left for a connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -43,6 +45,48 @@ const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(10))
     .with_interval(Duration::from_secs(2))
     .with_retries(5);
+
+/// How long the last bytes of a stream over QUIC may take after it was dropped.
+const LAST_BYTES_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// What TLS runs over.
+pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Transport for T {}
+
+pub(crate) async fn over_tcp(address: SocketAddr) -> io::Result<Box<dyn Transport>> {
+    configure(TcpStream::connect(address).await?)
+}
+
+pub(crate) fn over_quic(
+    connection: Connection,
+    (send, receive): (SendStream, RecvStream),
+) -> Box<dyn Transport> {
+    // A connection ends with its last handle, whatever it has not sent yet.
+    let (is_alive, dropped) = tokio::sync::oneshot::channel::<()>();
+    let delivered = send.stopped();
+    spawn_once("peer-stream", async move {
+        let _ = dropped.await;
+        let _ = timeout(LAST_BYTES_TIME_MAX, delivered).await;
+        drop(connection);
+    });
+    Box::new(join(Reader { stream: receive, _is_alive: is_alive }, send))
+}
+
+struct Reader {
+    stream: RecvStream,
+    _is_alive: tokio::sync::oneshot::Sender<()>,
+}
+
+impl AsyncRead for Reader {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        AsyncRead::poll_read(Pin::new(&mut self.stream), cx, buffer)
+    }
+}
 
 /// A stream that a peer has opened.
 pub struct IncomingStream {
@@ -54,7 +98,7 @@ pub struct IncomingStream {
 /// Writes need a flush. A shutdown closes only the own direction. If the stream is dropped without
 /// one, the peer reads an error.
 pub struct PeerStream {
-    tls: Box<TlsStream<TcpStream>>,
+    tls: Box<TlsStream<Box<dyn Transport>>>,
     // One for each direction, because two tasks may wait.
     reading: Permission,
     writing: Permission,
@@ -117,7 +161,9 @@ pub async fn open_stream_as(
     let admitted = Admitted { nodes: [(peer, true)].into(), is_closed: true };
     let gate = Gate { authority: identity.authority().clone(), revoked: [].into(), admitted };
     let streams = Streams { tls, gate: watch::Sender::new(gate), cuts: Cuts::default() };
-    let mut stream = streams.open(peer, address, request).await?;
+    let socket = timeout(OPEN_TIME_MAX, over_tcp(address)).await.map_err(io::Error::from);
+    let socket = socket.flatten().map_err(NetError::unreachable(address))?;
+    let mut stream = streams.open((peer, address), socket, request).await?;
     // Nothing in such a process revokes or cuts off a peer.
     stream.reading = Permission(Some(Box::pin(std::future::pending())));
     stream.writing = Permission(Some(Box::pin(std::future::pending())));
@@ -133,8 +179,8 @@ pub(crate) struct Streams {
 impl Streams {
     pub(crate) async fn open(
         &self,
-        peer: NodeKey,
-        address: SocketAddr,
+        (peer, address): (NodeKey, SocketAddr),
+        socket: Box<dyn Transport>,
         request: &[u8],
     ) -> Result<PeerStream, NetError> {
         if request.len() > REQUEST_BYTES_MAX {
@@ -142,7 +188,6 @@ impl Streams {
         }
         let failed = NetError::unreachable::<io::Error>(address);
         let open = async {
-            let socket = TcpStream::connect(address).await.and_then(configure).map_err(&failed)?;
             let name = NODE_NAME.try_into().expect("it is a host name");
             let tls = self.tls().client.connect(name, socket).await.map_err(&failed)?.into();
             let proof = self.admit(&tls)?;
@@ -158,7 +203,7 @@ impl Streams {
             Ok(stream)
         };
         let opened = timeout(OPEN_TIME_MAX, Box::pin(open)).await;
-        opened.map_err(|_| NetError::unreachable(address)("no answer on the tcp port"))?
+        opened.map_err(|_| NetError::unreachable(address)("no answer to a stream"))?
     }
 
     /// Never returns. `address_of` knows the cluster addresses of peers, by which they are cut off.
@@ -187,7 +232,8 @@ impl Streams {
             let (streams, address_of, accepted) =
                 (Arc::clone(&self), address_of.clone(), accepted.clone());
             handshakes.push_back(spawn_once("peer-stream", async move {
-                match timeout(OPEN_TIME_MAX, streams.accept(socket, address_of)).await {
+                let accept = async { streams.accept(configure(socket)?, address_of).await };
+                match timeout(OPEN_TIME_MAX, accept).await {
                     // Fails only when the daemon ends.
                     Ok(Ok(stream)) => drop(accepted.send(stream).await),
                     Ok(Err(error)) => tracing::debug!(%caller, %error, "stream refused"),
@@ -197,12 +243,12 @@ impl Streams {
         }
     }
 
-    async fn accept(
+    pub(crate) async fn accept(
         &self,
-        socket: TcpStream,
+        socket: Box<dyn Transport>,
         address_of: impl Fn(NodeKey) -> Option<SocketAddr>,
     ) -> io::Result<IncomingStream> {
-        let tls = self.tls().server.accept(configure(socket)?).await?.into();
+        let tls = self.tls().server.accept(socket).await?.into();
         let proof = self.admit(&tls).map_err(io::Error::other)?;
         let sender = Sender { key: proof.node, is_core: proof.is_core };
         let mut stream = self.guard(tls, proof, address_of(sender.key));
@@ -221,7 +267,7 @@ impl Streams {
         self.tls.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn admit(&self, tls: &TlsStream<TcpStream>) -> Result<Proof, NetError> {
+    fn admit(&self, tls: &TlsStream<Box<dyn Transport>>) -> Result<Proof, NetError> {
         let gate = self.gate.borrow();
         let proof = gate.examine(tls.get_ref().1.peer_certificates().unwrap_or_default())?;
         gate.check(proof).map(|_| proof)
@@ -229,7 +275,7 @@ impl Streams {
 
     fn guard(
         &self,
-        tls: TlsStream<TcpStream>,
+        tls: TlsStream<Box<dyn Transport>>,
         peer: Proof,
         address: Option<SocketAddr>,
     ) -> PeerStream {
@@ -246,8 +292,8 @@ impl Streams {
     }
 }
 
-fn configure(socket: TcpStream) -> io::Result<TcpStream> {
+fn configure(socket: TcpStream) -> io::Result<Box<dyn Transport>> {
     socket.set_nodelay(true)?;
     SockRef::from(&socket).set_tcp_keepalive(&KEEP_ALIVE)?;
-    Ok(socket)
+    Ok(Box::new(socket))
 }

@@ -16,7 +16,7 @@ use crate::identity::{Identity, unusable};
 /// Protocols, as the client names them in the handshake.
 pub(crate) const NODE: &[u8] = b"conduct-node/1";
 pub(crate) const ARCHIVE: &[u8] = b"conduct-archive/1";
-const STREAM: &[u8] = b"conduct-stream/1";
+pub(crate) const STREAM: &[u8] = b"conduct-stream/1";
 /// The only one that needs no certificate.
 pub(crate) const JOIN: &[u8] = b"conduct-join/1";
 
@@ -70,7 +70,7 @@ fn transport(keep_alive: Option<Duration>) -> Arc<TransportConfig> {
 /// is closed to them right after it.
 pub(crate) fn server(identity: &Identity) -> Result<ServerConfig, NetError> {
     let mut tls = member_server(identity, ClientCertVerifierBuilder::allow_unauthenticated)?;
-    tls.alpn_protocols = vec![NODE.to_vec(), ARCHIVE.to_vec(), JOIN.to_vec()];
+    tls.alpn_protocols = vec![NODE.to_vec(), ARCHIVE.to_vec(), STREAM.to_vec(), JOIN.to_vec()];
     let quic = QuicServerConfig::try_from(tls).map_err(unusable)?;
     let mut config = ServerConfig::with_crypto(Arc::new(quic));
     config.transport_config(transport(None));
@@ -120,6 +120,7 @@ pub(crate) struct Clients {
     /// For connections that stay open without traffic.
     pub(crate) kept: ClientConfig,
     pub(crate) archive: ClientConfig,
+    pub(crate) stream: ClientConfig,
     /// Shows no certificate, because it may have expired.
     pub(crate) renewal: ClientConfig,
 }
@@ -137,6 +138,7 @@ impl Clients {
             node: client(NODE, None)?,
             kept: client(NODE, Some(KEEP_ALIVE_INTERVAL))?,
             archive: client(ARCHIVE, None)?,
+            stream: client(STREAM, Some(KEEP_ALIVE_INTERVAL))?,
         })
     }
 }

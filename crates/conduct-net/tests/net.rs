@@ -9,8 +9,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use conduct_model::{Digest, NodeKey, Span};
 use conduct_net::{
-    Admitted, ArchiveBytes, ArchiveSource, Authority, BoxFuture, Config, Identity, JoinHandler,
-    LinkState, Net, NetError, NetEvent, RequestHandler, join,
+    Admitted, ArchiveBytes, ArchiveSource, Authority, BoxFuture, CertificateRequest, Config,
+    Identity, JoinHandler, LinkState, Net, NetError, NetEvent, RequestHandler, join,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UdpSocket;
@@ -64,6 +64,7 @@ fn config(identity: Identity) -> Config {
     Config {
         bind: localhost(),
         identity,
+        other_addresses: BTreeMap::new(),
         revoked: BTreeSet::new(),
         admitted: Admitted::default(),
         archives: Arc::new(Archive(Vec::new())),
@@ -501,4 +502,73 @@ async fn strangers_and_nodes_that_are_revoked_or_cut_off_have_no_streams() {
     for client in [&stranger, &revoked, &cut] {
         assert!(open(client, server.key).await.is_err());
     }
+}
+
+/// A gateway that lets a node talk to `outside`, and lets in nobody else.
+async fn masquerade(inside: SocketAddr, outside: SocketAddr) -> SocketAddr {
+    let socket = UdpSocket::bind(localhost()).await.expect("a free port");
+    let address = socket.local_addr().expect("it is bound");
+    tokio::spawn(async move {
+        let mut packet = vec![0; 65_536];
+        while let Ok((length, from)) = socket.recv_from(&mut packet).await {
+            if let Some((_, to)) =
+                [(inside, outside), (outside, inside)].iter().find(|it| it.0 == from)
+            {
+                socket.send_to(&packet[..length], to).await.expect("it is sent");
+            }
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn nodes_without_a_path_talk_through_a_core_node_until_they_have_one() {
+    let authority = Authority::create().unwrap();
+    let archive: Vec<u8> = (0..300_000u32).map(|number| (number / 7) as u8).collect();
+    let core = CertificateRequest::new().unwrap();
+    let certificates = authority.sign(core.der(), &[conduct_tls::CORE_NAME.to_owned()]).unwrap();
+    let (mut relay, mut one) =
+        (start_with(config(core.complete(&certificates).unwrap())), start(&authority));
+    let mut two = start_with(Config {
+        archives: Arc::new(Archive(archive.clone())),
+        ..config(authority.create_node().unwrap())
+    });
+    let silent = UdpSocket::bind(localhost()).await.unwrap();
+    for (node, other) in [(&one, &two), (&two, &one)] {
+        node.net.set_address(other.key, silent.local_addr().unwrap());
+        node.net.set_address(relay.key, masquerade(node.address, relay.address).await);
+        node.net.keep(relay.key);
+        relay.wait_connected(node.key).await;
+    }
+    one.net.keep(two.key);
+    let gateway = LinkState::Connected(relay.net.address_of(two.key).unwrap());
+    one.wait_link(two.key, |it| *it == gateway).await;
+    two.wait_connected(one.key).await;
+    two.net.send_frame(one.key, "frame".into());
+    assert_eq!(one.wait_frame().await, (two.key, "frame".into()));
+    let mut reader = one.net.fetch(two.key, Digest::of(&archive), 0).await.unwrap();
+    let mut read = Vec::new();
+    while let Some(bytes) = reader.next().await.unwrap() {
+        read.extend_from_slice(&bytes);
+    }
+    assert!(read == archive);
+    for from in [&one, &relay] {
+        let mut opened = from.net.open_stream(two.key, Bytes::new()).await.unwrap();
+        opened.write_all(&archive).await.unwrap();
+        opened.shutdown().await.unwrap();
+        drop(opened);
+        let (mut incoming, mut read) = (two.net.accept_stream().await.unwrap(), Vec::new());
+        incoming.stream.read_to_end(&mut read).await.unwrap();
+        assert!(incoming.from.key == from.key && read == archive);
+    }
+
+    one.net.set_address(two.key, two.address);
+    let direct = LinkState::Connected(two.address);
+    timeout(TIME_MAX * 3, async {
+        while !matches!(one.events.recv().await, Some(NetEvent::Link { state, .. }) if state == direct) {}
+    })
+    .await
+    .expect("the direct path is found");
+    two.wait_link(one.key, |it| *it == LinkState::Connected(one.address)).await;
+    assert_eq!(two.net.other_addresses().borrow().get(&one.key), Some(&one.address));
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use conduct_model::InstanceId;
+use conduct_model::{InstanceId, Transport};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
@@ -184,8 +184,8 @@ pub(crate) fn socket_owner(
     (0..TABLE_READS_MAX).find_map(below_shim).or_else(|| find(&in_docker))
 }
 
-/// Names the program that keeps this process from listening at a TCP address.
-pub fn other_listener(address: SocketAddr) -> Option<String> {
+/// Names the program that keeps this process from listening at an address.
+pub fn other_listener(transport: Transport, address: SocketAddr) -> Option<String> {
     const LISTENING: &str = "0A";
     let port = format!(":{:04X}", address.port());
     let ips = [address.ip(), Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
@@ -194,12 +194,13 @@ pub fn other_listener(address: SocketAddr) -> Option<String> {
             && (address.ip().is_unspecified()
                 || ips.iter().any(|ip| is_address(local, (*ip, address.port()).into())))
     };
-    let tables =
-        ["/proc/net/tcp", "/proc/net/tcp6"].map(|it| fs::read_to_string(it).unwrap_or_default());
+    let tables = ["", "6"]
+        .map(|it| fs::read_to_string(format!("/proc/net/{transport}{it}")).unwrap_or_default());
     let rows =
         tables.iter().flat_map(|it| it.lines()).map(|it| it.split_whitespace().collect::<Vec<_>>());
     let sockets: Vec<String> = rows
-        .filter(|row| row.len() > 9 && row[3] == LISTENING && overlaps(row[1]))
+        .filter(|row| row.len() > 9 && overlaps(row[1]))
+        .filter(|row| transport == Transport::Udp || row[3] == LISTENING)
         .map(|row| format!("socket:[{}]", row[9]))
         .collect();
     let socket =

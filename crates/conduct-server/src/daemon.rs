@@ -31,7 +31,7 @@ use crate::base::records::Records;
 use crate::base::settings::Settings;
 use crate::base::setup::Setup;
 use crate::base::sockets::Sockets;
-use crate::base::state_dir::{Reserve, StateDir, read_seeds};
+use crate::base::state_dir::{Reserve, StateDir, read_other_addresses, read_seeds};
 use crate::base::trace::Trace;
 use crate::base::{cuts, process};
 use crate::bundles::archives::Archives;
@@ -122,7 +122,7 @@ pub async fn run_node(
             tracing::info!(?reason, "daemon stops, instances go on");
             match reason {
                 StopReason::Stop => notify_service_manager("STOPPING=1"),
-                StopReason::Upgrade => upgrades.begin(&app.node),
+                StopReason::Upgrade => upgrades.begin(&app.node, &app.net),
             }
             servers.stop().await;
             stop_node.cancel();
@@ -211,6 +211,7 @@ impl Base {
         let (net_events, net_inputs) = mpsc::channel(NET_EVENTS_MAX);
         let config = conduct_net::Config {
             bind: settings.cluster_address(),
+            other_addresses: read_other_addresses(state_dir.path())?,
             admitted: key_rotation::admitted(&view, &identity),
             revoked: view.objects.revoked_nodes(),
             archives: Arc::new(PeerArchives(peer_access.clone(), transfers.clone())),

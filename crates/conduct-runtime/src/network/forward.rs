@@ -29,19 +29,19 @@ pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 const CONNECTIONS_MAX: usize = 4096;
 /// All published ports of all nodes share the entry, and have their own limits.
 const ENTRY_CONNECTIONS_MAX: usize = 262_144;
-/// Connections of one instance to programs of its node. More are reset.
-const CONNECTIONS_PER_CALLER_MAX: usize = 1024;
+/// Connections of one instance to programs of its node, and those over IPv6. More are reset.
+pub(super) const CONNECTIONS_PER_CALLER_MAX: usize = 1024;
 /// Instances that are tried for one connection.
 const ATTEMPTS_MAX: usize = 2;
 
 /// Callers of one UDP port. One more takes the place of another.
 const UDP_CALLERS_MAX: usize = 1024;
 /// How long a caller is remembered after the last response.
-const UDP_IDLE_MAX: Duration = Duration::from_secs(120);
-const UDP_BYTES_MAX: usize = 65_536;
+pub(super) const UDP_IDLE_MAX: Duration = Duration::from_secs(120);
+pub(super) const UDP_BYTES_MAX: usize = 65_536;
 
 /// Silence after which the kernel checks that a caller still exists.
-const KEEP_ALIVE_TIME: Duration = Duration::from_secs(60);
+pub(super) const KEEP_ALIVE_TIME: Duration = Duration::from_secs(60);
 const PIPE_BYTES: usize = 128 * 1024;
 const UNUSED_PIPES_MAX: usize = 2;
 
@@ -278,7 +278,7 @@ impl Forwarder {
     }
 
     /// Copies in both directions until both have ended.
-    async fn join(&self, one: &TcpStream, other: &TcpStream) -> io::Result<()> {
+    pub(super) async fn join(&self, one: &TcpStream, other: &TcpStream) -> io::Result<()> {
         let copied = tokio::try_join!(self.copy(one, other), self.copy(other, one));
         copied.map(drop).inspect_err(|_| [one, other].into_iter().for_each(reset))
     }

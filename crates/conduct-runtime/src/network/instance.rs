@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::RuntimeError;
 use crate::folder::RunFolder;
 use crate::network::namespace::{ip, namespace_of, nft, reset_settings, sysctl};
+use crate::network::netlink::{Netlink, attribute};
 use crate::network::plan::Setup;
 use crate::network::protocol::{Files, Request};
 use crate::socket;
@@ -32,6 +33,16 @@ pub(crate) const NAME_FILES: &[&str] = &[RESOLV_CONF, HOSTS];
 
 /// No packet for 127.0.0.1 leaves an instance, so this address stands for a node there.
 pub(super) const NODE_AT_LOCALHOST: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 254);
+
+/// The router costs time for each packet, whatever its size. So TCP between the instances of a node has
+/// large segments, and the kernel passes many of them as one packet.
+const LOCAL_MTU_BYTES: u16 = 9000;
+const PACKET_BYTES_MAX: u32 = 256 << 10;
+/// For all else. A larger datagram would not be sent in fragments, and would be lost on its way.
+const MTU_BYTES: u16 = 1500;
+/// So many segments of that size fit into the 64 KiB that the tunnel and network cards take at once.
+const SEGMENTS_PER_PACKET_MAX: u16 = 44;
+const TCP_TABLE: u8 = 6;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct NetworkSpec {
@@ -55,6 +66,11 @@ impl NetworkSpec {
         Subnet::of(self.address).gateway()
     }
 
+    /// The router's end of the veth pair.
+    pub(super) fn interface(&self) -> String {
+        format!("i{:x}", self.address.to_bits())
+    }
+
     /// In the network of this thread.
     pub(crate) fn set_sysctls(&self) -> Result<(), String> {
         let set = self.sysctls.iter().try_for_each(|(name, value)| sysctl(name, value));
@@ -68,11 +84,17 @@ impl NetworkSpec {
 
     /// Sets up the end of the veth pair in the network of this thread.
     pub(super) fn configure(&self, setup: &Setup) -> io::Result<()> {
-        let (address, bits, gateway) = (self.address, setup.range.prefix_bits(), self.gateway());
+        let (address, range, gateway) = (self.address, setup.range, self.gateway());
+        let bits = range.prefix_bits();
+        allow_large_packets("eth0")?;
+        // The router makes the segments of connections to other nodes smaller.
         ip(&format!(
-            "address add {address}/{bits} dev eth0
-             link set eth0 arp off up
-             route add default via {gateway}\n"
+            "address add {address}/{bits} dev eth0 noprefixroute
+             link set eth0 gso_max_segs {SEGMENTS_PER_PACKET_MAX} arp off up
+             route add {range} dev eth0 mtu {MTU_BYTES}
+             route add default via {gateway} mtu {MTU_BYTES}
+             route add {range} dev eth0 table {TCP_TABLE}
+             rule add ipproto tcp table {TCP_TABLE}\n"
         ))?;
         if setup.host_ip == Ipv4Addr::LOCALHOST {
             let (first, last) = (setup.host_ports.start(), setup.host_ports.end());
@@ -94,6 +116,21 @@ impl NetworkSpec {
         }
         Ok(())
     }
+}
+
+/// For one end of an instance's veth pair, in the network of this thread. Linux before 6.3 ignores the size
+/// of packets, and `ip` before 6.3 has no word for it.
+pub(super) fn allow_large_packets(interface: &str) -> io::Result<()> {
+    const GSO_IPV4_MAX_SIZE: u16 = 63;
+    let message = [
+        // The rest of `struct ifinfomsg`.
+        vec![0; 12],
+        attribute(libc::IFLA_IFNAME, format!("{interface}\0").as_bytes()),
+        attribute(libc::IFLA_MTU, &u32::from(LOCAL_MTU_BYTES).to_ne_bytes()),
+        attribute(GSO_IPV4_MAX_SIZE, &PACKET_BYTES_MAX.to_ne_bytes()),
+    ];
+    let netlink = Netlink::open(libc::NETLINK_ROUTE)?;
+    netlink.ask((libc::RTM_SETLINK, 0, [0; 4]), &message.concat(), |_| {})
 }
 
 /// Moves this process, a shim, into a new network, so that all its later children are inside. The router

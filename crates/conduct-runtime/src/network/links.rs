@@ -13,7 +13,11 @@ use serde::{Deserialize, Serialize};
 use crate::network::plan::Peer;
 
 /// Also keeps the way through a NAT open.
-pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A probe without an answer is repeated after this time.
+pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(500);
+/// The instances of a node get no new connections after so long without an answer.
+const LOSS_TIME: Duration = Duration::from_secs(2);
 /// A path counts as broken after so long without an answer.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// A router that had no processor time for a while must not take all others for lost.
@@ -54,6 +58,7 @@ pub(super) struct Links(BTreeMap<Subnet, Path>);
 struct Path {
     /// Rounds of probes since the last answer.
     unanswered: u8,
+    probed_at: Option<Duration>,
     is_core: bool,
     via: Option<Subnet>,
     chosen_at: Duration,
@@ -70,6 +75,10 @@ impl Path {
         self.direct_answer_at.is_some_and(|at| now < at + SILENCE_MAX)
     }
 
+    fn is_lost(&self, now: Duration) -> bool {
+        self.unanswered > UNANSWERED_MAX && self.answer.is_none_or(|(at, _)| now >= at + LOSS_TIME)
+    }
+
     fn round_trip(&self, now: Duration) -> Option<Duration> {
         self.answer.filter(|(at, _)| now < *at + SILENCE_MAX).map(|(_, took)| took)
     }
@@ -82,6 +91,7 @@ impl Links {
             let (via, direct_answer_at, answer, mtu_check) = Default::default();
             let new = Path {
                 unanswered: 0,
+                probed_at: None,
                 is_core,
                 via,
                 chosen_at: now,
@@ -125,9 +135,11 @@ impl Links {
                     ..*path
                 };
             }
-            path.unanswered = path.unanswered.saturating_add(1);
-            probes.push((to.probe(), SMALL_BYTES));
-            probes.extend(via.map(|_| (to.gateway(), SMALL_BYTES)));
+            if path.unanswered > 0 || path.probed_at.is_none_or(|at| now >= at + PROBE_INTERVAL) {
+                (path.unanswered, path.probed_at) = (path.unanswered.saturating_add(1), Some(now));
+                probes.push((to.probe(), SMALL_BYTES));
+                probes.extend(via.map(|_| (to.gateway(), SMALL_BYTES)));
+            }
             match path.mtu_check {
                 _ if !works => {}
                 Some((at, _)) if now < at + PROBE_INTERVAL => {}
@@ -169,18 +181,14 @@ impl Links {
 
     /// The nodes that answer on no path.
     pub(super) fn lost(&self, now: Duration) -> BTreeSet<Subnet> {
-        let lost = self
-            .0
-            .iter()
-            .filter(|(_, it)| it.unanswered > UNANSWERED_MAX && it.round_trip(now).is_none());
-        lost.map(|(subnet, _)| *subnet).collect()
+        self.0.iter().filter(|(_, it)| it.is_lost(now)).map(|(subnet, _)| *subnet).collect()
     }
 
     pub(super) fn links(&self, now: Duration) -> Vec<Link> {
         let link = |(to, it): (&Subnet, &Path)| Link {
             to: *to,
             via: it.via,
-            round_trip: it.round_trip(now),
+            round_trip: it.round_trip(now).filter(|_| !it.is_lost(now)),
             mtu_bytes: it.mtu_bytes,
         };
         self.0.iter().map(link).collect()

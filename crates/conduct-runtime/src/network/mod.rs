@@ -18,6 +18,7 @@ mod directory;
 mod dns;
 mod forward;
 mod instance;
+mod ipv6;
 mod links;
 mod namespace;
 mod netlink;
@@ -25,6 +26,7 @@ mod plan;
 mod protocol;
 mod router;
 mod rules;
+mod ruleset;
 mod tunnel;
 mod uplink;
 

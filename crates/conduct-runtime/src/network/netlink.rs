@@ -1,4 +1,4 @@
-//! Messages of netlink, for the two subjects that `ip` and `nft` do not cover: flows and WireGuard.
+//! Messages of netlink, for what `ip` and `nft` do not cover: flows, logged packets, offloads and WireGuard.
 
 use std::io::{self, Read};
 
@@ -6,10 +6,10 @@ use nix::libc;
 use socket2::{Domain, Socket, Type};
 
 /// Of netlink, and four more of the protocol after it.
-const HEADER_BYTES: usize = 16 + 4;
+pub(super) const HEADER_BYTES: usize = 16 + 4;
 const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 
-pub(super) struct Netlink(Socket);
+pub(super) struct Netlink(pub(super) Socket);
 
 impl Netlink {
     /// For the network of this thread.

@@ -1,7 +1,7 @@
 //! What the daemon tells its router.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
@@ -53,6 +53,8 @@ pub struct Plan {
     pub silent: BTreeSet<Subnet>,
     /// The addresses of all members, and those for broadcasts. Instances reach only `public_ports` there.
     pub node_ips: BTreeSet<Ipv4Addr>,
+    #[serde(default)]
+    pub node_ipv6s: BTreeSet<Ipv6Addr>,
     /// All addresses of this machine but loopback, the one for `host.docker.internal` first.
     pub machine_ips: Vec<Ipv4Addr>,
     /// Where this node opens published ports, the most important address first.
@@ -95,6 +97,7 @@ impl Plan {
             peers,
             silent,
             node_ips,
+            node_ipv6s: BTreeSet::new(),
             machine_ips,
             public_ips,
             public_ports,

@@ -36,12 +36,14 @@ use crate::network::conntrack::forget_flows;
 use crate::network::directory::Directory;
 use crate::network::dns;
 use crate::network::forward::{Forwarder, OpenPort, Port, lock};
-use crate::network::instance::NetworkSpec;
-use crate::network::links::{Link, Links, MTU_BYTES_MAX, PROBE_INTERVAL, SMALL_BYTES};
+use crate::network::instance::{NetworkSpec, allow_large_packets};
+use crate::network::ipv6::Ipv6;
+use crate::network::links::{Link, Links, MTU_BYTES_MAX, SMALL_BYTES, TICK_INTERVAL};
 use crate::network::namespace::{Outside, ip, namespace_of, nft, reset_settings, sysctl, within};
 use crate::network::plan::{PROBE_PORT, Peer, Plan, Readiness, Setup, Uplink};
 use crate::network::protocol::{Call, Files, Request};
-use crate::network::rules::{CLOSED, LOCAL_MARK, rules};
+use crate::network::rules::{LOCAL_MARK, Routes, rules};
+use crate::network::ruleset::{CLOSED, Ruleset};
 use crate::network::tunnel::{Tunnel, forbid_fragments, known_mtu_bytes};
 use crate::network::uplink::{Pasta, add_veth_pair, remove_veth_pair, veth_pair};
 use crate::processes::{ROUTER_NAME, shim_of};
@@ -169,6 +171,7 @@ struct Router {
     setup: Setup,
     outside: Outside,
     forwarder: Arc<Forwarder>,
+    ipv6: Arc<Ipv6>,
     /// The node's end of the veth pair to the outside.
     uplink: Option<String>,
     tunnel_problem: Mutex<Option<String>>,
@@ -194,9 +197,9 @@ struct Wanted {
 #[derive(Default)]
 struct Applied {
     version: u64,
-    turn: usize,
-    rules: String,
-    routes: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
+    /// `None` if it is not known what the kernel has.
+    rules: Option<Ruleset>,
+    routes: Routes,
     ports: BTreeMap<Port, OpenPort>,
     closed_ports: BTreeMap<Port, String>,
     /// The addresses that have had an interface. It lasts until the last connection of its instance ends.
@@ -219,8 +222,11 @@ impl Router {
         // Without the file, services get the addresses of their hashes again.
         let known = read_json(&files.service_addresses()).ok().flatten().unwrap_or_default();
         let directory = Directory::new(setup.clone(), plan.clone(), BTreeMap::new(), &known);
+        let directory = watch::Sender::new(Arc::new(directory));
+        let forwarder = Forwarder::new(setup.range, setup.subnet, outside.clone());
         let router = Arc::new(Router {
-            forwarder: Forwarder::new(setup.range, setup.subnet, outside.clone()),
+            ipv6: Ipv6::new(directory.subscribe(), Arc::clone(&forwarder)),
+            forwarder,
             files,
             setup,
             outside,
@@ -229,7 +235,7 @@ impl Router {
             links: Mutex::default(),
             started_at: Instant::now(),
             peers_changed: Notify::new(),
-            directory: watch::Sender::new(Arc::new(directory)),
+            directory,
             wanted: Mutex::new(Wanted {
                 plan,
                 instances: BTreeMap::new(),
@@ -396,7 +402,7 @@ impl Router {
         let is_reused = !self.applied.lock().await.interfaces.insert(address);
         let (setup, inside, own) = (self.setup.clone(), Arc::clone(&namespace), spec.clone());
         let connect = move || {
-            let name = format!("i{:x}", address.to_bits());
+            let name = own.interface();
             if is_reused {
                 // Fails if the kernel has removed it already.
                 let _ = ip(&format!("link delete {name}\n"));
@@ -407,9 +413,15 @@ impl Router {
                 let _ = within(&inside, || ip("link delete eth0\n"));
                 ip(&commands)
             })?;
+            allow_large_packets(&name)?;
             within(&inside, || own.configure(&setup))
         };
         spawn_blocking(connect).await??;
+        if self.setup.uplink != Uplink::None
+            && let Err(why) = self.ipv6.connect(&spec, Arc::clone(&namespace)).await
+        {
+            log(&io::Error::other(format!("{} has no IPv6: {why}", spec.host_name)));
+        }
         self.change(|it| _ = it.instances.insert(address, (spec.clone(), Arc::clone(&namespace))));
         let router = Arc::clone(self);
         tokio::spawn(async move {
@@ -441,22 +453,19 @@ impl Router {
         let before = Arc::clone(&self.directory.borrow());
         let directory =
             Arc::new(Directory::new(self.setup.clone(), plan, instances, &before.services));
-        if rules(&directory, applied.turn).text != applied.rules {
-            let turn = applied.turn.wrapping_add(1);
-            let new = rules(&directory, turn);
-            let stale: BTreeSet<_> = applied.routes.difference(&new.routes).copied().collect();
-            let text = new.text.clone();
-            let replace = move || {
-                nft(&text)?;
-                if !stale.is_empty() {
-                    forget_flows(|called, target| stale.contains(&(called, target)))
-                        .unwrap_or_else(|it| log(&it));
-                }
-                Ok::<_, io::Error>(())
-            };
-            spawn_blocking(replace).await??;
-            (applied.turn, applied.rules, applied.routes) = (turn, new.text, new.routes);
-        }
+        let (rules, routes) = rules(&directory);
+        let transactions = rules.transactions(applied.rules.take().as_ref());
+        let stale: Routes = applied.routes.difference(&routes).copied().collect();
+        let change = move || {
+            transactions.iter().try_for_each(|it| nft(it).map(drop))?;
+            if !stale.is_empty() {
+                forget_flows(|called, target| stale.contains(&(called, target)))
+                    .unwrap_or_else(|it| log(&it));
+            }
+            Ok::<_, io::Error>(())
+        };
+        spawn_blocking(change).await??;
+        (applied.rules, applied.routes) = (Some(rules), routes);
         self.directory.send_replace(Arc::clone(&directory));
         self.open_ports(&mut applied).await;
         if directory.plan.peers != before.plan.peers {
@@ -577,7 +586,7 @@ impl Router {
                 let router = Arc::clone(&self);
                 tokio::spawn(async move { router.apply().await });
             }
-            if timeout(PROBE_INTERVAL, self.peers_changed.notified()).await.is_err()
+            if timeout(TICK_INTERVAL, self.peers_changed.notified()).await.is_err()
                 && let Ok(mut applied) = self.applied.try_lock()
                 && !applied.closed_ports.is_empty()
             {

@@ -9,20 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr};
 
-use conduct_model::{Subnet, Transport};
+use conduct_model::{Digest, Subnet, Transport};
 
 use crate::network::directory::{Directory, service_keys, serving};
 use crate::network::instance::NODE_AT_LOCALHOST;
 use crate::network::plan::{DOMAIN, ENTRY_PORT, PROBE_PORT, Readiness, Release, Uplink};
+use crate::network::ruleset::{Ruleset, Set};
 
 /// Packets with this mark go to a socket of the router, whatever their address is.
 pub(super) const LOCAL_MARK: u32 = 1;
-
-/// For a router that is still connecting the instances of the one before.
-pub(super) const CLOSED: &str = "table ip conduct {
-    chain forward { type filter hook forward priority 0; policy drop; }
-    chain input { type filter hook input priority 0; policy drop; }
-}\n";
 
 /// Link-local and multicast addresses, and the other addresses at which clouds tell a machine its credentials.
 const NEVER_OUTSIDE: &str = "127.0.0.0/8, 169.254.0.0/16, 168.63.129.16, 100.100.100.200, 192.0.0.192, 198.19.0.0/16, 224.0.0.0/3";
@@ -36,53 +31,46 @@ const TARGET_TYPE: &str = "ipv4_addr . inet_proto . inet_service";
 /// The sender is a router itself.
 const FROM_GATEWAY: &str = "ip saddr & 0.0.3.255 == 0.0.0.1";
 
-pub(super) struct Rules {
-    /// One transaction that replaces all rules.
-    pub(super) text: String,
-    /// Each service address with each instance that it leads to.
-    pub(super) routes: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
-}
+/// Each service address with each instance that it leads to.
+pub(super) type Routes = BTreeSet<(Ipv4Addr, Ipv4Addr)>;
 
-/// New rules begin to count connections anew. With a new `turn` they begin with another instance.
-pub(super) fn rules(directory: &Directory, turn: usize) -> Rules {
+pub(super) fn rules(directory: &Directory) -> (Ruleset, Routes) {
     let releases = directory.plan.releases.iter();
     let local: Vec<_> =
         releases.filter(|it| it.instances.iter().any(|it| directory.is_local(it))).collect();
     let names: BTreeSet<&String> = local.iter().flat_map(|it| &it.networks).collect();
-    let networks = names.into_iter().zip(0..).collect();
+    let networks = names.into_iter().map(|it| (it, hash(it))).collect();
     let mut table =
-        Table { directory, local, networks, turn, text: String::new(), routes: BTreeSet::new() };
+        Table { directory, local, networks, rules: Ruleset::default(), routes: Routes::new() };
     table.add_hooks();
     table.add_networks();
     table.add_callers();
     table.add_services();
     table.add_host_ports();
-    let text = format!(
-        "table ip conduct\ndelete table ip conduct\ntable ip conduct {{\n{}}}\n",
-        table.text
-    );
-    Rules { text, routes: table.routes }
+    (table.rules, table.routes)
 }
 
 struct Table<'a> {
     directory: &'a Directory,
     /// The releases with instances on this node. Only what concerns them becomes a rule.
     local: Vec<&'a Release>,
-    /// Their networks. Rules name them by numbers, so no name that a user has chosen gets into a rule.
-    networks: BTreeMap<&'a String, usize>,
-    turn: usize,
-    text: String,
-    routes: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
+    /// Their networks. Rules name them by hashes, so no name that a user has chosen gets into a rule.
+    networks: BTreeMap<&'a String, String>,
+    rules: Ruleset,
+    routes: Routes,
 }
 
 impl<'a> Table<'a> {
-    fn chain(&mut self, name: &str, rules: &str) {
-        self.text += &format!("chain {name} {{\n{rules}\n}}\n");
+    fn chain(&mut self, name: &str, rules: String) {
+        self.rules.chains.insert(name.to_owned(), rules);
     }
 
-    fn set<T: Display>(&mut self, name: &str, kind: &str, elements: impl IntoIterator<Item = T>) {
-        let elements = list(elements).map(|it| format!("elements = {it}")).unwrap_or_default();
-        self.text += &format!("set {name} {{\ntype {kind}\n{elements}\n}}\n");
+    fn set(&mut self, name: &str, kind: &'static str, keys: impl IntoIterator<Item: Display>) {
+        self.map(name, kind, keys.into_iter().map(|it| (it.to_string(), String::new())).collect());
+    }
+
+    fn map(&mut self, name: &str, kind: &'static str, elements: BTreeMap<String, String>) {
+        self.rules.sets.insert(name.to_owned(), Set { kind, elements });
     }
 
     fn is_neighbour(&self, release: &Release) -> bool {
@@ -110,12 +98,23 @@ impl<'a> Table<'a> {
             self.local.iter().flat_map(|it| &it.instances).filter(|it| self.directory.is_local(it));
         let selves: Vec<_> = own.map(|it| format!("{0} . {0}", it.address)).collect();
         self.set("selves", "ipv4_addr . ipv4_addr", selves);
-        self.text += &format!(
+        self.rules.hooks = format!(
             r#"set queries {{ type ipv4_addr; size 4096; flags dynamic, timeout; timeout 1m; }}
             set streams {{ type ipv4_addr; size 4096; flags dynamic, timeout; timeout 1m; }}
             chain refuse {{
                 meta l4proto tcp reject with tcp reset
                 reject
+            }}
+            chain from_instances {{
+                ip saddr vmap @callers
+                drop
+            }}
+            chain services {{
+                ip daddr vmap @services
+            }}
+            chain host_ports {{
+                ip daddr != @nodes ip daddr != 127.0.0.0/8 accept
+                meta l4proto {{ tcp, udp }} dnat ip addr . port to {TARGET} map @host_ports
             }}
             chain forged {{
                 type filter hook prerouting priority -300
@@ -187,7 +186,7 @@ impl<'a> Table<'a> {
         let agents: BTreeSet<_> =
             plan.peers.iter().filter(|it| !it.is_core).map(|it| it.subnet).collect();
         let cores = list(plan.peers.iter().filter(|it| it.is_core).map(|it| it.subnet));
-        let mut members: BTreeMap<usize, (Vec<_>, Vec<_>, BTreeSet<Subnet>)> = BTreeMap::new();
+        let mut members: BTreeMap<String, (Vec<_>, Vec<_>, BTreeSet<Subnet>)> = BTreeMap::new();
         let mut open = Vec::new();
         for release in &plan.releases {
             let endpoints = || {
@@ -204,8 +203,8 @@ impl<'a> Table<'a> {
                 })
             };
             open.extend(endpoints().filter(|(_, it, _)| it.service_name.is_some()).map(|it| it.2));
-            for number in release.networks.iter().filter_map(|it| self.networks.get(it)) {
-                let (addresses, ports, subnets) = members.entry(*number).or_default();
+            for id in release.networks.iter().filter_map(|it| self.networks.get(it)) {
+                let (addresses, ports, subnets) = members.entry(id.clone()).or_default();
                 addresses.extend(
                     release.instances.iter().filter(|it| it.has_own_network()).map(|it| it.address),
                 );
@@ -224,25 +223,25 @@ impl<'a> Table<'a> {
         let mut rules = format!("oifname \"wg0\" {relay}\noifname \"eth0\" drop\n");
         rules.extend(cores.map(|it| format!("ip saddr {it} accept\n")));
         rules += &format!("{TARGET} @open accept\n{FROM_GATEWAY} {TARGET} @exposed accept\n");
-        for (number, (addresses, ports, subnets)) in members {
-            self.set(&format!("members{number}"), "ipv4_addr", addresses);
-            let mut allowed = format!("ip daddr @members{number} accept\n");
-            allowed.extend(list(ports).map(|it| format!("{TARGET} {it} accept\n")));
-            self.chain(&format!("network{number}"), &allowed);
-            rules.extend(list(subnets).map(|it| format!("ip saddr {it} jump network{number}\n")));
+        for (id, (addresses, ports, subnets)) in members {
+            self.set(&format!("members_{id}"), "ipv4_addr", addresses);
+            self.set(&format!("ports_{id}"), TARGET_TYPE, ports);
+            let allowed = format!("ip daddr @members_{id} accept\n{TARGET} @ports_{id} accept");
+            self.chain(&format!("network_{id}"), allowed);
+            rules.extend(list(subnets).map(|it| format!("ip saddr {it} jump network_{id}\n")));
         }
-        self.chain("from_nodes", &(rules + "goto refuse"));
+        self.chain("from_nodes", rules + "goto refuse");
     }
 
     /// What the instances on this node may reach. Releases with the same rights share a chain.
     fn add_callers(&mut self) {
         let Directory { setup, plan, .. } = self.directory;
-        let (mut chains, mut callers) = (BTreeMap::new(), Vec::new());
+        let mut callers = BTreeMap::new();
         for release in &self.local {
             let mut rules: String = release
                 .networks
                 .iter()
-                .map(|it| format!("jump network{}\n", self.networks[it]))
+                .map(|it| format!("jump network_{}\n", self.networks[it]))
                 .collect();
             if release.has_outside {
                 rules += &format!("{TARGET} @open accept\n");
@@ -254,18 +253,15 @@ impl<'a> Table<'a> {
                 rules += &format!("ip daddr {machine} th dport != {first}-{last} accept\n");
             }
             rules += if release.has_outside { "goto outside" } else { "goto refuse" };
-            let next = chains.len();
-            let number = *chains.entry(rules).or_insert(next);
+            let name = format!("caller_{}", hash(&rules));
             let own = release
                 .instances
                 .iter()
                 .filter(|it| self.directory.is_local(it) && it.has_own_network());
-            callers.extend(own.map(|it| format!("{} : goto caller{number}", it.address)));
+            callers.extend(own.map(|it| (it.address.to_string(), format!(" : goto {name}"))));
+            self.rules.chains.insert(name, rules);
         }
-        for (rules, number) in chains {
-            self.chain(&format!("caller{number}"), &rules);
-        }
-        self.chain("from_instances", &format!("{}\ndrop", dispatch("saddr", callers)));
+        self.map("callers", "ipv4_addr : verdict", callers);
     }
 
     fn add_services(&mut self) {
@@ -277,45 +273,31 @@ impl<'a> Table<'a> {
                 services.entry(key).or_default().push(release);
             }
         }
-        let (mut chains, mut addresses) = (BTreeMap::new(), Vec::new());
+        let mut addresses = BTreeMap::new();
         for (key, releases) in services {
             let Some(address) = self.directory.services.get(&key).copied() else { continue };
             let service = key.strip_suffix(DOMAIN).filter(|it| !it.contains('/'));
             let mut rules = String::new();
-            for (ports, mut targets) in targets_by_port(&releases, service).into_iter().rev() {
+            for (ports, targets) in targets_by_port(&releases, service).into_iter().rev() {
                 self.routes.extend(targets.iter().map(|(ip, _)| (address, *ip)));
-                let first = self.turn % targets.len();
-                targets.rotate_left(first);
                 let matcher = match ports {
                     None => String::new(),
                     Some((transport, 0)) => format!("meta l4proto {transport}"),
                     Some((transport, port)) => format!("{transport} dport {port}"),
                 };
-                // Each rule takes its share of what the rules before have left.
-                for (left, (ip, port)) in (1..=targets.len()).rev().zip(targets) {
-                    let share =
-                        if left > 1 { format!("numgen inc mod {left} 0") } else { String::new() };
-                    let port = port.map(|it| format!(":{it}")).unwrap_or_default();
-                    rules += &format!("{matcher} {share} dnat to {ip}{port}\n");
-                }
+                rules += &format!("{matcher} {}\n", take_turns(&targets));
             }
             if !rules.is_empty() {
-                let next = chains.len();
-                addresses.push(format!(
-                    "{address} : goto service{}",
-                    chains.entry(rules).or_insert(next)
-                ));
+                addresses.insert(address.to_string(), format!(" : goto service_{address}"));
+                self.chain(&format!("service_{address}"), rules);
             }
         }
-        for (rules, number) in chains {
-            self.chain(&format!("service{number}"), &rules);
-        }
-        self.chain("services", &dispatch("daddr", addresses));
+        self.map("services", "ipv4_addr : verdict", addresses);
     }
 
     /// The locator and the variables of an instance name host ports. Calls to them stay in the network.
     fn add_host_ports(&mut self) {
-        let mut rules = String::new();
+        let mut targets = BTreeMap::new();
         for release in self.directory.plan.releases.iter().filter(|_| !self.local.is_empty()) {
             let is_neighbour = self.is_neighbour(release);
             let endpoints = release
@@ -332,18 +314,31 @@ impl<'a> Table<'a> {
                     let node = if node == Ipv4Addr::LOCALHOST { NODE_AT_LOCALHOST } else { node };
                     let (transport, host, ip) = (endpoint.transport, ports.host, instance.address);
                     if let Some(port) = instance.port(name).filter(|_| host != 0) {
-                        rules += &format!(
-                            "ip daddr {node} {transport} dport {host} dnat to {ip}:{port}\n"
-                        );
+                        let called = format!("{node} . {transport} . {host}");
+                        targets.entry(called).or_insert(format!(" : {ip} . {port}"));
                     }
                 }
             }
         }
-        self.chain(
-            "host_ports",
-            &format!("ip daddr != @nodes ip daddr != 127.0.0.0/8 accept\n{rules}"),
-        );
+        let kind = "ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service";
+        self.map("host_ports", kind, targets);
     }
+}
+
+/// Leads each new connection to the next target. Either all targets have a port, or none has.
+fn take_turns(targets: &[(Ipv4Addr, Option<u16>)]) -> String {
+    let form = match targets {
+        [(ip, None)] => return format!("dnat to {ip}"),
+        [(ip, Some(port))] => return format!("dnat to {ip}:{port}"),
+        [(_, Some(_)), ..] => "dnat ip addr . port",
+        _ => "dnat",
+    };
+    let turns = targets.iter().enumerate().map(|(turn, target)| match target {
+        (ip, Some(port)) => format!("{turn} : {ip} . {port}"),
+        (ip, None) => format!("{turn} : {ip}"),
+    });
+    let turns = Vec::from_iter(turns).join(", ");
+    format!("{form} to numgen inc mod {} map {{ {turns} }}", targets.len())
 }
 
 /// `None` stands for all protocols, and port 0 for all ports. A target without a port keeps the one called.
@@ -379,6 +374,7 @@ fn list<T: Display>(elements: impl IntoIterator<Item = T>) -> Option<String> {
     (!elements.is_empty()).then(|| format!("{{ {} }}", Vec::from_iter(elements).join(", ")))
 }
 
-fn dispatch(field: &str, verdicts: Vec<String>) -> String {
-    list(verdicts).map(|it| format!("ip {field} vmap {it}")).unwrap_or_default()
+/// A part of a name. It is so long that nobody finds two texts with the same one.
+fn hash(text: &str) -> String {
+    Digest::of(text.as_bytes()).as_bytes()[..20].iter().map(|it| format!("{it:02x}")).collect()
 }

@@ -9,6 +9,7 @@
 //! | `runs/`, `volumes/`, `images/` | instances, their data, their unpacked images | `conduct-runtime` |
 //! | `ids/` | which system has which user ids, and so owns which files | `conduct-runtime` |
 //! | `seeds` | the members that this node joined by | here |
+//! | `other-addresses` | where members behind NAT were last reached | here |
 //! | `audit/` | who changed what, and who was refused | `audit/files.rs` |
 //! | `curves` | what the node and its services have used in the last hour | `instances/history.rs` |
 //! | `bootstrap` | exists from `conductd init` until the new cluster is in the records | `nodes/joining.rs` |
@@ -28,6 +29,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use conduct_model::Digest;
+use conduct_net::OtherAddresses;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{Gid, Uid, getegid, geteuid, setegid, seteuid};
@@ -253,11 +255,33 @@ pub fn write_seeds(state_dir: &Path, members: &[SocketAddr]) -> Result<(), DiskE
 }
 
 pub fn read_seeds(state_dir: &Path) -> Result<Vec<SocketAddr>, DiskError> {
-    let path = state_dir.join("seeds");
-    match File::open(&path).and_then(io::read_to_string) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(DiskError::at("read", &path)(error)),
-        Ok(text) => Ok(text.lines().filter_map(|line| line.parse().ok()).collect()),
+    read_lines(&state_dir.join("seeds"), |line| line.parse().ok())
+}
+
+pub(crate) fn write_other_addresses(
+    state_dir: &Path,
+    addresses: &OtherAddresses,
+) -> Result<(), DiskError> {
+    let lines = addresses.iter().map(|(node, address)| format!("{node} {address}\n"));
+    replace_file(&state_dir.join("other-addresses"), &lines.collect::<String>())
+}
+
+pub(crate) fn read_other_addresses(state_dir: &Path) -> Result<OtherAddresses, DiskError> {
+    read_lines(&state_dir.join("other-addresses"), |line| {
+        let (node, address) = line.split_once(' ')?;
+        Some((node.parse().ok()?, address.parse().ok()?))
+    })
+}
+
+/// A missing file counts as empty.
+fn read_lines<T, All: FromIterator<T> + Default>(
+    path: &Path,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Result<All, DiskError> {
+    match File::open(path).and_then(io::read_to_string) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(All::default()),
+        Err(error) => Err(DiskError::at("read", path)(error)),
+        Ok(text) => Ok(text.lines().filter_map(parse).collect()),
     }
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use conduct_api::SavedAuthority;
-use conduct_model::{Digest, Span, Wall};
+use conduct_model::{AddressRange, Digest, Span, Wall};
 use conduct_net::{Authority, Identity, Net, NetError};
 use conduct_node::{Duty, Status, View};
 use conduct_tls::{ServerConfig, Tls};
@@ -387,7 +387,7 @@ impl Keyring {
         let net = self.net.get().context("this node is starting")?;
         let mut last_error = anyhow::anyhow!("no core node is known");
         // A node that has never run knows only the members of its welcome.
-        let signers = possible_signers(view).into_iter().chain(read_seeds(&self.state_dir)?);
+        let signers = possible_signers(view, net).into_iter().chain(read_seeds(&self.state_dir)?);
         for address in signers.take(SIGNERS_ASKED_MAX) {
             let renewed = request_renewal(net, address, &identity).await;
             let installed = renewed.and_then(|renewed| {
@@ -481,7 +481,13 @@ impl Keyring {
 #[serde(rename_all = "camelCase")]
 pub enum JoinRequest {
     /// With [`conduct_tls::CORE_NAME`] among the names, the machine asks to be a core node.
-    Join { secret: Digest, request: Vec<u8>, names: Vec<String> },
+    Join {
+        secret: Digest,
+        request: Vec<u8>,
+        names: Vec<String>,
+        /// Of its containers, if they have own networks.
+        range: Option<AddressRange>,
+    },
     /// The answer is public: only the owner of the key can use it.
     Renew { request: Vec<u8>, present: Vec<u8> },
 }
@@ -537,13 +543,13 @@ pub fn advise_on_names(identity: &Identity, settings: &Settings) -> Option<Strin
 }
 
 /// The addresses of core nodes, those that answer first, in an order that differs from try to try.
-fn possible_signers(view: &View) -> Vec<SocketAddr> {
-    let others = view.members.iter().filter(|(key, _)| **key != view.node).map(|(_, it)| it);
-    let mut signers: Vec<_> = others.filter(|it| it.duty.is_none_or(Duty::is_core)).collect();
+fn possible_signers(view: &View, net: &Net) -> Vec<SocketAddr> {
+    let others = view.members.iter().filter(|(key, _)| **key != view.node);
+    let mut signers: Vec<_> = others.filter(|(_, it)| it.duty.is_none_or(Duty::is_core)).collect();
     let first = clock::time().as_millis() as usize % signers.len().max(1);
     signers.rotate_left(first);
-    signers.sort_by_key(|it| it.status != Status::Alive);
-    signers.iter().filter_map(|it| it.address).collect()
+    signers.sort_by_key(|(_, it)| it.status != Status::Alive);
+    signers.iter().filter_map(|(key, it)| net.address_of(**key).ok().or(it.address)).collect()
 }
 
 /// How long to wait before the certificate is checked again.

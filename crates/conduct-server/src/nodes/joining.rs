@@ -15,7 +15,7 @@ use conduct_api::{
     AuditResult, Done, JoinDuty, JoinToken, JoinTokenInfo, JoinTokenRequest, NewJoinToken,
     Timestamp, paths, quoted,
 };
-use conduct_model::{Digest, NodeKey, Span, Time, Wall};
+use conduct_model::{AddressRange, Digest, NodeKey, Span, Time, Wall};
 use conduct_net::{BoxFuture, JoinHandler, requesting_node};
 use conduct_node::{Command, Duty, Object, Objects, Status, View};
 use conduct_tls::CORE_NAME;
@@ -273,8 +273,8 @@ impl JoinHandler for Signer {
         Box::pin(async move {
             let from = from.ip().to_canonical();
             let response = match serde_json::from_slice(&request) {
-                Ok(JoinRequest::Join { secret, request, names }) => {
-                    self.join(from, secret, &request, names).await
+                Ok(JoinRequest::Join { secret, request, names, range }) => {
+                    self.join(from, secret, &request, names, range).await
                 }
                 Ok(JoinRequest::Renew { request, present }) => self.renew(&request, &present),
                 Err(_) => Err(anyhow!("the request is not understood")),
@@ -317,6 +317,7 @@ impl Signer {
         secret: Digest,
         request: &[u8],
         names: Vec<String>,
+        range: Option<AddressRange>,
     ) -> anyhow::Result<Welcome> {
         let _permit = self.joins.acquire().await?;
         let now = clock::time();
@@ -332,6 +333,13 @@ impl Signer {
                 self.audit.record_refusal(author.clone(), "join", reason.to_string());
                 self.tries.add(from, now);
             })?;
+        let used = view.members.get(&view.node).and_then(|it| it.tunnel).map(|it| it.range);
+        if let Some((range, used)) = range.zip(used).filter(|(range, used)| range != used) {
+            bail!(
+                "containers have the range {used} in the cluster, and {range} on this node; join \
+                 again with -Dconduct.network.range={used}"
+            );
+        }
         // Signed before the token is used up: a request that cannot be signed costs no token.
         let (authority, keys) = self.keyring.authority()?;
         let keys = admission.is_core().then_some(keys);

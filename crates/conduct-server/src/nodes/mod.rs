@@ -12,13 +12,21 @@ pub(crate) mod recovery;
 pub(crate) mod shutdown;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::base::app::App;
 use crate::base::setup::Setup;
+use crate::base::state_dir::{read_other_addresses, write_other_addresses};
 use crate::nodes::admin::DrainSender;
 use crate::nodes::identity::Keyring;
 use crate::nodes::key_rotation::FetchKeys;
 use crate::nodes::keys::ReportKeys;
 use crate::nodes::recovery::AskKnowledge;
+
+const OTHER_ADDRESSES_PAUSE: Duration = Duration::from_millis(500);
 
 pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.answer::<DrainSender>();
@@ -29,5 +37,26 @@ pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
         Arc::clone(app.part::<Keyring>()).keep_valid(app.node.views())
     });
     setup.task("key-rotation", key_rotation::run);
+    setup.task("other-addresses", keep_other_addresses);
     Ok(())
+}
+
+/// After a restart of all nodes, those behind NAT would not know where to find each other.
+async fn keep_other_addresses(app: App) {
+    let mut addresses = app.net.other_addresses();
+    let mut written = read_other_addresses(&app.settings.state_dir).unwrap_or_default();
+    loop {
+        // A new member has one until the node knows its record.
+        sleep(OTHER_ADDRESSES_PAUSE).await;
+        let (folder, now) = (app.settings.state_dir.clone(), addresses.borrow_and_update().clone());
+        if now != written {
+            match spawn_blocking(move || write_other_addresses(&folder, &now).map(|()| now)).await {
+                Ok(Ok(now)) => written = now,
+                error => tracing::warn!(?error, "could not write down the addresses of peers"),
+            }
+        }
+        if addresses.changed().await.is_err() {
+            return;
+        }
+    }
 }

@@ -29,6 +29,7 @@ use crate::nodes::losses::{Risk, risks};
 use crate::observe::log_targets::progress::Progress;
 use crate::observe::metrics::{Metrics, OwnVolume, missing_instances, own_volumes};
 use crate::services::ingress::ingress_of;
+use crate::services::network::broken_tunnels;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 const MINUTE: u64 = 60_000;
@@ -98,7 +99,8 @@ pub(crate) async fn watch(app: App) {
         {
             metrics.read_usage(&app).await;
         }
-        let readings = Readings::of(&app, &view);
+        let broken_tunnels = broken_tunnels(&app, &view).await;
+        let readings = Readings { broken_tunnels, ..Readings::of(&app, &view) };
         let [of_cluster, own] = checker.check(&readings, &host_of(&view, view.node), now);
         let logs = [
             (view.node.to_string(), own, true),
@@ -189,6 +191,7 @@ struct Service {
 #[derive(Default)]
 struct Readings {
     down_members: Vec<String>,
+    broken_tunnels: Vec<(String, u16)>,
     loss_risks: Vec<(String, Risk)>,
     services: BTreeMap<String, Service>,
     volumes: Vec<OwnVolume>,
@@ -354,6 +357,12 @@ impl Checker {
                 own.insert(("SnapshotTooOld", volume), (age.map_or(limit, |_| 0), message));
             }
         }
+        for (member, port) in &readings.broken_tunnels {
+            let message = format!(
+                "Containers on {host} do not reach {member}. Open UDP port {port} between the nodes."
+            );
+            own.insert(("TunnelBroken", member), (60, message));
+        }
         let left_millis = readings.certificate_end.as_millis().saturating_sub(now.as_millis());
         let days = left_millis as f64 / 1e3 / DAY_SECONDS;
         if days < 7.0 {
@@ -518,6 +527,7 @@ mod tests {
                 loss_risks: Vec::from_iter(
                     (20..40).contains(&minute).then(|| ("b".to_owned(), Risk::Data)),
                 ),
+                broken_tunnels: Vec::from_iter(is_bad.then(|| ("c".to_owned(), 9003))),
                 services: [("a".to_owned(), service)].into(),
                 failing_log_targets: Vec::from_iter(is_bad.then(|| "t".to_owned())),
                 certificate_end: Wall::from_millis((7 * 86_400 + 3_600) * 1_000),
@@ -552,6 +562,7 @@ mod tests {
             ("SinglePointOfFailure b", 30, 39),
             ("SnapshotTooOld never", 30, 89),
             ("TaskPanicked 10.0.0.1", 20, 80),
+            ("TunnelBroken c", 21, 29),
             ("VolumeFull fast", 40, 89),
         ];
         assert_eq!(found, expected.map(|(name, first, last)| (name.to_owned(), first, last)));

@@ -35,6 +35,7 @@ use crate::nodes::losses::risks;
 use crate::nodes::members::verdict_name;
 use crate::observe::series::{CONTENT_TYPE, Page, labels};
 use crate::observe::statsd::Statsd;
+use crate::services::network::broken_tunnels;
 use crate::volumes::snapshots::status::{interval, present_status};
 use crate::volumes::snapshots::store::Snapshots;
 
@@ -375,7 +376,14 @@ impl Metrics {
         if self.usage.borrow().as_ref().is_none_or(|(at, _)| at.elapsed() > USAGE_AGE_MAX) {
             self.read_usage(app).await;
         }
-        let mut page = self.page(app, &*app.view().await?).map_err(ApiError::internal)?;
+        let view = app.view().await?;
+        let broken = broken_tunnels(app, &view).await.into_iter();
+        let mut page = self.page(app, &view).map_err(ApiError::internal)?;
+        page.add(
+            "conduct_tunnel_broken",
+            "1 for each member whose daemon answers while its tunnel does not.",
+            broken.map(|(it, port)| (labels(&[("member", &it), ("port", &port.to_string())]), 1.0)),
+        );
         self.statsd.write(&mut page);
         self.scrapes.send_replace(());
         Ok(page.0)

@@ -13,9 +13,10 @@ use conduct_model::{
     AddressRange, BundleId, NetworkKind, Networking, NodeKey, PortScope, PublishedPort, Subnet,
     Transport, TunnelEnd,
 };
-use conduct_net::Sender;
+use conduct_net::{OtherAddresses, Sender};
 use conduct_node::{
-    ClaimedName, Command, Descriptor, Duty, InstanceState, MemberView, Owners, SharedNetwork, View,
+    ClaimedName, Command, Descriptor, Duty, InstanceState, MemberView, Owners, SharedNetwork,
+    Status, View,
 };
 use conduct_runtime::{
     Hook, Link, NetworkMode, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release,
@@ -23,7 +24,7 @@ use conduct_runtime::{
 };
 use nix::ifaddrs::getifaddrs;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::app::{App, host_of, loaded_at};
 use crate::base::node::random_id;
@@ -40,6 +41,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const ADDRESSES_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a check waits for paths that are not known yet. A request to a peer may take five seconds.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(3500);
+/// How long metrics and alerts wait for the router.
+const LINKS_TIME_MAX: Duration = Duration::from_secs(1);
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
 
 /// A cluster without containers has no routers.
@@ -52,7 +55,7 @@ fn needs_router(view: &View) -> bool {
 pub(super) async fn follow_view(app: App) {
     app.settled.cancelled().await;
     let (network, mut views, mut problem) = (app.runtime.network(), app.node.views(), None);
-    let mut is_needed = false;
+    let (mut is_needed, mut addresses) = (false, app.net.other_addresses());
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         is_needed = is_needed || needs_router(&view) || network.is_running();
@@ -75,6 +78,7 @@ pub(super) async fn follow_view(app: App) {
         }
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
+            Ok(()) = addresses.changed() => {}
             () = sleep(ADDRESSES_CHECK_INTERVAL), if is_needed => {}
             () = network.ended(), if is_needed && result.is_ok() => {
                 tracing::warn!("the router has ended, and starts again");
@@ -119,8 +123,13 @@ fn subnet_of(view: &View, node: NodeKey, range: AddressRange) -> Option<Subnet> 
     range.subnet(*member.subnets.first()?).filter(|_| is_same)
 }
 
-fn tunnel_endpoint(member: &MemberView) -> Option<SocketAddr> {
-    Some(SocketAddr::new(member.address?.ip().to_canonical(), member.tunnel?.port))
+/// The tunnel takes the path that the daemons have found.
+fn tunnel_endpoint(
+    (key, member): (&NodeKey, &MemberView),
+    others: &OtherAddresses,
+) -> Option<SocketAddr> {
+    let address = others.get(key).copied().or(member.address)?;
+    Some(SocketAddr::new(address.ip().to_canonical(), member.tunnel?.port))
 }
 
 fn is_core(member: &MemberView) -> bool {
@@ -149,12 +158,13 @@ pub(crate) fn planner(peer_server: PeerServer) -> Box<dyn Fn() -> Hook<Plan> + S
         Box::pin(async move {
             let app = peer_server.app().await;
             app.settled.cancelled().await;
-            plan(&app.node.latest_view(), &app.settings)
+            let others = app.net.other_addresses().borrow().clone();
+            plan(&app.node.latest_view(), &app.settings, &others)
         })
     })
 }
 
-fn plan(view: &View, settings: &Settings) -> Result<Plan, String> {
+fn plan(view: &View, settings: &Settings, others: &OtherAddresses) -> Result<Plan, String> {
     let range = settings.network_range;
     let subnet = subnet_of(view, view.node, range).ok_or_else(|| {
         format!(
@@ -167,7 +177,7 @@ fn plan(view: &View, settings: &Settings) -> Result<Plan, String> {
         let subnet = *subnets.get(key).filter(|_| *key != view.node)?;
         Some(Peer {
             public_key: it.tunnel?.public_key,
-            endpoint: tunnel_endpoint(it)?,
+            endpoint: tunnel_endpoint((key, it), others)?,
             subnet,
             is_core: is_core(it),
         })
@@ -226,9 +236,19 @@ fn plan(view: &View, settings: &Settings) -> Result<Plan, String> {
             .collect(),
         node_ips: view
             .members
-            .values()
-            .filter_map(|it| v4(it.seen_at?))
+            .iter()
+            .flat_map(|(key, it)| [it.seen_at, others.get(key).map(SocketAddr::ip)])
+            .filter_map(|it| v4(it?))
             .chain(broadcasts)
+            .collect(),
+        node_ipv6s: view
+            .members
+            .iter()
+            .flat_map(|(key, it)| [it.seen_at, others.get(key).map(SocketAddr::ip)])
+            .filter_map(|it| match it? {
+                IpAddr::V6(ip) => Some(ip),
+                IpAddr::V4(_) => None,
+            })
             .collect(),
         machine_ips: own.filter_map(v4).filter(|it| !it.is_loopback()).collect(),
         public_ips: public_ips(ingress.map_or(settings.ip, |it| it.ip), &machine),
@@ -351,6 +371,20 @@ impl Planner<'_> {
     }
 }
 
+/// The nodes whose daemons answer while the tunnel to them is broken, each with its UDP port.
+pub(crate) async fn broken_tunnels(app: &App, view: &View) -> Vec<(String, u16)> {
+    // If this node has no tunnel or no router, the others report that.
+    let links = timeout(LINKS_TIME_MAX, app.runtime.network().links()).await;
+    let links = links.into_iter().flatten().flatten().filter(|it| it.round_trip.is_none());
+    let broken: BTreeSet<Subnet> = links.map(|it| it.to).filter(|_| needs_router(view)).collect();
+    let describe = |(key, member): (&NodeKey, &MemberView)| {
+        let subnet = subnet_of(view, *key, app.settings.network_range)?;
+        (member.status == Status::Alive && broken.contains(&subnet))
+            .then_some((host_of(view, *key), member.tunnel?.port))
+    };
+    view.members.iter().filter_map(describe).collect()
+}
+
 /// Asks a node for its paths to all others.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Links;
@@ -385,6 +419,7 @@ impl PeerRequest for Links {
         let node_with =
             |subnet| view.members.keys().find(|it| subnet_of(&view, **it, range) == Some(subnet));
         let others = view.members.iter().filter(|(key, _)| **key != view.node);
+        let addresses = app.net.other_addresses().borrow().clone();
         let describe = |(key, member): (&NodeKey, &MemberView)| {
             let link = links.iter().find(|it| node_with(it.to) == Some(key));
             let (to, works) = (host_of(&view, *key), link.filter(|it| it.round_trip.is_some()));
@@ -407,7 +442,9 @@ impl PeerRequest for Links {
             };
             NetworkLink {
                 from: host_of(&view, view.node),
-                endpoint: tunnel_endpoint(member).map(|it| it.to_string()).unwrap_or_default(),
+                endpoint: tunnel_endpoint((key, member), &addresses)
+                    .map(|it| it.to_string())
+                    .unwrap_or_default(),
                 to,
                 via: works.and_then(|it| node_with(it.via?)).map(|it| host_of(&view, *it)),
                 round_trip_micros: works

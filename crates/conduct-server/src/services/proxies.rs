@@ -236,14 +236,18 @@ pub(crate) async fn held_ports_of(app: &App, view: &View, bundle: &Descriptor) -
     let of_ingress = acls_of(bundle).flat_map(|acl| acl.tcp).map(|it| (Transport::Tcp, it.get()));
     let of_router = bundle.networking.ports.iter().map(|it| (it.transport, it.published));
     let ports: Vec<_> = of_ingress.chain(of_router).collect();
-    let nodes = reachable(view, |_, _| !ports.is_empty());
     let mut sentences = Vec::new();
-    // Of a node that does not answer, nothing can be said.
-    for (node, held) in ask_nodes(nodes, |node| app.call(node, HeldPorts(ports.clone()))).await {
-        let host = host_of(view, node);
-        sentences.extend(held.into_iter().flatten().map(|(port, program)| {
-            format!("port {port} on {host} is held by {program}; stop that program, or publish another port")
-        }));
+    for (transport, suffix) in [(Transport::Tcp, ""), (Transport::Udp, "/udp")] {
+        let ports: Vec<_> = ports.iter().copied().filter(|it| it.0 == transport).collect();
+        let nodes = reachable(view, |_, _| !ports.is_empty());
+        // Of a node that does not answer, nothing can be said.
+        for (node, held) in ask_nodes(nodes, |node| app.call(node, HeldPorts(ports.clone()))).await
+        {
+            let host = host_of(view, node);
+            sentences.extend(held.into_iter().flatten().map(|(port, program)| {
+                format!("port {port}{suffix} on {host} is held by {program}; stop that program, or publish another port")
+            }));
+        }
     }
     sentences
 }
@@ -268,8 +272,9 @@ impl PeerRequest for HeldPorts {
         let closed = app.runtime.network().closed_ports().await.unwrap_or_default();
         let holder = move |(transport, port)| {
             let closed = closed.iter().find(|(by, at, _)| (*by, at.port()) == (transport, port));
-            let address = closed.map(|it| it.1).or(ip.map(|ip| (ip, port).into()));
-            let listener = address.filter(|_| transport == Transport::Tcp).and_then(other_listener);
+            let of_ingress = ip.filter(|_| transport == Transport::Tcp).map(|ip| (ip, port).into());
+            let address = closed.map(|it| it.1).or(of_ingress);
+            let listener = address.and_then(|it| other_listener(transport, it));
             let listener =
                 listener.filter(|it| closed.is_some() || !it.starts_with("conduct-router"));
             Some((port, listener.or(closed.map(|it| format!("another program ({})", it.2)))?))

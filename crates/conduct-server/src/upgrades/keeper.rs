@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use conduct_api::{UpgradeState, paths};
 use conduct_model::{NodeKey, Voters};
-use conduct_net::{Identity, Sender, open_stream_as};
+use conduct_net::{Identity, Net, Sender, open_stream_as};
 use conduct_node::{Command, Refusal, Reply, View};
 use conduct_runtime::{listed_children, renew_leases};
 use futures_util::StreamExt as _;
@@ -61,8 +61,9 @@ pub(super) struct Keeper {
 }
 
 impl Keeper {
-    pub(super) fn new(view: &View) -> Keeper {
-        let voter = |key: &NodeKey| (*key, view.members.get(key).and_then(|it| it.address));
+    pub(super) fn new(view: &View, net: &Net) -> Keeper {
+        let listed = |key| view.members.get(key).and_then(|it| it.address);
+        let voter = |key| (NodeKey::clone(key), net.address_of(*key).ok().or(listed(key)));
         Keeper {
             is_alone: view.members.len() == 1,
             epoch: view.voters_epoch,

@@ -189,9 +189,9 @@ impl Upgrades {
     }
 
     /// Call this before the daemon stops for [`Upgrades::hand_over`].
-    pub(crate) fn begin(&self, node: &NodeHandle) {
+    pub(crate) fn begin(&self, node: &NodeHandle, net: &conduct_net::Net) {
         notify_upgrade();
-        let keeper = Keeper::new(&node.views().borrow());
+        let keeper = Keeper::new(&node.views().borrow(), net);
         if let Some(Err(error)) = self.next.get().map(|(trial, _)| trial.start_keeper(keeper)) {
             tracing::error!(%error, "lease keeper not started; a slow upgrade can end instances");
         }

@@ -1,6 +1,7 @@
 //! WireGuard between nodes, behind the interface `wg0`: the kernel's where it exists, else in user space.
 
 mod kernel;
+mod offload;
 mod user;
 
 use std::io;

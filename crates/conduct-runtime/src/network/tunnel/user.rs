@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
@@ -15,17 +15,27 @@ use boringtun::x25519::{PublicKey, StaticSecret};
 use conduct_model::{AddressRange, Subnet};
 use nix::errno::Errno;
 use nix::libc;
-use socket2::SockRef;
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
+    sockopt,
+};
 
 use crate::network::forward::lock;
 use crate::network::links::Link;
 use crate::network::plan::Peer;
+use crate::network::tunnel::offload::{FRAME_BYTES_MAX, Joiner, VIRTIO_BYTES, split};
 
 const PACKET_BYTES_MAX: usize = 2048;
+/// What the kernel takes in one call, as datagrams of one size.
+const BATCH_BYTES_MAX: usize = 65_507;
+const BATCH_DATAGRAMS_MAX: usize = 64;
+/// Has room for the largest packet after a full batch. `boringtun` panics without room.
+const BUFFER_BYTES: usize = BATCH_BYTES_MAX + FRAME_BYTES_MAX + PACKET_BYTES_MAX;
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// Above this rate, a sender has to prove its address before a handshake costs any time.
 const HANDSHAKES_PER_SECOND_MAX: u64 = 200;
 const COOKIE_REPLY: u8 = 3;
+const DATA: u8 = 4;
 
 pub(super) struct UserTunnel {
     range: AddressRange,
@@ -33,6 +43,8 @@ pub(super) struct UserTunnel {
     public_key: PublicKey,
     limiter: RateLimiter,
     socket: UdpSocket,
+    /// The kernel sends and receives many datagrams in one call.
+    has_batches: bool,
     device: File,
     peers: RwLock<Peers>,
 }
@@ -60,8 +72,11 @@ impl UserTunnel {
         key: [u8; 32],
         socket: UdpSocket,
     ) -> io::Result<Arc<UserTunnel>> {
-        SockRef::from(&socket).set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
-        SockRef::from(&socket).set_send_buffer_size(SOCKET_BUFFER_BYTES)?;
+        // Only root gets more than the machine's limit.
+        setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES)
+            .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &SOCKET_BUFFER_BYTES))?;
+        setsockopt(&socket, sockopt::SndBuf, &SOCKET_BUFFER_BYTES)?;
+        let has_batches = setsockopt(&socket, sockopt::UdpGroSegment, &true).is_ok();
         forbid_fragments(&socket)?;
         let key = StaticSecret::from(key);
         let public_key = PublicKey::from(&key);
@@ -74,6 +89,7 @@ impl UserTunnel {
             public_key,
             limiter,
             socket,
+            has_batches,
             device,
             peers: RwLock::default(),
         });
@@ -134,53 +150,107 @@ impl UserTunnel {
         true
     }
 
+    /// All datagrams but the last have `size` bytes.
+    fn send_batch(&self, batch: &[u8], size: usize, to: SocketAddr) {
+        let send_at_once = || {
+            let (size, to) = (size as u16, SockaddrStorage::from(to));
+            let (parts, sizes) = ([IoSlice::new(batch)], [ControlMessage::UdpGsoSegments(&size)]);
+            sendmsg(self.socket.as_raw_fd(), &parts, &sizes, MsgFlags::empty(), Some(&to))
+        };
+        // Some network cards and paths take no batches.
+        if !self.has_batches || batch.len() <= size || send_at_once().is_err() {
+            for datagram in batch.chunks(size.max(1)) {
+                let _ = self.socket.send_to(datagram, to);
+            }
+        }
+    }
+
     fn send_packets(&self) {
-        let (mut packet, mut buffer) = ([0; PACKET_BYTES_MAX], [0; 2 * PACKET_BYTES_MAX]);
+        let (mut frame, mut batch) = (vec![0; FRAME_BYTES_MAX], vec![0; BUFFER_BYTES]);
         loop {
-            let Ok(length) = (&self.device).read(&mut packet) else { continue };
-            let Some(std::net::IpAddr::V4(to)) = Tunn::dst_address(&packet[..length]) else {
+            let Ok(length) = (&self.device).read(&mut frame) else { continue };
+            let Some(frame) = frame.get_mut(..length) else { continue };
+            let Some(std::net::IpAddr::V4(to)) =
+                frame.get(VIRTIO_BYTES..).and_then(Tunn::dst_address)
+            else {
                 continue;
             };
             let (subnet, peers) = (Subnet::of(to), self.peers());
             let next =
                 peers.relays.get(&subnet).filter(|_| to != subnet.probe()).unwrap_or(&subnet);
             let Some(session) = peers.by_subnet.get(next) else { continue };
-            let (result, endpoint) = {
-                let (tunn, endpoint) = &mut *lock(&session.state);
-                (tunn.encapsulate(&packet[..length], &mut buffer), *endpoint)
-            };
-            self.send(result, endpoint);
+            let mut state = lock(&session.state);
+            let (endpoint, mut end, mut size) = (state.1, 0, 0);
+            split(frame, |packet| match state.0.encapsulate(packet, &mut batch[end..]) {
+                TunnResult::WriteToNetwork(datagram) if datagram.first() == Some(&DATA) => {
+                    (end, size) = (end + datagram.len(), size.max(datagram.len()));
+                    if end + size > BATCH_BYTES_MAX.min(BATCH_DATAGRAMS_MAX * size) {
+                        self.send_batch(&batch[..std::mem::take(&mut end)], size, endpoint);
+                    }
+                }
+                handshake => _ = self.send(handshake, endpoint),
+            });
+            drop(state);
+            self.send_batch(&batch[..end], size, endpoint);
         }
     }
 
     fn receive_packets(&self) {
-        let (mut datagram, mut buffer) = ([0; PACKET_BYTES_MAX], [0; 2 * PACKET_BYTES_MAX]);
+        let (mut batch, mut buffer) = (vec![0; FRAME_BYTES_MAX], vec![0; BUFFER_BYTES]);
+        // The kernel refuses only malformed packets.
+        let mut joiner = Joiner::new(|frame: &[u8]| _ = (&self.device).write(frame));
         loop {
-            let Ok((length, from)) = self.socket.recv_from(&mut datagram) else { continue };
-            let datagram = &datagram[..length];
-            let Some(session) = self.find_session(datagram, from) else { continue };
-            let mut state = lock(&session.state);
-            match state.0.decapsulate(Some(from.ip()), datagram, &mut buffer) {
-                TunnResult::WriteToTunnelV4(packet, source) => {
-                    state.1 = from;
-                    drop(state);
-                    if self.may_send(&session.peer, source) {
-                        // The kernel refuses only malformed packets.
-                        let _ = (&self.device).write(packet);
-                    }
+            let Some((length, size, from)) = self.receive_batch(&mut batch) else { continue };
+            for datagram in batch[..length].chunks(size.max(1)) {
+                if let Some(packet) = self.decrypt(datagram, from, &mut buffer) {
+                    joiner.push(packet);
                 }
-                TunnResult::WriteToNetwork(reply) => {
-                    // Anybody can ask for a cookie.
-                    if reply.first() != Some(&COOKIE_REPLY) {
-                        state.1 = from;
-                    }
-                    self.send(TunnResult::WriteToNetwork(reply), from);
-                    let (tunn, endpoint) = &mut *state;
-                    while self.send(tunn.decapsulate(None, &[], &mut buffer), *endpoint) {}
-                }
-                TunnResult::Done | TunnResult::Err(_) | TunnResult::WriteToTunnelV6(..) => {}
             }
+            joiner.flush();
         }
+    }
+
+    /// The bytes of all datagrams, those of each but the last, and their sender.
+    fn receive_batch(&self, batch: &mut [u8]) -> Option<(usize, usize, SocketAddr)> {
+        let (mut parts, mut space) = ([IoSliceMut::new(batch)], nix::cmsg_space!(libc::c_int));
+        let (socket, flags) = (self.socket.as_raw_fd(), MsgFlags::empty());
+        let message =
+            recvmsg::<SockaddrStorage>(socket, &mut parts, Some(&mut space), flags).ok()?;
+        let size = match message.cmsgs().ok()?.next() {
+            Some(ControlMessageOwned::UdpGroSegments(size)) => size as usize,
+            _ => message.bytes,
+        };
+        let from = message.address?;
+        let ipv4 = from.as_sockaddr_in().map(|it| SocketAddr::from(*it));
+        Some((message.bytes, size, ipv4.or_else(|| Some((*from.as_sockaddr_in6()?).into()))?))
+    }
+
+    /// Also answers handshakes. The packet is the beginning of `buffer`.
+    fn decrypt<'a>(
+        &self,
+        datagram: &[u8],
+        from: SocketAddr,
+        buffer: &'a mut [u8],
+    ) -> Option<&'a [u8]> {
+        let session = self.find_session(datagram, from)?;
+        let (tunn, endpoint) = &mut *lock(&session.state);
+        match tunn.decapsulate(Some(from.ip()), datagram, buffer) {
+            TunnResult::WriteToTunnelV4(packet, source) => {
+                *endpoint = from;
+                let length = packet.len();
+                return self.may_send(&session.peer, source).then_some(&buffer[..length]);
+            }
+            TunnResult::WriteToNetwork(reply) => {
+                // Anybody can ask for a cookie.
+                if reply.first() != Some(&COOKIE_REPLY) {
+                    *endpoint = from;
+                }
+                self.send(TunnResult::WriteToNetwork(reply), from);
+                while self.send(tunn.decapsulate(None, &[], buffer), *endpoint) {}
+            }
+            TunnResult::Done | TunnResult::Err(_) | TunnResult::WriteToTunnelV6(..) => {}
+        }
+        None
     }
 
     fn find_session(&self, datagram: &[u8], from: SocketAddr) -> Option<Arc<Session>> {
@@ -219,11 +289,15 @@ fn open_device() -> io::Result<File> {
     // `struct ifreq`: the name in 16 bytes, then the flags.
     let mut request = [0_u8; size_of::<libc::ifreq>()];
     request[..3].copy_from_slice(b"wg0");
-    request[16..18].copy_from_slice(&((libc::IFF_TUN | libc::IFF_NO_PI) as u16).to_ne_bytes());
+    let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
+    request[16..18].copy_from_slice(&(flags as u16).to_ne_bytes());
     // SAFETY: the buffer has the size of the structure, and outlives the call.
     Errno::result(unsafe {
         libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr())
     })?;
+    let offloads = libc::c_ulong::from(libc::TUN_F_CSUM | libc::TUN_F_TSO4);
+    // SAFETY: the call takes only numbers. A kernel that refuses it passes finished packets.
+    unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETOFFLOAD, offloads) };
     Ok(device)
 }
 

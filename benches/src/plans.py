@@ -1,0 +1,61 @@
+"""Prints the median milliseconds in which a router without root applies a change among 1,000 instances."""
+
+import json, os, socket, statistics, struct, subprocess, sys, time
+
+conductd, folder = sys.argv[1:]
+SERVICES, REPLICAS, CHANGES = 200, 5, 21
+SETUP = dict(
+    range=dict(first="10.224.0.0", prefix_bits=12), subnet="10.224.0.0", uplink="none",
+    host_ip="127.0.0.1", tunnel_port=9003, host_ports=dict(start=10000, end=10999),
+    node_services=["127.0.0.1:9007", "127.0.0.1:9008"], runs=folder + "/runs",
+)
+
+
+def release(number, addresses):
+    instances = [
+        dict(host_name=f"s{number}-{it}", address=it, node_ip="192.0.2.1", readiness="Ready", ports={})
+        for it in addresses
+    ]
+    return dict(
+        id=f"{number:032x}", system="shop", networks=["shop/default"], hostnames=[f"s{number}"],
+        has_outside=True, reaches_node=False, name_servers=[], endpoints={}, published=[], subnets=[],
+        instances=instances,
+    )
+
+
+def plan(change):
+    """Each change replaces one instance. The first release makes the rules concern this node."""
+    releases = [release(0, ["10.224.0.3"])]
+    for number in range(1, SERVICES + 1):
+        addresses = [f"10.224.{4 * (it + 1)}.{number + 3}" for it in range(REPLICAS)]
+        if number == 1:
+            addresses[0] = f"10.224.5.{change + 1}"
+        releases.append(release(number, addresses))
+    return dict(
+        subnet="10.224.0.0", is_core=True, peers=[], silent=[], node_ips=[], node_ipv6s=[],
+        machine_ips=[], public_ips=[], public_ports=[], releases=releases,
+    )
+
+
+def apply(change):
+    request = json.dumps(dict(apply=[SETUP, plan(change)])).encode()
+    with socket.socket(socket.AF_UNIX) as call:
+        start = time.perf_counter()
+        call.connect(folder + "/router.sock")
+        call.sendall(struct.pack(">I", len(request)) + request)
+        response = json.loads(call.makefile("rb").read()[4:])
+        assert "Ok" in response, response
+        return (time.perf_counter() - start) * 1000
+
+
+os.mkdir(SETUP["runs"])
+command = ["unshare", "--map-root-user", "--net", conductd, "router", folder]
+router = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+try:
+    with router.stdin:
+        json.dump([SETUP, plan(CHANGES)], router.stdin)
+    started = json.loads(router.stdout.readline())
+    assert "Ok" in started, started
+    print(round(statistics.median(map(apply, range(CHANGES)))))
+finally:
+    router.kill()
