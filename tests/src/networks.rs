@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -115,7 +115,7 @@ impl Sites {
     /// `capture` gets all packets between the sites.
     pub fn start(capture: &Path) -> Sites {
         let mut sites = Sites { networks: Vec::new(), processes: Vec::new() };
-        let [first, second, third, second_gateway, third_gateway] = [(); 5].map(|()| {
+        let holders = [(); 6].map(|()| {
             let mut holder = Command::new("sleep");
             #[expect(unsafe_code, reason = "the namespace is created between fork and exec")]
             // SAFETY: the closure makes one system call.
@@ -129,25 +129,29 @@ impl Sites {
         });
         let mut wan = Command::new("python3");
         wan.args(["-c", include_str!("wan.py")]).arg(capture).stdout(Stdio::piped());
-        let wan = wan.args([first, second_gateway, third_gateway].map(|it| it.to_string())).spawn();
+        let (nodes, gateways) = holders.split_at(Sites::IPS.len());
+        let wan = wan.args(gateways.iter().map(u32::to_string)).spawn();
         sites.processes.push(wan.expect("Python starts"));
         let output = sites.processes.last_mut().and_then(|it| it.stdout.take()).expect("a pipe");
         BufReader::new(output).lines().next().expect("it gets ready").expect("a line");
         setns(&sites.networks[0], CloneFlags::CLONE_NEWNET).expect("root can enter a network");
-        let script = "ip link set lo up; ip address add 172.31.0.1 dev wan
-            nft 'table ip cloud {
-                chain in { type nat hook prerouting priority -100; iifname wan dnat to 172.31.0.1; }
-                chain out { type nat hook postrouting priority 100; oifname wan snat to 203.0.113.1; }
-            }'";
-        run(Command::new("sh").args(["-ec", script])).ok();
-        for (number, node, gateway) in [(2, second, second_gateway), (3, third, third_gateway)] {
+        for (site, ((node, gateway), ip)) in nodes.iter().zip(gateways).zip(Sites::IPS).enumerate()
+        {
+            let (router, ip) = (Ipv4Addr::from([ip[0], ip[1], ip[2], 254]), Ipv4Addr::from(ip));
+            let (inward, outward) = match site {
+                0 => (format!("iifname wan dnat to {ip};"), "masquerade"),
+                _ => (String::new(), "masquerade random"),
+            };
             let script = format!(
                 "ip link add lan netns {gateway} up type veth peer name lan netns {node}
-                nsenter -t {gateway} -n sh -ec 'ip address add 192.168.{number}.1/24 dev lan
+                nsenter -t {gateway} -n sh -ec 'ip address add {router}/24 dev lan
                     echo 1 > /proc/sys/net/ipv4/ip_forward
-                    nft \"table ip nat {{ chain out {{ type nat hook postrouting priority 100; oifname wan masquerade random; }}; }}\"'
+                    nft \"table ip nat {{
+                        chain in {{ type nat hook prerouting priority -100; {inward} }}
+                        chain out {{ type nat hook postrouting priority 100; oifname wan {outward}; }}
+                    }}\"'
                 nsenter -t {node} -n sh -ec 'ip link set lo up; ip link set lan up
-                    ip address add 192.168.{number}.2/24 dev lan; ip route add default via 192.168.{number}.1'"
+                    ip address add {ip}/24 dev lan; ip route add default via {router}'"
             );
             run(Command::new("sh").args(["-ec", &script])).ok();
         }

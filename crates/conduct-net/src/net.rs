@@ -452,8 +452,9 @@ impl Net {
     pub async fn is_port_closed(&self, peer: NodeKey) -> bool {
         // Without a direct path, the answer would come from a gateway or from another machine.
         let is_relayed = self.connection(peer).is_some_and(|it| is_stand_in(it.remote_address()));
-        match (self.address(), self.address_of(peer)) {
-            (Ok(own), Ok(address)) if !is_relayed && !self.shared.cuts.contains(&address) => {
+        let address = self.shared.paths.lock().address_with_own_port(peer);
+        match (self.address(), address) {
+            (Ok(own), Some(address)) if !is_relayed && !self.shared.cuts.contains(&address) => {
                 socket::is_port_closed(own.ip(), address).await
             }
             _ => false,

@@ -131,6 +131,12 @@ impl Paths {
         self.others.borrow().get(&key).copied().or(self.peers.get(&key)?.listed)
     }
 
+    /// A port that NAT has chosen is closed to all but one caller.
+    pub(crate) fn address_with_own_port(&self, key: NodeKey) -> Option<SocketAddr> {
+        let listed = self.peers.get(&key)?.listed?;
+        self.address(key).filter(|it| it.port() == listed.port())
+    }
+
     /// The address behind a stand-in, as a relay sees it. Any other address stays as it is.
     pub(crate) fn real_address(&self, address: SocketAddr) -> SocketAddr {
         let key = self.stand_ins.get(usize::from(address.port()).wrapping_sub(1));
