@@ -1,6 +1,7 @@
 //! `conduct run --once`: loads a service or an image as a job, shows its output, and removes it again. Schedules
 //! load their jobs in the same way.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::IsTerminal as _;
@@ -197,6 +198,18 @@ async fn service(
     Ok(Some((release.attributes.system.clone(), Rc::new(bundle), configuration)))
 }
 
+fn mounted_secrets(conf: &Value) -> BTreeSet<String> {
+    fn values(of: Option<&Value>) -> impl Iterator<Item = &Value> {
+        of.and_then(|it| it.as_object().ok())
+            .into_iter()
+            .flat_map(|it| it.entries())
+            .map(|it| it.value)
+    }
+    let mounts = values(conf.get("components")).flat_map(|it| values(it.at("container.mounts")));
+    let secrets = mounts.filter(|it| it.get("type") == Some(&"secret".into()));
+    secrets.filter_map(|it| Some(it.get("source")?.as_str().ok()?.to_owned())).collect()
+}
+
 async fn load_service(
     name: &str,
     (project, bundle, configuration): PackedService,
@@ -220,7 +233,12 @@ async fn load_service(
     conf.remove(&["annotations", conduct_compose::ANNOTATION]);
     let sidecars = conf.remove(&["annotations", conduct_compose::SIDECARS_ANNOTATION]);
     for name in sidecars.iter().filter_map(|it| it.as_object().ok()).flat_map(|it| it.keys()) {
+        let before = mounted_secrets(&conf);
         conf.set(&["components", &conduct_compose::sidecar_component(name)], Value::null());
+        // A secret that no component mounts would be there for all.
+        for secret in before.difference(&mounted_secrets(&conf)) {
+            conf.remove(&["secrets", secret]);
+        }
     }
     for key in ["apart-from", "apart-group"] {
         conf.remove(&[key]);

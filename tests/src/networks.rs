@@ -158,6 +158,12 @@ impl Sites {
         sites
     }
 
+    /// The gateway of this site forgets its connections, as after a restart.
+    pub fn reset_gateway(&self, site: usize) {
+        let script = "ip link set wan down; ip link set wan up; ip route add default dev wan";
+        self.at(Sites::IPS.len() + site, || _ = run(Command::new("sh").args(["-ec", script])).ok());
+    }
+
     /// Programs and connections that `work` starts are at this site. Numbers start at 0.
     pub fn at<T>(&self, site: usize, work: impl FnOnce() -> T) -> T {
         let enter = |site: usize| {

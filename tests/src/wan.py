@@ -4,7 +4,7 @@ The Nth process gets the interface `wan` with the address 203.0.113.N. A packet 
 1,400 bytes is lost without a word, although the interfaces take 1,500. CAPTURE gets all others.
 """
 
-import collections, ctypes, fcntl, os, select, struct, subprocess, sys, time
+import collections, contextlib, ctypes, fcntl, os, select, struct, subprocess, sys, time
 
 TUNSETIFF, TUN_WITHOUT_HEADER, NETWORK = 0x400454CA, 0x1001, 0x40000000
 devices = {}
@@ -26,4 +26,5 @@ while True:
             travelling.append((time.monotonic() + 0.04, packet))
     while travelling and travelling[0][0] <= time.monotonic():
         packet = travelling.popleft()[1]
-        os.write(devices[packet[16:20]], packet)
+        with contextlib.suppress(OSError):  # The interface is down.
+            os.write(devices[packet[16:20]], packet)

@@ -614,6 +614,7 @@ services:
     command: [sh, -c, 'test -e /shared/$$(busybox hostname) && exec python3 /program.py']
     volumes: ['./program.py:/program.py:ro', 'shared:/shared']
     environment: {WHO: app}
+    secrets: [own]
     depends_on: {vpn: {condition: service_healthy}}
   vpn:
     image: redis:7
@@ -625,7 +626,7 @@ services:
     ports: ['7006:80', '7006:53/udp', '127.0.0.1:7007:80', {target: 80, published: 7008, mode: host}]
     deploy: {replicas: 2}
 volumes: {shared: {x-conduct: {per-node: true}}}
-secrets: {key: {environment: PATH}}"#;
+secrets: {key: {environment: PATH}, own: {environment: PATH}}"#;
 
 #[test]
 fn a_sidecar_shares_the_network_of_its_host_but_not_its_capabilities_and_secrets() {
@@ -641,7 +642,11 @@ fn a_sidecar_shares_the_network_of_its_host_but_not_its_capabilities_and_secrets
     let ports = format!("{ip}:7006 127.0.0.1:7007 {ip}:7008 {ip}:7006/udp");
     assert!(applied.ok().contains(&ports), "{applied:?}");
     wait_value(app, "os.environ['WHO'], attempt('localhost', 6379)", "('app', 'open')");
-    assert_value(app, "os.listdir('/run/secrets'), os.path.exists('/dev/net/tun')", "([], False)");
+    assert_value(
+        app,
+        "os.listdir('/run/secrets'), os.path.exists('/dev/net/tun')",
+        "(['own'], False)",
+    );
     assert_value(app, "os.system('busybox ip address add 192.0.2.1/32 dev lo') > 0", "True");
     let listed = conduct(&["ps", "app"]);
     let rows = listed.ok().lines().filter(|it| it.starts_with("app ") && it.ends_with(&ports));
@@ -652,6 +657,8 @@ fn a_sidecar_shares_the_network_of_its_host_but_not_its_capabilities_and_secrets
     assert!(apply(node, &registry, &file).stderr.contains("vpn: unchanged"));
     let script = "test -s /run/secrets/key && : < /dev/net/tun && busybox ip address add 192.0.2.1/32 dev lo";
     conduct(&["exec", "vpn", "sh", "-c", script]).ok();
+    let job = conduct(&["run", "--once", "vpn", "--", "sh", "-c", "ls /run/secrets; sleep 1"]);
+    assert_eq!(job.ok().trim(), "key");
 }
 
 const REAL: &str = r#"
@@ -846,17 +853,25 @@ fn sites_behind_nat_join_by_dialling_out_and_talk_encrypted_through_the_reachabl
     let events = run(&mut core.conduct(&["events", "--all"]));
     assert!(!events.ok().contains("unreachable"), "{events:?}");
 
+    let wait_until_connected = |node: &Node| {
+        sites.at(1, || {
+            eventually("a session crosses both gateways", || {
+                let ran = run(&mut node.conduct(&get));
+                holds(ran.stdout.trim() == "PLANTED", ran)
+            });
+        });
+        wait_value(app, store, "PLANTED");
+    };
+    println!("the gateways give out other ports");
+    (1..3).for_each(|site| sites.reset_gateway(site));
+    wait_until_connected(&far[0]);
+
     println!("all daemons restart, and find each other again");
     core.kill();
     far.iter_mut().for_each(Node::kill);
     core.start(&[]);
     (1..).zip(&mut far).for_each(|(site, node)| sites.at(site, || node.start(&[])));
-    sites.at(1, || {
-        eventually("a session crosses both gateways", || {
-            let ran = run(&mut far[0].conduct(&get));
-            holds(ran.stdout.trim() == "PLANTED", ran)
-        });
-    });
+    wait_until_connected(&far[0]);
     let captured = fs::read(&capture).unwrap();
     assert!(captured.len() > 800_000 && !captured.windows(7).any(|it| it == b"PLANTED"));
 

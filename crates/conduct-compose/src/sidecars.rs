@@ -83,8 +83,15 @@ pub(crate) fn move_into_hosts(
             );
             problems.warn(limited, message);
         }
-        if let Some(restart) = sidecar.conf.get("restart") {
-            host.conf.set(&["restart"], restart.clone());
+        let default = Value::from("on-failure");
+        let of_host = host.conf.get("restart").unwrap_or(&default);
+        if sidecar.conf.get("restart").is_some_and(|it| it != of_host)
+            && let Some(place) =
+                ["deploy.restart_policy", "restart"].iter().find_map(|it| sidecar.definition.at(it))
+        {
+            let (own, name) = (&sidecar.name, &host.name);
+            problems
+                .warn(place, format!("this has no effect: {own} restarts together with {name}"));
         }
         host.depends_on.extend(sidecar.depends_on.clone());
         host.declarations.overlay(sidecar.declarations.clone());
@@ -112,10 +119,10 @@ fn check(host: &Service, sidecar: &Service) -> Parsed<()> {
         return Err(Mistake::at(mode, "only services with image or build can share a network")
             .help("add a component to the bundle instead"));
     }
-    if sidecar.is_job {
-        let message = format!("{own} cannot be a job: its end would also stop {name}");
+    if let Some(job) = [sidecar, host].iter().find(|it| it.is_job) {
+        let message = format!("{} cannot be a job: {own} and {name} end together", job.name);
         return Err(Mistake::at(mode, message)
-            .help(format!("remove network_mode, and call {name} by its name")));
+            .help("remove network_mode, and let them call each other by their names"));
     }
     let count = |it: &Service| (it.replicas, it.is_global());
     if let Some(place) = ["deploy.replicas", "scale", "deploy.mode"].iter().find_map(at)
@@ -124,14 +131,7 @@ fn check(host: &Service, sidecar: &Service) -> Parsed<()> {
         let message = format!("{own} runs once in each instance of {name}");
         return Err(Mistake::at(place, message).help(format!("set the replicas only in {name}")));
     }
-    match (host.conf.get("restart"), sidecar.conf.get("restart")) {
-        (Some(one), Some(other)) if one != other => {
-            let place = ["deploy.restart_policy", "restart"].iter().find_map(at).unwrap_or(mode);
-            let message = format!("{own} restarts together with {name}");
-            Err(Mistake::at(place, message).help(format!("set the restart policy only in {name}")))
-        }
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
 /// Adds the `bundle.conf` of a sidecar's image to that of its host's image.
@@ -214,7 +214,7 @@ mod tests {
         let (project, errors) = read(
             "a: {image: a, depends_on: [app]}, z: {image: z},
              vpn: {image: vpn, scale: 2, ports: ['80:80'], mem_limit: 100m, cpus: 1},
-             app: {image: app, network_mode: 'service:vpn', user: www, mem_limit: 200m,
+             app: {image: app, network_mode: 'service:vpn', user: www, restart: 'no', mem_limit: 200m,
                    depends_on: {z: , vpn: {condition: service_healthy}}}",
         );
         assert_eq!(errors, [""; 0]);
@@ -232,6 +232,7 @@ mod tests {
         assert_eq!(conf["components"]["sidecar-app"]["container"], json!({"user": "www"}));
         assert_eq!([&conf["memory"], &conf["memory-limit"]], [128 << 20, 300 << 20]);
         assert_eq!((conf["nr-of-cpus"].as_f64(), conf.get("cpu-limit")), (Some(0.1), None));
+        assert_eq!(conf.get("restart"), None);
         assert_eq!(conf["annotations"]["conduct-start-after"], json!({"sidecar-app": "main"}));
 
         let [record, caller] = [vpn, &project.services[2]].map(|it| Record::new(it, [].into()));
@@ -246,15 +247,16 @@ mod tests {
             ("a", "ports: ['1:1']", "b shares the network of a, so it cannot have ports"),
             ("a", "networks: [default]", "b shares the network of a, so it cannot have networks"),
             ("a", "scale: 3", "b runs once in each instance of a"),
-            ("a", "restart: 'no'", "b restarts together with a"),
-            ("a", "deploy: {mode: replicated-job}", "b cannot be a job: its end would also stop a"),
+            ("a", "deploy: {mode: replicated-job}", "b cannot be a job: b and a end together"),
             ("a", "volumes: ['v:/v']", "2 replicas would write to the volume v"),
             ("a", "devices: [/dev/net/tun]", "/dev/net/tun needs the capability NET_ADMIN"),
+            ("j", "", "j cannot be a job: b and j end together"),
             ("x", "", "there is no service x in the active profiles"),
             ("c", "", "network_mode forms a circle among b, c"),
         ] {
             let (_, errors) = read(&format!(
-                "a: {{image: a, scale: 2, restart: always}}, c: {{image: c, network_mode: 'service:b'}},
+                "a: {{image: a, scale: 2}}, j: {{image: j, deploy: {{mode: replicated-job}}}},
+                 c: {{image: c, network_mode: 'service:b'}},
                  b: {{image: b, network_mode: 'service:{joined}', {keys}}}"
             ));
             assert_eq!(errors, [expected]);

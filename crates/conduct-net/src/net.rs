@@ -176,15 +176,16 @@ struct Peer {
     is_connecting: bool,
     /// The log says once that the peer has refused this node.
     has_refused: bool,
-    connections: Vec<(Connection, mpsc::Sender<Bytes>)>,
+    /// Each with the address that its handshake has proved. QUIC believes a later one at once.
+    connections: Vec<(Connection, mpsc::Sender<Bytes>, SocketAddr)>,
     frames_waiting: VecDeque<Bytes>,
 }
 
 impl Peer {
     /// The newest connection that is not known to be dead.
-    fn connection(&self) -> Option<&(Connection, mpsc::Sender<Bytes>)> {
+    fn connection(&self) -> Option<&(Connection, mpsc::Sender<Bytes>, SocketAddr)> {
         let mut newest_first = self.connections.iter().rev();
-        newest_first.find(|(connection, _)| connection.close_reason().is_none())
+        newest_first.find(|(connection, ..)| connection.close_reason().is_none())
     }
 
     fn needs_connection(&self) -> bool {
@@ -363,7 +364,7 @@ impl Net {
         }
         let mut peers = self.peers();
         let peer = peers.entry(to).or_default();
-        if let Some((_, frames)) = peer.connection() {
+        if let Some((_, frames, _)) = peer.connection() {
             if frames.try_send(bytes).is_err() {
                 tracing::debug!(peer = %to.short(), "frame dropped: too many wait for the peer");
             }
@@ -409,6 +410,8 @@ impl Net {
         let (streams, address) = (&self.shared.streams, self.address_of(peer)?);
         let open = self.connection(peer).map(|it| it.remote_address());
         if !open.is_some_and(is_stand_in) {
+            let is_only_way =
+                open.is_none() && self.shared.paths.lock().path(peer, address) == Path::Listed;
             let socket = timeout(TCP_CONNECT_TIME_MAX, over_tcp(address)).await;
             match socket.map_err(io::Error::from).flatten() {
                 Ok(socket) => match streams.open((peer, address), socket, &request).await {
@@ -416,7 +419,7 @@ impl Net {
                     Err(NetError::WrongNode { .. }) if self.has_choice(peer) => {}
                     opened => return opened,
                 },
-                Err(why) if why.kind() == io::ErrorKind::ConnectionRefused && open.is_none() => {
+                Err(why) if why.kind() == io::ErrorKind::ConnectionRefused && is_only_way => {
                     return Err(NetError::unreachable(address)(why));
                 }
                 Err(_) => {}
@@ -534,20 +537,19 @@ impl Net {
         self.shared.paths.lock().real_address(address)
     }
 
-    /// Call it after each change of the peer's connections, or of their addresses.
+    /// Call it after each change of the peer's connections.
     fn update_neighbour(&self, key: NodeKey, peer: &Peer) {
-        let all = peer.connections.iter().map(|(it, _)| it);
-        let direct =
-            all.filter(|it| it.close_reason().is_none() && !is_stand_in(it.remote_address()));
+        let open = peer.connections.iter().filter(|(it, ..)| it.close_reason().is_none());
+        let direct = open.filter(|(.., address)| !is_stand_in(*address));
         let secret = |connection: &Connection| {
             let mut secret = [0; 16];
             connection.export_keying_material(&mut secret, b"conduct relay", b"").ok()?;
             Some(secret)
         };
-        let neighbour = direct.clone().next_back().map(|newest| Neighbour {
-            address: newest.remote_address(),
+        let neighbour = direct.clone().next_back().map(|(newest, _, address)| Neighbour {
+            address: *address,
             is_core: sender_at(key, newest).is_core,
-            secrets: direct.filter_map(secret).collect(),
+            secrets: direct.filter_map(|(it, ..)| secret(it)).collect(),
         });
         self.shared.paths.lock().set_neighbour(key, neighbour);
     }
@@ -559,7 +561,7 @@ impl Net {
     fn slowest_round_trip(&self) -> Option<Duration> {
         let peers = self.peers();
         let connections = peers.values().filter_map(Peer::connection);
-        connections.map(|(connection, _)| connection.rtt()).max()
+        connections.map(|(connection, ..)| connection.rtt()).max()
     }
 
     async fn measure_round_trips(self) {
@@ -622,19 +624,21 @@ impl Net {
             let address = connection.remote_address();
             let worst = match self.shared.paths.lock().path(key, address) {
                 Path::Listed => return,
+                // The caller may have reached the listed address, from behind NAT. Only it knows.
+                Path::Other if connection.side().is_server() => return,
                 Path::Other => Path::Listed,
                 Path::Relayed => Path::Other,
             };
             let is_this = |it: &Connection| it.stable_id() == connection.stable_id();
             let Some(client) = self.peers().get(&key).and_then(|peer| {
-                peer.connection().is_some_and(|(it, _)| is_this(it)).then(|| self.client_for(peer))
+                peer.connection().is_some_and(|(it, ..)| is_this(it)).then(|| self.client_for(peer))
             }) else {
                 continue;
             };
             if let Ok(better) = self.connect_to(client, key, worst).await {
                 self.add_connection(key, better);
                 // Without its sender of frames it closes, once the peer has those that were taken.
-                self.peers().entry(key).or_default().connections.retain(|(it, _)| !is_this(it));
+                self.peers().entry(key).or_default().connections.retain(|(it, ..)| !is_this(it));
                 return;
             }
         }
@@ -768,7 +772,7 @@ impl Net {
     async fn accept_quic_stream(self, connection: Connection) {
         let accept = async {
             let ends = connection.accept_bi().await?;
-            let socket = over_quic(connection, ends);
+            let socket = over_quic(connection.clone(), ends);
             self.shared.streams.accept(socket, |peer| self.address_of(peer).ok()).await
         };
         let stream = timeout(OPEN_TIME_MAX, accept).await.map_err(io::Error::from).flatten();
@@ -776,7 +780,10 @@ impl Net {
             // Fails only when the daemon ends.
             (Ok(stream), Some(accepted)) => drop(accepted.send(stream).await),
             (Ok(_), None) => {}
-            (Err(error), _) => tracing::debug!(%error, "stream refused"),
+            (Err(error), _) => {
+                tracing::debug!(%error, "stream refused");
+                connection.close(DONE, b"no stream");
+            }
         }
     }
 
@@ -872,9 +879,9 @@ impl Net {
                 // The queue is as long as what may have waited.
                 let _ = frames.try_send(frame);
             }
-            peer.connections.push((connection.clone(), frames));
+            peer.connections.push((connection.clone(), frames, connection.remote_address()));
             if peer.connections.len() > CONNECTIONS_PER_PEER_MAX {
-                let (oldest, _) = peer.connections.remove(0);
+                let (oldest, ..) = peer.connections.remove(0);
                 oldest.close(REPLACED, b"newer connections are open");
             }
             self.update_neighbour(key, peer);
@@ -916,7 +923,7 @@ impl Net {
             let mut peers = self.peers();
             let peer = peers.entry(key).or_default();
             let ended = connection.stable_id();
-            peer.connections.retain(|(it, _)| it.stable_id() != ended);
+            peer.connections.retain(|(it, ..)| it.stable_id() != ended);
             self.update_neighbour(key, peer);
             (peer.connection().is_none(), peer.begin_connecting())
         };
@@ -941,15 +948,14 @@ impl Net {
     }
 
     async fn read_datagrams(&self, from: Sender, connection: &Connection) -> ConnectionError {
-        let mut address = connection.remote_address();
+        let address = connection.remote_address();
         loop {
             match connection.read_datagram().await {
+                // NAT can give the peer another port at any time. The next handshake proves it.
+                Ok(_) if connection.remote_address() != address => {
+                    connection.close(REPLACED, b"the address has changed");
+                }
                 Ok(bytes) => {
-                    // NAT can give the peer another port at any time.
-                    let before = std::mem::replace(&mut address, connection.remote_address());
-                    if before != address {
-                        self.update_neighbour(from.key, self.peers().entry(from.key).or_default());
-                    }
                     let event = NetEvent::Datagram { from, bytes };
                     if self.shared.events.try_send(event).is_err() {
                         tracing::debug!(peer = %from.key.short(), "datagram dropped: the node is busy");

@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_core_node_relays_and_only_between_its_neighbours() {
+    fn a_relay_serves_only_its_neighbours_and_only_a_core_node_is_believed() {
         let key = |number: u8| NodeKey::from_digest(Digest::of(&[number]));
         let at = |number: u8| SocketAddr::from(([203, 0, 113, number], 9004));
         let node = |neighbours: &[u8], is_core| {

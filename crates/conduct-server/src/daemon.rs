@@ -211,7 +211,11 @@ impl Base {
         let (net_events, net_inputs) = mpsc::channel(NET_EVENTS_MAX);
         let config = conduct_net::Config {
             bind: settings.cluster_address(),
-            other_addresses: read_other_addresses(state_dir.path())?,
+            other_addresses: read_other_addresses(state_dir.path())
+                .inspect_err(
+                    |error| tracing::warn!(%error, "peers behind NAT have to be found again"),
+                )
+                .unwrap_or_default(),
             admitted: key_rotation::admitted(&view, &identity),
             revoked: view.objects.revoked_nodes(),
             archives: Arc::new(PeerArchives(peer_access.clone(), transfers.clone())),

@@ -11,6 +11,10 @@
 //! The *router* is the process that holds this namespace. It outlives the daemon, which only sends it a
 //! new [`Plan`] after each change. So the node's own routes and firewall stay nearly untouched, several
 //! nodes can share a machine, and everything works without root too.
+//!
+//! `rules` says who may call whom, and where a service address leads. `ipv6` is the way out for IPv6. An
+//! instance stops getting connections when the plan says so, when `router` sees its shim end, or when `links`
+//! loses its node; `conntrack` then ends its flows.
 
 mod conntrack;
 mod control;

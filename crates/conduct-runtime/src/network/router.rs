@@ -454,18 +454,17 @@ impl Router {
         let directory =
             Arc::new(Directory::new(self.setup.clone(), plan, instances, &before.services));
         let (rules, routes) = rules(&directory);
-        let transactions = rules.transactions(applied.rules.take().as_ref());
+        let old = applied.rules.take();
         let stale: Routes = applied.routes.difference(&routes).copied().collect();
         let change = move || {
-            transactions.iter().try_for_each(|it| nft(it).map(drop))?;
+            rules.load(old.as_ref())?;
             if !stale.is_empty() {
                 forget_flows(|called, target| stale.contains(&(called, target)))
                     .unwrap_or_else(|it| log(&it));
             }
-            Ok::<_, io::Error>(())
+            io::Result::Ok(rules)
         };
-        spawn_blocking(change).await??;
-        (applied.rules, applied.routes) = (Some(rules), routes);
+        (applied.rules, applied.routes) = (Some(spawn_blocking(change).await??), routes);
         self.directory.send_replace(Arc::clone(&directory));
         self.open_ports(&mut applied).await;
         if directory.plan.peers != before.plan.peers {
@@ -620,7 +619,9 @@ impl Router {
             links.iter().map(|it| (it.to, it.usable_mtu_bytes())).collect();
         if wanted != *routes {
             let gateway = self.setup.subnet.gateway();
-            let mut commands = format!("link set wg0 mtu {MTU_BYTES_MAX} txqueuelen 2000 up\n");
+            // One frame of tiny segments must not keep the tunnel busy.
+            let mut commands =
+                format!("link set wg0 mtu {MTU_BYTES_MAX} gso_max_segs 64 txqueuelen 2000 up\n");
             let changed = wanted.iter().filter(|(to, mtu)| routes.get(to) != Some(mtu));
             commands.extend(
                 changed.map(|(to, mtu)| {

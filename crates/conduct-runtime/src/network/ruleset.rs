@@ -1,6 +1,9 @@
 //! What the table `ip conduct` contains, and the commands of `nft` that lead from one content to the next.
 
 use std::collections::BTreeMap;
+use std::io;
+
+use crate::network::namespace::nft;
 
 /// For a router without rules. It lets no packet pass.
 pub(super) const CLOSED: &str = "table ip conduct
@@ -34,23 +37,19 @@ pub(super) struct Set {
 }
 
 impl Ruleset {
-    /// Without `old`, they replace whatever the kernel has. Only a very large change takes more than one
-    /// transaction. Between them, no packet passes that both rulesets would stop.
-    pub(super) fn transactions(&self, old: Option<&Ruleset>) -> Vec<String> {
-        let (mut transactions, mut room) = (Vec::<String>::new(), 0);
-        for command in self.commands(old.filter(|it| it.hooks == self.hooks)) {
-            let bytes =
-                command.lines().count() * BYTES_PER_LINE_MAX + command.len() * BYTES_PER_CHAR_MAX;
-            match transactions.last_mut() {
-                Some(last) if bytes <= room => *last += &command,
-                _ => {
-                    transactions.push(command);
-                    room = TRANSACTION_BYTES_MAX;
-                }
-            }
-            room = room.saturating_sub(bytes);
+    /// Without `old`, it replaces whatever the kernel has. It takes one transaction, unless that is too large
+    /// for a node without root. Between several, no packet passes that both rulesets would stop.
+    pub(super) fn load(&self, old: Option<&Ruleset>) -> io::Result<()> {
+        let commands = self.commands(old);
+        if commands.is_empty() {
+            return Ok(());
         }
-        transactions
+        match nft(&commands.concat()) {
+            Err(why) if why.to_string().contains("Message too long") => {
+                small_transactions(commands).iter().try_for_each(|it| nft(it).map(drop))
+            }
+            loaded => loaded.map(drop),
+        }
     }
 
     fn commands(&self, old: Option<&Ruleset>) -> Vec<String> {
@@ -69,8 +68,8 @@ impl Ruleset {
             all.extend(change_elements("delete", name, gone));
         }
         for (name, rules) in self.chains.iter().filter(|it| old.chains.get(it.0) != Some(it.1)) {
-            let rules = rules.lines().map(|it| format!("add rule ip conduct {name} {it}\n"));
-            all.push(format!("flush chain ip conduct {name}\n{}", rules.collect::<String>()));
+            all.push(format!("flush chain ip conduct {name}\n"));
+            all.extend(rules.lines().map(|it| format!("add rule ip conduct {name} {it}\n")));
         }
         // Packets get into a chain only when the sets of its rules are complete.
         let (verdicts, others): (Vec<_>, Vec<_>) =
@@ -96,6 +95,23 @@ impl Set {
             differs && other.and_then(|it| it.elements.get(*key)) != Some(rest)
         })
     }
+}
+
+fn small_transactions(commands: Vec<String>) -> Vec<String> {
+    let (mut transactions, mut room) = (Vec::<String>::new(), 0);
+    for command in commands {
+        let bytes =
+            command.lines().count() * BYTES_PER_LINE_MAX + command.len() * BYTES_PER_CHAR_MAX;
+        match transactions.last_mut() {
+            Some(last) if bytes <= room => *last += &command,
+            _ => {
+                transactions.push(command);
+                room = TRANSACTION_BYTES_MAX;
+            }
+        }
+        room = room.saturating_sub(bytes);
+    }
+    transactions
 }
 
 fn change_elements(verb: &str, set: &str, elements: impl Iterator<Item = String>) -> Vec<String> {

@@ -310,7 +310,7 @@ impl Shim {
                 self.checks.log_waiting(&mut self.output);
                 self.stop(grace, now);
             }
-            ToShim::Started => self.started = true,
+            ToShim::Started => self.started = self.waiting.is_empty(),
             // An instance that is ending anyway keeps its grace period and its reason.
             ToShim::OutOfDisk(_) | ToShim::Pause(_) | ToShim::Shutdown
                 if self.stopping.is_some() => {}

@@ -225,6 +225,12 @@ fn plan(view: &View, settings: &Settings, others: &OtherAddresses) -> Result<Pla
     public_ports.retain(|(_, port)| {
         is_ingress(*port) || !(own_ports.contains(port) || settings.endpoint_ports.contains(port))
     });
+    let node_ips = view.members.iter().flat_map(|(key, it)| {
+        // An agent chooses the address that it binds, and must not close a public one to all instances.
+        let bound =
+            it.address.map(|it| it.ip()).filter(|it| v4(*it).is_some_and(|it| it.is_private()));
+        [it.seen_at, others.get(key).map(SocketAddr::ip), bound].into_iter().flatten()
+    });
     Ok(Plan {
         subnet,
         is_core: settings.duty.is_core(),
@@ -234,18 +240,9 @@ fn plan(view: &View, settings: &Settings, others: &OtherAddresses) -> Result<Pla
             .filter(|(it, _)| is_silent(&view.members[it]))
             .map(|(_, it)| *it)
             .collect(),
-        node_ips: view
-            .members
-            .iter()
-            .flat_map(|(key, it)| [it.seen_at, others.get(key).map(SocketAddr::ip)])
-            .filter_map(|it| v4(it?))
-            .chain(broadcasts)
-            .collect(),
-        node_ipv6s: view
-            .members
-            .iter()
-            .flat_map(|(key, it)| [it.seen_at, others.get(key).map(SocketAddr::ip)])
-            .filter_map(|it| match it? {
+        node_ips: node_ips.clone().filter_map(v4).chain(broadcasts).collect(),
+        node_ipv6s: node_ips
+            .filter_map(|it| match it {
                 IpAddr::V6(ip) => Some(ip),
                 IpAddr::V4(_) => None,
             })

@@ -61,7 +61,7 @@ impl Tunnel {
         Ok(Tunnel { engine, peers: Vec::new() })
     }
 
-    /// Call it every second. The keys of all nodes but `peers` are forgotten at once.
+    /// Call it at each tick. The keys of all nodes but `peers` are forgotten at once.
     pub(super) fn follow(&mut self, peers: &[Peer], links: &[Link]) -> io::Result<()> {
         self.peers.retain(|it| peers.contains(it));
         if self.peers.len() < peers.len() {
