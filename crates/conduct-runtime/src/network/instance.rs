@@ -87,14 +87,16 @@ impl NetworkSpec {
         let (address, range, gateway) = (self.address, setup.range, self.gateway());
         let bits = range.prefix_bits();
         allow_large_packets("eth0")?;
-        // The router makes the segments of connections to other nodes smaller.
+        // The router makes the segments of connections to other nodes smaller. With `lock` it may also split
+        // datagrams for the tunnel. `ip` knows protocols by name only where `/etc/protocols` exists.
         ip(&format!(
             "address add {address}/{bits} dev eth0 noprefixroute
              link set eth0 gso_max_segs {SEGMENTS_PER_PACKET_MAX} arp off up
-             route add {range} dev eth0 mtu {MTU_BYTES}
+             route add {range} dev eth0 mtu lock {MTU_BYTES}
              route add default via {gateway} mtu {MTU_BYTES}
              route add {range} dev eth0 table {TCP_TABLE}
-             rule add ipproto tcp table {TCP_TABLE}\n"
+             rule add ipproto {} table {TCP_TABLE}\n",
+            libc::IPPROTO_TCP
         ))?;
         if setup.host_ip == Ipv4Addr::LOCALHOST {
             let (first, last) = (setup.host_ports.start(), setup.host_ports.end());
