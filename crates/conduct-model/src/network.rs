@@ -157,7 +157,7 @@ impl fmt::Display for AddressRange {
 pub struct Subnet(Ipv4Addr);
 
 impl Subnet {
-    const PREFIX_BITS: u8 = 22;
+    pub const PREFIX_BITS: u8 = 22;
     const SIZE: u32 = 1 << (32 - Subnet::PREFIX_BITS);
 
     pub fn of(ip: Ipv4Addr) -> Subnet {

@@ -28,8 +28,6 @@ const STREAM_RATE_MAX: &str = "20/second burst 50 packets";
 
 const TARGET: &str = "ip daddr . meta l4proto . th dport";
 const TARGET_TYPE: &str = "ipv4_addr . inet_proto . inet_service";
-/// The sender is a router itself.
-const FROM_GATEWAY: &str = "ip saddr & 0.0.3.255 == 0.0.0.1";
 
 /// Each service address with each instance that it leads to.
 pub(super) type Routes = BTreeSet<(Ipv4Addr, Ipv4Addr)>;
@@ -82,7 +80,7 @@ impl<'a> Table<'a> {
         let (range, subnet) = (setup.range, setup.subnet);
         let (gateway, probe, host) = (subnet.gateway(), subnet.probe(), subnet.host());
         let [status, locator] = setup.node_services.map(|it| it.port());
-        let machine = plan.machine_ips.iter();
+        let (machine, from_gateway) = (plan.machine_ips.iter(), from_gateway());
         // Pasta binds the source port of a datagram on the node, where it could be that of the daemon.
         let pasta_ports = match setup.uplink {
             Uplink::Pasta => "oifname eth0 meta l4proto udp masquerade to :61000-65095",
@@ -159,7 +157,7 @@ impl<'a> Table<'a> {
                 iifname "i*" ip daddr {gateway} tcp dport {{ 53, {status}, {locator} }} accept
                 iifname "i*" ip daddr {host} goto from_instances
                 iifname "wg0" ip daddr {{ {gateway}, {probe} }} udp dport {PROBE_PORT} accept
-                iifname "wg0" ip daddr {gateway} {FROM_GATEWAY} tcp dport {ENTRY_PORT} accept
+                iifname "wg0" ip daddr {gateway} {from_gateway} tcp dport {ENTRY_PORT} accept
                 iifname "wg0" ip daddr {host} goto from_nodes
                 goto refuse
             }}
@@ -222,7 +220,7 @@ impl<'a> Table<'a> {
         let relay = if plan.is_core { "accept" } else { "drop" };
         let mut rules = format!("oifname \"wg0\" {relay}\noifname \"eth0\" drop\n");
         rules.extend(cores.map(|it| format!("ip saddr {it} accept\n")));
-        rules += &format!("{TARGET} @open accept\n{FROM_GATEWAY} {TARGET} @exposed accept\n");
+        rules += &format!("{TARGET} @open accept\n{} {TARGET} @exposed accept\n", from_gateway());
         for (id, (addresses, ports, subnets)) in members {
             self.set(&format!("members_{id}"), "ipv4_addr", addresses);
             self.set(&format!("ports_{id}"), TARGET_TYPE, ports);
@@ -323,6 +321,12 @@ impl<'a> Table<'a> {
         let kind = "ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service";
         self.map("host_ports", kind, targets);
     }
+}
+
+/// Matches packets that a router itself has sent.
+fn from_gateway() -> String {
+    let in_subnet = Ipv4Addr::from_bits(u32::MAX >> Subnet::PREFIX_BITS);
+    format!("ip saddr & {in_subnet} == {}", Subnet::of(Ipv4Addr::UNSPECIFIED).gateway())
 }
 
 /// Leads each new connection to the next target. Either all targets have a port, or none has.

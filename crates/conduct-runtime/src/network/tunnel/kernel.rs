@@ -28,8 +28,6 @@ const FAMILY: u16 = 1;
 const ADDRESS: u16 = 2;
 const PREFIX_BITS: u16 = 3;
 
-const SUBNET_BITS: u8 = 22;
-
 pub(super) struct KernelTunnel {
     netlink: Netlink,
     family: u16,
@@ -89,7 +87,10 @@ impl KernelTunnel {
             };
             if self.carriers.get(&link.to) != Some(&carrier.public_key) {
                 // The kernel takes the network away from the peer that had it.
-                self.set_peer(&carrier.public_key, &allowed(link.to.gateway(), SUBNET_BITS))?;
+                self.set_peer(
+                    &carrier.public_key,
+                    &allowed(link.to.gateway(), Subnet::PREFIX_BITS),
+                )?;
                 self.carriers.insert(link.to, carrier.public_key);
             }
         }
