@@ -287,8 +287,12 @@ impl AccessRules {
         }
         // Requests of web pages always name a host, so one without any is not from a page.
         let named = host.into_iter().chain(uri.authority().map(Authority::as_str));
-        for host in named {
-            if !self.is_own_name(split_port(host).0, local) {
+        let named: Vec<&str> = named.map(|it| split_port(it).0).collect();
+        for name in &named {
+            // A cloud translates a public address that the node itself does not know.
+            let is_translated =
+                !local.is_loopback() && name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+            if !is_translated && !self.is_own_name(name, local) {
                 let text = "this node does not have this name; use its address";
                 return Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, "host", text));
             }
@@ -298,7 +302,7 @@ impl AccessRules {
             && self.sessions.is_some()
             && headers.get("sec-fetch-mode").is_some_and(|it| it == "navigate");
         if !is_link
-            && !self.is_from_own_page(ends, headers)
+            && !self.is_from_own_page(ends, &named, headers)
             && !self.is_from_console_of_member(ends, headers)
         {
             let text = "web pages of others may not call this node";
@@ -322,8 +326,9 @@ impl AccessRules {
         (is_name("localhost") && local.is_loopback()) || self.names.iter().any(|it| is_name(it))
     }
 
-    /// Whether the request is from no web page, or from one that this port served.
-    fn is_from_own_page(&self, ends: Ends, headers: &HeaderMap) -> bool {
+    /// Whether the request is from no web page, or from one that this port served. `named` are the hosts
+    /// that the request has called.
+    fn is_from_own_page(&self, ends: Ends, named: &[&str], headers: &HeaderMap) -> bool {
         let site = headers.get("sec-fetch-site").map(HeaderValue::as_bytes);
         if !matches!(site, None | Some(b"none" | b"same-origin")) {
             return false;
@@ -338,7 +343,7 @@ impl AccessRules {
         let local = ends.destination;
         let (name, port) = split_port(host);
         let is_port = port.is_some_and(|port| port == local.port().to_string());
-        is_port && self.is_own_name(name, local.ip().to_canonical())
+        is_port && (named.contains(&name) || self.is_own_name(name, local.ip().to_canonical()))
     }
 
     /// Whether the request is from the console of another node, which continues here if that node dies.
@@ -534,6 +539,12 @@ mod tests {
         }
         assert_eq!(called("10.0.0.1:9005", "10.0.0.1").await, "");
         assert_eq!(called("10.0.0.1:9005", "localhost").await, "host");
+        let translated = async |origin| {
+            check(&access, "10.0.0.1:9005", &[("host", "203.0.113.1:9005"), ("origin", origin)])
+                .await
+        };
+        assert_eq!(translated("https://203.0.113.1:9005").await, "");
+        assert_eq!(translated("https://203.0.113.2:9005").await, "origin");
         assert_eq!(check(&access, "127.0.0.1:9005", &[]).await, "");
         let two = [("host", "localhost"), ("host", "localhost")];
         assert_eq!(check(&access, "127.0.0.1:9005", &two).await, "malformed");
