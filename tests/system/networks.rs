@@ -137,7 +137,11 @@ fn connections_and_names_work_across_nodes_while_no_daemon_runs_and_leave_dead_i
         "True",
     );
     assert_value(front, &format!("all(upload(it, 80, 100) for it in {tasks})"), "True");
-    wait_value(front, &format!("len({{datagram(it, 53, '?' * 4000) for it in {tasks}}})"), "3");
+    // Too large for the tunnel, and too large for any interface. Already the first ones arrive.
+    for bytes in [1400, 4000] {
+        let answers = format!("len({{datagram(it, 53, '?' * {bytes}, 30) for it in {tasks}}})");
+        assert_value(front, &answers, "3");
+    }
     let checked = run(&mut cluster[0].conduct(&["node", "check"]));
     assert_eq!(
         checked.ok().lines().filter(|it| it.contains("direct") && it.contains("1420")).count(),
@@ -465,7 +469,7 @@ fn apply(node: &Node, registry: &Registry, text: &str) -> Ran {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("compose.yaml"), text).unwrap();
     fs::write(folder.path().join("program.py"), PROGRAM).unwrap();
-    run(node.conduct(&["apply"]).arg(folder.path()).envs([registry.variable()]))
+    run(node.conduct(&["apply", "--prune"]).arg(folder.path()).envs([registry.variable()]))
 }
 
 /// Runs `networks.py`.
@@ -602,6 +606,13 @@ fn a_hostile_container_reaches_nothing_beyond_its_networks_even_with_forged_addr
     println!("an administrator takes a project out of the shared network");
     run(&mut node.conduct(&["network", "create", "proxy", "--allow", "shop"])).ok();
     wait_value(edge, &format!("attempt('{}', 80)", of_web[0]), "silent");
+
+    println!("a service that leaves the file gives up its name");
+    let old = "\n  old: {<<: *python, networks: [back]}\nnetworks:";
+    apply(node, &registry, &shop.replace("\nnetworks:", old)).ok();
+    wait_value(db, "socket.gethostbyname('old')[:3]", "10.");
+    apply(node, &registry, &shop).ok();
+    wait_value(db, "socket.gethostbyname('old')", "gaierror");
 }
 
 /// The host is healthy only after it has written a file, which the sidecar needs at its start.

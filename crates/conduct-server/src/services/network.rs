@@ -15,8 +15,8 @@ use conduct_model::{
 };
 use conduct_net::{OtherAddresses, Sender};
 use conduct_node::{
-    ClaimedName, Command, Descriptor, Duty, InstanceState, MemberView, Owners, SharedNetwork,
-    Status, View,
+    BundleView, ClaimedName, Command, Descriptor, Duty, InstanceState, MemberView, Owners,
+    SharedNetwork, Status, View,
 };
 use conduct_runtime::{
     Hook, Link, NetworkMode, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release,
@@ -193,7 +193,12 @@ fn plan(view: &View, settings: &Settings, others: &OtherAddresses) -> Result<Pla
         // A link between two addresses has none.
         (mask.to_bits().count_zeros() > 1).then(|| ip | !mask)
     });
-    let mut bundles: Vec<_> = view.bundles.iter().collect();
+    // The releases of a project's history must not hide the names of others, or those outside.
+    let spare = view.spare_releases();
+    let is_history = |id, it: &BundleView| {
+        spare.contains(id) && it.assigned.is_empty() && it.instances.is_empty()
+    };
+    let mut bundles: Vec<_> = view.bundles.iter().filter(|(id, it)| !is_history(*id, it)).collect();
     // Of two systems that publish the same port, the one that was loaded first keeps it.
     bundles.sort_by_key(|(_, it)| loaded_at(it));
     let planner = Planner { view, settings, subnets: &subnets, owners: view.owners() };
@@ -231,6 +236,7 @@ fn plan(view: &View, settings: &Settings, others: &OtherAddresses) -> Result<Pla
             it.address.map(|it| it.ip()).filter(|it| v4(*it).is_some_and(|it| it.is_private()));
         [it.seen_at, others.get(key).map(SocketAddr::ip), bound].into_iter().flatten()
     });
+    let node_ips = node_ips.chain(settings.control_names.iter().filter_map(|it| it.parse().ok()));
     Ok(Plan {
         subnet,
         is_core: settings.duty.is_core(),
