@@ -11,7 +11,7 @@ use std::time::Duration;
 use conduct_api::{Bundle, LogLine, LogQuery, LogStream, paths};
 use conduct_bundle::archive::{self as zip, CONF_NAME, Limits, Mode, Packing, Stamp};
 use conduct_client::{ByteCounter, Client, ClientError, Upload};
-use conduct_hocon::Value;
+use conduct_hocon::{Object, Value};
 use conduct_model::{Check, SecretName};
 use tokio::io::AsyncReadExt as _;
 #[cfg(unix)]
@@ -202,7 +202,7 @@ fn mounted_secrets(conf: &Value) -> BTreeSet<String> {
     fn values(of: Option<&Value>) -> impl Iterator<Item = &Value> {
         of.and_then(|it| it.as_object().ok())
             .into_iter()
-            .flat_map(|it| it.entries())
+            .flat_map(Object::entries)
             .map(|it| it.value)
     }
     let mounts = values(conf.get("components")).flat_map(|it| values(it.at("container.mounts")));
@@ -232,7 +232,7 @@ async fn load_service(
     conf.overlay(overlay(&bundle, (None, Some(&project)), options));
     conf.remove(&["annotations", conduct_compose::ANNOTATION]);
     let sidecars = conf.remove(&["annotations", conduct_compose::SIDECARS_ANNOTATION]);
-    for name in sidecars.iter().filter_map(|it| it.as_object().ok()).flat_map(|it| it.keys()) {
+    for name in sidecars.iter().filter_map(|it| it.as_object().ok()).flat_map(Object::keys) {
         let before = mounted_secrets(&conf);
         conf.set(&["components", &conduct_compose::sidecar_component(name)], Value::null());
         // A secret that no component mounts would be there for all.

@@ -2,7 +2,7 @@ services:
   jellyfin:
     image: jellyfin/jellyfin
     group_add: ["109"] # error: group_add is not supported
-    devices: # error: devices is not supported
-      - /dev/dri:/dev/dri
+    devices:
+      - /dev/dri:/dev/dri # error: this device is not supported
     volumes:
       - ~/Videos:/media # error: outside the folder of the project

@@ -1,3 +1,4 @@
+# valid: vpn, client
 services:
   vpn:
     image: lscr.io/linuxserver/wireguard
@@ -6,4 +7,4 @@ services:
       - net.ipv4.ip_forward=1
   client:
     image: alpine
-    network_mode: service:vpn # error: network_mode service:vpn is not supported
+    network_mode: service:vpn

@@ -254,9 +254,10 @@ mod tests {
             ("x", "", "there is no service x in the active profiles"),
             ("c", "", "network_mode forms a circle among b, c"),
         ] {
+            let other = if joined == "c" { "b" } else { "a" };
             let (_, errors) = read(&format!(
                 "a: {{image: a, scale: 2}}, j: {{image: j, deploy: {{mode: replicated-job}}}},
-                 c: {{image: c, network_mode: 'service:b'}},
+                 c: {{image: c, network_mode: 'service:{other}'}},
                  b: {{image: b, network_mode: 'service:{joined}', {keys}}}"
             ));
             assert_eq!(errors, [expected]);
