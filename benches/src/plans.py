@@ -17,7 +17,7 @@ def release(number, addresses):
         for it in addresses
     ]
     return dict(
-        id=f"{number:032x}", system="shop", networks=["shop/default"], hostnames=[f"s{number}"],
+        id=f"{number:064x}", system="shop", networks=["shop/default"], hostnames=[f"s{number}"],
         has_outside=True, reaches_node=False, name_servers=[], endpoints={}, published=[], subnets=[],
         instances=instances,
     )
