@@ -122,9 +122,12 @@ fn connections_and_names_work_across_nodes_while_no_daemon_runs_and_leave_dead_i
         let checked = run(&mut cluster[0].conduct(&["node", "check"]));
         holds(checked.code == 0, checked)
     });
-    let (id, front) =
-        start(&cluster[0], &bundle(place, "front", "system = shop\nhostnames = [front]"));
-    let db = cluster.load(0, &bundle(place, "db", "system = shop\nhostnames = [db]"));
+    // Like the services of a Compose file, they have no lease.
+    let [front, db] = ["front", "db"].map(|name| {
+        let more = format!("system = shop, hostnames = [{name}], on-quarantine = keep");
+        bundle(place, name, &more)
+    });
+    let ((id, front), db) = (start(&cluster[0], &front), cluster.load(0, &db));
     cluster.run(0, &db, 3);
     wait_value(front, "len({call('db', 8080) for _ in range(3)})", "3");
     assert_value(front, "len({keep('db', 8080) for _ in range(6)})", "3");

@@ -26,6 +26,7 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
         "--",
         "databases",
         "keeps_running::",
+        "networks::connections_and_names",
         "projects::",
         "--include-ignored",
         "--show-output",
