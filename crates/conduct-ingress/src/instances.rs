@@ -16,7 +16,7 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::body::RequestBody;
@@ -26,8 +26,10 @@ use crate::settings::Limits;
 const AVOID_TIME: Duration = Duration::from_secs(1);
 /// How long an unused connection may take to finish its last request.
 const READY_TIME_MAX: Duration = Duration::from_millis(20);
-/// How long the machine of a silent node may take to accept or refuse a connection.
-const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
+/// A probe waits long enough for the kernel to repeat a lost packet. It counts steps, so that an ingress
+/// that had no processor time for a while does not take the others for lost.
+const PROBE_STEP: Duration = Duration::from_millis(250);
+const PROBE_STEPS: u32 = 5;
 /// An answer within this time is prompt.
 pub(crate) const PROMPT_TIME: Duration = Duration::from_secs(1);
 const RESPONSE_HEADERS_MAX: usize = 256;
@@ -152,9 +154,41 @@ pub(crate) struct Instance {
     is_probed: AtomicBool,
     /// Its machine does not answer either.
     is_cut_off: AtomicBool,
-    /// Cancelled when its machine is gone.
-    lost: CancellationToken,
+    /// Cancelled and replaced when its machine is gone.
+    lost: Mutex<CancellationToken>,
+    wait: Arc<Wait>,
     silent_since: Mutex<Option<Instant>>,
+}
+
+/// Whether anything was sent to an instance after its last sign of life.
+#[derive(Debug, Default)]
+struct Wait(AtomicU8);
+
+impl Wait {
+    const NONE: u8 = 0;
+    const BEGUN: u8 = 1;
+    const WATCHED: u8 = 2;
+
+    fn begin(&self) {
+        if self.0.load(Ordering::Relaxed) == Wait::NONE {
+            self.0.store(Wait::BEGUN, Ordering::Relaxed);
+        }
+    }
+
+    fn end(&self) {
+        self.0.store(Wait::NONE, Ordering::Relaxed);
+    }
+
+    /// `false` if nobody waits.
+    fn watch(&self) -> bool {
+        let watch = |it| (it != Wait::NONE).then_some(Wait::WATCHED);
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, watch).is_ok()
+    }
+
+    /// Whether the instance has been silent since [`Wait::watch`].
+    fn lasts(&self) -> bool {
+        self.0.load(Ordering::Relaxed) == Wait::WATCHED
+    }
 }
 
 #[derive(Debug)]
@@ -176,7 +210,8 @@ impl Instance {
             is_unreachable: AtomicBool::new(false),
             is_probed: AtomicBool::new(false),
             is_cut_off: AtomicBool::new(false),
-            lost: CancellationToken::new(),
+            lost: Mutex::default(),
+            wait: Arc::default(),
             silent_since: Mutex::default(),
         }
     }
@@ -189,7 +224,19 @@ impl Instance {
     }
 
     pub(crate) fn is_lost(&self) -> bool {
-        self.lost.is_cancelled()
+        self.is_cut_off.load(Ordering::SeqCst)
+    }
+
+    fn lost(&self) -> MutexGuard<'_, CancellationToken> {
+        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A machine that is switched off resets no connection, so they are broken here.
+    fn lose(&self) {
+        if !self.is_cut_off.swap(true, Ordering::SeqCst) {
+            tracing::warn!(instance = %self.address, "the machine of an instance does not answer");
+        }
+        std::mem::take(&mut *self.lost()).cancel();
     }
 
     /// When the first counted request after its last answer began to wait.
@@ -197,40 +244,79 @@ impl Instance {
         self.silent_since.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Breaks all connections to the instance if its machine is gone. A machine that is switched off
-    /// resets none of them. If only its daemon is silent, they go on.
-    pub(crate) async fn probe_machine(self: Arc<Instance>) {
-        if !self.answers(self.address).await {
-            tracing::info!(instance = %self.address, "machine lost, connections closed");
-            self.lost.cancel();
+    /// Ends the connections of a removed instance if its machine is gone. If only its daemon is, they go on.
+    pub(crate) async fn probe_removed(self: Arc<Instance>, status_port: u16) {
+        if !self.has_machine(status_port).await {
+            self.lose();
         }
     }
 
-    /// Probes an unreachable instance until it answers, so that no caller has to find that out. The
-    /// status port of its node tells a broken link from an instance that accepts no more connections.
-    pub(crate) fn probe_if_unreachable(self: &Arc<Instance>, status_port: u16) {
-        if !self.is_unreachable.load(Ordering::SeqCst)
-            || self.is_probed.swap(true, Ordering::SeqCst)
-        {
+    /// Probes an instance that lets callers wait, and an unreachable one until it answers. The cluster
+    /// cannot report the loss of a machine whose daemon has ended before.
+    pub(crate) fn probe_if_silent(self: &Arc<Instance>, status_port: u16) {
+        let is_unreachable = self.is_unreachable.load(Ordering::SeqCst);
+        if !(is_unreachable || self.has_requests()) || self.is_probed.load(Ordering::SeqCst) {
             return;
         }
-        let (instance, node) = (Arc::clone(self), SocketAddr::new(self.address.ip(), status_port));
+        if !self.wait.watch() && !is_unreachable {
+            return;
+        }
+        self.is_probed.store(true, Ordering::SeqCst);
+        let instance = Arc::clone(self);
         spawn_once("ingress-probe", async move {
-            let is_back = instance.answers(instance.address).await;
-            let is_cut_off = !is_back && !instance.answers(node).await;
-            if is_cut_off && !instance.is_cut_off.load(Ordering::SeqCst) {
-                tracing::warn!(instance = %instance.address, "the machine of an instance does not answer");
+            match is_unreachable {
+                true => instance.probe_unreachable(status_port).await,
+                false => instance.probe_awaited(status_port).await,
             }
-            instance.is_cut_off.store(is_cut_off, Ordering::SeqCst);
-            instance.is_unreachable.store(!is_back, Ordering::SeqCst);
             instance.is_probed.store(false, Ordering::SeqCst);
         });
     }
 
+    async fn probe_unreachable(&self, status_port: u16) {
+        let is_back = self.answers(self.address.port()).await;
+        // The status port tells a broken link from an instance that accepts no more connections.
+        match is_back || self.answers(status_port).await {
+            true => self.is_cut_off.store(false, Ordering::SeqCst),
+            false => self.lose(),
+        }
+        self.is_unreachable.store(!is_back, Ordering::SeqCst);
+    }
+
+    async fn probe_awaited(&self, status_port: u16) {
+        sleep(PROBE_STEP).await;
+        if self.wait.lasts() && !self.has_machine(status_port).await && self.wait.lasts() {
+            self.is_unreachable.store(true, Ordering::SeqCst);
+            self.lose();
+        }
+    }
+
+    /// A slow instance is not disturbed: its own port is tried later, in case a firewall hides the other.
+    async fn has_machine(&self, status_port: u16) -> bool {
+        let itself = async {
+            sleep(PROBE_STEP).await;
+            self.answers(self.address.port()).await
+        };
+        tokio::select! {
+            true = self.answers(status_port) => true,
+            true = itself => true,
+            else => false,
+        }
+    }
+
     /// Whether a connection is accepted or refused.
-    async fn answers(&self, address: SocketAddr) -> bool {
-        let connected = timeout(PROBE_TIME_MAX, (self.dialer.0)(address, None)).await;
-        connected.is_ok_and(|it| !it.is_err_and(|error| is_silence(&error)))
+    async fn answers(&self, port: u16) -> bool {
+        let silence = async {
+            for _ in 0..PROBE_STEPS {
+                sleep(PROBE_STEP).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            connected = (self.dialer.0)((self.address.ip(), port).into(), None) => {
+                !connected.is_err_and(|error| is_silence(&error))
+            }
+            () = silence => false,
+        }
     }
 
     pub(crate) fn has_requests(&self) -> bool {
@@ -257,13 +343,15 @@ impl Instance {
     ) -> io::Result<InstanceStream> {
         let connect = async {
             // With a token of its own, a connection shares no lock with the others.
-            let mut lost = Box::pin(self.lost.child_token().cancelled_owned());
+            let mut lost = Box::pin(self.lost().child_token().cancelled_owned());
+            self.wait.begin();
             let socket = tokio::select! {
                 socket = timeout(time_max, (self.dialer.0)(self.address, client)) => socket??,
                 () = &mut lost => return Err(io::Error::from(io::ErrorKind::HostUnreachable)),
             };
             socket.set_nodelay(true)?;
-            Ok(InstanceStream { socket, lost })
+            self.wait.end();
+            Ok(InstanceStream { socket, lost, wait: Arc::clone(&self.wait) })
         };
         let connected = connect.await;
         if let Err(error) = &connected {
@@ -330,6 +418,7 @@ fn is_silence(error: &io::Error) -> bool {
 pub(crate) struct InstanceStream {
     socket: TcpStream,
     lost: Pin<Box<WaitForCancellationFutureOwned>>,
+    wait: Arc<Wait>,
 }
 
 impl AsyncRead for InstanceStream {
@@ -339,7 +428,9 @@ impl AsyncRead for InstanceStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.socket).poll_read(cx, buffer);
-        if read.is_pending() && self.lost.as_mut().poll(cx).is_ready() {
+        if read.is_ready() {
+            self.wait.end();
+        } else if self.lost.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::HostUnreachable.into()));
         }
         read
@@ -352,6 +443,7 @@ impl AsyncWrite for InstanceStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.wait.begin();
         Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
 
@@ -360,6 +452,7 @@ impl AsyncWrite for InstanceStream {
         cx: &mut Context<'_>,
         pieces: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.wait.begin();
         Pin::new(&mut self.socket).poll_write_vectored(cx, pieces)
     }
 
@@ -462,9 +555,9 @@ mod tests {
         instance.connect(Duration::from_millis(10), None).await.unwrap_err();
         instance.avoided_until.store(0, Ordering::Relaxed);
         let is_avoided_after_probe = async || {
-            instance.probe_if_unreachable(1);
+            instance.probe_if_silent(1);
             while instance.is_probed.load(Ordering::SeqCst) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
+                sleep(Duration::from_millis(5)).await;
             }
             instance.is_avoided()
         };

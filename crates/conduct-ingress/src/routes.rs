@@ -19,16 +19,14 @@ use crate::settings::Limits;
 
 /// Between two looks at whether removed instances have answered their last requests.
 const DRAIN_CHECK: Duration = Duration::from_millis(5);
-/// Between two looks for connections that were unused for too long, and for unreachable instances.
-const UNUSED_CHECK: Duration = Duration::from_secs(1);
+/// Between two looks for connections that were unused for too long, and for silent instances.
+const UNUSED_CHECK: Duration = Duration::from_millis(500);
 
 /// Where requests go from now on.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Routing {
     pub version: u64,
     pub table: RoutingTable,
-    /// The addresses of nodes that do not answer, and those of their instances.
-    pub silent_hosts: BTreeSet<IpAddr>,
     /// Why load balancers should use other nodes. Requests are served all the same.
     pub problem: Option<String>,
 }
@@ -102,8 +100,9 @@ pub(crate) async fn follow(
                     let stays = wanted.contains(address);
                     if !stays {
                         instance.remove();
-                        if new.silent_hosts.contains(&address.ip()) {
-                            spawn_once("ingress-probe", Arc::clone(instance).probe_machine());
+                        if instance.has_requests() {
+                            let probe = Arc::clone(instance).probe_removed(status_port);
+                            spawn_once("ingress-probe", probe);
                         }
                         draining.push((Arc::clone(instance), until));
                     }
@@ -114,7 +113,7 @@ pub(crate) async fn follow(
             _ = looks.tick() => {
                 for instance in instances.values() {
                     instance.close_unused(limits.unused_time_max);
-                    instance.probe_if_unreachable(status_port);
+                    instance.probe_if_silent(status_port);
                 }
             }
             () = shutdown.cancelled() => return,

@@ -1,13 +1,11 @@
 //! Instances that go away, and time that runs out.
 
-use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use conduct_ingress::{Limits, Routing, Settings};
-use conduct_routing::RoutingTable;
+use conduct_ingress::{Limits, Settings};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
@@ -153,18 +151,16 @@ async fn an_instance_that_closes_kept_connections_costs_no_request() {
 
 #[tokio::test]
 async fn what_waits_for_a_lost_machine_is_repeated_or_ended_but_not_if_only_its_daemon_is_silent() {
-    // Once its queue is full, this socket answers no packet, like a machine that is switched off.
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let off = socket.listen(1).unwrap();
     let (shop, frozen) = (Instance::start("shop").await, Instance::start("frozen").await);
-    let (port, lost) = (free_port(), off.local_addr().unwrap());
+    let (ingress, port) = (embedded(&[], settings()).await, free_port());
+    let (off, _status) = failing_machine(ingress.status.port()).await;
+    let lost = off.local_addr().unwrap();
     let before = [
         endpoint("shop", &["path-beg=/"], &[lost, shop.at]),
         endpoint("raw", &[&format!("tcp={}", port.port())], &[lost]),
         endpoint("frozen", &["path-beg=/long"], &[frozen.at]),
     ];
-    let ingress = embedded(&before, settings()).await;
+    ingress.publish(2, &before);
     let mut tunnel = connect_when_open(port).await;
     let _accepted = off.accept().await.unwrap();
     let safe: Vec<_> = (0..10).map(|_| tokio::spawn(get(ingress.http, "/"))).collect();
@@ -176,17 +172,48 @@ async fn what_waits_for_a_lost_machine_is_repeated_or_ended_but_not_if_only_its_
     })
     .await;
 
-    let table =
-        RoutingTable::new([&endpoint("shop", &["path-beg=/"], &[shop.at])], &BTreeSet::new());
-    let routing = Routing { version: 2, table, silent_hosts: [lost.ip()].into(), problem: None };
     let noticed_at = Instant::now();
-    ingress.routing.send_replace(Some(Arc::new(routing)));
+    ingress.publish(3, &[endpoint("shop", &["path-beg=/"], &[shop.at])]);
     for answer in safe {
         assert_eq!(answer.await.unwrap().line("instance "), Some("shop"));
     }
     assert!(matches!(within(tunnel.read(&mut [0])).await, Ok(0) | Err(_)));
     assert!(noticed_at.elapsed() < Duration::from_secs(4), "before any connection times out");
     assert_eq!(long.await.unwrap().line("instance "), Some("frozen"));
+}
+
+/// A port that answers no packet once its queue is full, and a status port that answers none already.
+async fn failing_machine(status_port: u16) -> (TcpListener, impl Sized) {
+    let (ip, socket) = (Ipv4Addr::new(127, 0, 0, 3), TcpSocket::new_v4().unwrap());
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind((ip, 0).into()).unwrap();
+    (socket.listen(1).unwrap(), black_hole((ip, status_port).into()).await)
+}
+
+#[tokio::test]
+async fn a_caller_does_not_wait_for_a_lost_machine_that_is_still_in_the_routes() {
+    let (ingress, port) = (embedded(&[], settings()).await, free_port());
+    let (off, _status) = failing_machine(ingress.status.port()).await;
+    let lost = off.local_addr().unwrap();
+    ingress.publish(2, &[endpoint("raw", &[&format!("tcp={}", port.port())], &[lost])]);
+    let mut waiting = connect_when_open(port).await;
+    let accepted = off.accept().await.unwrap();
+    let queue = [TcpStream::connect(lost).await.unwrap(), TcpStream::connect(lost).await.unwrap()];
+    waiting.write_all(b"request").await.unwrap();
+    assert!(matches!(within(waiting.read(&mut [0])).await, Ok(0) | Err(_)));
+
+    // The same instance is used again when its machine is back.
+    drop((off, accepted, queue));
+    let back = TcpSocket::new_v4().unwrap();
+    back.set_reuseaddr(true).unwrap();
+    back.bind(lost).unwrap();
+    let back = back.listen(8).unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = back.accept().await {
+            let _ = socket.write_all(b"!").await;
+        }
+    });
+    assert_eq!(within(connect_when_open(port).await.read_u8()).await.unwrap(), b'!');
 }
 
 fn hasty() -> Settings {

@@ -2,7 +2,6 @@
 //! it. The node gets what the ingress has applied and counted.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,8 +70,7 @@ async fn feed_ingress(app: App, routing: watch::Sender<Option<Arc<Routing>>>) {
             let endpoints = exposed_endpoints(&view, true);
             let table = RoutingTable::new(&endpoints, &reserved_ports);
             let known = std::mem::replace(&mut clashes, table.clashes.clone());
-            let silent_hosts = silent_hosts(&view);
-            routing.send_replace(Some(Arc::new(Routing { version, table, silent_hosts, problem })));
+            routing.send_replace(Some(Arc::new(Routing { version, table, problem })));
             for clash in clashes.iter().filter(|it| !known.contains(it)) {
                 report_clash(&node, &view, clash).await;
             }
@@ -81,14 +79,6 @@ async fn feed_ingress(app: App, routing: watch::Sender<Option<Arc<Routing>>>) {
             return;
         }
     }
-}
-
-fn silent_hosts(view: &View) -> BTreeSet<IpAddr> {
-    let members = view.members.values().filter(|it| is_silent(it));
-    let instances = view.bundles.values().flat_map(|it| it.instances.values());
-    let instances = instances.filter(|it| view.members.get(&it.node).is_some_and(is_silent));
-    let hosts = members.filter_map(|it| Some(it.address?.ip().to_canonical()));
-    hosts.chain(instances.filter_map(|it| Some(IpAddr::from(it.address?)))).collect()
 }
 
 /// Whether not even the kernel of its machine answers.
