@@ -41,6 +41,8 @@ pub struct Link {
     pub via: Option<Subnet>,
     /// `None` if the path is broken.
     pub round_trip: Option<Duration>,
+    /// The time since the last answer.
+    pub silence: Duration,
     /// `None` until it is measured.
     pub mtu_bytes: Option<u16>,
 }
@@ -189,6 +191,7 @@ impl Links {
             to: *to,
             via: it.via,
             round_trip: it.round_trip(now).filter(|_| !it.is_lost(now)),
+            silence: now.saturating_sub(it.answer.map_or(it.chosen_at, |(at, _)| at)),
             mtu_bytes: it.mtu_bytes,
         };
         self.0.iter().map(link).collect()

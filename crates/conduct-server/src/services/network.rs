@@ -401,13 +401,16 @@ impl PeerRequest for Links {
     }
 
     async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
-        let (network, deadline) = (app.runtime.network(), Instant::now() + CHECK_TIME_MAX);
+        let (network, begun) = (app.runtime.network(), Instant::now());
         // A router that has just started for this check would otherwise end before the others have asked.
         let measure = async {
             loop {
-                let links = network.links().await?;
-                let is_known = |it: &Link| it.round_trip.is_some() && it.mtu_bytes.is_some();
-                if links.iter().all(is_known) || Instant::now() > deadline {
+                let (waited, links) = (begun.elapsed(), network.links().await?);
+                // An answer from before the check could be the last one of a dead machine.
+                let is_known = |it: &Link| {
+                    it.round_trip.is_some() && it.silence < waited && it.mtu_bytes.is_some()
+                };
+                if links.iter().all(is_known) || waited > CHECK_TIME_MAX {
                     return std::io::Result::Ok(links);
                 }
                 sleep(CHECK_PAUSE).await;
