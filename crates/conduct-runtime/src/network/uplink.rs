@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use conduct_model::{AddressRange, Descriptor, Networking};
 use nix::sched::{CloneFlags, unshare};
-use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 
 use crate::config::{NetworkMode, RuntimeConfig};
@@ -215,21 +214,20 @@ impl Pasta {
             true => "--runas 0 --netns-only >/dev/null",
             false => "--userns /proc/self/fd/1 1</proc/$PPID/ns/user",
         };
+        // The input ends with the router. The kernel could send a signal then, but forgets that request
+        // when AppArmor confines pasta.
+        let script = format!(
+            "read -r go || exit; exec 3<&0; {{ read -r end <&3; kill -KILL 0; }} & \
+             exec \"$0\" {options} {user} </proc/$PPID/ns/net 3<&-"
+        );
         let mut command = Command::new("/bin/sh");
-        command
-            .arg("-c")
-            .arg(format!("read -r go && exec \"$0\" {options} {user} </proc/$PPID/ns/net"));
-        command.arg(tool("pasta", "passt")?.get_program()).env_clear();
-        #[expect(unsafe_code, reason = "the signal is requested between fork and exec")]
-        // SAFETY: the closure makes one system call.
-        unsafe {
-            command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?))
-        };
+        command.arg("-c").arg(script).arg(tool("pasta", "passt")?.get_program());
+        command.env_clear().process_group(0);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map(Pasta)
     }
 
     pub(super) fn start(&mut self) -> io::Result<()> {
-        self.0.stdin.take().map_or(Ok(()), |mut shell| shell.write_all(b"\n"))?;
+        self.0.stdin.as_mut().map_or(Ok(()), |shell| shell.write_all(b"\n"))?;
         let started_at = Instant::now();
         while !has_default_route(std::process::id())? {
             if self.has_ended() || started_at.elapsed() > PASTA_START_MAX {
