@@ -210,6 +210,19 @@ fn connections_and_names_work_across_nodes_while_no_daemon_runs_and_leave_dead_i
         instances.iter().find(is_chosen).filter(|it| it.host != near).ok_or(chosen.clone())
     });
     let (dead, lost) = (cluster.number_of(victim), evaluate(front, "datagram('db')"));
+    let caller = evaluate(front, &format!("[it for it in {tasks} if call(it, 80) == '{lost}'][0]"));
+    let both = "socket.create_server(('::', 7000), family=socket.AF_INET6, dualstack_ipv6=True)";
+    assert_value(front, &format!("threading.Thread(target=accept, args=[{both}]).start()"), "None");
+    for port in [80, 7000] {
+        evaluate(front, &format!("call('{caller}', 80, 'keep(\"front\", {port})')"));
+    }
+    let peer = u32::from_ne_bytes(caller.parse::<Ipv4Addr>().unwrap().octets());
+    let sockets = "map(str.split, [*open('/proc/net/tcp'), *open('/proc/net/tcp6')])";
+    let calls = format!("sum(it[2][-13:-5] + it[3] == '{peer:08X}01' for it in {sockets})");
+    wait_value(front, &calls, "2");
+    // Without its router, the machine cannot tell anybody of the end of its instances.
+    cluster[dead].kill();
+    kill(router_of(&cluster[dead]).unwrap(), "KILL");
     cluster[dead].kill_all();
     eventually("another instance answers", || {
         let answer = evaluate(front, "datagram('db')");
@@ -225,6 +238,9 @@ fn connections_and_names_work_across_nodes_while_no_daemon_runs_and_leave_dead_i
             .any(|it| it.contains(&advice) && it.contains("9003")),
         "{checked:?}"
     );
+
+    println!("the calls of its instances end when the cluster has given them up");
+    wait_value(front, &calls, "0");
 
     println!("its daemon returns, and its tunnel does not");
     let _holder = UdpSocket::bind((cluster[dead].ip(), 9003)).unwrap();

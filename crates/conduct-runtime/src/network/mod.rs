@@ -14,7 +14,7 @@
 //!
 //! `rules` says who may call whom, and where a service address leads. `ipv6` is the way out for IPv6. An
 //! instance stops getting connections when the plan says so, when `router` sees its shim end, or when `links`
-//! loses its node; `conntrack` then ends its flows.
+//! loses its node; `conntrack` then ends its flows. When the cluster has given it up, `sockets` ends its calls.
 
 mod conntrack;
 mod control;
@@ -31,6 +31,7 @@ mod protocol;
 mod router;
 mod rules;
 mod ruleset;
+mod sockets;
 mod tunnel;
 mod uplink;
 

@@ -44,6 +44,7 @@ use crate::network::plan::{PROBE_PORT, Peer, Plan, Readiness, Setup, Uplink};
 use crate::network::protocol::{Call, Files, Request};
 use crate::network::rules::{LOCAL_MARK, Routes, rules};
 use crate::network::ruleset::{CLOSED, Ruleset};
+use crate::network::sockets::end_connections;
 use crate::network::tunnel::{Tunnel, forbid_fragments, known_mtu_bytes};
 use crate::network::uplink::{Pasta, add_veth_pair, remove_veth_pair, veth_pair};
 use crate::processes::{ROUTER_NAME, shim_of};
@@ -204,6 +205,8 @@ struct Applied {
     closed_ports: BTreeMap<Port, String>,
     /// The addresses that have had an interface. It lasts until the last connection of its instance ends.
     interfaces: BTreeSet<Ipv4Addr>,
+    /// The addresses on lost nodes that no instance has any more.
+    gone: BTreeSet<Ipv4Addr>,
 }
 
 impl Router {
@@ -436,19 +439,22 @@ impl Router {
     /// Makes the kernel follow what is wanted. Changes that come meanwhile share the next transaction.
     async fn apply(&self) -> io::Result<()> {
         let mut applied = self.applied.lock().await;
-        let (plan, instances, version) = {
+        let (plan, instances, gone, version) = {
             let wanted = lock(&self.wanted);
             if wanted.version == applied.version {
                 return Ok(());
             }
             let instances = wanted.instances.iter().map(|(ip, (it, _))| (*ip, it.clone()));
             let mut plan = wanted.plan.clone();
+            let mut gone: BTreeSet<_> =
+                wanted.lost.iter().flat_map(|it| it.instance_addresses()).collect();
             for instance in plan.releases.iter_mut().flat_map(|it| &mut it.instances) {
                 if wanted.lost.contains(&Subnet::of(instance.address)) {
+                    gone.remove(&instance.address);
                     instance.readiness = Readiness::Withdrawn;
                 }
             }
-            (plan, instances.collect(), wanted.version)
+            (plan, instances.collect(), gone, wanted.version)
         };
         let before = Arc::clone(&self.directory.borrow());
         let directory =
@@ -467,6 +473,10 @@ impl Router {
         (applied.rules, applied.routes) = (Some(spawn_blocking(change).await??), routes);
         self.directory.send_replace(Arc::clone(&directory));
         self.open_ports(&mut applied).await;
+        if !gone.is_subset(&applied.gone) {
+            self.end_calls_from(gone.clone());
+        }
+        applied.gone = gone;
         if directory.plan.peers != before.plan.peers {
             self.peers_changed.notify_one();
         }
@@ -477,6 +487,18 @@ impl Router {
         }
         applied.version = version;
         Ok(())
+    }
+
+    fn end_calls_from(&self, gone: BTreeSet<Ipv4Addr>) {
+        let instances: Vec<_> = lock(&self.wanted).instances.values().cloned().collect();
+        spawn_blocking(move || {
+            for (spec, namespace) in instances {
+                if let Err(why) = within(&namespace, || end_connections(|it| gone.contains(&it))) {
+                    let name = spec.host_name;
+                    log(&io::Error::other(format!("{name} keeps calls of a lost node: {why}")));
+                }
+            }
+        });
     }
 
     async fn open_ports(&self, applied: &mut Applied) {
