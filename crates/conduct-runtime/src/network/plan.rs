@@ -51,6 +51,8 @@ pub struct Plan {
     pub peers: Vec<Peer>,
     /// The peers whose daemons do not answer.
     pub silent: BTreeSet<Subnet>,
+    /// The daemon has just started, so the silence of a peer says nothing about its instances yet.
+    pub is_early: bool,
     /// The addresses of all members, and those for broadcasts. Instances reach only `public_ports` there.
     pub node_ips: BTreeSet<Ipv4Addr>,
     #[serde(default)]
@@ -78,10 +80,9 @@ impl Plan {
                     && release.subnets.contains(&subnet)
                 {
                     release.instances.retain(|it| it.host_name != instance.host_name);
-                    release.instances.push(PlannedInstance {
-                        readiness: Readiness::Orphaned,
-                        ..instance.clone()
-                    });
+                    let readiness =
+                        if self.is_early { instance.readiness } else { Readiness::Orphaned };
+                    release.instances.push(PlannedInstance { readiness, ..instance.clone() });
                 }
             }
         }
@@ -96,6 +97,7 @@ impl Plan {
             is_core: true,
             peers,
             silent,
+            is_early: false,
             node_ips,
             node_ipv6s: BTreeSet::new(),
             machine_ips,

@@ -43,6 +43,8 @@ const ADDRESSES_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CHECK_TIME_MAX: Duration = Duration::from_millis(3500);
 /// How long metrics and alerts wait for the router.
 const LINKS_TIME_MAX: Duration = Duration::from_secs(1);
+/// How long a daemon on a busy machine may take after its start to hear from its peers.
+const EARLY_TIME: Duration = Duration::from_secs(10);
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
 
 /// A cluster without containers has no routers.
@@ -153,18 +155,25 @@ pub(crate) fn tunnel_end(settings: &Settings) -> Option<TunnelEnd> {
 
 /// Until the view is settled, a running router is better off with the plan that it has.
 pub(crate) fn planner(peer_server: PeerServer) -> Box<dyn Fn() -> Hook<Plan> + Send + Sync> {
+    let started_at = Instant::now();
     Box::new(move || {
         let peer_server = peer_server.clone();
         Box::pin(async move {
             let app = peer_server.app().await;
             app.settled.cancelled().await;
             let others = app.net.other_addresses().borrow().clone();
-            plan(&app.node.latest_view(), &app.settings, &others)
+            let is_early = started_at.elapsed() < EARLY_TIME;
+            plan(&app.node.latest_view(), &app.settings, &others, is_early)
         })
     })
 }
 
-fn plan(view: &View, settings: &Settings, others: &OtherAddresses) -> Result<Plan, String> {
+fn plan(
+    view: &View,
+    settings: &Settings,
+    others: &OtherAddresses,
+    is_early: bool,
+) -> Result<Plan, String> {
     let range = settings.network_range;
     let subnet = subnet_of(view, view.node, range).ok_or_else(|| {
         format!(
@@ -246,6 +255,7 @@ fn plan(view: &View, settings: &Settings, others: &OtherAddresses) -> Result<Pla
             .filter(|(it, _)| is_silent(&view.members[it]))
             .map(|(_, it)| *it)
             .collect(),
+        is_early,
         node_ips: node_ips.clone().filter_map(v4).chain(broadcasts).collect(),
         node_ipv6s: node_ips
             .filter_map(|it| match it {
