@@ -119,6 +119,10 @@ fn a_token_that_was_revoked_during_a_split_is_refused_when_the_split_has_healed(
     let expiring = create_token(&cluster[third], "short", "view", ", \"lifeSeconds\": 3");
     let status = |node: &Node, token: &str| ask(node, "GET", "/v2/members", Some(token)).status;
     std::fs::write(&cut, format!("{}:9004\n{}:9004\n", cluster[0].ip(), cluster[1].ip())).unwrap();
+    // Changes that the others send in vain must not hold up what they send later.
+    for number in 0..20 {
+        create_token(&cluster[number % 2], &format!("other-{number}"), "view", "");
+    }
     within(Duration::from_secs(3) + REVOCATION_MAX, "a token expires without a quorum", || {
         holds(status(&cluster[third], &expiring) == 401, "it is accepted")
     });

@@ -11,6 +11,7 @@
 
 mod admission;
 mod archives;
+mod congestion;
 mod error;
 mod identity;
 mod join;

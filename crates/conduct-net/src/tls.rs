@@ -10,6 +10,7 @@ use quinn::{ClientConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig, Transpo
 use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use crate::congestion::Congestion;
 use crate::error::NetError;
 use crate::identity::{Identity, unusable};
 
@@ -53,6 +54,7 @@ fn transport(keep_alive: Option<Duration>) -> Arc<TransportConfig> {
         .max_idle_timeout(IdleTimeout::try_from(IDLE_TIME_MAX).ok())
         .keep_alive_interval(keep_alive)
         .initial_rtt(FIRST_ROUND_TRIP)
+        .congestion_controller_factory(Arc::new(Congestion))
         .max_concurrent_bidi_streams(VarInt::from_u32(PEER_STREAMS_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES_MAX))

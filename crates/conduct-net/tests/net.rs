@@ -341,6 +341,30 @@ async fn a_cut_drops_packets_until_it_is_healed() {
 }
 
 #[tokio::test]
+async fn a_connection_keeps_trying_during_a_long_cut_so_that_it_works_as_soon_as_that_ends() {
+    let authority = Authority::create().unwrap();
+    let (mut one, mut two) = (start(&authority), start(&authority));
+    one.keep(&two);
+    one.wait_connected(two.key).await;
+    two.wait_connected(one.key).await;
+    two.net.cut(BTreeSet::from([one.address]));
+    // More than QUIC sends without an answer.
+    one.net.send_frame(two.key, Bytes::from(vec![7; 100_000]));
+    let mut rounds_with_packets = 0;
+    for _ in 0..16 {
+        let before = two.net.packets_cut();
+        one.net.send_datagram(two.key, Bytes::from_static(b"probe"));
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        rounds_with_packets += u32::from(two.net.packets_cut() > before);
+    }
+    // QUIC by itself doubles its pauses, and sends in five of these rounds.
+    assert!(rounds_with_packets >= 8, "{rounds_with_packets}");
+    two.net.cut(BTreeSet::new());
+    one.net.send_datagram(two.key, Bytes::from_static(b"probe"));
+    assert_eq!(two.wait_frame().await.1.len(), 100_000);
+}
+
+#[tokio::test]
 async fn the_port_of_a_daemon_that_has_ended_is_closed() {
     let authority = Authority::create().unwrap();
     let (one, two) = (start(&authority), start(&authority));
