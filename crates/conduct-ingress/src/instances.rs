@@ -33,6 +33,9 @@ const PROBE_STEPS: u32 = 5;
 /// An answer within this time is prompt.
 pub(crate) const PROMPT_TIME: Duration = Duration::from_secs(1);
 const RESPONSE_HEADERS_MAX: usize = 256;
+/// Tries for one caller, and how many more it gets for those that have met a lost machine.
+const TRIES_MAX: u8 = 2;
+const LOST_TRIES_MAX: u8 = 2;
 
 /// Opens connections to instances. It gets the address of the client, if the instance should see that.
 #[derive(Clone)]
@@ -74,8 +77,7 @@ impl Instances {
 
     /// Whether there are instances, and no packet gets through to the machine of any of them.
     pub(crate) fn are_cut_off(&self) -> bool {
-        let is_cut_off = |it: &Arc<Instance>| it.is_cut_off.load(Ordering::SeqCst);
-        !self.instances.is_empty() && self.instances.iter().all(is_cut_off)
+        !self.instances.is_empty() && self.instances.iter().all(|it| it.is_lost())
     }
 
     /// A number from 0 to 99. Any hundred calls in a row return each once, in a mixed order.
@@ -83,19 +85,19 @@ impl Instances {
         (self.requests.fetch_add(1, Ordering::Relaxed) % 100 * 61 % 100) as u8
     }
 
-    /// As [`Instances::choose`]. The first try goes to the release of the request with this number.
-    pub(crate) fn choose_for(
-        &self,
-        number: u8,
-        failed: Option<&Arc<Instance>>,
-    ) -> Option<Arc<Instance>> {
+    /// The instance for the next try of a caller, if it has one left. The first goes to the release of the
+    /// request with this number.
+    pub(crate) fn choose_for(&self, number: u8, tries: &Tries) -> Option<Arc<Instance>> {
+        let failed = tries.failed.as_ref();
         let release = self.releases.iter().find(|(numbers, _)| numbers.contains(&number));
         let chosen = release.filter(|_| failed.is_none()).and_then(|(_, it)| it.choose(None));
-        chosen.filter(|it| !it.is_avoided()).or_else(|| self.choose(failed))
+        let chosen = chosen.filter(|it| !it.is_avoided()).or_else(|| self.choose(failed))?;
+        let forgiven = if chosen.is_lost() { 0 } else { tries.lost.min(LOST_TRIES_MAX) };
+        (tries.count - forgiven < TRIES_MAX).then_some(chosen)
     }
 
     /// The next instance in turn. As long as there are others, not the one that has just `failed`,
-    /// and none that refused a connection a moment ago or has left the routing.
+    /// and none that refused a connection a moment ago or has left the routing. A lost machine comes last.
     fn choose(&self, failed: Option<&Arc<Instance>>) -> Option<Arc<Instance>> {
         let next = self.next.fetch_add(1, Ordering::Relaxed);
         let count = self.instances.len();
@@ -104,9 +106,31 @@ impl Instances {
             |instance: &&Arc<Instance>| failed.is_none_or(|failed| !Arc::ptr_eq(failed, instance));
         let chosen = in_turn()
             .find(|instance| is_other(instance) && !instance.is_avoided())
+            .or_else(|| in_turn().find(|instance| is_other(instance) && !instance.is_lost()))
+            .or_else(|| in_turn().find(|instance| !instance.is_lost()))
             .or_else(|| in_turn().find(is_other))
             .or_else(|| in_turn().next());
         chosen.cloned()
+    }
+}
+
+/// The failed tries of one caller.
+#[derive(Debug, Default)]
+pub(crate) struct Tries {
+    failed: Option<Arc<Instance>>,
+    count: u8,
+    lost: u8,
+}
+
+impl Tries {
+    pub(crate) fn add_failure(&mut self, instance: Arc<Instance>) {
+        self.count += 1;
+        self.lost += u8::from(instance.is_lost());
+        self.failed = Some(instance);
+    }
+
+    pub(crate) fn have_failed(&self) -> bool {
+        self.failed.is_some()
     }
 }
 
@@ -539,6 +563,29 @@ mod tests {
             *counts.entry(chosen.address).or_insert(0) += 1;
         }
         assert_eq!(counts.into_values().collect::<Vec<_>>(), [10, 10, 10]);
+    }
+
+    #[test]
+    fn a_lost_machine_costs_a_caller_no_try_at_the_instances_that_are_left() {
+        // Each try fails, and finds out whether the machine is lost.
+        let tried = |count, lost: &[u16]| {
+            let (instances, mut tries, mut ports) = (instances(count), Tries::default(), vec![]);
+            while let Some(chosen) = instances.choose_for(0, &tries) {
+                ports.push(chosen.address.port());
+                chosen.is_unreachable.store(true, Ordering::SeqCst);
+                if lost.contains(&chosen.address.port()) {
+                    chosen.lose();
+                }
+                tries.add_failure(chosen);
+            }
+            ports
+        };
+        assert_eq!(tried(3, &[]), [1, 2]);
+        assert_eq!(tried(2, &[1]), [1, 2, 2]);
+        assert_eq!(tried(2, &[2]), [1, 2, 1]);
+        assert_eq!(tried(3, &[1, 2]), [1, 2, 3, 3]);
+        assert_eq!(tried(2, &[1, 2]), [1, 2]);
+        assert_eq!(tried(5, &[1, 2, 3, 4, 5]), [1, 2, 3, 4]);
     }
 
     #[tokio::test]

@@ -28,7 +28,7 @@ use tokio_util::task::TaskTracker;
 use crate::body::{ContentIdle, RequestBody, RequestContent};
 use crate::connection::{Caller, identify_caller, tunnel};
 use crate::headers::{prepare_for_instance, remove_connection_headers, requested_protocol};
-use crate::instances::{Instances, ReservedConnection};
+use crate::instances::{Instances, ReservedConnection, Tries};
 use crate::metrics::{Meter, Metrics};
 use crate::response::{LogEntry, ResponseBody, ResponseContent};
 use crate::routes::Routes;
@@ -38,8 +38,6 @@ use crate::traffic::{Attempt, TrafficCounter};
 
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 const REQUEST_HEADERS_MAX: usize = 128;
-/// Instances that are tried for one request.
-const INSTANCES_MAX: usize = 2;
 /// Unused connections that may turn out to be closed before a request is given up.
 const CLOSED_CONNECTIONS_MAX: usize = 4;
 
@@ -238,10 +236,9 @@ impl Proxy {
     ) -> Result<(Response<Incoming>, ReservedConnection), Refusal> {
         let limits = &self.settings.limits;
         let mut copy = repeatable_copy(&request);
-        let mut failed = None;
-        let (mut instances_tried, mut closed_connections) = (0, 0);
-        while instances_tried < INSTANCES_MAX && closed_connections < CLOSED_CONNECTIONS_MAX {
-            let instance = instances.choose_for(number, failed.as_ref()).ok_or(NO_INSTANCE)?;
+        let (mut tries, mut closed_connections) = (Tries::default(), 0);
+        while closed_connections < CLOSED_CONNECTIONS_MAX {
+            let instance = instances.choose_for(number, &tries).ok_or(NO_INSTANCE)?;
             observed.meter = routes.meters.get(&instance.address).cloned();
             if let Some(trace) = &mut observed.trace {
                 trace.try_instance(instance.address, request.headers_mut());
@@ -257,8 +254,7 @@ impl Proxy {
                     if error.kind() == ErrorKind::ConnectionRefused {
                         count_failure(attempt);
                     }
-                    failed = Some(instance);
-                    instances_tried += 1;
+                    tries.add_failure(instance);
                     continue;
                 }
             };
@@ -289,10 +285,9 @@ impl Proxy {
             }
             count_failure(attempt);
             request = copy.take().ok_or(INSTANCE_GONE)?;
-            failed = Some(instance);
-            instances_tried += 1;
+            tries.add_failure(instance);
         }
-        Err(if instances_tried == 0 { INSTANCE_GONE } else { NO_INSTANCE })
+        Err(if tries.have_failed() { NO_INSTANCE } else { INSTANCE_GONE })
     }
 
     /// Passes on that the instance speaks another protocol from now on, and joins both connections.

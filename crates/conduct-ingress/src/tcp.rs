@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::connection::{identify_caller, tunnel};
 use crate::exchanges::{Exchanges, Target};
-use crate::instances::{InstanceStream, RequestUnderWay};
+use crate::instances::{InstanceStream, RequestUnderWay, Tries};
 use crate::routes::Routes;
 use crate::settings::Settings;
 use crate::traffic::TrafficCounter;
@@ -25,8 +25,6 @@ use crate::traffic::TrafficCounter;
 /// Pause before a port that could not be opened is tried again. It doubles each time.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Instances that are tried for one connection.
-const INSTANCES_MAX: usize = 2;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OpenPorts {
@@ -167,11 +165,11 @@ impl TcpPorts {
         port: NonZeroU16,
         client: IpAddr,
     ) -> io::Result<(InstanceStream, Target)> {
-        let mut refused = None;
+        let mut tries = Tries::default();
         let mut last_error = io::Error::from(io::ErrorKind::NotConnected);
-        for _ in 0..INSTANCES_MAX {
+        loop {
             let target = self.routes.borrow().tcp.get(&port).and_then(|all| {
-                let instance = all.choose_for(all.next_number(), refused.as_ref())?;
+                let instance = all.choose_for(all.next_number(), &tries)?;
                 Some(Target {
                     _request: RequestUnderWay::new(&instance),
                     instance,
@@ -180,7 +178,7 @@ impl TcpPorts {
                     routes: self.routes.clone(),
                 })
             });
-            let Some(target) = target else { break };
+            let Some(target) = target else { return Err(last_error) };
             match target.instance.connect(self.settings.limits.connect_time_max, Some(client)).await
             {
                 Ok(stream) => return Ok((stream, target)),
@@ -191,8 +189,7 @@ impl TcpPorts {
             {
                 attempt.count_end(true);
             }
-            refused = Some(target.instance);
+            tries.add_failure(target.instance);
         }
-        Err(last_error)
     }
 }
