@@ -1,7 +1,8 @@
 //! How much a connection may send without an answer.
 //!
-//! During a split, probes soon fill QUIC's window. QUIC then sends only on a timer that doubles, so
-//! a split of seven seconds could last fourteen. Here a connection may always send after a short pause.
+//! During a split, what is sent in vain can fill QUIC's window. QUIC then sends only on a timer that
+//! doubles, so a split of seven seconds could last fourteen. Here a connection may always send after a
+//! short pause.
 
 use std::any::Any;
 use std::sync::Arc;
