@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::Read as _;
 use std::path::PathBuf;
+use std::rc::Rc;
 
 use conduct_bundle::archive::{self as zip, ArchiveName, Limits};
 use conduct_bundle::conf::Conf;
@@ -11,6 +12,7 @@ use conduct_hocon::Value;
 use conduct_model::BundleName;
 
 use crate::bndl::{self, ConfOptions, Format, Source, Style, Target};
+use crate::layers::{Layers, Origin, ThinImage};
 use crate::sources::{Fetched, Temporary};
 use crate::{Exit, Failure, OrFail as _, Output};
 
@@ -27,6 +29,8 @@ pub(crate) struct Archive {
     /// Its `bundle.conf`.
     pub(crate) text: Option<String>,
     pub(crate) conf: Option<Value>,
+    /// For each image whose layers are not in it.
+    pub(crate) layers: Vec<Layers>,
     _temporary: Vec<Temporary>,
 }
 
@@ -60,7 +64,9 @@ pub(crate) fn open(fetched: Fetched, label: Option<&str>) -> Result<Archive, Fai
     let own = own.filter(|own| own.parse::<BundleName>().is_ok());
     let file_name = ArchiveName::new(label.or(own).unwrap_or(NO_NAME), digest);
     let bytes = archive.bytes();
-    Ok(Archive { path, bytes, file_name, text, conf, _temporary: fetched.temporary })
+    let layers =
+        vec![Layers { blobs: archive.layers().or_fail(Exit::Failed, name)?, origin: None }];
+    Ok(Archive { path, bytes, file_name, text, conf, layers, _temporary: fetched.temporary })
 }
 
 pub(crate) fn pack(
@@ -105,10 +111,14 @@ fn write_temporary(
 impl Archive {
     /// Opens a bundle, or packs one with these options.
     pub(crate) fn of_bundle(
-        fetched: Fetched,
+        mut fetched: Fetched,
         mut options: ConfOptions,
         output: &mut Output,
     ) -> Result<Archive, Failure> {
+        if let Some(ThinImage { tag, variants, origin }) = fetched.thin.take() {
+            let source = Source::without_layers(&fetched.name, tag, variants);
+            return Ok(pack_source(&source, None, &options, output)?.with_origin(origin));
+        }
         let mut format = None;
         if let Some(image) = &fetched.image {
             options.image.image_tag = Some(image.tag.clone());
@@ -128,6 +138,12 @@ impl Archive {
             return Err(failure.hint(format_args!("See what is in it: bndl inspect {name}")));
         }
         Ok(archive)
+    }
+
+    /// Says where its layers are.
+    pub(crate) fn with_origin(mut self, origin: Option<Origin>) -> Archive {
+        self.layers[0].origin = origin.map(Rc::new);
+        self
     }
 
     pub(crate) fn of_packing(

@@ -10,7 +10,8 @@ use conduct_client::{ByteCounter, S3Object, download, public_url, upload};
 use tempfile::NamedTempFile;
 
 use crate::errors::transfer_failure;
-use crate::sources::{scheme, with_progress};
+use crate::progress::with_progress;
+use crate::sources::scheme;
 use crate::{Exit, Failure, OrFail as _, Output, count, plain};
 
 #[derive(Debug, clap::Args)]

@@ -8,9 +8,9 @@ use std::io::IsTerminal as _;
 use std::rc::Rc;
 use std::time::Duration;
 
-use conduct_api::{Bundle, LogLine, LogQuery, LogStream, paths};
+use conduct_api::{Bundle, LoadQuery, LogLine, LogQuery, LogStream, paths};
 use conduct_bundle::archive::{self as zip, CONF_NAME, Limits, Mode, Packing, Stamp};
-use conduct_client::{ByteCounter, Client, ClientError, Upload};
+use conduct_client::{Client, ClientError};
 use conduct_hocon::{Object, Value};
 use conduct_model::{Check, SecretName};
 use tokio::io::AsyncReadExt as _;
@@ -18,13 +18,13 @@ use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::archive::{Archive, open, pack, parts};
+use crate::archive::{Archive, open, pack};
 use crate::bndl::{self, ConfOptions, Format};
 use crate::compose::{FileOptions, changed_secrets, pack_service};
 use crate::errors::Error;
 use crate::session::{Session, WaitOptions};
-use crate::sources::{Fetched, Kind, SourceOptions, Sources, with_progress};
-use crate::upload::download;
+use crate::sources::{Fetched, Kind, SourceOptions, Sources};
+use crate::upload::{self, download};
 use crate::{Exit, Failure, OrFail as _, plain, seconds};
 
 const PAUSE: Duration = Duration::from_millis(200);
@@ -260,12 +260,8 @@ async fn send(
     configuration: &Archive,
     session: &mut Session<'_>,
 ) -> Result<String, Error> {
-    let cluster = session.cluster()?;
-    let upload =
-        Upload { parts: parts(bundle, Some(configuration), cluster.api), ..Upload::default() };
-    let (counter, progress) =
-        (ByteCounter::default(), session.output.progress("uploading", Some(upload.bytes())));
-    Ok(with_progress(cluster.client.load(&upload, &counter), &counter, progress).await?.bundle_id)
+    let (archives, label) = ((bundle, Some(configuration)), &bundle.file_name.label);
+    Ok(upload::load(archives, LoadQuery::default(), label, session).await?.0.bundle_id)
 }
 
 /// Returns the id of the job.

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 
 use conduct_api::{Bundle, Project, ProjectService};
 
-use crate::compose::{FileOptions, no_service, retry};
+use crate::compose::{FileOptions, no_service};
 use crate::errors::Error;
+use crate::retry::retry;
 use crate::session::{Session, variable};
 use crate::{Exit, Failure, plain};
 

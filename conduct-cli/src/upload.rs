@@ -1,13 +1,17 @@
 //! From the arguments and options of `conduct load` and `conduct deploy` to a loaded bundle.
 
-use conduct_api::{Accepted, Bundle};
+use std::time::{Duration, Instant};
+
+use conduct_api::{Accepted, Bundle, LAYERS_MISSING, LoadQuery};
 use conduct_client::{ByteCounter, Upload};
+use conduct_model::Blob;
 
 use crate::archive::{Archive, is_zip, open, pack, pack_source, parts};
 use crate::bndl::{self, ConfOptions, Format, Source};
 use crate::errors::Error;
+use crate::progress::with_progress;
 use crate::session::Session;
-use crate::sources::{Fetched, Kind, Sources, Temporary, with_progress};
+use crate::sources::{Fetched, Kind, Sources, Temporary};
 use crate::{Exit, Failure, OrFail as _, Output, plain};
 
 pub(crate) async fn bundle(
@@ -82,15 +86,13 @@ pub(crate) async fn send(
     take_over: bool,
     session: &mut Session<'_>,
 ) -> Result<(Accepted, u64), Error> {
-    let cluster = session.cluster()?;
-    let query = conduct_api::LoadQuery { take_over, ..Default::default() };
-    let upload = Upload { parts: parts(bundle, configuration, cluster.api), query };
-    let sent = {
-        let counter = ByteCounter::default();
-        let sending = cluster.client.load(&upload, &counter);
-        let progress = session.output.progress("uploading", Some(upload.bytes()));
-        with_progress(sending, &counter, progress).await
-    };
+    let query = LoadQuery { take_over, ..LoadQuery::default() };
+    let (sent, bytes) =
+        match load((bundle, configuration), query, &bundle.file_name.label, session).await {
+            Ok((accepted, bytes)) => (Ok(accepted), bytes),
+            Err(Error::Client(error)) => (Err(*error), 0),
+            Err(failure) => return Err(failure),
+        };
     let accepted = session.answer(std::future::ready(sent)).await.map_err(|error| {
         let has_no_room = matches!(&error, Error::Client(error) if error.status() == Some(403)
             && !matches!(error.code(), Some("role" | "scope")));
@@ -100,7 +102,51 @@ pub(crate) async fn send(
             false => failure,
         }
     })?;
-    Ok((accepted, upload.bytes()))
+    Ok((accepted, bytes))
+}
+
+/// Loads a bundle after the layers that it needs. Returns the number of bytes that were sent, too.
+pub(crate) async fn load(
+    (bundle, configuration): (&Archive, Option<&Archive>),
+    query: LoadQuery,
+    label: &str,
+    session: &mut Session<'_>,
+) -> Result<(Accepted, u64), Error> {
+    /// The node that got the layers can die before the load.
+    const TRIES_MAX: usize = 3;
+    /// The answer comes when a second node has the layers too.
+    const COPIED_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
+    let cluster = session.cluster()?;
+    let upload = Upload { parts: parts(bundle, configuration, cluster.api), query };
+    let layer_bytes = Blob::total_bytes(bundle.layers.iter().flat_map(|it| &it.blobs));
+    let patience = Duration::from_secs(layer_bytes / COPIED_BYTES_PER_SECOND_MIN);
+    let (mut bytes, mut tries) = (upload.bytes(), 1);
+    loop {
+        for layers in &bundle.layers {
+            bytes += layers.supply(label, session).await?;
+        }
+        let (counter, began_at) = (ByteCounter::default(), Instant::now());
+        let sending = async {
+            loop {
+                match cluster.client.load(&upload, &counter).await {
+                    Err(error) if error.status() == Some(504) && began_at.elapsed() < patience => {}
+                    loaded => return loaded,
+                }
+            }
+        };
+        let loaded = if layer_bytes > upload.bytes() {
+            session.output.status(format_args!("{label}: copying to a second node"));
+            sending.await
+        } else {
+            let progress =
+                session.output.progress(format!("{label}: uploading"), Some(upload.bytes()));
+            with_progress(sending, &counter, progress).await
+        };
+        match loaded {
+            Err(error) if error.code() == Some(LAYERS_MISSING) && tries < TRIES_MAX => tries += 1,
+            loaded => return Ok((loaded?, bytes)),
+        }
+    }
 }
 
 pub(crate) async fn download(

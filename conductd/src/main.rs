@@ -69,6 +69,9 @@ fn main() -> ExitCode {
     if let Some(code) = conduct_runtime::run_helper(&words) {
         return code;
     }
+    if words.len() == 2 && words[1] == "pull" {
+        return conduct_server::pull_main();
+    }
     // Containers have other users, and must read their control groups. What is private gets its own mode.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     let cli = Cli::parse_from(move_settings(words));

@@ -348,7 +348,6 @@ impl Effective {
                 processes: self.whole("conduct.limits.processes", 16, 4_000_000)? as u64,
                 is_disk_limited: self
                     .one_of("conduct.limits.disk", &[("as-asked", true), ("none", false)])?,
-                image_bytes: self.value("conduct.limits.images")?.as_bytes()?,
             },
             isolation_mode: self.one_of(
                 "conduct.isolation.mode",

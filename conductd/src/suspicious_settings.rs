@@ -232,11 +232,6 @@ impl Suspicions {
             "conduct.limits.processes",
             "threads count too, so Java and most databases fail below 64; use 1024",
         );
-        self.add_if(
-            limits.image_bytes < 256 * MIB,
-            "conduct.limits.images",
-            "below 256 MiB, most images do not start; raise it",
-        );
     }
 
     fn check_protection(&mut self, settings: &Settings) {
@@ -359,7 +354,6 @@ mod tests {
         limits.memory=none
         limits.processes=16
         limits.disk=none
-        limits.images=20
         limits.log-target=256
         isolation.read-only-paths=[/run]
         isolation.read-only-paths=[/nowhere]

@@ -5,8 +5,8 @@ use std::io::{self, BufWriter, IsTerminal as _, Read, Write};
 use std::path::{Path, PathBuf};
 
 use conduct_bundle::archive::{
-    CONF_NAME, Content as PackedContent, Measure, Mode, Packing, SCRIPT_NAME, Stamp, Trailer,
-    Written,
+    CONF_NAME, Content as PackedContent, LAYERS_NAME, Measure, Mode, Packing, SCRIPT_NAME, Stamp,
+    Trailer, Written,
 };
 use conduct_bundle::conf::{Conf, ConfKind};
 use conduct_hocon::Value;
@@ -89,6 +89,9 @@ fn export(
         Content::Image(layout) => {
             let image = layout.resolve(wanted.image_tag.as_deref(), wanted.platform.as_ref());
             (image.and_then(|image| Export::of_layout(&image)), Exit::Usage)
+        }
+        Content::Texts(tag, variants) => {
+            (Export::without_layers(tag, variants, LAYERS_NAME), Exit::Failed)
         }
         _ => return Ok(None),
     };

@@ -10,9 +10,9 @@ use conduct_client::{ByteCounter, ClientError};
 use super::source::Content;
 use super::{ConfOptions, Format, Source, Style, Target, pack};
 use crate::errors::transfer_failure;
+use crate::progress::with_progress;
 use crate::session::GlobalOptions;
 use crate::sources::registries::{self, Registries};
-use crate::sources::with_progress;
 use crate::{Exit, Failure, OrFail as _, Output, decimal_size, plain};
 
 /// Store a bundle or a configuration in an OCI registry

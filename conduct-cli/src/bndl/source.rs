@@ -11,7 +11,7 @@ use conduct_bundle::archive::{
     Archive, CONF_NAME, Content as PackedContent, EntryPath, FileContent, Limits, Mode, Packing,
     SCRIPT_NAME,
 };
-use conduct_image::{DockerArchive, Files, Kind, Layout, TarEntry, TarIndex, decode};
+use conduct_image::{DockerArchive, Files, ImageTexts, Kind, Layout, TarEntry, TarIndex, decode};
 use tempfile::NamedTempFile;
 
 use crate::{Exit, Failure, OrFail as _, Output};
@@ -59,6 +59,8 @@ pub(super) enum Content {
     Nothing,
     Docker(DockerArchive),
     Image(Layout),
+    /// The tag of an image whose layers the cluster stores, and its JSON for each platform.
+    Texts(String, Vec<ImageTexts>),
 }
 
 impl fmt::Debug for Content {
@@ -107,6 +109,10 @@ impl Source {
     /// Options alone can make a configuration.
     pub(crate) fn nothing() -> Source {
         Source { name: "nothing".to_owned(), content: Content::Nothing, spool: None }
+    }
+
+    pub(crate) fn without_layers(name: &str, tag: String, variants: Vec<ImageTexts>) -> Source {
+        Source { name: name.to_owned(), content: Content::Texts(tag, variants), spool: None }
     }
 
     /// Puts a stream on disk: archives are read from their end, and images in two passes.
@@ -204,7 +210,11 @@ impl Source {
             Content::Folder(folder) => packing.tree(folder).or_fail(Exit::Failed, &self.name),
             Content::Zip(archive) => packing.archive(archive).or_fail(Exit::Failed, &self.name),
             Content::Tar(index, root) => add_tar(packing, index, root, &self.name),
-            Content::Conf(_) | Content::Nothing | Content::Docker(_) | Content::Image(_) => Ok(()),
+            Content::Conf(_)
+            | Content::Nothing
+            | Content::Docker(_)
+            | Content::Image(_)
+            | Content::Texts(..) => Ok(()),
         }
     }
 }

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use conduct_api::{ProjectApply, ProjectRelease, ReleaseState, ServiceAction, ServiceApply, paths};
-use conduct_client::{ByteCounter, Upload};
+use conduct_api::{
+    LoadQuery, ProjectApply, ProjectRelease, ReleaseState, ServiceAction, ServiceApply, paths,
+};
 use conduct_compose::{Origin, Service, field};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::archive::parts;
-use crate::compose::{Plan, PlanOptions, Step, retry};
+use crate::compose::{Plan, PlanOptions, Step, create_volumes, say_host_folders};
 use crate::errors::Error;
 use crate::projects::addresses;
+use crate::retry::{Retries, retry};
 use crate::session::Session;
-use crate::sources::with_progress;
-use crate::{Exit, Table, plain, releases};
+use crate::{Exit, Table, layers, plain, releases, upload};
 
 /// The node of a new volume reports its snapshots within a second or two.
 const REPORT_TIME_MAX: Duration = Duration::from_secs(10);
@@ -50,7 +50,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let files = args.plan.read(session).await?;
+    let files = match args.check {
+        true => args.plan.read(session).await?,
+        false => args.plan.read_for_cluster(session).await?,
+    };
     let project = &files.project;
     if args.check {
         let names: Vec<&str> =
@@ -68,12 +71,22 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     let cluster = session.cluster()?;
     for step in plan.steps.iter().filter(|it| !it.is_loaded) {
-        let parts = parts(&step.bundle, Some(&step.configuration), cluster.api);
-        let (upload, counter) = (Upload { parts, ..Upload::default() }, ByteCounter::default());
-        let label = format!("{}: uploading", step.service.name);
-        let progress = session.output.progress(label, Some(upload.bytes()));
-        with_progress(retry(|| cluster.client.load(&upload, &counter)), &counter, progress).await?;
+        let (archives, mut retries) =
+            ((&*step.bundle, Some(&step.configuration)), Retries::default());
+        while let Err(error) =
+            upload::load(archives, LoadQuery::default(), &step.service.name, session).await
+        {
+            match &error {
+                Error::Client(cause) if retries.waits_after(cause).await => {}
+                _ => return Err(error),
+            }
+        }
     }
+    for step in plan.steps.iter().filter(|it| it.action == ServiceAction::Replace) {
+        layers::unpack((&step.service.name, &step.id), step.service.update.stops_first, session)
+            .await?;
+    }
+    create_volumes(project, session).await?;
     let secrets = project.services.iter().flat_map(|it| &it.secrets).filter(|(_, it)| it.is_some());
     let value = |name: &str| plan.secrets.get(name).map(|it| BASE64_STANDARD.encode(it));
     let request = ProjectApply {
@@ -154,6 +167,7 @@ async fn summary(project: &str, plan: &Plan<'_>, session: &mut Session<'_>) -> R
     for name in plan.volume_names() {
         say_possible_loss(&format!("{project}/{name}"), session).await?;
     }
+    say_host_folders(project, plan.steps.iter().map(|it| it.service), session).await?;
     let (client, bundles) = (session.client()?, session.bundles().await?);
     let ingress = session.ingress().await?;
     let mut table = Table::new(&["SERVICE", "READY", "ADDRESSES"]);

@@ -14,8 +14,8 @@ use serde_json::json;
 
 use crate::backups::{DecryptOptions, Place, describe, temporary_file};
 use crate::errors::Error;
+use crate::progress::with_progress;
 use crate::session::{Format, Session};
-use crate::sources::with_progress;
 use crate::{Exit, Failure, OrFail as _, Output, count, decimal_size, times};
 
 /// Save bundles, configurations, scales, tokens and the audit log in one file

@@ -230,6 +230,9 @@ impl Deployment {
         session: &mut Session<'_>,
     ) -> Result<Exit, Error> {
         let Some(same) = old.filter(|it| it.bundle_id == new) else {
+            if let Some(old) = old {
+                crate::layers::unpack((&plain(old.name()), new), false, session).await?;
+            }
             return self.rollout.carry_out(old.map(|it| it.bundle_id.as_str()), new, session).await;
         };
         let (name, client) = (plain(same.name()), session.client()?);

@@ -10,7 +10,7 @@ use crate::{Exit, plain};
 
 /// Show what applying a Compose file would change
 ///
-/// Images are pulled and built, to see whether they have changed. The values of secrets, variables and
+/// Tags are looked up and images are built, to see whether they have changed. The values of secrets, variables and
 /// commands are not shown.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct diff")]
@@ -23,7 +23,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let project = args.plan.read(session).await?.project;
+    let project = args.plan.read_for_cluster(session).await?.project;
     let plan = Plan::new(&project, &args.plan, session).await?;
     let (mut text, mut changes) = (String::new(), Vec::new());
     let mut add = |action: &str, kind: &str, name: &str, details: Vec<String>| {

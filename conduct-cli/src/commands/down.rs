@@ -5,8 +5,9 @@ use conduct_model::VolumeId;
 use serde_json::json;
 
 use super::volume;
-use crate::compose::{FileOptions, retry};
+use crate::compose::FileOptions;
 use crate::errors::Error;
+use crate::retry::retry;
 use crate::session::Session;
 use crate::{Exit, Failure, plain, releases};
 
@@ -86,7 +87,7 @@ async fn own_volumes(project: &Project, session: &mut Session<'_>) -> Result<Vec
         let mut uses = used().filter(|(name, _)| *name == id.name.as_str()).peekable();
         id.system.as_str() == project.name
             && uses.peek().is_some()
-            && uses.all(|it| !it.1.is_external)
+            && uses.all(|it| !it.1.is_external && it.1.host_folder.is_none())
     };
     let mut own = Vec::new();
     for (id, volume) in all.filter_map(|it| Some((it.id.parse().ok().filter(is_own)?, it))) {

@@ -37,6 +37,9 @@ pub(crate) struct FileOptions {
     /// Let the files use this folder, although it is outside the project
     #[arg(long, value_name = "DIR")]
     allow_path: Vec<PathBuf>,
+    /// Give services a volume in place of each folder of the node that they write to
+    #[arg(long, env = "CONDUCT_FOLDERS_AS_VOLUMES", hide_env_values = true)]
+    folders_as_volumes: bool,
     /// Set a variable for ${NAME} in the files
     #[arg(long, value_name = "NAME=VALUE")]
     env: Vec<String>,
@@ -284,6 +287,11 @@ impl FileOptions {
             }
         }
         reader.folder.base = base.as_deref().map(canonical).transpose()?;
+        reader
+            .folder
+            .allowed
+            .extend(reader.folder.base.as_deref().filter(|_| !has_download).and_then(checkout_of));
+        reader.folders_as_volumes = self.folders_as_volumes;
         self.read_variables(has_download, &mut reader)?;
         if has_download && given_name(session.options.project.as_ref(), &reader).is_none() {
             let message = "a downloaded Compose file cannot choose its project, because it gets the secrets and volumes of that project";
@@ -329,6 +337,14 @@ impl FileOptions {
         reader.variables.values = found;
         Ok(())
     }
+}
+
+/// The checkout of Git that a folder is part of. Some people keep their home folder in one, which a
+/// downloaded project below it must not get to read.
+fn checkout_of(folder: &Path) -> Option<PathBuf> {
+    let top = folder.ancestors().find(|it| it.join(".git").exists())?;
+    let home = std::env::home_dir().and_then(|it| it.canonicalize().ok());
+    (top.parent().is_some() && home.is_none_or(|it| !it.starts_with(top))).then(|| top.to_owned())
 }
 
 /// The name that the user has chosen outside of the Compose files.

@@ -4,8 +4,8 @@
 mod build;
 mod files;
 mod plan;
-mod retry;
+mod volumes;
 
 pub(crate) use files::{FileOptions, default_file, no_service, read_text, usage};
 pub(crate) use plan::{Plan, PlanOptions, Step, changed_secrets, pack_service, record_of};
-pub(crate) use retry::retry;
+pub(crate) use volumes::{create_volumes, say_host_folders};

@@ -7,25 +7,30 @@ use std::io;
 use std::path::Path;
 use std::rc::Rc;
 
-use conduct_api::{Bundle, ServiceAction};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use conduct_api::{Bundle, ServiceAction, paths};
 use conduct_bundle::archive::{
     self as zip, CONF_NAME, FileContent, Limits, Mode, Packing, Stamp, Trailer,
 };
 use conduct_compose::{
-    ANNOTATION, Base, Entry, IMAGE_COMPONENT, Origin, Problems, Project, Record, Service,
-    add_sidecar_image, overlay,
+    ANNOTATION, Base, Entry, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record,
+    SIDECARS_ANNOTATION, Service, add_sidecar_image, overlay,
 };
 use conduct_hocon::Value;
+use conduct_image::Platform;
 use conduct_model::{BundleId, Tag};
 
-use super::build::{Builder, build_image};
+use super::build::{Builder, Workshop};
 use super::files::{FileOptions, Files, platform_of, report, usage};
-use super::retry::retry;
-use crate::archive::Archive;
+use super::volumes::{check_volumes, keep_near_paths};
+use crate::archive::{Archive, open};
 use crate::bndl::ConfOptions;
 use crate::errors::Error;
+use crate::retry::retry;
 use crate::session::Session;
+use crate::sources::registries::parse_name;
 use crate::sources::{Fetched, Kind, SourceOptions, Sources};
+use crate::upload::download;
 use crate::{Exit, Failure, OrFail as _, Output, plain};
 
 #[derive(Debug, clap::Args)]
@@ -43,6 +48,9 @@ pub(crate) struct PlanOptions {
     /// Program that builds images [default: docker if it runs, else buildah]
     #[arg(long, value_name = "PROGRAM", env = "CONDUCT_BUILDER", hide_env_values = true)]
     builder: Option<Builder>,
+    /// When to ask registries what a tag means now, in place of pull_policy [default: always]
+    #[arg(long, value_name = "POLICY", value_parser = pull_policy())]
+    pull: Option<PullPolicy>,
     /// Images are always built.
     #[arg(long = "build", hide = true)]
     _build: bool,
@@ -50,7 +58,18 @@ pub(crate) struct PlanOptions {
     files: FileOptions,
 }
 
+fn pull_policy() -> impl TypedValueParser<Value = PullPolicy> {
+    PossibleValuesParser::new(["always", "missing", "never"]).try_map(|it| it.parse())
+}
+
 impl PlanOptions {
+    /// The same, with the constraints that the folders and devices of the nodes ask for.
+    pub(crate) async fn read_for_cluster(&self, session: &mut Session<'_>) -> Result<Files, Error> {
+        let mut files = self.read(session).await?;
+        keep_near_paths(&mut files.project, session).await?;
+        Ok(files)
+    }
+
     pub(crate) async fn read(&self, session: &mut Session<'_>) -> Result<Files, Error> {
         let (options, named) = self.files.with_words(&self.words);
         let mut files = options.read(named, session).await?;
@@ -97,18 +116,29 @@ impl<'p> Plan<'p> {
         check_volumes(&project.name, &project.services, session).await?;
         let secrets = changed_secrets(&project.name, &project.services, session).await?;
 
+        let old_of = |service: &Service| {
+            let old = running.clone().find(|it| it.name == service.name)?;
+            bundles.iter().find(|it| it.bundle_id == old.bundle)
+        };
+        let sources = Sources::new(&options.files.sources, session)?;
+        let tools = Tools {
+            project: &project.name,
+            sources: &sources,
+            builder: options.builder,
+            pull: options.pull,
+        };
+        tools.look_up(project, session).await?;
         let (mut fetched, mut steps) = (Vec::<(&Service, Program)>::new(), Vec::new());
         for service in &project.services {
-            let first = fetched.len();
+            let (first, old) = (fetched.len(), old_of(service));
             for part in service.parts() {
-                let same = fetched
-                    .iter()
-                    .find(|(it, _)| (&it.origin, &it.platform) == (&part.origin, &part.platform));
-                let program = match same {
+                let key = |it: &'p Service| (&it.origin, &it.platform, it.pull_policy);
+                let program = match fetched.iter().find(|(it, _)| key(it) == key(part)) {
                     Some((_, program)) => program.clone(),
                     None => {
-                        let tools = (&options.files.sources, options.builder);
-                        fetch_program(&project.name, part, tools, session).await?
+                        tools
+                            .fetch(part, old.filter(|_| service.sidecars.is_empty()), session)
+                            .await?
                     }
                 };
                 fetched.push((part, program));
@@ -121,8 +151,6 @@ impl<'p> Plan<'p> {
             let id =
                 BundleId { bundle: digest, configuration: Some(configuration.file_name.digest) };
             let id = id.to_string();
-            let old = running.clone().find(|it| it.name == service.name);
-            let old = old.and_then(|old| bundles.iter().find(|it| it.bundle_id == old.bundle));
             let replicas =
                 old.map_or(0, |it| if it.is_global { it.scale().min(1) } else { it.scale() });
             let mut differences = Vec::new();
@@ -149,7 +177,9 @@ impl<'p> Plan<'p> {
                 differences.push(format!("replicas: {replicas} → {}", service.replicas));
             }
             let differences = differences.iter().map(|line| plain(line)).collect();
-            let is_loaded = bundles.iter().any(|it| it.bundle_id == id);
+            // A stopped release can have lost a layer.
+            let is_loaded =
+                bundles.iter().any(|it| it.bundle_id == id && !it.bundle_installations.is_empty());
             steps.push(Step { service, id, action, differences, is_loaded, bundle, configuration });
         }
         let gone = running.rev().filter(|it| project.with_instances().all(|name| name != it.name));
@@ -163,10 +193,11 @@ impl<'p> Plan<'p> {
         Ok(Plan { steps, secrets, pruned, present })
     }
 
-    /// The volumes of the services that should run, without their project.
+    /// The volumes with files of the services that should run, without their project.
     pub(crate) fn volume_names(&self) -> BTreeSet<&String> {
         let running = self.steps.iter().filter(|it| it.service.replicas > 0);
-        running.flat_map(|it| it.service.volumes.keys()).collect()
+        let all = running.flat_map(|it| &it.service.volumes);
+        all.filter(|(_, it)| it.host_folder.is_none()).map(|(name, _)| name).collect()
     }
 }
 
@@ -179,7 +210,9 @@ pub(crate) async fn pack_service(
 ) -> Result<(Rc<Archive>, Archive), Error> {
     let builder = crate::session::variable("CONDUCT_BUILDER");
     let builder = builder.and_then(|it| clap::ValueEnum::from_str(&it, false).ok());
-    let program = fetch_program(project, service, (sources, builder), session).await?;
+    let sources = &Sources::new(sources, session)?;
+    let program =
+        Tools { project, sources, builder, pull: None }.fetch(service, None, session).await?;
     let (_, configuration) = configure(project, service, &program, session.output)?;
     Ok((program.archive, configuration))
 }
@@ -213,69 +246,6 @@ fn check_names(project: &Project, bundles: &[Bundle]) -> Result<(), Failure> {
             );
             return Err(Failure::new(Exit::Refused, message)
                 .hint("Rename the service, or the project: --project NAME"));
-        }
-    }
-    Ok(())
-}
-
-/// Refuses what would leave a service without its data, before any instance is stopped for it.
-async fn check_volumes(
-    project: &str,
-    services: &[Service],
-    session: &mut Session<'_>,
-) -> Result<(), Error> {
-    if services.iter().all(|it| it.volumes.is_empty() && it.copies.is_empty()) {
-        return Ok(());
-    }
-    let client = session.client()?;
-    let (volumes, agents) = (retry(|| client.volumes()).await?, retry(|| client.agents()).await?);
-    let find = |name: &str| {
-        let id = format!("{project}/{name}");
-        let location = volumes.iter().find(|it| it.id == id).and_then(|it| it.copy.as_ref());
-        (plain(&id), location)
-    };
-    // A stray file in `./data` must not take the volume away from a database.
-    for (name, source) in services.iter().flat_map(|it| &it.copies) {
-        if find(name).1.is_some() {
-            let message = format!(
-                "{source} is no longer empty, so a copy of it would replace the volume {name}"
-            );
-            return Err(Failure::new(Exit::Refused, plain(&message))
-                .hint("To keep the data, empty the folder or mount the volume by its name.")
-                .hint("To use the copy, add :ro or rename the folder.")
-                .into());
-        }
-    }
-    for service in services {
-        let is_excluded = |host: &str| {
-            agents.iter().filter(|it| it.host() == host).any(|agent| {
-                let roles = agent.roles.iter().filter_map(|it| it.parse().ok()).collect();
-                let address = host.trim_matches(['[', ']']).parse().ok();
-                !service.constraints.iter().all(|it| it.allows(address, &roles))
-            })
-        };
-        for (name, volume) in &service.volumes {
-            let (exit, message, hint) = match find(name) {
-                (id, None) if volume.is_external => (
-                    Exit::NotFound,
-                    format!("the external volume {id} does not exist"),
-                    format!("Create it: {}", session.command(&format!("volume create {id}"))),
-                ),
-                (id, Some(at)) if is_excluded(&at.host) => (
-                    Exit::Refused,
-                    format!(
-                        "the volume {id} is on {}, which the constraints of {} exclude",
-                        plain(&at.host),
-                        service.name
-                    ),
-                    format!(
-                        "Move it first: {}",
-                        session.command(&format!("volume move {id} --to NODE"))
-                    ),
-                ),
-                _ => continue,
-            };
-            return Err(Failure::new(exit, message).hint(hint).into());
         }
     }
     Ok(())
@@ -322,35 +292,143 @@ struct Program {
     image_tag: Option<String>,
 }
 
-async fn fetch_program(
-    project: &str,
-    service: &Service,
-    (sources, builder): (&SourceOptions, Option<Builder>),
-    session: &mut Session<'_>,
-) -> Result<Program, Error> {
-    let (sources, platform) =
-        (Sources::new(sources, session)?, platform_of(service).map_err(usage)?);
-    let platform = platform.as_ref();
-    let scratch = tempfile::tempdir().or_fail(Exit::Failed, "could not make a temporary folder")?;
-    let fetched = match &service.origin {
-        Origin::Image(name) => sources.fetch(name, Kind::Image, platform, session).await?,
-        Origin::RemoteBundle(url) => sources.fetch(url, Kind::Bundle, platform, session).await?,
-        Origin::LocalBundle(path) => Fetched::file(path, &path.display().to_string()),
-        Origin::Build(build) => {
-            session.output.note(format_args!("{}: building", service.name));
-            let name = format!("{project}-{}", service.name);
-            Fetched::file(build_image(build, &name, builder, scratch.path())?, &name)
-        }
-    };
-    let built = matches!(service.origin, Origin::Build(_)).then(|| "latest".to_owned());
-    let image_tag = fetched.image.as_ref().map(|it| it.tag.clone()).or(built);
-    let mut conf = ConfOptions::default();
-    conf.image.platform = platform.cloned();
-    if image_tag.is_some() {
-        conf.keys.name = Some(IMAGE_COMPONENT.to_owned());
-        conf.image.no_default_check = true;
+/// Makes the archives of the services of a project.
+struct Tools<'a> {
+    project: &'a str,
+    sources: &'a Sources,
+    builder: Option<Builder>,
+    pull: Option<PullPolicy>,
+}
+
+impl Tools<'_> {
+    fn policy(&self, service: &Service) -> PullPolicy {
+        self.pull.unwrap_or(service.pull_policy)
     }
-    Ok(Program { archive: Rc::new(Archive::of_bundle(fetched, conf, session.output)?), image_tag })
+
+    async fn look_up(&self, project: &Project, session: &mut Session<'_>) -> Result<(), Error> {
+        let mut images = Vec::new();
+        for service in project.services.iter().flat_map(Service::parts) {
+            if let (Origin::Image(name), PullPolicy::Always) =
+                (&service.origin, self.policy(service))
+            {
+                images.push((name.as_str(), platform_of(service).map_err(usage)?));
+            }
+        }
+        self.sources.look_up(&images, session).await
+    }
+
+    /// `old` is the release that the service has.
+    async fn fetch(
+        &self,
+        service: &Service,
+        old: Option<&Bundle>,
+        session: &mut Session<'_>,
+    ) -> Result<Program, Error> {
+        let platform = platform_of(service).map_err(usage)?;
+        let platform = platform.as_ref();
+        let (fetched, image_tag) = match &service.origin {
+            Origin::Image(name) => {
+                return self.fetch_image(service, (name, platform), old, session).await;
+            }
+            Origin::RemoteBundle(url) => {
+                let fetched = self.sources.fetch(url, Kind::Bundle, platform, session).await?;
+                let tag = fetched.image.as_ref().map(|it| it.tag.clone());
+                (fetched, tag)
+            }
+            Origin::LocalBundle(path) => (Fetched::file(path, &path.display().to_string()), None),
+            Origin::Build(build) => {
+                session.output.note(format_args!("{}: building", service.name));
+                let name = format!("{}-{}", self.project, service.name);
+                let workshop = Workshop::new(&service.name, self.sources, self.builder)?;
+                (
+                    workshop.build((&name, build), platform, session).await?,
+                    Some("latest".to_owned()),
+                )
+            }
+        };
+        Ok(Program::of(fetched, image_tag, platform, session.output)?)
+    }
+
+    /// From its registry, from the old release, or from the builder of this machine.
+    async fn fetch_image(
+        &self,
+        service: &Service,
+        (name, platform): (&String, Option<&Platform>),
+        old: Option<&Bundle>,
+        session: &mut Session<'_>,
+    ) -> Result<Program, Error> {
+        let (label, policy, tag) = (&service.name, self.policy(service), parse_name(name)?.tag);
+        let mut failure = Failure::new(
+            Exit::NotFound,
+            format!("neither the cluster nor this machine has the image {name}"),
+        )
+        .hint("It is not pulled, because pull_policy or --pull says never.");
+        // As with Docker, `latest` always counts as missing.
+        if policy == PullPolicy::Missing
+            && tag != "latest"
+            && let Some(program) = Program::of_release(old, (name, &tag), session).await?
+        {
+            return Ok(program);
+        }
+        if policy != PullPolicy::Never {
+            match self.sources.fetch(name, Kind::Image, platform, session).await {
+                Ok(fetched) => {
+                    let tag = fetched.image.as_ref().map(|it| it.tag.clone());
+                    return Ok(Program::of(fetched, tag, platform, session.output)?);
+                }
+                Err(Error::Failure(why)) if self.pull != Some(PullPolicy::Always) => failure = why,
+                Err(error) => return Err(error),
+            }
+        }
+        // A registry that does not answer may have a newer image than this machine.
+        let is_unknown = failure.exit == Exit::NotFound;
+        let workshop =
+            || Workshop::new(label, self.sources, self.builder).ok().filter(|it| it.has(name));
+        if let Some(workshop) = is_unknown.then(workshop).flatten() {
+            session.output.note(format_args!("{label}: taking the image {name} from this machine"));
+            let fetched = workshop.take(name, std::slice::from_ref(name), session).await?;
+            return Ok(Program::of(fetched, Some(tag), platform, session.output)?);
+        }
+        let program = Program::of_release(old, (name, &tag), session).await?;
+        if program.is_some() && policy != PullPolicy::Never {
+            session
+                .output
+                .warning(format_args!("{label} keeps the image that it has: {}", failure.message));
+        }
+        Ok(program.ok_or(failure)?)
+    }
+}
+
+impl Program {
+    fn of(
+        fetched: Fetched,
+        image_tag: Option<String>,
+        platform: Option<&Platform>,
+        output: &mut Output,
+    ) -> Result<Program, Failure> {
+        let mut conf = ConfOptions::default();
+        conf.image.platform = platform.cloned();
+        if image_tag.is_some() {
+            conf.keys.name = Some(IMAGE_COMPONENT.to_owned());
+            conf.image.no_default_check = true;
+        }
+        Ok(Program { archive: Rc::new(Archive::of_bundle(fetched, conf, output)?), image_tag })
+    }
+
+    /// The image of a release, if it was made from the same name.
+    async fn of_release(
+        release: Option<&Bundle>,
+        (name, tag): (&str, &str),
+        session: &mut Session<'_>,
+    ) -> Result<Option<Program>, Error> {
+        let is_plain = |it: &&Bundle| !it.attributes.annotations.contains_key(SIDECARS_ANNOTATION);
+        let Some(release) = release.filter(is_plain) else { return Ok(None) };
+        if record_of(release, session).await?.image() != Some(name) {
+            return Ok(None);
+        }
+        let archive = open(download(release, paths::BUNDLE_ARCHIVE, session).await?, None)?;
+        Ok(Some(Program { archive: Rc::new(archive), image_tag: Some(tag.to_owned()) }))
+    }
 }
 
 /// One archive with the images of a service and of its sidecars.
@@ -388,8 +466,10 @@ fn with_sidecars(
         }
     }
     packing.bytes(CONF_NAME, Mode::FILE, conf.to_hocon()).or_fail(Exit::Failed, FAILED)?;
-    let archive = Rc::new(Archive::of_packing(&packing, IMAGE_COMPONENT, output)?);
-    Ok(Program { archive, image_tag: host.image_tag.clone() })
+    let mut archive = Archive::of_packing(&packing, IMAGE_COMPONENT, output)?;
+    let programs = std::iter::once(host).chain(sidecars.iter().map(|(_, it)| it));
+    archive.layers = programs.flat_map(|it| it.archive.layers.clone()).collect();
+    Ok(Program { archive: Rc::new(archive), image_tag: host.image_tag.clone() })
 }
 
 /// Packs the settings and the mounted files of a service.

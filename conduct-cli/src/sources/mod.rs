@@ -1,17 +1,17 @@
 //! From an argument to a file on this machine: files, stdin, downloads, registries, and the cache.
 //!
-//! Only the command line fetches. Nodes get archives from it and from each other, so a cluster without
-//! triggers needs no registry and no password for one.
+//! Of an image for a cluster, only the manifest and the configuration are fetched: `images`.
 
+mod images;
 pub(crate) mod registries;
 
 use std::fs;
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use conduct_bundle::archive::{Archive, ArchiveName, Limits};
-use conduct_client::registry::{self, Content, ImageCache, ImageName, Pull, Pulled};
+use conduct_client::registry::{Content, ImageCache, ImageName};
 use conduct_client::{
     ByteCounter, ClientError, S3Object, download, public_url, resolve_with_plugin,
 };
@@ -20,8 +20,11 @@ use conduct_model::Digest;
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::errors::{Error, transfer_failure};
+use crate::layers::ThinImage;
+use crate::progress::with_progress;
 use crate::session::Session;
-use crate::{Exit, Failure, OrFail as _, Output, Progress, plain};
+use crate::{Exit, Failure, OrFail as _, Output, plain};
+use images::{Found, ImageResolver};
 use registries::{Registries, SHORTHAND_PREFIX, parse_name, pinned_digest, pull_failure};
 
 /// Of each name, the newest archives stay in the cache.
@@ -29,8 +32,6 @@ const KEPT_OF_A_NAME: usize = 2;
 
 /// In the cache, it has a folder for each URL whose file name has no digest.
 const URLS_FOLDER: &str = "urls";
-
-const REDRAW: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Downloads")]
@@ -66,11 +67,13 @@ pub(crate) struct Fetched {
     pub(crate) path: PathBuf,
     /// As messages call it.
     pub(crate) name: String,
-    /// If it is the layout of an image.
+    /// If it is an image from a registry.
     pub(crate) image: Option<ImageName>,
     /// Whether it was downloaded. Then the files beside it have nothing to do with it.
     pub(crate) is_remote: bool,
     pub(crate) temporary: Vec<Temporary>,
+    /// If it is set, there is nothing at `path`.
+    pub(crate) thin: Option<ThinImage>,
 }
 
 /// A file or folder that is deleted with this.
@@ -87,6 +90,7 @@ pub(crate) struct Sources {
     configurations: PathBuf,
     is_offline: bool,
     registries: Registries,
+    images: ImageResolver,
 }
 
 impl Fetched {
@@ -97,6 +101,7 @@ impl Fetched {
             image: None,
             is_remote: false,
             temporary: Vec::new(),
+            thin: None,
         }
     }
 
@@ -114,12 +119,14 @@ impl Sources {
             let path = chosen.clone().unwrap_or_else(|| settings.join("cache").join(usual));
             close_to_others(&path, chosen.is_some()).map(|()| path)
         };
+        let bundles = folder(
+            &options.bundle_resolve_cache_dir,
+            "CONDUCTR_BUNDLE_RESOLVE_CACHE_DIR",
+            "bundle",
+        )?;
         Ok(Sources {
-            bundles: folder(
-                &options.bundle_resolve_cache_dir,
-                "CONDUCTR_BUNDLE_RESOLVE_CACHE_DIR",
-                "bundle",
-            )?,
+            images: ImageResolver::new(ImageCache::new(bundles.join("images"))),
+            bundles,
             configurations: folder(
                 &options.configuration_resolve_cache_dir,
                 "CONDUCTR_CONFIGURATION_RESOLVE_CACHE_DIR",
@@ -131,7 +138,7 @@ impl Sources {
     }
 
     /// The file or folder that an argument names. `-` is stdin. `platform` chooses among the variants
-    /// of an image, by default that of this machine.
+    /// of an image, by default those of the nodes.
     pub(crate) async fn fetch(
         &self,
         named: &str,
@@ -139,17 +146,52 @@ impl Sources {
         platform: Option<&Platform>,
         session: &mut Session<'_>,
     ) -> Result<Fetched, Error> {
-        let Platform { architecture, os, variant } =
-            platform.cloned().unwrap_or_else(Platform::here);
-        let platform = registry::Platform { os, architecture, variant };
-        Ok(Box::pin(self.resolve(named, kind, &platform, session.output)).await?)
+        self.connect(kind, session)?;
+        Ok(Box::pin(self.resolve(named, kind, platform, session.output)).await?)
+    }
+
+    fn connect(&self, kind: Kind, session: &mut Session<'_>) -> Result<(), Failure> {
+        if matches!(kind, Kind::Bundle | Kind::Image) && !self.is_offline {
+            self.images.connect(session.client()?);
+        }
+        Ok(())
+    }
+
+    /// The platforms of the nodes. `None` if images go into their bundles with their layers.
+    pub(crate) async fn platforms(
+        &self,
+        session: &mut Session<'_>,
+    ) -> Result<Option<Vec<Platform>>, Error> {
+        self.connect(Kind::Image, session)?;
+        Ok(self.images.platforms(None).await?)
+    }
+
+    /// Asks the registries about several images at once. [`Sources::fetch`] then has the answers.
+    pub(crate) async fn look_up(
+        &self,
+        images: &[(&str, Option<Platform>)],
+        session: &mut Session<'_>,
+    ) -> Result<(), Error> {
+        self.connect(Kind::Image, session)?;
+        let mut wanted = Vec::new();
+        for (name, platform) in images {
+            wanted.push((self.registries.mirrored(&parse_name(name)?), platform.as_ref()));
+        }
+        make_folder(&self.bundles)?;
+        Ok(self.images.look_up(&wanted, session.output).await?)
+    }
+
+    /// A folder for what this program remembers of the images that it has built.
+    pub(crate) fn built_layers(&self) -> Result<PathBuf, Failure> {
+        let folder = self.bundles.join("built-layers");
+        make_folder(&folder).map(|()| folder)
     }
 
     async fn resolve(
         &self,
         named: &str,
         kind: Kind,
-        platform: &registry::Platform,
+        platform: Option<&Platform>,
         output: &mut Output,
     ) -> Result<Fetched, Failure> {
         let scheme = scheme(named);
@@ -182,11 +224,11 @@ impl Sources {
             let pinned = pinned_digest(&name);
             let may_be_image = kind == Kind::Bundle && !is_shorthand && pinned.is_none();
             match self.pull(&name, platform, output).await {
-                Ok(pulled) if pinned.is_some_and(|it| pulled.content != Content::Bundle(it)) => {
+                Ok(pulled) if pinned.is_some_and(|it| pulled.content() != Content::Bundle(it)) => {
                     let message = format!("{name} is not the bundle with the digest in its tag");
                     return Err(Failure::new(Exit::Failed, message));
                 }
-                Ok(pulled) => return self.open(name, &pulled, kind),
+                Ok(pulled) => return self.open(name, pulled, kind),
                 // After any other error, a stranger's public image could replace a private bundle.
                 Err(ClientError::ImageMissing { .. }) if may_be_image => {
                     output.note(format_args!("{name} was not found. Trying the image {named}."));
@@ -278,35 +320,37 @@ impl Sources {
         &self,
         image: ImageName,
         kind: Kind,
-        platform: &registry::Platform,
+        platform: Option<&Platform>,
         output: &mut Output,
     ) -> Result<Fetched, Failure> {
         let source = self.registries.mirrored(&image);
         let pulled = self.pull(&source, platform, output).await;
-        self.open(image, &pulled.map_err(|error| pull_failure(&source, error))?, kind)
+        self.open(image, pulled.map_err(|error| pull_failure(&source, error))?, kind)
     }
 
     async fn pull(
         &self,
         name: &ImageName,
-        platform: &registry::Platform,
+        platform: Option<&Platform>,
         output: &mut Output,
-    ) -> Result<Pulled, ClientError> {
-        let (cache, counter) = (self.image_cache(), ByteCounter::default());
+    ) -> Result<Found, ClientError> {
         let unwritable =
             |source| ClientError::File { path: self.bundles.clone(), action: "write", source };
         private_folder().create(&self.bundles).map_err(unwritable)?;
-        let pull = match self.is_offline {
-            true => Pull::offline(name, &cache),
-            false => Pull::new(name, &cache, registries::find_login(&name.registry, output).await)?,
-        };
-        let progress = output.progress(format!("pulling {name}"), None);
-        with_progress(pull.run(platform, &counter), &counter, progress).await
+        self.images.find(name, platform, self.is_offline, output).await
     }
 
     /// Makes a file or folder of what a registry has sent, if it is of the expected kind.
-    fn open(&self, image: ImageName, pulled: &Pulled, kind: Kind) -> Result<Fetched, Failure> {
-        let (cache, name) = (self.image_cache(), image.to_string());
+    fn open(&self, image: ImageName, found: Found, kind: Kind) -> Result<Fetched, Failure> {
+        let (cache, name) = (&self.images.cache, image.to_string());
+        let pulled = match found {
+            Found::Whole(pulled) => pulled,
+            Found::Thin(thin) if matches!(kind, Kind::Bundle | Kind::Image) => {
+                let thin = Some(ThinImage { tag: image.tag.clone(), ..thin });
+                return Ok(Fetched { image: Some(image), thin, ..Fetched::remote("", &name) });
+            }
+            Found::Thin(_) => return Err(wrong_kind(&name, Content::Image)),
+        };
         match (pulled.content, kind) {
             (Content::Bundle(digest), Kind::Bundle | Kind::Configuration | Kind::Image)
             | (Content::ComposeFile(digest), Kind::Compose) => {
@@ -316,7 +360,7 @@ impl Sources {
                 let folder = tempfile::tempdir()
                     .or_fail(Exit::Failed, "could not make a temporary folder")?;
                 pulled
-                    .lay_out(&cache, folder.path())
+                    .lay_out(cache, folder.path())
                     .map_err(|error| pull_failure(&image, error))?;
                 let fetched = Fetched::remote(folder.path(), &name);
                 Ok(Fetched {
@@ -325,21 +369,8 @@ impl Sources {
                     ..fetched
                 })
             }
-            (content, _) => {
-                let (found, command) = match content {
-                    Content::Image => ("an image", "load"),
-                    Content::Bundle(_) => ("a bundle", "load"),
-                    Content::ComposeFile(_) => ("a Compose file", "apply"),
-                };
-                let message = format!("{name} is {found}, which cannot be used here");
-                Err(Failure::new(Exit::Usage, message)
-                    .hint(format_args!("Use it with: conduct {command} {name}")))
-            }
+            (content, _) => Err(wrong_kind(&name, content)),
         }
-    }
-
-    fn image_cache(&self) -> ImageCache {
-        ImageCache::new(self.bundles.join("images"))
     }
 
     fn folder(&self, kind: Kind) -> Result<&Path, Failure> {
@@ -373,6 +404,16 @@ impl Sources {
             let _ = fs::remove_file(path);
         }
     }
+}
+
+fn wrong_kind(name: &str, content: Content) -> Failure {
+    let (found, command) = match content {
+        Content::Image => ("an image", "load"),
+        Content::Bundle(_) => ("a bundle", "load"),
+        Content::ComposeFile(_) => ("a Compose file", "apply"),
+    };
+    Failure::new(Exit::Usage, format!("{name} is {found}, which cannot be used here"))
+        .hint(format_args!("Use it with: conduct {command} {name}"))
 }
 
 /// The scheme of a URL. It becomes part of the name of a program, so it has only plain characters.
@@ -525,27 +566,10 @@ fn download_failure(scheme: &str, url: &str, error: ClientError) -> Failure {
     }
 }
 
-/// Shows how many bytes were sent or fetched so far.
-pub(crate) async fn with_progress<T>(
-    work: impl Future<Output = Result<T, ClientError>>,
-    counter: &ByteCounter,
-    mut progress: Progress<'_>,
-) -> Result<T, ClientError> {
-    let mut work = Box::pin(work);
-    let mut shown = 0;
-    loop {
-        let done = tokio::time::timeout(REDRAW, &mut work).await;
-        let now = counter.bytes();
-        progress.add(now.saturating_sub(shown));
-        shown = shown.max(now);
-        if let Ok(done) = done {
-            return done;
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -556,6 +580,7 @@ mod tests {
             configurations: settings.path().join("configuration"),
             is_offline: true,
             registries: Registries::default(),
+            images: ImageResolver::new(ImageCache::new(settings.path())),
         };
         let folder = cache.folder(Kind::Bundle).expect("made").to_owned();
         let name =

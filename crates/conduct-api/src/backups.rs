@@ -1,6 +1,6 @@
 //! The desired state of a cluster, as backups and state snapshots keep it.
 
-use conduct_model::{BundleId, Digest};
+use conduct_model::{Blob, BundleId, Digest};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -65,11 +65,16 @@ pub struct SavedBundle {
     /// The names of the volumes that it mounts.
     #[serde(default)]
     pub volumes: Vec<String>,
+    /// The layers of its images that are not in its archive, each with `digest` and `bytes`.
+    #[serde(default)]
+    #[schema(value_type = Vec<Object>)]
+    pub layers: Vec<Blob>,
 }
 
 impl SavedBundle {
-    pub fn archives(&self) -> impl Iterator<Item = Digest> + use<> {
-        std::iter::once(self.id.bundle).chain(self.id.configuration)
+    pub fn archives(&self) -> impl Iterator<Item = Digest> {
+        let layers = self.layers.iter().map(|it| it.digest);
+        std::iter::once(self.id.bundle).chain(self.id.configuration).chain(layers)
     }
 }
 

@@ -9,6 +9,7 @@ mod audit;
 mod backups;
 mod bundles;
 mod console;
+mod images;
 mod instances;
 mod keys;
 mod logs;
@@ -43,6 +44,11 @@ pub use bundles::{
 pub use console::{
     ClusterSummary, ComposeChange, ComposeRequest, ComposeResult, LoginState, NodeSummary,
     Overview, ProgramMessage, ReleaseTraffic, RolloutTraffic, UsagePoint, Variable,
+};
+pub use images::{
+    ClusterImages, DiskReport, ImagePart, ImagePartRequest, ImageSource, LAYERS_MISSING,
+    LayersProgress, LayersRequest, NodeDisk, ServiceImages, UPLOADED_HEADER, UnpackQuery,
+    Unpacking,
 };
 pub use instances::{
     ExecOptions, FailingCheck, InstanceChecks, InstanceUsage, NodeUsage, SESSION_PROTOCOL,
@@ -96,7 +102,7 @@ pub use upgrades::{
     UpgradeState,
 };
 pub use values::{Cpus, Timestamp, TimestampError, quoted};
-pub use volumes::{Volume, VolumeAction, VolumeChange, VolumeLocation, VolumeUser};
+pub use volumes::{NodePaths, Volume, VolumeAction, VolumeChange, VolumeLocation, VolumeUser};
 pub use webhooks::{
     DELIVERY_HEADER, Notification, Notifier, NotifierRequest, RegistryLogin, SIGNATURE_HEADER,
     TIMESTAMP_HEADER, Trigger, TriggerRequest, Webhook,

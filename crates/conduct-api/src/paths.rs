@@ -12,6 +12,12 @@ pub const BUNDLE_EVENTS: &str = "/v2/bundles/{bundle}/events";
 pub const BUNDLE_ARCHIVE: &str = "/v2/bundles/{bundle}/archive";
 pub const BUNDLE_CONFIGURATION: &str = "/v2/bundles/{bundle}/configuration";
 pub const SESSION: &str = "/v2/bundles/{bundle}/session";
+pub const BUNDLE_UNPACK: &str = "/v2/bundles/{bundle}/unpack";
+pub const IMAGES: &str = "/v2/images";
+pub const IMAGE_PART: &str = "/v2/image-part";
+pub const LAYERS: &str = "/v2/layers";
+pub const NODE_PATHS: &str = "/v2/node-paths";
+pub const DISKS: &str = "/v2/disks";
 pub const USAGE: &str = "/v2/usage";
 
 pub const AUDIT: &str = "/v2/audit";

@@ -68,6 +68,19 @@ pub struct VolumeChange {
     pub snapshot: Option<String>,
     /// The epoch of another copy, for `restore` and `remove`.
     pub copy: Option<String>,
+    /// For `create`: the digest of a tar with the first files, which was pushed to this node as a blob.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<String>,
+}
+
+/// Where folders and devices are that a service wants of its node.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct NodePaths {
+    /// IP address of the node.
+    pub host: String,
+    /// Those that it has. An empty folder does not count.
+    pub present: Vec<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
@@ -94,6 +107,13 @@ impl VolumeChange {
     }
 
     pub const fn new(action: VolumeAction) -> VolumeChange {
-        VolumeChange { action, node: None, size_bytes: None, snapshot: None, copy: None }
+        VolumeChange {
+            action,
+            node: None,
+            size_bytes: None,
+            snapshot: None,
+            copy: None,
+            files: None,
+        }
     }
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `state.json` | the desired state; ConductR's backups lack it |
 //! | `NAME-DIGEST.zip` | the archive of a bundle or configuration |
+//! | `DIGEST.layer` | a layer of an image |
 //! | `audit.jsonl` | the audit log |
 //! | `secrets.json` | secrets and the authority; only in encrypted backups |
 //! | `bundles.json`, `members.json`, `agents.json` | what ran where |
@@ -72,8 +73,13 @@ impl Contents {
         let mut files: Vec<_> = self.audit.iter().map(|path| (AUDIT.to_owned(), path)).collect();
         for (digest, path) in &self.archives {
             let user = self.state.bundles.iter().find(|it| it.archives().any(|it| it == *digest));
-            let name = ArchiveName::new(user.map_or("", |it| &it.name), *digest);
-            files.push((name.to_string(), path));
+            let name = match user {
+                Some(user) if user.layers.iter().any(|it| it.digest == *digest) => {
+                    format!("{digest}.layer")
+                }
+                _ => ArchiveName::new(user.map_or("", |it| &it.name), *digest).to_string(),
+            };
+            files.push((name, path));
         }
         for (name, path) in files {
             packing.file(&name, Mode::FILE, Box::new(FileContent(path.clone())))?;
@@ -153,8 +159,9 @@ impl Backup {
     /// Fails at the end if the bytes do not have the digest.
     pub fn copy_archive(&self, digest: Digest, to: &mut impl Write) -> Result<(), BackupError> {
         let damaged = |why| BackupError::Damaged(format!("the archive {} {why}", digest.short()));
-        let ending = format!("{digest}.zip");
-        let entry = self.zip.entries().iter().find(|it| it.path.as_str().ends_with(&ending));
+        let endings = [format!("{digest}.zip"), format!("{digest}.layer")];
+        let is_meant = |it: &&Entry| endings.iter().any(|end| it.path.as_str().ends_with(end));
+        let entry = self.zip.entries().iter().find(is_meant);
         let mut reader = self.zip.open_entry(entry.ok_or_else(|| damaged("is missing"))?)?;
         let (mut chunk, mut hasher) = (vec![0; CHUNK_BYTES], Sha256::new());
         loop {
@@ -224,6 +231,7 @@ fn state_of_conductr(zip: &Zip) -> Result<SavedState, BackupError> {
             is_job: false,
             secrets: Vec::new(),
             volumes: Vec::new(),
+            layers: Vec::new(),
         })
     };
     let bundles = listed.iter().map(saved).collect::<Option<_>>();

@@ -14,6 +14,7 @@ mod contexts;
 mod error;
 #[cfg(any(test, feature = "fake"))]
 pub mod fake;
+mod images;
 mod keys;
 mod plugins;
 mod registry_logins;

@@ -4,22 +4,22 @@
 //! image is fetched once, and can be used again without a network.
 
 use std::fs;
-use std::io;
+use std::io::{self, Read as _, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use conduct_model::{Digest, is_tag};
+use conduct_api::{ImagePart, ImageSource, RegistryLogin};
+use conduct_model::{Blob, Digest, is_tag};
 pub use conduct_model::{HUB, ImageName, ImageNameError, registry_name};
-use reqwest::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, WWW_AUTHENTICATE};
+use reqwest::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, RANGE, WWW_AUTHENTICATE};
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
-use tempfile::NamedTempFile;
 
-use crate::client::Answer;
+use crate::client::{Answer, Client};
 use crate::error::ClientError;
 use crate::target::Credentials;
-use crate::transfer::{ByteCounter, FILE_BYTES_MAX, file_body, is_plain_loopback, save};
+use crate::transfer::{ByteCounter, FILE_ANSWER_MAX, PIECE_BYTES, file_body, is_plain_loopback};
 use crate::web::{Web, location, parse_url, successful};
 
 /// With this user name, Docker marks a password that is an OAuth 2 refresh token.
@@ -32,7 +32,8 @@ const BUNDLE_LAYER: &str = "application/vnd.conduct.bundle.layer.v1+zip";
 /// What `docker compose publish` pushes.
 const COMPOSE_LAYER: &str = "application/vnd.docker.compose.file+yaml";
 
-const MANIFEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// Also of the configuration of an image.
+pub const MANIFEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 const LAYERS_MAX: usize = 512;
 /// A list of images may contain lists.
 const LIST_DEPTH_MAX: usize = 3;
@@ -120,9 +121,9 @@ impl ImageCache {
     }
 
     /// Blobs get their names when they are complete, so the size proves enough.
-    fn has(&self, blob: &Descriptor) -> bool {
+    fn has(&self, blob: Blob) -> bool {
         let metadata = fs::metadata(self.blob(blob.digest));
-        metadata.is_ok_and(|it| it.is_file() && it.len() == blob.size)
+        metadata.is_ok_and(|it| it.is_file() && it.len() == blob.bytes)
     }
 
     fn read(&self, digest: Digest) -> Option<Vec<u8>> {
@@ -130,25 +131,21 @@ impl ImageCache {
         (Digest::of(&bytes) == digest).then_some(bytes)
     }
 
-    /// A file for a blob that is not complete yet.
-    fn begin(&self) -> Result<NamedTempFile, ClientError> {
-        let folder = self.folder.join("blobs");
-        fs::create_dir_all(&folder).map_err(unwritable(&folder))?;
-        let mut builder = tempfile::Builder::new();
-        let file = builder.prefix(".fetching-").tempfile_in(&folder);
-        file.map_err(unwritable(&folder))
-    }
-
-    fn keep(&self, file: NamedTempFile, digest: Digest) -> Result<(), ClientError> {
-        let path = self.blob(digest);
-        let kept = file.persist(&path).map_err(|error| error.error);
-        kept.map(drop).map_err(unwritable(&path))
+    fn write(&self, bytes: &[u8]) -> Result<(), ClientError> {
+        let (folder, path) = (self.folder.join("blobs"), self.blob(Digest::of(bytes)));
+        let write = || {
+            fs::create_dir_all(&folder)?;
+            let mut file = tempfile::Builder::new().prefix(".fetching-").tempfile_in(&folder)?;
+            file.write_all(bytes)?;
+            Ok(file.persist(&path).map(drop)?)
+        };
+        write().map_err(unwritable(&path))
     }
 
     /// Where it is written what a name meant last.
     fn name(&self, image: &ImageName) -> PathBuf {
         let name = Digest::of(image.to_string().as_bytes());
-        self.folder.join("names").join(format!("{name}.json"))
+        self.folder.join("names").join(name.to_string())
     }
 }
 
@@ -177,19 +174,28 @@ fn parsed<T: serde::de::DeserializeOwned>(
 pub struct Pull<'a> {
     image: &'a ImageName,
     cache: &'a ImageCache,
-    /// `None` when only the cache may be used.
-    registry: Option<Registry>,
+    way: Way<'a>,
 }
 
-/// An image of which all parts are in the cache.
+#[derive(Debug)]
+enum Way<'a> {
+    /// Only the cache may be used.
+    Offline,
+    Registry(Box<Registry>),
+    /// A node reads manifests and configurations.
+    Cluster(&'a Client, ImageSource),
+}
+
+/// An image for one platform. Its manifest and its configuration are in the cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pulled {
-    /// Digest of the manifest for the wanted platform.
+    /// Digest of the manifest.
     pub digest: Digest,
     pub content: Content,
+    pub config: Digest,
+    pub layers: Vec<Blob>,
     tag: String,
     manifest: Descriptor,
-    blobs: Vec<Digest>,
 }
 
 /// What a name in a registry stands for. The digests are those of [`ImageCache::blob`].
@@ -207,20 +213,57 @@ impl<'a> Pull<'a> {
         cache: &'a ImageCache,
         credentials: Option<Credentials>,
     ) -> Result<Pull<'a>, ClientError> {
-        Ok(Pull { image, cache, registry: Some(Registry::for_image(image, credentials)?) })
+        let registry = Registry::for_image(image, credentials)?;
+        Ok(Pull { image, cache, way: Way::Registry(Box::new(registry)) })
     }
 
     /// Uses only what was fetched before.
     pub fn offline(image: &'a ImageName, cache: &'a ImageCache) -> Pull<'a> {
-        Pull { image, cache, registry: None }
+        Pull { image, cache, way: Way::Offline }
     }
 
+    /// For an image that was pushed to a node, or whose registry only nodes reach. It gets no layers.
+    pub fn through(
+        cluster: &'a Client,
+        (image, source): (&'a ImageName, ImageSource),
+        cache: &'a ImageCache,
+    ) -> Pull<'a> {
+        Pull { image, cache, way: Way::Cluster(cluster, source) }
+    }
+
+    /// Gets the image with its layers.
     pub async fn run(
         &self,
         platform: &Platform,
         counter: &ByteCounter,
     ) -> Result<Pulled, ClientError> {
-        let (mut manifest, mut bytes) = self.named().await?;
+        let pulled = self.descend(self.named().await?, platform).await?;
+        for layer in &pulled.layers {
+            self.fetch_layer(*layer, counter).await?;
+        }
+        Ok(pulled)
+    }
+
+    /// Gets the image without its layers, for each of the platforms that it is made for. The tag is
+    /// resolved once for all.
+    pub async fn resolve(&self, platforms: &[Platform]) -> Result<Vec<Pulled>, ClientError> {
+        let (named, mut found, mut misfit) = (self.named().await?, Vec::new(), None);
+        for platform in platforms {
+            match self.descend(named.clone(), platform).await {
+                Ok(pulled) if found.contains(&pulled) => {}
+                Ok(pulled) => found.push(pulled),
+                Err(error @ ClientError::Image { .. }) => misfit = Some(error),
+                Err(error) => return Err(error),
+            }
+        }
+        misfit.filter(|_| found.is_empty()).map_or(Ok(found), Err)
+    }
+
+    async fn descend(
+        &self,
+        (mut manifest, mut bytes): (Descriptor, Vec<u8>),
+        platform: &Platform,
+    ) -> Result<Pulled, ClientError> {
         let mut depth = 0;
         while is_list(&manifest, &bytes) {
             depth += 1;
@@ -229,13 +272,7 @@ impl<'a> Pull<'a> {
             }
             let list: List = parsed(&bytes, "a list of images")?;
             manifest = choose(self.image, &list, platform)?;
-            bytes = match self.cache.read(manifest.digest) {
-                Some(bytes) => bytes,
-                None => {
-                    let reference = format!("sha256:{}", manifest.digest);
-                    self.fetch_manifest(&reference, Some(manifest.digest)).await?.1
-                }
-            };
+            bytes = self.fetch_text(ImagePart::Manifest(manifest.digest)).await?;
         }
         let Manifest { config, layers } = parsed(&bytes, "a manifest")?;
         if layers.len() > LAYERS_MAX {
@@ -252,100 +289,117 @@ impl<'a> Pull<'a> {
             }
             _ => Content::Image,
         };
-        let mut blobs = vec![manifest.digest];
-        for blob in std::iter::once(&config).chain(&layers) {
-            if !self.cache.has(blob) {
-                self.fetch_blob(blob, counter).await?;
-            }
-            blobs.push(blob.digest);
-        }
-        // An image may have the same layer twice.
-        blobs.sort_unstable();
-        blobs.dedup();
+        self.fetch_text(ImagePart::Blob(config.digest)).await?;
         Ok(Pulled {
             digest: manifest.digest,
             content,
+            config: config.digest,
+            layers: layers.iter().map(|it| Blob { digest: it.digest, bytes: it.size }).collect(),
             tag: self.image.tag.clone(),
             manifest,
-            blobs,
         })
     }
 
-    fn registry(&self) -> Result<&Registry, ClientError> {
-        let absent = || unusable(self.image, "it was never fetched, and --offline forbids to");
-        self.registry.as_ref().ok_or_else(absent)
+    fn never_fetched(&self) -> ClientError {
+        let why = "it was never fetched, and --offline forbids to".to_owned();
+        ClientError::ImageMissing { image: self.image.to_string(), why }
     }
 
     /// What the image's name means: a manifest or a list of them.
     async fn named(&self) -> Result<(Descriptor, Vec<u8>), ClientError> {
         let path = self.cache.name(self.image);
-        // A tag may mean another image by now; a digest never does.
-        if self.registry.is_none() || self.image.digest.is_some() {
-            let known = fs::read(&path).ok();
-            let known: Option<Descriptor> =
-                known.and_then(|text| serde_json::from_slice(&text).ok());
-            let bytes = known.as_ref().and_then(|it| self.cache.read(it.digest));
-            if let Some(known) = known.zip(bytes) {
-                return Ok(known);
+        let last = fs::read_to_string(&path).ok().and_then(|text| text.parse().ok());
+        let known = match &self.way {
+            _ if self.image.digest.is_some() => self.image.digest,
+            Way::Offline => last,
+            // Registries do not count this question as a pull. An error comes again below.
+            Way::Registry(registry) if last.is_some() => {
+                match registry.digest(&self.image.tag).await {
+                    Err(error) if error.is_connection() => return Err(error),
+                    digest => digest.ok(),
+                }
             }
-        }
-        let reference = match &self.image.digest {
-            Some(digest) => format!("sha256:{digest}"),
-            None => self.image.tag.clone(),
+            Way::Registry(_) | Way::Cluster(..) => None,
         };
-        let fetched = self.fetch_manifest(&reference, self.image.digest).await;
-        let fetched = fetched.map_err(|error| match error {
-            ClientError::Image { image, why } if self.registry.is_none() => {
-                ClientError::ImageMissing { image, why }
-            }
-            error if error.status() == Some(404) => {
+        let fetched = self.fetch_text(known.map_or(ImagePart::Named, ImagePart::Manifest)).await;
+        let bytes = fetched.map_err(|error| match error.status() {
+            Some(404) => {
                 let why = "the registry has no such image".to_owned();
                 ClientError::ImageMissing { image: self.image.to_string(), why }
             }
-            error => error,
+            _ => error,
         })?;
-        let text = serde_json::to_vec(&fetched.0).expect("texts and numbers are JSON");
+        let (digest, size) = (Digest::of(&bytes), bytes.len() as u64);
         fs::create_dir_all(self.cache.folder.join("names"))
-            .and_then(|()| fs::write(&path, text))
+            .and_then(|()| fs::write(&path, digest.to_string()))
             .map_err(unwritable(&path))?;
-        Ok(fetched)
+        let media_type = media_type_of(&bytes);
+        Ok((Descriptor { media_type, digest, size, platform: None }, bytes))
     }
 
-    async fn fetch_manifest(
-        &self,
-        reference: &str,
-        expected: Option<Digest>,
-    ) -> Result<(Descriptor, Vec<u8>), ClientError> {
-        let path = format!("manifests/{reference}");
-        let accept = [LISTS, MANIFESTS].concat().join(", ");
-        let mut answer = self.registry()?.get(&path, &accept).await?;
+    /// A manifest or a configuration.
+    async fn fetch_text(&self, part: ImagePart) -> Result<Vec<u8>, ClientError> {
+        let expected = part.digest();
+        if let Some(bytes) = expected.and_then(|it| self.cache.read(it)) {
+            return Ok(bytes);
+        }
+        let mut answer = match &self.way {
+            Way::Offline => return Err(self.never_fetched()),
+            Way::Registry(registry) => registry.open(self.image, part, 0).await?,
+            Way::Cluster(client, source) => client.image_part(source, part).await?,
+        };
         answer.limits.answer_bytes = MANIFEST_BYTES_MAX;
-        let media_type = answer.content_type();
         let bytes = answer.bytes().await?.to_vec();
         let digest = Digest::of(&bytes);
         self.check(&self.image.to_string(), expected.unwrap_or(digest), digest)?;
-        let file = self.cache.begin()?;
-        fs::write(file.path(), &bytes).map_err(unwritable(file.path()))?;
-        self.cache.keep(file, digest)?;
-        let descriptor =
-            Descriptor { media_type, digest, size: bytes.len() as u64, platform: None };
-        Ok((descriptor, bytes))
+        self.cache.write(&bytes)?;
+        Ok(bytes)
     }
 
-    async fn fetch_blob(
+    /// Goes on where an earlier try has stopped. Returns the file in the cache.
+    pub async fn fetch_layer(
         &self,
-        blob: &Descriptor,
+        layer: Blob,
         counter: &ByteCounter,
-    ) -> Result<(), ClientError> {
-        let path = format!("blobs/sha256:{}", blob.digest);
-        let answer = self.registry()?.get(&path, "*/*").await?;
-        let file = self.cache.begin()?;
-        let mut hash = Sha256::new();
-        let mut read = |piece: &[u8]| hash.update(piece);
-        save(answer, file.path(), blob.size.min(FILE_BYTES_MAX), counter, &mut read).await?;
+    ) -> Result<PathBuf, ClientError> {
+        let path = self.cache.blob(layer.digest);
+        if self.cache.has(layer) {
+            return Ok(path);
+        }
+        let Way::Registry(registry) = &self.way else { return Err(self.never_fetched()) };
+        let (part, mut hash) = (path.with_extension("part"), Sha256::new());
+        let mut open = || {
+            let mut file = fs::File::options().read(true).append(true).create(true).open(&part)?;
+            // Another command may fetch the same layer.
+            file.lock()?;
+            let (mut piece, mut bytes) = (vec![0; PIECE_BYTES], 0);
+            while let count @ 1.. = file.read(&mut piece)? {
+                hash.update(&piece[..count]);
+                bytes += count as u64;
+            }
+            Ok((file, bytes))
+        };
+        let (mut file, offset) = open().map_err(unwritable(&part))?;
+        if self.cache.has(layer) {
+            return Ok(path);
+        }
+        let mut room = layer.bytes.saturating_sub(offset);
+        let write = |piece: &[u8]| {
+            room = room.checked_sub(piece.len() as u64).ok_or(io::ErrorKind::FileTooLarge)?;
+            hash.update(piece);
+            counter.add(piece.len());
+            file.write_all(piece)
+        };
+        if offset < layer.bytes {
+            registry
+                .read(self.image, ImagePart::Blob(layer.digest), offset, (&part, write))
+                .await?;
+        }
         let actual = Digest::from_bytes(hash.finalize().into());
-        self.check(&format!("a layer of {}", self.image), blob.digest, actual)?;
-        self.cache.keep(file, blob.digest)
+        let checked = self.check(&format!("a layer of {}", self.image), layer.digest, actual);
+        if checked.is_ok() { fs::rename(&part, &path) } else { fs::remove_file(&part) }
+            .map_err(unwritable(&part))?;
+        checked.map(|()| path)
     }
 
     fn check(&self, what: &str, expected: Digest, actual: Digest) -> Result<(), ClientError> {
@@ -358,6 +412,33 @@ impl<'a> Pull<'a> {
             actual: actual.to_string(),
         })
     }
+}
+
+/// Early tools wrote no type into their manifests.
+pub fn media_type_of(manifest: &[u8]) -> String {
+    let json: serde_json::Value = serde_json::from_slice(manifest).unwrap_or_default();
+    let usual = if json["manifests"].is_array() { LISTS[0] } else { MANIFESTS[0] };
+    json["mediaType"].as_str().unwrap_or(usual).to_owned()
+}
+
+/// Writes a part of an image to `out`, from `offset` on. Its digest is not checked.
+pub async fn read_part(
+    ImageSource { image, login }: ImageSource,
+    (part, offset): (ImagePart, u64),
+    out: &mut impl Write,
+) -> Result<(), ClientError> {
+    let name = image
+        .parse()
+        .map_err(|why: ImageNameError| ClientError::Image { image, why: why.to_string() })?;
+    let login =
+        login.map(|RegistryLogin { username, password }| Credentials { username, password });
+    let out = (Path::new("the output"), |piece: &[u8]| out.write_all(piece));
+    Registry::for_image(&name, login)?.read(&name, part, offset, out).await
+}
+
+/// Whether a name leads to the machine that uses it.
+pub fn is_on_loopback(image: &ImageName) -> bool {
+    api_url(&image.registry).starts_with("http://")
 }
 
 fn is_list(manifest: &Descriptor, bytes: &[u8]) -> bool {
@@ -399,8 +480,10 @@ impl Pulled {
     pub fn lay_out(&self, cache: &ImageCache, folder: &Path) -> Result<(), ClientError> {
         let to = folder.join("blobs").join("sha256");
         fs::create_dir_all(&to).map_err(unwritable(&to))?;
-        for digest in &self.blobs {
-            let (from, to) = (cache.blob(*digest), to.join(digest.to_string()));
+        // An image may have the same layer twice.
+        let blobs = self.layers.iter().map(|it| it.digest).chain([self.digest, self.config]);
+        for digest in blobs.collect::<std::collections::BTreeSet<_>>() {
+            let (from, to) = (cache.blob(digest), to.join(digest.to_string()));
             fs::hard_link(&from, &to)
                 .or_else(|_| fs::copy(&from, &to).map(drop))
                 .map_err(unwritable(&to))?;
@@ -452,7 +535,7 @@ impl Push<'_> {
             registry.answer(registry.web.send(upload.body(CONFIG)).await?).await?;
         }
         if let Some(upload) = registry.begin_upload(self.digest).await? {
-            let body = file_body(self.path, self.bytes, counter).await?;
+            let body = file_body(self.path, 0..self.bytes, counter).await?;
             let upload = upload.header(CONTENT_LENGTH, self.bytes).body(body);
             registry.answer(registry.web.upload(upload, counter).await?).await?;
         }
@@ -513,16 +596,7 @@ pub async fn digest(
     image: &ImageName,
     credentials: Option<Credentials>,
 ) -> Result<Digest, ClientError> {
-    let registry = Registry::for_image(image, credentials)?;
-    let (path, accept) =
-        (format!("manifests/{}", image.tag), [LISTS, MANIFESTS].concat().join(", "));
-    let request = registry.request(Method::HEAD, &path)?.header(ACCEPT, &accept);
-    let answer = registry.answer(registry.send(request).await?).await?;
-    let named = answer.response.headers().get("docker-content-digest");
-    match named.and_then(|it| it.to_str().ok()?.strip_prefix("sha256:")?.parse().ok()) {
-        Some(digest) => Ok(digest),
-        None => Ok(Digest::of(&registry.get(&path, &accept).await?.bytes().await?)),
-    }
+    Registry::for_image(image, credentials)?.digest(&image.tag).await
 }
 
 /// Fails with [`ClientError::ImageHidden`] if the registry refuses the login.
@@ -620,6 +694,56 @@ impl Registry {
     async fn get(&self, path: &str, accept: &str) -> Result<Answer, ClientError> {
         let request = self.request(Method::GET, path)?.header(ACCEPT, accept);
         self.answer(self.send(request).await?).await
+    }
+
+    async fn digest(&self, tag: &str) -> Result<Digest, ClientError> {
+        let (path, accept) = (format!("manifests/{tag}"), [LISTS, MANIFESTS].concat().join(", "));
+        let request = self.request(Method::HEAD, &path)?.header(ACCEPT, &accept);
+        let answer = self.answer(self.send(request).await?).await?;
+        let named = answer.response.headers().get("docker-content-digest");
+        match named.and_then(|it| it.to_str().ok()?.strip_prefix("sha256:")?.parse().ok()) {
+            Some(digest) => Ok(digest),
+            None => Ok(Digest::of(&self.get(&path, &accept).await?.bytes().await?)),
+        }
+    }
+
+    /// A registry may ignore `offset`.
+    async fn open(
+        &self,
+        image: &ImageName,
+        part: ImagePart,
+        offset: u64,
+    ) -> Result<Answer, ClientError> {
+        let manifests = [LISTS, MANIFESTS].concat().join(", ");
+        let (path, accept) = match part {
+            ImagePart::Named => (format!("manifests/{}", image.tag), &*manifests),
+            ImagePart::Manifest(digest) => (format!("manifests/sha256:{digest}"), &*manifests),
+            ImagePart::Blob(digest) => (format!("blobs/sha256:{digest}"), "*/*"),
+        };
+        let mut request = self.request(Method::GET, &path)?.header(ACCEPT, accept);
+        if offset > 0 {
+            request = request.header(RANGE, format!("bytes={offset}-"));
+        }
+        self.answer(self.send(request).await?).await
+    }
+
+    /// `file` names in errors where the bytes go.
+    async fn read(
+        &self,
+        image: &ImageName,
+        part: ImagePart,
+        offset: u64,
+        (file, mut write): (&Path, impl FnMut(&[u8]) -> io::Result<()>),
+    ) -> Result<(), ClientError> {
+        let mut answer = self.open(image, part, offset).await?;
+        let is_whole = answer.response.status() != StatusCode::PARTIAL_CONTENT;
+        let mut surplus = if is_whole { offset } else { 0 };
+        while let Some(piece) = answer.piece(FILE_ANSWER_MAX).await? {
+            let skipped = surplus.min(piece.len() as u64);
+            surplus -= skipped;
+            write(&piece[skipped as usize..]).map_err(unwritable(file))?;
+        }
+        Ok(())
     }
 
     /// The request that uploads a blob, without its body. `None` if the registry has the blob.

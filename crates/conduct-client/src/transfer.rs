@@ -1,5 +1,7 @@
 //! Files on their way: bundles to a cluster, and files from the web.
 
+use std::io::SeekFrom;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +11,7 @@ use conduct_api::{Accepted, paths};
 use futures_util::StreamExt as _;
 use reqwest::{Body, Method, multipart};
 use tokio::fs::{File, OpenOptions};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 use tokio_util::io::ReaderStream;
 
@@ -95,7 +97,7 @@ impl Upload {
                     form.part(name, multipart::Part::text(text).file_name(file_name))
                 }
                 Part::File { name, file_name, path, bytes } => {
-                    let body = file_body(&path, bytes, counter).await?;
+                    let body = file_body(&path, 0..bytes, counter).await?;
                     let part = multipart::Part::stream_with_length(body, bytes);
                     form.part(name, part.file_name(file_name))
                 }
@@ -105,16 +107,17 @@ impl Upload {
     }
 }
 
-/// The first `bytes` of a file as the body of a request.
+/// A part of a file as the body of a request.
 pub(crate) async fn file_body(
     path: &Path,
-    bytes: u64,
+    bytes: Range<u64>,
     counter: &ByteCounter,
 ) -> Result<Body, ClientError> {
     let failed = |source| ClientError::File { path: path.to_owned(), action: "read", source };
-    let file = File::open(path).await.map_err(failed)?;
+    let mut file = File::open(path).await.map_err(failed)?;
+    file.seek(SeekFrom::Start(bytes.start)).await.map_err(failed)?;
     let counter = counter.clone();
-    let pieces = ReaderStream::with_capacity(file.take(bytes), PIECE_BYTES);
+    let pieces = ReaderStream::with_capacity(file.take(bytes.end - bytes.start), PIECE_BYTES);
     Ok(Body::wrap_stream(pieces.inspect(move |piece| {
         counter.add(piece.as_ref().map_or(0, bytes::Bytes::len));
     })))

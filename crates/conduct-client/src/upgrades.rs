@@ -45,7 +45,7 @@ impl Client {
         let path = self.path(paths::UPGRADE, node)?;
         let answer = self.send_with(&Method::POST, &path, |builder| async move {
             let rest = match file {
-                Some(file) => file_body(file, request.file_bytes(), counter).await,
+                Some(file) => file_body(file, 0..request.file_bytes(), counter).await,
                 None => Ok(Body::from("")),
             };
             let rest = BodyDataStream::new(rest.map_err(Failed::Request)?);

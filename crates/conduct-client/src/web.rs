@@ -1,14 +1,14 @@
 //! Requests to servers outside the cluster: file servers, object storage and registries.
 //!
 //! Redirects are followed here and not by the HTTP library, so that one rule covers every kind of
-//! credential: no header but `Accept` and no body reaches another origin than the first.
+//! credential: no header but `Accept` and `Range`, and no body, reaches another origin than the first.
 
 use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use reqwest::header::{ACCEPT, CONTENT_LENGTH, LOCATION};
+use reqwest::header::{ACCEPT, CONTENT_LENGTH, LOCATION, RANGE};
 use reqwest::{Method, Request, RequestBuilder, Response, Url, redirect};
 
 use crate::client::{Answer, Limits, http_builder};
@@ -113,7 +113,7 @@ impl Web {
     ) -> Result<Response, ClientError> {
         let failed = |source| ClientError::File { path: path.to_owned(), action: "read", source };
         let bytes = tokio::fs::metadata(path).await.map_err(failed)?.len();
-        let body = file_body(path, bytes, sent).await?;
+        let body = file_body(path, 0..bytes, sent).await?;
         self.upload(request.header(CONTENT_LENGTH, bytes).body(body), sent).await
     }
 
@@ -152,8 +152,9 @@ fn redirected(mut request: Request, to: Url) -> Result<Request, String> {
         return Err(format!("redirected to {}, which is not encrypted", public_url(to.as_str())));
     }
     if request.url().origin() != to.origin() {
-        let accept = request.headers_mut().remove(ACCEPT);
-        *request.headers_mut() = accept.into_iter().map(|value| (ACCEPT, value)).collect();
+        let kept =
+            [ACCEPT, RANGE].map(|name| Some((name.clone(), request.headers_mut().remove(name)?)));
+        *request.headers_mut() = kept.into_iter().flatten().collect();
     }
     *request.url_mut() = to;
     Ok(request)

@@ -1,5 +1,5 @@
 //! Makes one document of several Compose files: replaces variables, rewrites short forms as long ones,
-//! follows `extends`, and merges.
+//! follows `include` and `extends`, and merges.
 
 use std::path::Path;
 
@@ -12,9 +12,10 @@ use crate::yaml::{
     required, text,
 };
 
-const EXTENDS_DEPTH_MAX: usize = 16;
+/// For `extends`, and for `include`.
+const DEPTH_MAX: usize = 16;
 /// For errors, and for warnings.
-const SHOWN_PROBLEMS_MAX: usize = 50;
+const SHOWN_PROBLEMS_MAX: usize = 200;
 
 /// Errors and warnings. Reading goes on after an error, to show all of them at once.
 #[derive(Debug, Default)]
@@ -82,6 +83,8 @@ pub struct Reader {
     pub folder: Folder,
     pub variables: Variables,
     pub problems: Problems,
+    /// Services get volumes in place of the folders of nodes that they write to.
+    pub folders_as_volumes: bool,
     pub(crate) budget: Budget,
 }
 
@@ -95,18 +98,84 @@ impl Reader {
 
     /// Later files override earlier ones.
     pub(crate) fn merge_files(&mut self, files: &[Value]) -> Parsed<Value> {
+        self.merge_in(Path::new(""), files, 0)
+    }
+
+    /// Paths in the files begin at `folder`, which is relative to the project.
+    fn merge_in(&mut self, folder: &Path, files: &[Value], depth: usize) -> Parsed<Value> {
         let mut document = Value::null();
         for file in files {
             let file = self.interpolate(file)?;
             let mut extended = file.clone();
+            for entry in items(extended.remove(&["include"]).as_ref()) {
+                merge(&mut document, &self.include(&wrap(entry, "path"), folder, depth)?, "");
+            }
             for (name, service) in
                 entries(file.get("services")).filter(|it| !it.0.starts_with(DISCARD))
             {
-                extended.set(&["services", name], self.extend(service, &file, Path::new(""), 0)?);
+                extended.set(&["services", name], self.extend(service, &file, folder, 0)?);
+            }
+            for section in ["configs", "secrets"] {
+                for (name, declared) in entries(file.get(section)) {
+                    extended.set(&[section, name], rebase(declared.clone(), "file", folder)?);
+                }
             }
             merge(&mut document, &extended, "");
         }
         Ok(yaml::canonical(&document))
+    }
+
+    /// Another project, with its own folder and its own defaults for variables.
+    fn include(&mut self, entry: &Value, folder: &Path, depth: usize) -> Parsed<Value> {
+        if depth == DEPTH_MAX {
+            return Err(Mistake::at(
+                entry,
+                format_args!("include forms a circle, or has more than {depth} steps"),
+            ));
+        }
+        self.problems.check_keys(entry, &["env_file", "path", "project_directory"], &[]);
+        let at = |path: &Value| {
+            Parsed::Ok(derived(path, folder.join(path.as_str()?).display().to_string()))
+        };
+        let all = |key| items(entry.get(key)).iter().map(at).collect::<Parsed<Vec<_>>>();
+        let (paths, mut env_files) = (all("path")?, all("env_file")?);
+        let first = paths.first().ok_or_else(|| Mistake::at(entry, "path is missing"))?.as_str()?;
+        let own = match field(entry, "project_directory") {
+            Some(path) => folder.join(path.as_str()?),
+            None => Path::new(first).parent().unwrap_or(folder).to_owned(),
+        };
+        let default = derived(entry, own.join(".env").display().to_string());
+        if env_files.is_empty()
+            && self.folder.find(&default)?.is_some_and(|it| self.folder.is_file(&it))
+        {
+            env_files.push(default);
+        }
+        let (outer, mut inner) = (self.variables.values.clone(), Environment::new());
+        env_files.iter().try_for_each(|it| self.read_variables(it, false, &mut inner))?;
+        inner.extend(outer.clone());
+        self.variables.values = inner;
+        let files = paths.iter().map(|it| self.parse(it.as_str()?, &self.folder.read_text(it)?));
+        let files = files.collect::<Parsed<Vec<_>>>()?;
+        let mut document = self.merge_in(&own, &files, depth + 1)?;
+        for (name, service) in entries(document.clone().get("services")) {
+            for (variable, _) in entries(service.get("environment")).filter(|it| it.1.is_null()) {
+                if let Some(value) = self.variables.values.get(variable) {
+                    document.set(&["services", name, "environment", variable], value.as_str());
+                }
+            }
+        }
+        self.variables.values = outer;
+        document.remove(&["name"]);
+        Ok(document)
+    }
+
+    fn read_variables(&mut self, path: &Value, is_raw: bool, all: &mut Environment) -> Parsed<()> {
+        let (name, content) = (path.as_str()?, self.folder.read_text(path)?);
+        self.budget.spend(content.len(), path.span())?;
+        let read = self.variables.read_file(&content, is_raw, all);
+        read.map_err(|error| Mistake::at(path, format_args!("{name}:{error}")))?;
+        self.warn_of_missing_variables(path);
+        Ok(())
     }
 
     pub fn interpolate(&mut self, value: &Value) -> Parsed<Value> {
@@ -133,11 +202,11 @@ impl Reader {
         depth: usize,
     ) -> Parsed<Value> {
         self.budget.spend_on(service, 0, service.span())?;
-        let mut service = long_form(service, folder)?;
+        let mut service = long_form(service, folder, &mut self.problems)?;
         let Some(extends) = service.remove(&["extends"]) else {
             return Ok(service);
         };
-        if depth == EXTENDS_DEPTH_MAX {
+        if depth == DEPTH_MAX {
             let message = format!("extends forms a circle, or has more than {depth} steps");
             return Err(Mistake::at(&extends, message));
         }
@@ -169,12 +238,7 @@ impl Reader {
             if flag(file, "required")? == Some(false) && self.folder.find(path)?.is_none() {
                 continue;
             }
-            let (name, content) = (path.as_str()?, self.folder.read_text(path)?);
-            self.budget.spend(content.len(), path.span())?;
-            let read =
-                self.variables.read_file(&content, text(file, "format")? == Some("raw"), &mut all);
-            read.map_err(|error| Mistake::at(path, format_args!("{name}:{error}")))?;
-            self.warn_of_missing_variables(path);
+            self.read_variables(path, text(file, "format")? == Some("raw"), &mut all)?;
         }
         let own = service.remove(&["environment"]);
         self.assign(own.as_ref(), &mut all)?;
@@ -234,14 +298,14 @@ fn merge(base: &mut Value, over: &Value, key: &str) {
 
 /// Gives each key one form, so that files which use different forms can be merged. Paths become
 /// relative to the project.
-fn long_form(service: &Value, folder: &Path) -> Parsed<Value> {
+fn long_form(service: &Value, folder: &Path, problems: &mut Problems) -> Parsed<Value> {
     let mut long = derived(service, Value::object());
     if !service.is_null() {
         service.as_object().map_err(|it| it.named("a service"))?;
     }
     let with_path = |value: &Value, key| rebase(wrap(value, key), key, folder);
     for (key, value) in entries(Some(service)) {
-        let each = |change: &dyn Fn(&Value) -> Parsed<Value>| {
+        let each = |change: &mut dyn FnMut(&Value) -> Parsed<Value>| {
             items(Some(value)).iter().map(change).collect::<Parsed<Vec<_>>>().map(Value::from)
         };
         let changed = match key {
@@ -251,21 +315,25 @@ fn long_form(service: &Value, folder: &Path) -> Parsed<Value> {
             }
             "extra_hosts" => pairs(value, &['=', ':'])?,
             "extends" => rebase(wrap(value, "service"), "file", folder)?,
-            "env_file" => each(&|it| with_path(it, "path"))?,
-            "secrets" | "configs" => each(&|it| Ok(wrap(it, "source")))?,
-            "dns" | "dns_search" | "tmpfs" => each(&|it| Ok(it.clone()))?,
-            "volumes" => each(&|it| long_volume(it, folder))?,
+            "env_file" => each(&mut |it| with_path(it, "path"))?,
+            "secrets" | "configs" => each(&mut |it| Ok(wrap(it, "source")))?,
+            "dns" | "dns_search" | "tmpfs" => each(&mut |it| Ok(it.clone()))?,
+            "volumes" => each(&mut |it| long_volume(it, folder, problems))?,
             "x-conduct" if text(value, "bundle")?.is_some_and(|it| it.starts_with('.')) => {
                 with_path(value, "bundle")?
             }
             "build" => {
-                let mut build = with_path(value, "context")?;
-                for key in ["args", "labels"] {
+                let mut build = wrap(value, "context");
+                if field(&build, "context").is_none() && folder != Path::new("") {
+                    build.set(&["context"], derived(value, "."));
+                }
+                for key in ["additional_contexts", "args", "extra_hosts", "labels", "ssh"] {
+                    let separators = if key == "extra_hosts" { &['=', ':'][..] } else { &['='] };
                     if let Some(value) = field(value, key) {
-                        build.set(&[key], pairs(value, &['='])?);
+                        build.set(&[key], pairs(value, separators)?);
                     }
                 }
-                build
+                rebase(build, "context", folder)?
             }
             _ => value.clone(),
         };
@@ -293,7 +361,7 @@ fn rebase(mut value: Value, key: &str, folder: &Path) -> Parsed<Value> {
 }
 
 /// A list of `NAME=VALUE` and `NAME` becomes a mapping.
-fn pairs(value: &Value, separators: &[char]) -> Parsed<Value> {
+pub(crate) fn pairs(value: &Value, separators: &[char]) -> Parsed<Value> {
     let Kind::List(items) = value.kind() else {
         return Ok(derived(value, value.as_object()?.clone()));
     };
@@ -309,7 +377,7 @@ fn pairs(value: &Value, separators: &[char]) -> Parsed<Value> {
 }
 
 /// `[SOURCE:]TARGET[:OPTIONS]`
-fn long_volume(volume: &Value, folder: &Path) -> Parsed<Value> {
+fn long_volume(volume: &Value, folder: &Path, problems: &mut Problems) -> Parsed<Value> {
     let mut long = volume.clone();
     if let Kind::String(short) = volume.kind() {
         let mut parts = short.splitn(3, ':');
@@ -324,13 +392,14 @@ fn long_volume(volume: &Value, folder: &Path) -> Parsed<Value> {
         for option in parts.flat_map(|options| options.split(',')) {
             match option {
                 "ro" => long.set(&["read_only"], derived(volume, true)),
-                "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" => {}
-                _ => {
-                    return Err(Mistake::at(
-                        volume,
-                        format!("the option {option} is not supported"),
-                    ));
+                "nocopy" => long.set(&["volume", option], derived(volume, true)),
+                "z" | "Z" => long.set(&["bind", "selinux"], derived(volume, option)),
+                "private" | "rprivate" | "rshared" | "rslave" | "shared" | "slave" => {
+                    long.set(&["bind", "propagation"], derived(volume, option));
                 }
+                "" | "cached" | "consistent" | "delegated" | "rw" => {}
+                _ => problems
+                    .warn(volume, format!("the option {option} has no effect, as in Docker")),
             }
         }
     }

@@ -44,6 +44,8 @@ pub struct Folder {
     pub allowed: Vec<PathBuf>,
     /// The files of secrets, which are left out of mounted folders.
     pub secrets: BTreeSet<PathBuf>,
+    /// What has a volume of its own, and is left out too.
+    pub(crate) data: BTreeSet<PathBuf>,
 }
 
 /// An entry of a configuration's archive.
@@ -64,10 +66,7 @@ impl Folder {
                 Mistake::at(path, message).help("give it a folder with --project-directory")
             );
         };
-        let joined = match Path::new(text).strip_prefix("~").ok().zip(disk.home()) {
-            Some((rest, home)) => home.join(rest),
-            None => base.join(text),
-        };
+        let joined = join(base, text, disk);
         let existing =
             joined.ancestors().find_map(|it| disk.canonicalize(it).ok()).unwrap_or_default();
         self.check_inside(&existing, Path::new(text), path)?;
@@ -94,12 +93,35 @@ impl Folder {
         path.strip_prefix(start).ok()?.to_str()
     }
 
-    /// Whether nothing is there, or a folder with nothing but placeholders.
+    /// Whether nothing is there, or a folder with nothing but placeholders. That may be anywhere, because
+    /// nothing is taken from it.
     pub(crate) fn is_empty(&self, path: &Value) -> Parsed<bool> {
+        let Some((base, disk)) = self.base.as_ref().zip(self.disk) else { return Ok(true) };
         let is_placeholder = |it: &OsString| PLACEHOLDERS.iter().any(|name| it == name);
-        Ok(self.find(path)?.is_none_or(|found| {
-            self.disk().list(&found).is_ok_and(|all| all.iter().all(is_placeholder))
-        }))
+        let joined = join(base, path.as_str()?, disk);
+        let exists = disk.exists(&joined).map_err(unreadable(&joined, path))?;
+        Ok(!exists || disk.list(&joined).is_ok_and(|all| all.iter().all(is_placeholder)))
+    }
+
+    pub(crate) fn is_file(&self, found: &Path) -> bool {
+        self.disk().is_file(found)
+    }
+
+    pub(crate) fn is_empty_file(&self, found: &Path) -> bool {
+        self.disk().read(found, 1).is_ok_and(|it| it.is_empty())
+    }
+
+    /// What does not go with the files of a folder. The history of the project stays here, unlike a
+    /// repository among data.
+    pub(crate) fn left_out(&self, folder: &Path) -> BTreeSet<PathBuf> {
+        let history = self.base.iter().chain(&self.allowed).map(|it| it.join(".git"));
+        self.secrets
+            .iter()
+            .chain(&self.data)
+            .cloned()
+            .chain(history)
+            .filter(|it| it != folder)
+            .collect()
     }
 
     fn disk(&self) -> &dyn Disk {
@@ -150,13 +172,23 @@ impl Folder {
                 let link = real.join(&child);
                 let target = self.disk().canonicalize(&link).map_err(unreadable(&link, path))?;
                 self.check_inside(&target, &link, path)?;
-                if child != ".git" && !self.secrets.contains(&target) {
+                if child != ".git"
+                    && !self.secrets.contains(&target)
+                    && !self.data.contains(&target)
+                {
                     pending.push((target, format!("{name}/{}", child.display())));
                 }
             }
             found.insert(name, Entry::Folder);
         }
         Ok(())
+    }
+}
+
+fn join(base: &Path, path: &str, disk: &dyn Disk) -> PathBuf {
+    match Path::new(path).strip_prefix("~").ok().zip(disk.home()) {
+        Some((rest, home)) => home.join(rest),
+        None => base.join(path),
     }
 }
 

@@ -173,8 +173,7 @@ pub(crate) fn read_setting(
     let setting = if key == "sysctls" {
         for (name, value) in entries(Some(value)) {
             if !name.starts_with("net.") {
-                let help =
-                    "a service can set only net.*; set others on the nodes, in /etc/sysctl.d";
+                let help = "it counts for the whole node; set it on the nodes, in /etc/sysctl.d";
                 return Err(Mistake::unsupported(value, &format!("the sysctl {name}")).help(help));
             } else if value.is_null() {
                 return Err(Mistake::at(value, format_args!("the sysctl {name} needs a value")));
@@ -186,7 +185,7 @@ pub(crate) fn read_setting(
         let is_set = |it: &&Value| !matches!(it.as_str(), Ok("" | "."));
         derived(value, Value::list(items(Some(value)).iter().filter(is_set).cloned()))
     };
-    if setting.as_list().is_ok_and(|it| it.is_empty()) {
+    if items(Some(&setting)).is_empty() || setting.as_object().is_ok_and(|it| it.is_empty()) {
         return Ok(());
     }
     if key != "dns_search" && uses_host_network(definition) {
@@ -199,21 +198,34 @@ pub(crate) fn read_setting(
 
 /// Sets `networking.networks`, and adds the top-level networks that the service uses to `declarations`.
 pub(crate) fn read_networks(
-    definition: &Value,
+    (service, definition): (&str, &Value),
     document: &Value,
     (conf, declarations): (&mut Value, &mut Value),
     problems: &mut Problems,
 ) {
     const DEFAULT: &str = Networking::DEFAULT_NETWORK;
+    if text(definition, "network_mode").is_ok_and(|it| it == Some("none")) {
+        return conf.set(&["networking", "networks", &format!("none-{service}")], "internal");
+    }
     let declared = |key: &str| document.get("networks").and_then(|it| it.get(key));
     let (unnamed, empty) = (derived(definition, Value::null()), mapping(definition, []));
     let mut used: Vec<(&str, &Value)> = entries(definition.get("networks")).collect();
     if used.is_empty() && entries(declared(DEFAULT)).next().is_some() {
         used.push((DEFAULT, &unnamed));
     }
-    let mut kinds = BTreeMap::new();
+    let (mut kinds, mut addresses) = (BTreeMap::new(), Vec::new());
     for (key, usage) in used {
-        problems.check_keys(usage, &["aliases"], &["priority"]);
+        let ignored = [
+            "driver_opts",
+            "gw_priority",
+            "interface_name",
+            "ipv6_address",
+            "link_local_ips",
+            "mac_address",
+            "priority",
+        ];
+        problems.check_keys(usage, &["aliases", "ipv4_address"], &ignored);
+        addresses.extend(field(usage, "ipv4_address").filter(|it| **it != "".into()).cloned());
         if key != DEFAULT && declared(key).is_none() {
             let message = format!("{key} is not declared in the top-level networks");
             problems.add(*Mistake::at(usage, message).0);
@@ -227,6 +239,9 @@ pub(crate) fn read_networks(
             let message = format!("{name} is both an external network and one of the project");
             problems.add(*Mistake::at(usage, message).help("rename that of the project").0);
         }
+    }
+    if let Some(first) = addresses.first() {
+        conf.set(&["networking", "addresses"], derived(first, addresses.clone()));
     }
     if kinds != BTreeMap::from([(DEFAULT, "normal")]) {
         for (name, kind) in kinds {
@@ -244,7 +259,7 @@ fn read_declaration<'d>(
     problems.check_keys(
         network,
         &["attachable", "driver", "external", "internal", "labels", "name"],
-        &["driver_opts", "enable_ipv6", "ipam"],
+        &["driver_opts", "enable_ipv4", "enable_ipv6", "ipam"],
     );
     if let Some(driver) = text(network, "driver")?.filter(|it| !matches!(*it, "bridge" | "overlay"))
     {

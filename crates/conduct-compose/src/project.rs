@@ -7,6 +7,7 @@ use conduct_hocon::Value;
 use conduct_model::{Networking, Transport};
 
 use crate::document::Reader;
+use crate::mounts::{Mounts, lenders, service_of_container};
 use crate::overlay::{Base, overlay};
 use crate::service::{Service, joined_service};
 use crate::sidecars::{find_hosts, move_into_hosts};
@@ -36,7 +37,8 @@ impl Project {
         (profiles, named): (&[String], &[String]),
         reader: &mut Reader,
     ) -> Parsed<Project> {
-        let document = reader.merge_files(files)?;
+        let mut document = reader.merge_files(files)?;
+        simplify_services(&mut document);
         let services = read_services(&name, &document, (profiles, named), reader);
         let services = reader.problems.keep(services).unwrap_or_default();
         let declared = entries(document.get("services")).map(|(name, _)| name.to_owned()).collect();
@@ -93,6 +95,32 @@ fn is_in_name(c: char) -> bool {
     matches!(c, 'a'..='z' | '0'..='9' | '-' | '_')
 }
 
+/// Removes empty texts, which variables without a value leave behind, and names services in place of
+/// their containers.
+fn simplify_services(document: &mut Value) {
+    let original = document.clone();
+    for (name, definition) in entries(original.get("services")) {
+        for (key, value) in entries(Some(definition)) {
+            if *value == "".into() && !matches!(key, "command" | "entrypoint") {
+                document.remove(&["services", name, key]);
+            }
+        }
+        if let Some(mode) = definition.get("network_mode")
+            && let Some(container) = mode.as_str().ok().and_then(|it| it.strip_prefix("container:"))
+            && let Some(host) = service_of_container(container, &original)
+        {
+            document
+                .set(&["services", name, "network_mode"], derived(mode, format!("service:{host}")));
+        }
+        for (lender, _, place) in lenders(definition, &original) {
+            if definition.get("depends_on").is_none_or(|it| it.get(lender).is_none()) {
+                document
+                    .set(&["services", name, "depends_on", lender], derived(place, Value::null()));
+            }
+        }
+    }
+}
+
 fn read_services(
     project: &str,
     document: &Value,
@@ -120,6 +148,7 @@ fn read_services(
 
     let mut definitions = active_definitions(document, choice, reader)?;
     replace_links(&mut definitions)?;
+    let mounts = Mounts::survey(document, &mut reader.folder);
     add_awaited_healthchecks(&mut definitions);
     let hosts = find_hosts(&definitions)?;
     let (mut jobs, mut pending) = (BTreeSet::new(), Vec::new());
@@ -134,7 +163,7 @@ fn read_services(
         let dependencies = reader.problems.keep(dependencies).unwrap_or_default();
         let dependencies = dependencies.into_iter().chain(joined_service(definition));
         let depends_on = dependencies.map(str::to_owned).collect();
-        let service = Service::read(name, definition, document, reader);
+        let service = Service::read(name, definition, (document, &mounts), reader);
         pending.extend(service.map(|it| Service { depends_on, ..it }));
     }
     pending.iter_mut().for_each(|it| it.is_job |= jobs.contains(it.name.as_str()));
@@ -149,10 +178,8 @@ fn read_services(
         for (transport, port) in service.ports.published() {
             if let Some(other) = publishers.insert((transport, port), service.name.clone()) {
                 let suffix = if transport == Transport::Udp { "/udp" } else { "" };
-                return Err(Mistake::at(
-                    &service.definition,
-                    format_args!("{other} already publishes port {port}{suffix}"),
-                ));
+                let message = format!("{other} already publishes port {port}{suffix}");
+                reader.problems.add(*Mistake::at(&service.definition, message).0);
             }
         }
     }

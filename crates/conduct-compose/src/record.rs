@@ -68,6 +68,24 @@ impl Record {
         }
     }
 
+    /// Those of [`Record::depends_on`] that nothing in the service wants more of than their start.
+    pub fn starts_after(&self) -> Vec<String> {
+        let definitions = || std::iter::once(&self.definition).chain(self.sidecars.values());
+        let only_start = |name: &String| {
+            let mut conditions =
+                definitions().filter_map(|it| it["depends_on"].get(name)).peekable();
+            conditions.peek().is_some()
+                && conditions
+                    .all(|it| it["condition"].as_str().is_none_or(|it| it == "service_started"))
+        };
+        self.depends_on().into_iter().filter(only_start).collect()
+    }
+
+    /// As the file names it.
+    pub fn image(&self) -> Option<&str> {
+        self.definition["image"].as_str().filter(|_| self.definition["build"].is_null())
+    }
+
     /// A line for each key that differs.
     pub fn differences(&self, new: &Record) -> Vec<String> {
         let mut lines = Vec::new();

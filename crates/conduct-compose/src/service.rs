@@ -3,17 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
-use conduct_bundle::conf::VOLUME_KEYS;
-use conduct_hocon::{Kind, Value};
+use conduct_bundle::conf::is_ipc_sysctl;
+use conduct_hocon::{Kind, Object, Value};
 use conduct_model::{Constraint, SECRET_BYTES_MAX};
 
 use crate::build::Build;
-use crate::document::Reader;
-use crate::folder::{Entry, Folder};
+use crate::document::{Reader, pairs};
+use crate::folder::Entry;
+use crate::mounts::{Mounts, TrackedVolume, socket_remedy};
 use crate::networking::{self, Ports};
-use crate::syntax::{bytes, millis, words};
+use crate::syntax::{Environment, bytes, millis, words};
 use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, mapping, required, text};
 
 const SUPPORTED: &[&str] = &[
@@ -36,22 +38,32 @@ const SUPPORTED: &[&str] = &[
     "expose",
     "extends",
     "extra_hosts",
+    "gpus",
+    "group_add",
     "healthcheck",
     "hostname",
     "image",
     "init",
+    "ipc",
     "labels",
     "links",
     "mem_limit",
     "mem_reservation",
+    "memswap_limit",
     "network_mode",
     "networks",
+    "pid",
+    "pids_limit",
     "platform",
     "ports",
+    "post_start",
+    "pre_stop",
     "privileged",
     "profiles",
+    "pull_policy",
     "read_only",
     "restart",
+    "runtime",
     "scale",
     "secrets",
     "security_opt",
@@ -61,12 +73,58 @@ const SUPPORTED: &[&str] = &[
     "sysctls",
     "tmpfs",
     "ulimits",
+    "use_api_socket",
     "user",
+    "userns_mode",
     "volumes",
+    "volumes_from",
     "working_dir",
     "x-conduct",
 ];
-const IGNORED: &[&str] = &["attach", "develop", "logging", "pull_policy", "stdin_open", "tty"];
+/// A service runs without them.
+const IGNORED: &[&str] = &[
+    "attach",
+    "blkio_config",
+    "cgroup",
+    "cgroup_parent",
+    "cpu_count",
+    "cpu_percent",
+    "cpu_period",
+    "cpu_quota",
+    "cpu_rt_period",
+    "cpu_rt_runtime",
+    "cpu_shares",
+    "cpuset",
+    "develop",
+    "device_cgroup_rules",
+    "dns_opt",
+    "domainname",
+    "external_links",
+    "isolation",
+    "label_file",
+    "logging",
+    "mac_address",
+    "mem_swappiness",
+    "oom_kill_disable",
+    "oom_score_adj",
+    "stdin_open",
+    "storage_opt",
+    "tty",
+    "uts",
+];
+/// Each of their items is read on its own, so that all mistakes are found.
+const LISTS: &[&str] = &[
+    "configs",
+    "devices",
+    "expose",
+    "gpus",
+    "ports",
+    "post_start",
+    "pre_stop",
+    "secrets",
+    "security_opt",
+    "tmpfs",
+];
 
 pub(crate) const REPLICAS_MAX: u32 = 1000;
 
@@ -82,9 +140,6 @@ pub const IMAGE_COMPONENT: &str = "main";
 
 /// As under Docker, a service has no limits unless it asks for them. This is the largest size.
 pub(crate) const UNLIMITED_BYTES: u64 = 1 << 50;
-
-/// A container with `NET_ADMIN` gets this device.
-const TUN: &str = "/dev/net/tun";
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Origin {
@@ -106,13 +161,27 @@ pub struct Update {
     pub monitor: Option<Duration>,
 }
 
-#[derive(Clone)]
-pub struct TrackedVolume {
-    /// It has to exist before `apply`.
-    pub is_external: bool,
-    /// Whether the files say that replicas may use it together.
-    allows_replicas: bool,
-    place: Value,
+/// When a registry is asked what the name of an image means.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PullPolicy {
+    #[default]
+    Always,
+    Missing,
+    Never,
+}
+
+impl FromStr for PullPolicy {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<PullPolicy, &'static str> {
+        match text {
+            "always" | "build" | "daily" | "refresh" | "weekly" => Ok(PullPolicy::Always),
+            _ if text.starts_with("every_") => Ok(PullPolicy::Always),
+            "if_not_present" | "missing" => Ok(PullPolicy::Missing),
+            "never" => Ok(PullPolicy::Never),
+            _ => Err("always, missing or never"),
+        }
+    }
 }
 
 pub struct Service {
@@ -124,6 +193,7 @@ pub struct Service {
     pub is_job: bool,
     pub origin: Origin,
     pub platform: Option<Value>,
+    pub pull_policy: PullPolicy,
     /// As in the merged files.
     pub definition: Value,
     /// The top-level volumes, secrets, configs and networks that it uses.
@@ -138,7 +208,9 @@ pub struct Service {
     pub(crate) apart_from: Vec<String>,
     /// The volumes that the cluster keeps track of.
     pub volumes: BTreeMap<String, TrackedVolume>,
-    /// The sources of writable copies, by the volume that each would be if it were empty.
+    /// The folders and devices that its node should have, and whether it cannot start without them.
+    pub node_paths: BTreeMap<String, bool>,
+    /// The sources of copies, by the volume that each would be if it held data.
     pub copies: BTreeMap<String, String>,
     /// External secrets have no value here.
     pub secrets: BTreeMap<String, Option<Vec<u8>>>,
@@ -176,11 +248,11 @@ impl Service {
     pub(crate) fn read(
         name: &str,
         definition: &Value,
-        document: &Value,
+        (document, mounts): (&Value, &Mounts<'_>),
         reader: &mut Reader,
     ) -> Option<Service> {
         reader.problems.check_keys(definition, SUPPORTED, IGNORED);
-        let origin = origin(definition, reader);
+        let origin = origin(definition, document, reader);
         let mut service = Service {
             name: name.to_owned(),
             replicas: 1,
@@ -188,6 +260,8 @@ impl Service {
             is_job: false,
             origin: reader.problems.keep(origin)?,
             platform: None,
+            pull_policy: PullPolicy::default(),
+            node_paths: BTreeMap::new(),
             definition: definition.clone(),
             declarations: Value::object(),
             conf: mapping(definition, [("hostnames", hostnames(name, definition).into())]),
@@ -206,25 +280,16 @@ impl Service {
         let mut keys: Vec<_> = entries(Some(definition)).filter(|it| !it.1.is_null()).collect();
         keys.sort_by_key(|(key, _)| *key == "deploy");
         for (key, value) in keys {
-            let is_list = matches!(
-                key,
-                "configs"
-                    | "devices"
-                    | "expose"
-                    | "ports"
-                    | "secrets"
-                    | "security_opt"
-                    | "tmpfs"
-                    | "volumes"
-            );
+            let is_list = LISTS.contains(&key);
             for value in if is_list { items(Some(value)) } else { std::slice::from_ref(value) } {
                 let result = service.read_key(key, value, document, reader);
                 reader.problems.keep(result);
             }
         }
+        mounts.add_to(&mut service, reader);
         service.ports.write(definition, &mut service.conf);
         let results = (&mut service.conf, &mut service.declarations);
-        networking::read_networks(definition, document, results, &mut reader.problems);
+        networking::read_networks((name, definition), document, results, &mut reader.problems);
         Some(service)
     }
 
@@ -257,7 +322,7 @@ impl Service {
     }
 
     /// The path in the configuration's archive of the files that it mounts at `target`.
-    fn mounted_path(&self, target: &str) -> String {
+    pub(crate) fn mounted_path(&self, target: &str) -> String {
         match joined_service(&self.definition) {
             Some(_) => format!("{}{target}", self.component_name()),
             None => format!("{FILES}{target}"),
@@ -293,6 +358,7 @@ impl Service {
                 container(value.clone());
             }
             "command" | "entrypoint" => container(words(value)?),
+            "group_add" => container(Value::list(items(Some(value)).iter().cloned())),
             "shm_size" => container(bytes(value)?.into()),
             "cap_add" | "cap_drop" => {
                 let short =
@@ -327,26 +393,51 @@ impl Service {
             "cpus" => self.read_cpus("cpu-limit", value)?,
             "mem_limit" => self.read_memory("memory-limit", value)?,
             "mem_reservation" => self.read_memory("memory", value)?,
+            "memswap_limit" => {
+                let limit = self
+                    .definition
+                    .at("deploy.resources.limits.memory")
+                    .or(field(&self.definition, "mem_limit"));
+                if bytes(value).ok() != limit.map(bytes).transpose()? {
+                    reader.problems.warn(value, "memswap_limit has no effect here: a service with a memory limit gets no swap");
+                }
+            }
+            "pids_limit" => self.read_pids(value)?,
+            "post_start" | "pre_stop" => self.read_hook(key, value, reader)?,
+            "pull_policy" => {
+                self.pull_policy = value.as_str()?.parse().map_err(|it| value.not(it))?
+            }
+            "use_api_socket" if value.as_bool()? => {
+                return Err(Mistake::unsupported(value, "the socket of Docker")
+                    .help(socket_remedy(&self.definition)));
+            }
             "scale" => self.replicas = replicas(value)?,
             "platform" => self.platform = Some(value.clone()),
             "network_mode" => match value.as_str()? {
                 "host" => self.conf.set(&["network"], derived(value, "host")),
-                "bridge" => {}
+                "bridge" | "default" | "none" => {}
                 other if other.starts_with("service:") => {}
-                other => return Err(Mistake::unsupported(value, &format!("network_mode {other}"))),
-            },
-            "devices" => self.check_device(value)?,
-            "dns" | "dns_search" | "sysctls" => {
-                networking::read_setting(key, value, &self.definition, &mut self.conf)?;
-            }
-            "security_opt" => match value.as_str()?.replace('=', ":").as_str() {
-                // All containers run so.
-                "no-new-privileges" | "no-new-privileges:true" => {}
-                "label:disable" => {
-                    reader.problems.warn(value, "security_opt has no effect here");
+                other if other.starts_with("container:") => {
+                    return Err(Mistake::at(value, "this container is no service of the project")
+                        .help("move it into this project; services of two projects cannot share a network"));
                 }
-                other => return Err(Mistake::unsupported(value, &format!("security_opt {other}"))),
+                _ => return Err(value.not("bridge, host, none or service:NAME").into()),
             },
+            "devices" | "gpus" | "ipc" | "pid" | "runtime" | "security_opt" | "userns_mode" => {
+                self.read_kernel_key(key, value, &mut reader.problems)?;
+            }
+            "dns" | "dns_search" => {
+                networking::read_setting(key, value, &self.definition, &mut self.conf)?
+            }
+            "sysctls" => {
+                let mut of_network = value.clone();
+                for (name, setting) in entries(Some(value)).filter(|(name, _)| is_ipc_sysctl(name))
+                {
+                    self.component.set(&["container", key, name], setting.clone());
+                    of_network.remove(&[name]);
+                }
+                networking::read_setting(key, &of_network, &self.definition, &mut self.conf)?;
+            }
             "tmpfs" => {
                 let (target, options) =
                     value.as_str()?.split_once(':').unwrap_or((value.as_str()?, ""));
@@ -357,13 +448,13 @@ impl Service {
                         .problems
                         .warn(value, "options of tmpfs other than size have no effect here");
                 }
-                self.mount_tmpfs(target, size.map(|it| derived(value, it)).as_ref(), value)?;
+                let size = size.map(|it| bytes(&derived(value, it))).transpose()?;
+                self.mount_memory(target, size, value);
             }
             "restart" => self.read_restart(value, reader)?,
             "ports" | "expose" => {
                 self.ports.read(value, key == "ports", &self.definition, &mut reader.problems)?;
             }
-            "volumes" => self.read_volume(value, document, reader)?,
             "secrets" => self.read_secret(value, document, reader)?,
             "configs" => self.read_config(value, document, reader)?,
             "healthcheck" => self.read_healthcheck(value, reader)?,
@@ -389,23 +480,34 @@ impl Service {
         Ok(())
     }
 
-    fn check_device(&self, device: &Value) -> Parsed<()> {
-        let is_tun = device.as_str().is_ok_and(|it| it.split(':').take(2).all(|path| path == TUN));
-        if !is_tun {
-            return Err(Mistake::unsupported(device, "this device")
-                .help(format!("a container can have only {TUN}")));
+    fn read_hook(&mut self, key: &str, hook: &Value, reader: &mut Reader) -> Parsed<()> {
+        reader.problems.check_keys(
+            hook,
+            &["command", "environment", "user", "working_dir"],
+            &["privileged"],
+        );
+        let mut environment = Environment::new();
+        reader.assign(
+            field(hook, "environment").map(|it| pairs(it, &['='])).transpose()?.as_ref(),
+            &mut environment,
+        )?;
+        let optional = |key| field(hook, key).cloned().unwrap_or_else(Value::null);
+        let fields = [
+            ("command", words(required(hook, "command")?)?),
+            ("environment", Object::from_iter(environment).into()),
+            ("user", optional("user")),
+            ("working-dir", optional("working_dir")),
+        ];
+        self.add_to_list(&key.replace('_', "-"), mapping(hook, fields));
+        Ok(())
+    }
+
+    /// Without a limit, that of the node counts.
+    fn read_pids(&mut self, value: &Value) -> Parsed<()> {
+        if !matches!(value.as_str()?, "0" | "-1") {
+            self.component.set(&["container", "pids-limit"], value.clone());
         }
-        let added = field(&self.definition, "cap_add").map(Value::as_strings).transpose()?;
-        let is_enough = |name: &&str| {
-            matches!(name.to_uppercase().trim_start_matches("CAP_"), "ALL" | "NET_ADMIN")
-        };
-        if added.iter().flatten().any(is_enough)
-            || flag(&self.definition, "privileged")? == Some(true)
-        {
-            return Ok(());
-        }
-        Err(Mistake::at(device, format_args!("{TUN} needs the capability NET_ADMIN"))
-            .help("add cap_add: [NET_ADMIN]"))
+        Ok(())
     }
 
     /// In Compose, 0 means that there is no limit.
@@ -439,7 +541,7 @@ impl Service {
     }
 
     /// The top-level entry that the `source` of `usage` names.
-    fn declaration<'d>(
+    pub(crate) fn declaration<'d>(
         &mut self,
         section: &str,
         usage: &'d Value,
@@ -456,12 +558,12 @@ impl Service {
         Ok((name, found))
     }
 
-    fn mount(&mut self, target: &str, mount: Value) {
+    pub(crate) fn mount(&mut self, target: &str, mount: Value) {
         let target = target.strip_suffix('/').unwrap_or(target);
         self.component.set(&["container", "mounts", target], mount);
     }
 
-    fn mount_source(
+    pub(crate) fn mount_source(
         &mut self,
         target: &str,
         kind: &str,
@@ -474,105 +576,9 @@ impl Service {
         self.mount(target, mapping(place, fields));
     }
 
-    fn mount_tmpfs(&mut self, target: &str, size: Option<&Value>, place: &Value) -> Parsed<()> {
-        let size = size.map(bytes).transpose()?.map_or_else(Value::null, Value::from);
+    pub(crate) fn mount_memory(&mut self, target: &str, size: Option<u64>, place: &Value) {
+        let size = size.map_or_else(Value::null, Value::from);
         self.mount(target, mapping(place, [("type", "tmpfs".into()), ("size", size)]));
-        Ok(())
-    }
-
-    /// `keys` are those of a volume in `bundle.conf`.
-    fn mount_volume(
-        &mut self,
-        name: &str,
-        target: &str,
-        mut keys: Value,
-        place: &Value,
-    ) -> Parsed<()> {
-        if self.component.get("volumes").is_some_and(|it| it.get(name).is_some()) {
-            return Err(Mistake::unsupported(place, "mounting a volume twice in one service"));
-        }
-        keys.set(&["path"], derived(place, target));
-        self.component.set(&["volumes", name], keys);
-        Ok(())
-    }
-
-    fn read_volume(&mut self, volume: &Value, document: &Value, reader: &mut Reader) -> Parsed<()> {
-        let supported = ["bind", "read_only", "source", "target", "tmpfs", "type", "volume"];
-        reader.problems.check_keys(volume, &supported, &["consistency"]);
-        block(volume, "bind", &[], &["create_host_path", "selinux"], reader);
-        block(volume, "volume", &[], &["labels"], reader);
-        let tmpfs = block(volume, "tmpfs", &["size"], &["mode"], reader);
-        let target = required(volume, "target")?.as_str()?.trim_end_matches('/');
-        let is_read_only = flag(volume, "read_only")? == Some(true);
-        let (mut keys, mut is_external) = (mapping(volume, []), false);
-        let name = match (required(volume, "type")?.as_str()?, text(volume, "source")?) {
-            ("tmpfs", _) => return self.mount_tmpfs(target, field(&tmpfs, "size"), volume),
-            ("volume", None) => {
-                keys.set(&["per-node"], true);
-                let message = format!(
-                    "{target} is empty on each new node and has no snapshots; to keep its data, give the volume a name"
-                );
-                reader.problems.warn(volume, message);
-                return self.mount_volume(&volume_name(&self.name, target), target, keys, volume);
-            }
-            ("volume", Some(_)) => {
-                let (name, declared) = self.declaration("volumes", volume, document)?;
-                keys.overlay(volume_keys(declared, reader)?);
-                is_external = flag(declared, "external")? == Some(true);
-                text(declared, "name")?.unwrap_or(name).to_owned()
-            }
-            ("bind", Some(source)) if source.ends_with("/docker.sock") => {
-                return Err(Mistake::unsupported(volume, "the socket of Docker")
-                    .help("Docker does not run these containers"));
-            }
-            ("bind", Some("/")) => {
-                return Err(Mistake::unsupported(volume, "mounting the root folder of a node"));
-            }
-            ("bind", _) => {
-                let path = required(volume, "source")?;
-                let source = path.as_str()?;
-                let Some(name) = folder_volume(source, &reader.folder) else {
-                    self.mount_source(target, "host", source, is_read_only, volume);
-                    return Ok(());
-                };
-                if !reader.folder.is_empty(path)?
-                    || is_read_only && !has_writer(&name, document, &reader.folder)
-                {
-                    if !is_read_only {
-                        self.copies.insert(name, source.to_owned());
-                        let message = format!(
-                            "each instance gets a copy of {source}, and its changes end with the instance; add :ro, or use a volume for data"
-                        );
-                        reader.problems.warn(volume, message);
-                    }
-                    let name = self.mounted_path(target);
-                    self.mount_source(target, "configuration", &name, is_read_only, volume);
-                    return reader.folder.collect(path, &name, &mut self.files);
-                }
-                // Such a folder is meant for data, as in `./data:/var/lib/mysql`.
-                reader.problems.warn(
-                    volume,
-                    format!("{source} is missing or empty, so the volume {name} takes its place"),
-                );
-                name
-            }
-            (other, _) => return Err(Mistake::unsupported(volume, &format!("the type {other}"))),
-        };
-        if is_read_only {
-            let message =
-                format!("the volume {name} is writable: volumes cannot be read-only here");
-            reader.problems.warn(volume, message);
-        }
-        let shared = flag(&keys, "shared")?;
-        if flag(&keys, "per-node")? != Some(true) {
-            if shared.is_none() && count_users(&name, document, &reader.folder) > 1 {
-                keys.set(&["shared"], true);
-            }
-            let (allows_replicas, place) = (shared == Some(true), volume.clone());
-            self.volumes
-                .insert(name.clone(), TrackedVolume { is_external, allows_replicas, place });
-        }
-        self.mount_volume(&name, target, keys, volume)
     }
 
     fn read_secret(&mut self, usage: &Value, document: &Value, reader: &mut Reader) -> Parsed<()> {
@@ -689,7 +695,12 @@ impl Service {
         for (key, cpus, memory) in
             [("limits", "cpu-limit", "memory-limit"), ("reservations", "nr-of-cpus", "memory")]
         {
-            let amounts = block(&resources, key, &["cpus", "memory"], &[], reader);
+            let amounts =
+                block(&resources, key, &["cpus", "devices", "memory", "pids"], &[], reader);
+            field(&amounts, "pids").map_or(Ok(()), |it| self.read_pids(it))?;
+            for request in items(amounts.get("devices")) {
+                self.read_gpus(request, &mut reader.problems)?;
+            }
             field(&amounts, "cpus").map_or(Ok(()), |it| self.read_cpus(cpus, it))?;
             field(&amounts, "memory").map_or(Ok(()), |it| self.read_memory(memory, it))?;
         }
@@ -766,9 +777,18 @@ impl Service {
     }
 }
 
-fn origin(definition: &Value, reader: &mut Reader) -> Parsed<Origin> {
+fn origin(definition: &Value, document: &Value, reader: &mut Reader) -> Parsed<Origin> {
     let bundle = definition.get("x-conduct").and_then(|it| field(it, "bundle"));
-    match (bundle, field(definition, "build"), text(definition, "image")?) {
+    let image = text(definition, "image")?;
+    // Another service may build the image that this one names.
+    let builders = entries(document.get("services")).filter(|(_, it)| {
+        let full = |name: &str| name.strip_suffix(":latest").unwrap_or(name).to_owned();
+        image.is_some() && text(it, "image").ok().flatten().map(full) == image.map(full)
+    });
+    let build = std::iter::once(definition)
+        .chain(builders.map(|it| it.1))
+        .find_map(|it| field(it, "build"));
+    match (bundle, build, image) {
         (Some(bundle), ..) => match bundle.as_str()?.split_once("://") {
             Some((scheme, _)) if scheme != "file" && !scheme.contains('/') => {
                 Ok(Origin::RemoteBundle(bundle.as_str()?.to_owned()))
@@ -785,9 +805,7 @@ fn origin(definition: &Value, reader: &mut Reader) -> Parsed<Origin> {
                 Ok(Origin::LocalBundle(path))
             }
         },
-        (None, Some(build), _) => {
-            Build::read(build, text(definition, "platform")?, reader).map(Origin::Build)
-        }
+        (None, Some(build), _) => Build::read(build, document, reader).map(Origin::Build),
         (None, None, Some(image)) => match image.parse::<conduct_model::ImageName>() {
             Ok(_) => Ok(Origin::Image(image.to_owned())),
             Err(_) => Err(required(definition, "image")?.not("an image such as nginx:1.27").into()),
@@ -799,7 +817,7 @@ fn origin(definition: &Value, reader: &mut Reader) -> Parsed<Origin> {
 }
 
 /// A mapping whose keys are checked. Null if it is missing.
-fn block(
+pub(crate) fn block(
     parent: &Value,
     key: &str,
     supported: &[&str],
@@ -823,65 +841,6 @@ fn variable(name: &Value, reader: &Reader) -> Parsed<String> {
 
 fn absolute(folder: &str, path: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("{folder}/{path}") }
-}
-
-/// `folder` and `./db/data` give `folder.db.data`.
-fn volume_name(prefix: &str, path: &str) -> String {
-    let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
-    parts.fold(prefix.to_owned(), |name, part| format!("{name}.{part}"))
-}
-
-/// The volume that takes the place of an empty folder. `None` for a path of the node.
-fn folder_volume(source: &str, folder: &Folder) -> Option<String> {
-    folder.relative(source).map(|path| volume_name("folder", path))
-}
-
-/// What a top-level volume says in terms of `bundle.conf`, whose reader checks `x-conduct`.
-fn volume_keys(declared: &Value, reader: &mut Reader) -> Parsed<Value> {
-    let supported = ["driver", "driver_opts", "external", "name", "x-conduct"];
-    reader.problems.check_keys(declared, &supported, &["labels"]);
-    if let Some(driver) = text(declared, "driver")?.filter(|it| *it != "local") {
-        return Err(Mistake::unsupported(declared, &format!("the driver {driver}")));
-    }
-    let mut keys = mapping(declared, []);
-    if let Some(size) = field(&block(declared, "driver_opts", &["size"], &[], reader), "size") {
-        keys.set(&["size"], derived(size, bytes(size)?));
-    }
-    let known: Vec<&str> = VOLUME_KEYS.iter().copied().filter(|key| *key != "path").collect();
-    for (key, value) in entries(Some(&block(declared, "x-conduct", &known, &[], reader))) {
-        if known.contains(&key) {
-            keys.set(&[key], value.clone());
-        }
-    }
-    Ok(keys)
-}
-
-/// The number of services that mount a volume, in all profiles.
-fn count_users(volume: &str, document: &Value, folder: &Folder) -> usize {
-    let name = |mount: &Value| {
-        let source = text(mount, "source").ok()??;
-        match text(mount, "type").ok()?? {
-            "bind" => folder_volume(source, folder),
-            _ => {
-                let declared = document.get("volumes")?.get(source)?;
-                Some(text(declared, "name").ok()?.unwrap_or(source).to_owned())
-            }
-        }
-    };
-    let mounts_it = |service: &Value| {
-        items(service.get("volumes")).iter().filter_map(name).any(|it| it == volume)
-    };
-    entries(document.get("services")).filter(|(_, service)| mounts_it(service)).count()
-}
-
-/// Whether any service mounts the folder of this volume without `:ro`.
-fn has_writer(volume: &str, document: &Value, folder: &Folder) -> bool {
-    entries(document.get("services"))
-        .flat_map(|(_, service)| items(service.get("volumes")))
-        .filter(|it| matches!(text(it, "type"), Ok(Some("bind"))))
-        .filter(|it| !matches!(flag(it, "read_only"), Ok(Some(true))))
-        .filter_map(|it| folder_volume(it.get("source")?.as_str().ok()?, folder))
-        .any(|name| name == volume)
 }
 
 fn constraint(value: &Value) -> Parsed<Constraint> {

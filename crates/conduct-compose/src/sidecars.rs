@@ -96,6 +96,7 @@ pub(crate) fn move_into_hosts(
         host.depends_on.extend(sidecar.depends_on.clone());
         host.declarations.overlay(sidecar.declarations.clone());
         host.volumes.extend(sidecar.volumes.clone());
+        host.node_paths.extend(sidecar.node_paths.clone());
         host.copies.extend(sidecar.copies.clone());
         host.secrets.extend(sidecar.secrets.clone());
         host.files.extend(sidecar.files.clone());
@@ -249,7 +250,6 @@ mod tests {
             ("a", "scale: 3", "b runs once in each instance of a"),
             ("a", "deploy: {mode: replicated-job}", "b cannot be a job: b and a end together"),
             ("a", "volumes: ['v:/v']", "2 replicas would write to the volume v"),
-            ("a", "devices: [/dev/net/tun]", "/dev/net/tun needs the capability NET_ADMIN"),
             ("j", "", "j cannot be a job: b and j end together"),
             ("x", "", "there is no service x in the active profiles"),
             ("c", "", "network_mode forms a circle among b, c"),

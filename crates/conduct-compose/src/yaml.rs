@@ -14,6 +14,9 @@ const EXPANDED_BYTES_MAX: usize = 16 << 20;
 const VALUE_BYTES: usize = 100;
 const DEPTH_MAX: usize = 32;
 const KEYS_MAX: usize = 4096;
+const INDENT_MAX: usize = 128;
+/// A text is read once more for each line that is repaired, up to this sum.
+const REPAIRED_BYTES_MAX: usize = 16 << 20;
 
 /// For `KEY: !reset` and `KEY: !override`, a mapping gets an entry named this character and `KEY`.
 pub(crate) const DISCARD: char = '\0';
@@ -134,7 +137,8 @@ fn check_depth(depth: usize, place: &Span) -> Parsed<()> {
 
 /// Parses one document, and expands its aliases and merge keys.
 pub(crate) fn parse(name: &str, text: &str, budget: &mut Budget) -> Parsed<Value> {
-    let source = Source::new(name, text.trim_start_matches('\u{feff}'));
+    let text = text.trim_start_matches('\u{feff}');
+    let source = Source::new(name, indent_continuations(text).as_deref().unwrap_or(text));
     let parser = Parser::new_from_str(source.text());
     let mut reader = Reader { source: &source, parser, anchors: BTreeMap::new(), budget };
     let mut document = None;
@@ -151,6 +155,27 @@ pub(crate) fn parse(name: &str, text: &str, budget: &mut Budget) -> Parsed<Value
             _ => {}
         }
     }
+}
+
+/// YAML wants further lines of `[…]`, `{…}` and quoted texts to be indented, and Docker does not.
+/// Returns the text with these lines indented, if that makes it valid.
+fn indent_continuations(text: &str) -> Option<String> {
+    let mut lines: Vec<String> = text.split_inclusive('\n').map(str::to_owned).collect();
+    let depth = |line: &String| line.len() - line.trim_start_matches(' ').len();
+    let width = lines.iter().map(depth).max()?.min(INDENT_MAX) + 4;
+    for _ in 0..=REPAIRED_BYTES_MAX / text.len() {
+        let text = lines.concat();
+        let Some(error) = Parser::new_from_str(&text).find_map(Result::err) else {
+            return Some(text);
+        };
+        let is_repairable = error.info().starts_with("invalid indentation");
+        // The error of a quoted text points to its beginning.
+        let skipped = usize::from(error.info().ends_with("quoted scalar"));
+        let mut later = lines.iter_mut().skip((error.marker().line() + skipped).checked_sub(1)?);
+        let line = later.find(|it| depth(it) < width).filter(|_| is_repairable)?;
+        line.insert_str(0, &" ".repeat(width - depth(line)));
+    }
+    None
 }
 
 struct Reader<'a> {

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::files::parse;
 use crate::spec::JSON_BYTES_MAX;
-use crate::{Files, ImageConfig, ImageError, Platform, Reference};
+use crate::{FileReader, Files, ImageConfig, ImageError, Platform, Reference};
 
 const MANIFEST_FILE: &str = "manifest.json";
 
@@ -65,6 +65,12 @@ impl DockerArchive {
     pub fn open(files: Files) -> Result<DockerArchive, ImageError> {
         let images = files.json(MANIFEST_FILE)?;
         Ok(DockerArchive { files, images })
+    }
+
+    /// The files of the layers of its first image, lowest first.
+    pub fn layer_files(&self) -> Result<Vec<FileReader>, ImageError> {
+        let names = self.images.iter().take(1).flat_map(|it| it.layers.iter().flatten());
+        names.map(|name| self.files.open(name)).collect()
     }
 
     pub(crate) fn choose(&self, choice: &DockerChoice<'_>) -> Result<DockerImage, ImageError> {

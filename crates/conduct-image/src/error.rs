@@ -17,6 +17,8 @@ pub enum ImageError {
     },
     #[error("could not write {path}")]
     Write { path: PathBuf, source: io::Error },
+    #[error("the disk has no room for the unpacked image; conduct node df shows what takes it")]
+    NoRoom,
     #[error("the image has no file {0}")]
     Missing(String),
     #[error("could not parse {file} of the image")]

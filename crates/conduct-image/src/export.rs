@@ -4,17 +4,17 @@
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 
-use conduct_model::Digest;
+use conduct_model::{Blob, Digest};
 use flate2::Crc;
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::docker::DockerImage;
+use crate::files::parse;
 use crate::layout::is_tag;
 use crate::spec::{CONFIG, LAYER_GZIP, MANIFEST, REF_NAME};
 use crate::{
     Descriptor, DockerArchive, DockerChoice, Files, ImageConfig, ImageError, Layer, LayoutImage,
-    StoredGzip, Verified, decode,
+    Manifest, StoredGzip, Verified, decode,
 };
 
 /// The tag of an image without a tag.
@@ -55,6 +55,32 @@ pub struct Image {
     pub others: Vec<String>,
     /// The platforms that were available; empty without a choice.
     pub platforms: Vec<String>,
+}
+
+/// The JSON of an image for one platform. It names the layers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ImageTexts {
+    pub manifest: Vec<u8>,
+    pub config: Vec<u8>,
+}
+
+impl ImageTexts {
+    pub fn new(config: &Value, layers: &[Blob]) -> ImageTexts {
+        let config = bytes(config);
+        let named = descriptor(CONFIG, Digest::of(&config), config.len() as u64);
+        let layers = layers.iter().map(|it| descriptor(LAYER_GZIP, it.digest, it.bytes));
+        let manifest = manifest(&named, &layers.collect::<Vec<_>>(), &BTreeMap::new());
+        ImageTexts { manifest: bytes(&manifest), config }
+    }
+
+    pub fn layers(&self) -> Result<Vec<Blob>, ImageError> {
+        let manifest: Manifest = parse("the manifest", &self.manifest)?;
+        manifest.layers.iter().map(Descriptor::to_blob).collect()
+    }
+
+    pub fn read_config(&self) -> Result<ImageConfig, ImageError> {
+        parse("the configuration", &self.config)
+    }
 }
 
 #[derive(Debug)]
@@ -120,6 +146,40 @@ impl Export {
         })
     }
 
+    /// One image for several platforms, without its layers. The file `list` names them.
+    pub fn without_layers(
+        tag: &str,
+        variants: &[ImageTexts],
+        list: &str,
+    ) -> Result<Export, ImageError> {
+        let first = variants.first().ok_or(ImageError::Empty)?;
+        let (mut files, mut references, mut lines) = (Parts::new(), Vec::new(), String::new());
+        let mut add = |path: String, bytes: Vec<u8>| {
+            files.insert(path.clone(), ExportFile::bytes(path, bytes));
+        };
+        for variant in variants {
+            for text in [&variant.manifest, &variant.config] {
+                add(format!("blobs/sha256/{}", Digest::of(text)), text.clone());
+            }
+            let (digest, size) = (Digest::of(&variant.manifest), variant.manifest.len() as u64);
+            let mut reference = as_json(&descriptor(MANIFEST, digest, size));
+            reference.insert("annotations".into(), json!({ REF_NAME: tag }));
+            reference.insert("platform".into(), json!(variant.read_config()?.platform()));
+            references.push(reference);
+            lines
+                .extend(variant.layers()?.iter().map(|it| format!("{} {}\n", it.digest, it.bytes)));
+        }
+        add("index.json".into(), bytes(&json!({ "manifests": references, "schemaVersion": 2 })));
+        add("oci-layout".into(), bytes(&json!({ "imageLayoutVersion": "1.0.0" })));
+        add(list.into(), lines.into_bytes());
+        let config = first.read_config()?;
+        let mut annotations = config.config.labels.clone();
+        annotations.extend(parse::<Manifest>("the manifest", &first.manifest)?.annotations);
+        let (tag, others, platforms) = (tag.to_owned(), Vec::new(), Vec::new());
+        let image = Image { name: None, tag, config, annotations, others, platforms };
+        Ok(Export { image, files: files.into_values().collect() })
+    }
+
     /// Converts an image of a Docker archive. Reads every layer once to compute its digest, and
     /// calls `progress` with the number of bytes of each step.
     pub fn of_docker(
@@ -141,7 +201,7 @@ impl Export {
             blobs.insert(path.clone(), ExportFile { path, size, crc, content });
             layers.push(layer);
         }
-        let config = blob(&mut blobs, CONFIG, &portable_config(&image));
+        let config = blob(&mut blobs, CONFIG, &portable_config(&image.raw_config));
         let labels = &image.config.config.labels;
         let manifest = blob(&mut blobs, MANIFEST, &manifest(&config, &layers, labels));
         let mut files = frame(&tag, &manifest);
@@ -229,8 +289,7 @@ fn manifest(
 }
 
 /// The configuration without settings that only Docker uses.
-fn portable_config(image: &DockerImage) -> Value {
-    let whole = &image.raw_config;
+pub fn portable_config(whole: &Value) -> Value {
     let mut config = Map::new();
     for key in ["architecture", "created", "history", "os", "rootfs", "variant"] {
         if let Some(value) = whole.get(key).filter(|value| is_set(value)) {

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
+use std::path::Path;
 
-use conduct_model::Digest;
+use conduct_model::{Blob, Digest};
 use serde::Deserialize;
 
 use crate::files::{FileReader, parse};
@@ -20,6 +21,7 @@ const NO_TAG: &str = "latest";
 #[derive(Debug, Clone)]
 pub struct Layout {
     files: Files,
+    has_layers: bool,
 }
 
 /// One image of a layout for one platform.
@@ -62,7 +64,12 @@ impl Layout {
                 why: "version 1 is known".to_owned(),
             });
         }
-        Ok(Layout { files })
+        Ok(Layout { files, has_layers: true })
+    }
+
+    /// The files of its layers may be missing.
+    pub fn without_layers(self) -> Layout {
+        Layout { has_layers: false, ..self }
     }
 
     /// Selects an image by tag and platform. Defaults are the first tag and the platform of this
@@ -92,7 +99,7 @@ impl Layout {
             let present = vec![config.platform().to_string()];
             return Err(ImageError::NoPlatform { wanted: wanted.clone(), present });
         }
-        for layer in &manifest.layers {
+        for layer in manifest.layers.iter().filter(|_| self.has_layers) {
             if !self.files.contains(&layer.blob()?) {
                 return Err(ImageError::Missing(layer.blob()?));
             }
@@ -194,6 +201,11 @@ impl Layer {
             digest: descriptor.sha256()?,
             size: descriptor.size,
         })
+    }
+
+    /// A layer in a folder whose files are named by their digests.
+    pub fn stored(folder: &Path, Blob { digest, bytes }: Blob) -> Layer {
+        Layer { files: Files::folder(folder), blob: digest.to_string(), digest, size: bytes }
     }
 
     pub fn digest(&self) -> Digest {

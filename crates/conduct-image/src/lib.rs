@@ -2,8 +2,8 @@
 //!
 //! An image is read from [`Files`], a folder or a tar. It is an OCI [`Layout`] or a
 //! [`DockerArchive`]. Both convert to an [`Export`]: the files of an OCI layout with exactly one
-//! image for one platform. Bundles contain images in this form. On Linux, `unpack` turns an image
-//! into a root file system. This crate knows neither registries nor container engines.
+//! image. Bundles contain images in this form, with their layers or without. On Linux, `unpack` turns
+//! layers into folders for a root file system. This crate knows neither registries nor container engines.
 //!
 //! Blobs are streamed and their digests are checked meanwhile: reading a damaged blob fails at its
 //! end at the latest.
@@ -23,9 +23,9 @@ pub mod unpack;
 
 pub use docker::{DockerArchive, DockerChoice};
 pub use error::ImageError;
-pub use export::{Export, ExportFile, Image};
+pub use export::{Export, ExportFile, Image, ImageTexts, portable_config};
 pub use files::{FileReader, Files, Kind, TarEntry, TarIndex};
 pub use layout::{Layer, Layout, LayoutImage};
 pub use platform::{Platform, PlatformError};
 pub use spec::{Descriptor, Healthcheck, ImageConfig, Index, Manifest, Reference, RunConfig};
-pub use streams::{StoredGzip, Verified, decode};
+pub use streams::{StoredGzip, Verified, decode, is_compressed};

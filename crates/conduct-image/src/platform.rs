@@ -37,7 +37,7 @@ impl Platform {
 
     /// How well an image for `self` runs on `wanted`; higher is better, `None`: not at all. The
     /// baseline variant of an architecture can be omitted.
-    pub(crate) fn serves(&self, wanted: &Platform) -> Option<u8> {
+    pub fn serves(&self, wanted: &Platform) -> Option<u8> {
         if self.os != wanted.os || self.architecture != wanted.architecture {
             return None;
         }

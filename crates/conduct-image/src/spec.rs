@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use conduct_model::Digest;
+use conduct_model::{Blob, Digest};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{ImageError, Platform};
@@ -44,6 +44,10 @@ impl Descriptor {
             what: format!("digest {:?}", self.digest),
             why: "a digest is sha256: and 64 hex digits".to_owned(),
         })
+    }
+
+    pub fn to_blob(&self) -> Result<Blob, ImageError> {
+        Ok(Blob { digest: self.sha256()?, bytes: self.size })
     }
 
     /// Path of the blob in a layout.

@@ -34,6 +34,11 @@ pub fn decode<'a, R: Read + 'a>(mut layer: R) -> io::Result<Box<dyn Read + 'a>> 
     }
 }
 
+/// Whether a layer that begins with these bytes is compressed.
+pub fn is_compressed(start: &[u8]) -> bool {
+    Compression::of(start) != Compression::None
+}
+
 #[derive(Debug, PartialEq, Eq)]
 enum Compression {
     None,

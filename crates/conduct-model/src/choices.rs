@@ -172,6 +172,18 @@ word_list! {
     "CHECKPOINT_RESTORE"
 }
 word_list! {
+    /// What a container can share with its node.
+    Namespace: "ipc", "pid", "user"
+}
+word_list! {
+    /// A protection that a container can do without.
+    Confinement: "seccomp", "system-paths"
+}
+word_list! {
+    /// Later mounts below a folder of the node reach the container, or also the other way.
+    Propagation: "slave", "shared"
+}
+word_list! {
     /// A resource that `setrlimit` limits.
     Ulimit:
     "as", "core", "cpu", "data", "fsize", "locks", "memlock", "msgqueue", "nice", "nofile",

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::num::{NonZeroU16, NonZeroU32};
 
 use crate::Span;
-use crate::choices::{Capability, Ulimit};
-use crate::names::{Hostname, MountPoint, SecretName};
+use crate::choices::{Capability, Confinement, Namespace, Propagation, Ulimit};
+use crate::names::{Hostname, MountPoint, SecretName, VolumeName};
 
 /// The default runs an image as Docker does. No text here is expanded.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -31,6 +31,48 @@ pub struct Container {
     pub mounts: BTreeMap<MountPoint, Mount>,
     /// More lines for `/etc/hosts`.
     pub extra_hosts: BTreeMap<Hostname, IpAddr>,
+    /// More groups of its user, as names or numbers.
+    pub group_add: Vec<String>,
+    pub devices: Vec<Device>,
+    pub host_namespaces: BTreeSet<Namespace>,
+    pub unconfined: BTreeSet<Confinement>,
+    /// Processes and threads. `None`: the default of the node.
+    pub pids_limit: Option<NonZeroU32>,
+    /// Those for shared memory, semaphores and message queues.
+    pub sysctls: BTreeMap<String, String>,
+    /// They run after the program has started. If one fails, the start has failed.
+    pub post_start: Vec<Hook>,
+    /// They run before the stop signal, within the time for the stop.
+    pub pre_stop: Vec<Hook>,
+}
+
+impl Container {
+    /// `namespace` is one of [`Namespace::WORDS`].
+    pub fn shares(&self, namespace: &str) -> bool {
+        self.host_namespaces.iter().any(|it| it.as_str() == namespace)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Device {
+    /// A device of the node, or a folder with devices.
+    Path {
+        source: MountPoint,
+        target: MountPoint,
+        /// Letters of `rwm`.
+        access: String,
+    },
+    /// `VENDOR/CLASS=NAME`, as a file of the Container Device Interface on the node describes it.
+    Named(String),
+}
+
+/// A command that runs in a container.
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+pub struct Hook {
+    pub command: Vec<String>,
+    pub user: Option<String>,
+    pub working_dir: Option<String>,
+    pub environment: BTreeMap<String, String>,
 }
 
 /// `u64::MAX` is unlimited.
@@ -40,7 +82,7 @@ pub struct LimitPair {
     pub hard: u64,
 }
 
-/// What a container sees at a path, if that is neither its image nor a volume.
+/// What a container sees at a path, in place of its image.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Mount {
     Tmpfs {
@@ -54,11 +96,29 @@ pub enum Mount {
     },
     /// The file of one of the bundle's secrets.
     Secret(SecretName),
-    /// A file or folder of the node.
-    Host {
-        path: MountPoint,
+    Host(HostMount),
+    /// One of the component's volumes, in another way than at its `path`.
+    Volume {
+        name: VolumeName,
+        /// A folder in it: relative, and without `..`.
+        subpath: Option<String>,
         read_only: bool,
+        /// An empty volume gets nothing from the image.
+        no_copy: bool,
     },
+    /// A folder that begins as that of the image, and ends with the instance.
+    Private,
+}
+
+/// A file or folder of the node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HostMount {
+    /// Absolute, and without `..`.
+    pub path: String,
+    pub read_only: bool,
+    pub propagation: Option<Propagation>,
+    /// Otherwise a folder is created if nothing is there.
+    pub must_exist: bool,
 }
 
 /// Checks for a component that does not signal its start by itself.

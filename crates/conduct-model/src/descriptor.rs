@@ -99,7 +99,7 @@ impl Descriptor {
             let is_process = it.file_system_type == FileSystemType::Universal;
             let mut mounts = it.container.mounts.values();
             !it.volumes.is_empty()
-                || mounts.any(|it| matches!(it, Mount::Host { read_only: false, .. }))
+                || mounts.any(|it| matches!(it, Mount::Host(it) if !it.read_only))
                 || self.network.map_or(is_process && has_ports(it), |it| it == Network::Host)
         };
         !self.exclusive && !self.components.values().any(conflicts)

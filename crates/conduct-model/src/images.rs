@@ -1,11 +1,29 @@
-//! The names of images in registries.
+//! The names of images in registries, and their blobs.
 
 use std::fmt;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
+
 use crate::ids::Digest;
 
 pub const HUB: &str = "docker.io";
+
+/// A part of an image as registries and nodes store it, usually a compressed layer.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Blob {
+    pub digest: Digest,
+    pub bytes: u64,
+}
+
+impl Blob {
+    /// For all images of one bundle together.
+    pub const LAYERS_MAX: usize = 1024;
+
+    pub fn total_bytes<'b>(blobs: impl IntoIterator<Item = &'b Blob>) -> u64 {
+        blobs.into_iter().fold(0, |sum, it| sum.saturating_add(it.bytes))
+    }
+}
 
 /// `[registry/][folders/]name[:tag][@sha256:digest]` with all defaults filled in.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -28,10 +28,12 @@ pub use acl::{
 };
 pub use check::{Address, AddressError, Check, CheckError, Liveness, Needed, Target};
 pub use choices::{
-    AccessRole, BindProtocol, Capability, ChoiceError, FileSystemType, Network, OnChange,
-    OnQuarantine, ReloadSignal, Restart, StopSignal, Ulimit,
+    AccessRole, BindProtocol, Capability, ChoiceError, Confinement, FileSystemType, Namespace,
+    Network, OnChange, OnQuarantine, Propagation, ReloadSignal, Restart, StopSignal, Ulimit,
 };
-pub use container::{Container, HealthChecks, LimitPair, Mount, Probe, ProbeTest};
+pub use container::{
+    Container, Device, HealthChecks, Hook, HostMount, LimitPair, Mount, Probe, ProbeTest,
+};
 pub use descriptor::{
     Annotation, Annotations, CommandWordError, Component, Descriptor, Endpoint, Part, Word,
 };
@@ -39,7 +41,7 @@ pub use ids::{
     BundleId, BundleIdError, Digest, DigestError, Generation, InstanceId, NodeKey, NodeKeyError,
     RequestId, RequestIdError, System, Uid,
 };
-pub use images::{HUB, ImageName, ImageNameError, is_tag, registry_name};
+pub use images::{Blob, HUB, ImageName, ImageNameError, is_tag, registry_name};
 pub use names::{
     BundleName, CompatibilityVersion, ComponentName, EndpointName, EnvName, FormatVersion,
     Hostname, MountPoint, MountPointError, Role, SecretName, ServiceName, SystemName, Tag,

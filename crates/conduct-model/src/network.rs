@@ -21,6 +21,8 @@ pub struct Networking {
     pub sysctls: BTreeMap<String, String>,
     /// Names for its node in `/etc/hosts`. With any, it may call the programs of its node.
     pub host_gateways: BTreeSet<String>,
+    /// Its neighbours reach it at these addresses too, as by its host name.
+    pub addresses: BTreeSet<Ipv4Addr>,
 }
 
 impl Networking {

@@ -34,7 +34,7 @@ pub struct VolumeCopy {
 /// A volume as a component declares it. The components of a bundle differ only in `path`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Volume {
-    /// Only a process can do without it: a variable tells it the folder.
+    /// Without it, a variable tells a process the folder, and a container needs a mount.
     pub path: Option<MountPoint>,
     pub size_bytes: Option<u64>,
     /// User and group in the container. An empty volume gets them, and the mode.
@@ -42,6 +42,12 @@ pub struct Volume {
     pub mode: Option<u32>,
     pub access: VolumeAccess,
     pub snapshots: Option<SnapshotPolicy>,
+}
+
+impl Volume {
+    /// A volume whose name begins so has no files. It stands for a folder of its node, and keeps the
+    /// instances there that write to that folder.
+    pub const HOST_PREFIX: &str = "host.";
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

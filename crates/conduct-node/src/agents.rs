@@ -237,7 +237,8 @@ fn is_plausible(report: &NodeReport) -> bool {
         CopyState::Failed(why) => CopyState::failed(why) == *state,
         _ => true,
     };
-    report.build.len() <= BUILD_BYTES_MAX && report.offer.copies.iter().all(|(_, it)| is_short(it))
+    report.build.len().max(report.platform.len()) <= BUILD_BYTES_MAX
+        && report.offer.copies.iter().all(|(_, it)| is_short(it))
 }
 
 fn limited(resources: Resources) -> Resources {

@@ -20,7 +20,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use conduct_model::{
-    AccessRole, BundleId, Constraint, Digest, InstanceId, Networking, NodeKey, OnQuarantine,
+    AccessRole, Blob, BundleId, Constraint, Digest, InstanceId, Networking, NodeKey, OnQuarantine,
     RateLimit, RequestId, Resources, Restart, Roles, SecretId, SecretName, SecretUse,
     SnapshotPolicy, Span, Spread, System, SystemName, TunnelEnd, VolumeId, VolumeName, VolumeUse,
     Wall,
@@ -138,6 +138,11 @@ pub struct Descriptor {
     pub networking: Networking,
     /// Each instance has an address of its own. Otherwise it uses the network of its node.
     pub has_own_network: bool,
+    /// The layers of its images that are not in its archive. Nodes store each like an archive, once for
+    /// all bundles.
+    pub layers: Vec<Blob>,
+    /// Those of `depends_on` that need not be ready before it starts.
+    pub starts_after: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -191,6 +196,8 @@ pub(crate) struct NodeReport {
     /// records of their own.
     pub offer: Offer,
     pub tunnel: Option<TunnelEnd>,
+    /// As images name it, such as `linux/amd64`.
+    pub platform: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -723,16 +730,20 @@ fn read_object<T: Object>(object: &SetObject) -> Option<T> {
 }
 
 impl LoadedBundle {
-    /// The archives of the bundle, with their sizes.
+    /// The archives and layers of the bundle, with their sizes.
     pub(crate) fn archives(&self, bundle: &BundleId) -> Vec<(Digest, u64)> {
-        let sizes = [self.bundle_bytes, self.configuration_bytes];
-        digests(bundle).zip(sizes).collect()
+        let own = digests(bundle, None).zip([self.bundle_bytes, self.configuration_bytes]);
+        own.chain(self.descriptor.layers.iter().map(|it| (it.digest, it.bytes))).collect()
     }
 }
 
-/// The archives of a bundle.
-pub(crate) fn digests(bundle: &BundleId) -> impl Iterator<Item = Digest> + use<> {
-    std::iter::once(bundle.bundle).chain(bundle.configuration)
+/// The archives of a bundle. Its layers count too, where its descriptor is known.
+pub(crate) fn digests<'d>(
+    bundle: &BundleId,
+    descriptor: Option<&'d Descriptor>,
+) -> impl Iterator<Item = Digest> + use<'d> {
+    let layers = descriptor.into_iter().flat_map(|it| &it.layers).map(|it| it.digest);
+    std::iter::once(bundle.bundle).chain(bundle.configuration).chain(layers)
 }
 
 impl ListedInstance {
@@ -916,6 +927,8 @@ impl Descriptor {
             names: Vec::new(),
             networking: Networking::default(),
             has_own_network: false,
+            layers: Vec::new(),
+            starts_after: Vec::new(),
         }
     }
 
@@ -968,10 +981,6 @@ impl NodeState {
     pub(crate) fn has(&self, digest: &Digest) -> bool {
         let page = self.archives.get(&(digest.as_bytes()[0] >> 4));
         page.is_some_and(|page| page.has(digest))
-    }
-
-    pub(crate) fn has_all_of(&self, bundle: &BundleId) -> bool {
-        digests(bundle).all(|digest| self.has(&digest))
     }
 
     /// Whether its disk has no room for more archives.
@@ -1169,14 +1178,15 @@ impl Cluster {
                     self.systems.remove(system);
                 }
             }
-            for digest in digests(&bundle) {
+            for digest in digests(&bundle, Some(&before.descriptor)) {
                 self.needed.remove(&(digest, bundle));
             }
         }
         if let Some(now) = now {
             let system = now.loaded.descriptor.system.name.clone();
             self.systems.entry(system).or_default().insert(bundle);
-            self.needed.extend(digests(&bundle).map(|digest| (digest, bundle)));
+            let needed = digests(&bundle, Some(&now.loaded.descriptor));
+            self.needed.extend(needed.map(|digest| (digest, bundle)));
             self.bundles.insert(bundle, now);
         }
         Change::Bundle { bundle, before }
@@ -1297,7 +1307,7 @@ impl Cluster {
         }
         let has = |cluster: &Cluster| {
             let known = cluster.nodes.get(&node);
-            let has = |bundle: &&BundleId| known.is_some_and(|known| known.has_all_of(bundle));
+            let has = |bundle: &&BundleId| known.is_some_and(|it| cluster.has_all(it, bundle));
             bundles.iter().filter(has).copied().collect::<BTreeSet<_>>()
         };
         let had = has(self);
@@ -1327,7 +1337,7 @@ impl Cluster {
     pub(crate) fn needing_archive(&self, digest: &Digest) -> impl Iterator<Item = BundleId> {
         let digest = *digest;
         let needed = self.needing(prefix(&digest));
-        needed.filter(move |bundle| digests(bundle).any(|needed| needed == digest))
+        needed.filter(move |bundle| self.needed.contains(&(digest, *bundle)))
     }
 
     pub(crate) fn is_needed(&self, digest: &Digest) -> bool {
@@ -1402,8 +1412,13 @@ impl Cluster {
     /// Nodes that have all archives of a bundle.
     pub(crate) fn nodes_with_archives(&self, bundle: &BundleId) -> impl Iterator<Item = NodeKey> {
         let nodes = self.nodes.iter();
-        let replicas = nodes.filter(|(_, known)| known.has_all_of(bundle));
+        let replicas = nodes.filter(|(_, known)| self.has_all(known, bundle));
         replicas.map(|(node, _)| *node)
+    }
+
+    /// Whether a node has all archives and layers of a bundle.
+    pub(crate) fn has_all(&self, node: &NodeState, bundle: &BundleId) -> bool {
+        digests(bundle, self.descriptor(bundle).map(Arc::as_ref)).all(|digest| node.has(&digest))
     }
 
     /// Whether a record about a system is unreadable: then other nodes decide for the system.

@@ -144,6 +144,20 @@ impl Node {
                 }
                 Some(Reply::Done)
             }
+            Command::Fetch { bundle } => Some(match shared.cluster.bundles.get(&bundle) {
+                Some(known) => {
+                    let mut needed = known.loaded.archives(&bundle);
+                    needed.retain(|(digest, _)| !self.archives.has(digest));
+                    for (digest, bytes) in &needed {
+                        self.archives.want(shared, *digest, *bytes, None);
+                    }
+                    match needed.is_empty() {
+                        true => Reply::Done,
+                        false => Reply::Refused(Refusal::ArchiveMissing(bundle)),
+                    }
+                }
+                None => Reply::Refused(Refusal::NotLoaded(bundle)),
+            }),
             Command::Note { bundle, what } => {
                 shared.publish_about(bundle, EventKind::Noted { what });
                 Some(Reply::Done)
@@ -383,7 +397,7 @@ impl Node {
                 ..Change::from(write)
             });
         }
-        if !digests(&bundle).all(|digest| self.archives.has(&digest)) {
+        if !digests(&bundle, Some(&load.descriptor)).all(|digest| self.archives.has(&digest)) {
             return Err(Refusal::ArchiveMissing(bundle));
         }
         if load.descriptor.exclusive && load.descriptor.keeps_running() {

@@ -55,6 +55,8 @@ pub struct Config {
     pub build: String,
     /// How other nodes reach its containers, if they can.
     pub tunnel: Option<TunnelEnd>,
+    /// As images name it, such as `linux/amd64`.
+    pub platform: String,
 }
 
 /// The timing of membership.
@@ -86,6 +88,7 @@ impl Config {
             seeds: Vec::new(),
             may_bootstrap: true,
             build: String::new(),
+            platform: String::new(),
             tunnel: None,
         }
     }
@@ -410,6 +413,9 @@ pub enum Command {
     /// The latest time of a schedule that has come. Each core node repeats it until its view shows
     /// that the owner has handled it.
     ReportDue { system: SystemName, name: String, at: Wall },
+    /// Get the archives and layers of a bundle before an instance needs them. The reply is `Done` if all
+    /// are here, and [`Refusal::ArchiveMissing`] while some are on their way.
+    Fetch { bundle: BundleId },
     /// A proxy on this node reports a problem of a bundle.
     Note { bundle: BundleId, what: String },
     /// This node has taken a snapshot, or failed to. Both texts are for people.

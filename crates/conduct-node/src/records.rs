@@ -415,6 +415,8 @@ impl Node {
         if self.shared.cluster.objects.get::<Claim>(&bundle.to_string()).is_some() {
             self.watch.routes_changed();
         }
+        let needed = digests(&bundle, before.map(|it| &*it.descriptor));
+        let needed: BTreeSet<_> = needed.chain(digests(&bundle, now.as_deref())).collect();
         let systems = [
             before.map(|before| before.descriptor.system.name.clone()),
             now.map(|now| now.system.name.clone()),
@@ -423,7 +425,7 @@ impl Node {
             self.update_scheduler_desired_state(&system);
             self.apply_assignment(&system);
         }
-        for digest in digests(&bundle) {
+        for digest in needed {
             self.archives.check_need(&mut self.shared, digest);
         }
         self.copies.bundle_changed(bundle);
@@ -648,6 +650,7 @@ impl Node {
                 secrets: secrets.fold(0, |all, version| mix(&[all, version.as_u128() as u64])),
                 burst: known.loaded.descriptor.burst,
                 depends_on: known.loaded.descriptor.depends_on.as_slice().into(),
+                starts_after: known.loaded.descriptor.starts_after.as_slice().into(),
             };
             Some((*bundle, desired))
         });
@@ -884,6 +887,7 @@ impl Node {
             routing: self.watch.applied().cloned(),
             offer: self.instances.offer(config),
             tunnel: config.tunnel,
+            platform: config.platform.clone(),
         }
     }
 

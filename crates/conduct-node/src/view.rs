@@ -272,6 +272,8 @@ pub struct MemberView {
     /// It has started, and has not said yet which of its instances still run.
     pub adopting: bool,
     pub build: String,
+    /// As images name it. Empty while it has not reported.
+    pub platform: String,
     /// The address from which it talks to the cluster. An agent cannot choose it, and NAT changes it.
     pub seen_at: Option<IpAddr>,
     pub tunnel: Option<TunnelEnd>,
@@ -543,6 +545,7 @@ impl Node {
             },
             tunnel: report.as_ref().and_then(|report| report.tunnel),
             subnets,
+            platform: report.as_ref().map(|it| it.platform.clone()).unwrap_or_default(),
             build: report.map(|report| report.build.clone()).unwrap_or_default(),
         }
     }

@@ -143,7 +143,7 @@ impl Watch {
             && let Some(known) = shared.cluster.nodes.get(&node)
         {
             let bundles = shared.cluster.loaded_bundles();
-            let bundles = bundles.filter(|bundle| known.has_all_of(bundle));
+            let bundles = bundles.filter(|bundle| shared.cluster.has_all(known, bundle));
             for bundle in bundles.collect::<Vec<_>>() {
                 shared.publish_about(bundle, kind.clone());
             }

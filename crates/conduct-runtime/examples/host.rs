@@ -58,6 +58,7 @@ fn config(
         status: service(9007),
         locator: service(9008),
         secrets: Box::new(|_| Box::pin(async { Err("this host has no secrets".to_owned()) })),
+        archives: archives.clone(),
         archive: Box::new(move |digest| Some(archives.join(digest.to_string()))),
         name,
         node: conduct_model::NodeKey::from_digest(conduct_model::Digest::of(b"host")),

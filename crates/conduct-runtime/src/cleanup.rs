@@ -1,24 +1,20 @@
-//! Removes what instances leave behind. [`Cleanup`] removes old run folders and unused images in
-//! the background, [`stop_all`] stops all instances of a node without a daemon.
+//! Removes what instances leave behind. [`Cleanup`] removes old run folders in the background,
+//! [`stop_all`] stops all instances of a node without a daemon.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use conduct_image::unpack::{remove_unused, unpacked_images};
 use conduct_model::{BundleId, InstanceId};
 use nix::sys::signal::Signal;
 use tokio::task::spawn_blocking;
 
 use crate::cgroup::{Cgroups, NodeGroups};
 use crate::config::RuntimeConfig;
-use crate::container::ContainerRoot;
-use crate::disk::{mebibytes, tree_bytes};
-use crate::error::{RuntimeError, with_causes};
+use crate::disk::tree_bytes;
+use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, read_json};
 use crate::network::end_router;
 use crate::processes::{processes_of, reap_orphans, shims_of, signal};
@@ -38,7 +34,7 @@ const STORAGE_BYTES_MAX: u64 = 4 << 30;
 /// Minimum age of the folders that are removed because of the total size.
 const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// Time between two checks of all folders and images.
+/// Time between two checks of all folders.
 const FULL_RUN_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// Time limit for killed processes to disappear.
@@ -47,15 +43,10 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct Cleanup {
     last_full_run: Mutex<Option<Instant>>,
-    /// Held shared while an image is unpacked, exclusively while images are removed.
-    pub(crate) unpacking: RwLock<()>,
-    /// Sizes of unpacked images. They do not change, and measuring them takes long.
-    image_bytes: Mutex<BTreeMap<PathBuf, u64>>,
 }
 
 impl Cleanup {
-    /// Removes old folders in the background: those of `bundle` at each call, all others and unused
-    /// images once an hour.
+    /// Removes old folders in the background: those of `bundle` at each call, all others once an hour.
     pub(crate) fn remove_in_background(
         self: &Arc<Cleanup>,
         config: &Arc<RuntimeConfig>,
@@ -67,99 +58,11 @@ impl Cleanup {
             let mut done = remove_old_runs(runs, bundle, FOLDERS_KEPT_MAX);
             if cleanup.is_due() {
                 done = done.and_then(|()| limit_total_size(runs, STORAGE_BYTES_MAX, AGE_MAX));
-                done = done.and(cleanup.remove_images(&config));
             }
             if let Err(why) = done {
                 tracing::warn!(why = why.with_causes(), "could not remove old run directories");
             }
         });
-    }
-
-    /// Removes unpacked images that no run folder uses.
-    fn remove_images(&self, config: &RuntimeConfig) -> Result<(), RuntimeError> {
-        let unpacking = &self.unpacking;
-        let _exclusive = unpacking.write().unwrap_or_else(PoisonError::into_inner);
-        let used = used_images(&config.runs, |_| true)?;
-        if let Err(why) = remove_unused(&config.images, &used) {
-            tracing::warn!(why = with_causes(&why), "could not remove unused images");
-        }
-        Ok(())
-    }
-
-    /// Notes that a prepared instance uses its images now, and makes room for them: the least recently
-    /// used ones that no instance needs are removed.
-    pub(crate) fn admit_images(
-        &self,
-        config: &RuntimeConfig,
-        folder: &RunFolder,
-    ) -> Result<(), RuntimeError> {
-        let mut own_bytes = 0;
-        for image in images_of(folder)? {
-            let touched = File::open(&image).and_then(|it| it.set_modified(SystemTime::now()));
-            touched.map_err(RuntimeError::file("change", &image))?;
-            own_bytes += self.image_bytes(&image)?;
-        }
-        let bytes_max = config.limits.image_bytes;
-        let total = |images: &[(PathBuf, u64)]| images.iter().map(|(_, bytes)| bytes).sum::<u64>();
-        if own_bytes == 0 {
-            return Ok(());
-        }
-        let shared = self.unpacking.read().unwrap_or_else(PoisonError::into_inner);
-        if total(&self.images(config)?) <= bytes_max {
-            return Ok(());
-        }
-        drop(shared);
-
-        let _exclusive = self.unpacking.write().unwrap_or_else(PoisonError::into_inner);
-        let is_active = |it: &RunFolder| it.record().exists() && !it.exit().exists();
-        let needed = used_images(&config.runs, is_active)?;
-        let mut images = self.images(config)?;
-        while total(&images) > bytes_max
-            && let Some(oldest) = images.iter().position(|(path, _)| !needed.contains(path))
-        {
-            images.remove(oldest);
-        }
-        let bytes = total(&images);
-        let mut kept: Vec<PathBuf> = images.into_iter().map(|(path, _)| path).collect();
-        if bytes > bytes_max {
-            folder.remove()?;
-            let of_others = used_images(&config.runs, is_active)?;
-            kept.retain(|image| of_others.contains(image));
-        }
-        remove_unused(&config.images, &kept)
-            .map_err(|why| RuntimeError::DiskSpace(with_causes(&why)))?;
-        if bytes > bytes_max {
-            return Err(RuntimeError::DiskSpace(format!(
-                "the images of this node's instances would take {}, but conduct.limits.images is {}",
-                mebibytes(bytes),
-                mebibytes(bytes_max)
-            )));
-        }
-        Ok(())
-    }
-
-    /// All unpacked images with their sizes, the least recently used first.
-    fn images(&self, config: &RuntimeConfig) -> Result<Vec<(PathBuf, u64)>, RuntimeError> {
-        let mut paths =
-            unpacked_images(&config.images).map_err(RuntimeError::file("list", &config.images))?;
-        paths.sort_by_cached_key(|path| path.metadata().and_then(|it| it.modified()).ok());
-        self.known_sizes().retain(|path, _| paths.contains(path));
-        // An image that cannot be measured never runs. It must not block others, and is removed.
-        let bytes = |path: &Path| self.image_bytes(path).unwrap_or(config.limits.image_bytes);
-        Ok(paths.iter().map(|path| (path.clone(), bytes(path))).collect())
-    }
-
-    fn image_bytes(&self, image: &Path) -> Result<u64, RuntimeError> {
-        if let Some(bytes) = self.known_sizes().get(image) {
-            return Ok(*bytes);
-        }
-        let bytes = tree_bytes(image).map_err(RuntimeError::file("measure", image))?;
-        self.known_sizes().insert(image.to_owned(), bytes);
-        Ok(bytes)
-    }
-
-    fn known_sizes(&self) -> MutexGuard<'_, BTreeMap<PathBuf, u64>> {
-        self.image_bytes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_due(&self) -> bool {
@@ -226,23 +129,6 @@ fn limit_total_size(runs: &Path, bytes_max: u64, age_max: Duration) -> Result<()
         tracing::warn!(mebibytes, allowed, "run folders exceed their size limit");
     }
     Ok(())
-}
-
-fn used_images(
-    runs: &Path,
-    counts: impl Fn(&RunFolder) -> bool,
-) -> Result<Vec<PathBuf>, RuntimeError> {
-    let mut used = Vec::new();
-    for (_, folder) in RunFolder::all(runs)?.iter().filter(|(_, folder)| counts(folder)) {
-        used.extend(images_of(folder)?);
-    }
-    Ok(used)
-}
-
-fn images_of(folder: &RunFolder) -> Result<BTreeSet<PathBuf>, RuntimeError> {
-    let roots = folder.container_roots().into_iter();
-    let roots = roots.filter_map(|path| read_json::<ContainerRoot>(&path).transpose());
-    roots.map(|root| Ok(root?.rootfs)).collect()
 }
 
 fn bytes_on_disk(path: &Path) -> Result<u64, RuntimeError> {
@@ -368,6 +254,8 @@ fn groups_and_containers(spec: ShimSpec) -> (Cgroups, Vec<ContainerSpec>) {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
     use super::*;
     use crate::folder::write_json;
     use crate::folder::{Stage, boot_id};

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -13,6 +14,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::cgroup::Limits;
 use crate::network::{Plan, Uplink};
 use crate::secrets::SecretValue;
+
+/// Room in an instance for the threads of runc and of health checks. The group of each container has the
+/// exact limit.
+const HELPER_PROCESSES: u64 = 64;
+/// The most that Linux allows.
+const PROCESSES_MAX: u64 = 1 << 22;
 
 /// Work that the daemon does for the runtime. The error is a reason for people.
 pub type Hook<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
@@ -53,6 +60,8 @@ pub struct RuntimeConfig {
     pub locator: Service,
     /// Returns the path of a verified archive.
     pub archive: Box<dyn Fn(Digest) -> Option<PathBuf> + Send + Sync>,
+    /// Folder with the archives and layers of the node, named by their digests.
+    pub archives: PathBuf,
     /// Called before each start of a bundle with secrets.
     pub secrets: Box<dyn Fn(BundleId) -> Hook<Vec<SecretValue>> + Send + Sync>,
     /// Name of this node's control groups. Several nodes can share a machine.
@@ -69,7 +78,7 @@ pub struct RuntimeConfig {
     pub runc: PathBuf,
     /// `docker`: a path, or a name that is searched in `PATH`.
     pub docker: PathBuf,
-    /// Folder of the unpacked images.
+    /// Folder of the unpacked layers.
     pub images: PathBuf,
     pub limits: LimitPolicy,
     pub isolation: IsolationPolicy,
@@ -119,13 +128,16 @@ pub struct LimitPolicy {
     pub processes: u64,
     /// Whether an instance is killed when it exceeds its `disk-space`.
     pub is_disk_limited: bool,
-    /// Maximum size of all unpacked images together.
-    pub image_bytes: u64,
 }
 
 impl LimitPolicy {
     pub(crate) fn of(&self, bundle: &Descriptor) -> Limits {
         let needs = &bundle.resources;
+        let limits = || bundle.main_components().map(|(_, it)| it.container.pids_limit);
+        let of_one = |limit: Option<NonZeroU32>| limit.map_or(self.processes, |it| it.get().into());
+        let processes = limits()
+            .any(|it| it.is_some())
+            .then(|| (limits().map(of_one).sum::<u64>() + HELPER_PROCESSES).min(PROCESSES_MAX));
         Limits {
             memory_bytes: self
                 .memory
@@ -133,19 +145,14 @@ impl LimitPolicy {
             memory_reserved_bytes: needs.memory_bytes,
             cpu_millis: needs.cpu_millis,
             cpu_limit_millis: bundle.cpu_limit_millis,
-            processes: self.processes,
+            processes: processes.unwrap_or(self.processes),
         }
     }
 }
 
 impl Default for LimitPolicy {
     fn default() -> LimitPolicy {
-        LimitPolicy {
-            memory: MemoryLimit::AsAsked,
-            processes: 1024,
-            is_disk_limited: true,
-            image_bytes: 20 << 30,
-        }
+        LimitPolicy { memory: MemoryLimit::AsAsked, processes: 1024, is_disk_limited: true }
     }
 }
 

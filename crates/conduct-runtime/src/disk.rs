@@ -29,7 +29,7 @@ pub(crate) fn mebibytes(bytes: u64) -> String {
 }
 
 /// Disk space of a folder, 0 if it does not exist.
-pub(crate) fn tree_bytes(folder: &Path) -> io::Result<u64> {
+pub fn tree_bytes(folder: &Path) -> io::Result<u64> {
     let mut usage = Usage::default();
     usage.add_tree(folder)?;
     Ok(usage.bytes)
@@ -138,27 +138,51 @@ pub(crate) fn map_owners(folder: &Path, new: impl Fn(u32) -> Option<u32>) -> io:
 /// Copies a file or folder with its owners, modes, times and links. `to` must not exist, and no
 /// process of a bundle may be able to change either of the two.
 pub(crate) fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
-    let mut folders = Vec::new();
-    let mut linked: BTreeMap<u64, PathBuf> = BTreeMap::new();
+    let mut copy = TreeCopy::default();
     walk(from, |path, file| {
-        let copy: PathBuf = to.iter().chain(path.iter().skip(from.iter().count())).collect();
+        let to = to.iter().chain(path.iter().skip(from.iter().count())).collect();
+        copy.add(&path, file, to).map(|()| path)
+    })?;
+    copy.finish()
+}
+
+/// Copies files one by one, each folder before its content.
+#[derive(Default)]
+pub(crate) struct TreeCopy {
+    folders: Vec<(PathBuf, Metadata)>,
+    /// The copies of files that have several names, by inode.
+    linked: BTreeMap<u64, PathBuf>,
+}
+
+impl TreeCopy {
+    pub(crate) fn add(&mut self, from: &Path, file: &Metadata, to: PathBuf) -> io::Result<()> {
         if file.is_dir() {
-            fs::create_dir(&copy)?;
-            folders.push((copy, file.clone()));
-        } else if let Some(first) = linked.get(&file.ino()) {
-            fs::hard_link(first, copy)?;
+            fs::create_dir(&to)?;
+            self.folders.push((to, file.clone()));
+        } else if let Some(first) = self.linked.get(&file.ino()) {
+            fs::hard_link(first, to)?;
         } else {
             match file.is_symlink() {
-                true => symlink(fs::read_link(&path)?, &copy)?,
-                false => drop(fs::copy(&path, &copy)?),
+                true => symlink(fs::read_link(from)?, &to)?,
+                false => drop(fs::copy(from, &to)?),
             }
-            copy_attributes(file, &copy)?;
-            linked.extend((file.nlink() > 1).then_some((file.ino(), copy)));
+            copy_attributes(file, &to)?;
+            self.linked.extend((file.nlink() > 1).then_some((file.ino(), to)));
         }
-        Ok(path)
-    })?;
-    // Folders must stay writable until they are full.
-    folders.iter().rev().try_for_each(|(copy, folder)| copy_attributes(folder, copy))
+        Ok(())
+    }
+
+    /// Folders must stay writable until they are full.
+    pub(crate) fn finish(self) -> io::Result<()> {
+        self.folders.iter().rev().try_for_each(|(copy, folder)| copy_attributes(folder, copy))
+    }
+}
+
+/// The room that images leave on the disk of a folder, for the instances that run.
+pub fn reserve_bytes(folder: &Path) -> io::Result<u64> {
+    const BYTES_MAX: u64 = 512 << 20;
+    let disk = nix::sys::statvfs::statvfs(folder)?;
+    Ok(BYTES_MAX.min(disk.blocks().saturating_mul(disk.fragment_size()) / 20))
 }
 
 pub(crate) fn copy_attributes(from: &Metadata, to: &Path) -> io::Result<()> {

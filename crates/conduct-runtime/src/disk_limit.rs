@@ -143,9 +143,14 @@ impl CopyBudget {
     }
 
     pub(crate) fn copy(&mut self, from: &Path, to: &Path) -> io::Result<()> {
-        let left = self.0.checked_sub(tree_bytes(from)?);
-        self.0 = left.ok_or_else(|| io::Error::other("it is too large; raise disk-space"))?;
+        self.spend(tree_bytes(from)?)?;
         copy_tree(from, to)
+    }
+
+    pub(crate) fn spend(&mut self, bytes: u64) -> io::Result<()> {
+        let left = self.0.checked_sub(bytes);
+        self.0 = left.ok_or_else(|| io::Error::other("it is too large; raise disk-space"))?;
+        Ok(())
     }
 }
 

@@ -5,17 +5,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter};
-use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use conduct_api::{ExecOptions, SessionAction, SessionRequest};
 use conduct_image::copy::{pack, unpack};
-use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::libc;
 use nix::sched::{CloneFlags, setns};
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::{Mode, umask};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -175,27 +172,15 @@ impl Target {
         has_terminal: bool,
     ) -> io::Result<u8> {
         let pid_file = tempfile::NamedTempFile::new_in(self.folder.path())?;
-        // Variables may hold passwords, so they are neither on a disk nor in an argument.
-        let mut process = File::from(memfd_create(c"process", MFdFlags::MFD_CLOEXEC)?);
-        let mut engine;
+        let (mut engine, _process);
         match &container.engine {
             Engine::Runc(runc) => {
                 let name = &self.component.name;
                 let plan: Plan = read(&self.folder.container_plan(name))?;
                 let config = read(&self.folder.container_bundle(name).join("config.json"))?;
-                serde_json::to_writer(
-                    &mut process,
-                    &exec_process(&plan, config, command, options, has_terminal)?,
-                )?;
-                fcntl(&process, FcntlArg::F_SETFD(FdFlag::empty()))?;
-                engine = Command::new(&runc.program);
-                engine
-                    .arg("--root")
-                    .arg(&runc.states)
-                    .args(["exec", "--pid-file"])
-                    .arg(pid_file.path());
-                engine.arg(format!("--process=/proc/self/fd/{}", process.as_raw_fd()));
-                engine.args(["--", &container.id]);
+                (engine, _process) =
+                    runc.exec(&exec_process(&plan, config, command, options, has_terminal)?)?;
+                engine.arg("--pid-file").arg(pid_file.path()).args(["--", &container.id]);
             }
             Engine::Docker(docker) => {
                 engine = Command::new(docker);
@@ -226,7 +211,9 @@ impl Target {
         if geteuid().is_root() {
             unistd::setgroups(&[])?;
         }
-        setns(user?, CloneFlags::CLONE_NEWUSER)?;
+        if !plan.root.has_node_users {
+            setns(user?, CloneFlags::CLONE_NEWUSER)?;
+        }
         setns(mounts?, CloneFlags::CLONE_NEWNS)?;
         // Without root the container has only one user, and this process is that user.
         if plan.ids.count > 1 {

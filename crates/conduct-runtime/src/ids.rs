@@ -40,6 +40,14 @@ pub(crate) fn container_ids(state: &Path, system: &SystemName) -> Result<IdRange
     Ok(IdRange { first: FOR_CONTAINERS.allocate(state, system)?, count: CONTAINER_IDS })
 }
 
+/// Ids for files that arrive in a volume. The node translates them into those of the volume's system.
+pub fn portable_ids() -> IdRange {
+    IdRange {
+        first: FOR_CONTAINERS.first,
+        count: if geteuid().is_root() { CONTAINER_IDS } else { 1 },
+    }
+}
+
 /// Translates the ids that a system has on any node into those that it has on this one.
 pub(crate) struct OwnerMap(Option<(u32, IdRange)>);
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_model::{BundleId, InstanceId, Time, Wall};
@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use crate::cgroup::NodeGroups;
 use crate::cleanup::{Cleanup, kill_all, remove_leftovers};
 use crate::config::RuntimeConfig;
+use crate::container::UnpackedLayers;
 use crate::disk::remove_tree;
 use crate::disk_limit::{DISK_CHECK_INTERVAL, DiskLimit};
 use crate::error::RuntimeError;
@@ -58,6 +59,7 @@ pub(crate) struct Shared {
     /// The last contact with a quorum, in milliseconds since boot.
     pub(crate) lease: watch::Sender<u64>,
     pub(crate) cleanup: Arc<Cleanup>,
+    pub(crate) layers: Arc<UnpackedLayers>,
     pub(crate) volumes: Volumes,
     pub(crate) events: mpsc::Sender<RuntimeEvent>,
 }
@@ -180,15 +182,7 @@ impl InstanceTask {
         let (shared, folder, instance) =
             (Arc::clone(&self.shared), self.folder.clone(), self.instance);
         let done = spawn_blocking(move || {
-            let unpacking = shared.cleanup.unpacking.read();
-            let unpacking = unpacking.unwrap_or_else(PoisonError::into_inner);
-            let prepared = prepare(&shared.config, &folder, instance, bundle, &admitted)?;
-            drop(unpacking);
-            let fits = shared.cleanup.admit_images(&shared.config, &folder);
-            if fits.is_err() {
-                folder.remove()?;
-            }
-            fits.map(|()| prepared)
+            prepare((&shared.config, &shared.layers), &folder, instance, bundle, &admitted)
         })
         .await;
         done.map_err(|error| RuntimeError::Descriptor(error.to_string()))?

@@ -18,6 +18,7 @@ use std::net::Shutdown;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
@@ -36,7 +37,7 @@ use crate::ids::FIRST_USER;
 use crate::seccomp;
 
 /// Programs, libraries and settings of the node. Every instance can read those that exist.
-pub(crate) const SYSTEM_PATHS: &[&str] = &[
+const SYSTEM_PATHS: &[&str] = &[
     "/usr",
     "/bin",
     "/sbin",
@@ -178,6 +179,25 @@ pub(crate) fn enter_user_namespace() -> io::Result<()> {
         .and_then(|()| fs::write("/proc/self/uid_map", format!("{user} {user} 1")))
         .and_then(|()| fs::write("/proc/self/gid_map", format!("{group} {group} 1")));
     step("map the user into a user namespace", mapped)
+}
+
+/// Creates a user namespace with this map of ids, and `others` in it. Returns the namespace of one
+/// `kind`. This process stays outside, so a child creates them.
+pub(crate) fn create_user_namespace(map: &str, others: CloneFlags, kind: &str) -> io::Result<File> {
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", "read -r end"]).env_clear().stdin(Stdio::piped());
+    #[expect(unsafe_code, reason = "the namespaces are created between fork and exec")]
+    // SAFETY: the closure makes one system call.
+    unsafe {
+        command.pre_exec(move || Ok(unshare(CloneFlags::CLONE_NEWUSER | others)?))
+    };
+    let mut child = command.spawn()?;
+    let path = |file: &str| format!("/proc/{}/{file}", child.id());
+    let namespace = fs::write(path("uid_map"), map)
+        .and_then(|()| fs::write(path("gid_map"), map))
+        .and_then(|()| File::open(path(&format!("ns/{kind}"))));
+    child.wait()?;
+    namespace
 }
 
 fn create_namespaces(spec: &IsolationSpec) -> io::Result<()> {

@@ -50,8 +50,10 @@ pub use config::{
     Hook, IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, RuntimeConfig, Service,
     VolumeStream,
 };
-pub use container::{ComponentSupport, can_run, detect_component_support};
+pub use container::{ComponentSupport, can_run, detect_component_support, has_named_device};
+pub use disk::{reserve_bytes, tree_bytes};
 pub use error::RuntimeError;
+pub use ids::portable_ids;
 pub use instance::renew_leases;
 pub use isolation::test_isolation;
 pub use logs::read_logs;

@@ -72,6 +72,9 @@ pub(crate) struct ComponentSpec {
     /// It starts when these components run and have passed their start checks.
     #[serde(default)]
     pub(crate) after: Vec<String>,
+    /// Hooks run before its stop signal.
+    #[serde(default)]
+    pub(crate) has_pre_stop: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

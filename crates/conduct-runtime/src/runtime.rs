@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use conduct_api::{NodeUsage, SessionAction, SessionRequest};
-use conduct_model::InstanceId;
+use conduct_model::{BundleId, InstanceId};
+use conduct_node::Descriptor;
 use conduct_node::runtime::{RuntimeEvent, RuntimeOrder};
 use conduct_tasks::{spawn_once, supervised};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -19,7 +20,7 @@ use crate::cgroup::NodeGroups;
 use crate::check::check_main;
 use crate::cleanup::stop_instances_main;
 use crate::config::RuntimeConfig;
-use crate::container::container_main;
+use crate::container::{UnpackedLayers, container_main, pre_stop_main, test_layers_main};
 use crate::docker::docker_main;
 use crate::error::RuntimeError;
 use crate::exec::{check_role, copy_main, enter_main};
@@ -28,6 +29,7 @@ use crate::health::probe_main;
 use crate::instance::{COMMANDS_MAX, Command, InstanceTask, Shared, State, adopt_instances};
 use crate::isolation::test_isolation_main;
 use crate::launch::ports::PortPool;
+use crate::launch::unpack::unpack_ahead;
 use crate::network::{Network, router_main};
 use crate::pause::Pause;
 use crate::secrets::SecretValue;
@@ -68,6 +70,7 @@ impl Runtime {
             groups,
             lease: watch::Sender::new(0),
             cleanup: Arc::default(),
+            layers: Arc::new(UnpackedLayers::new(Arc::clone(&config))),
             config,
             events,
         });
@@ -166,6 +169,25 @@ impl Runtime {
         read_disk_use(self.runs())
     }
 
+    /// Unpacks the images of a bundle whose archives are here. Blocks until that is done.
+    pub fn unpack_images(
+        &self,
+        bundle: BundleId,
+        admitted: &Descriptor,
+    ) -> Result<(), RuntimeError> {
+        unpack_ahead((&self.shared.config, &self.shared.layers), bundle, admitted)
+    }
+
+    /// Removes the unpacked layers that no instance needs and whose archives are gone. Blocks.
+    pub fn remove_unused_layers(&self) -> Result<(), RuntimeError> {
+        self.shared.layers.remove_unused()
+    }
+
+    /// The disk space of all unpacked layers. Blocks.
+    pub fn unpacked_bytes(&self) -> Result<u64, RuntimeError> {
+        self.shared.layers.bytes()
+    }
+
     /// Stops the processes of an instance, at most for `limit`. `None` if it has none.
     pub async fn pause(
         &self,
@@ -212,10 +234,8 @@ impl Runtime {
     }
 }
 
-/// Runs a helper process of an instance if `args` ask for one: `check …` by the program's name,
-/// `shim FOLDER`, `router FOLDER`, `container FOLDER COMPONENT`, `docker FOLDER COMPONENT`, `probe`,
-/// `enter FOLDER`, `copy`, `tool ARGUMENT…`, `stop-instances RUNS` or `test-isolation`. `args` include
-/// the program's name.
+/// Runs a helper process if `args` ask for one: `check` by the program's name, the others by the first
+/// argument.
 pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let (name, args) = args.split_first()?;
     if Path::new(name).file_name().is_some_and(|name| name == "check") {
@@ -227,6 +247,8 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         ("shim", [folder]) => Some(shim_main(PathBuf::from(folder))),
         ("router", [folder]) => Some(router_main(PathBuf::from(folder))),
         ("container", [folder, name]) => Some(container_main(folder.into(), name.to_str()?)),
+        ("pre-stop", [folder, name]) => Some(pre_stop_main(folder.into(), name.to_str()?)),
+        ("test-layers", [folder]) => Some(test_layers_main(folder.as_ref())),
         ("docker", [folder, name]) => Some(docker_main(folder.into(), name.to_str()?)),
         ("enter", [folder]) => Some(enter_main(folder.into())),
         ("stop-instances", [runs]) => Some(stop_instances_main(runs.as_ref())),

@@ -82,6 +82,8 @@ pub struct Desired {
     pub burst: Resources,
     /// The services of its project that it calls.
     pub depends_on: Arc<[String]>,
+    /// Those of them that need not be ready before it starts.
+    pub starts_after: Arc<[String]>,
 }
 
 /// The desired state of one system: an entry for each of its loaded bundles.

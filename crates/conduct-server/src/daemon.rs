@@ -44,8 +44,8 @@ use crate::observe::event_store::EventStore;
 use crate::servers::Servers;
 use crate::upgrades::Upgrades;
 use crate::{
-    access, audit, automation, backups, bundles, console, instances, nodes, observe, projects,
-    services, upgrades, volumes,
+    access, audit, automation, backups, bundles, console, images, instances, nodes, observe,
+    projects, services, upgrades, volumes,
 };
 
 /// Events that wait for the node. When the queue is full, senders wait; datagrams are dropped.
@@ -63,6 +63,7 @@ const FEATURES: &[fn(&mut Setup) -> anyhow::Result<()>] = &[
     audit::start,
     nodes::start,
     bundles::start,
+    images::start,
     instances::start,
     volumes::start,
     services::start,
@@ -330,6 +331,7 @@ fn node_config(settings: &Settings, key: conduct_model::NodeKey) -> anyhow::Resu
         seeds,
         may_bootstrap: BootstrapPermit::of(&settings.state_dir).exists()?,
         build: env!("CARGO_PKG_VERSION").to_owned(),
+        platform: conduct_image::Platform::here().to_string(),
         tunnel: services::network::tunnel_end(settings),
         ..Config::local(key, address)
     })

@@ -10,6 +10,7 @@ mod base;
 mod bundles;
 mod console;
 mod daemon;
+mod images;
 mod instances;
 mod nodes;
 mod observe;
@@ -39,6 +40,7 @@ pub use base::state_dir::{
     write_seeds,
 };
 pub use daemon::{Lasting, run_node};
+pub use images::pull::pull_main;
 pub use instances::runtime::isolation_gap;
 pub use nodes::admin::{AdminRequest, Outcome, ask_daemon, wait_for_end};
 pub use nodes::identity::{JoinRequest, Keys, KeysError, Welcome, advise_on_names, check_duty};

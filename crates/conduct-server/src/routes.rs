@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
+use axum::extract::{Request, State};
 use axum::handler::Handler as _;
 use axum::http::header;
 use axum::middleware::from_fn_with_state;
@@ -18,12 +19,12 @@ use serde_json::{Value, json};
 
 use crate::access::check::{AccessRules, admit, allow_consoles};
 use crate::base::app::App;
-use crate::base::caller::ANYONE;
+use crate::base::caller::{ANYONE, Role};
 use crate::base::error::ApiError;
 use crate::base::route::Route;
 use crate::{
-    access, audit, automation, backups, bundles, console, instances, nodes, observe, projects,
-    rollouts, services, upgrades, volumes,
+    access, audit, automation, backups, bundles, console, images, instances, nodes, observe,
+    projects, rollouts, services, upgrades, volumes,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -54,6 +55,7 @@ fn sections() -> Vec<Section> {
     vec![
         section("Projects", Port::Control, projects::routes::routes()),
         section("Bundles", Port::Control, bundles),
+        section("Images", Port::Control, images::routes()),
         section(
             "Rollouts",
             Port::Control,
@@ -93,7 +95,11 @@ fn sections() -> Vec<Section> {
         ),
         section("Audit log", Port::Control, audit::routes::routes()),
         section("Secrets", Port::Control, access::secrets::routes()),
-        section("Volumes", Port::Control, volumes::routes::routes()),
+        section(
+            "Volumes",
+            Port::Control,
+            [volumes::routes::routes(), volumes::folders::routes()].concat(),
+        ),
         section("Snapshots", Port::Control, volumes::snapshots::routes::routes()),
         section("Backups", Port::Control, backups::routes::routes()),
         section("Recovery", Port::Control, nodes::recovery::routes()),
@@ -129,7 +135,20 @@ pub(crate) fn router(port: Port, access: AccessRules) -> Router<App> {
     let mut router = match port {
         // Callers of the locator write its paths in many ways.
         Port::Locator => Router::new().fallback(services::locator::answer.layer(for_anyone)),
-        Port::Control | Port::Status => Router::new().fallback(unknown_path.layer(for_anyone)),
+        Port::Status => Router::new().fallback(unknown_path.layer(for_anyone)),
+        // The name of a repository has any number of parts, so no table can have those paths.
+        Port::Control => {
+            let for_deployers =
+                from_fn_with_state((Arc::clone(&access), Some(Role::Deploy)), admit);
+            let (registry, unknown) =
+                (images::registry::answer.layer(for_deployers), unknown_path.layer(for_anyone));
+            Router::new().fallback(async move |State(app): State<App>, request: Request| {
+                match images::registry::is_its_path(request.uri().path()) {
+                    true => images::registry::for_tools(request, |it| registry.call(it, app)).await,
+                    false => unknown.call(request, app).await,
+                }
+            })
+        }
     };
     for section in sections() {
         // Instances may send their start signal to either of their two ports.
@@ -157,7 +176,9 @@ const DESCRIPTION: &str = "The control API (port 9005), the status service (9007
     service locator (9008) of every node. Errors are `text/plain` sentences for people; the header \
     `conduct-error` has a code for programs. The paths below `/v2` also work without this prefix. \
     A route with a role needs an access token with that role or a higher one (`view`, `logs`, \
-    `deploy`, `admin`), sent as `Authorization: Bearer` or as the password of `Basic`.";
+    `deploy`, `admin`), sent as `Authorization: Bearer` or as the password of `Basic`. \
+    With the role `deploy`, the control API also is a registry for images, by the OCI distribution \
+    protocol.";
 
 /// The table as an OpenAPI document.
 fn document() -> Value {

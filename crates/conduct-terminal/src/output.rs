@@ -13,6 +13,9 @@ use crate::errors::{Exit, Failure};
 /// Whatever takes longer shows how far it is.
 const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 const REDRAW: Duration = Duration::from_millis(100);
+/// Between two lines about progress, where there is no terminal.
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
+const BAR_CHARS: usize = 24;
 
 /// A last column that would get less than this is not wrapped.
 const WRAPPED_CHARS_MIN: usize = 20;
@@ -134,7 +137,8 @@ impl Output {
             label: label.into(),
             total,
             done: 0,
-            next_draw: Instant::now() + PROGRESS_AFTER,
+            next_draw: Instant::now()
+                + if io::stderr().is_terminal() { PROGRESS_AFTER } else { PROGRESS_LINE_INTERVAL },
         }
     }
 
@@ -180,13 +184,26 @@ pub struct Progress<'o> {
 
 impl Progress<'_> {
     pub fn add(&mut self, bytes: u64) {
-        self.done += bytes;
-        if self.next_draw <= Instant::now() {
-            self.next_draw = Instant::now() + REDRAW;
-            let total = self.total.map(|total| format!(" of {}", decimal_size(total)));
-            let (done, total) = (decimal_size(self.done), total.unwrap_or_default());
-            self.output.status(format_args!("{}  {done}{total}", self.label));
+        self.set(self.done + bytes, self.total);
+    }
+
+    pub fn set(&mut self, done: u64, total: Option<u64>) {
+        (self.done, self.total) = (done, total);
+        if Instant::now() < self.next_draw {
+            return;
         }
+        let of = total.map(|total| format!(" of {}", decimal_size(total)));
+        let (label, amount) = (&self.label, decimal_size(done) + &of.unwrap_or_default());
+        if !io::stderr().is_terminal() {
+            self.next_draw = Instant::now() + PROGRESS_LINE_INTERVAL;
+            return self.output.note(format_args!("{label}  {amount}"));
+        }
+        self.next_draw = Instant::now() + REDRAW;
+        let bar = total.map(|total| {
+            let filled = u128::from(done.min(total)) * BAR_CHARS as u128 / u128::from(total.max(1));
+            format!("[{:BAR_CHARS$}]  ", "=".repeat(filled as usize))
+        });
+        self.output.status(format_args!("{label}  {}{amount}", bar.unwrap_or_default()));
     }
 }
 

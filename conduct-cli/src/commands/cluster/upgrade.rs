@@ -17,8 +17,8 @@ use tempfile::TempDir;
 
 use crate::bundles::by_address;
 use crate::errors::{Error, transfer_failure};
+use crate::progress::with_progress;
 use crate::session::{Session, variable};
-use crate::sources::with_progress;
 use crate::{Exit, Failure, OrFail as _, plain};
 
 const CHECKSUMS: &str = "SHA256SUMS";

@@ -2,6 +2,7 @@
 
 mod add;
 mod check;
+mod df;
 mod drain;
 mod list;
 mod remove;
@@ -22,6 +23,7 @@ pub(crate) struct Args {
 subcommands! {
     List => list needs View,
     Check => check needs View,
+    Df => df needs View,
     Add => add,
     Remove => remove needs Admin,
     Drain => drain needs Admin,

@@ -13,7 +13,7 @@ use conduct_api::{
     Timestamp,
 };
 use conduct_backup::Backup;
-use conduct_client::{ApiVersion, ByteCounter, Client, Upload};
+use conduct_client::{ByteCounter, Client};
 use conduct_model::{Digest, SecretId};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -22,8 +22,9 @@ use self::plan::{Mode, Step, plan};
 use crate::archive::{self, Archive};
 use crate::backups::{DecryptOptions, Place, temporary_file};
 use crate::errors::Error;
+use crate::layers;
 use crate::session::{Session, WaitOptions};
-use crate::sources::{Fetched, Temporary, with_progress};
+use crate::sources::{Fetched, Temporary};
 use crate::wait::{Goal, wait};
 use crate::{Exit, Failure, OrFail as _, Table, count, plain, seconds, times};
 
@@ -371,17 +372,33 @@ async fn load(
         let message = format!("the backup lists {name}, but its archive contains {found}");
         return Err(Failure::new(Exit::Failed, message).hint("Use another backup.").into());
     }
-    let parts = archive::parts(&bundle, configuration.as_ref(), ApiVersion::Two);
+    for layer in layers::gather(&saved.layers, None, &name, session).await?.0 {
+        let file = fetch_file(&client, backup, layer.digest, &name).await?;
+        layers::push(&[(layer, file.path().to_owned())], &name, session).await?;
+    }
     // An undo gives names back to the systems that had them.
     let query = conduct_api::LoadQuery {
         take_over: backup.is_none(),
         untrusted: saved.is_untrusted,
         scoped: saved.is_scoped,
     };
-    let (upload, counter) = (Upload { parts, query }, ByteCounter::default());
-    let progress = session.output.progress(format!("loading {name}"), Some(upload.bytes()));
-    with_progress(client.load(&upload, &counter), &counter, progress).await?;
-    Ok(())
+    crate::upload::load((&bundle, configuration.as_ref()), query, &name, session).await.map(drop)
+}
+
+async fn fetch_file(
+    client: &Client,
+    backup: Option<&Backup>,
+    digest: Digest,
+    name: &str,
+) -> Result<tempfile::NamedTempFile, Error> {
+    let mut file = temporary_file()?;
+    match backup {
+        Some(backup) => backup
+            .copy_archive(digest, &mut file)
+            .or_fail(Exit::Failed, format_args!("could not take {name} out of the backup"))?,
+        None => client.archive(digest, file.path(), &ByteCounter::default()).await?,
+    }
+    Ok(file)
 }
 
 async fn fetch_archive(
@@ -390,13 +407,7 @@ async fn fetch_archive(
     digest: Digest,
     name: &str,
 ) -> Result<Archive, Error> {
-    let mut file = temporary_file()?;
-    match backup {
-        Some(backup) => backup
-            .copy_archive(digest, &mut file)
-            .or_fail(Exit::Failed, format_args!("could not take {name} out of the backup"))?,
-        None => client.archive(digest, file.path(), &ByteCounter::default()).await?,
-    }
+    let file = fetch_file(client, backup, digest, name).await?;
     let bytes = file.as_file().metadata().or_fail(Exit::Failed, name)?.len();
     let path = file.path().to_owned();
     let fetched = Fetched { temporary: vec![Temporary::File(file)], ..Fetched::file(path, name) };

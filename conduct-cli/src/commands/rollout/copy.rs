@@ -5,6 +5,7 @@ use conduct_api::{RolloutState, paths};
 use crate::archive::open;
 use crate::commands::deploy::Deployment;
 use crate::errors::Error;
+use crate::layers::Origin;
 use crate::session::Session;
 use crate::upload::download;
 use crate::{Exit, Failure, plain};
@@ -42,6 +43,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         return Err(failure.hint("To copy it anyway, add --force.").into());
     }
     let archive = open(download(&bundle, paths::BUNDLE_ARCHIVE, session).await?, None)?;
+    let archive = archive.with_origin(Some(Origin::OtherCluster(session.client()?)));
     session.switch_to(&args.to)?;
     let runs_there =
         session.bundles().await?.iter().any(|it| it.name() == bundle.name() && it.scale() > 0);

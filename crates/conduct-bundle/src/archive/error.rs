@@ -59,6 +59,8 @@ pub enum Defect {
     NoConf,
     #[error("its bundle.conf is not UTF-8")]
     ConfEncoding,
+    #[error("it names more than {0} layers")]
+    Layers(usize),
 }
 
 impl ArchiveError {

@@ -18,7 +18,9 @@ pub use error::{ArchiveError, Defect, Limits};
 #[cfg(unix)]
 pub use extract::{Extracted, extract};
 pub use format::{Entry, Mode, Stamp};
-pub use path::{ArchiveName, ArchiveNameError, CONF_NAME, EntryPath, Rule, SCRIPT_NAME};
+pub use path::{
+    ArchiveName, ArchiveNameError, CONF_NAME, EntryPath, LAYERS_NAME, Rule, SCRIPT_NAME,
+};
 pub use reader::{Archive, Content, EntryReader, FileContent, Measure};
 pub use trailer::{FoundTrailer, Trailer, find_trailer, trailer_text};
 pub use writer::{Item, Packing, Written};

@@ -218,6 +218,10 @@ impl fmt::Display for ArchiveName {
 
 /// File name of the descriptor. It also marks the root of a bundle.
 pub const CONF_NAME: &str = "bundle.conf";
+
+/// In the folder of an image whose layers are not in the archive. Each line has the digest and the size
+/// of a layer that the cluster stores.
+pub const LAYERS_NAME: &str = "cluster-layers";
 /// The script that runs before a start.
 pub const SCRIPT_NAME: &str = "runtime-config.sh";
 

@@ -1,11 +1,12 @@
 //! Reads archives and checks their content.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
-use conduct_model::Digest;
+use conduct_model::{Blob, Digest};
 use flate2::bufread::DeflateDecoder;
 use sha2::{Digest as _, Sha256};
 
@@ -14,7 +15,7 @@ use crate::archive::format::{
     DEFLATED, END64_BYTES, Entry, LOCAL_BYTES, TAIL_BYTES, check_end, check_local, find_end,
     local_lens, read_directory, read_end64,
 };
-use crate::archive::path::{CONF_NAME, Rule, SCRIPT_NAME};
+use crate::archive::path::{CONF_NAME, LAYERS_NAME, Rule, SCRIPT_NAME};
 use crate::archive::trailer::find_trailer_in;
 
 /// An archive with a valid directory. The content of an entry is checked while it is read.
@@ -107,6 +108,31 @@ impl<R: Read + Seek> Archive<R> {
         let bytes = self.read(entry, self.limits.conf_bytes)?;
         let text = String::from_utf8(bytes);
         text.map(Some).map_err(|_| ArchiveError::Archive(Defect::ConfEncoding))
+    }
+
+    /// The layers of its images that are not in the archive, each once.
+    pub fn layers(&self) -> Result<Vec<Blob>, ArchiveError> {
+        const LINE_BYTES_MAX: u64 = 96;
+        let is_list = |entry: &&Entry| {
+            let path = entry.path.below(self.root()).and_then(|it| it.split_once('/'));
+            !entry.is_folder && path.is_some_and(|(_, name)| name == LAYERS_NAME)
+        };
+        let parse = |line: &str| {
+            let (digest, bytes) = line.split_once(' ')?;
+            Some(Blob { digest: digest.parse().ok()?, bytes: bytes.parse().ok()? })
+        };
+        let mut layers = BTreeSet::new();
+        for entry in self.entries().iter().filter(is_list) {
+            let text = self.read(entry, Blob::LAYERS_MAX as u64 * LINE_BYTES_MAX)?;
+            for line in String::from_utf8_lossy(&text).lines() {
+                let damaged = ArchiveError::Archive(Defect::Damaged("list of layers"));
+                layers.insert(parse(line).ok_or(damaged)?);
+            }
+            if layers.len() > Blob::LAYERS_MAX {
+                return Err(ArchiveError::Archive(Defect::Layers(Blob::LAYERS_MAX)));
+            }
+        }
+        Ok(layers.into_iter().collect())
     }
 
     /// Reads an entry of at most `bytes_max` bytes.

@@ -1,42 +1,75 @@
 //! Reads the blocks `container`, `environment` and `health` of a component.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{
-    BindProtocol, Capability, Component, ComponentName, Container, Descriptor, FileSystemType,
-    HealthChecks, LimitPair, Mount, Network, OnChange, Probe, ProbeTest, SecretUse, Span,
+    BindProtocol, Capability, Component, ComponentName, Container, Descriptor, Device,
+    FileSystemType, HealthChecks, Hook, HostMount, LimitPair, Mount, Network, OnChange, Probe,
+    ProbeTest, SecretUse, Span,
 };
 
 use crate::conf::values::{
-    ConfKind, Fields, Reader, Refusal, bytes, count, duration, list, name, refusal, text,
+    ConfKind, Fields, Reader, Refusal, bytes, count, duration, items, list, name, refusal, text,
 };
 
 const CONTAINER: &[&str] = &[
     "cap-add",
     "cap-drop",
     "command",
+    "devices",
     "entrypoint",
     "extra-hosts",
+    "group-add",
+    "host-namespaces",
     "hostname",
     "init",
     "mounts",
+    "pids-limit",
+    "post-start",
+    "pre-stop",
     "privileged",
     "read-only",
     "shm-size",
+    "sysctls",
     "ulimits",
+    "unconfined",
     "user",
     "working-dir",
 ];
-const MOUNT: &[&str] = &["read-only", "size", "source", "type"];
+const MOUNT: &[&str] =
+    &["must-exist", "no-copy", "propagation", "read-only", "size", "source", "subpath", "type"];
+const HOOK: &[&str] = &["command", "environment", "user", "working-dir"];
 const PROBE: &[&str] =
     &["command", "interval", "path", "port", "retries", "service", "status", "timeout", "type"];
 
 const PROBE_SPAN_MAX: Span = Span::secs(24 * 3600);
 const RETRIES_MAX: u32 = 10_000;
+
+/// The most that Linux allows.
+const PIDS_MAX: u32 = 1 << 22;
+/// With more processes, one container could use up those of a small node.
+const UNPRIVILEGED_PIDS_MAX: u32 = 4096;
+
+/// The settings of the kernel that a container has for itself, besides those of its network.
+const IPC_SYSCTLS: &[&str] = &[
+    "kernel.msgmax",
+    "kernel.msgmnb",
+    "kernel.msgmni",
+    "kernel.sem",
+    "kernel.shm_rmid_forced",
+    "kernel.shmall",
+    "kernel.shmmax",
+    "kernel.shmmni",
+];
+
+pub fn is_ipc_sysctl(name: &str) -> bool {
+    let is_word = |it: &str| it.chars().all(|c| c.is_ascii_lowercase() || c == '_');
+    IPC_SYSCTLS.contains(&name) || name.strip_prefix("fs.mqueue.").is_some_and(is_word)
+}
 
 /// What Docker gives to a container.
 const DEFAULT_CAPABILITIES: &[&str] = &[
@@ -82,12 +115,40 @@ pub fn extra_privilege(container: &Container) -> Option<String> {
     if container.privileged {
         return Some("privileged".to_owned());
     }
-    let added = capabilities(container).into_iter().find(|it| !DEFAULT_CAPABILITIES.contains(it));
     let mounted = container.mounts.values().find_map(|mount| match mount {
-        Mount::Host { path, .. } => Some(format!("the host mount {path}")),
+        Mount::Host(mount) => Some(format!("the host mount {}", mount.path)),
         _ => None,
     });
-    mounted.or(added.map(|name| format!("the capability {name}")))
+    let device = container.devices.first().map(|device| match device {
+        Device::Path { source, .. } => format!("the device {source}"),
+        Device::Named(name) => format!("the device {name}"),
+    });
+    let added = capabilities(container).into_iter().find(|it| !DEFAULT_CAPABILITIES.contains(it));
+    let shared = container.host_namespaces.first().map(|it| it.as_str());
+    let unconfined = container.unconfined.first().map(|it| it.as_str());
+    let pids = container.pids_limit.filter(|it| it.get() > UNPRIVILEGED_PIDS_MAX);
+    mounted
+        .or(device)
+        .or(added.map(|name| format!("the capability {name}")))
+        .or(shared.map(|name| format!("the {name} namespace of the node")))
+        .or(unconfined.map(|name| format!("unconfined {name}")))
+        .or(pids.map(|_| format!("more than {UNPRIVILEGED_PIDS_MAX} processes")))
+}
+
+/// Whether root in a container has to be root of the node, as under Docker. The kernel gives the users
+/// of a user namespace no say over the node's devices, processes, mounts, clock and network.
+pub fn needs_node_users(bundle: &Descriptor, component: &Component, is_trusted: bool) -> bool {
+    const OVER_NODE: &[&str] =
+        &["BPF", "PERFMON", "SYS_ADMIN", "SYS_MODULE", "SYS_RAWIO", "SYS_TIME"];
+    let (container, capabilities) = (&component.container, capabilities(&component.container));
+    let has_low_port = bundle.endpoints().any(|(_, it)| (1..1024).contains(&it.bind_port));
+    let rules_network =
+        !wants_own_network(bundle) && (has_low_port || !container.cap_add.is_empty());
+    is_trusted
+        && (rules_network
+            || !container.devices.is_empty()
+            || !container.host_namespaces.is_empty()
+            || capabilities.iter().any(|it| OVER_NODE.contains(it)))
 }
 
 /// Reports mounts and checks that need a secret or an endpoint which the bundle does not have.
@@ -104,6 +165,12 @@ pub(crate) fn check_references(
     let value = top.object.get("components").and_then(|all| all.get(name.as_str()));
     let place = |key| value.and_then(|it| it.get(key)).map_or(top.span, Value::span);
     for (target, mount) in &component.container.mounts {
+        if let Mount::Volume { name, .. } = mount
+            && !component.volumes.contains_key(name)
+        {
+            let message = format!("the volume {name} at {target} is not in volumes");
+            reader.error(place("container"), message);
+        }
         let Mount::Secret(wanted) = mount else { continue };
         let problem = match secrets.iter().find(|secret| secret.id.name == *wanted) {
             None => "is not in secrets",
@@ -129,12 +196,23 @@ pub(crate) fn container(reader: &mut Reader<'_>, component: Fields<'_>) -> Conta
     let Some(fields) = block(reader, component, "container", CONTAINER) else {
         return Container::default();
     };
-    let mut capabilities = |key| {
-        reader.optional(fields, key, |value| list(key, value)).into_iter().flatten().collect()
-    };
+    let sysctls: BTreeMap<String, String> =
+        map(reader, fields, "sysctls", |reader, value| reader.kept(literal(value)));
+    for name in sysctls.keys().filter(|name| !is_ipc_sysctl(name)) {
+        let message = format!("{name} is no sysctl for shared memory, semaphores or messages");
+        reader.error(fields.span, message);
+    }
     Container {
-        cap_add: capabilities("cap-add"),
-        cap_drop: capabilities("cap-drop"),
+        cap_add: choices(reader, fields, "cap-add"),
+        cap_drop: choices(reader, fields, "cap-drop"),
+        host_namespaces: choices(reader, fields, "host-namespaces"),
+        unconfined: choices(reader, fields, "unconfined"),
+        group_add: reader.optional(fields, "group-add", literals).unwrap_or_default(),
+        devices: each(reader, fields, "devices", |reader, value| reader.kept(device(value))),
+        pids_limit: reader.optional(fields, "pids-limit", |value| count(PIDS_MAX, value)),
+        sysctls,
+        post_start: each(reader, fields, "post-start", hook),
+        pre_stop: each(reader, fields, "pre-stop", hook),
         entrypoint: reader.optional(fields, "entrypoint", literals),
         command: reader.optional(fields, "command", literals),
         user: reader.optional(fields, "user", literal),
@@ -148,6 +226,56 @@ pub(crate) fn container(reader: &mut Reader<'_>, component: Fields<'_>) -> Conta
         mounts: map(reader, fields, "mounts", mount),
         extra_hosts: map(reader, fields, "extra-hosts", |reader, value| reader.kept(text(value))),
     }
+}
+
+fn choices<T: FromStr<Err: Error> + Ord>(
+    reader: &mut Reader<'_>,
+    fields: Fields<'_>,
+    key: &str,
+) -> BTreeSet<T> {
+    reader.optional(fields, key, |value| list(key, value)).into_iter().flatten().collect()
+}
+
+fn each<T>(
+    reader: &mut Reader<'_>,
+    fields: Fields<'_>,
+    key: &str,
+    read: fn(&mut Reader<'_>, &Value) -> Option<T>,
+) -> Vec<T> {
+    let value = fields.object.get(key).filter(|value| !value.is_null());
+    let all = value.and_then(|it| items(reader, key, it)).unwrap_or_default();
+    all.into_iter().filter_map(|it| read(reader, it)).collect()
+}
+
+/// `SOURCE[:TARGET][:ACCESS]`, or `VENDOR/CLASS=NAME`.
+fn device(value: &Value) -> Result<Device, Refusal> {
+    let text = literal(value)?;
+    let wrong = || refusal(value.not("a device such as /dev/dri or nvidia.com/gpu=all"));
+    if !text.starts_with('/') {
+        let is_name = text.split_once('=').is_some_and(|(kind, _)| kind.contains('/'));
+        return is_name.then_some(Device::Named(text)).ok_or_else(wrong);
+    }
+    let mut parts: Vec<&str> = text.split(':').collect();
+    let is_access = |it: &mut &str| !it.is_empty() && it.chars().all(|c| "rwm".contains(c));
+    let access = parts.pop_if(is_access).unwrap_or("rwm").to_owned();
+    let ([source] | [source, _]) = parts[..] else { return Err(wrong()) };
+    let path = |text: &str| text.parse().map_err(|_| wrong());
+    Ok(Device::Path { source: path(source)?, target: path(parts[parts.len() - 1])?, access })
+}
+
+fn hook(reader: &mut Reader<'_>, value: &Value) -> Option<Hook> {
+    let fields = reader.fields("a hook", value, HOOK)?;
+    Some(Hook {
+        user: reader.optional(fields, "user", literal),
+        working_dir: reader.optional(fields, "working-dir", absolute_path),
+        environment: environment(reader, fields),
+        command: reader.required(fields, "command", program)?,
+    })
+}
+
+fn program(value: &Value) -> Result<Vec<String>, Refusal> {
+    let words = Some(literals(value)?).filter(|words| !words.is_empty());
+    words.ok_or_else(|| refusal(value.not("a program and its arguments")))
 }
 
 /// Names such as `discovery.type` are common in images, although no shell can set them.
@@ -198,10 +326,7 @@ fn probe(reader: &mut Reader<'_>, health: Fields<'_>, key: &str) -> Option<Probe
             port,
             service: reader.optional(fields, "service", literal).unwrap_or_default(),
         },
-        Some("command") => ProbeTest::Command(reader.required(fields, "command", |value| {
-            let words = Some(literals(value)?).filter(|words| !words.is_empty());
-            words.ok_or_else(|| refusal(value.not("a program and its arguments")))
-        })?),
+        Some("command") => ProbeTest::Command(reader.required(fields, "command", program)?),
         Some(_) => return unknown_type(reader, fields, "auto, none, tcp, http, grpc or command"),
     };
     Some(Probe {
@@ -221,8 +346,27 @@ fn mount(reader: &mut Reader<'_>, value: &Value) -> Option<Mount> {
             Mount::Configuration { path: reader.required(fields, "source", inner_path)?, read_only }
         }
         "secret" => Mount::Secret(reader.required(fields, "source", text)?),
-        "host" => Mount::Host { path: reader.required(fields, "source", text)?, read_only },
-        _ => return unknown_type(reader, fields, "tmpfs, configuration, secret or host"),
+        "host" => Mount::Host(HostMount {
+            read_only,
+            propagation: reader.optional(fields, "propagation", text),
+            must_exist: flag(reader, fields, "must-exist"),
+            path: reader.required(fields, "source", |value| {
+                let path = Some(absolute_path(value)?);
+                let path = path.filter(|it| it.split('/').all(|part| part != ".."));
+                path.ok_or_else(|| refusal(value.not("a path without ..")))
+            })?,
+        }),
+        "volume" => Mount::Volume {
+            subpath: reader.optional(fields, "subpath", inner_path),
+            read_only,
+            no_copy: flag(reader, fields, "no-copy"),
+            name: reader.required(fields, "source", text)?,
+        },
+        "private" => Mount::Private,
+        _ => {
+            let known = "tmpfs, configuration, secret, host, volume or private";
+            return unknown_type(reader, fields, known);
+        }
     })
 }
 
@@ -297,5 +441,5 @@ fn absolute_path(value: &Value) -> Result<String, Refusal> {
 fn inner_path(value: &Value) -> Result<String, Refusal> {
     let is_inner = |path: &String| path.split('/').all(|part| !matches!(part, "" | "." | ".."));
     let path = Some(literal(value)?).filter(is_inner);
-    path.ok_or_else(|| refusal(value.not("a path inside the configuration, such as conf/app.ini")))
+    path.ok_or_else(|| refusal(value.not("a path inside its source, such as conf/app.ini")))
 }

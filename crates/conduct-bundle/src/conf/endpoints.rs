@@ -10,7 +10,8 @@ use conduct_model::{
 };
 
 use crate::conf::values::{
-    ACL, ENDPOINT, Fields, HTTP_RULE, REQUESTS, Reader, Refusal, choice, name, refusal, text, wrong,
+    ACL, ENDPOINT, Fields, HTTP_RULE, REQUESTS, Reader, Refusal, choice, items, name, refusal,
+    text, wrong,
 };
 
 /// The endpoints so far. Their names, and the environment variables made of them, must be unique in
@@ -117,15 +118,6 @@ fn check_services(reader: &mut Reader<'_>, fields: Fields<'_>) {
         let help = "use service-name and acls instead";
         reader.report(Diagnostic::warning(value.span(), message).help(help));
     }
-}
-
-/// Reads a list.
-pub(crate) fn items<'v>(
-    reader: &mut Reader<'_>,
-    key: &str,
-    value: &'v Value,
-) -> Option<Vec<&'v Value>> {
-    reader.kept(value.as_list().map_err(|error| refusal(error.named(key))))
 }
 
 /// Reads the ACLs of an endpoint. `None` if one of them is wrong.

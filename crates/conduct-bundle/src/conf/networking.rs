@@ -2,16 +2,16 @@
 //! `/proc/sys` and the firewall, so no value may contain what would be syntax there.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use conduct_hocon::{Diagnostic, Entry, Object, Value};
 use conduct_model::{NetworkKind, Networking, PortScope, PublishedPort, Transport};
 
 use crate::conf::container::block;
-use crate::conf::endpoints::items;
-use crate::conf::values::{Fields, Reader, Refusal, refusal};
+use crate::conf::values::{Fields, Reader, Refusal, items, refusal};
 
-const NETWORKING: &[&str] = &["dns", "dns-search", "host-gateways", "networks", "ports", "sysctls"];
+const NETWORKING: &[&str] =
+    &["addresses", "dns", "dns-search", "host-gateways", "networks", "ports", "sysctls"];
 const PORT: &[&str] = &["protocol", "published", "scope", "target"];
 
 const NETWORKS_MAX: usize = 32;
@@ -63,12 +63,25 @@ pub(crate) fn read(reader: &mut Reader<'_>, top: Fields<'_>) -> Networking {
         dns_search: host_names(reader, "dns-search"),
         sysctls: map(reader, fields, "sysctls", SYSCTLS_MAX, sysctl),
         host_gateways: host_names(reader, "host-gateways").into_iter().collect(),
+        addresses: list(reader, fields, "addresses", NETWORKS_MAX, |reader, it| {
+            reader.kept(fixed_address(it))
+        })
+        .into_iter()
+        .collect(),
     }
+}
+
+fn fixed_address(value: &Value) -> Result<Ipv4Addr, Refusal> {
+    let address = value.as_str().ok().and_then(|it| it.parse::<Ipv4Addr>().ok());
+    let is_plain = |it: &Ipv4Addr| {
+        !(it.is_loopback() || it.is_link_local() || it.is_unspecified() || it.octets()[0] >= 224)
+    };
+    address.filter(is_plain).ok_or_else(|| refusal(value.not("an address such as 172.20.0.2")))
 }
 
 /// Reports the keys that cannot work for a bundle without a network of its own.
 pub(crate) fn refuse_own_settings(reader: &mut Reader<'_>, top: Fields<'_>, reason: &str) {
-    for key in ["dns", "ports", "sysctls"] {
+    for key in ["addresses", "dns", "ports", "sysctls"] {
         let Some(value) = top.object.get("networking").and_then(|it| it.get(key)) else { continue };
         if value.as_list().is_ok_and(|it| !it.is_empty())
             || value.as_object().is_ok_and(|it| it.entries().any(|it| !it.value.is_null()))

@@ -269,6 +269,15 @@ pub(crate) fn prose(value: &Value) -> Result<String, Refusal> {
     }
 }
 
+/// Reads a list.
+pub(crate) fn items<'v>(
+    reader: &mut Reader<'_>,
+    key: &str,
+    value: &'v Value,
+) -> Option<Vec<&'v Value>> {
+    reader.kept(value.as_list().map_err(|error| refusal(error.named(key))))
+}
+
 /// Parses a list of texts. Reports the first wrong one.
 pub(crate) fn list<T>(key: &str, value: &Value) -> Result<Vec<T>, Refusal>
 where

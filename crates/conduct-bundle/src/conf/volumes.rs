@@ -6,8 +6,8 @@ use std::path::Path;
 
 use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{
-    Component, ComponentName, Container, FileSystemType, MountPoint, SnapshotPolicy, Span, Volume,
-    VolumeAccess, VolumeName,
+    Component, ComponentName, Container, FileSystemType, Mount, MountPoint, SnapshotPolicy, Span,
+    Volume, VolumeAccess, VolumeName,
 };
 
 use crate::conf::container::{flag, literals, map};
@@ -22,7 +22,7 @@ const SNAPSHOT_KEYS: &[&str] =
 /// The names of the volumes that an image declares begin so.
 pub const IMAGE_VOLUME_PREFIX: &str = "volume-";
 
-const VOLUMES_MAX: usize = 32;
+const VOLUMES_MAX: usize = 64;
 
 /// A file system needs some room for itself.
 const SIZE_BYTES_MIN: u64 = 8 << 20;
@@ -51,6 +51,15 @@ pub(crate) fn read(
     declared.sort_by_key(|(name, _)| is_of_image(name));
     let mut kept: BTreeMap<VolumeName, Volume> = BTreeMap::new();
     for (name, volume) in declared {
+        let mounts_it = |it: &Mount| matches!(it, Mount::Volume { name: own, .. } if *own == name);
+        let is_mounted = volume.path.is_some() || container.mounts.values().any(mounts_it);
+        if kind.is_some_and(|it| it != FileSystemType::Universal)
+            && !is_mounted
+            && !name.as_str().starts_with(Volume::HOST_PREFIX)
+        {
+            let place = block.get(name.as_str()).unwrap_or(block).span();
+            reader.error(place, format!("the volume {name} needs a path"));
+        }
         let is_at_its_path =
             |other: &MountPoint| volume.path.as_ref().is_some_and(|it| path(it) == path(other));
         let other = kept.iter().find(|(_, it)| it.path.as_ref().is_some_and(is_at_its_path));
@@ -88,9 +97,6 @@ fn volume(reader: &mut Reader<'_>, value: &Value, kind: Option<FileSystemType>) 
         return Some(Volume { path: Some(reader.kept(mount_point(value))?), ..Volume::default() });
     }
     let fields = reader.fields("a volume", value, VOLUME_KEYS)?;
-    if kind.is_some() && !is_process {
-        reader.demand(fields, "path");
-    }
     let access = match (flag(reader, fields, "shared"), flag(reader, fields, "per-node")) {
         (false, false) => VolumeAccess::Exclusive,
         (true, false) => VolumeAccess::Shared,

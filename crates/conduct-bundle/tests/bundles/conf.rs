@@ -267,6 +267,7 @@ fn the_block_networking_is_read() {
     }"#;
     let port = |transport, target, scope| PublishedPort { transport, published: 53, target, scope };
     let expected = Networking {
+        addresses: [].into(),
         networks: [("back".into(), NetworkKind::Internal), ("a.b".into(), NetworkKind::External)]
             .into(),
         ports: vec![

@@ -3,7 +3,7 @@
 use std::num::NonZeroU16;
 
 use conduct_bundle::conf::{Reading, capabilities, extra_privilege, read};
-use conduct_model::{Component, HealthChecks, LimitPair, Mount, ProbeTest, Span};
+use conduct_model::{Component, HealthChecks, HostMount, LimitPair, Mount, ProbeTest, Span};
 
 fn reading(component: &str, overlay: Option<&str>) -> Reading {
     let conf = format!(
@@ -49,7 +49,12 @@ fn a_container_has_literal_commands_limits_and_four_kinds_of_mounts() {
             Mount::Tmpfs { bytes: Some(1024) },
             Mount::Configuration { path: "files/b.ini".to_owned(), read_only: true },
             Mount::Secret("key".parse().unwrap()),
-            Mount::Host { path: "/srv".parse().unwrap(), read_only: false },
+            Mount::Host(HostMount {
+                path: "/srv".into(),
+                read_only: false,
+                propagation: None,
+                must_exist: false
+            }),
         ]
     );
 }

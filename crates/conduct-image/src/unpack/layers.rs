@@ -1,15 +1,14 @@
-//! Unpacks the layers of an image over each other.
+//! Unpacks the layers of an image.
 
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
-use std::rc::Rc;
 
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, openat};
-use nix::sys::stat::{Mode, UtimensatFlags, fchmod, futimens, utimensat};
+use nix::sys::stat::{Mode, SFlag, UtimensatFlags, fchmod, futimens, mknodat, utimensat};
 use nix::sys::time::{TimeSpec, TimeValLike as _};
 use nix::unistd::{Gid, Uid, fchown, fchownat, linkat, symlinkat};
 use tar::{Entry, EntryType};
@@ -18,29 +17,23 @@ use crate::streams::{Allowance, HeaderLimit};
 use crate::unpack::root::{
     EntryName, Folder, IdRange, Keep, Root, Written, remove, remove_content, split_path,
 };
+use crate::unpack::stack::make_opaque;
 use crate::{ImageError, Layer, decode};
 
-/// Limits for unpacking an image. They count real content, not the sizes that headers claim.
+/// Limits for unpacking. They count real content, not the sizes that headers claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Total size of all files.
-    pub bytes_max: u64,
-    /// Entries of all layers together.
+    /// Unpacking fails when the disk has less room than this.
+    pub free_bytes_min: u64,
+    /// Entries of one layer. Their names are kept in memory.
     pub entries_max: u64,
     /// Parts of a path.
     pub depth_max: usize,
-    /// Unpacked bytes for each byte of a layer. Applies above [`Limits::RATIO_FROM_BYTES`].
-    pub ratio_max: u64,
-}
-
-impl Limits {
-    /// Smaller layers can have any ratio, because honest images contain files of zeros.
-    pub const RATIO_FROM_BYTES: u64 = 256 << 20;
 }
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { bytes_max: 16 << 30, entries_max: 1_000_000, depth_max: 128, ratio_max: 200 }
+        Limits { free_bytes_min: 0, entries_max: 4_000_000, depth_max: 128 }
     }
 }
 
@@ -52,42 +45,53 @@ pub fn unpack_layers(
     ids: IdRange,
     limits: Limits,
 ) -> Result<(), ImageError> {
-    let mut budget = Budget { limits, entries: 0, bytes: 0 };
     let mut root = Root::open(rootfs, ids, limits.depth_max)?;
     for layer in layers {
-        unpack_layer(layer, &mut root, ids, &mut budget)?;
+        Unpacker::new(layer, &mut root, ids, limits).run()?;
     }
     root.set_folder_attributes()
 }
 
-const BUFFER_BYTES: usize = 64 << 10;
-
-fn unpack_layer(
+/// Unpacks one layer into a folder of its own. What it hides is marked as overlayfs expects it.
+pub fn unpack_for_overlay(
     layer: &Layer,
-    root: &mut Root,
+    folder: &Path,
     ids: IdRange,
-    budget: &mut Budget,
+    limits: Limits,
 ) -> Result<(), ImageError> {
-    let (mut blob, bytes_read) = Counted::new(layer.open()?);
-    let mut unpacker = Unpacker { root, ids, budget, written: Written::default(), layer };
-    let unpacked = unpacker.unpack(&mut blob, bytes_read);
-    match unpacked {
-        // A damaged blob also causes errors of the decoder. Report the damage instead.
-        Ok(()) | Err(ImageError::Read { .. }) => {
-            blob.inner.finish().map_err(ImageError::read(layer.name()))?;
-            unpacked
-        }
-        refused => refused,
-    }
+    let mut root = Root::open(folder, ids, limits.depth_max)?;
+    Unpacker { whiteouts: Some(Vec::new()), ..Unpacker::new(layer, &mut root, ids, limits) }
+        .run()?;
+    root.set_folder_attributes()
 }
+
+const BUFFER_BYTES: usize = 128 << 10;
+const BLOCK_BYTES: u64 = 512;
+
+/// The free space is looked at each time that so much was written.
+const ROOM_CHECK_BYTES: u64 = 8 << 20;
+
+/// Content of entries that are no files. Honest layers have next to none.
+const SKIPPED_BYTES_MAX: u64 = 64 << 20;
+
+/// The owner of files whose id no container has, as the kernel shows such ids.
+const NOBODY: u32 = 65_534;
+
+/// A folder, and the name in it that is hidden. `None`: all its names.
+type Whiteout = (Vec<OsString>, Option<OsString>);
 
 /// Unpacks one layer.
 struct Unpacker<'a> {
     root: &'a mut Root,
     ids: IdRange,
-    budget: &'a mut Budget,
+    limits: Limits,
     written: Written,
     layer: &'a Layer,
+    /// They are marked at the end, because they hide nothing of their own layer. `None`: they remove
+    /// what lower layers have put into the same root.
+    whiteouts: Option<Vec<Whiteout>>,
+    unchecked_bytes: u64,
+    buffer: Vec<u8>,
 }
 
 /// Where an entry belongs: its open folder and its name in there.
@@ -97,24 +101,75 @@ struct Target {
     path: Vec<OsString>,
 }
 
-impl Unpacker<'_> {
-    fn unpack(&mut self, blob: impl Read, bytes_read: Rc<Cell<u64>>) -> Result<(), ImageError> {
+impl<'a> Unpacker<'a> {
+    fn new(layer: &'a Layer, root: &'a mut Root, ids: IdRange, limits: Limits) -> Unpacker<'a> {
+        let (written, buffer) = (Written::default(), vec![0; BUFFER_BYTES]);
+        Unpacker { root, ids, limits, written, layer, whiteouts: None, unchecked_bytes: 0, buffer }
+    }
+
+    fn run(mut self) -> Result<(), ImageError> {
+        let mut blob = self.layer.open()?;
+        let unpacked = self.unpack(&mut blob);
+        if !matches!(unpacked, Err(ImageError::NoRoom)) {
+            // A damaged blob also causes other errors. Report the damage instead.
+            blob.finish().map_err(ImageError::read(self.layer.name()))?;
+        }
+        unpacked?;
+        self.whiteouts.take().into_iter().flatten().try_for_each(|it| self.mark(&it))
+    }
+
+    fn unpack(&mut self, blob: impl Read) -> Result<(), ImageError> {
         let layer = self.layer;
         let read = || ImageError::read(layer.name());
-        let limits = self.budget.limits;
-        let tar = RatioLimit { inner: decode(blob).map_err(read())?, bytes: 0, bytes_read, limits };
+        let has_ended = Cell::new(false);
+        let tar = Padded { inner: decode(blob).map_err(read())?, bytes: 0, has_ended: &has_ended };
         let (guard, allowance) = HeaderLimit::new(tar);
         let mut archive = tar::Archive::new(guard);
-        for entry in archive.entries().map_err(read())? {
+        let mut may_skip = SKIPPED_BYTES_MAX;
+        let too_large = |max: String| ImageError::TooLarge { what: "a layer".to_owned(), max };
+        for (count, entry) in (1..).zip(archive.entries().map_err(read())?) {
             let mut entry = entry.map_err(read())?;
-            self.budget.count_entry()?;
+            if count > self.limits.entries_max {
+                return Err(too_large(format!("{} entries", self.limits.entries_max)));
+            }
             self.unpack_entry(&mut entry, &allowance)?;
+            self.count_written(BLOCK_BYTES)?;
             // The rest of this entry's content does not count as headers of the next entry.
             allowance.content();
-            io::copy(&mut entry, &mut io::sink()).map_err(read())?;
+            let skipped = io::copy(&mut (&mut entry).take(may_skip + 1), &mut io::sink());
+            may_skip = may_skip
+                .checked_sub(skipped.map_err(read())?)
+                .ok_or_else(|| too_large(format!("{SKIPPED_BYTES_MAX} bytes outside of files")))?;
             allowance.headers_only();
+            if has_ended.get() {
+                return refuse(&entry, "the layer ends in the middle of it");
+            }
         }
         Ok(())
+    }
+
+    fn count_written(&mut self, bytes: u64) -> Result<(), ImageError> {
+        self.unchecked_bytes += bytes;
+        if self.unchecked_bytes >= ROOM_CHECK_BYTES {
+            self.unchecked_bytes = 0;
+            if self.root.free_bytes()? < self.limits.free_bytes_min {
+                return Err(ImageError::NoRoom);
+            }
+        }
+        Ok(())
+    }
+
+    fn mark(&self, (above, name): &Whiteout) -> Result<(), ImageError> {
+        let folder = self.root.create_folder(above)?;
+        let marked = match name.as_deref() {
+            None => make_opaque(&folder.fd),
+            Some(name) => match mknodat(&folder.fd, name, SFlag::S_IFCHR, Mode::empty(), 0) {
+                // A file hides what is below it anyway.
+                Err(Errno::EEXIST) => folder.inner(name).map_or(Ok(()), |it| make_opaque(it.fd)),
+                created => created,
+            },
+        };
+        marked.map_err(self.root.failed(above))
     }
 
     fn unpack_entry<R: Read>(
@@ -126,7 +181,7 @@ impl Unpacker<'_> {
         if kind == EntryType::XGlobalHeader {
             return Ok(());
         }
-        let path = split_path(&entry.path_bytes(), self.budget.limits.depth_max)?;
+        let path = split_path(&entry.path_bytes(), self.limits.depth_max)?;
         let Some((name, above)) = path.split_last() else {
             return self.unpack_root(entry);
         };
@@ -165,13 +220,22 @@ impl Unpacker<'_> {
         if entry.header().entry_type() != EntryType::Directory {
             return refuse(entry, "it names the root, but is not a folder");
         }
-        let (mode, modified) = self.mode_and_time(entry)?;
-        self.root.remember_attributes(Vec::new(), mode, modified);
+        // As with Docker, a layer does not decide who may enter the root of a container.
+        if self.whiteouts.is_none() {
+            let folder = self.root.create_folder(&[])?;
+            self.change_owner(entry, &Target { folder, name: ".".into(), path: Vec::new() })?;
+            let (mode, modified) = self.mode_and_time(entry)?;
+            self.root.remember_attributes(Vec::new(), mode, modified);
+        }
         Ok(())
     }
 
     /// Removes a name that lower layers have in a folder, or all of their names.
     fn hide(&mut self, above: &[OsString], name: Option<&OsStr>) -> Result<(), ImageError> {
+        if let Some(whiteouts) = &mut self.whiteouts {
+            whiteouts.push((above.to_vec(), name.map(OsStr::to_owned)));
+            return Ok(());
+        }
         let Some(folder) = self.root.folder(above)? else {
             return Ok(());
         };
@@ -229,7 +293,7 @@ impl Unpacker<'_> {
         target: &Target,
     ) -> Result<(), ImageError> {
         let link = entry.link_name_bytes().unwrap_or_default();
-        let path = split_path(&link, self.budget.limits.depth_max)?;
+        let path = split_path(&link, self.limits.depth_max)?;
         let Some((name, above)) = path.split_last() else {
             return refuse(entry, "it is a hard link to the root");
         };
@@ -276,15 +340,15 @@ impl Unpacker<'_> {
         file: &mut File,
         target: &Target,
     ) -> Result<(), ImageError> {
-        let mut buffer = vec![0; BUFFER_BYTES];
         loop {
-            let count = entry.read(&mut buffer).map_err(ImageError::read(self.layer.name()))?;
+            let count =
+                entry.read(&mut self.buffer).map_err(ImageError::read(self.layer.name()))?;
             if count == 0 {
                 return Ok(());
             }
-            self.budget.count_bytes(count as u64)?;
-            let path = || self.root.host_path(&target.path);
-            file.write_all(&buffer[..count]).map_err(|source| ImageError::write(path())(source))?;
+            self.count_written(count as u64)?;
+            file.write_all(&self.buffer[..count])
+                .map_err(|source| ImageError::write(self.root.host_path(&target.path))(source))?;
         }
     }
 
@@ -314,27 +378,30 @@ impl Unpacker<'_> {
         if self.ids.count == 1 {
             return Ok(None);
         }
-        let header = entry.header();
-        let read = || ImageError::read(self.layer.name());
-        let user = host_id(self.ids, header.uid().map_err(read())?)?;
-        let group = host_id(self.ids, header.gid().map_err(read())?)?;
+        let (header, IdRange { first, count }) = (entry.header(), self.ids);
+        let on_host = |id: u64| match u32::try_from(id) {
+            Ok(id) if id < count => first + id,
+            _ => first + NOBODY.min(count - 1),
+        };
+        let user = on_host(self.number(&header.as_old().uid, header.uid())?);
+        let group = on_host(self.number(&header.as_old().gid, header.gid())?);
         Ok(Some((Uid::from_raw(user), Gid::from_raw(group))))
     }
 
     fn mode_and_time<R: Read>(&self, entry: &Entry<'_, R>) -> Result<(u32, i64), ImageError> {
         let header = entry.header();
-        let read = || ImageError::read(self.layer.name());
-        let modified = header.mtime().map_err(read())?;
-        Ok((header.mode().map_err(read())? & 0o7777, i64::try_from(modified).unwrap_or(i64::MAX)))
+        let modified = self.number(&header.as_old().mtime, header.mtime())?;
+        let mode = self.number(&header.as_old().mode, header.mode())?;
+        Ok((mode & 0o7777, i64::try_from(modified).unwrap_or(i64::MAX)))
     }
-}
 
-fn host_id(ids: IdRange, id: u64) -> Result<u32, ImageError> {
-    let offset = u32::try_from(id).ok().filter(|offset| *offset < ids.count);
-    offset.and_then(|offset| ids.first.checked_add(offset)).ok_or_else(|| ImageError::Unsupported {
-        what: format!("user or group {id}"),
-        why: format!("containers have {} ids here", ids.count),
-    })
+    /// Some tools leave a field of a header blank, which means 0.
+    fn number<T: Default>(&self, field: &[u8], parsed: io::Result<T>) -> Result<T, ImageError> {
+        match field.iter().all(|byte| matches!(byte, 0 | b' ')) {
+            true => Ok(T::default()),
+            false => parsed.map_err(ImageError::read(self.layer.name())),
+        }
+    }
 }
 
 fn refuse<R: Read>(entry: &Entry<'_, R>, why: &str) -> Result<(), ImageError> {
@@ -346,76 +413,22 @@ fn refusal<R: Read>(entry: &Entry<'_, R>, why: &str) -> ImageError {
     ImageError::Refused { entry, why: why.to_owned() }
 }
 
-/// Counts the unpacked entries and bytes and compares them with the limits.
-struct Budget {
-    limits: Limits,
-    entries: u64,
-    bytes: u64,
-}
-
-impl Budget {
-    fn count_entry(&mut self) -> Result<(), ImageError> {
-        self.entries += 1;
-        if self.entries > self.limits.entries_max {
-            let max = format!("{} entries", self.limits.entries_max);
-            return Err(ImageError::TooLarge { what: "the image".to_owned(), max });
-        }
-        Ok(())
-    }
-
-    fn count_bytes(&mut self, bytes: u64) -> Result<(), ImageError> {
-        self.bytes += bytes;
-        if self.bytes > self.limits.bytes_max {
-            let max = format!("{} bytes", self.limits.bytes_max);
-            return Err(ImageError::TooLarge { what: "the unpacked image".to_owned(), max });
-        }
-        Ok(())
-    }
-}
-
-/// Counts the bytes that are read through it.
-struct Counted<R> {
+/// Fills the last block of a tar. `umoci insert` writes none of it behind the last file.
+struct Padded<'a, R> {
     inner: R,
-    count: Rc<Cell<u64>>,
-}
-
-impl<R> Counted<R> {
-    fn new(inner: R) -> (Counted<R>, Rc<Cell<u64>>) {
-        let count = Rc::new(Cell::new(0));
-        (Counted { inner, count: count.clone() }, count)
-    }
-}
-
-impl<R: Read> Read for Counted<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.inner.read(buffer)?;
-        self.count.set(self.count.get() + count as u64);
-        Ok(count)
-    }
-}
-
-/// Stops a decompression bomb anywhere in the tar: in a file, between entries or after the last one.
-struct RatioLimit<R> {
-    inner: R,
-    /// Decompressed so far.
     bytes: u64,
-    /// Compressed bytes that were read for them.
-    bytes_read: Rc<Cell<u64>>,
-    limits: Limits,
+    has_ended: &'a Cell<bool>,
 }
 
-impl<R: Read> Read for RatioLimit<R> {
+impl<R: Read> Read for Padded<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.inner.read(buffer)?;
+        let mut count = self.inner.read(buffer)?;
+        if count == 0 && !buffer.is_empty() {
+            self.has_ended.set(true);
+            count = buffer.len().min((self.bytes.wrapping_neg() % BLOCK_BYTES) as usize);
+            buffer[..count].fill(0);
+        }
         self.bytes += count as u64;
-        let max = self.bytes_read.get().saturating_mul(self.limits.ratio_max);
-        if self.bytes > max.max(Limits::RATIO_FROM_BYTES) {
-            return Err(ImageError::TooLarge {
-                what: "an unpacked layer".to_owned(),
-                max: format!("{} times its compressed size", self.limits.ratio_max),
-            }
-            .into());
-        }
         Ok(count)
     }
 }

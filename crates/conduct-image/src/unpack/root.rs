@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
-use std::io;
+use std::fs;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
@@ -12,6 +11,7 @@ use nix::dir::Dir;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat2, readlink, readlinkat};
 use nix::sys::stat::{Mode, SFlag, fchmod, fstat, fstatat, futimens, mkdirat};
+use nix::sys::statvfs::fstatvfs;
 use nix::sys::time::{TimeSpec, TimeValLike as _};
 use nix::unistd::{UnlinkatFlags, fchown, unlinkat};
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::ImageError;
 
 /// Links that are followed on the way to a folder that must be created.
-const LINKS_MAX: usize = 40;
+pub(super) const LINKS_MAX: usize = 40;
 
 /// Attempts to open a path while something renames its parts.
 const TRIES_MAX: usize = 8;
@@ -142,6 +142,11 @@ impl Root {
         Ok(())
     }
 
+    pub(super) fn free_bytes(&self) -> Result<u64, ImageError> {
+        let disk = fstatvfs(&self.fd).map_err(self.failed(&[]))?;
+        Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
+    }
+
     /// Creates the error for a path below the root.
     pub(super) fn failed(&self, parts: &[OsString]) -> impl FnOnce(Errno) -> ImageError {
         let path = self.host_path(parts);
@@ -159,39 +164,6 @@ impl Folder {
     pub(super) fn inner(&self, name: &OsStr) -> Result<Folder, Errno> {
         nix::fcntl::openat(&self.fd, name, FOLDER | OFlag::O_NOFOLLOW, Mode::empty())
             .and_then(Folder::new)
-    }
-}
-
-/// Opens a file of an unpacked image. Links are followed as in the container.
-pub(super) fn open_in_root(root: &Path, path: &Path) -> Result<File, ImageError> {
-    let failed = |source: io::Error| {
-        let path = root.join(path.strip_prefix("/").unwrap_or(path)).display().to_string();
-        ImageError::Read { path, source }
-    };
-    let parts = split_path(path.as_os_str().as_bytes(), usize::MAX)?;
-    let root = open(root, FOLDER, Mode::empty()).map_err(|errno| failed(errno.into()))?;
-    // Opening a pipe must not wait for a writer.
-    let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
-    let fd = open_below(&root, &parts, flags).map_err(|errno| failed(errno.into()))?;
-    let file = File::from(fd);
-    match file.metadata() {
-        Ok(metadata) if metadata.is_file() => Ok(file),
-        Ok(_) => Err(failed(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"))),
-        Err(source) => Err(failed(source)),
-    }
-}
-
-/// Finds a folder of an unpacked image, and returns its path on the host without any link. Links are
-/// followed as in the container. `None` if the image has no such folder.
-pub fn find_folder(root: &Path, path: &str) -> Result<Option<PathBuf>, ImageError> {
-    let parts = split_path(path.as_bytes(), usize::MAX)?;
-    let found = open(root, FOLDER, Mode::empty())
-        .and_then(|root| open_below(&root, &parts, FOLDER))
-        .and_then(|folder| readlink(format!("/proc/self/fd/{}", raw(&folder)).as_str()));
-    match found {
-        Ok(path) => Ok(Some(path.into())),
-        Err(Errno::ENOENT | Errno::ENOTDIR) => Ok(None),
-        Err(errno) => Err(ImageError::Read { path: path.to_owned(), source: errno.into() }),
     }
 }
 

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use conduct_membership::{Delivery, Input as MembershipInput};
 use conduct_model::{
-    BundleId, Digest, InstanceId, NodeKey, Resources, Span, SystemName, Time, Wall,
+    Blob, BundleId, Digest, InstanceId, NodeKey, Resources, Span, SystemName, Time, Wall,
 };
 use conduct_scheduler::{
     Action, Assignment, Cause, Closed, ComponentKinds, Copies, Decision, DecisionEvent, Epoch,
@@ -45,8 +45,9 @@ const DRAIN_SPAN_MAX: Span = Span::secs(10);
 /// From SIGKILL until the runtime has removed an instance, on a busy machine.
 const KILL_SPAN_MAX: Span = Span::secs(15);
 
-/// How long fetching and unpacking may take.
+/// How long fetching and unpacking may take. Layers add their time at the rate below.
 const PREPARE_SPAN_MAX: Span = Span::secs(300);
+const LAYER_BYTES_PER_S_MIN: u64 = 1 << 20;
 
 /// How long after the order an instance may still be started.
 const LAUNCH_SPAN_MAX: Span = Span::secs(3);
@@ -275,7 +276,7 @@ impl LocalInstances {
     /// Whether an instance waits for an archive.
     pub(crate) fn needs(&self, archive: &Digest) -> bool {
         let mut waiting = self.instances.values().filter(|local| local.is_waiting);
-        waiting.any(|local| digests(&local.bundle()).any(|needed| needed == *archive))
+        waiting.any(|local| local.archives().any(|needed| needed == *archive))
     }
 
     pub(crate) fn due(&self) -> Time {
@@ -595,7 +596,7 @@ impl LocalInstances {
             && *local.state() == InstanceState::Preparing
         {
             (local.is_handed_over, local.is_waiting) = (true, true);
-            self.due.insert((shared.now.time + PREPARE_SPAN_MAX, id));
+            self.due.insert((shared.now.time + prepare_span_max(shared, local.bundle()), id));
             self.prepare_if_fetched(shared, archives, id);
             self.report(id);
         }
@@ -737,9 +738,8 @@ impl LocalInstances {
             }
             RuntimeEvent::Failed { instance, why } => {
                 // A damaged archive is found only when it is unpacked. It is deleted by now.
-                let bundle = self.instances.get(&instance).map(LocalInstance::bundle);
-                let mut needed = bundle.iter().flat_map(digests);
-                let cause = match needed.any(|digest| !archives.has(&digest)) {
+                let lacks_one = |it: &LocalInstance| it.archives().any(|it| !archives.has(&it));
+                let cause = match self.instances.get(&instance).is_some_and(lacks_one) {
                     true => Cause::ArchiveDamaged,
                     false => Cause::NotLaunched(why.into()).shortened(),
                 };
@@ -937,7 +937,8 @@ impl LocalInstances {
             InstanceState::Stopping if local.is_draining => self.terminate(shared, instance),
             InstanceState::Ended(_) => self.forget_if_dropped(shared, instance),
             InstanceState::Preparing => {
-                let why = format!("was not fetched and unpacked within {PREPARE_SPAN_MAX}");
+                let span = prepare_span_max(shared, local.bundle());
+                let why = format!("was not fetched and unpacked within {span}");
                 self.kill(shared, instance, Cause::NotLaunched(why.into()));
             }
             InstanceState::Starting if was_paused && !local.is_late => {
@@ -1147,6 +1148,11 @@ impl LocalInstances {
     }
 }
 
+fn prepare_span_max(shared: &Shared, bundle: BundleId) -> Span {
+    let bytes = shared.cluster.descriptor(&bundle).map_or(0, |it| Blob::total_bytes(&it.layers));
+    PREPARE_SPAN_MAX + Span::secs(bytes / LAYER_BYTES_PER_S_MIN)
+}
+
 fn order(shared: &mut Shared, order: RuntimeOrder) {
     shared.effects.push(Effect::Runtime(order));
 }
@@ -1197,6 +1203,10 @@ impl LocalSystem {
 }
 
 impl LocalInstance {
+    fn archives(&self) -> impl Iterator<Item = Digest> {
+        digests(&self.bundle(), self.descriptor.as_deref())
+    }
+
     fn admitted(record: InstanceRecord) -> LocalInstance {
         LocalInstance {
             record,

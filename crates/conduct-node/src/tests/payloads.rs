@@ -59,6 +59,7 @@ fn payloads_of_the_first_version_are_still_read() {
         routing: None,
         offer: Offer { capacity: config(1).capacity, ..Offer::default() },
         tunnel: None,
+        platform: String::new(),
     };
     let instance = |n: u128, state| ListedInstance {
         scheduled: ReportedInstance {

@@ -3,7 +3,7 @@
 //! what its container is allowed to do.
 
 use std::collections::BTreeMap;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use conduct_image::unpack::{Account, IdRange};
 use nix::unistd::{getegid, geteuid};
@@ -23,9 +23,6 @@ const TEMPORARY_BYTES_MAX: u64 = 64 << 20;
 const TEMPORARY: &[&str] = &["/tmp", "/run", "/var/tmp"];
 
 const SHM_BYTES_DEFAULT: u64 = 64 << 20;
-
-/// A VPN creates its interface with this device.
-const TUN: &str = "/dev/net/tun";
 
 const MASKED: &[&str] = &[
     "/proc/acpi",
@@ -59,34 +56,39 @@ pub(super) fn config(
     (rootfs, sys): (&Path, &Path),
     (host_name, users): (&str, Option<&str>),
 ) -> Value {
+    let (options, devices) = (&plan.options, &plan.devices);
+    let (nodes, rules): (Vec<_>, Vec<_>) = devices.nodes.values().cloned().unzip();
+    let others =
+        json!({ "allow": options.is_privileged && plan.root.has_node_users, "access": "rwm" });
     let mut config = json!({
         "ociVersion": "1.0.2",
         "process": process_of(plan, process),
-        "root": { "path": rootfs, "readonly": plan.options.is_read_only },
+        "root": { "path": rootfs, "readonly": options.is_read_only },
         "hostname": host_name,
         "mounts": mounts(plan, sys),
+        "hooks": Some(&devices.hooks).filter(|it| !it.is_empty()),
         "annotations": plan.root.labels,
         "linux": {
-            "uidMappings": mapping(plan.ids, geteuid().as_raw()),
-            "gidMappings": mapping(plan.ids, getegid().as_raw()),
-            "namespaces": namespaces(users),
-            "resources": { "devices": [{ "allow": false, "access": "rwm" }] },
+            "namespaces": namespaces(plan, users),
+            "devices": nodes,
+            "resources": { "devices": ([vec![others], rules].concat()) },
         },
     });
-    let (linux, options) = (&mut config["linux"], &plan.options);
-    if !options.is_privileged {
+    let linux = &mut config["linux"];
+    if !plan.root.has_node_users {
+        linux["uidMappings"] = mapping(plan.ids, geteuid().as_raw());
+        linux["gidMappings"] = mapping(plan.ids, getegid().as_raw());
+    }
+    if !options.lacks_seccomp {
         linux["seccomp"] = seccomp::profile(&options.capabilities);
+    }
+    if !options.sees_system_paths {
         linux["maskedPaths"] = json!(MASKED);
         linux["readonlyPaths"] = json!(READ_ONLY);
     }
-    let is_network_admin =
-        options.owns_network && options.capabilities.iter().any(|it| it == "NET_ADMIN");
-    if is_network_admin && Path::new(TUN).exists() {
-        linux["devices"] = json!([{ "path": TUN, "type": "c", "major": 10, "minor": 200 }]);
-        linux["resources"]["devices"] = json!([
-            { "allow": false, "access": "rwm" },
-            { "allow": true, "access": "rw", "type": "c", "major": 10, "minor": 200 },
-        ]);
+    let is_shared = |it: &MountSource| matches!(it, MountSource::Host { propagation: Some(it), .. } if it == "shared");
+    if plan.mounts.values().any(is_shared) {
+        linux["rootfsPropagation"] = json!("rshared");
     }
     if let Some(group) = &plan.group {
         linux["cgroupsPath"] = json!(group);
@@ -94,6 +96,9 @@ pub(super) fn config(
         // own group to size their heap and thread pools.
         if let Some(bytes) = options.limits.memory_bytes {
             linux["resources"]["memory"] = json!({ "limit": bytes });
+        }
+        if let Some(limit) = options.pids_limit {
+            linux["resources"]["pids"] = json!({ "limit": limit });
         }
         // A reservation protects only processes whose own group has it too.
         if let bytes @ 1.. = options.limits.memory_reserved_bytes {
@@ -109,6 +114,7 @@ pub(super) fn config(
 pub(super) fn user_of(plan: &Plan, Account { user, group, groups }: &Account) -> Value {
     // Without root only one user can be mapped, and that is 0 inside.
     if plan.ids.count > 1 {
+        let groups = [&groups[..], &plan.devices.groups].concat();
         json!({ "uid": user, "gid": group, "additionalGids": groups, "umask": 0o022 })
     } else {
         json!({ "uid": 0, "gid": 0, "umask": 0o022 })
@@ -140,10 +146,19 @@ fn process_of(plan: &Plan, process: &Process) -> Value {
 }
 
 /// Containers inherit the network of their shim.
-fn namespaces(users: Option<&str>) -> Value {
-    let users = users.map_or(json!({ "type": "user" }), |it| json!({ "type": "user", "path": it }));
-    let others = ["pid", "ipc", "uts", "mount", "cgroup"].map(|kind| json!({ "type": kind }));
-    others.into_iter().chain([users]).collect()
+fn namespaces(plan: &Plan, users: Option<&str>) -> Value {
+    let is_own = |kind: &&str| match *kind {
+        "pid" => !plan.options.has_node_processes,
+        "ipc" => !plan.options.has_node_ipc,
+        "user" => !plan.root.has_node_users,
+        _ => true,
+    };
+    let own = ["pid", "ipc", "uts", "mount", "cgroup", "user"].into_iter().filter(is_own);
+    own.map(|kind| match users.filter(|_| kind == "user") {
+        Some(path) => json!({ "type": kind, "path": path }),
+        None => json!({ "type": kind }),
+    })
+    .collect()
 }
 
 fn mapping(ids: IdRange, own: u32) -> Value {
@@ -155,20 +170,37 @@ fn mounts(plan: &Plan, sys: &Path) -> Vec<Value> {
     let shm_size = format!("size={}", plan.options.shm_bytes.unwrap_or(SHM_BYTES_DEFAULT));
     let mount = |target: &str, kind: &str, options: &[&str]| json!({ "destination": target, "type": kind, "source": kind, "options": options });
     let bind = |source: &Path, target: &str, options: &[&str]| json!({ "destination": target, "type": "bind", "source": source, "options": options });
+    let (options, is_root_of_node) = (&plan.options, plan.root.has_node_users);
+    let kernel_access = if options.is_privileged && is_root_of_node { "rw" } else { "ro" };
     let mut all = vec![
-        mount("/proc", "proc", &["nosuid", "noexec", "nodev"]),
+        match options.has_node_processes && !is_root_of_node {
+            true => bind(Path::new("/proc"), "/proc", &["rbind"]),
+            false => mount("/proc", "proc", &["nosuid", "noexec", "nodev"]),
+        },
         mount("/dev", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"]),
         mount(
             "/dev/pts",
             "devpts",
             &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620"],
         ),
-        mount("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm_size]),
-        mount("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
+        match options.has_node_ipc {
+            true => bind(Path::new("/dev/shm"), "/dev/shm", &["rbind", "nosuid", "nodev"]),
+            false => {
+                mount("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm_size])
+            }
+        },
         // runc can mount a new one only if the container's user namespace owns its network.
-        bind(sys, "/sys", &["rbind", "nosuid", "noexec", "nodev", "ro"]),
-        mount("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", "ro"]),
+        bind(sys, "/sys", &["rbind", "nosuid", "noexec", "nodev", kernel_access]),
+        mount(
+            "/sys/fs/cgroup",
+            "cgroup",
+            &["nosuid", "noexec", "nodev", "relatime", kernel_access],
+        ),
     ];
+    if is_root_of_node || !options.has_node_ipc {
+        all.push(mount("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]));
+    }
+    all.extend_from_slice(&plan.devices.mounts);
     let size = format!("size={TEMPORARY_BYTES_MAX}");
     for folder in TEMPORARY.iter().filter(|_| plan.options.is_read_only) {
         all.push(mount(folder, "tmpfs", &["nosuid", "nodev", "mode=1777", &size, "tmpcopyup"]));
@@ -184,9 +216,14 @@ fn mounts(plan: &Plan, sys: &Path) -> Vec<Value> {
                 let size = bytes.map_or("size=50%".to_owned(), |bytes| format!("size={bytes}"));
                 mount(&target, "tmpfs", &["nosuid", "nodev", "mode=1777", &size])
             }
-            MountSource::Own { path, read_only } | MountSource::Host { path, read_only } => {
+            MountSource::Own { path, read_only } | MountSource::Volume { path, read_only, .. } => {
                 let access = if *read_only { "ro" } else { "rw" };
                 bind(path, &target, &["bind", access, "nosuid", "nodev", "rprivate"])
+            }
+            // It is read-only already, if it should be.
+            MountSource::Host { path, propagation, .. } => {
+                let propagation = format!("r{}", propagation.as_deref().unwrap_or("private"));
+                bind(path, &target, &["rbind", &propagation])
             }
         });
     }
@@ -258,8 +295,8 @@ struct Mount {
     options: Vec<String>,
 }
 
-/// Reads the `config.json` of an OCI runtime bundle.
-pub(crate) fn read_runtime_bundle(folder: &Path) -> Result<ContainerRoot, ImageFailure> {
+/// Reads the `config.json` of an OCI runtime bundle. Also returns the folder of its root file system.
+pub(crate) fn read_runtime_bundle(folder: &Path) -> Result<(ContainerRoot, PathBuf), ImageFailure> {
     let path = folder.join("config.json");
     if std::fs::metadata(&path)?.len() > BYTES_MAX {
         return Err(RuntimeBundleError::Large.into());
@@ -279,8 +316,7 @@ pub(crate) fn read_runtime_bundle(folder: &Path) -> Result<ContainerRoot, ImageF
     if !is_beside || !std::fs::symlink_metadata(&rootfs).is_ok_and(|found| found.is_dir()) {
         return Err(RuntimeBundleError::Root(root).into());
     }
-    Ok(ContainerRoot {
-        rootfs,
+    let root = ContainerRoot {
         args: process.args,
         environment: variables(&process.env),
         working_folder: process.cwd,
@@ -291,7 +327,8 @@ pub(crate) fn read_runtime_bundle(folder: &Path) -> Result<ContainerRoot, ImageF
         },
         labels: config.annotations,
         ..ContainerRoot::default()
-    })
+    };
+    Ok((root, rootfs))
 }
 
 impl Mount {
@@ -323,6 +360,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::container::devices::Devices;
     use crate::container::plan::Options;
 
     fn plan() -> Plan {
@@ -331,6 +369,8 @@ mod tests {
             id: "one".to_owned(),
             root: ContainerRoot { working_folder: "/srv".to_owned(), ..ContainerRoot::default() },
             ids: IdRange { first: 600_000, count: 65_536 },
+            system_ids: IdRange { first: 600_000, count: 65_536 },
+            devices: Devices::default(),
             mounts: [(
                 "/data".into(),
                 MountSource::Own { path: "/volumes/data".into(), read_only: false },
@@ -384,7 +424,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         std::fs::create_dir(folder.path().join("rootfs")).unwrap();
         std::fs::write(folder.path().join("config.json"), config).unwrap();
-        read_runtime_bundle(folder.path()).map_err(|why| why.to_string())
+        read_runtime_bundle(folder.path()).map(|it| it.0).map_err(|why| why.to_string())
     }
 
     #[test]

@@ -6,14 +6,20 @@
 //! is then a child of the shim.
 
 mod config;
+mod devices;
+mod layers;
 mod mounts;
 mod plan;
 mod prepare;
 mod rootfs;
 mod runc;
 
+pub use devices::has_named_device;
 pub use runc::{ComponentSupport, can_run, detect_component_support};
 
+pub(crate) use layers::{Pins, UnpackedLayers};
+pub(crate) use mounts::copy_from_image;
 pub(crate) use plan::{ContainerRoot, Plan};
-pub(crate) use prepare::{plan_container, prepare_containers};
-pub(crate) use runc::{CREATE_MAX, Runc, container_main, exec_process};
+pub(crate) use prepare::{plan_container, prepare_containers, unpack_images};
+pub(crate) use rootfs::test_layers_main;
+pub(crate) use runc::{CREATE_MAX, Runc, container_main, exec_process, pre_stop_main};

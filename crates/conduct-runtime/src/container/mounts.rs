@@ -1,22 +1,23 @@
 //! Volumes and mounts of a container. [`prepare_mounts`] copies the files of mounts, and
-//! [`plan_mounts`] lists all and decides which paths of the node a bundle may see.
+//! [`plan_mounts`] lists all and finds those of the node.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use conduct_image::unpack::IdRange;
-use conduct_model::{ComponentName, Mount};
+use conduct_image::unpack::{Found, IdRange};
+use conduct_model::{ComponentName, HostMount, Mount};
+use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
 use crate::container::plan::{CONTAINER_INIT, ContainerRoot, MountSource};
-use crate::disk::change_owner;
+use crate::disk::{TreeCopy, change_owner, map_owners};
 use crate::disk_limit::CopyBudget;
 use crate::error::ImageFailure;
 use crate::folder::RunFolder;
-use crate::isolation::{SYSTEM_PATHS, step};
+use crate::isolation::step;
 use crate::launch::prepared::Prepared;
 use crate::programs::find_program;
 use crate::secrets::CONTAINER_SECRETS;
@@ -24,12 +25,33 @@ use crate::secrets::CONTAINER_SECRETS;
 /// Static programs that can be the first process of a container.
 const INIT_PROGRAMS: &[&str] = &["tini-static", "catatonit", "docker-init"];
 
-fn configuration_copy(folder: &RunFolder, component: &ComponentName, index: usize) -> PathBuf {
+/// Many files mount these, and not every distribution has them. A folder in their place would do harm.
+const OPTIONAL_FILES: &[&str] = &["/etc/localtime", "/etc/timezone"];
+
+fn own_copy(folder: &RunFolder, component: &ComponentName, index: usize) -> PathBuf {
     folder.layers().join(component.as_str()).join(format!("mount-{index}"))
 }
 
-/// Copies the files that a component mounts from its configuration.
-/// Scripts can write there, and could replace such a file by a link to any file of the node.
+/// Copies a folder of an image to `to`, which must not exist. There, root of the container has the id
+/// `ids.first`.
+pub(crate) fn copy_from_image(
+    (root, folder): (&ContainerRoot, &Found),
+    to: &Path,
+    ids: IdRange,
+    budget: &mut CopyBudget,
+) -> io::Result<()> {
+    let (mut copy, mut waiting) = (TreeCopy::default(), vec![(folder.clone(), to.to_owned())]);
+    while let Some((found, to)) = waiting.pop() {
+        budget.spend(found.metadata.len())?;
+        copy.add(found.path(), &found.metadata, to.clone())?;
+        waiting.extend(found.children()?.into_iter().map(|(name, it)| (it, to.join(name))));
+    }
+    copy.finish()?;
+    map_owners(to, |id| (ids.count > 1).then(|| id - root.first_id + ids.first))
+}
+
+/// Copies the files that a component mounts from its image and its configuration. Scripts can write in
+/// the latter, and could replace such a file by a link to any file of the node.
 pub(super) fn prepare_mounts(
     folder: &RunFolder,
     prepared: &Prepared,
@@ -39,15 +61,21 @@ pub(super) fn prepare_mounts(
 ) -> Result<(), ImageFailure> {
     let owner = (ids.count > 1).then(|| ids.first + root.account.user);
     fs::create_dir_all(folder.layers().join(name.as_str()))?;
-    for (index, mount) in prepared.descriptor.components[name].container.mounts.values().enumerate()
-    {
+    let mounts = &prepared.descriptor.components[name].container.mounts;
+    for (index, (target, mount)) in mounts.iter().enumerate() {
+        let copy = own_copy(folder, name, index);
+        if *mount == Mount::Private {
+            match root.layers.find(target.as_str())?.filter(|it| it.metadata.is_dir()) {
+                Some(found) => copy_from_image((root, &found), &copy, ids, budget)?,
+                None => fs::create_dir(&copy).and_then(|()| chown(&copy, owner, owner))?,
+            }
+        }
         let Mount::Configuration { path, .. } = mount else { continue };
         let top = prepared.configuration.as_deref().map(Path::canonicalize).transpose()?;
         let is_real = |source: &PathBuf| source.canonicalize().is_ok_and(|real| real == *source);
         let source = top.map(|top| top.join(path)).filter(is_real);
         let source =
             source.ok_or_else(|| format!("the configuration has no file {path} to mount"))?;
-        let copy = configuration_copy(folder, name, index);
         step(&format!("copy {path}"), budget.copy(&source, &copy))?;
         owner.map_or(Ok(()), |user| change_owner(&copy, (user, user)))?;
     }
@@ -61,11 +89,12 @@ pub(super) fn plan_mounts(
     prepared: &Prepared,
     name: &ComponentName,
     secrets: Option<&Path>,
-    is_isolated: bool,
+    root: &ContainerRoot,
 ) -> io::Result<BTreeMap<PathBuf, MountSource>> {
     let own = |path, read_only| MountSource::Own { path, read_only };
     let (descriptor, volumes) = (&prepared.descriptor, prepared.mounted_volumes(name));
-    let mut all: BTreeMap<_, _> = volumes.map(|(at, path)| (at, own(path, false))).collect();
+    let whole = |path| MountSource::Volume { path, subpath: None, read_only: false };
+    let mut all: BTreeMap<_, _> = volumes.map(|(at, path)| (at, whole(path))).collect();
     all.extend(secrets.map(|files| (CONTAINER_SECRETS.into(), own(files.to_owned(), true))));
     let container = &descriptor.components[name].container;
     for (index, (target, mount)) in container.mounts.iter().enumerate() {
@@ -73,16 +102,19 @@ pub(super) fn plan_mounts(
         let source = match mount {
             Mount::Tmpfs { bytes } => MountSource::Memory { bytes: *bytes },
             Mount::Configuration { read_only, .. } => {
-                own(configuration_copy(folder, name, index), *read_only)
+                own(own_copy(folder, name, index), *read_only)
             }
-            &Mount::Host { ref path, read_only } => {
-                let path =
-                    step(&format!("find {path} on the node"), fs::canonicalize(path.as_str()))?;
-                if is_isolated {
-                    check_host_path(config, &path, read_only)?;
-                }
-                MountSource::Host { path, read_only }
+            Mount::Private => own(own_copy(folder, name, index), false),
+            Mount::Volume { name, subpath, read_only, .. } => {
+                let (path, subpath) = (prepared.volumes[name].data.clone(), subpath.clone());
+                MountSource::Volume { path, subpath, read_only: *read_only }
             }
+            Mount::Host(HostMount { path, .. })
+                if OPTIONAL_FILES.contains(&path.as_str()) && !Path::new(path).exists() =>
+            {
+                continue;
+            }
+            Mount::Host(mount) => find_on_node(config, mount, root)?,
             Mount::Secret(wanted) => {
                 let secret = descriptor.secrets.iter().find(|it| it.id.name == *wanted);
                 let (files, secret) = secrets.zip(secret).expect("bundle.conf was checked");
@@ -119,19 +151,32 @@ fn create_mount_point(top: &Path, inner: &Path, source: &MountSource) -> io::Res
     Ok(())
 }
 
-/// A container can mount what an isolated process can see. `path` has no links.
-fn check_host_path(config: &RuntimeConfig, path: &Path, read_only: bool) -> io::Result<()> {
-    let (policy, state) = (&config.isolation, config.state.canonicalize()?);
-    let readable = SYSTEM_PATHS.iter().map(PathBuf::from).chain(policy.read_only_paths.clone());
-    let mut shared = readable.filter(|_| read_only).chain(policy.writable_paths.clone());
-    let why = if path.starts_with(&state) || state.starts_with(path) {
-        "it would show the state of the node"
-    } else if shared.any(|it| it.canonicalize().is_ok_and(|real| path.starts_with(real))) {
-        return Ok(());
-    } else if read_only {
-        "ask the operator to add it to conduct.isolation.read-only-paths"
-    } else {
-        "ask the operator to add it to conduct.isolation.writable-paths"
+/// Only an administrator can load a bundle with such a mount. A missing folder is created for the user
+/// of the container.
+fn find_on_node(
+    config: &RuntimeConfig,
+    mount: &HostMount,
+    root: &ContainerRoot,
+) -> io::Result<MountSource> {
+    let (wanted, state) = (Path::new(&mount.path), config.state.canonicalize()?);
+    let existing = wanted.ancestors().find_map(|it| it.canonicalize().ok()).unwrap_or_default();
+    let check = |path: &Path| match path.starts_with(&state) {
+        true => Err(io::Error::other(format!("{} is in the state folder of the node", mount.path))),
+        false => Ok(()),
     };
-    Err(io::Error::other(format!("the node does not share {}: {why}", path.display())))
+    check(&existing)?;
+    if !mount.must_exist && !wanted.exists() {
+        step(&format!("create {} on the node", mount.path), fs::create_dir_all(wanted))?;
+        if geteuid().is_root() {
+            std::os::unix::fs::lchown(wanted, Some(root.account.user), Some(root.account.group))?;
+        }
+    }
+    let path = step(&format!("find {} on the node", mount.path), wanted.canonicalize())?;
+    check(&path)?;
+    let hidden = state.strip_prefix(&path).ok().map(Path::to_owned);
+    // What covers the state folder must not reach the node.
+    let propagation =
+        mount.propagation.map(|it| if hidden.is_some() { "slave" } else { it.as_str() });
+    let propagation = propagation.map(str::to_owned);
+    Ok(MountSource::Host { path, read_only: mount.read_only, propagation, hidden })
 }

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use conduct_image::Healthcheck;
-use conduct_image::unpack::{Account, IdRange};
+use conduct_image::unpack::{Account, IdRange, Stack};
+use conduct_model::Hook;
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Limits;
+use crate::container::devices::Devices;
 
 /// Where a container with `init` finds that program.
 pub(super) const CONTAINER_INIT: &str = "/dev/init";
@@ -17,8 +19,12 @@ pub(super) const CONTAINER_INIT: &str = "/dev/init";
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ContainerRoot {
-    /// Several containers use this folder, so nothing may change it.
-    pub(crate) rootfs: PathBuf,
+    /// Several containers use these folders, so nothing may change them.
+    pub(crate) layers: Stack,
+    /// The id that root of the container has in them.
+    pub(crate) first_id: u32,
+    /// The container has no user namespace.
+    pub(crate) has_node_users: bool,
     pub(crate) args: Vec<String>,
     pub(crate) environment: Vec<(String, String)>,
     pub(crate) working_folder: String,
@@ -27,6 +33,13 @@ pub(crate) struct ContainerRoot {
     /// A name or a number. Empty if the image has none.
     pub(crate) stop_signal: String,
     pub(crate) healthcheck: Healthcheck,
+}
+
+impl ContainerRoot {
+    /// The ids that the users of the container have on the node.
+    pub(super) fn ids(&self, of_system: IdRange) -> IdRange {
+        if self.has_node_users { IdRange { first: 0, ..of_system } } else { of_system }
+    }
 }
 
 /// What a container sees at a path in place of its image.
@@ -40,18 +53,29 @@ pub(crate) enum MountSource {
         path: PathBuf,
         read_only: bool,
     },
-    /// A path without links that the operator shares. Other programs can change it.
+    /// Its files have the ids of the system. Instances can change them.
+    Volume {
+        path: PathBuf,
+        subpath: Option<String>,
+        read_only: bool,
+    },
+    /// A path of the node without links. Other programs can change it.
     Host {
         path: PathBuf,
         read_only: bool,
+        /// `slave` or `shared`.
+        propagation: Option<String>,
+        /// What the container must not see of it, relative to it.
+        hidden: Option<PathBuf>,
     },
 }
 
 impl MountSource {
     pub(super) fn path(&self) -> Option<&Path> {
+        use MountSource::{Host, Memory, Own, Volume};
         match self {
-            MountSource::Memory { .. } => None,
-            MountSource::Own { path, .. } | MountSource::Host { path, .. } => Some(path),
+            Memory { .. } => None,
+            Own { path, .. } | Volume { path, .. } | Host { path, .. } => Some(path),
         }
     }
 }
@@ -63,6 +87,9 @@ pub(crate) struct Plan {
     pub(crate) id: String,
     pub(crate) root: ContainerRoot,
     pub(crate) ids: IdRange,
+    /// They differ from `ids` if the container has the users of the node.
+    pub(crate) system_ids: IdRange,
+    pub(crate) devices: Devices,
     /// By path in the container, so that a folder is mounted before those below it.
     pub(crate) mounts: BTreeMap<PathBuf, MountSource>,
     pub(crate) options: Options,
@@ -89,10 +116,18 @@ pub(crate) struct Options {
     /// Without the prefix `CAP_`.
     pub(crate) capabilities: Vec<String>,
     pub(crate) is_privileged: bool,
+    pub(crate) has_node_processes: bool,
+    pub(crate) has_node_ipc: bool,
+    pub(crate) lacks_seccomp: bool,
+    pub(crate) sees_system_paths: bool,
+    pub(crate) sysctls: BTreeMap<String, String>,
+    pub(crate) post_start: Vec<Hook>,
+    pub(crate) pre_stop: Vec<Hook>,
     /// Whether it has more than Docker's defaults, which needs the role admin.
     pub(crate) needs_admin: bool,
     pub(crate) is_read_only: bool,
     pub(crate) has_init: bool,
+    pub(crate) pids_limit: Option<u32>,
     pub(crate) shm_bytes: Option<u64>,
     /// Soft and hard limit, by names such as `nofile`.
     pub(crate) ulimits: BTreeMap<String, (u64, u64)>,

@@ -3,16 +3,18 @@
 
 use std::path::{Path, PathBuf};
 
+use conduct_bundle::archive::LAYERS_NAME;
 use conduct_bundle::conf::{capabilities, extra_privilege};
-use conduct_image::unpack::{IdRange, ImageRequest, find_account, unpack_image};
-use conduct_model::{
-    Annotation, BundleId, ComponentName, Container, Descriptor, FileSystemType, Mount,
-};
+use conduct_image::unpack::{IdRange, Stack, find_account, find_group};
+use conduct_image::{Files, Layer, Layout, Platform};
+use conduct_model::{Annotation, ComponentName, Container, FileSystemType, Mount};
 use conduct_node::runtime::StartInstance;
 
 use crate::cgroup::Cgroups;
 use crate::config::RuntimeConfig;
 use crate::container::config::{read_runtime_bundle, variables};
+use crate::container::devices::Devices;
+use crate::container::layers::Pins;
 use crate::container::mounts::{plan_mounts, prepare_mounts};
 use crate::container::plan::{ContainerRoot, Options, Plan};
 use crate::container::runc::Runc;
@@ -32,13 +34,16 @@ use crate::secrets::{CONTAINER_SECRETS, Reader, copy_secrets};
 /// The annotation that names the image's tag, for each component.
 const TAGS: &[&str] = &["com", "lightbend", "conductr", "oci-image-tags"];
 
+/// A VPN creates its interface with this device.
+const TUN: &str = "/dev/net/tun";
+
 /// Unpacks or builds the images of all containers. This can take long, so it happens before the
 /// start gate opens.
 pub(crate) fn prepare_containers(
     config: &RuntimeConfig,
     folder: &RunFolder,
-    bundle: BundleId,
     prepared: &Prepared,
+    pins: &mut Pins,
 ) -> Result<(), RuntimeError> {
     let descriptor = &prepared.descriptor;
     let mut budget = CopyBudget::new(&config.limits, descriptor);
@@ -50,16 +55,14 @@ pub(crate) fn prepare_containers(
         match component.file_system_type {
             FileSystemType::Universal => {}
             kind @ (FileSystemType::OciImage | FileSystemType::OciBundle) => {
-                let ids = container_ids(&config.state, &descriptor.system.name)?;
+                let (has_node_users, ids) = users_of(config, prepared, name)?;
                 let container = &component.container;
                 let root = match kind {
-                    FileSystemType::OciImage => {
-                        prepare_image(config, descriptor, name, &component_folder, ids)
-                    }
+                    FileSystemType::OciImage => prepare_image(config, prepared, name, ids, pins),
                     _ => prepare_runtime_bundle(folder, name, container, &component_folder, ids),
                 };
-                let root =
-                    root.and_then(|it| with_settings(it, container, ids)).map_err(failed(name))?;
+                let root = root.and_then(|it| with_settings(it, container, ids));
+                let root = ContainerRoot { has_node_users, ..root.map_err(failed(name))? };
                 prepare_mounts(folder, prepared, name, (&root, ids), &mut budget)
                     .map_err(failed(name))?;
                 write_json(&folder.container_root(name.as_str()), &root)?;
@@ -72,7 +75,7 @@ pub(crate) fn prepare_containers(
                         secret.id, secret.file
                     )));
                 }
-                let image = image_name(&bundle.to_string(), name);
+                let image = image_name(&prepared.bundle.to_string(), name);
                 build(&program(&config.docker)?, folder, name, &component_folder, &image)?;
             }
         }
@@ -80,20 +83,66 @@ pub(crate) fn prepare_containers(
     Ok(())
 }
 
+/// Unpacks the images of a bundle, so that its first instance need not wait for that.
+pub(crate) fn unpack_images(
+    config: &RuntimeConfig,
+    prepared: &Prepared,
+    pins: &mut Pins,
+) -> Result<(), RuntimeError> {
+    for (name, component) in &prepared.descriptor.components {
+        if component.file_system_type == FileSystemType::OciImage {
+            let (_, ids) = users_of(config, prepared, name)?;
+            let root = prepare_image(config, prepared, name, ids, pins);
+            root.and_then(|it| with_settings(it, &component.container, ids))
+                .map_err(failed(name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether a container has the users of the node, and the ids of its users there.
+fn users_of(
+    config: &RuntimeConfig,
+    prepared: &Prepared,
+    name: &ComponentName,
+) -> Result<(bool, IdRange), RuntimeError> {
+    let ids = container_ids(&config.state, &prepared.descriptor.system.name)?;
+    let has_node_users = ids.count > 1 && prepared.needs_node_users(name);
+    Ok((has_node_users, ContainerRoot { has_node_users, ..ContainerRoot::default() }.ids(ids)))
+}
+
 fn prepare_image(
     config: &RuntimeConfig,
-    descriptor: &Descriptor,
+    prepared: &Prepared,
     name: &ComponentName,
-    layout: &Path,
     ids: IdRange,
+    pins: &mut Pins,
 ) -> Result<ContainerRoot, ImageFailure> {
+    let (descriptor, files) =
+        (&prepared.descriptor, Files::folder(prepared.root.join(name.as_str())));
     let path: Vec<&str> = TAGS.iter().copied().chain([name.as_str()]).collect();
     let tag = Annotation::find(&descriptor.annotations, &path).and_then(Annotation::as_text);
-    let image = unpack_image(&config.images, &ImageRequest { layout, tag, ids })?;
-    let (settings, container) = (image.config, &descriptor.components[name].container);
+    let (is_in_archive, layout) = (!files.contains(LAYERS_NAME), Layout::open(files)?);
+    let layout = if is_in_archive { layout } else { layout.without_layers() };
+    let image = layout.resolve(tag, Some(&Platform::here()))?;
+    let stored = image.manifest.layers.iter().map(|layer| match layer.to_blob()? {
+        // The cluster has checked for these that whoever loaded the bundle may use them.
+        blob if prepared.layers.contains(&blob) => Ok(Layer::stored(&config.archives, blob)),
+        blob => Err(format!("{LAYERS_NAME} does not name its layer {}", blob.digest).into()),
+    });
+    let layers = if is_in_archive {
+        image.layers()?
+    } else {
+        stored.collect::<Result<_, ImageFailure>>()?
+    };
+    let (layers, first_id) =
+        pins.unpack(&layers, is_in_archive.then_some(prepared.bundle.bundle), ids)?;
+    let (settings, container) = (image.config.config, &descriptor.components[name].container);
     Ok(ContainerRoot {
-        account: find_account(&image.rootfs, container.user.as_ref().unwrap_or(&settings.user))?,
-        rootfs: image.rootfs,
+        account: find_account(&layers, container.user.as_ref().unwrap_or(&settings.user))?,
+        layers,
+        first_id,
+        has_node_users: false,
         args: arguments(container, settings.entrypoint, settings.cmd),
         environment: variables(&settings.env),
         working_folder: settings.working_dir,
@@ -111,19 +160,19 @@ fn prepare_runtime_bundle(
     component_folder: &Path,
     ids: IdRange,
 ) -> Result<ContainerRoot, ImageFailure> {
-    let mut root = read_runtime_bundle(component_folder)?;
+    let (mut root, rootfs) = read_runtime_bundle(component_folder)?;
     // Scripts can write in the bundle's folder. There they could replace the root by a link to any
     // folder of the node.
     let moved = run_folder.container_rootfs(name.as_str());
-    std::fs::rename(&root.rootfs, &moved).map_err(RuntimeError::file("move", &root.rootfs))?;
-    root.rootfs = moved;
+    std::fs::rename(&rootfs, &moved).map_err(RuntimeError::file("move", &rootfs))?;
     if ids.count > 1 {
         // Archives store no owners, so all files belong to root in the container.
-        change_owner(&root.rootfs, (ids.first, ids.first))
-            .map_err(RuntimeError::file("give away", &root.rootfs))?;
+        change_owner(&moved, (ids.first, ids.first))
+            .map_err(RuntimeError::file("give away", &moved))?;
     }
+    (root.layers, root.first_id) = (Stack::new(std::iter::once(moved)), ids.first);
     if let Some(user) = &container.user {
-        root.account = find_account(&root.rootfs, user)?;
+        root.account = find_account(&root.layers, user)?;
     }
     root.args = arguments(container, Vec::new(), root.args);
     Ok(root)
@@ -140,13 +189,18 @@ fn arguments(container: &Container, entrypoint: Vec<String>, command: Vec<String
     words
 }
 
-/// Sets the working folder, and checks the user.
+/// Sets the working folder and further groups, and checks the user.
 fn with_settings(
-    root: ContainerRoot,
+    mut root: ContainerRoot,
     container: &Container,
     ids: IdRange,
 ) -> Result<ContainerRoot, ImageFailure> {
-    let highest = root.account.user.max(root.account.group);
+    let mut highest = root.account.user.max(root.account.group);
+    for group in &container.group_add {
+        let group = find_group(&root.layers, group)?;
+        root.account.groups.push(group);
+        highest = highest.max(group);
+    }
     if ids.count > 1 && highest >= ids.count {
         return Err(
             format!("its user or group is {highest}; choose one below {}", ids.count).into()
@@ -188,16 +242,23 @@ pub(crate) fn plan_container(
     let program = program(&config.runc)?;
     let runc = Runc { program: program.clone(), states: folder.container_states() };
     let instance = instance.to_string();
-    let ids = container_ids(&config.state, &descriptor.system.name)?;
-    let container = &component.container;
-    let refused = |why| RuntimeError::Component { component: name.to_string(), why };
-    let is_isolated = prepared.is_isolated;
+    let system_ids = container_ids(&config.state, &descriptor.system.name)?;
+    let (ids, container) = (root.ids(system_ids), &component.container);
+    let refused = |why: std::io::Error| RuntimeError::Component {
+        component: name.to_string(),
+        why: why.to_string(),
+    };
     let capabilities = capabilities(container);
-    if is_isolated && capabilities.contains(&"SYS_ADMIN") {
-        let why = "privileged and SYS_ADMIN weaken the isolation; remove them, or ask the operator \
-                   to add the service to conduct.isolation.exempt";
-        return Err(refused(why.to_owned()));
+    let mut devices = Devices::find(&container.devices).map_err(refused)?;
+    if container.privileged && root.has_node_users {
+        devices.add("/dev", "/dev", "rwm").map_err(refused)?;
     }
+    let owns_network = network.is_some_and(|it| it.owner.is_some());
+    if owns_network && capabilities.contains(&"NET_ADMIN") && Path::new(TUN).exists() {
+        devices.add(TUN, TUN, "rw").map_err(refused)?;
+    }
+    let is_unconfined =
+        |what| container.privileged || container.unconfined.iter().any(|it| it.as_str() == what);
     // Images that expect a mounted secret often read it after they have changed their user.
     let reader = if container.mounts.values().any(|mount| matches!(mount, Mount::Secret(_))) {
         Reader::Any
@@ -207,7 +268,7 @@ pub(crate) fn plan_container(
         Reader::Daemon
     };
     let secrets = copy_secrets(folder, descriptor, name, reader)?;
-    let mounts = plan_mounts(config, folder, prepared, name, secrets.as_deref(), is_isolated);
+    let mounts = plan_mounts(config, folder, prepared, name, secrets.as_deref(), &root);
     let ulimits = container.ulimits.iter();
     let options = Options {
         environment: prepared.variables(name),
@@ -218,11 +279,19 @@ pub(crate) fn plan_container(
             .or(network.map(|it| it.host_name.as_str()))
             .map(str::to_owned),
         capabilities: capabilities.into_iter().map(str::to_owned).collect(),
-        owns_network: network.is_some_and(|it| it.owner.is_some()),
+        owns_network: owns_network && !root.has_node_users,
         is_privileged: container.privileged,
-        needs_admin: extra_privilege(container).is_some(),
+        has_node_processes: container.shares("pid"),
+        has_node_ipc: container.shares("ipc"),
+        lacks_seccomp: is_unconfined("seccomp"),
+        sees_system_paths: is_unconfined("system-paths"),
+        sysctls: container.sysctls.clone(),
+        post_start: container.post_start.clone(),
+        pre_stop: container.pre_stop.clone(),
+        needs_admin: root.has_node_users || extra_privilege(container).is_some(),
         is_read_only: container.read_only,
         has_init: container.init,
+        pids_limit: container.pids_limit.map(u32::from),
         shm_bytes: container.shm_bytes,
         ulimits: ulimits.map(|(name, it)| (name.as_str().to_owned(), (it.soft, it.hard))).collect(),
         limits: groups.enforced(config.limits.of(descriptor)),
@@ -231,7 +300,9 @@ pub(crate) fn plan_container(
         runc: program,
         id: id.clone(),
         ids,
-        mounts: mounts.map_err(|why| refused(why.to_string()))?,
+        system_ids,
+        devices,
+        mounts: mounts.map_err(refused)?,
         options,
         secrets,
         root,

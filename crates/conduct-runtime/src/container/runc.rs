@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::symlink;
@@ -14,13 +15,16 @@ use std::time::Duration;
 
 use conduct_api::ExecOptions;
 use conduct_image::unpack::find_account;
-use conduct_model::FileSystemType;
+use conduct_model::{FileSystemType, Hook};
+use nix::sched::{CloneFlags, setns};
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::unistd::{geteuid, seteuid};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::RuntimeError;
-use crate::container::config::{Process, config, user_of};
+use crate::container::config::{Process, config, user_of, variables};
 use crate::container::plan::{CONTAINER_INIT, Plan};
 use crate::container::rootfs::{mount_rootfs, mount_sys};
 use crate::expansion::{Expansion, ExpansionError};
@@ -81,6 +85,17 @@ impl Runc {
             .stdout(Stdio::null());
         let status = run(&self.program, command, "start", CREATE_MAX)?;
         check_status(status, "start", &log)
+    }
+
+    /// `runc exec` with its `process`, which is in the returned file. More options and the container's id
+    /// follow. Variables may hold passwords, so they are neither on a disk nor in an argument.
+    pub(crate) fn exec(&self, process: &Value) -> io::Result<(Command, File)> {
+        let mut file = File::from(memfd_create(c"process", MFdFlags::empty())?);
+        serde_json::to_writer(&mut file, process)?;
+        let mut command = Command::new(&self.program);
+        command.arg("--root").arg(&self.states).arg("exec");
+        command.arg(format!("--process=/proc/self/fd/{}", file.as_raw_fd()));
+        Ok((command, file))
     }
 
     /// Removes a container in any state. A missing container is not an error.
@@ -181,6 +196,10 @@ enum CreateError {
     Ulimits(#[source] nix::Error),
     #[error(transparent)]
     Runc(#[from] RuncError),
+    #[error("could not set the sysctl {0}")]
+    Sysctl(String, #[source] io::Error),
+    #[error("the hook {0} failed")]
+    Hook(String, #[source] io::Error),
 }
 
 /// Creates and starts the container of a component. The expanded start command comes from standard
@@ -213,7 +232,8 @@ fn create_container(folder: &RunFolder, component: &str) -> Result<(), CreateErr
     std::fs::create_dir_all(&bundle).map_err(RuntimeError::file("create", &bundle))?;
     let rootfs = mount_rootfs(&mut plan, folder, component).map_err(CreateError::MountRootfs)?;
     let sys = bundle.join("sys");
-    mount_sys(&sys).map_err(CreateError::MountSys)?;
+    mount_sys(&sys, plan.options.is_privileged && plan.root.has_node_users)
+        .map_err(CreateError::MountSys)?;
     let users =
         plan.options.owns_network.then(network_owner).transpose().map_err(RuntimeError::Network)?;
     let users_path =
@@ -223,15 +243,67 @@ fn create_container(folder: &RunFolder, component: &str) -> Result<(), CreateErr
     write_config(&plan, &path, &config.to_string()).map_err(RuntimeError::file("write", &path))?;
 
     let runc = Runc { program: plan.runc.clone(), states: folder.container_states() };
-    let created = runc
-        .create(&plan.id, &bundle, &folder.container_pid(component))
-        .and_then(|()| runc.start(&plan.id, &bundle));
-    if let Err(why) = created {
-        // The first error is the useful one.
-        let _ = runc.delete(&plan.id);
-        return Err(why.into());
-    }
-    Ok(())
+    let start = || {
+        runc.create(&plan.id, &bundle, &folder.container_pid(component))?;
+        set_sysctls(&plan, read_json(&folder.container_pid(component))?.unwrap_or_default())?;
+        runc.start(&plan.id, &bundle)?;
+        run_hooks(&runc, &plan, &config, &plan.options.post_start)
+    };
+    // The first error is the useful one.
+    start().inspect_err(|_| _ = runc.delete(&plan.id))
+}
+
+/// Before Linux 6.9 only root of the node can write them, and since then only root of the container.
+fn set_sysctls(plan: &Plan, pid: u32) -> Result<(), CreateError> {
+    plan.options.sysctls.iter().try_for_each(|(name, value)| {
+        let write = || std::fs::write(format!("/proc/sys/{}", name.replace('.', "/")), value);
+        let set = || {
+            setns(File::open(format!("/proc/{pid}/ns/ipc"))?, CloneFlags::CLONE_NEWIPC)?;
+            write().or_else(|_| {
+                let own = geteuid();
+                seteuid(plan.ids.first.into())?;
+                let written = write();
+                seteuid(own)?;
+                written
+            })
+        };
+        set().map_err(|why| CreateError::Sysctl(name.clone(), why))
+    })
+}
+
+/// Their output goes to the log of the instance.
+fn run_hooks(runc: &Runc, plan: &Plan, config: &Value, hooks: &[Hook]) -> Result<(), CreateError> {
+    hooks.iter().try_for_each(|hook| {
+        let Hook { command, user, working_dir: workdir, environment: env } = hook.clone();
+        let run = || {
+            let options = ExecOptions { user, workdir, env: env.into_iter().collect() };
+            let process = exec_process(plan, config.clone(), &command, &options, false)?;
+            let (mut exec, _process) = runc.exec(&process)?;
+            let mut child = exec.args(["--", &plan.id]).stdin(Stdio::null()).spawn()?;
+            match wait(&mut child, CREATE_MAX)? {
+                Some(status) if status.success() => Ok(()),
+                Some(status) => Err(io::Error::other(status.to_string())),
+                None => Err(io::ErrorKind::TimedOut.into()),
+            }
+        };
+        run().map_err(|why| CreateError::Hook(hook.command[0].clone(), why))
+    })
+}
+
+/// Runs the hooks of a container that come before its stop signal.
+#[expect(clippy::print_stderr, reason = "standard error is the instance's log")]
+pub(crate) fn pre_stop_main(folder: PathBuf, component: &str) -> ExitCode {
+    let folder = RunFolder::at(folder);
+    let run = || {
+        let plan: Option<Plan> = read_json(&folder.container_plan(component))?;
+        let config = read_json(&folder.container_bundle(component).join("config.json"))?;
+        let Some((plan, config)) = plan.zip(config) else { return Ok(()) };
+        let runc = Runc { program: plan.runc.clone(), states: folder.container_states() };
+        run_hooks(&runc, &plan, &config, &plan.options.pre_stop)
+    };
+    let Err(why) = run() else { return ExitCode::SUCCESS };
+    eprintln!("conduct: {}", crate::error::with_causes(&why));
+    ExitCode::FAILURE
 }
 
 /// Variables and arguments can contain secrets. Then `path` is only a link to a file in memory,
@@ -301,6 +373,7 @@ fn environment(
     let mut all: BTreeMap<String, String> = plan.root.environment.iter().cloned().collect();
     all.entry("PATH".to_owned()).or_insert_with(|| PATH_DEFAULT.to_owned());
     all.entry("HOSTNAME".to_owned()).or_insert_with(|| host_name.to_owned());
+    all.extend(variables(&plan.devices.environment));
     all.extend(of_scripts);
     all.extend(plan.options.environment.clone());
     if plan.secrets.is_some() {
@@ -338,7 +411,7 @@ pub(crate) fn exec_process(
     }
     if let Some(name) = &options.user {
         // The audit log cuts longer names.
-        let account = find_account(&plan.root.rootfs, name)
+        let account = find_account(&plan.root.layers, name)
             .ok()
             .filter(|_| name.len() <= 64)
             .ok_or_else(|| io::Error::other(format!("the image has no user {name}")))?;

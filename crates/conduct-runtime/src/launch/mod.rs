@@ -297,6 +297,7 @@ impl Launcher<'_> {
             main: component.check.is_none(),
             container,
             stop_signal,
+            has_pre_stop: !component.container.pre_stop.is_empty(),
             probers,
         })
     }

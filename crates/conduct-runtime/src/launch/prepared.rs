@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use conduct_model::{ComponentName, Descriptor, FileSystemType, VolumeName};
+use conduct_bundle::conf::needs_node_users;
+use conduct_model::{Blob, BundleId, ComponentName, Descriptor, FileSystemType, VolumeName};
 
 use crate::config::RuntimeConfig;
 use crate::disk_limit::MeasuredVolume;
@@ -16,7 +17,12 @@ use crate::volumes::folder::VolumeLock;
 
 /// An unpacked bundle.
 pub(crate) struct Prepared {
+    pub(crate) bundle: BundleId,
     pub(crate) descriptor: Descriptor,
+    /// The layers of the node that it may use.
+    pub(crate) layers: Vec<Blob>,
+    /// An administrator has loaded it.
+    pub(crate) is_trusted: bool,
     /// Folder with `bundle.conf`, and working folder of all components.
     pub(crate) root: PathBuf,
     /// Scripts that are sourced before the start command, in this order.
@@ -37,6 +43,10 @@ impl Prepared {
         }
     }
 
+    pub(crate) fn needs_node_users(&self, name: &ComponentName) -> bool {
+        needs_node_users(&self.descriptor, &self.descriptor.components[name], self.is_trusted)
+    }
+
     /// The paths of a component's volumes, each with its folder on the node.
     pub(crate) fn mounted_volumes(
         &self,
@@ -53,9 +63,11 @@ impl Prepared {
         name: &ComponentName,
     ) -> impl Iterator<Item = (String, String)> {
         let component = &self.descriptor.components[name];
-        let has_mounts =
-            self.is_isolated || component.file_system_type != FileSystemType::Universal;
-        component.volumes.iter().map(move |(name, volume)| {
+        let is_process = component.file_system_type == FileSystemType::Universal;
+        let has_mounts = self.is_isolated || !is_process;
+        let with_path =
+            component.volumes.iter().filter(move |it| is_process || it.1.path.is_some());
+        with_path.map(move |(name, volume)| {
             let on_node = || self.volumes[name].data.display().to_string();
             let path = volume.path.as_ref().filter(|_| has_mounts);
             (name.variable(), path.map_or_else(on_node, ToString::to_string))

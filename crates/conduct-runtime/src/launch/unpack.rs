@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use conduct_bundle::archive::{self, Archive, extract};
 use conduct_bundle::conf::{ConfTexts, extra_privilege};
@@ -11,7 +12,7 @@ use conduct_model::{BundleId, Descriptor, Digest, InstanceId};
 use conduct_node::runtime::StartInstance;
 
 use crate::config::RuntimeConfig;
-use crate::container::prepare_containers;
+use crate::container::{Pins, UnpackedLayers, prepare_containers, unpack_images};
 use crate::disk::change_owner;
 use crate::disk_limit::DiskLimit;
 use crate::error::RuntimeError;
@@ -23,7 +24,7 @@ use crate::volumes::attach;
 /// Unpacks the archives of a bundle into its run folder, and prepares its containers. The record is
 /// written last, so a folder without one is incomplete.
 pub(crate) fn prepare(
-    config: &RuntimeConfig,
+    (config, layers): (&RuntimeConfig, &Arc<UnpackedLayers>),
     folder: &RunFolder,
     instance: InstanceId,
     bundle: BundleId,
@@ -39,7 +40,8 @@ pub(crate) fn prepare(
     }
     let check = folder.bin().join("check");
     symlink(&config.program, &check).map_err(RuntimeError::file("link", &check))?;
-    prepare_containers(config, folder, bundle, &prepared)?;
+    let mut pins = Pins::new(layers);
+    prepare_containers(config, folder, &prepared, &mut pins)?;
     if let Some(user) = prepared.user(config)? {
         for path in folder.writable() {
             change_owner(&path, (user, user)).map_err(RuntimeError::file("give away", &path))?;
@@ -48,6 +50,18 @@ pub(crate) fn prepare(
     DiskLimit::begin(&config.limits, folder, &prepared.descriptor)?;
     Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared }.write(folder)?;
     Ok(prepared)
+}
+
+/// Unpacks only the images of a bundle, before it has an instance.
+pub(crate) fn unpack_ahead(
+    (config, layers): (&RuntimeConfig, &Arc<UnpackedLayers>),
+    bundle: BundleId,
+    admitted: &conduct_node::Descriptor,
+) -> Result<(), RuntimeError> {
+    let mut pins = Pins::new(layers);
+    let folder = RunFolder::at(pins.scratch()?);
+    unpack_images(config, &unpack(config, &folder, bundle, admitted)?, &mut pins)?;
+    folder.remove()
 }
 
 fn store_disk_limit(folder: &RunFolder, limit: &DiskLimit) -> Result<(), RuntimeError> {
@@ -85,7 +99,10 @@ fn unpack(
     Ok(Prepared {
         runtime_configs: scripts.filter(|path| path.is_file()).collect(),
         is_isolated: config.isolation.applies_to(bundle, trusted_name),
+        bundle,
         descriptor,
+        layers: admitted.layers.clone(),
+        is_trusted: admitted.is_trusted,
         root,
         configuration,
         volumes: BTreeMap::new(),

@@ -204,6 +204,7 @@ impl Network {
             ),
             ports: ports.collect(),
             sysctls: descriptor.networking.sysctls.clone(),
+            fixed_addresses: descriptor.networking.addresses.clone(),
             node_ip: node_ip.unwrap_or(setup.subnet.gateway()),
             is_node_on_loopback: setup.host_ip.is_loopback(),
             owner,

@@ -1,13 +1,11 @@
 //! The own network of an instance, as its programs see it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
 
 use conduct_model::{BundleId, Descriptor, FileSystemType, InstanceId, Subnet, Transport};
 use conduct_node::runtime::Ports;
@@ -20,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::RuntimeError;
 use crate::folder::RunFolder;
+use crate::isolation::create_user_namespace;
 use crate::network::namespace::{ip, namespace_of, nft, reset_settings, sysctl};
 use crate::network::netlink::{Netlink, attribute};
 use crate::network::plan::Setup;
@@ -53,6 +52,9 @@ pub(crate) struct NetworkSpec {
     /// By endpoint.
     pub(super) ports: BTreeMap<String, (Transport, Ports)>,
     pub(super) sysctls: BTreeMap<String, String>,
+    /// Its programs can bind to these too.
+    #[serde(default)]
+    pub(super) fixed_addresses: BTreeSet<Ipv4Addr>,
     /// What `host-gateway` means.
     pub(super) node_ip: Ipv4Addr,
     pub(super) is_node_on_loopback: bool,
@@ -87,10 +89,12 @@ impl NetworkSpec {
         let (address, range, gateway) = (self.address, setup.range, self.gateway());
         let bits = range.prefix_bits();
         allow_large_packets("eth0")?;
+        let fixed = self.fixed_addresses.iter().filter(|it| !range.contains(**it));
+        let fixed: String = fixed.map(|it| format!("address add {it}/32 dev lo\n")).collect();
         // The router makes the segments of connections to other nodes smaller. With `lock` it may also split
         // datagrams for the tunnel. `ip` knows protocols by name only where `/etc/protocols` exists.
         ip(&format!(
-            "address add {address}/{bits} dev eth0 noprefixroute
+            "{fixed}address add {address}/{bits} dev eth0 noprefixroute
              link set eth0 gso_max_segs {SEGMENTS_PER_PACKET_MAX} arp off up
              route add {range} dev eth0 mtu lock {MTU_BYTES}
              route add default via {gateway} mtu {MTU_BYTES}
@@ -146,7 +150,10 @@ pub(crate) fn enter_own_network(folder: &RunFolder, spec: &NetworkSpec) -> io::R
         setns(namespace_of(router.pid() as u32, "user")?, CloneFlags::CLONE_NEWUSER)?;
     }
     match spec.owner {
-        Some(ids) => setns(create_for_containers(ids)?, CloneFlags::CLONE_NEWNET)?,
+        Some((first, count)) => {
+            let (map, network) = (format!("0 {first} {count}"), CloneFlags::CLONE_NEWNET);
+            setns(create_user_namespace(&map, network, "net")?, network)?;
+        }
         None => unshare(CloneFlags::CLONE_NEWNET)?,
     }
     reset_settings(spec.is_node_on_loopback)?;
@@ -159,24 +166,6 @@ pub(crate) fn enter_own_network(folder: &RunFolder, spec: &NetworkSpec) -> io::R
         false => "link set lo up\n",
     })?;
     files.ask_blocking(&Request::Attach(spec.instance))
-}
-
-/// A network in a new user namespace. This process stays outside of that, so a child creates both.
-fn create_for_containers((first, count): (u32, u32)) -> io::Result<File> {
-    let mut command = Command::new("/bin/sh");
-    command.args(["-c", "read -r end"]).env_clear().stdin(Stdio::piped());
-    #[expect(unsafe_code, reason = "the namespaces are created between fork and exec")]
-    // SAFETY: the closure makes one system call.
-    unsafe {
-        command.pre_exec(|| Ok(unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET)?))
-    };
-    let mut child = command.spawn()?;
-    let map =
-        |file| fs::write(format!("/proc/{}/{file}", child.id()), format!("0 {first} {count}"));
-    let network =
-        map("uid_map").and_then(|()| map("gid_map")).and_then(|()| namespace_of(child.id(), "net"));
-    child.wait()?;
-    network
 }
 
 /// The user namespace that owns the network of this process.

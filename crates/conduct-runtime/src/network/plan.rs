@@ -126,6 +126,9 @@ pub struct Release {
     pub networks: BTreeSet<String>,
     /// In lower case.
     pub hostnames: Vec<String>,
+    /// For its neighbours, these lead where its first host name does.
+    #[serde(default)]
+    pub addresses: BTreeSet<Ipv4Addr>,
     pub has_outside: bool,
     /// It may call all programs of its own node.
     pub reaches_node: bool,

@@ -110,6 +110,9 @@ impl<'a> Table<'a> {
             chain services {{
                 ip daddr vmap @services
             }}
+            chain fixed_addresses {{
+                ip saddr . ip daddr vmap @fixed_addresses
+            }}
             chain host_ports {{
                 ip daddr != @nodes ip daddr != 127.0.0.0/8 accept
                 meta l4proto {{ tcp, udp }} dnat ip addr . port to {TARGET} map @host_ports
@@ -125,6 +128,7 @@ impl<'a> Table<'a> {
             chain destinations {{
                 type nat hook prerouting priority -100
                 iifname "i*" ip daddr {range} goto services
+                iifname "i*" jump fixed_addresses
                 iifname "i*" goto host_ports
             }}
             chain sources {{
@@ -290,7 +294,25 @@ impl<'a> Table<'a> {
                 self.chain(&format!("service_{address}"), rules);
             }
         }
+        self.add_fixed_addresses(&addresses);
         self.map("services", "ipv4_addr : verdict", addresses);
+    }
+
+    /// Several systems may have chosen the same address, so it counts only for callers of the same one.
+    fn add_fixed_addresses(&mut self, services: &BTreeMap<String, String>) {
+        let (directory, mut fixed) = (self.directory, BTreeMap::new());
+        for release in directory.plan.releases.iter().filter(|it| !it.addresses.is_empty()) {
+            let address = service_keys(release).find_map(|key| directory.services.get(&key));
+            let Some(verdict) = address.and_then(|it| services.get(&it.to_string())) else {
+                continue;
+            };
+            let callers = self.local.iter().filter(|it| it.system == release.system);
+            for caller in callers.flat_map(|it| &it.instances).filter(|it| directory.is_local(it)) {
+                let keys = release.addresses.iter().map(|it| format!("{} . {it}", caller.address));
+                fixed.extend(keys.map(|key| (key, verdict.clone())));
+            }
+        }
+        self.map("fixed_addresses", "ipv4_addr . ipv4_addr : verdict", fixed);
     }
 
     /// The locator and the variables of an instance name host ports. Calls to them stay in the network.

@@ -41,9 +41,24 @@ struct Child {
     role: Role,
     stop_signal: i32,
     is_container: bool,
+    has_pre_stop: bool,
+    /// The process that runs those hooks. The stop signal follows its end.
+    pre_stop_pid: Option<u32>,
 }
 
 impl Child {
+    /// In a container the first process stops the others, as in Docker, unless it would ignore the
+    /// signal, as a shell does.
+    fn send_stop_signal(&self) {
+        if self.role == Role::ContainerSetup {
+            self.signal_group(Signal::SIGTERM as i32);
+        } else if self.is_container && handles_signal(self.pid, self.stop_signal) {
+            signal_by_number(self.pid as i32, self.stop_signal);
+        } else {
+            self.signal_group(self.stop_signal);
+        }
+    }
+
     fn signal_group(&self, number: i32) {
         if !signal_by_number(-(self.pid as i32), number) {
             signal_by_number(self.pid as i32, number);
@@ -144,6 +159,8 @@ impl Children {
             role: if creates_container(component) { Role::ContainerSetup } else { Role::Program },
             stop_signal: component.stop_signal.unwrap_or(Signal::SIGTERM as i32),
             is_container: creates_container(component),
+            has_pre_stop: component.has_pre_stop,
+            pre_stop_pid: None,
         });
         Ok(())
     }
@@ -162,16 +179,21 @@ impl Children {
         self.alive.is_empty()
     }
 
-    /// Signals the process group of each component. In a container the first process stops the
-    /// others, as in Docker, unless it would ignore the signal, as a shell does.
-    pub(super) fn send_stop_signals(&self) {
-        for child in &self.alive {
-            if child.role == Role::ContainerSetup {
-                child.signal_group(Signal::SIGTERM as i32);
-            } else if child.is_container && handles_signal(child.pid, child.stop_signal) {
-                signal_by_number(child.pid as i32, child.stop_signal);
-            } else {
-                child.signal_group(child.stop_signal);
+    /// Signals each component, or starts its hooks that come before.
+    pub(super) fn send_stop_signals(&mut self, starter: &Starter<'_>, output: &mut Output) {
+        for child in &mut self.alive {
+            if child.has_pre_stop && child.role == Role::Program {
+                let mut helper = starter.helper("pre-stop");
+                helper.arg(starter.folder.path()).arg(&child.name).stdin(Stdio::null());
+                match starter.spawn(helper, None, output) {
+                    Ok(pid) => child.pre_stop_pid = Some(pid),
+                    Err(why) => {
+                        output.log(&format!("could not run the hooks before the stop: {why}"))
+                    }
+                }
+            }
+            if child.pre_stop_pid.is_none() {
+                child.send_stop_signal();
             }
         }
     }
@@ -194,6 +216,10 @@ impl Children {
                 Ok(_) | Err(_) => continue,
             };
             let pid = pid.as_raw() as u32;
+            self.alive
+                .iter()
+                .filter(|it| it.pre_stop_pid == Some(pid))
+                .for_each(Child::send_stop_signal);
             match self.alive.iter().position(|child| child.pid == pid) {
                 None if !self.containers_are_created() => self.unclaimed_exits.push((pid, status)),
                 None => {}

@@ -358,7 +358,9 @@ impl Shim {
             None => {
                 self.stopping = Some(Stopping { kill_at, stage: StopStage::Terminating });
                 self.checks.end();
-                self.children.send_stop_signals();
+                let Shim { folder, spec, groups, isolation, .. } = self;
+                let starter = Starter { folder, spec, groups, isolation: isolation.as_ref() };
+                self.children.send_stop_signals(&starter, &mut self.output);
                 self.daemons.send(&FromShim::Stopping(StopStage::Terminating));
             }
         }

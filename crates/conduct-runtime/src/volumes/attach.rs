@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use conduct_image::unpack::find_folder;
+use conduct_image::unpack::{Found, IdRange};
 use conduct_model::{
-    ComponentName, FileSystemType, Volume, VolumeAccess, VolumeCopy, VolumeId, VolumeName,
+    ComponentName, FileSystemType, Mount, Volume, VolumeAccess, VolumeCopy, VolumeId, VolumeName,
 };
 use conduct_node::runtime::StartInstance;
 use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
-use crate::container::ContainerRoot;
+use crate::container::{ContainerRoot, copy_from_image};
 use crate::disk::{change_owner, copy_attributes, remove_tree, sync_tree};
 use crate::disk_limit::{CopyBudget, MeasuredVolume};
 use crate::error::{ImageFailure, RuntimeError};
@@ -43,7 +43,7 @@ pub(crate) fn attach(
         for (name, volume) in &declared.volumes {
             let id = VolumeId { system: descriptor.system.name.clone(), name: name.clone() };
             let copy = find_copy(config, &id, volume, start)?;
-            let first_use = FirstUse::of(config, folder, prepared, component, volume);
+            let first_use = FirstUse::of(config, folder, prepared, component, (name, volume));
             let first_use = first_use.map_err(|error| failed(&id, error))?;
             let mut ready = || {
                 let data = copy.data()?;
@@ -96,8 +96,8 @@ fn find_copy(
 /// What an empty volume gets from a component. Users and groups are those of the node.
 #[derive(Default)]
 struct FirstUse {
-    /// The folder of the image at the path of the volume.
-    content: Option<PathBuf>,
+    /// The image, its folder at the path of the volume, and the ids of the system.
+    content: Option<(ContainerRoot, Found, IdRange)>,
     /// Who runs the component.
     user: Option<(u32, u32)>,
     owner: Option<(u32, u32)>,
@@ -110,7 +110,7 @@ impl FirstUse {
         folder: &RunFolder,
         prepared: &Prepared,
         component: &ComponentName,
-        volume: &Volume,
+        (name, volume): (&VolumeName, &Volume),
     ) -> Result<FirstUse, ImageFailure> {
         let descriptor = &prepared.descriptor;
         let system = &descriptor.system.name;
@@ -121,9 +121,6 @@ impl FirstUse {
             FileSystemType::OciImage | FileSystemType::OciBundle => {
                 let root: ContainerRoot = read_json(&folder.container_root(component.as_str()))?
                     .ok_or("the image is not prepared")?;
-                if let Some(path) = &volume.path {
-                    first.content = find_folder(&root.rootfs, path.as_str())?;
-                }
                 let ids = container_ids(&config.state, system)?;
                 let on_node = |owner: Option<(u32, u32)>| {
                     let owner = owner.filter(|_| ids.count > 1);
@@ -131,6 +128,14 @@ impl FirstUse {
                 };
                 first.user = on_node(Some((root.account.user, root.account.group)));
                 first.owner = on_node(volume.owner);
+                let mut mounts = descriptor.components[component].container.mounts.iter();
+                let mounted = mounts.find(|(_, mount)| {
+                    matches!(mount, Mount::Volume { name: own, subpath: None, no_copy: false, .. } if own == name)
+                });
+                if let Some(path) = volume.path.as_ref().or(mounted.map(|(path, _)| path)) {
+                    let found = root.layers.find(path.as_str())?.filter(|it| it.metadata.is_dir());
+                    first.content = found.map(|found| (root, found, ids));
+                }
             }
         }
         Ok(first)
@@ -146,18 +151,18 @@ impl FirstUse {
         if !is_empty(data)? {
             return Ok(());
         }
-        let Some(content) = &self.content else {
+        let Some((root, content, ids)) = &self.content else {
             return self.set_owner_and_mode(data);
         };
         // An empty folder of root must not take the volume from a user who is about to write there.
-        let is_of_root = content.metadata()?.uid().is_multiple_of(CONTAINER_IDS);
-        if !is_unused && is_of_root && is_empty(content)? {
+        let is_of_root = content.metadata.uid().is_multiple_of(CONTAINER_IDS);
+        if !is_unused && is_of_root && content.children()?.is_empty() {
             return self.set_owner_and_mode(data);
         }
         // No instance sees this folder, and after a crash half a copy does not count as data.
         let filled = data.with_file_name("first-use");
         remove_tree(&filled)?;
-        budget.copy(content, &filled)?;
+        copy_from_image((root, content), &filled, *ids, budget)?;
         self.owner.map_or(Ok(()), |owner| change_owner(&filled, owner))?;
         self.set_owner_and_mode(&filled)?;
         sync_tree(&filled)?;

@@ -8,7 +8,7 @@ use conduct_node::runtime::{Adopted, ExitStatus};
 use conduct_runtime::detect_component_support;
 use serde_json::{Value, json};
 
-use crate::host::{CONF, Host, Setup, next_instance, packing, sigkill};
+use crate::host::{CONF, Host, Setup, packing, sigkill};
 use crate::image::{pack_image, pack_runtime_bundle};
 use crate::tools::{
     alive, eventually, groups_of, have, have_containers, have_groups, have_root, parent_of,
@@ -262,53 +262,43 @@ async fn the_script_of_a_container_changes_neither_the_node_nor_the_root_of_the_
     assert!(!mark.exists());
 }
 
-async fn prepare_error(host: &mut Host, bundle: BundleId) -> String {
-    let instance = next_instance();
-    let [prepare, _] = host.orders(instance, bundle, None, Vec::new());
-    host.runtime.order(prepare);
-    host.failed(instance).await
-}
-
 #[tokio::test]
-async fn images_do_not_count_as_disk_space_and_the_least_recently_used_one_makes_room() {
+async fn images_do_not_count_as_disk_space_and_all_systems_share_their_layers() {
     if !have_containers() {
         return;
     }
-    let image_bytes = std::fs::metadata("/bin/busybox").unwrap().len();
-    let mut setup = Setup::default();
-    setup.limits.image_bytes = image_bytes * 5 / 2;
-    let mut host = Host::with(setup).await;
+    let mut host = Host::with(Setup::default()).await;
     let script = "busybox head -c 1000000 /dev/zero > /new; echo written; exec sleep 1000";
     let (instance, ..) = host.start(image(&host, script, "disk-space = 1100000")).await;
     eventually("it has written", || host.output(instance) == ["written"]).await;
     let written = host.runtime.disk_use().unwrap()[&instance];
     assert!((1_000_000..1_100_000).contains(&written), "{written}");
     host.kill_and_wait(instance).await;
-    if !have_root() {
-        return;
-    }
 
-    // With root, each system has its own user ids, and so its own copy of the image.
-    let [a, b, c] =
-        ["a", "b", "c"].map(|name| image(&host, "exec sleep 1000", &format!("system = {name}")));
-    let mut roots = Vec::new();
-    for bundle in [a, b, a, c] {
-        let (instance, ..) = host.start(bundle).await;
-        host.kill_and_wait(instance).await;
-        let root = std::fs::read(host.folder.of(instance, "web.root.json")).unwrap();
-        let root: Value = serde_json::from_slice(&root).unwrap();
-        roots.push(std::path::PathBuf::from(root["rootfs"].as_str().unwrap()));
+    // With root, each system has its own user ids.
+    let (unpacked, script) = (
+        host.runtime.unpacked_bytes().unwrap(),
+        "busybox stat -c %u /bin/busybox; exec sleep 1000",
+    );
+    let mut running = Vec::new();
+    for name in ["a", "b"] {
+        let (instance, ..) = host.start(image(&host, script, &format!("system = {name}"))).await;
+        eventually("root owns the files", || host.output(instance) == ["0"]).await;
+        running.push(instance);
     }
-    let kept = || roots.iter().map(|root| root.exists()).collect::<Vec<_>>();
-    assert_eq!(kept(), [true, false, true, true]);
+    assert_eq!(host.runtime.unpacked_bytes().unwrap(), unpacked);
 
-    let running = [host.start(a).await.0, host.start(c).await.0];
-    let why = prepare_error(&mut host, b).await;
-    assert!(why.contains("but conduct.limits.images is"), "{why}");
-    assert!(roots[0].exists() && roots[3].exists());
+    std::fs::remove_dir_all(host.folder.path().join("archives")).unwrap();
+    host.runtime.remove_unused_layers().unwrap();
+    assert_eq!(host.runtime.unpacked_bytes().unwrap(), unpacked);
     for instance in running {
         host.kill_and_wait(instance).await;
     }
+    let is_removed = || {
+        host.runtime.remove_unused_layers().unwrap();
+        host.runtime.unpacked_bytes().unwrap() == 0
+    };
+    eventually("the layer is removed", is_removed).await;
 }
 
 #[tokio::test]

@@ -172,6 +172,7 @@ pub(crate) fn config(folder: &Folder, setup: &Setup, first_port: u16) -> Runtime
         status: Service { ip, port: setup.status_port },
         locator: Service { ip, port: 9008 },
         secrets: Box::new(|_| Box::pin(async { Err("this host has no secrets".to_owned()) })),
+        archives: archives.clone(),
         archive: Box::new(move |digest: Digest| Some(archives.join(digest.to_string()))),
         name: folder.name.clone(),
         node: conduct_model::NodeKey::from_digest(Digest::of(b"host")),

@@ -29,6 +29,11 @@ use crate::slots::{REPEAT_SPAN, Slots};
 
 /// A program without a check is ready as soon as it runs. Most wrong settings end it within this time.
 const SETTLE_SPAN: Span = Span::secs(1);
+/// A service that waits only for the start of another gives it so long to get ready, which spares
+/// most programs a failed first call.
+const HEAD_START_SPAN: Span = Span::secs(3);
+/// The same for a program that has only one try.
+const JOB_HEAD_START_SPAN: Span = Span::secs(20);
 /// A node may have room in a moment.
 const NO_ROOM_SPAN: Span = Span::secs(15);
 /// A program that ends so often soon after its start has failed, although it is restarted for ever.
@@ -61,6 +66,7 @@ enum Reading {
 #[derive(Clone, Copy, Debug)]
 struct Wait {
     began: Time,
+    started_at: Option<Time>,
     ready_since: Option<Time>,
     no_room_since: Option<Time>,
 }
@@ -84,6 +90,9 @@ pub(crate) struct Projects {
     reading: Option<(ApplyId, Reading)>,
     waits: BTreeMap<BundleId, Wait>,
     trials: BTreeMap<BundleId, Trial>,
+    /// The releases that began before the services that they call were ready. One that has failed then
+    /// (`true`) begins again when those are ready.
+    early: BTreeMap<BundleId, bool>,
     /// Since when only the ends of instances are missing.
     finished_at: Option<Time>,
     /// The decision that last changed the stage: records are written once it is confirmed.
@@ -160,7 +169,10 @@ impl Controller for Projects {
         let deadline = self.deadline(slots);
         let waits = self.waits.values().flat_map(|it| {
             let settled = it.ready_since.map(|at| at + SETTLE_SPAN);
-            [Some(it.began + deadline), settled, it.no_room_since.map(|at| at + NO_ROOM_SPAN)]
+            let no_room = it.no_room_since.map(|at| at + NO_ROOM_SPAN);
+            let [head_start, for_jobs] =
+                [HEAD_START_SPAN, JOB_HEAD_START_SPAN].map(|span| Some(it.started_at? + span));
+            [Some(it.began + deadline), settled, no_room, head_start, for_jobs]
         });
         let others =
             [tried_at.map(|at| at + REPEAT_SPAN), self.finished_at.map(|at| at + deadline)];
@@ -239,6 +251,7 @@ impl Projects {
         (self.finished_at, self.written_at) = (None, None);
         self.waits.clear();
         self.trials.clear();
+        self.early.clear();
     }
 
     /// Takes the next steps that are possible now.
@@ -275,13 +288,20 @@ impl Projects {
             planned(slots, goal.release);
         }
         note_starts_with_other_secrets(slots);
-        for goal in may_begin(slots, &goals) {
+        for goal in self.free_goals(slots, &goals) {
             begin_service(slots, cluster, goal);
         }
         for goal in &goals {
             let watched = self.watch(slots, cluster, goal);
+            let may_try_again = !goal.is_job && self.early.get(&goal.release) == Some(&false);
             match (watched, &project(slots).stage) {
                 (Ok(()), _) => {}
+                (Err(ServiceFailure::Ended(_)), _) if may_try_again => {
+                    self.early.insert(goal.release, true);
+                    self.waits.remove(&goal.release);
+                    set_scale(slots, goal.release, 0);
+                    planned(slots, goal.release).progress = Progress::Waiting;
+                }
                 (Err(cause), ApplyStage::Applying) => return Err(goal.failure(cause)),
                 // It has its scale, and nothing more can be done for it.
                 (Err(_), _) => planned(slots, goal.release).progress = Progress::Done,
@@ -307,6 +327,42 @@ impl Projects {
             self.end(slots, result);
         }
         Ok(())
+    }
+
+    /// The waiting services whose dependencies are far enough.
+    fn free_goals<'g>(&mut self, slots: &Slots, goals: &'g [Goal]) -> Vec<&'g Goal> {
+        let progress = |goal: &Goal| progress(slots, goal.release);
+        let is_ready = |goal: &Goal| matches!(progress(goal), Progress::Ready | Progress::Done);
+        let mut waiting = goals.iter().filter(|it| progress(it) == Progress::Waiting);
+        let mut free = Vec::new();
+        for goal in waiting.clone() {
+            let desired = &slots.requested[&goal.release];
+            let has_one_try = goal.is_job || desired.requirements.restart == Restart::Never;
+            let head_start = if has_one_try { JOB_HEAD_START_SPAN } else { HEAD_START_SPAN };
+            let has_started = |other: &Goal| {
+                let started_at = self.waits.get(&other.release).and_then(|it| it.started_at);
+                desired.starts_after.contains(&other.service)
+                    && started_at.is_some_and(|at| slots.now.since(at) >= head_start)
+            };
+            // While an old release serves, nothing is gained by replacing it early.
+            let serves =
+                |it: &Desired| it.scale > 0 && it.requirements.service() == Some(&goal.service);
+            let needed = goals.iter().filter(|it| desired.depends_on.contains(&it.service));
+            let mut unready = needed.filter(|it| !is_ready(it)).peekable();
+            if unready.peek().is_none() {
+                free.push(goal);
+            } else if !self.early.contains_key(&goal.release)
+                && (goal.is_job || !slots.requested.values().any(serves))
+                && unready.all(has_started)
+            {
+                self.early.insert(goal.release, false);
+                free.push(goal);
+            }
+        }
+        // Releases of different applies may depend on each other in a circle.
+        let is_stuck = free.is_empty()
+            && goals.iter().all(|it| is_ready(it) || progress(it) == Progress::Waiting);
+        if is_stuck { waiting.next().into_iter().collect() } else { free }
     }
 
     /// What the apply asks for; for the other services, and on the way back, what ran before.
@@ -392,8 +448,11 @@ impl Projects {
             slots.assignment.quota.as_ref().is_some_and(|it| it.waiting.contains_key(&release));
         let has_no_room =
             (is_over_quota || assigned.is_some_and(|it| it.missing > 0)) && !is_any_ending(slots);
-        let new = Wait { began: now, ready_since: None, no_room_since: None };
+        let is_started = |it: &Assigned| matches!(it.phase, Phase::HoldsGate | Phase::Running);
+        let has_started = assigned.is_some_and(|it| it.instances().any(is_started));
+        let new = Wait { began: now, started_at: None, ready_since: None, no_room_since: None };
         let wait = self.waits.entry(release).or_insert(new);
+        wait.started_at = wait.started_at.or(has_started.then_some(now));
         wait.ready_since = wait.ready_since.or(Some(now)).filter(|_| is_ready);
         wait.no_room_since = wait.no_room_since.or(Some(now)).filter(|_| has_no_room);
         let has_lasted = |since: Option<Time>, span| since.is_some_and(|at| now.since(at) >= span);
@@ -622,22 +681,6 @@ fn is_any_ending(slots: &Slots) -> bool {
         let counted = assigned.instances().filter(|it| it.counts()).count();
         assigned.instances().any(Assigned::is_stopping) || !is_rolling && counted > scale as usize
     })
-}
-
-/// The waiting services whose dependencies are ready.
-fn may_begin<'g>(slots: &Slots, goals: &'g [Goal]) -> Vec<&'g Goal> {
-    let progress = |goal: &Goal| progress(slots, goal.release);
-    let is_ready = |goal: &Goal| matches!(progress(goal), Progress::Ready | Progress::Done);
-    let is_free = |goal: &&Goal| {
-        let needs = &slots.requested[&goal.release].depends_on;
-        goals.iter().filter(|it| needs.contains(&it.service)).all(is_ready)
-    };
-    let mut waiting = goals.iter().filter(|it| progress(it) == Progress::Waiting);
-    let free: Vec<_> = waiting.clone().filter(is_free).collect();
-    // Releases of different applies may depend on each other in a circle.
-    let is_stuck =
-        free.is_empty() && goals.iter().all(|it| is_ready(it) || progress(it) == Progress::Waiting);
-    if is_stuck { waiting.next().into_iter().collect() } else { free }
 }
 
 /// Does nothing while the service needs a rollout and another one runs.

@@ -56,6 +56,7 @@ impl Bundle {
     fn desired(&self, scale: u32) -> Desired {
         Desired {
             depends_on: Arc::default(),
+            starts_after: Arc::default(),
             requirements: Arc::new(self.requirements.clone()),
             scale,
             affinity: None,

@@ -33,6 +33,7 @@ const UNSAVED_KINDS: &[&str] = &[
     "trigger-call",
     "notifier-status",
     "alerts",
+    "pushed-image",
 ];
 
 /// The desired state. Secrets are among its objects, encrypted with the key of this cluster.
@@ -92,6 +93,7 @@ pub(crate) fn saved_bundle(view: &View, id: BundleId, bundle: &BundleView) -> Sa
         is_job: descriptor.is_some_and(|it| it.restart == Restart::Never),
         secrets: descriptor.iter().flat_map(|it| &it.secrets).map(|it| it.id.to_string()).collect(),
         volumes: descriptor.into_iter().flat_map(volumes).collect(),
+        layers: descriptor.map(|it| it.layers.clone()).unwrap_or_default(),
     }
 }
 

@@ -23,3 +23,4 @@ pub(crate) mod setup;
 pub(crate) mod sockets;
 pub(crate) mod state_dir;
 pub(crate) mod trace;
+pub(crate) mod unprivileged;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use conduct_model::{BundleId, Digest, NodeKey, SecretId, VolumeCopy, VolumeId};
 use conduct_net::Sender;
-use conduct_node::{BundleView, Location, Status, View};
+use conduct_node::{BundleView, Location, OperationKind, Status, View};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 
@@ -34,7 +34,7 @@ pub(crate) enum Need<'a> {
     Membership,
     /// The same, and this node stores it.
     Room,
-    /// An assigned bundle with this archive.
+    /// An assigned bundle with this archive or layer, or another release of its service with it.
     Archive(Digest),
     /// An assigned bundle with this secret.
     Secret(&'a SecretId),
@@ -66,7 +66,22 @@ impl Need<'_> {
             Need::Membership | Need::Room => view.members.contains_key(&agent),
             _ if !view.members.get(&agent).is_some_and(|it| is_member(it.status)) => false,
             Need::Archive(digest) => {
-                is_assigned(&|id, _| id.bundle == digest || id.configuration == Some(digest))
+                let has_it = |(id, bundle): &(&BundleId, &BundleView)| {
+                    let mut layers = bundle.descriptor.iter().flat_map(|it| &it.layers);
+                    id.bundle == digest
+                        || id.configuration == Some(digest)
+                        || layers.any(|it| it.digest == digest)
+                };
+                let mut changes =
+                    view.volumes.values().filter_map(|it| it.decided.as_ref()?.operation.as_ref());
+                let fills_volume = changes.any(|it| {
+                    let is_meant = matches!(&it.kind, OperationKind::Restore { snapshot } if first_files(snapshot) == Some(digest));
+                    is_meant && it.target.node == agent
+                });
+                fills_volume
+                    || view.bundles.iter().filter(has_it).any(|(id, user)| {
+                        is_assigned(&|own, it| own == id || is_same_service(it, user))
+                    })
             }
             Need::Secret(id) => is_assigned(&|_, bundle| {
                 bundle.descriptor.iter().flat_map(|it| &it.secrets).any(|it| it.id == *id)
@@ -94,6 +109,20 @@ impl Need<'_> {
             Need::Move(_) => "no such volume moves from the node to this one",
         }
     }
+}
+
+/// In the place of a snapshot's id, this and a digest name a tar with the first files of a volume.
+pub(crate) const FIRST_FILES: &str = "files-";
+
+pub(crate) fn first_files(snapshot: &str) -> Option<Digest> {
+    snapshot.strip_prefix(FIRST_FILES)?.parse().ok()
+}
+
+pub(crate) fn is_same_service(one: &BundleView, other: &BundleView) -> bool {
+    let both = one.descriptor.as_ref().zip(other.descriptor.as_ref());
+    both.is_some_and(|(one, other)| {
+        (&one.name, &one.system.name) == (&other.name, &other.system.name)
+    })
 }
 
 /// Clones share the limits.

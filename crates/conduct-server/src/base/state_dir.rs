@@ -4,9 +4,10 @@
 //! |---|---|---|
 //! | `keys/` | the node's key and certificate, and on core nodes the keys of the cluster | `nodes/identity.rs` |
 //! | `records.redb`, `records.witness` | the cluster's state as far as this node has it, and what the node has promised | `base/records.rs` |
-//! | `archives/`, `incoming/` | archives by digest, and those that are not complete yet | `bundles/archives.rs` |
+//! | `archives/`, `incoming/` | archives and layers by digest, and those that are not complete yet | `bundles/archives.rs` |
+//! | `staged/` | layers that wait for their release | `images/staged.rs` |
 //! | `state-snapshots/`, `kept-archives/` | earlier desired states, and their archives | `backups/state_snapshots.rs` |
-//! | `runs/`, `volumes/`, `images/` | instances, their data, their unpacked images | `conduct-runtime` |
+//! | `runs/`, `volumes/`, `images/` | instances, their data, their unpacked layers | `conduct-runtime` |
 //! | `ids/` | which system has which user ids, and so owns which files | `conduct-runtime` |
 //! | `seeds` | the members that this node joined by | here |
 //! | `other-addresses` | where members behind NAT were last reached | here |

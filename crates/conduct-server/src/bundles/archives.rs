@@ -1,4 +1,4 @@
-//! Archives on disk, by their digest. One is visible only after its bytes were verified and synced.
+//! Archives and the layers of images on disk, by their digest. One is visible only after its bytes were verified and synced.
 //! Everything here waits for the disk, except [`Archives::order_delete`] and
 //! [`Archives::confirm_arrival`].
 
@@ -12,7 +12,8 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
-use conduct_model::Digest;
+use conduct_model::{Blob, Digest};
+use conduct_runtime::reserve_bytes;
 use sha2::{Digest as _, Sha256};
 
 use crate::base::state_dir::{
@@ -22,9 +23,13 @@ use crate::base::state_dir::{
 /// Incomplete uploads are removed at the next start, incomplete fetches are continued.
 const UPLOAD: &str = "upload-";
 const FETCH: &str = "fetch-";
+/// A person can look at such a file until the next start.
+const DAMAGED: &str = "damaged-";
 
 /// Has archives for state snapshots. The node does not know them, but they can be read.
 pub(crate) const KEPT_FOLDER: &str = "kept-archives";
+/// The same for layers that wait for the load of their bundle.
+pub(crate) const STAGED_FOLDER: &str = "staged";
 
 const CHUNK_BYTES: usize = 256 * 1024;
 
@@ -36,6 +41,7 @@ pub(crate) struct Archives {
     complete: PathBuf,
     incomplete: PathBuf,
     kept: PathBuf,
+    staged: PathBuf,
     bytes_max: u64,
     uploads: AtomicU64,
     files: Arc<Files>,
@@ -56,14 +62,16 @@ impl Archives {
             complete: folder.path().join("archives"),
             incomplete: folder.path().join("incoming"),
             kept: folder.path().join(KEPT_FOLDER),
+            staged: folder.path().join(STAGED_FOLDER),
             bytes_max,
             uploads: AtomicU64::new(0),
             files: Arc::default(),
         };
         create_folder(&archives.complete)?;
         create_folder(&archives.incomplete)?;
+        create_folder(&archives.staged)?;
         for path in list(&archives.incomplete)? {
-            if file_name(&path).starts_with(UPLOAD) {
+            if [UPLOAD, DAMAGED].iter().any(|it| file_name(&path).starts_with(it)) {
                 fs::remove_file(&path).map_err(DiskError::at("remove", &path))?;
             }
         }
@@ -74,8 +82,7 @@ impl Archives {
     pub(crate) fn list(&self) -> Result<Vec<(Digest, u64)>, DiskError> {
         let mut found = Vec::new();
         for path in list(&self.complete)? {
-            let name = file_name(&path).strip_suffix(".zip");
-            if let Some(digest) = name.and_then(|name| name.parse().ok()) {
+            if let Ok(digest) = file_name(&path).parse() {
                 let file = fs::metadata(&path).map_err(DiskError::at("read", &path))?;
                 found.push((digest, file.len()));
             }
@@ -93,6 +100,31 @@ impl Archives {
         Some(archive_path(&self.complete, digest)).filter(|path| path.is_file())
     }
 
+    /// The path and length of any copy, also of one that the node does not know.
+    pub(crate) fn find(&self, digest: Digest) -> Option<(PathBuf, u64)> {
+        let paths = [&self.complete, &self.staged, &self.kept].map(|it| archive_path(it, digest));
+        paths
+            .into_iter()
+            .find_map(|path| Some((fs::metadata(&path).ok()?.len(), path)))
+            .map(|it| (it.1, it.0))
+    }
+
+    /// Makes an archive of any copy of a layer, and returns whether there is one. The node has to be
+    /// told, and then [`Archives::confirm_arrival`].
+    pub(crate) fn adopt(&self, layer: Blob) -> Result<bool, DiskError> {
+        let _moving = self.files.lock_folder();
+        let Some((found, _)) = self.find(layer.digest).filter(|it| it.1 == layer.bytes) else {
+            return Ok(false);
+        };
+        let path = archive_path(&self.complete, layer.digest);
+        if found != path {
+            fs::hard_link(found, &path).map_err(DiskError::at("write", &path))?;
+            sync_folder(&self.complete)?;
+        }
+        self.files.change(layer.digest, FileState::arrive);
+        Ok(true)
+    }
+
     /// Opens an archive at an offset and returns its whole length. `None` when it is not here, or
     /// shorter than the offset.
     pub(crate) fn read(
@@ -100,8 +132,7 @@ impl Archives {
         digest: Digest,
         offset: u64,
     ) -> Result<Option<(File, u64)>, DiskError> {
-        let kept = || Some(archive_path(&self.kept, digest)).filter(|path| path.is_file());
-        let Some(path) = self.path(digest).or_else(kept) else {
+        let Some((path, _)) = self.find(digest) else {
             return Ok(None);
         };
         let open = || {
@@ -115,17 +146,31 @@ impl Archives {
 
     /// Begins to write an archive that a client sends.
     pub(crate) fn begin_upload(&self) -> Result<Incoming, DiskError> {
+        self.begin_copy(self.bytes_max)
+    }
+
+    /// Begins a file that is not continued after a break.
+    pub(crate) fn begin_copy(&self, bytes_max: u64) -> Result<Incoming, DiskError> {
         let number = self.uploads.fetch_add(1, Ordering::Relaxed);
-        self.begin(&format!("{UPLOAD}{number}"), false)
+        self.begin(self.incomplete.join(format!("{UPLOAD}{number}")), bytes_max, false)
     }
 
-    /// Begins to write an archive that a peer sends, or continues after what has come before.
-    pub(crate) fn begin_fetch(&self, digest: Digest) -> Result<Incoming, DiskError> {
-        self.begin(&format!("{FETCH}{digest}"), true)
+    /// Begins to write an archive that a peer sends, or continues after what has come before. The limit
+    /// of the node holds unless the size is known.
+    pub(crate) fn begin_fetch(&self, digest: Digest, bytes: u64) -> Result<Incoming, DiskError> {
+        self.begin(
+            self.incomplete.join(format!("{FETCH}{digest}")),
+            self.bytes_max.max(bytes),
+            true,
+        )
     }
 
-    fn begin(&self, name: &str, is_resumable: bool) -> Result<Incoming, DiskError> {
-        let path = self.incomplete.join(name);
+    pub(crate) fn begin(
+        &self,
+        path: PathBuf,
+        bytes_max: u64,
+        is_resumable: bool,
+    ) -> Result<Incoming, DiskError> {
         let mut file = open_file(&path)?;
         let mut hasher = Sha256::new();
         let length_bytes = hash(&mut file, &mut hasher).map_err(DiskError::at("read", &path))?;
@@ -138,7 +183,7 @@ impl Archives {
             unsynced_bytes: 0,
             hasher,
             length_bytes,
-            bytes_max: self.bytes_max,
+            bytes_max,
             keeps_file: is_resumable,
         })
     }
@@ -191,16 +236,17 @@ impl Archives {
             // An intact one has replaced it meanwhile.
             return Ok(Integrity::Intact);
         }
-        let aside = self.incomplete.join(format!("damaged-{digest}"));
+        let aside = self.incomplete.join(format!("{DAMAGED}{digest}"));
         fs::rename(&path, &aside).map_err(DiskError::at("move away", &path))?;
         remove(&archive_path(&self.kept, digest))?;
+        remove(&archive_path(&self.staged, digest))?;
         sync_folder(&self.complete)?;
         Ok(Integrity::Damaged)
     }
 }
 
 pub(crate) fn archive_path(folder: &Path, digest: Digest) -> PathBuf {
-    folder.join(format!("{digest}.zip"))
+    folder.join(digest.to_string())
 }
 
 pub(crate) fn list(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
@@ -210,7 +256,7 @@ pub(crate) fn list(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
     entries.map(path).collect()
 }
 
-fn file_name(path: &Path) -> &str {
+pub(crate) fn file_name(path: &Path) -> &str {
     let name = path.file_name().and_then(|name| name.to_str());
     name.unwrap_or_default()
 }
@@ -315,10 +361,10 @@ impl Incoming {
             self.keeps_file = false;
             return Err(DiskError::TooLarge { max_bytes: self.bytes_max });
         }
-        self.file
-            .write_all(bytes)
-            .and_then(|()| self.sync_later(bytes.len() as u64))
-            .map_err(DiskError::at("write", &self.path))?;
+        let written = self.file.write_all(bytes).and_then(|()| self.sync_later(bytes.len() as u64));
+        // The room is worth more than the part that has come.
+        self.keeps_file &= written.is_ok();
+        written.map_err(DiskError::at("write", &self.path))?;
         self.hasher.update(bytes);
         self.length_bytes = length_bytes;
         Ok(())
@@ -328,6 +374,9 @@ impl Incoming {
         self.unsynced_bytes += bytes;
         if self.unsynced_bytes >= SYNC_BYTES {
             self.unsynced_bytes = 0;
+            if free_bytes(&self.path).map_err(io::Error::other)? < reserve_bytes(&self.path)? {
+                return Err(ErrorKind::StorageFull.into());
+            }
             let syncer = match &self.syncer {
                 Some(syncer) => syncer,
                 None => self.syncer.insert(Syncer::start(self.file.try_clone()?)?),
@@ -346,6 +395,21 @@ impl Incoming {
     /// Makes the archive visible if it has this digest, and removes it otherwise. Returns its length.
     /// The node has to be told, and then [`Archives::confirm_arrival`].
     pub(crate) fn finish(mut self, expected: Digest) -> Result<u64, DiskError> {
+        self.sync(expected)?;
+        let (files, folder) = (Arc::clone(&self.files), self.folder.clone());
+        let _moving = files.lock_folder();
+        files.change(expected, FileState::arrive);
+        self.move_into(&folder, expected)
+            .inspect_err(|_| files.change(expected, FileState::confirm_arrival))
+    }
+
+    /// The same in a folder that the node does not know.
+    pub(crate) fn finish_in(mut self, folder: &Path, expected: Digest) -> Result<u64, DiskError> {
+        self.sync(expected)?;
+        self.move_into(folder, expected)
+    }
+
+    fn sync(&mut self, expected: Digest) -> Result<(), DiskError> {
         let actual = self.digest();
         if actual != expected {
             self.keeps_file = false;
@@ -353,18 +417,22 @@ impl Incoming {
         }
         // The kernel reports a failed write once: a sync of the other thread may have got it.
         let earlier = self.syncer.take().map_or(Ok(()), Syncer::finish);
-        earlier.and_then(|()| self.file.sync_all()).map_err(DiskError::at("sync", &self.path))?;
-        let files = Arc::clone(&self.files);
-        let _moving = files.lock_folder();
-        files.change(expected, FileState::arrive);
-        let moved = fs::rename(&self.path, archive_path(&self.folder, expected));
+        let synced = earlier.and_then(|()| self.file.sync_all());
+        self.keeps_file &= synced.is_ok();
+        synced.map_err(DiskError::at("sync", &self.path))
+    }
+
+    fn move_into(mut self, folder: &Path, digest: Digest) -> Result<u64, DiskError> {
+        fs::rename(&self.path, archive_path(folder, digest))
+            .map_err(DiskError::at("move", &self.path))?;
         // Nothing is left to remove.
-        self.keeps_file |= moved.is_ok();
-        moved
-            .map_err(DiskError::at("move", &self.path))
-            .and_then(|()| sync_folder(&self.folder))
-            .inspect_err(|_| files.change(expected, FileState::confirm_arrival))?;
-        Ok(self.length_bytes)
+        self.keeps_file = true;
+        sync_folder(folder).map(|()| self.length_bytes)
+    }
+
+    /// Removes what has come.
+    pub(crate) fn discard(mut self) {
+        self.keeps_file = false;
     }
 }
 
@@ -458,13 +526,13 @@ mod tests {
         let digest = Digest::of(b"first half, second half");
         {
             let (_lock, archives) = open(folder.path());
-            let mut fetch = archives.begin_fetch(digest).unwrap();
+            let mut fetch = archives.begin_fetch(digest, 0).unwrap();
             fetch.write(b"first half, ").unwrap();
             std::mem::forget(archives.begin_upload().unwrap());
         }
         let (_lock, archives) = open(folder.path());
         assert_eq!(incomplete(folder.path()), 1);
-        let mut fetch = archives.begin_fetch(digest).unwrap();
+        let mut fetch = archives.begin_fetch(digest, 0).unwrap();
         assert_eq!(fetch.length_bytes(), 12);
         fetch.write(b"second half").unwrap();
         fetch.finish(digest).unwrap();

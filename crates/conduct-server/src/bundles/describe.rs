@@ -39,7 +39,7 @@ pub(crate) fn describe_bundle(
     let error = error_of(bundle).map(|it| with_advice(view, bundle, it));
     // Only the node itself knows where its archives are.
     let file = |is_here: bool, digest: Digest| match is_here {
-        true => format!("file://{}/{digest}.zip", folder.display()),
+        true => format!("file://{}/{digest}", folder.display()),
         false => format!("file:{digest}.zip"),
     };
     let installations = replicas(view, bundle).map(|node| Installation {

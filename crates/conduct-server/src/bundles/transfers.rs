@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use conduct_model::{Digest, NodeKey};
+use conduct_model::{Blob, Digest, NodeKey};
 use conduct_net::{ArchiveBytes, ArchiveSource, Net, NetError, Sender};
 use conduct_node::{ArchiveEvent, ArchiveOrder, FetchFailure, GoneWhy};
 use conduct_tasks::spawn_once;
@@ -70,6 +70,28 @@ impl Transfers {
         assert!(self.0.net.set(net).is_ok(), "a node has one network");
     }
 
+    pub(crate) fn archives(&self) -> &Archives {
+        &self.0.archives
+    }
+
+    /// Tells the node of a layer that is on its disk, and returns whether it is. It blocks.
+    pub(crate) fn adopt(&self, layer: Blob) -> Result<bool, UploadError> {
+        let is_here = self.0.archives.adopt(layer).map_err(upload_error)?;
+        if is_here {
+            let Blob { digest, bytes } = layer;
+            // Fails only when the daemon ends.
+            let _ = self.0.events.blocking_send(ArchiveEvent::Verified { digest, bytes });
+        }
+        Ok(is_here)
+    }
+
+    /// Tells the node how much room there is. It blocks.
+    pub(crate) fn report_room(&self) -> Result<(), DiskError> {
+        let free_bytes = self.0.archives.free_bytes()?;
+        let _ = self.0.events.blocking_send(ArchiveEvent::Space { free_bytes });
+        Ok(())
+    }
+
     fn net(&self) -> &Net {
         self.0.net.get().expect("it is set before anybody asks")
     }
@@ -85,7 +107,7 @@ impl Transfers {
     /// Carries out what the node has decided about an archive. Never waits.
     pub(crate) fn perform(&self, order: &ArchiveOrder) {
         match *order {
-            ArchiveOrder::Fetch { digest, from, .. } => self.fetch(digest, from),
+            ArchiveOrder::Fetch { digest, from, bytes } => self.fetch(digest, (from, bytes)),
             ArchiveOrder::Cancel { digest } => self.cancel_fetch(digest),
             ArchiveOrder::Delete { digest } => self.delete(digest),
             ArchiveOrder::Forward { digest, to } => self.offer(digest, to),
@@ -120,8 +142,11 @@ struct Fetch {
     is_ordered: bool,
     cancel: CancellationToken,
     /// Wanted again from this peer, as soon as the remains of the cancelled fetch are removed.
-    next: Option<NodeKey>,
+    next: Option<Source>,
 }
+
+/// A peer, and the size of its archive if that is known.
+type Source = (NodeKey, u64);
 
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
@@ -153,7 +178,7 @@ impl FetchError {
 
 /// Fetching from peers. There is one task for each digest at a time, because they share a file.
 impl Transfers {
-    fn fetch(&self, digest: Digest, from: NodeKey) {
+    fn fetch(&self, digest: Digest, from: Source) {
         let mut fetches = self.fetches();
         match fetches.get_mut(&digest) {
             Some(fetch) if fetch.cancel.is_cancelled() => fetch.next = Some(from),
@@ -178,17 +203,17 @@ impl Transfers {
         if self.0.archives.path(digest).is_none() && self.0.net.get().is_some() {
             fetches.entry(digest).or_insert_with(|| Fetch {
                 is_ordered: false,
-                ..self.start_fetch(digest, Some(from))
+                ..self.start_fetch(digest, Some((from, 0)))
             });
         }
     }
 
-    fn start_fetch(&self, digest: Digest, from: Option<NodeKey>) -> Fetch {
+    fn start_fetch(&self, digest: Digest, from: Option<Source>) -> Fetch {
         let cancel = CancellationToken::new();
         let (transfers, cancelled) = (self.clone(), cancel.clone());
         spawn_once("archive-fetch", async move {
             let received = match from {
-                Some(from) => Some((from, transfers.receive(digest, from, &cancelled).await)),
+                Some(from) => Some((from.0, transfers.receive(digest, from, &cancelled).await)),
                 None => None,
             };
             // One blocking task, which nobody can abort between moving the file and telling the node.
@@ -204,11 +229,12 @@ impl Transfers {
     async fn receive(
         &self,
         digest: Digest,
-        from: NodeKey,
+        (from, bytes): Source,
         cancel: &CancellationToken,
     ) -> Result<Incoming, FetchError> {
         let shared = Arc::clone(&self.0);
-        let mut incoming = spawn_blocking(move || shared.archives.begin_fetch(digest)).await??;
+        let mut incoming =
+            spawn_blocking(move || shared.archives.begin_fetch(digest, bytes)).await??;
         let fetch = self.net().fetch(from, digest, incoming.length_bytes());
         let mut reader = unless_cancelled(cancel, fetch).await?;
         while let Some(bytes) = unless_cancelled(cancel, reader.next()).await? {
@@ -427,7 +453,7 @@ impl Drop for Upload {
     }
 }
 
-fn upload_error(error: DiskError) -> UploadError {
+pub(crate) fn upload_error(error: DiskError) -> UploadError {
     match error {
         DiskError::TooLarge { max_bytes } => UploadError::TooLarge { max_bytes },
         DiskError::WrongDigest { expected, actual } => UploadError::Digest { expected, actual },
@@ -476,7 +502,7 @@ impl Transfers {
     async fn copy_from(&self, node: NodeKey, digest: Digest) -> anyhow::Result<()> {
         let mut reader = self.net().fetch(node, digest, 0).await?;
         let shared = Arc::clone(&self.0);
-        let mut incoming = spawn_blocking(move || shared.archives.begin_upload()).await??;
+        let mut incoming = spawn_blocking(move || shared.archives.begin_copy(u64::MAX)).await??;
         while let Some(bytes) = reader.next().await? {
             incoming = spawn_blocking(move || incoming.write(&bytes).map(|()| incoming)).await??;
         }
@@ -543,7 +569,7 @@ fn damaged(digest: Digest) -> ArchiveEvent {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UploadError {
-    #[error("this node has no room left for the archive")]
+    #[error("this node has no room left for the upload; conduct node df shows what takes it")]
     NoSpace,
     #[error("the archive has more than {max_bytes} bytes, which is the most")]
     TooLarge { max_bytes: u64 },

@@ -10,10 +10,10 @@ use axum::extract::Query;
 use axum::http::{HeaderMap, StatusCode};
 use bytes::{Bytes, BytesMut};
 use conduct_api::{Accepted, Acl, LoadQuery, paths};
-use conduct_bundle::archive::{Archive, ArchiveName, Limits, find_trailer};
+use conduct_bundle::archive::{Archive, ArchiveError, ArchiveName, Limits, find_trailer};
 use conduct_bundle::conf::{self, ConfTexts};
 use conduct_model::{
-    Annotation, Annotations, BundleId, Descriptor as Conf, Digest, FileSystemType,
+    Annotation, Annotations, Blob, BundleId, Descriptor as Conf, Digest, FileSystemType,
 };
 use conduct_node::{AccessToken, Command, ComponentKind, Descriptor, Endpoint, Load, View};
 use serde_json::{Map, Number, Value};
@@ -28,6 +28,8 @@ use crate::base::route::Route;
 use crate::bundles::multipart::Form;
 use crate::bundles::routes::change_bundle;
 use crate::bundles::transfers::{Transfers, Upload, UploadError};
+use crate::images::rights::Rights;
+use crate::images::staged::Staged;
 use crate::services::claims::Grant;
 use crate::services::{claims, network_routes};
 
@@ -53,7 +55,7 @@ pub(crate) fn routes() -> Vec<Route> {
         .error(400, "A part is missing, misplaced, or malformed")
         .error(403, "No node has enough disk space, a container needs the role admin, or an external network does not allow the project")
         .error(408, "The body comes too slowly")
-        .error(409, "A service name, path or port belongs to another system")
+        .error(409, "A service name, path or port belongs to another system, or the node lacks layers (`layers-missing`)")
         .error(413, "The archives are too large")
         .error(429, "Too many uploads are in progress; see `Retry-After`"),
     ]
@@ -145,7 +147,7 @@ pub(crate) struct Archives {
 
 impl Archives {
     pub(crate) fn descriptor(&self) -> Result<Descriptor, ApiError> {
-        Ok(descriptor(&parse(&read_archives(&self.bundle, self.configuration.as_ref())?)?, &[]))
+        Ok(descriptor(&parse(&read_archives(&self.bundle, self.configuration.as_ref())?.0)?, &[]))
     }
 }
 
@@ -184,21 +186,22 @@ pub(crate) async fn store(
     let is_trusted = trusts(&caller, query) || known.is_some_and(|it| it.is_trusted);
     let is_scoped =
         (is_team(&latest, &caller) || query.scoped) && known.is_none_or(|it| it.is_scoped);
-    let own_ports = app.settings.own_ports();
+    let (own_ports, staged) = (app.settings.own_ports(), Arc::clone(app.part::<Staged>()));
     let finish = move || {
-        let texts = read_archives(&bundle, configuration.as_ref())?;
+        let (texts, layers) = read_archives(&bundle, configuration.as_ref())?;
         let conf = parse(&texts)?;
         if described.is_some_and(|described| described != conf) {
             let text = "bundleConf and bundleConfOverlay differ from those in the archives";
             return Err(ApiError::malformed(text));
         }
         check_rights(&latest, &own_ports, &owner, &conf, query)?;
+        staged.adopt(&Rights::of(&latest, &owner), &layers)?;
         let bundle_bytes = bundle.finish()?;
         let configuration_bytes = configuration.map(Upload::finish).transpose()?;
-        Ok((conf, texts.digest(), bundle_bytes, configuration_bytes.unwrap_or(0)))
+        Ok((conf, texts.digest(), layers, bundle_bytes, configuration_bytes.unwrap_or(0)))
     };
     let finished = spawn_blocking(finish).await.map_err(ApiError::internal)?;
-    let (conf, conf_digest, bundle_bytes, configuration_bytes) = finished?;
+    let (conf, conf_digest, layers, bundle_bytes, configuration_bytes) = finished?;
 
     let load = Load {
         bundle: id,
@@ -206,13 +209,19 @@ pub(crate) async fn store(
             conf_digest: Some(conf_digest),
             is_trusted,
             is_scoped,
+            layers: layers.clone(),
             ..descriptor(&conf, &app.settings.annotations)
         }),
         bundle_bytes,
         configuration_bytes,
     };
     let command = Command::Load(Box::new(load));
-    Ok((change_bundle(app, caller, "load", id, command).await?, id))
+    let accepted = change_bundle(app, caller, "load", id, command).await?;
+    let (staged, view) = (Arc::clone(app.part::<Staged>()), app.node.latest_view());
+    if let Ok(Err(error)) = spawn_blocking(move || staged.release(&view, &layers)).await {
+        tracing::warn!(%error, "staged layers stay for a day");
+    }
+    Ok((accepted, id))
 }
 
 fn trusts(caller: &Caller, query: LoadQuery) -> bool {
@@ -437,7 +446,10 @@ impl Arrived {
     }
 }
 
-fn read_archives(bundle: &Upload, overlay: Option<&Upload>) -> Result<ConfTexts, ApiError> {
+fn read_archives(
+    bundle: &Upload,
+    overlay: Option<&Upload>,
+) -> Result<(ConfTexts, Vec<Blob>), ApiError> {
     let refused = |which: &str, error: &dyn std::error::Error| {
         ApiError::malformed(format!("{which} is invalid: {}", with_causes(error)))
     };
@@ -446,7 +458,8 @@ fn read_archives(bundle: &Upload, overlay: Option<&Upload>) -> Result<ConfTexts,
     };
     let bundle = open(bundle, "the bundle archive")?;
     let overlay = overlay.map(|it| open(it, "the configuration archive")).transpose()?;
-    ConfTexts::of_archives(&bundle, overlay.as_ref()).map_err(|error| refused("the bundle", &error))
+    let read = || Ok((ConfTexts::of_archives(&bundle, overlay.as_ref())?, bundle.layers()?));
+    read().map_err(|error: ArchiveError| refused("the bundle", &error))
 }
 
 /// What the cluster keeps of a `bundle.conf`. Of the annotations it keeps only those at
@@ -458,6 +471,7 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         FileSystemType::OciBundle => ComponentKind::OciBundle,
         FileSystemType::Docker => ComponentKind::Docker,
     });
+    let record = compose_record(&conf.annotations).unwrap_or_default();
     let descriptor = Descriptor {
         name: conf.name.to_string(),
         compatibility_version: conf.compatibility_version.to_string(),
@@ -487,7 +501,9 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         conf_digest: None,
         is_trusted: false,
         is_scoped: false,
-        depends_on: compose_record(&conf.annotations).map(|it| it.depends_on()).unwrap_or_default(),
+        depends_on: record.depends_on(),
+        starts_after: record.starts_after(),
+        layers: Vec::new(),
         names: Vec::new(),
     };
     Descriptor { names: claims::names_of(&descriptor), ..descriptor }

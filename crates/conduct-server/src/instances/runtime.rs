@@ -18,11 +18,13 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use crate::access::secrets::Secrets;
+use crate::base::peer_access::first_files;
 use crate::base::peer_server::PeerServer;
 use crate::base::peers::open_stream;
 use crate::base::settings::{Capacity, IsolationMode, Settings};
 use crate::base::state_dir::free_bytes;
 use crate::bundles::transfers::Transfers;
+use crate::volumes::folders;
 use crate::volumes::snapshots::store::Snapshots;
 
 const KINDS: [(FileSystemType, ComponentKind); 4] = [
@@ -66,6 +68,7 @@ pub(crate) fn config(
         control: Service { ip: settings.control_address().ip(), port: settings.control_port },
         status: service(settings.status_port),
         locator: service(settings.locator_port),
+        archives: settings.archive_folder(),
         archive: Box::new(move |digest| transfers.verified_path(digest)),
         secrets: Box::new(move |bundle| Box::pin(secrets.clone().fetch_for_start(bundle))),
         name: format!("{}-{}", settings.ip, settings.cluster_port),
@@ -74,8 +77,11 @@ pub(crate) fn config(
         restore_snapshot: Box::new(move |copy, snapshot, folder| {
             let peer_server = peer_server.clone();
             Box::pin(async move {
-                let snapshots = peer_server.app().await.part::<Snapshots>();
-                let restored = snapshots.restore(&copy.volume, &snapshot, &folder).await;
+                let app = peer_server.app().await;
+                let restored = match first_files(&snapshot) {
+                    Some(digest) => folders::fill(app, digest, folder).await,
+                    None => app.part::<Snapshots>().restore(&copy.volume, &snapshot, &folder).await,
+                };
                 restored.map_err(|error| format!("{error:#}"))
             })
         }),

@@ -3,7 +3,6 @@
 //! It answers in JSON.
 
 use std::fs::{self, File};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -15,10 +14,8 @@ use conduct_api::{Login, ProgramMessage};
 use conduct_model::Span;
 use nix::unistd::geteuid;
 
+use crate::base::unprivileged::{UNPRIVILEGED_ID, unprivileged};
 use crate::nodes::identity::Keyring;
-
-/// The user and group of the program. No account and no instance has this id.
-const UNPRIVILEGED_ID: u32 = 65_533;
 
 #[derive(Clone)]
 pub(crate) struct ClientProgram {
@@ -62,36 +59,22 @@ impl ClientProgram {
                 .context("could not write to /var/tmp")?;
             made.extend([path, folder]);
         }
-        // Through the open file, the other user needs no access to the folders above the program.
         let program = File::open(&self.path)
             .with_context(|| format!("this needs the program {}", self.path.display()))?;
-        let mut command =
-            tokio::process::Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
-        let is_for_network = |name: &str| {
-            ["https_proxy", "no_proxy", "ssl_cert_file", "ssl_cert_dir"]
-                .contains(&name.to_lowercase().as_str())
-        };
-        command
-            .arg0("conduct")
-            .args(arguments)
-            .args(["--output=json", "--json-messages"])
-            .env_clear();
-        command.envs(
-            std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_for_network)),
-        );
+        let mut command = unprivileged(&program);
+        command.arg0("conduct").args(arguments).args(["--output=json", "--json-messages"]);
         // With this PATH it finds no program that builds images.
         command.envs(["HOME", "TMPDIR", "DOCKER_CONFIG", "PATH"].map(|name| (name, home.path())));
         // The keys may have been rotated since the start.
         let authority = self.login.authority.map(|_| self.keyring.identity().cluster());
         command.env("CONDUCT_TOKEN", Login { token, authority, ..self.login.clone() }.to_string());
-        command.current_dir(home.path()).stdin(Stdio::null()).kill_on_drop(true);
+        command.current_dir(home.path()).stdin(Stdio::null());
         if is_root {
             // The home comes last, so that the other user cannot replace a file by a link before.
             made.retain(|it| it != home.path());
             for path in made.iter().map(PathBuf::as_path).chain([home.path()]) {
                 chown(path, Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID))?;
             }
-            command.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
         }
         let output =
             tokio::time::timeout(Duration::from_millis(limit.as_millis()), command.output()).await;

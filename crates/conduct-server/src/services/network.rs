@@ -346,6 +346,7 @@ impl Planner<'_> {
             has_outside: joined.values().any(|it| *it),
             networks: joined.into_keys().collect(),
             hostnames: descriptor.hostnames.iter().map(|it| it.to_ascii_lowercase()).collect(),
+            addresses: descriptor.networking.addresses.clone(),
             reaches_node: !host_gateways.is_empty(),
             name_servers: dns.clone(),
             endpoints: endpoints.collect(),

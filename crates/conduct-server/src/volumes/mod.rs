@@ -1,5 +1,6 @@
 //! Volumes and their snapshots.
 
+pub(crate) mod folders;
 pub(crate) mod routes;
 pub(crate) mod snapshots;
 
@@ -8,6 +9,7 @@ use conduct_model::VolumeCopy;
 use crate::base::setup::Setup;
 
 pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
+    setup.peers.answer::<folders::FindPaths>();
     setup.peers.serve::<VolumeCopy>();
     snapshots::start(setup);
     Ok(())

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use conduct_api::{
     self as api, Timestamp, VolumeChange, VolumeLocation, VolumeUser, paths, quoted,
 };
-use conduct_model::{VolumeCopy, VolumeId};
+use conduct_model::{Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{
     Command, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
@@ -21,9 +21,11 @@ use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
 use crate::base::openapi::List;
-use crate::base::peer_access::Need;
+use crate::base::peer_access::{FIRST_FILES, Need};
 use crate::base::peers::{ByteStream, StreamRequest};
 use crate::base::route::Route;
+use crate::images::rights::Rights;
+use crate::images::staged::Staged;
 use crate::nodes::members::{find, is_gone};
 use crate::volumes::snapshots::status::{possible_loss, snapshot_elsewhere};
 
@@ -79,7 +81,36 @@ async fn change(
     let id = allowed_id(&caller, &name)?;
     app.send(Command::ReadQuorum).await?;
     let view = app.view().await?;
-    let (verb, action) = action(&view, &change)?;
+    let (verb, mut action) = action(&view, &change)?;
+    if id.name.as_str().starts_with(Volume::HOST_PREFIX)
+        && matches!(action, VolumeAction::Move { .. } | VolumeAction::Restore { .. })
+    {
+        return Err(ApiError::conflict(format!(
+            "{id} stands for a folder of its node, whose files the cluster does not move\nstop the \
+             service, copy the folder to another node and delete it here, remove this volume, and apply"
+        )));
+    }
+    if let (Some(files), &VolumeAction::Create { node, size_bytes }) = (&change.files, &action) {
+        let digest = files.parse().map_err(ApiError::malformed)?;
+        if app.part::<Staged>().find(&Rights::of(&view, &caller), digest).is_none() {
+            return Err(ApiError::new(
+                StatusCode::CONFLICT,
+                api::LAYERS_MISSING,
+                "this node lacks the first files",
+            ));
+        }
+        let present = view.volumes.get(&id).and_then(|it| it.decided.as_ref());
+        if present.is_some_and(|it| it.present.is_some() && it.request != Some(caller.request)) {
+            return Err(ApiError::conflict(format!(
+                "{id} exists already, and is filled only once"
+            )));
+        }
+        action = VolumeAction::Restore {
+            snapshot: format!("{FIRST_FILES}{digest}").into(),
+            node,
+            size_bytes,
+        };
+    }
     let may_be_new = matches!(
         action,
         VolumeAction::Create { .. } | VolumeAction::Restore { .. } | VolumeAction::AwaitRestore

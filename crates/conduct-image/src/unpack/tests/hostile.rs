@@ -5,8 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::super::root::open_in_root;
-use super::super::{Limits, unpack_layers};
+use super::super::{Limits, Stack, unpack_layers};
 use super::{OWN_IDS, World, listing};
 use crate::ImageError;
 
@@ -158,9 +157,9 @@ fn links_to_a_file_of_the_image_are_followed_as_in_the_container() {
         tar.folder("folder");
     });
     world.unpack(&[layer]).expect("a sound layer");
-    let open = |path: &str| open_in_root(&world.path("rootfs"), Path::new(path));
-    let text = std::io::read_to_string(open("/etc/passwd").expect("inside")).expect("text");
-    assert_eq!(text, "root:x:0:0");
-    assert!(open("up").is_err(), "there is no etc/hostname inside");
-    assert!(open("folder").is_err() && open("../outside/victim").is_err());
+    let image = Stack::new(std::iter::once(world.path("rootfs")));
+    let read = |path: &str| fs::read_to_string(image.find(path).ok()??.path()).ok();
+    assert_eq!(read("/etc/passwd").as_deref(), Some("root:x:0:0"));
+    assert_eq!(read("up"), None, "there is no etc/hostname inside");
+    assert_eq!([read("folder"), read("../outside/victim")], [None, None]);
 }

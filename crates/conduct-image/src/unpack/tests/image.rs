@@ -1,120 +1,84 @@
-//! Whole images, and the cache of unpacked images.
+//! Whole images: their folders for overlayfs, their accounts, and damaged layers.
 
 use std::fs;
 
-use serde_json::json;
+use super::super::{Account, Found, Limits, Stack, account, find_account, unpack_for_overlay};
+use super::{OWN_IDS, World};
+use crate::{ImageError, Layer};
 
-use super::super::{
-    Account, ImageRequest, UnpackedImage, account, find_account, find_folder, remove_unused,
-    unpack_cached, unpack_image,
-};
-use super::{OWN_IDS, World, listing};
-use crate::{ImageError, Platform};
-
-/// Writes an image layout with one layer.
-fn layout(world: &World, user: &str, fill: impl FnOnce(&mut super::Tar)) {
-    let blob = |bytes: &[u8]| {
-        let layer = world.blob(bytes);
-        json!({ "digest": format!("sha256:{}", layer.digest()), "size": bytes.len() })
-    };
-    let mut tar = super::Tar::new();
-    fill(&mut tar);
-    let layer = blob(&tar.bytes());
-    let here = Platform::here();
-    let config = json!({
-        "os": here.os, "architecture": here.architecture, "variant": here.variant,
-        "config": { "User": user, "Cmd": ["/bin/web"], "Env": ["A=1"] },
-    });
-    let config = blob(config.to_string().as_bytes());
-    let manifest = json!({ "schemaVersion": 2, "config": config, "layers": [layer] });
-    let manifest = blob(manifest.to_string().as_bytes());
-    let write = |name: &str, value: serde_json::Value| {
-        fs::write(world.path(name), value.to_string()).expect("write");
-    };
-    write("oci-layout", json!({ "imageLayoutVersion": "1.0.0" }));
-    write("index.json", json!({ "manifests": [manifest] }));
+fn stack(world: &World, layers: &[Layer]) -> Stack {
+    Stack::new(layers.iter().map(|layer| {
+        let folder = world.path(&layer.digest().to_string());
+        unpack_for_overlay(layer, &folder, OWN_IDS, Limits::default()).expect("sound");
+        folder
+    }))
 }
 
-fn unpack(world: &World) -> Result<UnpackedImage, ImageError> {
-    let (layout, cache) = (world.path(""), world.path("cache"));
-    unpack_image(&cache, &ImageRequest { layout: &layout, tag: None, ids: OWN_IDS })
+fn listing(folder: &Found, prefix: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    for (name, child) in folder.children().expect("readable") {
+        let name = format!("{prefix}{}", name.display());
+        names.extend(listing(&child, &format!("{name}/")));
+        names.push(name + if child.metadata.is_dir() { "/" } else { "" });
+    }
+    names.sort();
+    names
 }
 
 #[test]
-fn folders_are_found_only_below_the_root_even_behind_links() {
+fn a_stack_shows_what_unpacking_into_one_folder_gives() {
+    let world = World::new();
+    let base = world.layer(|tar| {
+        tar.file("gone", "1").file("kept/a", "1").file("kept/b", "1").file("opaque/old", "1");
+        tar.file("again/old", "1").file("to-file/old", "1").file("to-folder", "1");
+    });
+    let change = world.layer(|tar| {
+        tar.file(".wh.gone", "").file("kept/.wh.a", "").file("kept/c", "2");
+        tar.file("opaque/new", "2").file("opaque/.wh..wh..opq", "");
+        tar.file(".wh.again", "").file("again/new", "2");
+        tar.file("to-file", "2").folder("to-folder").file("to-folder/new", "2");
+    });
+    let anew = world.layer(|tar| {
+        tar.file(".wh..wh..opq", "").file("only", "3");
+    });
+    for layers in [vec![&base, &change], vec![&base, &change, &base], vec![&base, &anew]] {
+        let layers: Vec<Layer> = layers.into_iter().cloned().collect();
+        for folder in layers.iter().map(|it| it.digest().to_string()).chain(["rootfs".into()]) {
+            _ = fs::remove_dir_all(world.path(&folder));
+        }
+        if layers.len() == 2 {
+            world.unpack(&layers).expect("sound");
+        }
+        let root = stack(&world, &layers).find("/").expect("readable").expect("the root");
+        match layers.len() {
+            2 => assert_eq!(listing(&root, ""), world.rootfs()),
+            _ => assert!(listing(&root, "").contains(&"gone".to_owned())),
+        }
+    }
+}
+
+#[test]
+fn files_are_found_only_below_the_root_even_behind_links() {
     let world = World::new();
     let outside = world.outside();
-    layout(&world, "web:web", |tar| {
-        tar.file("etc/passwd", "web:x:7:8::/:\n");
-        tar.file("etc/group", "web:x:9:\n");
-        tar.link("data", &outside);
-        tar.link("settings", "../../../../etc");
+    let base = world.layer(|tar| {
+        tar.file("etc/passwd", "web:x:7:8::/:\n").file("usr/group", "web:x:9:\n");
     });
-    let image = unpack(&world).expect("sound");
-    let account = find_account(&image.rootfs, &image.config.user).expect("it is defined");
+    let links = world.layer(|tar| {
+        tar.link("data", &outside).link("settings", "../../../../etc").link("circle", "circle");
+        tar.link("etc/group", "../usr/group");
+    });
+    let image = stack(&world, &[base, links]);
+    let account = find_account(&image, "web:web").expect("it is defined");
     assert_eq!((account.user, account.group), (7, 9));
-    assert_eq!(image.config.cmd, ["/bin/web"]);
-    let find = |path| find_folder(&image.rootfs, path).expect("readable");
-    assert_eq!(find("/data"), None);
-    assert_eq!(find("/settings"), image.rootfs.join("etc").canonicalize().ok());
+    let find = |path| image.find(path).expect("readable");
+    assert!(find("/data").is_none() && find("/circle").is_none());
+    assert!(find("/etc/passwd/below").is_none());
+    assert_eq!(listing(&find("/settings").expect("a folder"), ""), ["group", "passwd"]);
 }
 
 #[test]
-fn only_used_images_stay_in_the_cache() {
-    let world = World::new();
-    layout(&world, "", |tar| {
-        tar.file("first", "1");
-    });
-    let first = unpack(&world).expect("sound").rootfs;
-    layout(&world, "", |tar| {
-        tar.file("second", "2");
-    });
-    let second = unpack(&world).expect("sound").rootfs;
-    fs::create_dir_all(world.path("cache/.unpacking-by-a-killed-daemon/rootfs")).expect("a folder");
-    remove_unused(&world.path("cache"), std::slice::from_ref(&second)).expect("removed");
-    assert!(!first.exists() && second.join("second").is_file());
-    assert_eq!(fs::read_dir(world.path("cache")).expect("a folder").count(), 1);
-}
-
-#[test]
-fn an_image_for_another_platform_is_refused() {
-    let world = World::new();
-    layout(&world, "", |tar| {
-        tar.file("x", "1");
-    });
-    let config = json!({ "os": "linux", "architecture": "s390x" }).to_string();
-    let config_layer = world.blob(config.as_bytes());
-    let manifest = json!({ "layers": [], "config": {
-        "digest": format!("sha256:{}", config_layer.digest()), "size": config.len() } })
-    .to_string();
-    let manifest_layer = world.blob(manifest.as_bytes());
-    let index = json!({ "manifests": [{
-        "digest": format!("sha256:{}", manifest_layer.digest()), "size": manifest.len() }] });
-    fs::write(world.path("index.json"), index.to_string()).expect("write");
-    let why = unpack(&world).expect_err("another platform").to_string();
-    assert!(why.contains("linux/s390x"), "{why}");
-}
-
-#[test]
-fn callers_at_the_same_time_share_one_unpacked_image() {
-    let world = World::new();
-    let layers = [world.layer(|tar| {
-        for number in 0..200 {
-            tar.file(&format!("f{number}"), "x");
-        }
-    })];
-    let unpack = || unpack_cached(&layers, &world.path("cache"), OWN_IDS);
-    let folders: Vec<_> = std::thread::scope(|threads| {
-        let all: Vec<_> = (0..4).map(|_| threads.spawn(unpack)).collect();
-        all.into_iter().map(|one| one.join().expect("no panic").expect("sound")).collect()
-    });
-    assert!(folders.iter().all(|folder| *folder == folders[0]));
-    assert_eq!(listing(&folders[0]).len(), 200);
-    assert_eq!(fs::read_dir(world.path("cache")).expect("a folder").count(), 1);
-}
-
-#[test]
-fn a_damaged_layer_is_reported_as_damaged_and_leaves_no_files() {
+fn a_damaged_layer_is_reported_as_damaged() {
     let world = World::new();
     let layer = world.layer(|tar| {
         tar.file("good", "x").file("bad", "x");
@@ -125,11 +89,24 @@ fn a_damaged_layer_is_reported_as_damaged_and_leaves_no_files() {
     for at in [512, 1024 + 150, bytes.len() - 1] {
         bytes[at] ^= 1;
         fs::write(&path, &bytes).expect("write");
-        let error = unpack_cached(std::slice::from_ref(&layer), &world.path("cache"), OWN_IDS);
+        let error = world.unpack(std::slice::from_ref(&layer));
         assert!(matches!(error, Err(ImageError::Digest { .. })), "{at}: {error:?}");
-        assert!(listing(&world.path("cache")).is_empty());
         bytes[at] ^= 1;
     }
+}
+
+#[test]
+fn a_tar_may_end_with_its_last_file_but_not_within_it() {
+    let world = World::new();
+    let mut tar = super::Tar::new();
+    tar.file("last", "content");
+    let bytes = tar.bytes();
+    for length in [512 + "content".len(), 1024, 1536] {
+        world.unpack(&[world.blob(&bytes[..length])]).expect("Docker accepts it");
+        assert_eq!(world.read("last"), "content");
+    }
+    let why = world.unpack(&[world.blob(&bytes[..515])]).expect_err("cut").to_string();
+    assert!(why.contains("ends in the middle"), "{why}");
 }
 
 const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nweb:x:101:102::/srv:\nodd line\n7:x:8:9::/:";

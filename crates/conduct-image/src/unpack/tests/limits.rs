@@ -2,32 +2,20 @@
 
 use std::io::{Read, repeat};
 
-use super::super::{Limits, unpack_cached};
-use super::{OWN_IDS, World, listing};
+use super::super::Limits;
+use super::World;
 use crate::ImageError;
 
-fn too_large(error: ImageError) -> String {
-    match error {
-        ImageError::TooLarge { what, max } => format!("{what}: {max}"),
-        other => panic!("refused for another reason: {other:?}"),
-    }
-}
+const FULL_DISK: Limits = Limits { free_bytes_min: u64::MAX, entries_max: 2, depth_max: 8 };
 
 #[test]
-fn the_limits_for_bytes_and_entries_apply_to_all_layers_together() {
+fn a_layer_with_too_many_entries_is_refused() {
     let world = World::new();
-    let layer = |name: &str| {
-        world.layer(|tar| {
-            tar.file(name, &"x".repeat(600));
-        })
-    };
-    let both = [layer("a"), layer("b")];
-    let limits = Limits { bytes_max: 1000, ..Limits::default() };
-    let error = world.unpack_within(&both, limits).expect_err("1,200 bytes");
-    assert_eq!(too_large(error), "the unpacked image: 1000 bytes");
-    let limits = Limits { entries_max: 1, ..Limits::default() };
-    let error = world.unpack_within(&both, limits).expect_err("two entries");
-    assert_eq!(too_large(error), "the image: 1 entries");
+    let layer = world.layer(|tar| {
+        tar.file("a", "").file("b", "").file("c", "");
+    });
+    let error = world.unpack_within(&[layer], FULL_DISK).expect_err("three entries");
+    assert_eq!(error.to_string(), "a layer exceeds 2 entries");
 }
 
 #[test]
@@ -47,28 +35,21 @@ fn links_cannot_nest_folders_deeper_than_the_limit() {
     assert!(deepest <= Some(33), "{deepest:?}");
 }
 
-/// Larger than layers of any ratio may be.
-const BOMB_BYTES: u64 = Limits::RATIO_FROM_BYTES + (32 << 20);
-
 #[test]
-fn a_decompression_bomb_is_refused_and_leaves_no_files() {
-    let world = World::new();
-    let mut tar = tar::Builder::new(flate2::write::GzEncoder::new(
-        Vec::new(),
-        flate2::Compression::default(),
-    ));
-    let mut header = tar::Header::new_gnu();
-    header.set_size(BOMB_BYTES);
-    header.set_cksum();
-    tar.append_data(&mut header, "zeros", repeat(0).take(BOMB_BYTES)).expect("in memory");
-    let bomb = world.blob(&tar.into_inner().expect("in memory").finish().expect("in memory"));
-
-    let error = unpack_cached(&[bomb], &world.path("cache"), OWN_IDS);
-    assert_eq!(
-        too_large(error.expect_err("1,000 : 1")),
-        "an unpacked layer: 200 times its compressed size"
-    );
-    assert!(listing(&world.path("cache")).is_empty());
+fn a_decompression_bomb_ends_at_the_reserve_of_the_disk_or_outside_of_files() {
+    const BOMB_BYTES: u64 = 80 << 20;
+    let unpack = |kind| {
+        let world = World::new();
+        let gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        let (mut tar, mut header) = (tar::Builder::new(gzip), tar::Header::new_gnu());
+        header.set_entry_type(kind);
+        header.set_size(BOMB_BYTES);
+        tar.append_data(&mut header, "zeros", repeat(0).take(BOMB_BYTES)).expect("in memory");
+        let bomb = world.blob(&tar.into_inner().expect("in memory").finish().expect("in memory"));
+        world.unpack_within(&[bomb], FULL_DISK).expect_err("a bomb")
+    };
+    assert!(matches!(unpack(tar::EntryType::Regular), ImageError::NoRoom));
+    assert!(matches!(unpack(tar::EntryType::Fifo), ImageError::TooLarge { .. }));
 }
 
 #[test]
@@ -86,7 +67,6 @@ fn a_sparse_file_counts_with_its_full_size() {
     sparse.sparse[0].numbytes[..12].copy_from_slice(b"00000000000\0");
     header.set_cksum();
     let layer = world.layer(|tar| tar.0.append(&header, &b""[..]).expect("in memory"));
-    let limits = Limits { bytes_max: 1 << 20, ..Limits::default() };
-    let error = world.unpack_within(&[layer], limits).expect_err("a hole of 64 GiB");
-    assert_eq!(too_large(error), "the unpacked image: 1048576 bytes");
+    let error = world.unpack_within(&[layer], FULL_DISK).expect_err("a hole of 64 GiB");
+    assert!(matches!(error, ImageError::NoRoom), "{error}");
 }

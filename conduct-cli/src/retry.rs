@@ -14,17 +14,31 @@ pub(crate) async fn retry<T, F>(request: impl Fn() -> F) -> Result<T, ClientErro
 where
     F: Future<Output = Result<T, ClientError>>,
 {
-    let mut first_failure = None;
+    let mut retries = Retries::default();
     loop {
         let result = request().await;
-        let is_temporary =
-            result.as_ref().is_err_and(|it| matches!(it.status(), Some(429 | 503 | 504)));
-        if !is_temporary
-            || first_failure.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIME_MAX
-        {
-            return result;
+        match &result {
+            Err(error) if retries.waits_after(error).await => {}
+            _ => return result,
         }
-        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// The same for a request that no closure can make.
+#[derive(Default)]
+pub(crate) struct Retries {
+    first_failure: Option<Instant>,
+}
+
+impl Retries {
+    /// Returns whether to try again.
+    pub(crate) async fn waits_after(&mut self, error: &ClientError) -> bool {
+        let may_pass = matches!(error.status(), Some(429 | 503 | 504))
+            && self.first_failure.get_or_insert_with(Instant::now).elapsed() < RETRY_TIME_MAX;
+        if may_pass {
+            sleep(RETRY_INTERVAL).await;
+        }
+        may_pass
     }
 }
 

@@ -1,0 +1,333 @@
+//! What an apply does about data before any instance starts or stops: it refuses what would leave a
+//! service without its files, fills new volumes from folders of the project, and finds the nodes that
+//! have the folders and devices that services name.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use conduct_api::{Agent, NodePaths, Volume, VolumeAction, VolumeChange};
+use conduct_compose::{FirstFiles, Project, Service, TrackedVolume, replaced_volume};
+
+use super::build::write_blob;
+use crate::errors::Error;
+use crate::layers::{gather, push};
+use crate::retry::retry;
+use crate::session::Session;
+use crate::{Exit, Failure, OrFail as _, plain};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The volumes of a project that exist or are being made, by their names.
+struct Present(BTreeMap<String, Volume>);
+
+impl Present {
+    async fn of(project: &str, session: &mut Session<'_>) -> Result<Present, Error> {
+        let (client, prefix) = (session.client()?, format!("{project}/"));
+        let all = retry(|| client.volumes()).await?.into_iter();
+        let all = all.filter(|it| it.copy.is_some() || it.next_copy.is_some());
+        Ok(Present(
+            all.filter_map(|it| Some((it.id.strip_prefix(&prefix)?.to_owned(), it))).collect(),
+        ))
+    }
+
+    fn host(&self, name: &str) -> Option<&str> {
+        let volume = self.0.get(name)?;
+        volume.copy.as_ref().or(volume.next_copy.as_ref()).map(|it| it.host.as_str())
+    }
+}
+
+fn allows(service: &Service, agent: &Agent) -> bool {
+    let roles = agent.roles.iter().filter_map(|it| it.parse().ok()).collect();
+    let address = agent.host().trim_matches(['[', ']']).parse().ok();
+    service.constraints.iter().all(|it| it.allows(address, &roles))
+}
+
+pub(super) async fn check_volumes(
+    project: &str,
+    services: &[Service],
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    if services.iter().all(|it| it.volumes.is_empty() && it.copies.is_empty()) {
+        return Ok(());
+    }
+    let (client, present) = (session.client()?, Present::of(project, session).await?);
+    let agents = retry(|| client.agents()).await?;
+    let is_used = |name: &str| services.iter().any(|it| it.volumes.contains_key(name));
+    let (mut problems, mut hints, mut exit) = (Vec::new(), BTreeSet::new(), Exit::Refused);
+    for service in services {
+        let label = &service.name;
+        for (name, source) in service.copies.iter().filter(|(name, _)| present.host(name).is_some())
+        {
+            session.output.warning(plain(&format!(
+                "{label} gets a copy of {source}, not the files in the volume {project}/{name}"
+            )));
+        }
+        for (name, volume) in &service.volumes {
+            let id = format!("{project}/{name}");
+            let Some(host) = present.host(name) else {
+                let mut unused = present.0.keys().filter(|it| !is_used(it));
+                if volume.is_external {
+                    problems.push(format!("the external volume {id} does not exist"));
+                    hints.insert(format!(
+                        "Create it: {}",
+                        session.command(&format!("volume create {id}"))
+                    ));
+                    exit = Exit::NotFound;
+                } else if let Some((old, why)) =
+                    unused.find_map(|it| Some((it, replaced_volume(name, it)?)))
+                {
+                    problems.push(format!("{label} would get the new volume {id}, but its data is with {project}/{old}"));
+                    let remove = session.command(&format!("volume remove {project}/{old}"));
+                    hints.insert(format!("{why}. To begin without that data: {remove}"));
+                }
+                continue;
+            };
+            if agents.iter().any(|it| it.host() == host && !allows(service, it)) {
+                problems.push(format!(
+                    "the volume {id} is on {host}, which the constraints of {label} exclude"
+                ));
+                hints.insert(format!(
+                    "Move it first: {}",
+                    session.command(&format!("volume move {id} --to NODE"))
+                ));
+            }
+        }
+    }
+    let Some((first, others)) = problems.split_first() else { return Ok(()) };
+    let failure =
+        others.iter().map(|it| plain(it)).fold(Failure::new(exit, plain(first)), Failure::detail);
+    Err(hints.iter().map(|it| plain(it)).fold(failure, Failure::hint).into())
+}
+
+/// Nothing, for a caller who could not load such services anyway.
+async fn find_paths(
+    services: &[&Service],
+    session: &mut Session<'_>,
+) -> Result<Vec<NodePaths>, Error> {
+    let wanted = services.iter().flat_map(|it| it.node_paths.keys().map(String::as_str));
+    let (client, wanted) = (session.client()?, Vec::from_iter(wanted.collect::<BTreeSet<_>>()));
+    match wanted.is_empty() {
+        true => Ok(Vec::new()),
+        false => match retry(|| client.find_on_nodes(&wanted)).await {
+            Err(error) if error.status() == Some(403) => Ok(Vec::new()),
+            found => Ok(found?),
+        },
+    }
+}
+
+/// The nodes that have the most of what these services name.
+fn best_nodes<'n>(services: &[&Service], nodes: &'n [NodePaths]) -> Vec<&'n str> {
+    let is_named = |path: &&String| services.iter().any(|it| it.node_paths.contains_key(*path));
+    let count = |node: &NodePaths| node.present.iter().filter(is_named).count();
+    let most = nodes.iter().map(count).max();
+    nodes.iter().filter(|it| Some(count(it)) == most).map(|it| it.host.as_str()).collect()
+}
+
+/// Keeps services without volumes from the nodes that lack their folders or devices.
+pub(super) async fn keep_near_paths(
+    project: &mut Project,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let nodes = find_paths(&Vec::from_iter(&project.services), session).await?;
+    for service in project.services.iter_mut().filter(|it| it.replicas > 0 && !nodes.is_empty()) {
+        let is_nowhere = |path: &String| nodes.iter().all(|it| !it.present.contains(path));
+        if let Some((device, _)) =
+            service.node_paths.iter().find(|(it, is_needed)| **is_needed && is_nowhere(it))
+        {
+            let message = format!(
+                "no node that answers has the device {device}, which {} needs",
+                service.name
+            );
+            let hint = match device.starts_with("nvidia.com/") {
+                true => {
+                    "Run on the nodes with such GPUs: nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml"
+                }
+                false => "Connect it to a node, or remove it from the service.",
+            };
+            return Err(Failure::new(Exit::NotFound, plain(&message)).hint(hint).into());
+        }
+        if service.volumes.is_empty() && !service.is_global() && service.constraints.is_empty() {
+            let best = best_nodes(&[service], &nodes);
+            let others = nodes.iter().filter(|it| !best.contains(&it.host.as_str()));
+            service
+                .constraints
+                .extend(others.filter_map(|it| format!("node.ip != {}", it.host).parse().ok()));
+            if !service.constraints.is_empty() {
+                let (name, best) = (&service.name, best.join(", "));
+                session.output.note(plain(&format!(
+                    "{name}: runs only on {best}, where its folders and devices are"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The services that have to run on one node with `first`, because of their volumes.
+fn neighbours<'p>(first: &'p Service, project: &'p Project) -> Vec<&'p Service> {
+    let mut group = vec![first];
+    loop {
+        let joins = |it: &&Service| {
+            let shares =
+                |own: &&Service| own.volumes.keys().any(|name| it.volumes.contains_key(name));
+            group.iter().all(|own| own.name != it.name) && group.iter().any(shares)
+        };
+        match project.services.iter().find(joins) {
+            Some(next) => group.push(next),
+            None => return group,
+        }
+    }
+}
+
+/// Creates the volumes that have first files, or belong on a certain node. The cluster creates the others.
+pub(crate) async fn create_volumes(
+    project: &Project,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let has_work = |it: &&Service| {
+        it.replicas > 0
+            && it
+                .volumes
+                .values()
+                .any(|volume| volume.first_files.is_some() || !it.node_paths.is_empty())
+    };
+    for service in project.services.iter().filter(has_work) {
+        let (client, group) = (session.client()?, neighbours(service, project));
+        let present = Present::of(&project.name, session).await?;
+        let mut names = group.iter().flat_map(|it| it.volumes.keys());
+        let mut node = names.find_map(|it| present.host(it)).map(str::to_owned);
+        if node.is_none() {
+            let (mut agents, mut nodes) =
+                (retry(|| client.agents()).await?, find_paths(&group, session).await?);
+            let all = agents.len();
+            agents.retain(|agent| group.iter().all(|it| allows(it, agent)));
+            nodes.retain(|node| agents.iter().any(|it| it.host() == node.host));
+            let best = best_nodes(&group, &nodes);
+            agents.retain(|it| nodes.is_empty() || best.contains(&&*it.host()));
+            node = agents.first().filter(|_| agents.len() < all).map(|it| it.host().to_string());
+        }
+        for (name, volume) in &service.volumes {
+            let id = format!("{}/{name}", project.name);
+            if present.host(name).is_none() && (volume.first_files.is_some() || node.is_some()) {
+                create(&id, volume, node.clone(), session).await?;
+            } else if present.0.get(name).is_none_or(|it| it.copy.is_some()) {
+                continue;
+            }
+            node = Some(await_copy(&id, session).await?);
+        }
+    }
+    Ok(())
+}
+
+async fn create(
+    id: &str,
+    volume: &TrackedVolume,
+    node: Option<String>,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let (client, label) = (session.client()?, format!("volume {id}"));
+    let mut change = VolumeChange {
+        node,
+        size_bytes: volume.size_bytes,
+        ..VolumeChange::new(VolumeAction::Create)
+    };
+    let Some(first) = &volume.first_files else {
+        return Ok(client.change_volume(id, &change).await.map(drop)?);
+    };
+    let folder = tempfile::tempdir().or_fail(Exit::Failed, "could not make a temporary folder")?;
+    let path = folder.path().join("files");
+    session.output.note(plain(&format!("{label}: filling it from {}", first.source)));
+    let blob = write_blob(&path, false, |out| pack(first, out)).map_err(|error| {
+        let failure =
+            Failure::new(Exit::Failed, plain(&format!("could not read {}: {error}", first.source)));
+        match error.kind() {
+            io::ErrorKind::PermissionDenied => failure
+                .hint("Files that a container has written often need root: sudo -E conduct apply"),
+            _ => failure.hint("Stop the program that writes there, and apply again."),
+        }
+    })?;
+    if !gather(&[blob], None, &label, session).await?.0.is_empty() {
+        push(&[(blob, path)], &label, session).await?;
+    }
+    change.files = Some(blob.digest.to_string());
+    client.change_volume(id, &change).await?;
+    await_copy(id, session).await?;
+    Ok(client.drop_layer(blob.digest).await?)
+}
+
+/// Returns the host of the volume.
+async fn await_copy(id: &str, session: &mut Session<'_>) -> Result<String, Error> {
+    let client = session.client()?;
+    loop {
+        let volume = retry(|| client.volume(id)).await?;
+        match (volume.copy, volume.next_copy) {
+            (Some(copy), _) => return Ok(copy.host),
+            (None, Some(_)) => tokio::time::sleep(POLL_INTERVAL).await,
+            (None, None) => {
+                let why = volume.failure.unwrap_or(volume.state);
+                return Err(Failure::new(
+                    Exit::Failed,
+                    plain(&format!("could not create the volume {id}: {why}")),
+                )
+                .into());
+            }
+        }
+    }
+}
+
+/// A tar with owners, modes and times. It follows no link, and leaves out sockets and pipes.
+fn pack(first: &FirstFiles, out: &mut dyn io::Write) -> io::Result<()> {
+    let mut tar = tar::Builder::new(out);
+    tar.follow_symlinks(false);
+    let top = if first.path.is_dir() { Path::new(".") } else { Path::new(FirstFiles::FILE_NAME) };
+    let mut waiting: Vec<(PathBuf, PathBuf)> = vec![(first.path.clone(), top.to_owned())];
+    while let Some((path, name)) = waiting.pop() {
+        let at =
+            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", name.display()));
+        let before = path.symlink_metadata().map_err(at)?;
+        if before.is_dir() || before.is_file() || before.is_symlink() {
+            tar.append_path_with_name(&path, &name).map_err(at)?;
+        }
+        let after = path.symlink_metadata().map_err(at)?;
+        if (before.len(), before.modified()?) != (after.len(), after.modified()?) {
+            return Err(at(io::Error::other("it has changed meanwhile")));
+        }
+        if before.is_dir() {
+            let names = std::fs::read_dir(&path)
+                .and_then(|all| all.map(|it| Ok(it?.file_name())).collect());
+            let names: BTreeSet<_> = names.map_err(at)?;
+            let children = names.iter().rev().map(|it| (path.join(it), name.join(it)));
+            waiting.extend(children.filter(|(path, _)| !first.left_out.contains(path)));
+        }
+    }
+    tar.finish()
+}
+
+/// Says which services stay on a node because of its folders.
+pub(crate) async fn say_host_folders<'p>(
+    project: &str,
+    services: impl Iterator<Item = &'p Service>,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let folders = |service: &'p Service| {
+        service.volumes.iter().filter_map(|(name, it)| Some((name, it.host_folder.as_deref()?)))
+    };
+    let pinned: Vec<_> = services.filter(|it| folders(it).next().is_some()).collect();
+    if pinned.is_empty() {
+        return Ok(());
+    }
+    let present = Present::of(project, session).await?;
+    for service in pinned {
+        let Some(host) = folders(service).find_map(|(name, _)| present.host(name)) else {
+            continue;
+        };
+        let paths = folders(service).map(|(_, path)| path).collect::<Vec<_>>().join(", ");
+        session.output.note(plain(&format!(
+            "{}: stays on {host} with the data in {paths}, which has no snapshots",
+            service.name
+        )));
+    }
+    Ok(())
+}

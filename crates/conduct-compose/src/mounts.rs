@@ -1,0 +1,635 @@
+//! What `volumes`, `volumes_from` and `tmpfs` of a service mean. A mount depends on what all services do
+//! with its source: once one of them writes to a folder, that folder holds data for all of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path, PathBuf};
+
+use conduct_bundle::conf::VOLUME_KEYS;
+use conduct_hocon::Value;
+use conduct_model::{Digest, Volume};
+
+use crate::document::Reader;
+use crate::folder::{Entry, Folder};
+use crate::service::{Service, block};
+use crate::syntax::bytes;
+use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, mapping, required, text};
+
+/// Names of volumes begin so if they stand for a folder of the project, or take the place of one of a node.
+const FOLDER_PREFIX: &str = "folder.";
+const PATH_PREFIX: &str = "path.";
+const NAME_BYTES_MAX: usize = 100;
+
+/// Every node has its own, with all that is below them. So they tie no service to a node.
+const SYSTEM_TREES: &[&str] = &[
+    "/boot",
+    "/dev",
+    "/etc/ssl/certs",
+    "/lib",
+    "/proc",
+    "/run",
+    "/sys",
+    "/tmp/.X11-unix",
+    "/usr/lib",
+    "/usr/share/zoneinfo",
+    "/usr/src",
+    "/var/lib/docker",
+    "/var/log/journal",
+    "/var/run",
+];
+/// The same, but what is below them can hold data.
+const SYSTEM_PATHS: &[&str] = &[
+    "/",
+    "/etc",
+    "/etc/group",
+    "/etc/hostname",
+    "/etc/hosts",
+    "/etc/localtime",
+    "/etc/machine-id",
+    "/etc/os-release",
+    "/etc/passwd",
+    "/etc/resolv.conf",
+    "/etc/timezone",
+    "/tmp",
+    "/var/log",
+];
+/// Programs write to files whose names end so. Other single files are settings, unless they are empty.
+const DATA_FILES: &[&str] = &[".db", ".log", ".sqlite", ".sqlite3", "acme.json"];
+
+/// For a part of an image's name, what does the work of that image without the socket of Docker.
+const SOCKET_REMEDIES: &[(&[&str], &str)] = &[
+    (
+        &["acme-companion", "caddy-docker", "docker-gen", "nginx-proxy", "traefik"],
+        "remove this service; the ingress routes requests and gets certificates: x-conduct.routes",
+    ),
+    (
+        &["diun", "ouroboros", "watchtower", "wud"],
+        "remove this service; each conduct apply looks for newer images, so run it from a timer",
+    ),
+    (
+        &["dockge", "dozzle", "portainer", "yacht"],
+        "remove this service; conduct console shows instances and their logs in a browser",
+    ),
+    (&["autoheal"], "remove this service; unhealthy instances are replaced without it"),
+];
+
+#[derive(Clone)]
+pub struct TrackedVolume {
+    /// It has to exist before `apply`.
+    pub is_external: bool,
+    pub first_files: Option<FirstFiles>,
+    /// The volume has no files. It keeps its services on the node that has this folder.
+    pub host_folder: Option<String>,
+    pub size_bytes: Option<u64>,
+    /// Whether the files say that replicas may use it together.
+    pub(crate) allows_replicas: bool,
+    pub(crate) place: Value,
+}
+
+/// What a new volume is filled with.
+#[derive(Clone)]
+pub struct FirstFiles {
+    /// As a path from the project.
+    pub source: String,
+    pub path: PathBuf,
+    pub left_out: BTreeSet<PathBuf>,
+}
+
+impl FirstFiles {
+    /// The name that a single file has in its volume.
+    pub const FILE_NAME: &str = "file";
+}
+
+/// If the volume `new` stands for files that `old` has: what the user can do to keep them.
+pub fn replaced_volume(new: &str, old: &str) -> Option<&'static str> {
+    let split = |name: &str| {
+        let prefixes = [FOLDER_PREFIX, PATH_PREFIX, Volume::HOST_PREFIX];
+        prefixes.into_iter().find_map(|it| Some((it, format!("{}.", name.strip_prefix(it)?))))
+    };
+    let ((new_kind, new), (old_kind, old)) = (split(new)?, split(old)?);
+    match (new_kind, old_kind) {
+        _ if !new.starts_with(&old) && !old.starts_with(&new) => None,
+        (PATH_PREFIX, Volume::HOST_PREFIX) => Some("Leave out --folders-as-volumes"),
+        (Volume::HOST_PREFIX, PATH_PREFIX) => Some("Add --folders-as-volumes"),
+        _ if new_kind == old_kind => Some("Mount the same folders as before"),
+        _ => None,
+    }
+}
+
+#[derive(Clone, PartialEq)]
+enum Source {
+    Memory(Option<u64>),
+    Private,
+    /// With its key in the top-level volumes, if it has one.
+    Named {
+        name: String,
+        key: Option<String>,
+    },
+    /// Begins at the folder of the project, or with `~`.
+    Project(PathBuf),
+    Node(PathBuf),
+}
+
+#[derive(Clone)]
+struct Mount {
+    source: Source,
+    target: String,
+    is_read_only: bool,
+    /// As in the file, in the long form.
+    place: Value,
+}
+
+/// What the services of all profiles mount.
+pub(crate) struct Mounts<'d> {
+    document: &'d Value,
+    /// With the definition of each service.
+    all: Vec<(&'d Value, Mount)>,
+    /// The files and folders of the project, and those of nodes, that hold data. None is inside another.
+    data: BTreeSet<PathBuf>,
+}
+
+impl<'d> Mounts<'d> {
+    pub(crate) fn survey(document: &'d Value, folder: &mut Folder) -> Mounts<'d> {
+        let mut all = Vec::new();
+        for (name, definition) in entries(document.get("services")) {
+            let mounts = mounts_of(name, document, folder).into_iter().flatten();
+            all.extend(mounts.map(|it| (definition, it)));
+        }
+        let written = all.iter().filter(|(service, it)| !it.is_read_only && !is_global(service));
+        let written = written.filter_map(|(service, mount)| match &mount.source {
+            Source::Node(path) if !is_system(path) => Some(path.clone()),
+            Source::Project(path) if holds_data(path, service, folder) => Some(path.clone()),
+            _ => None,
+        });
+        let mut data = BTreeSet::<PathBuf>::new();
+        for path in written.collect::<BTreeSet<_>>() {
+            if !data.iter().any(|it| contains(it, &path)) {
+                data.insert(path);
+            }
+        }
+        let local = data.iter().filter(|it| it.is_relative());
+        folder.data = local.filter_map(|it| folder.find(&shown(it).into()).ok()?).collect();
+        Mounts { document, all, data }
+    }
+
+    pub(crate) fn add_to(&self, service: &mut Service, reader: &mut Reader) {
+        for mount in mounts_of(&service.name, self.document, &reader.folder) {
+            let added = mount.and_then(|it| self.add(&it, service, reader));
+            reader.problems.keep(added);
+        }
+    }
+
+    fn add(&self, mount: &Mount, service: &mut Service, reader: &mut Reader) -> Parsed<()> {
+        let place = &mount.place;
+        let supported = ["bind", "read_only", "source", "target", "tmpfs", "type", "volume"];
+        reader.problems.check_keys(place, &supported, &["consistency"]);
+        block(
+            place,
+            "bind",
+            &["create_host_path", "propagation", "selinux"],
+            &["recursive"],
+            reader,
+        );
+        block(place, "volume", &["nocopy", "subpath"], &["labels"], reader);
+        block(place, "tmpfs", &["size"], &["mode"], reader);
+        match &mount.source {
+            Source::Memory(size) => service.mount_memory(&mount.target, *size, place),
+            Source::Private => {
+                service.mount(&mount.target, mapping(place, [("type", "private".into())]))
+            }
+            Source::Named { name, key } => {
+                self.add_named((name, key.as_deref()), mount, service, reader)?
+            }
+            Source::Project(path) => self.add_of_project(path, mount, service, reader)?,
+            Source::Node(path) => self.add_of_node(path, mount, service, reader)?,
+        }
+        Ok(())
+    }
+
+    fn add_named(
+        &self,
+        (name, key): (&str, Option<&str>),
+        mount: &Mount,
+        service: &mut Service,
+        reader: &mut Reader,
+    ) -> Parsed<()> {
+        let (mut keys, mut volume) = (mapping(&mount.place, []), tracked(mount));
+        if key.is_some() {
+            let (_, declared) = service.declaration("volumes", &mount.place, self.document)?;
+            keys.overlay(volume_keys(declared, reader)?);
+            volume.is_external = flag(declared, "external")? == Some(true);
+            volume.size_bytes = keys.get("size").and_then(|it| it.as_bytes().ok());
+        }
+        let shared = flag(&keys, "shared")?;
+        if flag(&keys, "per-node")? != Some(true) {
+            let is_it = |it: &Source| matches!(it, Source::Named { name: own, .. } if own == name);
+            let mut own = self.users(is_it).filter(|(it, _)| **it == service.definition);
+            volume.allows_replicas = shared.unwrap_or_else(|| own.all(|(_, it)| it.is_read_only));
+            if shared.is_none() && self.is_shared(is_it) {
+                keys.set(&["shared"], true);
+            }
+            service.volumes.insert(name.to_owned(), volume);
+        }
+        let subpath = mount.place.at("volume.subpath").map(Value::as_str).transpose()?;
+        mount_volume((name, keys), normal(subpath.unwrap_or_default()), mount, service)
+    }
+
+    fn add_of_project(
+        &self,
+        path: &Path,
+        mount: &Mount,
+        service: &mut Service,
+        reader: &mut Reader,
+    ) -> Parsed<()> {
+        let (place, source) = (&mount.place, shown(path));
+        let (root, at) =
+            (self.data.iter().find(|it| contains(it, path)), derived(place, source.as_str()));
+        if let Some(root) = root.filter(|_| !service.is_global()) {
+            let (name, source) = (volume_name(FOLDER_PREFIX, root), shown(root));
+            let (at, mut subpath) = (derived(place, source.as_str()), below(root, path));
+            let mut volume = tracked(mount);
+            if !reader.folder.is_empty(&at)? {
+                let path = reader.folder.resolve(&at)?;
+                if reader.folder.is_file(&path) {
+                    subpath = FirstFiles::FILE_NAME.into();
+                }
+                let message = format!(
+                    "{source} fills the volume {name} once, and later changes stay on this machine; \
+                     for settings or code, add :ro to all its mounts"
+                );
+                if !mount.is_read_only {
+                    reader.problems.warn(place, message);
+                }
+                volume.first_files =
+                    Some(FirstFiles { left_out: reader.folder.left_out(&path), source, path });
+            }
+            return self.add_data((&name, volume), (root, subpath), mount, service);
+        }
+        let (name, is_empty) = (volume_name(FOLDER_PREFIX, path), reader.folder.is_empty(&at)?);
+        if is_empty && service.is_global() && !mount.is_read_only {
+            let keys = mapping(place, [("per-node", true.into())]);
+            return mount_volume((&name, keys), PathBuf::new(), mount, service);
+        }
+        if !mount.is_read_only {
+            let message = format!(
+                "each instance gets a copy of {source}, and its changes end with the instance; add :ro, or use a volume for data"
+            );
+            reader.problems.warn(place, message);
+        }
+        service.copies.insert(name, source.clone());
+        let name = service.mounted_path(&mount.target);
+        service.mount_source(&mount.target, "configuration", &name, mount.is_read_only, place);
+        if is_empty && may_create(place)? && reader.folder.base.is_some() {
+            reader.problems.warn(
+                place,
+                format!("{source} is missing or empty, so {} is an empty folder", mount.target),
+            );
+            service.files.insert(name, Entry::Folder);
+            return Ok(());
+        }
+        reader.folder.collect(&at, &name, &mut service.files)
+    }
+
+    fn add_of_node(
+        &self,
+        path: &Path,
+        mount: &Mount,
+        service: &mut Service,
+        reader: &mut Reader,
+    ) -> Parsed<()> {
+        let (place, source) = (&mount.place, path.display().to_string());
+        if ["/docker.sock", "/podman.sock"].iter().any(|it| source.ends_with(it)) {
+            return Err(Mistake::unsupported(place, "the socket of Docker")
+                .help(socket_remedy(&service.definition)));
+        }
+        let is_tied = !is_system(path) && !service.is_global();
+        let root = self.data.iter().find(|it| contains(it, path));
+        if let Some(root) = root.filter(|_| is_tied && reader.folders_as_volumes) {
+            let name = volume_name(PATH_PREFIX, root);
+            return self.add_data(
+                (&name, tracked(mount)),
+                (root, below(root, path)),
+                mount,
+                service,
+            );
+        }
+        let roots = self.data.iter().filter(|it| contains(it, path) || contains(path, it));
+        for root in roots.filter(|_| is_tied && !reader.folders_as_volumes) {
+            let name = volume_name(Volume::HOST_PREFIX, root);
+            let keys = mapping(place, [("shared", true.into()), ("snapshots", false.into())]);
+            service.component.set(&["volumes", &name], keys);
+            service
+                .volumes
+                .insert(name, TrackedVolume { host_folder: Some(shown(root)), ..tracked(mount) });
+        }
+        if is_tied {
+            service.node_paths.insert(source.clone(), false);
+        }
+        if is_tied && !mount.is_read_only {
+            let message = format!(
+                "{} stays on one node with {source}, which has no snapshots; --folders-as-volumes makes a volume of it",
+                service.name
+            );
+            reader.problems.warn(place, message);
+        }
+        let mut keys = mapping(
+            place,
+            [
+                ("type", "host".into()),
+                ("source", source.into()),
+                ("read-only", mount.is_read_only.into()),
+            ],
+        );
+        if let Some(propagation) = place.at("bind.propagation") {
+            match propagation.as_str()?.trim_start_matches('r') {
+                "" | "private" => {}
+                other => keys.set(&["propagation"], derived(propagation, other)),
+            }
+        }
+        if !may_create(place)? {
+            keys.set(&["must-exist"], true);
+        }
+        service.mount(&mount.target, keys);
+        Ok(())
+    }
+
+    /// Mounts the volume that stands for the folder `root`.
+    fn add_data(
+        &self,
+        (name, volume): (&str, TrackedVolume),
+        (root, subpath): (&Path, PathBuf),
+        mount: &Mount,
+        service: &mut Service,
+    ) -> Parsed<()> {
+        let mut keys = mapping(&mount.place, []);
+        if self.is_shared(
+            |it| matches!(it, Source::Project(path) | Source::Node(path) if contains(root, path)),
+        ) {
+            keys.set(&["shared"], true);
+        }
+        service.volumes.insert(name.to_owned(), volume);
+        mount_volume((name, keys), subpath, mount, service)
+    }
+
+    fn users(&self, is_it: impl Fn(&Source) -> bool) -> impl Iterator<Item = &(&'d Value, Mount)> {
+        self.all.iter().filter(move |(_, it)| is_it(&it.source))
+    }
+
+    /// Whether several instances mount a source.
+    fn is_shared(&self, is_it: impl Fn(&Source) -> bool) -> bool {
+        let users: Vec<&Value> = self.users(is_it).map(|(service, _)| *service).collect();
+        let replicas =
+            |service: &Value| service.at("deploy.replicas").or(service.get("scale"))?.as_u64().ok();
+        users.iter().any(|it| !std::ptr::eq(*it, users[0]) || replicas(it) > Some(1))
+    }
+}
+
+fn tracked(mount: &Mount) -> TrackedVolume {
+    TrackedVolume {
+        is_external: false,
+        first_files: None,
+        host_folder: None,
+        size_bytes: None,
+        allows_replicas: true,
+        place: mount.place.clone(),
+    }
+}
+
+/// `keys` are those of a volume in `bundle.conf`.
+fn mount_volume(
+    (name, mut keys): (&str, Value),
+    subpath: PathBuf,
+    mount: &Mount,
+    service: &mut Service,
+) -> Parsed<()> {
+    let place = &mount.place;
+    let no_copy =
+        place.get("volume").map(|it| flag(it, "nocopy")).transpose()?.flatten() == Some(true);
+    let known = service.component.get("volumes").is_some_and(|it| it.get(name).is_some());
+    let subpath = Some(subpath.display().to_string()).filter(|it| !it.is_empty());
+    if known || no_copy || mount.is_read_only || subpath.is_some() {
+        let subpath = subpath.map_or_else(Value::null, Value::from);
+        let fields = [
+            ("type", "volume".into()),
+            ("source", name.into()),
+            ("subpath", subpath),
+            ("read-only", mount.is_read_only.into()),
+            ("no-copy", no_copy.into()),
+        ];
+        service.mount(&mount.target, mapping(place, fields));
+    } else {
+        keys.set(&["path"], derived(place, mount.target.as_str()));
+    }
+    if !known {
+        service.component.set(&["volumes", name], keys);
+    }
+    Ok(())
+}
+
+/// Those of a service, with those of `volumes_from`. Of two with one target, its own counts.
+fn mounts_of(service: &str, document: &Value, folder: &Folder) -> Vec<Parsed<Mount>> {
+    let services = document.get("services");
+    let (mut mounts, mut mistakes) = (BTreeMap::new(), Vec::new());
+    let (mut waiting, mut seen) = (vec![(service, false)], BTreeSet::new());
+    while let Some((name, is_read_only)) = waiting.pop() {
+        let Some(definition) = services.and_then(|it| it.get(name)).filter(|_| seen.insert(name))
+        else {
+            continue;
+        };
+        let is_lent = entries(services).any(|(_, it)| lenders(it, document).any(|it| it.0 == name));
+        for volume in items(definition.get("volumes")).iter().rev() {
+            match parse(volume, document, folder) {
+                Ok(Mount { source: Source::Memory(_), .. }) if name != service => {}
+                Ok(mut mount) => {
+                    if is_lent && mount.source == Source::Private {
+                        let name = volume_name(&format!("{name}."), Path::new(&mount.target));
+                        mount.source = Source::Named { name, key: None };
+                    }
+                    mount.is_read_only |= is_read_only;
+                    mounts.entry(mount.target.clone()).or_insert(mount);
+                }
+                Err(mistake) => mistakes.push(mistake),
+            }
+        }
+        waiting.extend(
+            lenders(definition, document).map(|(name, is_ro, _)| (name, is_ro || is_read_only)),
+        );
+    }
+    mounts.into_values().map(Ok).chain(mistakes.into_iter().map(Err)).collect()
+}
+
+/// The services of `volumes_from`, each with whether it is read-only, and with its place.
+pub(crate) fn lenders<'v>(
+    definition: &'v Value,
+    document: &'v Value,
+) -> impl Iterator<Item = (&'v str, bool, &'v Value)> {
+    items(definition.get("volumes_from")).iter().map(|place| {
+        let text = place.as_str().unwrap_or_default();
+        let name = text.trim_end_matches(":ro").trim_end_matches(":rw");
+        let name = name
+            .strip_prefix("container:")
+            .and_then(|it| service_of_container(it, document))
+            .unwrap_or(name);
+        (name, text.ends_with(":ro"), place)
+    })
+}
+
+pub(crate) fn service_of_container<'d>(container: &str, document: &'d Value) -> Option<&'d str> {
+    let mut services = entries(document.get("services"));
+    services
+        .find(|(name, it)| text(it, "container_name").ok().flatten().unwrap_or(name) == container)
+        .map(|(name, _)| name)
+}
+
+fn parse(volume: &Value, document: &Value, folder: &Folder) -> Parsed<Mount> {
+    let bind = |path: &str| match folder.relative(path) {
+        Some(path) => Source::Project(normal(path)),
+        None => Source::Node(normal(path)),
+    };
+    let source = match (required(volume, "type")?.as_str()?, text(volume, "source")?) {
+        ("tmpfs", _) => Source::Memory(volume.at("tmpfs.size").map(bytes).transpose()?),
+        ("bind", _) => bind(required(volume, "source")?.as_str()?),
+        ("volume", None | Some("")) => Source::Private,
+        ("volume", Some(key)) => {
+            let declared = document.get("volumes").and_then(|it| it.get(key)).unwrap_or(volume);
+            let option = |name| declared.get("driver_opts")?.get(name)?.as_str().ok();
+            let mut flags = option("o").unwrap_or_default().split(',');
+            match option("device") {
+                Some("tmpfs") => {
+                    let size = flags.find_map(|it| it.strip_prefix("size="));
+                    Source::Memory(size.map(|it| bytes(&derived(declared, it))).transpose()?)
+                }
+                Some(path) if flags.any(|it| matches!(it, "bind" | "rbind")) => bind(path),
+                _ => Source::Named {
+                    name: text(declared, "name")?.unwrap_or(key).to_owned(),
+                    key: Some(key.to_owned()),
+                },
+            }
+        }
+        (other, _) => {
+            return Err(Mistake::unsupported(volume, &format!("the type {other}"))
+                .help("use volume, bind or tmpfs"));
+        }
+    };
+    Ok(Mount {
+        source,
+        target: Path::new("/")
+            .join(normal(required(volume, "target")?.as_str()?))
+            .display()
+            .to_string(),
+        is_read_only: flag(volume, "read_only")? == Some(true),
+        place: volume.clone(),
+    })
+}
+
+/// Whether a service that writes to this part of the project writes data. What it is built from is code.
+fn holds_data(path: &Path, service: &Value, folder: &Folder) -> bool {
+    let is_code = |build: &Value| {
+        let context = text(build, "context").ok().flatten().unwrap_or(".");
+        folder.relative(context).is_some_and(|it| normal(it).starts_with(path))
+    };
+    match folder.find(&shown(path).into()) {
+        Ok(Some(found)) if folder.is_file(&found) => {
+            DATA_FILES.iter().any(|it| shown(path).ends_with(it)) || folder.is_empty_file(&found)
+        }
+        _ => !field(service, "build").is_some_and(is_code),
+    }
+}
+
+/// Whether a missing source becomes an empty folder.
+fn may_create(volume: &Value) -> Parsed<bool> {
+    Ok(volume.get("bind").map(|it| flag(it, "create_host_path")).transpose()?.flatten()
+        != Some(false))
+}
+
+fn is_global(service: &Value) -> bool {
+    service.at("deploy.mode") == Some(&"global".into())
+}
+
+fn is_system(path: &Path) -> bool {
+    SYSTEM_PATHS.iter().any(|it| path == Path::new(it))
+        || SYSTEM_TREES.iter().any(|it| path.starts_with(it))
+}
+
+/// The project's own folder contains no other, so that each of them keeps its volume when it is mounted.
+fn contains(outer: &Path, inner: &Path) -> bool {
+    let is_top = outer.components().all(|it| it == Component::ParentDir);
+    outer == inner || !is_top && inner.starts_with(outer)
+}
+
+fn below(outer: &Path, inner: &Path) -> PathBuf {
+    inner.components().skip(outer.components().count()).collect()
+}
+
+/// Without `.`, and with `..` only at the beginning.
+fn normal(path: &str) -> PathBuf {
+    let mut normal = PathBuf::new();
+    for part in Path::new(path).components() {
+        match part {
+            Component::CurDir => {}
+            Component::ParentDir if normal.file_name().is_some() || normal.has_root() => {
+                _ = normal.pop()
+            }
+            part => normal.push(part),
+        }
+    }
+    normal
+}
+
+fn shown(path: &Path) -> String {
+    match path.display().to_string() {
+        text if text.is_empty() => ".".to_owned(),
+        text if path.has_root() || path.starts_with("~") || path.starts_with("..") => text,
+        text => format!("./{text}"),
+    }
+}
+
+/// `folder.` and `db/data` give `folder.db.data`. A digest tells paths apart that a name cannot spell.
+fn volume_name(prefix: &str, path: &Path) -> String {
+    let text = path.display().to_string();
+    let parts = text.split('/').filter(|it| !it.is_empty()).map(|part| match part {
+        ".." => "up",
+        "~" => "home",
+        other => other,
+    });
+    let exact = format!("{prefix}{}", parts.collect::<Vec<_>>().join("."));
+    let is_plain = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
+    let name: String = exact.chars().filter(is_plain).take(NAME_BYTES_MAX).collect();
+    match name == exact {
+        true => name.trim_end_matches('.').to_owned(),
+        false => format!("{name}-{}", Digest::of(exact.as_bytes()).short()),
+    }
+}
+
+/// What a top-level volume says in terms of `bundle.conf`, whose reader checks `x-conduct`.
+fn volume_keys(declared: &Value, reader: &mut Reader) -> Parsed<Value> {
+    const REMEDY: &str =
+        "mount the storage on the nodes and name that folder, as in /mnt/nas:/data";
+    let supported = ["driver", "driver_opts", "external", "name", "x-conduct"];
+    reader.problems.check_keys(declared, &supported, &["labels"]);
+    if let Some(driver) = text(declared, "driver")?.filter(|it| !matches!(*it, "" | "local")) {
+        return Err(Mistake::unsupported(declared, &format!("the driver {driver}")).help(REMEDY));
+    }
+    if let Some(device) = declared.at("driver_opts.device") {
+        return Err(Mistake::unsupported(device, "a volume on a device or a server").help(REMEDY));
+    }
+    let mut keys = mapping(declared, []);
+    if let Some(size) = field(&block(declared, "driver_opts", &["size"], &[], reader), "size") {
+        keys.set(&["size"], derived(size, bytes(size)?));
+    }
+    let known: Vec<&str> = VOLUME_KEYS.iter().copied().filter(|key| *key != "path").collect();
+    for (key, value) in entries(Some(&block(declared, "x-conduct", &known, &[], reader))) {
+        if known.contains(&key) {
+            keys.set(&[key], value.clone());
+        }
+    }
+    Ok(keys)
+}
+
+pub(crate) fn socket_remedy(service: &Value) -> &'static str {
+    let image = text(service, "image").ok().flatten().unwrap_or_default();
+    let found = SOCKET_REMEDIES.iter().find(|(names, _)| names.iter().any(|it| image.contains(it)));
+    found.map_or(
+        "Docker does not run these containers; remove the mount, or use the API of conduct",
+        |it| it.1,
+    )
+}

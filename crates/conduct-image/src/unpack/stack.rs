@@ -1,0 +1,128 @@
+//! [`Stack`]: unpacked layers, as overlayfs shows them.
+
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::unistd::geteuid;
+use rustix::fs::{XattrFlags, fsetxattr, lgetxattr};
+use serde::{Deserialize, Serialize};
+
+use crate::unpack::root::LINKS_MAX;
+
+/// Folders that nothing changes any more, the highest first.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Stack(Vec<PathBuf>);
+
+/// A file, link or folder of a [`Stack`].
+#[derive(Clone, Debug)]
+pub struct Found {
+    /// The highest first. Only a folder has several, whose entries are merged. None leads through a link.
+    paths: Vec<PathBuf>,
+    pub metadata: Metadata,
+}
+
+impl Stack {
+    /// Leaves out the layers that have no effect: overlayfs refuses a folder that is named twice, and
+    /// ignores that a root is opaque.
+    pub fn new(lowest_first: impl DoubleEndedIterator<Item = PathBuf>) -> Stack {
+        let mut folders: Vec<PathBuf> = Vec::new();
+        for folder in lowest_first.rev() {
+            if !folders.contains(&folder) && !folders.last().is_some_and(|it| is_opaque(it)) {
+                folders.push(folder);
+            }
+        }
+        Stack(folders)
+    }
+
+    pub fn folders(&self) -> &[PathBuf] {
+        &self.0
+    }
+
+    /// Follows links as the container would. `None` if nothing is there.
+    pub fn find(&self, path: &str) -> io::Result<Option<Found>> {
+        let Some(top) = self.0.first() else { return Ok(None) };
+        let mut way = vec![Found { paths: self.0.clone(), metadata: fs::metadata(top)? }];
+        let (mut rest, mut links) = (PathBuf::from(path), 0);
+        loop {
+            let mut parts = rest.components();
+            let (next, mut after) = (parts.next(), parts.as_path().to_owned());
+            match next {
+                None => return Ok(way.pop()),
+                Some(Component::RootDir) => way.truncate(1),
+                Some(Component::ParentDir) => way.truncate(way.len().max(2) - 1),
+                Some(Component::CurDir | Component::Prefix(_)) => {}
+                Some(Component::Normal(name)) => match way[way.len() - 1].child(name)? {
+                    Some(link) if link.metadata.is_symlink() && links < LINKS_MAX => {
+                        (after, links) = (fs::read_link(link.path())?.join(after), links + 1);
+                    }
+                    Some(found) if !found.metadata.is_symlink() => way.push(found),
+                    _ => return Ok(None),
+                },
+            }
+            rest = after;
+        }
+    }
+}
+
+impl Found {
+    /// In the highest layer that has it.
+    pub fn path(&self) -> &Path {
+        &self.paths[0]
+    }
+
+    /// Follows no link.
+    pub fn children(&self) -> io::Result<Vec<(OsString, Found)>> {
+        let mut names = BTreeSet::new();
+        for folder in self.paths.iter().filter(|_| self.metadata.is_dir()) {
+            for entry in fs::read_dir(folder)? {
+                names.insert(entry?.file_name());
+            }
+        }
+        let child = |name: OsString| Ok(self.child(&name)?.map(|found| (name, found)));
+        names.into_iter().map(child).filter_map(Result::transpose).collect()
+    }
+
+    fn child(&self, name: &OsStr) -> io::Result<Option<Found>> {
+        let mut found: Option<Found> = None;
+        for path in self.paths.iter().filter(|_| self.metadata.is_dir()).map(|it| it.join(name)) {
+            let metadata = match fs::symlink_metadata(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                metadata => metadata?,
+            };
+            let hides_lower = !metadata.is_dir() || is_opaque(&path);
+            match &mut found {
+                // Layers have no devices, so this is a whiteout.
+                None if metadata.file_type().is_char_device() => {}
+                None => found = Some(Found { paths: vec![path], metadata }),
+                Some(higher) if metadata.is_dir() => higher.paths.push(path),
+                Some(_) => {}
+            }
+            if hides_lower {
+                break;
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Without root, overlayfs is mounted with the option `userxattr`.
+fn opaque_attribute() -> &'static str {
+    if geteuid().is_root() { "trusted.overlay.opaque" } else { "user.overlay.opaque" }
+}
+
+fn is_opaque(folder: &Path) -> bool {
+    let mut value = [0];
+    lgetxattr(folder, opaque_attribute(), &mut value).is_ok() && value == *b"y"
+}
+
+/// Makes a folder hide those of lower layers.
+pub fn make_opaque(folder: impl AsFd) -> Result<(), Errno> {
+    fsetxattr(folder, opaque_attribute(), b"y", XattrFlags::empty())
+        .map_err(|errno| Errno::from_raw(errno.raw_os_error()))
+}

@@ -1,0 +1,118 @@
+//! Reads from registries. A process without the daemon's rights and keys talks to them, and gets the login
+//! for one request. The daemon takes only bytes from it, and checks their digest.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::process::{ExitCode, Stdio};
+
+use axum::http::StatusCode;
+use bytes::{Bytes, BytesMut};
+use conduct_api::{ImagePart, ImageSource};
+use conduct_client::ClientError;
+use conduct_client::registry::{is_on_loopback, read_part};
+use conduct_model::ImageName;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::{Child, ChildStdout};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::base::caller::Caller;
+use crate::base::error::{ApiError, with_causes};
+use crate::base::unprivileged::unprivileged;
+
+const PIECE_BYTES: usize = 256 << 10;
+const MESSAGE_BYTES_MAX: u64 = 1024;
+
+/// The registry does not know the name.
+const EXIT_MISSING: u8 = 4;
+
+static PROCESSES: Semaphore = Semaphore::const_new(16);
+
+#[derive(Serialize, Deserialize)]
+struct Order {
+    source: ImageSource,
+    part: ImagePart,
+    offset: u64,
+}
+
+/// The process: an order on standard input, the bytes on standard output.
+#[expect(clippy::print_stderr, reason = "the daemon reads it")]
+pub fn pull_main() -> ExitCode {
+    let pull = || {
+        nix::sys::prctl::set_no_new_privs()?;
+        // Other pulls have the same user, and must not read this login.
+        nix::sys::prctl::set_dumpable(false)?;
+        let Order { source, part, offset } = serde_json::from_reader(io::stdin().lock())?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let mut out = File::from(std::os::fd::AsFd::as_fd(&io::stdout()).try_clone_to_owned()?);
+        runtime.block_on(read_part(source, (part, offset), &mut out))?;
+        anyhow::Ok(out.flush()?)
+    };
+    let Err(error) = pull() else { return ExitCode::SUCCESS };
+    eprintln!("{}", format!("{error:#}").replace("no node answers", "no answer"));
+    match error.downcast_ref::<ClientError>().and_then(ClientError::status) {
+        Some(404) => ExitCode::from(EXIT_MISSING),
+        _ => ExitCode::FAILURE,
+    }
+}
+
+pub(super) struct Pull {
+    child: Child,
+    output: ChildStdout,
+    _permit: SemaphorePermit<'static>,
+}
+
+fn failed(text: impl std::fmt::Display) -> ApiError {
+    ApiError::new(StatusCode::FAILED_DEPENDENCY, "pull-failed", text)
+}
+
+impl Pull {
+    pub(super) async fn begin(
+        caller: &Caller,
+        source: &ImageSource,
+        part: ImagePart,
+        offset: u64,
+    ) -> Result<Pull, ApiError> {
+        let image: ImageName = source.image.parse().map_err(ApiError::malformed)?;
+        // Such a registry often has no login, because only the machine itself reaches it.
+        if is_on_loopback(&image) && !caller.sees_all() {
+            return Err(failed("a token with a scope cannot use a registry on the node itself"));
+        }
+        let _permit = PROCESSES.acquire().await.map_err(ApiError::internal)?;
+        let start = async {
+            let program = File::open("/proc/self/exe")?;
+            let mut command = unprivileged(&program);
+            command.arg0("conductd").arg("pull").current_dir("/");
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+            let mut child = command.spawn()?;
+            let (mut input, output) = child.stdin.take().zip(child.stdout.take()).expect("piped");
+            // With the usual size, the two processes would take turns for each 64 KiB.
+            let _ = nix::fcntl::fcntl(&output, nix::fcntl::FcntlArg::F_SETPIPE_SZ(1 << 20));
+            let order = Order { source: source.clone(), part, offset };
+            input.write_all(&serde_json::to_vec(&order)?).await?;
+            io::Result::Ok(Pull { child, output, _permit })
+        };
+        start.await.map_err(|error| ApiError::internal(format!("could not start to pull: {error}")))
+    }
+
+    /// `None` when all has come.
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
+        let broken = |error: io::Error| ApiError::internal(with_causes(&error));
+        let mut piece = BytesMut::with_capacity(PIECE_BYTES);
+        if self.output.read_buf(&mut piece).await.map_err(broken)? > 0 {
+            return Ok(Some(piece.freeze()));
+        }
+        let mut why = Vec::new();
+        if let Some(errors) = self.child.stderr.take() {
+            errors.take(MESSAGE_BYTES_MAX).read_to_end(&mut why).await.map_err(broken)?;
+        }
+        let (status, why) =
+            (self.child.wait().await.map_err(broken)?, String::from_utf8_lossy(&why));
+        match status.code() {
+            Some(0) => Ok(None),
+            Some(code) if code == i32::from(EXIT_MISSING) => Err(ApiError::not_found(why.trim())),
+            Some(_) => Err(failed(why.trim())),
+            None => Err(failed(format!("the process that pulls ended with {status}"))),
+        }
+    }
+}

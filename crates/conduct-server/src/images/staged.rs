@@ -1,0 +1,200 @@
+//! [`Staged`]: layers that wait on one node for the load of their bundle.
+//!
+//! ```text
+//! staged/
+//!   <digest>                   a complete blob
+//!   <digest>.<owner>           this caller has brought its bytes
+//!   <upload>.<owner>.part      a blob that is arriving; it survives a restart
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use bytes::Bytes;
+use conduct_api::LAYERS_MISSING;
+use conduct_model::{Blob, Digest};
+use conduct_node::View;
+use tokio::sync::OwnedMutexGuard;
+use tokio::task::spawn_blocking;
+
+use crate::base::error::ApiError;
+use crate::base::state_dir::{DiskError, sync_folder};
+use crate::bundles::archives::{Incoming, STAGED_FOLDER, archive_path, file_name, list, remove};
+use crate::bundles::transfers::{Transfers, upload_error};
+use crate::images::rights::{PushedImage, Rights, UNUSED_SPAN_MAX};
+
+/// Blobs that arrive at a time. Each has an open file.
+const PARTS_MAX: usize = 64;
+
+/// An open file between two requests of an upload, which spares reading it again.
+type Slot = Arc<tokio::sync::Mutex<Option<Incoming>>>;
+
+pub(crate) struct Staged {
+    folder: PathBuf,
+    transfers: Transfers,
+    parts: Mutex<BTreeMap<PathBuf, Slot>>,
+}
+
+impl Staged {
+    pub(super) fn new(state_dir: &Path, transfers: Transfers) -> Staged {
+        Staged { folder: state_dir.join(STAGED_FOLDER), transfers, parts: Mutex::default() }
+    }
+
+    fn parts(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Slot>> {
+        self.parts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn proof(&self, rights: &Rights, digest: Digest) -> Option<PathBuf> {
+        Some(self.folder.join(format!("{digest}.{}", rights.owner.as_ref()?)))
+    }
+
+    /// The file and the size of a blob, if it is on this node and the caller may use it.
+    pub(crate) fn find(&self, rights: &Rights, digest: Digest) -> Option<(PathBuf, u64)> {
+        let may_use = rights.visible.contains_key(&digest)
+            || self.proof(rights, digest).is_none_or(|it| it.exists());
+        self.transfers.archives().find(digest).filter(|_| may_use)
+    }
+
+    pub(super) fn has(&self, rights: &Rights, layer: Blob) -> bool {
+        self.find(rights, layer.digest).is_some_and(|(_, bytes)| bytes == layer.bytes)
+    }
+
+    /// Hands the layers of a bundle to the node. It blocks.
+    pub(crate) fn adopt(&self, rights: &Rights, layers: &[Blob]) -> Result<(), ApiError> {
+        for layer in layers {
+            if !self.has(rights, *layer) || !self.transfers.adopt(*layer)? {
+                let text = format!(
+                    "the bundle needs the layer {}, which this node lacks\nload the image by its name",
+                    layer.digest.short()
+                );
+                return Err(ApiError::new(StatusCode::CONFLICT, LAYERS_MISSING, text));
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps blobs here for a day, whatever else becomes of them. It blocks.
+    pub(super) fn keep(&self, blobs: impl Iterator<Item = Digest>) -> Result<(), DiskError> {
+        for digest in blobs {
+            let path = archive_path(&self.folder, digest);
+            let failed = DiskError::at("write", &path);
+            let (found, _) = self.transfers.archives().find(digest).unwrap_or_default();
+            if !path.exists() {
+                fs::hard_link(found, &path).map_err(&failed)?;
+            }
+            File::open(&path)
+                .and_then(|it| it.set_modified(std::time::SystemTime::now()))
+                .map_err(failed)?;
+        }
+        sync_folder(&self.folder)
+    }
+
+    /// The cluster has stored a bundle with these layers, and decides from now on how long they stay.
+    pub(crate) fn release(&self, view: &View, layers: &[Blob]) -> Result<(), DiskError> {
+        let pushed = pushed_here(view);
+        let mut others = layers.iter().filter(|it| !pushed.contains(&it.digest));
+        others.try_for_each(|it| remove(&archive_path(&self.folder, it.digest)))
+    }
+
+    /// Removes what nobody has come back for. It blocks.
+    pub(super) fn sweep(&self, view: &View) -> Result<(), DiskError> {
+        let age_max = Duration::from_millis(UNUSED_SPAN_MAX.as_millis());
+        let is_old = |path: &PathBuf| {
+            let changed = fs::metadata(path).and_then(|it| it.modified());
+            changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > age_max))
+        };
+        self.parts().retain(|_, slot| Arc::strong_count(slot) > 1);
+        let (old, pushed) = (list(&self.folder)?.into_iter().filter(is_old), pushed_here(view));
+        let is_pushed =
+            |path: &PathBuf| file_name(path).parse().is_ok_and(|it| pushed.contains(&it));
+        old.filter(|it| !is_pushed(it)).try_for_each(|it| remove(&it))
+    }
+
+    /// Waits until nobody else writes this upload of the caller. `name` has only letters and digits.
+    pub(super) async fn open(
+        self: &Arc<Self>,
+        rights: &Rights,
+        name: &str,
+    ) -> Result<Part, ApiError> {
+        let owner = rights.owner.as_deref().unwrap_or("all");
+        let path = self.folder.join(format!("{name}.{owner}.part"));
+        let slot = {
+            let mut parts = self.parts();
+            if parts.len() >= PARTS_MAX {
+                parts.retain(|_, slot| Arc::strong_count(slot) > 1);
+            }
+            if parts.len() >= PARTS_MAX {
+                let text = format!("{PARTS_MAX} layers are arriving, which is the most");
+                return Err(ApiError::too_many("uploads-busy", text));
+            }
+            Arc::clone(parts.entry(path.clone()).or_default())
+        };
+        Ok(Part { staged: Arc::clone(self), path, incoming: slot.lock_owned().await })
+    }
+}
+
+fn pushed_here(view: &View) -> BTreeSet<Digest> {
+    let here = view.objects.iter::<PushedImage>().filter(|(_, it)| it.node == view.node);
+    here.flat_map(|(_, it)| it.digests().collect::<Vec<_>>()).collect()
+}
+
+/// A blob that is arriving. Each step takes it to a blocking task and returns it, so that it stays locked
+/// until the disk is done, also if the request ends before.
+pub(super) struct Part {
+    staged: Arc<Staged>,
+    path: PathBuf,
+    incoming: OwnedMutexGuard<Option<Incoming>>,
+}
+
+impl Part {
+    pub(super) fn length_bytes(&self) -> u64 {
+        fs::metadata(&self.path).map_or(0, |it| it.len())
+    }
+
+    fn take(&mut self) -> Result<Incoming, DiskError> {
+        let begin = || self.staged.transfers.archives().begin(self.path.clone(), u64::MAX, true);
+        self.incoming.take().map_or_else(begin, Ok)
+    }
+
+    async fn on_disk(
+        mut self,
+        work: impl FnOnce(Incoming, &Staged) -> Result<Option<Incoming>, DiskError> + Send + 'static,
+    ) -> Result<Part, ApiError> {
+        let done = spawn_blocking(move || {
+            *self.incoming = work(self.take()?, &self.staged)?;
+            Ok(self)
+        });
+        Ok(done.await.map_err(ApiError::internal)?.map_err(upload_error)?)
+    }
+
+    pub(super) async fn write(self, bytes: Bytes) -> Result<Part, ApiError> {
+        self.on_disk(move |mut incoming, _| incoming.write(&bytes).map(|()| Some(incoming))).await
+    }
+
+    /// Begins again with no byte.
+    pub(super) async fn discard(self) -> Result<Part, ApiError> {
+        let discard = |incoming: Incoming, _: &Staged| {
+            incoming.discard();
+            Ok(None)
+        };
+        self.on_disk(discard).await
+    }
+
+    /// Keeps the blob if it has this digest, and removes it otherwise.
+    pub(super) async fn finish(self, rights: &Rights, digest: Digest) -> Result<(), ApiError> {
+        let proof = self.staged.proof(rights, digest);
+        let finish = move |incoming: Incoming, staged: &Staged| {
+            incoming.finish_in(&staged.folder, digest)?;
+            if let Some(proof) = proof {
+                fs::write(&proof, "").map_err(DiskError::at("write", &proof))?;
+                sync_folder(&staged.folder)?;
+            }
+            Ok(None)
+        };
+        self.on_disk(finish).await.map(drop)
+    }
+}

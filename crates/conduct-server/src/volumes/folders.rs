@@ -1,0 +1,90 @@
+//! Volumes that stand for folders. One is filled from a folder of the client when it is created. Another
+//! has no files, and keeps a service on the node whose folder that writes to.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use axum::Json;
+use conduct_api::{NodePaths, paths};
+use conduct_image::Layer;
+use conduct_image::unpack::{Limits, unpack_layers};
+use conduct_model::{Blob, Digest};
+use conduct_net::Sender;
+use conduct_node::Duty;
+use conduct_runtime::{has_named_device, portable_ids, reserve_bytes};
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+
+use crate::base::app::{App, host_of};
+use crate::base::caller::{Caller, Role};
+use crate::base::error::ApiError;
+use crate::base::openapi::List;
+use crate::base::peer_access::Need;
+use crate::base::peers::{PeerRequest, ask_nodes, reachable};
+use crate::base::route::Route;
+use crate::bundles::transfers::Transfers;
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![Route::post(
+        Role::Admin,
+        paths::NODE_PATHS,
+        find,
+        "Takes a list of paths and of names of devices, and says for each node which it has.",
+    )]
+}
+
+async fn find(
+    app: App,
+    caller: Caller,
+    Json(wanted): Json<Vec<String>>,
+) -> Result<List<NodePaths>, ApiError> {
+    caller.check_sees_all()?;
+    let view = app.view().await?;
+    let nodes = reachable(&view, |_, it| it.duty.is_some_and(Duty::runs_instances));
+    let answers =
+        ask_nodes(nodes, |node| app.call(node, FindPaths { wanted: wanted.clone() })).await;
+    let found = answers
+        .into_iter()
+        .filter_map(|(node, it)| Some(NodePaths { host: host_of(&view, node), present: it.ok()? }));
+    Ok(List(found.collect()))
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FindPaths {
+    wanted: Vec<String>,
+}
+
+impl PeerRequest for FindPaths {
+    const NAME: &'static str = "findPaths";
+    type Response = Vec<String>;
+
+    fn need(&self) -> Need<'_> {
+        Need::CoreDuty
+    }
+
+    async fn answer(self, _: &App, _: Sender) -> anyhow::Result<Vec<String>> {
+        let is_present = |name: &String| match fs::read_dir(name) {
+            _ if !name.starts_with('/') => has_named_device(name),
+            Ok(mut entries) => entries.next().is_some(),
+            Err(_) => Path::new(name).exists(),
+        };
+        Ok(spawn_blocking(move || self.wanted.into_iter().filter(is_present).collect()).await?)
+    }
+}
+
+/// Unpacks a tar that a client has pushed to a core node into the folder of a new volume.
+pub(crate) async fn fill(app: &App, digest: Digest, folder: PathBuf) -> anyhow::Result<()> {
+    let (transfers, view) = (app.part::<Transfers>(), app.node.latest_view());
+    let others = view.alive_cores().into_iter().filter(|it| *it != view.node).collect();
+    let bytes =
+        transfers.open(digest, others).await.context("could not get its first files")?.bytes;
+    let (path, _) = transfers.archives().find(digest).context("its first files are gone")?;
+    let unpack = move || {
+        let tar = Layer::stored(path.parent().unwrap_or(&path), Blob { digest, bytes });
+        let limits = Limits { free_bytes_min: reserve_bytes(&folder)?, ..Limits::default() };
+        Ok(unpack_layers(&[tar], &folder, portable_ids(), limits)?)
+    };
+    // If the copy is deleted meanwhile, the rest goes to a folder that has no name any more, and fails.
+    spawn_blocking(unpack).await?
+}
