@@ -43,6 +43,8 @@ pub(crate) enum Origin {
         image: ImageName,
         login: Option<Credentials>,
         cache: ImageCache,
+        /// Only the cache may be asked.
+        is_offline: bool,
     },
     /// Those that the cluster lacked a moment ago.
     Files(
@@ -118,7 +120,9 @@ impl Layers {
     ) -> Result<u64, Error> {
         let (client, origin) = (session.client()?, self.origin.as_deref());
         let source = match origin {
-            Some(Origin::Registry { image, login, .. }) if may_ask_cluster(image, &client) => {
+            Some(Origin::Registry { image, login, is_offline: false, .. })
+                if may_ask_cluster(image, &client) =>
+            {
                 Some(image_source(image, login.as_ref()))
             }
             _ => None,
@@ -137,8 +141,11 @@ impl Layers {
             .output
             .progress(format!("{label}: downloading"), Some(Blob::total_bytes(&missing)));
         let files = match origin {
-            Origin::Registry { image, login, cache } => {
-                let pull = Pull::new(image, cache, login.clone())?;
+            Origin::Registry { image, login, cache, is_offline } => {
+                let pull = match is_offline {
+                    true => Pull::offline(image, cache),
+                    false => Pull::new(image, cache, login.clone())?,
+                };
                 let fetch = async |it: Blob| Ok((it, pull.fetch_layer(it, &counter).await?));
                 let all = stream::iter(missing).map(fetch).buffer_unordered(TRANSFERS_MAX);
                 let fetched = with_progress(all.try_collect(), &counter, progress).await;

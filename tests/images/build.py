@@ -1,4 +1,4 @@
-"""Packs software from Debian's packages as OCI images: build.py FOLDER
+"""Packs software from Debian's packages as OCI images: build.py FOLDER [large]
 
 The images behave like the public images of the same names. To keep them small, packages are only
 extracted, and an image gets the files named here and the libraries that these files link to.
@@ -24,9 +24,13 @@ WORK = OUT / "work"
 DEBIAN = WORK / "debian"
 
 PACKAGES = """busybox-static gosu nginx redis-server postgresql nats-server nodejs
-              python3-flask python3-psycopg2 python3-redis""".split()
+              python3-django python3-flask python3-psycopg2 python3-redis""".split()
+HAS_LARGE = sys.argv[2:] == ["large"]
+if HAS_LARGE:
+    PACKAGES += """mariadb-server-core php-cli php-mysql wordpress prometheus
+                   prometheus-node-exporter""".split()
 UNUSED_PACKAGES = re.compile(r"llvm|libz3|perl|locales|l10n|dpkg|debconf|passwd|iproute|^openssl$")
-UNUSED_FILES = re.compile(r"/(bitcode|llvmjit|man/|test/|lib2to3|pydoc_data|config-3)|\.ts$")
+UNUSED_FILES = re.compile(r"/(bitcode|llvmjit|man/|test/|lib2to3|pydoc_data|config-3|django/.*/locale/(?!en/|__))|\.ts$")
 
 
 def output(*command, **options):
@@ -236,6 +240,7 @@ def nats(layer):
 def python(layer):
     # Threads load libgcc when they end, so no file links to it.
     layer.take("/usr/bin/python3*", "/usr/lib/python3*", "/usr/bin/flask", "/usr/lib/*/libgcc_s.*")
+    layer.take("/usr/share/zoneinfo/UTC")
     layer.link("/usr/bin/python", "python3")
     # Compiles these modules once, so that containers start faster.
     run_loader(layer.root, "/usr/bin/python3", "-c", "import flask, http.server, psycopg2, redis")
@@ -247,6 +252,56 @@ def node(layer):
     layer.users(("node", 1000, "/home/node"))
     layer.folder("/home/node", owner=1000)
     return {"Cmd": ["node"], "User": "node"}
+
+
+def mariadb(layer):
+    layer.take("/usr/sbin/mariadbd", "/usr/bin/mariadb-install-db", "/usr/share/mysql")
+    layer.take("/usr/bin/my_print_defaults", "/usr/bin/resolveip", "/usr/sbin/gosu")
+    layer.users(("mysql", 999, "/var/lib/mysql"))
+    layer.entrypoint("/usr/local/bin/docker-entrypoint.sh")
+    layer.folder("/var/lib/mysql", owner=999)
+    layer.folder("/run/mysqld", owner=999)
+    return {
+        "Entrypoint": ["docker-entrypoint.sh"],
+        "Cmd": ["mariadbd"],
+        "ExposedPorts": {"3306/tcp": {}},
+        "Volumes": {"/var/lib/mysql": {}},
+    }
+
+
+def wordpress(layer):
+    layer.take("/usr/bin/php[0-9]*", "/usr/lib/php/*/mysqlnd.so", "/usr/lib/php/*/mysqli.so")
+    layer.take("/usr/lib/php/*/ctype.so", "/usr/share/zoneinfo/UTC", "/usr/share/wordpress")
+    layer.link("/usr/bin/php", next(DEBIAN.glob("usr/bin/php[0-9]*")).name)
+    layer.write("/usr/share/wordpress/wp-config.php", (RECIPE / "wp-config.php").read_text())
+    extensions = [f"-dextension={name}" for name in ["mysqlnd", "mysqli", "ctype"]]
+    return {
+        "Cmd": ["php", *extensions, "-S", "0.0.0.0:80", "-t", "/usr/share/wordpress"],
+        "Env": ["PHP_CLI_SERVER_WORKERS=4"],
+        "ExposedPorts": {"80/tcp": {}},
+        "StopSignal": "SIGKILL",
+    }
+
+
+def prometheus(layer):
+    layer.take("/usr/bin/prometheus", "/usr/share/prometheus/web")
+    layer.folder("/prometheus", owner=65534)
+    return {
+        "Entrypoint": ["prometheus"],
+        "ExposedPorts": {"9090/tcp": {}},
+        "Volumes": {"/prometheus": {}},
+        "WorkingDir": "/prometheus",
+        "User": "nobody",
+    }
+
+
+def node_exporter(layer):
+    layer.take("/usr/bin/prometheus-node-exporter")
+    return {
+        "Entrypoint": ["prometheus-node-exporter"],
+        "ExposedPorts": {"9100/tcp": {}},
+        "User": "nobody",
+    }
 
 
 def blob_path(descriptor):
@@ -306,9 +361,11 @@ def main():
     extract_packages()
     # Tests name these tags, so they stay the same when Debian has newer versions.
     tags = {busybox: "1", nginx: "1", redis: "7", postgres: "15", nats: "2", python: "3", node: "18"}
+    if HAS_LARGE:
+        tags |= {mariadb: "10", wordpress: "6", prometheus: "2", node_exporter: "1"}
     base = []
     for fill, tag in tags.items():
-        layer = Layer(fill.__name__)
+        layer = Layer(fill.__name__.replace("_", "-"))
         config = fill(layer)
         layers = [*base, layer.pack()]
         publish(layer.name, tag, config, layers)

@@ -10,8 +10,10 @@
 //! | `redis:7` | port 6379, a volume, changes from root to its own user |
 //! | `postgres:15` | the same with port 5432, `POSTGRES_*`, `/docker-entrypoint-initdb.d`, `SIGINT` |
 //! | `nats:2` | ports 4222 and 8222, `HEALTHCHECK` |
-//! | `python:3` | Flask, psycopg2 and a Redis client |
+//! | `python:3` | Django, Flask, psycopg2 and a Redis client |
 //! | `node:18` | `USER node` |
+//!
+//! Long tests also have `mariadb:10`, `wordpress:6`, `prometheus:2` and `node-exporter:1`.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -24,7 +26,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::tools::{have, have_root, have_that};
-use crate::{Addresses, eventually, http, root, run};
+use crate::{Addresses, Ran, eventually, http, root, run, runs_long_tests};
 
 const REGISTRY_PORT: u16 = 5000;
 
@@ -47,6 +49,28 @@ pub fn layout(name: &str) -> PathBuf {
     let layout = built().join("layouts").join(name);
     assert!(layout.is_dir(), "there is no image {name}");
     layout
+}
+
+/// Makes the OCI layout `folder` of `busybox` and one more layer for each file, which lands in `/app`. The
+/// layers are tars without their closing blocks.
+pub fn with_layers(folder: &Path, files: &[(&str, u64)]) {
+    run(Command::new("cp").arg("-rT").arg(layout("busybox")).arg(folder)).ok();
+    files.iter().for_each(|(name, bytes)| add_layer(folder, name, *bytes));
+}
+
+/// Adds a file with random bytes to a layout of [`with_layers`].
+pub fn add_layer(folder: &Path, name: &str, bytes: u64) {
+    let line = r#"head -c $2 /dev/urandom > "$0/$1" && umoci insert --image "$0:latest" "$0/$1" /app/$1 && rm "$0/$1""#;
+    run(Command::new("sh").args(["-c", line]).arg(folder).args([name, &bytes.to_string()])).ok();
+}
+
+/// Sends a layout to a registry, or to a node. `login` is `USER:PASSWORD`.
+pub fn push(layout: &Path, image: &str, login: Option<&str>) -> Ran {
+    let mut skopeo = Command::new("skopeo");
+    skopeo
+        .args(["copy", "-q", "--dest-tls-verify=false"])
+        .args(login.map(|it| format!("--dest-creds={it}")));
+    run(skopeo.arg(format!("oci:{}:latest", layout.display())).arg(format!("docker://{image}")))
 }
 
 /// Starts a read-only registry with all images.
@@ -77,7 +101,8 @@ fn build() -> PathBuf {
     let mut contents: Vec<_> = files.map(|file| fs::read(file).expect("a file")).collect();
     contents.sort();
     let mut key = DefaultHasher::new();
-    contents.hash(&mut key);
+    let large = runs_long_tests().then_some("large");
+    (contents, large).hash(&mut key);
 
     let cache = cache();
     let lock = File::create(cache.join("lock")).expect("a file");
@@ -86,7 +111,7 @@ fn build() -> PathBuf {
     if !folder.exists() {
         let unfinished = tempfile::tempdir_in(&cache).expect("a folder");
         let images = unfinished.path().join("images");
-        run(Command::new("python3").arg(recipe.join("build.py")).arg(&images)).ok();
+        run(Command::new("python3").arg(recipe.join("build.py")).arg(&images).args(large)).ok();
         fs::rename(images, &folder).expect("a new name");
     }
     folder

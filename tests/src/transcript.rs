@@ -113,7 +113,8 @@ pub fn run_with(guide: &Path, setting: &Setting<'_>) {
             step.line + 1,
             step.command
         );
-        found.push((step, output.lines().map(str::to_owned).collect::<Vec<_>>()));
+        let lines = output.lines().filter(|it| !is_progress(it));
+        found.push((step, lines.map(str::to_owned).collect::<Vec<_>>()));
     }
     if std::env::var("CONDUCT_TRANSCRIPTS").is_ok_and(|mode| mode == "write") {
         fs::write(guide, rewritten(&lines, &found, setting)).expect("write");
@@ -132,6 +133,18 @@ pub fn run_with(guide: &Path, setting: &Setting<'_>) {
             actual.join("\n")
         );
     }
+}
+
+/// A line such as `web: pulling  3.0 MB of 9.1 MB`. Only a transfer that takes long prints them.
+fn is_progress(line: &str) -> bool {
+    let is_size = |it: &str| {
+        it.split_once(' ').is_some_and(|(number, unit)| {
+            number.parse::<f64>().is_ok() && unit.ends_with('B') && unit.len() < 3
+        })
+    };
+    let (label, amount) = line.rsplit_once("  ").unwrap_or_default();
+    ["loading", "pulling", "sending"].iter().any(|it| label.contains(it))
+        && amount.split(" of ").all(is_size)
 }
 
 fn words(command: &str) -> impl Iterator<Item = &str> {

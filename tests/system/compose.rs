@@ -192,9 +192,8 @@ fn a_built_service_keeps_its_volume_through_updates_and_a_host_mount_needs_the_r
     conduct("apply").failed(5, "admin");
     assert_eq!(instances(&cluster[0], "notes-app"), [app]);
 
-    fs::create_dir(folder.join("data")).unwrap();
-    write("data/stray", "");
-    conduct("apply compose.yaml").failed(5, "would replace the volume folder.data");
+    change("volumes: !override ['./data/inner:/data']");
+    conduct("apply").failed(5, "its data is with notes/folder.data");
 
     let other = "name: notes
 services:
@@ -213,7 +212,6 @@ volumes: {old: {external: true, name: '${OLD}'}}";
     let has_volume = || conduct("volume list").ok().contains("notes/folder.data");
     conduct("down -v other.yaml --env OLD=folder.data").ok();
     assert!(has_volume(), "it is external");
-    fs::remove_file(folder.join("data/stray")).unwrap();
     conduct("down -v compose.yaml").failed(2, "these volumes are deleted: notes/folder.data");
     assert!(has_volume());
     let down = conduct("down -v --yes compose.yaml");

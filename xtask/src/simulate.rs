@@ -24,8 +24,10 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     // They mostly wait while a fault lasts.
     tests.args([
         "--",
+        "applications::",
         "databases",
         "keeps_running::",
+        "layers::",
         "networks::connections_and_names",
         "projects::",
         "--include-ignored",
@@ -33,7 +35,9 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     ]);
     tests.args(["--test-threads", "4"]).env("CONDUCT_LONG_TESTS", "1");
     if !shown(tests)?.ok {
-        return Err("the tests of databases or of a project with faults failed".to_owned());
+        return Err(
+            "the tests of applications, of databases or of a project with faults failed".to_owned()
+        );
     }
     let mut tests = cargo(&["test", "--workspace", "--test", "system"]);
     // They measure times.

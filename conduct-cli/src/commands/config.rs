@@ -9,7 +9,7 @@ use crate::session::{Session, yaml};
 
 /// Check the Compose files, and print them as one, with the values of all variables
 ///
-/// It needs no cluster. conduct project export prints what the cluster runs.
+/// Keys have the long form, as with docker compose config. It needs no cluster. conduct project export prints what the cluster runs.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct config --services")]
 pub(crate) struct Args {

@@ -108,10 +108,6 @@ const OPTIONS: &[(&[&str], &str)] = &[
     (&["apply --force-recreate"], "Replace the instances of unchanged services: conduct restart"),
     (&["apply --scale"], "Change the number of instances afterwards: conduct scale SERVICE=NUMBER"),
     (&["apply --dry-run"], "Show what would change: conduct diff"),
-    (
-        &["apply --pull"],
-        "The registry is always asked for the newest image of a tag: conduct apply",
-    ),
     (&["ps --format", "ps --status", "ps --filter"], "For scripts: conduct ps --output json"),
     (&["ps --services"], "Show the services of a project: conduct project show"),
     (&["exec --index"], "In place of the service, name one of the instances of: conduct ps"),

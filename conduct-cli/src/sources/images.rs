@@ -146,11 +146,16 @@ impl ImageResolver {
             let known = self.answers.borrow_mut().remove(&key(image, platform));
             let found = match known {
                 Some(answer) => answer?,
+                None if is_offline => {
+                    Pull::offline(image, &self.cache)
+                        .resolve(&Vec::from_iter(platforms.iter().cloned().map(for_registry)))
+                        .await?
+                }
                 None => self.resolve(image, &platforms, login.clone()).await?,
             };
             if found[0].content == Content::Image {
                 return self
-                    .thin(image, &found, (&platforms, login), output)
+                    .thin(image, &found, (&platforms, login, is_offline), output)
                     .await
                     .map(Found::Thin);
             }
@@ -169,7 +174,7 @@ impl ImageResolver {
         &self,
         image: &ImageName,
         found: &[Pulled],
-        (platforms, login): (&[Platform], Option<Credentials>),
+        (platforms, login, is_offline): (&[Platform], Option<Credentials>, bool),
         output: &mut Output,
     ) -> Result<ThinImage, ClientError> {
         let unusable = |why: String| ClientError::Image { image: image.to_string(), why };
@@ -204,7 +209,8 @@ impl ImageResolver {
             ));
         }
         let is_in_cluster = self.cluster().await?.is_some_and(|(_, it)| is_pushed(it, image));
-        let origin = Origin::Registry { image: image.clone(), login, cache: self.cache.clone() };
+        let origin =
+            Origin::Registry { image: image.clone(), login, cache: self.cache.clone(), is_offline };
         Ok(ThinImage {
             tag: image.tag.clone(),
             variants,

@@ -151,7 +151,7 @@ impl Sources {
     }
 
     fn connect(&self, kind: Kind, session: &mut Session<'_>) -> Result<(), Failure> {
-        if matches!(kind, Kind::Bundle | Kind::Image) && !self.is_offline {
+        if matches!(kind, Kind::Bundle | Kind::Image) {
             self.images.connect(session.client()?);
         }
         Ok(())
@@ -174,7 +174,7 @@ impl Sources {
     ) -> Result<(), Error> {
         self.connect(Kind::Image, session)?;
         let mut wanted = Vec::new();
-        for (name, platform) in images {
+        for (name, platform) in images.iter().filter(|_| !self.is_offline) {
             wanted.push((self.registries.mirrored(&parse_name(name)?), platform.as_ref()));
         }
         make_folder(&self.bundles)?;

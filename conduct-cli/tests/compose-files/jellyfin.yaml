@@ -1,8 +1,9 @@
+# valid: jellyfin
 services:
   jellyfin:
     image: jellyfin/jellyfin
-    group_add: ["109"] # error: group_add is not supported
+    group_add: ["109"]
     devices:
-      - /dev/dri:/dev/dri # error: this device is not supported
+      - /dev/dri:/dev/dri
     volumes:
-      - ~/Videos:/media # error: outside the folder of the project
+      - ~/Videos:/media

@@ -1,4 +1,4 @@
-include: # error: include is not supported
+include:
   - conf/common.yaml
 services:
   docs:
@@ -6,4 +6,4 @@ services:
   api:
     build:
       context: app
-      ssh: [default] # error: ssh is not supported
+      ssh: [default]

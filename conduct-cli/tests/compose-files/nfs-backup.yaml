@@ -2,11 +2,11 @@ services:
   backup:
     image: restic/restic
     volumes: ["nas:/repository", "old:/source"]
-    volumes_from: [app] # error: volumes_from is not supported
+    volumes_from: [app] # error: there is no service app
 volumes:
   nas:
     driver_opts:
-      type: nfs # error: type is not supported
-      device: ":/backup" # error: device is not supported
+      type: nfs
+      device: ":/backup" # error: a volume on a device or a server
   old:
     external: true

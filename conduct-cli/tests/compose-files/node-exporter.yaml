@@ -1,10 +1,11 @@
+# valid: exporter
 services:
   exporter:
     image: prom/node-exporter
-    pid: host # error: pid is not supported
+    pid: host
     volumes:
-      - /:/host:ro # error: mounting the root folder of a node is not supported
+      - /:/host:ro
     deploy:
       placement:
-        constraints: [node.platform.os == linux] # error: the constraint node.platform.os
+        constraints: [node.platform.os == linux]
       mode: global

@@ -1,9 +1,10 @@
+# valid: ollama
 services:
   ollama:
     image: ollama/ollama
-    runtime: nvidia # error: runtime is not supported
+    runtime: nvidia
     deploy:
       resources:
         reservations:
-          devices: # error: devices is not supported
+          devices:
             - capabilities: [gpu]

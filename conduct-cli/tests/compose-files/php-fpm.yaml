@@ -6,7 +6,7 @@ services:
   nginx:
     image: nginx:stable
     volumes:
-      - public:/var/www/html:ro # warning: the volume site-public is writable
+      - public:/var/www/html:ro
       - ./conf/server.conf:/etc/nginx/conf.d/default.conf # warning: its changes end with the instance
 volumes:
   public:

@@ -3,7 +3,7 @@ services:
   db:
     image: postgres
     volumes:
-      - ./tmp/db:/var/lib/postgresql/data # warning: the volume folder.tmp.db takes its place
+      - ./tmp/db:/var/lib/postgresql/data
   web:
     build: app
     command: bash -c "rm -f tmp/pids/server.pid && bin/rails s -b '0.0.0.0'"

@@ -9,7 +9,7 @@ services:
         - NPM_TOKEN
     volumes:
       - ./app:/usr/src/app:cached # warning: its changes end with the instance
-      - /usr/src/app/node_modules # warning: has no snapshots
+      - /usr/src/app/node_modules
     ports: ["5173:5173", "9229-9230:9229-9230"]
     develop: # warning: develop has no effect
       watch: [{action: rebuild, path: package.json}]

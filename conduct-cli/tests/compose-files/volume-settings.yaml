@@ -5,7 +5,7 @@ services:
     deploy: {replicas: 2}
   web:
     image: nginx
-    volumes: ["uploads:/uploads", "cache:/cache", "/scratch"] # warning: has no snapshots
+    volumes: ["uploads:/uploads", "cache:/cache", "/scratch"]
     deploy: {replicas: 3}
 volumes:
   data:

@@ -80,6 +80,13 @@ fn hostile_files_are_refused() {
         (format!("services:\n  a: {{user: {}}}\n{heirs}", "x".repeat(500_000)), expands),
         (service("extends: a"), "circle"),
         (service("extends: {file: compose.yaml, service: a}"), "circle"),
+        (service("") + "include: [compose.yaml]", "circle"),
+        (service("") + "include: [../key]", is_outside),
+        (
+            service("build: {dockerfile_inline: x, secrets: [s]}") + "secrets: {s: {file: ../key}}",
+            is_outside,
+        ),
+        (service("build: {dockerfile_inline: x, additional_contexts: [a=..]}"), is_outside),
         (service("env_file: bomb.env"), expands),
         (
             service(&format!("user: '{}{}'", "${A:-".repeat(9999), "}".repeat(9999))),
@@ -96,10 +103,10 @@ fn hostile_files_are_refused() {
         (service("build: .."), is_outside),
         (service("build: {dockerfile: ../key}"), is_outside),
         (service("volumes: ['../key:/key']"), is_outside),
-        (service("volumes: ['~/.ssh:/key']"), is_outside),
-        (service("volumes: ['./links:/keys']"), is_outside),
-        (service("volumes: ['./circle:/x']"), "could not copy"),
-        (service("volumes: ['./bomb.env:/../runtime-config.sh']"), "could not copy"),
+        (service("volumes: ['~/..:/key']"), is_outside),
+        (service("volumes: ['./links:/keys:ro']"), is_outside),
+        (service("volumes: ['./circle:/x:ro']"), "could not copy"),
+        (service("volumes: ['./bomb.env:../runtime-config.sh']"), "could not copy"),
         (service("x-conduct: {bundle: ./links}"), is_outside),
         (service("x-conduct: {bundle: 'file:///etc'}"), "there is no file"),
         (service("x-conduct: {conf: {system: bank}}"), "system cannot be set"),
@@ -121,26 +128,6 @@ fn hostile_files_are_refused() {
     symlink("../other.yaml", folder.join("compose.override.yaml")).unwrap();
     conduct(&folder, &["apply", "--check"]).failed(2, is_outside);
     conduct(&folder, &["apply", "--check", "--allow-path", ".."]).ok();
-}
-
-#[test]
-fn a_folder_with_only_placeholders_is_one_volume_for_its_writer_and_its_readers() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
-    fs::create_dir(folder.join("static")).unwrap();
-    fs::write(folder.join("static/.gitkeep"), "").unwrap();
-    for (option, users) in [("rw", 2), ("ro", 0)] {
-        let text = format!(
-            "services:
-            a: {{image: a, volumes: ['./static/:/in:ro']}}
-            b: {{image: b, volumes: ['{}/static:/out:{option}']}}",
-            folder.display()
-        );
-        fs::write(folder.join("compose.yaml"), text).unwrap();
-        let ran = conduct(folder, &["apply", "--check"]);
-        ran.ok();
-        assert_eq!(ran.stderr.matches("folder.static takes its place").count(), users, "{ran:?}");
-    }
 }
 
 #[test]

@@ -382,12 +382,20 @@ fn long_volume(volume: &Value, folder: &Path, problems: &mut Problems) -> Parsed
     if let Kind::String(short) = volume.kind() {
         let mut parts = short.splitn(3, ':');
         let (source, Some(target)) = (parts.next().unwrap_or_default(), parts.next()) else {
-            return Ok(mapping(volume, [("type", "volume".into()), ("target", long)]));
+            return Ok(mapping(
+                volume,
+                [("type", "volume".into()), ("target", long), ("volume", Value::object())],
+            ));
         };
         let kind = if source.starts_with(['.', '/', '~']) { "bind" } else { "volume" };
         long = mapping(
             volume,
-            [("type", kind.into()), ("source", source.into()), ("target", target.into())],
+            [
+                ("type", kind.into()),
+                ("source", source.into()),
+                ("target", target.into()),
+                (kind, Value::object()),
+            ],
         );
         for option in parts.flat_map(|options| options.split(',')) {
             match option {
@@ -425,7 +433,7 @@ mod tests {
             user: !reset null, ports: !override [2], volumes: ['./d:/data:ro']}}";
         let expected = json!({
             "command": ["y"], "environment": {"A": "1", "B": "1.10"}, "expose": [1, 2, 3], "ports": [2],
-            "volumes": [{"type": "bind", "source": "./d", "target": "/data", "read_only": true}],
+            "volumes": [{"type": "bind", "source": "./d", "target": "/data", "read_only": true, "bind": {}}],
         });
         assert_eq!(merged_service(&[first, second]), expected);
     }

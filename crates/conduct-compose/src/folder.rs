@@ -34,7 +34,7 @@ pub trait Disk: Debug {
     fn read(&self, path: &Path, bytes_max: usize) -> Result<Vec<u8>, String>;
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Folder {
     /// Without one, a project can name no file.
     pub disk: Option<&'static dyn Disk>,
@@ -101,6 +101,11 @@ impl Folder {
         let joined = join(base, path.as_str()?, disk);
         let exists = disk.exists(&joined).map_err(unreadable(&joined, path))?;
         Ok(!exists || disk.list(&joined).is_ok_and(|all| all.iter().all(is_placeholder)))
+    }
+
+    /// Whether or not it exists.
+    pub(crate) fn absolute(&self, path: &str) -> PathBuf {
+        self.base.as_ref().zip(self.disk).map_or(path.into(), |(base, disk)| join(base, path, disk))
     }
 
     pub(crate) fn is_file(&self, found: &Path) -> bool {

@@ -11,6 +11,7 @@ mod folder;
 mod kernel;
 mod mounts;
 mod networking;
+mod normal;
 mod overlay;
 mod project;
 mod record;
@@ -22,11 +23,14 @@ mod yaml;
 pub use build::{Build, Dockerfile};
 pub use document::{Problems, Reader};
 pub use folder::{Disk, Entry, Folder, read_text};
-pub use mounts::{FirstFiles, TrackedVolume, replaced_volume};
+pub use mounts::replaced_volume;
 pub use overlay::{Base, overlay};
 pub use project::{Project, is_project_name, name_of_folder};
 pub use record::{ANNOTATION, Record, export};
-pub use service::{IMAGE_COMPONENT, Origin, PullPolicy, Service, Update, sidecar_component};
+pub use service::{
+    FirstFiles, IMAGE_COMPONENT, Origin, PullPolicy, Service, TrackedVolume, Update,
+    sidecar_component,
+};
 pub use sidecars::{SIDECARS_ANNOTATION, add_sidecar_image};
 pub use syntax::{Environment, Variables};
 pub use yaml::{Mistake, field};

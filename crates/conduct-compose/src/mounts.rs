@@ -10,7 +10,7 @@ use conduct_model::{Digest, Volume};
 
 use crate::document::Reader;
 use crate::folder::{Entry, Folder};
-use crate::service::{Service, block};
+use crate::service::{FirstFiles, Service, TrackedVolume, block};
 use crate::syntax::bytes;
 use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, mapping, required, text};
 
@@ -59,7 +59,7 @@ const DATA_FILES: &[&str] = &[".db", ".log", ".sqlite", ".sqlite3", "acme.json"]
 const SOCKET_REMEDIES: &[(&[&str], &str)] = &[
     (
         &["acme-companion", "caddy-docker", "docker-gen", "nginx-proxy", "traefik"],
-        "remove this service; the ingress routes requests and gets certificates: x-conduct.routes",
+        "remove this service; the ingress routes requests by x-conduct.routes",
     ),
     (
         &["diun", "ouroboros", "watchtower", "wud"],
@@ -67,37 +67,10 @@ const SOCKET_REMEDIES: &[(&[&str], &str)] = &[
     ),
     (
         &["dockge", "dozzle", "portainer", "yacht"],
-        "remove this service; conduct console shows instances and their logs in a browser",
+        "remove this service; the console of each node shows instances and their logs in a browser",
     ),
     (&["autoheal"], "remove this service; unhealthy instances are replaced without it"),
 ];
-
-#[derive(Clone)]
-pub struct TrackedVolume {
-    /// It has to exist before `apply`.
-    pub is_external: bool,
-    pub first_files: Option<FirstFiles>,
-    /// The volume has no files. It keeps its services on the node that has this folder.
-    pub host_folder: Option<String>,
-    pub size_bytes: Option<u64>,
-    /// Whether the files say that replicas may use it together.
-    pub(crate) allows_replicas: bool,
-    pub(crate) place: Value,
-}
-
-/// What a new volume is filled with.
-#[derive(Clone)]
-pub struct FirstFiles {
-    /// As a path from the project.
-    pub source: String,
-    pub path: PathBuf,
-    pub left_out: BTreeSet<PathBuf>,
-}
-
-impl FirstFiles {
-    /// The name that a single file has in its volume.
-    pub const FILE_NAME: &str = "file";
-}
 
 /// If the volume `new` stands for files that `old` has: what the user can do to keep them.
 pub fn replaced_volume(new: &str, old: &str) -> Option<&'static str> {
@@ -175,6 +148,11 @@ impl<'d> Mounts<'d> {
         for mount in mounts_of(&service.name, self.document, &reader.folder) {
             let added = mount.and_then(|it| self.add(&it, service, reader));
             reader.problems.keep(added);
+        }
+        if let Some(place) =
+            service.definition.get("use_api_socket").filter(|it| it.as_bool().is_ok_and(|it| it))
+        {
+            reader.problems.add(*refuse_socket(place, &service.definition).0);
         }
     }
 
@@ -298,8 +276,7 @@ impl<'d> Mounts<'d> {
     ) -> Parsed<()> {
         let (place, source) = (&mount.place, path.display().to_string());
         if ["/docker.sock", "/podman.sock"].iter().any(|it| source.ends_with(it)) {
-            return Err(Mistake::unsupported(place, "the socket of Docker")
-                .help(socket_remedy(&service.definition)));
+            return Err(refuse_socket(place, &service.definition));
         }
         let is_tied = !is_system(path) && !service.is_global();
         let root = self.data.iter().find(|it| contains(it, path));
@@ -561,7 +538,7 @@ fn below(outer: &Path, inner: &Path) -> PathBuf {
 }
 
 /// Without `.`, and with `..` only at the beginning.
-fn normal(path: &str) -> PathBuf {
+pub(crate) fn normal(path: &str) -> PathBuf {
     let mut normal = PathBuf::new();
     for part in Path::new(path).components() {
         match part {
@@ -625,11 +602,9 @@ fn volume_keys(declared: &Value, reader: &mut Reader) -> Parsed<Value> {
     Ok(keys)
 }
 
-pub(crate) fn socket_remedy(service: &Value) -> &'static str {
+fn refuse_socket(place: &Value, service: &Value) -> Mistake {
+    const OTHERWISE: &str = "Docker does not run these containers; remove this, or let the program use the API of conduct";
     let image = text(service, "image").ok().flatten().unwrap_or_default();
     let found = SOCKET_REMEDIES.iter().find(|(names, _)| names.iter().any(|it| image.contains(it)));
-    found.map_or(
-        "Docker does not run these containers; remove the mount, or use the API of conduct",
-        |it| it.1,
-    )
+    Mistake::unsupported(place, "the socket of Docker").help(found.map_or(OTHERWISE, |it| it.1))
 }

@@ -33,7 +33,6 @@ impl Ports {
         of_ingress.chain(self.direct.iter().map(|it| (it.transport, it.published)))
     }
 
-    /// `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`, or a mapping.
     pub(crate) fn read(
         &mut self,
         port: &Value,
@@ -41,16 +40,13 @@ impl Ports {
         definition: &Value,
         problems: &mut Problems,
     ) -> Parsed<()> {
-        let (target, published, address, protocol) = if port.as_object().is_ok() {
-            let supported = ["host_ip", "mode", "protocol", "published", "target"];
-            problems.check_keys(port, &supported, &["app_protocol", "name"]);
-            let target = required(port, "target")?.as_str()?;
-            (target, text(port, "published")?, text(port, "host_ip")?, text(port, "protocol")?)
-        } else {
-            let (numbers, protocol) = port.as_str()?.split_once('/').unzip();
-            let mut parts = numbers.unwrap_or(port.as_str()?).rsplitn(3, ':');
-            (parts.next().unwrap_or_default(), parts.next(), parts.next(), protocol)
-        };
+        if port.as_object().is_ok() {
+            let supported =
+                ["app_protocol", "host_ip", "mode", "name", "protocol", "published", "target"];
+            problems.check_keys(port, &supported, &[]);
+        }
+        let [target, published, address, protocol] = split_port(port)?;
+        let target = target.ok_or_else(|| Mistake::at(port, "target is missing"))?;
         let transport = match protocol.map(str::to_ascii_lowercase).as_deref() {
             None | Some("tcp") => Transport::Tcp,
             Some("udp") => Transport::Udp,
@@ -127,6 +123,21 @@ impl Ports {
         let ports = Value::list(self.direct.iter().map(item));
         conf.set(&["networking", "ports"], derived(place, ports));
     }
+}
+
+/// The target, published port, address and protocol of `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`, or of a mapping.
+pub(crate) fn split_port(port: &Value) -> Parsed<[Option<&str>; 4]> {
+    if port.as_object().is_ok() {
+        return Ok([
+            text(port, "target")?,
+            text(port, "published")?,
+            text(port, "host_ip")?,
+            text(port, "protocol")?,
+        ]);
+    }
+    let (numbers, protocol) = port.as_str()?.split_once('/').unzip();
+    let mut parts = numbers.unwrap_or(port.as_str()?).rsplitn(3, ':');
+    Ok([parts.next(), parts.next(), parts.next(), protocol])
 }
 
 /// `None` if the port cannot be opened as it is meant.
@@ -258,9 +269,12 @@ fn read_declaration<'d>(
 ) -> Parsed<(&'d str, &'static str)> {
     problems.check_keys(
         network,
-        &["attachable", "driver", "external", "internal", "labels", "name"],
-        &["driver_opts", "enable_ipv4", "enable_ipv6", "ipam"],
+        &["attachable", "driver", "external", "internal", "ipam", "labels", "name"],
+        &["driver_opts", "enable_ipv4", "enable_ipv6"],
     );
+    if let Some(ipam) = field(network, "ipam").filter(|it| entries(Some(it)).next().is_some()) {
+        problems.warn(ipam, "ipam has no effect here");
+    }
     if let Some(driver) = text(network, "driver")?.filter(|it| !matches!(*it, "bridge" | "overlay"))
     {
         let place = required(network, "driver")?;

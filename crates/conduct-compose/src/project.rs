@@ -7,10 +7,13 @@ use conduct_hocon::Value;
 use conduct_model::{Networking, Transport};
 
 use crate::document::Reader;
-use crate::mounts::{Mounts, lenders, service_of_container};
+use crate::folder::Folder;
+use crate::mounts::{Mounts, lenders, normal, service_of_container};
+use crate::normal::{SECTIONS, normal_file};
 use crate::overlay::{Base, overlay};
 use crate::service::{Service, joined_service};
 use crate::sidecars::{find_hosts, move_into_hosts};
+use crate::syntax::Environment;
 use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, map_texts, text};
 
 const SERVICES_MAX: usize = 200;
@@ -23,7 +26,11 @@ pub struct Project {
     pub services: Vec<Service>,
     /// The names of the services of all profiles.
     pub declared: BTreeSet<String>,
+    /// The merged files, and the same as services are read from it.
+    written: Value,
     document: Value,
+    folder: Folder,
+    variables: Environment,
 }
 
 impl Project {
@@ -37,12 +44,13 @@ impl Project {
         (profiles, named): (&[String], &[String]),
         reader: &mut Reader,
     ) -> Parsed<Project> {
-        let mut document = reader.merge_files(files)?;
-        simplify_services(&mut document);
+        let written = reader.merge_files(files)?;
+        let document = simplified(&name, &written);
         let services = read_services(&name, &document, (profiles, named), reader);
         let services = reader.problems.keep(services).unwrap_or_default();
         let declared = entries(document.get("services")).map(|(name, _)| name.to_owned()).collect();
-        Ok(Project { name, services, declared, document })
+        let (folder, variables) = (reader.folder.clone(), reader.variables.values.clone());
+        Ok(Project { name, services, declared, written, document, folder, variables })
     }
 
     /// Leaves out the services that are not named, and that no named one depends on.
@@ -66,15 +74,29 @@ impl Project {
 
     /// One Compose file with the same meaning as all files together.
     pub fn merged_file(&self) -> Parsed<serde_json::Value> {
-        let mut file = Value::from(serde_json::json!({"name": self.name, "services": {}}));
-        for service in self.services.iter().flat_map(Service::parts) {
-            file.set(&["services", &service.name], service.definition.clone());
-        }
-        let is_shown =
-            |key: &str| !["name", "services", "version"].contains(&key) && !key.starts_with("x-");
-        for (key, value) in entries(Some(&self.document)).filter(|(key, _)| is_shown(key)) {
-            file.set(&[key], value.clone());
-        }
+        let services = self.services.iter().flat_map(Service::parts).map(|service| {
+            let written = self.written.get("services").and_then(|it| it.get(&service.name));
+            let mut written = written.cloned().unwrap_or_else(Value::object);
+            written.remove(&["env_file"]);
+            for key in ["depends_on", "environment"] {
+                for (name, value) in entries(service.definition.get(key)) {
+                    written.set(&[key, name], value.clone());
+                }
+            }
+            for (name, _) in
+                entries(service.definition.at("build.args")).filter(|it| it.1.is_null())
+            {
+                if let Some(value) = self.variables.get(name) {
+                    written.set(&["build", "args", name], value.as_str());
+                }
+            }
+            (service.name.as_str(), written)
+        });
+        let absolute = |path: &str| match path.starts_with('/') {
+            true => path.to_owned(),
+            false => normal(&self.folder.absolute(path).to_string_lossy()).display().to_string(),
+        };
+        let file = normal_file(&self.name, (&self.written, services.collect()), &absolute)?;
         Ok(map_texts(&file, &mut |text, _| Ok(text.replace('$', "$$")))?.to_json())
     }
 }
@@ -95,10 +117,19 @@ fn is_in_name(c: char) -> bool {
     matches!(c, 'a'..='z' | '0'..='9' | '-' | '_')
 }
 
-/// Removes empty texts, which variables without a value leave behind, and names services in place of
-/// their containers.
-fn simplify_services(document: &mut Value) {
-    let original = document.clone();
+/// Removes empty texts, which variables without a value leave behind, and the names that Docker gives by
+/// itself. Names services in place of their containers.
+fn simplified(project: &str, original: &Value) -> Value {
+    let mut document = original.clone();
+    for section in SECTIONS {
+        for (key, entry) in entries(original.get(section)) {
+            if entry.get("name") == Some(&format!("{project}_{key}").into())
+                && entry.get("external").is_none()
+            {
+                document.remove(&[section, key, "name"]);
+            }
+        }
+    }
     for (name, definition) in entries(original.get("services")) {
         for (key, value) in entries(Some(definition)) {
             if *value == "".into() && !matches!(key, "command" | "entrypoint") {
@@ -107,18 +138,19 @@ fn simplify_services(document: &mut Value) {
         }
         if let Some(mode) = definition.get("network_mode")
             && let Some(container) = mode.as_str().ok().and_then(|it| it.strip_prefix("container:"))
-            && let Some(host) = service_of_container(container, &original)
+            && let Some(host) = service_of_container(container, original)
         {
             document
                 .set(&["services", name, "network_mode"], derived(mode, format!("service:{host}")));
         }
-        for (lender, _, place) in lenders(definition, &original) {
+        for (lender, _, place) in lenders(definition, original) {
             if definition.get("depends_on").is_none_or(|it| it.get(lender).is_none()) {
                 document
                     .set(&["services", name, "depends_on", lender], derived(place, Value::null()));
             }
         }
     }
+    document
 }
 
 fn read_services(
@@ -163,8 +195,10 @@ fn read_services(
         let dependencies = reader.problems.keep(dependencies).unwrap_or_default();
         let dependencies = dependencies.into_iter().chain(joined_service(definition));
         let depends_on = dependencies.map(str::to_owned).collect();
-        let service = Service::read(name, definition, (document, &mounts), reader);
-        pending.extend(service.map(|it| Service { depends_on, ..it }));
+        if let Some(mut service) = Service::read(name, definition, document, reader) {
+            mounts.add_to(&mut service, reader);
+            pending.push(Service { depends_on, ..service });
+        }
     }
     pending.iter_mut().for_each(|it| it.is_job |= jobs.contains(it.name.as_str()));
     // This finds the circles inside an instance, which the move would hide.

@@ -13,7 +13,6 @@ use conduct_model::{Constraint, SECRET_BYTES_MAX};
 use crate::build::Build;
 use crate::document::{Reader, pairs};
 use crate::folder::Entry;
-use crate::mounts::{Mounts, TrackedVolume, socket_remedy};
 use crate::networking::{self, Ports};
 use crate::syntax::{Environment, bytes, millis, words};
 use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, mapping, required, text};
@@ -184,6 +183,33 @@ impl FromStr for PullPolicy {
     }
 }
 
+#[derive(Clone)]
+pub struct TrackedVolume {
+    /// It has to exist before `apply`.
+    pub is_external: bool,
+    pub first_files: Option<FirstFiles>,
+    /// The volume has no files. It keeps its services on the node that has this folder.
+    pub host_folder: Option<String>,
+    pub size_bytes: Option<u64>,
+    /// Whether the files say that replicas may use it together.
+    pub(crate) allows_replicas: bool,
+    pub(crate) place: Value,
+}
+
+/// What a new volume is filled with.
+#[derive(Clone)]
+pub struct FirstFiles {
+    /// As a path from the project.
+    pub source: String,
+    pub path: PathBuf,
+    pub left_out: BTreeSet<PathBuf>,
+}
+
+impl FirstFiles {
+    /// The name that a single file has in its volume.
+    pub const FILE_NAME: &str = "file";
+}
+
 pub struct Service {
     pub name: String,
     pub replicas: u32,
@@ -248,7 +274,7 @@ impl Service {
     pub(crate) fn read(
         name: &str,
         definition: &Value,
-        (document, mounts): (&Value, &Mounts<'_>),
+        document: &Value,
         reader: &mut Reader,
     ) -> Option<Service> {
         reader.problems.check_keys(definition, SUPPORTED, IGNORED);
@@ -286,7 +312,6 @@ impl Service {
                 reader.problems.keep(result);
             }
         }
-        mounts.add_to(&mut service, reader);
         service.ports.write(definition, &mut service.conf);
         let results = (&mut service.conf, &mut service.declarations);
         networking::read_networks((name, definition), document, results, &mut reader.problems);
@@ -406,10 +431,6 @@ impl Service {
             "post_start" | "pre_stop" => self.read_hook(key, value, reader)?,
             "pull_policy" => {
                 self.pull_policy = value.as_str()?.parse().map_err(|it| value.not(it))?
-            }
-            "use_api_socket" if value.as_bool()? => {
-                return Err(Mistake::unsupported(value, "the socket of Docker")
-                    .help(socket_remedy(&self.definition)));
             }
             "scale" => self.replicas = replicas(value)?,
             "platform" => self.platform = Some(value.clone()),
@@ -722,6 +743,9 @@ impl Service {
             reader,
         );
         let constraints = items(placement.get("constraints")).iter();
+        // All nodes run Linux.
+        let constraints = constraints
+            .filter(|it| it.to_line().replace([' ', '"'], "") != "node.platform.os==linux");
         self.constraints =
             constraints.filter_map(|it| reader.problems.keep(constraint(it))).collect();
         if let Some(preferences) = field(&placement, "preferences") {

@@ -79,7 +79,8 @@ proptest! {
         taken::<ComponentName>(&text, SYNTAX);
         taken::<EndpointName>(&text, SYNTAX);
         taken::<EnvName>(&text, SYNTAX);
-        taken::<MountPoint>(&text, SYNTAX);
+        // It reaches other programs only as a whole argument, and names of folders have these.
+        taken::<MountPoint>(&text, &SYNTAX.replace([' ', '(', ')', '[', ']'], ""));
         taken::<Role>(&text, SYNTAX);
         taken::<ServiceName>(&text, SYNTAX);
         taken::<SystemName>(&text, SYNTAX);

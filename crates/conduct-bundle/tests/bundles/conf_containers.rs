@@ -109,7 +109,7 @@ fn mistakes_in_containers_and_checks_are_named() {
         ("container.cap-add = [FLY]", "FLY"),
         ("container.working-dir = srv", "a path that begins with /"),
         ("container.ulimits.nofile { soft = 2, hard = 1 }", "above the hard limit"),
-        ("container.mounts./a { type = configuration, source = ../x }", "inside the configuration"),
+        ("container.mounts./a { type = configuration, source = ../x }", "inside its source"),
         ("container.mounts./a { type = secret, source = other }", "is not in secrets"),
         ("container.mounts./a { type = secret, source = rotating }", "on-change = restart"),
         ("container.mounts./a.type = nfs", "tmpfs, configuration, secret or host"),

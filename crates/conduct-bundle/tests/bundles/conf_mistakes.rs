@@ -128,7 +128,7 @@ fn each_mistake_has_its_own_message() {
             &component("volumes { a-b = /x, a_b = /y }"),
             "the volumes a-b and a_b have too similar names",
         ),
-        (&component("volumes.data {}, file-system-type = docker"), "path is missing"),
+        (&component("volumes.data {}, file-system-type = docker"), "the volume data needs a path"),
         (
             &component("volumes.data { shared = true, per-node = true }"),
             "shared cannot go with per-node",

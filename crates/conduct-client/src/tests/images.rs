@@ -90,7 +90,7 @@ fn an_image_is_fetched_once_with_a_token_and_is_there_offline() {
     let counter = ByteCounter::default();
     let pulled = run(pull.run(&wanted("amd64"), &counter)).expect("fetched");
     assert_eq!(pulled.digest, Digest::of(image.manifest.as_bytes()));
-    assert_eq!(counter.bytes(), (CONFIG.len() + LAYER.len()) as u64);
+    assert_eq!(counter.bytes(), LAYER.len() as u64);
     assert_eq!(tokens.seen()[0].headers["authorization"], "Basic bWU6c2VjcmV0");
     let asked = fake.seen();
     assert_eq!(asked.len(), 5, "a layer that is there twice comes once: {asked:?}");

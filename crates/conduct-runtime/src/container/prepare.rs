@@ -7,7 +7,7 @@ use conduct_bundle::archive::LAYERS_NAME;
 use conduct_bundle::conf::{capabilities, extra_privilege};
 use conduct_image::unpack::{IdRange, Stack, find_account, find_group};
 use conduct_image::{Files, Layer, Layout, Platform};
-use conduct_model::{Annotation, ComponentName, Container, FileSystemType, Mount};
+use conduct_model::{Annotation, Capability, ComponentName, Container, FileSystemType, Mount};
 use conduct_node::runtime::StartInstance;
 
 use crate::cgroup::Cgroups;
@@ -248,7 +248,11 @@ pub(crate) fn plan_container(
         component: name.to_string(),
         why: why.to_string(),
     };
-    let capabilities = capabilities(container);
+    let mut capabilities = capabilities(container);
+    if root.has_node_users {
+        let held = held_capabilities().map_err(refused)?;
+        capabilities.retain(|it| held.contains(it));
+    }
     let mut devices = Devices::find(&container.devices).map_err(refused)?;
     if container.privileged && root.has_node_users {
         devices.add("/dev", "/dev", "rwm").map_err(refused)?;
@@ -318,4 +322,16 @@ pub(crate) fn plan_container(
 fn program(name: &Path) -> Result<PathBuf, RuntimeError> {
     let missing = || RuntimeError::file("find", name)(std::io::ErrorKind::NotFound.into());
     find_program(name).ok_or_else(missing)
+}
+
+/// Outside of a user namespace, a container can have only those of the daemon.
+fn held_capabilities() -> std::io::Result<Vec<&'static str>> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let bits = status
+        .lines()
+        .find_map(|it| u64::from_str_radix(it.strip_prefix("CapBnd:")?.trim(), 16).ok());
+    let bits = bits.ok_or_else(|| std::io::Error::other("the kernel names no capabilities"))?;
+    // After `ALL`, the words have the order of the kernel.
+    let all = Capability::WORDS[1..].iter().zip(0..);
+    Ok(all.filter(|(_, bit)| bits >> bit & 1 == 1).map(|(name, _)| *name).collect())
 }

@@ -212,7 +212,7 @@ async fn an_image_is_unpacked_only_once() {
         host.ended(instance).await;
     }
     let unpacked = std::fs::read_dir(host.folder.path().join("images")).unwrap();
-    assert_eq!(unpacked.count(), 1);
+    assert_eq!(unpacked.filter(|it| it.as_ref().unwrap().path().is_dir()).count(), 1);
 }
 
 #[tokio::test]
@@ -502,7 +502,7 @@ async fn an_empty_volume_gets_the_declared_owner_and_mode_and_one_with_data_keep
 }
 
 #[tokio::test]
-async fn a_container_mounts_its_configuration_and_only_the_host_paths_that_the_operator_shares() {
+async fn a_container_mounts_its_configuration_and_any_path_of_the_node_but_its_state() {
     if !have_containers() {
         return;
     }
@@ -510,10 +510,8 @@ async fn a_container_mounts_its_configuration_and_only_the_host_paths_that_the_o
     let (file, link) = (shared.path().join("file"), shared.path().join("link"));
     std::fs::write(&file, "of the host\n").unwrap();
     std::fs::set_permissions(&file, PermissionsExt::from_mode(0o666)).unwrap();
-    symlink("/var", &link).unwrap();
-    let mut setup = Setup::default();
-    setup.isolation.read_only_paths.push(shared.path().to_owned());
-    let mut host = Host::with(setup).await;
+    let mut host = Host::new().await;
+    symlink(host.folder.path(), &link).unwrap();
     let script = "exec 2> /dev/null; cat /etc/one /all/one /memory/host
         for file in /etc/one /all/one /memory/host /memory/new; do touch $file && echo $file; done";
     let with = |host: &Host, mount: String| {
@@ -534,29 +532,28 @@ async fn a_container_mounts_its_configuration_and_only_the_host_paths_that_the_o
         host.run(with(&host, format!("source = {file:?}, read-only = true"))).await,
         ["one", "one", "of the host", "/all/one", "/memory/new"]
     );
-    for mount in [format!("source = {file:?}"), format!("source = {link:?}, read-only = true")] {
-        let why = host.start_error(with(&host, mount)).await;
-        assert!(why.contains("the node does not share"), "{why}");
+    for path in [host.folder.path().join("new"), link] {
+        let why =
+            host.start_error(with(&host, format!("source = {path:?}, read-only = true"))).await;
+        assert!(why.contains("is in the state folder"), "{why}");
     }
     host.wait_until_nothing_is_left().await;
 }
 
 #[tokio::test]
-async fn only_the_operator_can_let_a_container_mount_file_systems() {
+async fn a_container_of_an_administrator_can_mount_file_systems() {
     if !have_containers() {
         return;
     }
-    let mut setup = Setup::default();
-    setup.isolation.exempt.push("trusted".to_owned());
-    let mut host = Host::with(setup).await;
+    let mut host = Host::new().await;
     for setting in ["privileged = true", "cap-add = [SYS_ADMIN]"] {
-        let [other, trusted] = ["other", "trusted"].map(|name| {
-            let more = format!("name = {name}, components.web.container.{setting}");
-            image(&host, "unshare -m mount -t tmpfs x /tmp", &more)
-        });
-        let why = host.start_error(other).await;
-        assert!(why.contains("conduct.isolation.exempt"), "{why}");
-        host.run(trusted).await;
+        let more = format!("components.web.container.{setting}");
+        let bundle = image(&host, "unshare -m mount -t tmpfs x /tmp", &more);
+        host.setup.admission = |it| it.is_trusted = false;
+        let why = host.start_error(bundle).await;
+        assert!(why.contains("privileged") || why.contains("SYS_ADMIN"), "{why}");
+        host.setup.admission = |_| {};
+        host.run(bundle).await;
     }
 }
 
