@@ -12,6 +12,7 @@ mod api;
 mod bundles;
 mod containers;
 mod core;
+mod images;
 mod ingress;
 mod monitoring;
 mod networks;
@@ -35,6 +36,8 @@ const FIGURES: &[Figure] = &[
     Figure { name: "parallel", measure: parallel },
     Figure { name: "many", measure: many },
     Figure { name: "container", measure: containers::start },
+    Figure { name: "line", measure: images::changed_line },
+    Figure { name: "image", measure: images::first_start },
     Figure { name: "ingress", measure: ingress::ingress },
     Figure { name: "address", measure: networks::service_address },
     Figure { name: "uplink", measure: networks::uplinks },

@@ -240,7 +240,7 @@ def nats(layer):
 def python(layer):
     # Threads load libgcc when they end, so no file links to it.
     layer.take("/usr/bin/python3*", "/usr/lib/python3*", "/usr/bin/flask", "/usr/lib/*/libgcc_s.*")
-    layer.take("/usr/share/zoneinfo/UTC")
+    layer.take("/usr/share/zoneinfo/UTC", "/usr/share/zoneinfo/*.*")
     layer.link("/usr/bin/python", "python3")
     # Compiles these modules once, so that containers start faster.
     run_loader(layer.root, "/usr/bin/python3", "-c", "import flask, http.server, psycopg2, redis")

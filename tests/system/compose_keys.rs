@@ -15,7 +15,6 @@ include: [parts/more.yaml]
 services:
   writer:
     <<: *idle
-    user: '70'
     volumes: [./data:/data, './notes.db:/notes.db', '~/cache:/cache', named:/named, /lent, './conf:/conf:ro']
   reader:
     <<: *idle
@@ -110,7 +109,10 @@ fn data(conduct: Conduct<'_>, write: &dyn Fn(&str, &str) -> std::path::PathBuf, 
         sh("reader", "cat /inner/rows; touch /part/y; ls /named/x /named/a/b/y").ok(),
         "old\nnew\n/named/a/b/y\n/named/x\n"
     );
-    assert_eq!(sh("borrower", "ls /lent").ok(), "x\n");
+    assert_eq!(
+        sh("borrower", "ls /lent; stat -c %u /notes.db /data/inner/rows").ok(),
+        "x\n70\n70\n"
+    );
     for (service, line) in
         [("reader", "touch /named/y"), ("reader", "touch /inner/y"), ("borrower", "touch /lent/y")]
     {

@@ -245,6 +245,7 @@ async fn create(
         match error.kind() {
             io::ErrorKind::PermissionDenied => failure
                 .hint("Files that a container has written often need root: sudo -E conduct apply"),
+            io::ErrorKind::InvalidFilename => failure.hint("Rename it, and apply again."),
             _ => failure.hint("Stop the program that writes there, and apply again."),
         }
     })?;
@@ -286,6 +287,12 @@ fn pack(first: &FirstFiles, out: &mut dyn io::Write) -> io::Result<()> {
     while let Some((path, name)) = waiting.pop() {
         let at =
             |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", name.display()));
+        if name.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b".wh.")) {
+            return Err(at(io::Error::new(
+                io::ErrorKind::InvalidFilename,
+                "this name means a deleted file",
+            )));
+        }
         let before = path.symlink_metadata().map_err(at)?;
         if before.is_dir() || before.is_file() || before.is_symlink() {
             tar.append_path_with_name(&path, &name).map_err(at)?;

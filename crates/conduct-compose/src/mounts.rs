@@ -543,7 +543,10 @@ pub(crate) fn normal(path: &str) -> PathBuf {
     for part in Path::new(path).components() {
         match part {
             Component::CurDir => {}
-            Component::ParentDir if normal.file_name().is_some() || normal.has_root() => {
+            Component::ParentDir
+                if normal.has_root()
+                    || normal.file_name().is_some() && normal != Path::new("~") =>
+            {
                 _ = normal.pop()
             }
             part => normal.push(part),

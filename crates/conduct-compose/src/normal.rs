@@ -71,6 +71,15 @@ fn normal_service(mut service: Value, absolute: &dyn Fn(&str) -> String) -> Pars
         change(own, key, words)?;
         set_default(own, key, Value::null());
     }
+    if own.get("platform") == Some(&"".into()) {
+        own.remove(&["platform"]);
+    }
+    for link in items(own.clone().get("links")) {
+        let name = link.as_str()?.split(':').next().unwrap_or_default();
+        if own.get("depends_on").and_then(|it| it.get(name)).is_none() {
+            own.set(&["depends_on", name, "restart"], true);
+        }
+    }
     if field(own, "network_mode").is_none() {
         set_default(own, "networks", Object::from_iter([("default", Value::null())]));
     }

@@ -78,10 +78,8 @@ impl Project {
             let written = self.written.get("services").and_then(|it| it.get(&service.name));
             let mut written = written.cloned().unwrap_or_else(Value::object);
             written.remove(&["env_file"]);
-            for key in ["depends_on", "environment"] {
-                for (name, value) in entries(service.definition.get(key)) {
-                    written.set(&[key, name], value.clone());
-                }
+            for (name, value) in entries(service.definition.get("environment")) {
+                written.set(&["environment", name], value.clone());
             }
             for (name, _) in
                 entries(service.definition.at("build.args")).filter(|it| it.1.is_null())

@@ -21,10 +21,12 @@ declare namespace Api {
   type BundleConfig = { "endpoints": Record<string, BundleEndpoint>; "ports": Array<BundlePort> };
   type BundleEndpoint = { "acls": Array<Acl> | null; "bindProtocol": string; "serviceName": string | null };
   type BundlePort = { "protocol": string; "published": number; "scope": string };
+  type ClusterImages = { "platforms": Array<string>; "pushed": Array<string> };
   type ClusterSummary = { "alerts": Array<Alert>; "ingressPort": number | null; "node": string; "quarantine": string | null };
   type ComposeChange = { "action": string; "details": Array<string>; "kind": string; "name": string };
   type ComposeRequest = { "composeFiles": Array<string>; "dryRun": boolean; "files": Record<string, string>; "project": string };
   type ComposeResult = { "changes": Array<ComposeChange>; "hasSucceeded": boolean; "messages": Array<ProgramMessage> };
+  type DiskReport = { "nodes": Array<NodeDisk>; "services": Array<ServiceImages> };
   type Done = { "requestId": string };
   type EventLine = { "bundleId": string | null; "description": string; "event": string; "host": string; "id": string; "instance": string | null; "node": string; "requestId": string | null; "timestamp": Timestamp };
   type Execution = { "address": string | null; "endpoints": Record<string, ExecutionPorts>; "host": string; "instance": string; "isActive": boolean; "isStarted": boolean; "node": string; "pid": number | null; "startTime": Timestamp | null; "state": string };
@@ -33,6 +35,9 @@ declare namespace Api {
   type Forwarding = { "dropped": number; "pendingBytes": number; "problem": string | null; "sent": number };
   type HttpAcl = { "requests": Array<HttpRequest> };
   type HttpRequest = { "host": string | null; "method": string | null; "path": string | null; "pathBeg": string | null; "pathRegex": string | null; "rewrite": string | null };
+  type ImagePart = "named" | { "manifest": string } | { "blob": string };
+  type ImagePartRequest = { "part": ImagePart; "source": ImageSource };
+  type ImageSource = { "image": string; "login": RegistryLogin | null };
   type Installation = { "bundleFile": string; "configurationFile": string | null; "uniqueAddress": UniqueAddress };
   type InstanceFailure = { "exitStatus": number | null; "reason": string };
   type InstanceUsage = { "instance": string; "usage": Usage };
@@ -46,6 +51,8 @@ declare namespace Api {
   type KeyedNode = { "duty": JoinDuty; "host": string; "isAwaited": boolean; "isDown": boolean; "key": string };
   type Knowledge = { "bundles": number; "hasQuorum": boolean; "instances": number; "secrets": number; "votersEpoch": number };
   type LateChange = { "change": string; "hosts": Array<string>; "mayLackOlder": boolean; "outcome": string; "recoveredAt": Timestamp; "requestedAt": Timestamp };
+  type LayersProgress = { "doneBytes": number; "missing": Array<string> | null; "problem": string | null; "totalBytes": number };
+  type LayersRequest = { "layers": Array<Record<string, unknown>>; "source": ImageSource | null };
   type LoadForm = { "bundle": string; "bundleConf": string; "bundleConfOverlay": string | null; "configuration": string | null };
   type LogContent = "logs" | "events" | "daemon" | "traces";
   type LogLine = { "host": string; "instance": string; "message": string; "sequence": number; "stream": LogStream; "timestamp": Timestamp };
@@ -65,7 +72,9 @@ declare namespace Api {
   type NetworkLink = { "endpoint": string; "from": string; "mtuBytes": number | null; "problem": string | null; "roundTripMicros": number | null; "to": string; "via": string | null };
   type NewJoinToken = { "expiresAt": Timestamp; "id": string; "token": string };
   type NewToken = { "expiresAt": Timestamp; "login": string };
+  type NodeDisk = { "archiveBytes": number; "freeBytes": number; "host": string; "instanceBytes": number; "sizeBytes": number; "snapshotBytes": number; "spareBytes": number; "unpackedBytes": number; "volumeBytes": number };
   type NodeLoss = { "host": string; "interrupted": Array<string>; "keepsQuorum": boolean; "node": string; "stopped": Array<string>; "volumes": Array<VolumeLoss> };
+  type NodePaths = { "host": string; "present": Array<string> };
   type NodeSummary = { "capacity": AgentResources; "free": AgentResources; "host": string; "isCore": boolean; "isDraining": boolean; "isVoter": boolean; "key": string; "roles": Array<string>; "runsInstances": boolean; "verdict": string; "version": string };
   type NodeUsage = { "cpus": number; "diskBytes": number; "diskFreeBytes": number; "host": string; "instances": Array<InstanceUsage>; "machine": Usage | null; "uptimeMs": number; "volumes": Array<VolumeUsage> };
   type NodeVersion = { "architecture": string; "host": string; "id": string; "isCore": boolean; "lastUpgrade": Upgrade | null; "previous": Program | null; "problem": string | null; "running": Program };
@@ -102,7 +111,7 @@ declare namespace Api {
   type RotationPhase = "requested" | "distributing" | "switching" | "encrypting" | "done";
   type Routes = { "clashes": Array<string>; "endpoints": Array<ExposedEndpoint>; "routing": string };
   type SavedAuthority = { "certificatePem": string; "keyPem": string };
-  type SavedBundle = { "affinity": string | null; "claim": number | null; "id": string; "isJob": boolean; "isScoped": boolean; "isUntrusted": boolean; "name": string; "scale": number | null; "secrets": Array<string>; "volumes": Array<string> };
+  type SavedBundle = { "affinity": string | null; "claim": number | null; "id": string; "isJob": boolean; "isScoped": boolean; "isUntrusted": boolean; "layers": Array<Record<string, unknown>>; "name": string; "scale": number | null; "secrets": Array<string>; "volumes": Array<string> };
   type SavedObject = { "kind": string; "name": string; "value": string };
   type SavedSecret = { "changedAt": Timestamp; "changedBy": string; "name": string; "value": string };
   type SavedSecrets = { "authority": SavedAuthority | null; "secrets": Array<SavedSecret> };
@@ -119,6 +128,7 @@ declare namespace Api {
   type ServiceAction = "create" | "replace" | "scale" | "retry" | "keep";
   type ServiceApply = { "bundle": string; "changes": Array<string>; "image": string | null; "isJob": boolean; "minReadyMs": number; "monitorMs": number | null; "parallelism": number | null; "replicas": number; "stopsFirst": boolean };
   type ServiceHost = { "authorization": string | null; "hostName": string | null; "ipv4Host": string | null; "ipv6Host": string | null; "path": string | null; "port": number; "protocol": string; "userInfo": string | null };
+  type ServiceImages = { "bytes": number; "name": string; "ownBytes": number; "releases": number };
   type ServiceLogLine = { "line": LogLine; "service": string };
   type ServiceProgress = "waiting" | "starting" | "replacing" | "done";
   type Share = { "isSticky": boolean; "numbers": Array<number> | null };
@@ -143,6 +153,7 @@ declare namespace Api {
   type Trigger = { "changedAt": Timestamp | null; "hasFailed": boolean; "id": string; "image": string; "message": string; "options": Array<string>; "pollMs": number | null };
   type TriggerRequest = { "image": string; "login": RegistryLogin | null; "options": Array<string>; "pollMs": number | null };
   type UniqueAddress = { "address": string; "uid": number };
+  type Unpacking = { "busy": Array<string>; "failures": Array<string> };
   type Unreachable = { "node": UniqueAddress; "observedBy": Array<UniqueAddress> };
   type Upgrade = { "from": Program; "number": number; "reason": string; "settings": Array<string>; "state": UpgradeState; "to": Program };
   type UpgradeFile = { "bytes": number; "checksums": string | null; "digest": string; "signature": string | null };
@@ -152,9 +163,10 @@ declare namespace Api {
   type Usage = { "cpuMs": number; "memoryBytes": number; "memoryLimitBytes": number | null; "networkBytes": number | null };
   type UsagePoint = { "cpuMillis": number; "errors": number; "memoryBytes": number; "requests": number; "time": Timestamp };
   type Variable = { "component": string | null; "name": string; "secret": string | null; "value": string | null };
+  type Vec = Array<string>;
   type Volume = { "copy": VolumeLocation | null; "failure": string | null; "id": string; "isSwitching": boolean; "isUnprotected": boolean; "nextCopy": VolumeLocation | null; "otherCopies": Array<VolumeLocation>; "possibleLoss": string | null; "sizeBytes": number | null; "snapshotAt": Timestamp | null; "state": string; "users": Array<VolumeUser> };
   type VolumeAction = "create" | "move" | "restore" | "remove" | "abandon" | "cancel" | "awaitRestore";
-  type VolumeChange = { "action": VolumeAction; "copy": string | null; "node": string | null; "sizeBytes": number | null; "snapshot": string | null };
+  type VolumeChange = { "action": VolumeAction; "copy": string | null; "files": string | null; "node": string | null; "sizeBytes": number | null; "snapshot": string | null };
   type VolumeLocation = { "epoch": string; "host": string; "node": string };
   type VolumeLoss = { "id": string; "snapshotAt": Timestamp | null };
   type VolumeUsage = { "epoch": string; "usedBytes": number; "volume": string };

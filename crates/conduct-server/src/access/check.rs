@@ -416,7 +416,8 @@ fn read_token(headers: &HeaderMap) -> Option<String> {
     }
     let pair = String::from_utf8(BASE64_STANDARD.decode(value).ok()?).ok()?;
     let (_, password) = pair.split_once(':')?;
-    Some(password.to_owned())
+    // People paste their whole login, which ends in the fingerprint of the cluster.
+    password.split('@').next().map(str::to_owned)
 }
 
 /// Nodes outside the quorum that stored a token learn of it with the next rounds of gossip.

@@ -1,0 +1,113 @@
+//! The daily loop with a large image, and its first start beside Docker.
+
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use conduct_tests::images::{self, Registry};
+use conduct_tests::tools::have;
+use conduct_tests::{Cluster, figures, run};
+
+use crate::{MEBIBYTE, report};
+
+const SERVICE: &str = "command: sleep 9999, stop_signal: KILL";
+
+fn timed(command: &mut Command) -> Duration {
+    let started_at = Instant::now();
+    run(command).ok();
+    started_at.elapsed()
+}
+
+fn stored_bytes(cluster: &Cluster) -> u64 {
+    let mut du = Command::new("du");
+    du.args(["-scb", "archives", "images"]).current_dir(cluster[2].folder());
+    let total = run(&mut du).ok().lines().last().and_then(|it| it.split('\t').next()?.parse().ok());
+    total.expect("a total")
+}
+
+/// Three nodes, and an image of 500 MB. The time of the builder alone is taken off.
+pub(crate) fn changed_line() {
+    if !images::available() || !have("buildah", "buildah") {
+        return;
+    }
+    let cluster = Cluster::start(3);
+    let (folder, base) = (cluster.folder().join("app"), cluster.folder().join("base"));
+    images::with_layers(&base, &[("large", 500_000_000)]);
+    fs::create_dir(&folder).expect("a folder");
+    let write = |name: &str, text: &str| fs::write(folder.join(name), text).expect("a file");
+    write("compose.yaml", &format!("services: {{app: {{build: ., {SERVICE}}}}}"));
+    let storage = cluster.folder().join("builder");
+    write(
+        "../storage.conf",
+        &format!("[storage]\ndriver = 'overlay'\ngraphroot = {storage:?}\nrunroot = {storage:?}\n"),
+    );
+    let in_folder = |mut command: Command| {
+        command.current_dir(&folder).env("CONTAINERS_STORAGE_CONF", folder.join("../storage.conf"));
+        command
+    };
+    let buildah = |words: &[&str]| {
+        let mut command = in_folder(Command::new("buildah"));
+        command.args(words);
+        command
+    };
+    let id = run(&mut buildah(&["pull", "-q", "oci:../base:latest"])).ok().trim().to_owned();
+    write("Dockerfile", &format!("FROM {id}\nCOPY line /\n"));
+    let apply = |line: &str| {
+        write("line", line);
+        let build = || timed(&mut buildah(&["build", "--layers", "--format=docker", "."]));
+        let (_, from_cache) = (build(), build());
+        timed(&mut in_folder(cluster[0].conduct(&["apply", "--builder=buildah"])))
+            .saturating_sub(from_cache)
+    };
+    apply("one");
+    let before = stored_bytes(&cluster);
+    report("apply of a changed line, 500 MB image", &format!("{:.1?}", apply("two")), "3 s");
+    report(
+        "more on a node's disk after it",
+        &format!("{} kB", (stored_bytes(&cluster) - before) / 1000),
+        "1 MB",
+    );
+    report("apply without changes", &format!("{:.0?}", apply("two")), "300 ms");
+}
+
+/// Four layers of random bytes, from a registry on this machine. `CONDUCT_IMAGE_GIB` sets their sum.
+pub(crate) fn first_start() {
+    if !images::available() || !have("skopeo", "skopeo") {
+        return;
+    }
+    let gibibytes: u64 =
+        std::env::var("CONDUCT_IMAGE_GIB").map_or(1, |it| it.parse().expect("a number"));
+    let (cluster, registry) = (Cluster::start(3), Registry::open());
+    let (layout, image) =
+        (cluster.folder().join("layout"), format!("{}/large", registry.address()));
+    images::with_layers(&layout, &["a", "b", "c", "d"].map(|it| (it, gibibytes << 28)));
+    images::push(&layout, &image, None).ok();
+    fs::remove_dir_all(layout).expect("it is removed");
+    run(&mut Command::new("sync")).ok();
+
+    let file = cluster.folder().join("compose.yaml");
+    fs::write(&file, format!("services: {{app: {{image: '{image}', scale: 3, {SERVICE}}}}}"))
+        .expect("a file");
+    let peaks =
+        || cluster.nodes().iter().map(|it| figures::peak_bytes(it.pid())).max().unwrap_or(0);
+    let before = peaks();
+    let ours = timed(cluster[0].conduct(&["apply", "--project=large", "-f"]).arg(file));
+    let name = format!("first start of {gibibytes} GiB on three nodes");
+    report(&name, &format!("{ours:.1?}, {:.1?} a node", ours / 3), "1.2 times Docker, a node");
+    report(
+        "more memory of a daemon",
+        &format!("{:.0} MiB", (peaks() - before) as f64 / MEBIBYTE),
+        "50 MiB",
+    );
+
+    let docker = |words: &[&str]| {
+        let mut command = Command::new("docker");
+        command.args(words);
+        command
+    };
+    if docker(&["version"]).output().is_ok_and(|it| it.status.success()) {
+        let theirs = timed(&mut docker(&["run", "--rm", "--network=none", &image, "true"]));
+        run(&mut docker(&["rmi", &image])).ok();
+        report("docker pull and run on one", &format!("{theirs:.1?}"), "");
+    }
+}
