@@ -71,6 +71,7 @@ fn folders_devices_namespaces_and_hooks_work_as_under_docker() {
                 &|words| conduct("data", words),
                 &|name, text| write(&format!("data/{name}"), text),
                 of_node.path(),
+                &cluster,
             )
         });
         write("kernel/compose.yaml", &format!("{BASE}{KERNEL}"));
@@ -84,7 +85,12 @@ fn shell(conduct: Conduct<'_>, service: &str, line: &str) -> Ran {
     conduct(&["exec", "-T", service, "--", "sh", "-ec", line])
 }
 
-fn data(conduct: Conduct<'_>, write: &dyn Fn(&str, &str) -> std::path::PathBuf, of_node: &Path) {
+fn data(
+    conduct: Conduct<'_>,
+    write: &dyn Fn(&str, &str) -> std::path::PathBuf,
+    of_node: &Path,
+    cluster: &Cluster,
+) {
     let sh = |service, line| shell(conduct, service, line);
     write("compose.yaml", &format!("{BASE}{DATA}"));
     let included = "included: {image: busybox, command: sleep 9999, stop_signal: KILL, volumes: ['./$NAME:/file:ro']}";
@@ -119,14 +125,15 @@ fn data(conduct: Conduct<'_>, write: &dyn Fn(&str, &str) -> std::path::PathBuf, 
         sh(service, line).failed(1, "Read-only");
     }
     sh("private", "touch /own/x").ok();
-    let listed: serde_json::Value =
-        serde_json::from_str(conduct(&["info", "data-private", "-o", "json"]).ok()).unwrap();
-    let pids =
-        listed["executions"].as_array().unwrap().iter().map(|it| it["pid"].as_u64().unwrap());
-    assert_eq!(
-        pids.filter(|pid| Path::new(&format!("/proc/{pid}/root/own/x")).exists()).count(),
-        1
-    );
+    let bundles = cluster[0].json("/v2/bundles").unwrap();
+    let bundle = bundles
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|it| it["attributes"]["bundleName"] == "data-private");
+    let instances = cluster[0].instances(bundle.unwrap()["bundleId"].as_str().unwrap()).unwrap();
+    let has_file = |pid| Path::new(&format!("/proc/{pid}/root/own/x")).exists();
+    assert_eq!((instances.len(), instances.iter().filter(|it| has_file(it.pid)).count()), (3, 1));
 
     sh("keeper", "echo kept > /kept/file").ok();
     assert_eq!(of_node.join("new/folder/file").metadata().unwrap().uid(), 0);

@@ -201,7 +201,6 @@ fn a_team_pushes_to_a_node_with_its_token_and_cannot_probe_the_layers_of_another
     images::with_layers(&layout, &[("large", LARGE_BYTES)]);
     let image = format!("{control}/shop/app:1");
     assert_ne!(images::push(&layout, &image, None).code, 0);
-    assert_ne!(images::push(&layout, &image, Some(&format!("token:{bank}"))).code, 0);
     images::push(&layout, &image, Some(&format!("token:{shop}"))).ok();
     cluster[0].log_in(&shop);
     run(&mut apply(&cluster[0], "shop", &image, 1)).ok();
@@ -214,4 +213,5 @@ fn a_team_pushes_to_a_node_with_its_token_and_cannot_probe_the_layers_of_another
         assert_eq!(http::request(control, "GET", &path, &[], b"").unwrap().status, 401);
     }
     assert_ne!(run(&mut apply(&cluster[0], "bank", &image, 1)).code, 0);
+    images::push(&layout, &image, Some(&format!("token:{bank}"))).failed(1, "the project shop");
 }

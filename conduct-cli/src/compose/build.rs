@@ -170,6 +170,7 @@ impl<'a> Workshop<'a> {
             build
                 .args(["build", "--tag", &tag])
                 .args(&wanted.options)
+                .envs(&wanted.variables)
                 .arg("--file")
                 .arg(&dockerfile);
             build.args((!is_usual).then(|| format!("--platform={platform}")));

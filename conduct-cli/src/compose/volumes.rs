@@ -101,17 +101,17 @@ pub(super) async fn check_volumes(
     Err(hints.iter().map(|it| plain(it)).fold(failure, Failure::hint).into())
 }
 
-/// Nothing, for a caller who could not load such services anyway.
+/// With the hosts that have not answered. Nothing, for a caller who could not load such services anyway.
 async fn find_paths(
     services: &[&Service],
     session: &mut Session<'_>,
-) -> Result<Vec<NodePaths>, Error> {
+) -> Result<(Vec<NodePaths>, Option<String>), Error> {
     let wanted = services.iter().flat_map(|it| it.node_paths.keys().map(String::as_str));
     let (client, wanted) = (session.client()?, Vec::from_iter(wanted.collect::<BTreeSet<_>>()));
     match wanted.is_empty() {
-        true => Ok(Vec::new()),
+        true => Ok(Default::default()),
         false => match retry(|| client.find_on_nodes(&wanted)).await {
-            Err(error) if error.status() == Some(403) => Ok(Vec::new()),
+            Err(error) if error.status() == Some(403) => Ok(Default::default()),
             found => Ok(found?),
         },
     }
@@ -130,7 +130,7 @@ pub(super) async fn keep_near_paths(
     project: &mut Project,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
-    let nodes = find_paths(&Vec::from_iter(&project.services), session).await?;
+    let (nodes, silent) = find_paths(&Vec::from_iter(&project.services), session).await?;
     for service in project.services.iter_mut().filter(|it| it.replicas > 0 && !nodes.is_empty()) {
         let is_nowhere = |path: &String| nodes.iter().all(|it| !it.present.contains(path));
         if let Some((device, _)) =
@@ -150,10 +150,23 @@ pub(super) async fn keep_near_paths(
         }
         if service.volumes.is_empty() && !service.is_global() && service.constraints.is_empty() {
             let best = best_nodes(&[service], &nodes);
-            let others = nodes.iter().filter(|it| !best.contains(&it.host.as_str()));
-            service
-                .constraints
-                .extend(others.filter_map(|it| format!("node.ip != {}", it.host).parse().ok()));
+            let mut others: BTreeSet<&str> =
+                nodes.iter().map(|it| it.host.as_str()).filter(|it| !best.contains(it)).collect();
+            match (&silent, service.node_paths.keys().find(|it| is_nowhere(it))) {
+                (Some(hosts), Some(path)) => {
+                    session.output.warning(plain(&format!(
+                        "{} may get an empty {path}: no answer from {hosts}",
+                        service.name
+                    )));
+                }
+                (Some(hosts), None) if !others.is_empty() => others.extend(hosts.split(',')),
+                _ => {}
+            }
+            let rules = match best[..] {
+                [only] if !others.is_empty() => vec![format!("node.ip == {only}")],
+                _ => others.iter().map(|it| format!("node.ip != {it}")).collect(),
+            };
+            service.constraints.extend(rules.iter().filter_map(|it| it.parse().ok()));
             if !service.constraints.is_empty() {
                 let (name, best) = (&service.name, best.join(", "));
                 session.output.note(plain(&format!(
@@ -199,8 +212,23 @@ pub(crate) async fn create_volumes(
         let mut names = group.iter().flat_map(|it| it.volumes.keys());
         let mut node = names.find_map(|it| present.host(it)).map(str::to_owned);
         if node.is_none() {
-            let (mut agents, mut nodes) =
+            let (mut agents, (mut nodes, silent)) =
                 (retry(|| client.agents()).await?, find_paths(&group, session).await?);
+            let mut folders = group
+                .iter()
+                .flat_map(|it| it.volumes.values())
+                .filter_map(|it| it.host_folder.as_ref());
+            if let Some(hosts) = silent.filter(|_| nodes.iter().all(|it| it.present.is_empty()))
+                && group.iter().all(|it| it.constraints.is_empty())
+                && let Some(folder) = folders.next()
+            {
+                let message = format!("{folder} may be on a node that does not answer: {hosts}");
+                let hint = format!(
+                    "Apply again when it is back, or choose a node for {} with a constraint.",
+                    service.name
+                );
+                return Err(Failure::new(Exit::Refused, plain(&message)).hint(plain(&hint)).into());
+            }
             let all = agents.len();
             agents.retain(|agent| group.iter().all(|it| allows(it, agent)));
             nodes.retain(|node| agents.iter().any(|it| it.host() == node.host));

@@ -87,6 +87,8 @@ fn hostile_files_are_refused() {
             is_outside,
         ),
         (service("build: {dockerfile_inline: x, additional_contexts: [a=..]}"), is_outside),
+        (service("build: {dockerfile_inline: x, ssh: {'k=../key': }}"), "cannot hold ="),
+        (service("volumes: ['./a/b:/one', './a.b:/other']"), "would be one volume"),
         (service("env_file: bomb.env"), expands),
         (
             service(&format!("user: '{}{}'", "${A:-".repeat(9999), "}".repeat(9999))),

@@ -109,16 +109,30 @@ impl Client {
     }
 
     /// For each node that runs instances, which of these paths and devices it has.
-    pub async fn find_on_nodes(&self, wanted: &[&str]) -> Result<Vec<NodePaths>, ClientError> {
-        self.call(Request::new(Method::POST, paths::NODE_PATHS).json(&wanted), "a list of paths")
-            .await
+    pub async fn find_on_nodes(
+        &self,
+        wanted: &[&str],
+    ) -> Result<(Vec<NodePaths>, Option<String>), ClientError> {
+        self.ask_all(
+            &Request::new(Method::POST, paths::NODE_PATHS).json(&wanted),
+            "a list of paths",
+        )
+        .await
+    }
+
+    pub async fn disks(&self) -> Result<(DiskReport, Option<String>), ClientError> {
+        self.ask_all(&Request::get(paths::DISKS), "a report of disks").await
     }
 
     /// With the hosts that have not answered.
-    pub async fn disks(&self) -> Result<(DiskReport, Option<String>), ClientError> {
-        let answer = self.send_within(&Request::get(paths::DISKS), self.limits.change).await?;
+    async fn ask_all<T: serde::de::DeserializeOwned>(
+        &self,
+        request: &Request,
+        what: &'static str,
+    ) -> Result<(T, Option<String>), ClientError> {
+        let answer = self.send_within(request, self.limits.change).await?;
         let silent = answer.response.headers().get(SILENT_HEADER);
         let silent = silent.and_then(|it| Some(it.to_str().ok()?.to_owned()));
-        Ok((answer.json("a report of disks").await?, silent))
+        Ok((answer.json(what).await?, silent))
     }
 }

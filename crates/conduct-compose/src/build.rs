@@ -1,5 +1,6 @@
 //! What the key `build` of a service asks for.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use conduct_hocon::Value;
@@ -14,6 +15,8 @@ pub struct Build {
     pub dockerfile: Dockerfile,
     /// Options that both builders know.
     pub options: Vec<String>,
+    /// The builder gets them in its environment, because they are secrets.
+    pub variables: BTreeMap<String, String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -85,49 +88,48 @@ impl Build {
         for (host, address) in entries(build.get("extra_hosts")) {
             options.push(format!("--add-host={host}:{}", address.as_str()?));
         }
+        let path = |it: &Value| Parsed::Ok(reader.folder.resolve(it)?.display().to_string());
         for (name, context) in entries(build.get("additional_contexts")) {
-            options.push(match context.as_str()? {
-                image if image.starts_with("docker-image://") => {
-                    format!("--build-context={name}={image}")
-                }
-                _ => {
-                    format!("--build-context={name}={}", reader.folder.resolve(context)?.display())
-                }
-            });
+            let source = match context.as_str()? {
+                image if image.starts_with("docker-image://") => image.to_owned(),
+                _ => path(context)?,
+            };
+            options.push(format!("--build-context={}={source}", word(name, context)?));
         }
         for (id, key) in entries(build.get("ssh")) {
             options.push(match key.is_null() {
-                true => format!("--ssh={id}"),
-                false => format!("--ssh={id}={}", reader.folder.resolve(key)?.display()),
+                true => format!("--ssh={}", word(id, key)?),
+                false => format!("--ssh={}={}", word(id, key)?, word(&path(key)?, key)?),
             });
         }
+        let mut variables = BTreeMap::new();
         for usage in items(build.get("secrets")) {
-            options.push(secret_option(usage, document, reader)?);
+            let name = usage.get("source").unwrap_or(usage).as_str()?;
+            let Some(declared) = document.get("secrets").and_then(|it| it.get(name)) else {
+                return Err(Mistake::at(
+                    usage,
+                    format_args!("{name} is not declared in the top-level secrets"),
+                ));
+            };
+            let source = match field(declared, "environment") {
+                None => format!("src={}", word(&path(required(declared, "file")?)?, usage)?),
+                Some(named) => {
+                    let own = format!("CONDUCT_BUILD_SECRET_{}", variables.len());
+                    variables.insert(own.clone(), reader.variable(named)?);
+                    format!("env={own}")
+                }
+            };
+            let id = word(text(usage, "target")?.unwrap_or(name), usage)?;
+            options.push(format!("--secret=id={id},{source}"));
         }
-        Ok(Build { context, dockerfile, options })
+        Ok(Build { context, dockerfile, options, variables })
     }
 }
 
-fn secret_option(usage: &Value, document: &Value, reader: &Reader) -> Parsed<String> {
-    let name = usage.get("source").unwrap_or(usage).as_str()?;
-    let declared = document.get("secrets").and_then(|it| it.get(name));
-    let declared = declared.ok_or_else(|| {
-        Mistake::at(usage, format_args!("{name} is not declared in the top-level secrets"))
-    })?;
-    let (key, source) = match text(declared, "environment")? {
-        Some(variable) if reader.variables.values.contains_key(variable) => {
-            ("env", variable.to_owned())
-        }
-        Some(variable) => {
-            return Err(Mistake::at(declared, format_args!("the variable {variable} is not set")));
-        }
-        None => ("src", reader.folder.resolve(required(declared, "file")?)?.display().to_string()),
-    };
-    // A comma would begin another field, such as the name of any file.
-    match (text(usage, "target")?.unwrap_or(name), source) {
-        (id, source) if id.contains(',') || source.contains(',') => {
-            Err(Mistake::at(usage, "a secret of a build cannot have a comma in its name or path"))
-        }
-        (id, source) => Ok(format!("--secret=id={id},{key}={source}")),
+/// A part of an option. A separator in it would begin another part, such as the name of any file.
+fn word<'t>(text: &'t str, place: &Value) -> Parsed<&'t str> {
+    match text.contains(['=', ',', '"']) {
+        true => Err(Mistake::at(place, format_args!("{text} cannot hold =, a comma or a quote"))),
+        false => Ok(text),
     }
 }

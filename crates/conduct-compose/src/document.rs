@@ -187,6 +187,12 @@ impl Reader {
         })
     }
 
+    pub(crate) fn variable(&self, name: &Value) -> Parsed<String> {
+        let text = name.as_str()?;
+        let value = self.variables.values.get(text).cloned();
+        value.ok_or_else(|| Mistake::at(name, format_args!("the variable {text} is not set")))
+    }
+
     pub fn warn_of_missing_variables(&mut self, place: &Value) {
         for name in std::mem::take(&mut self.variables.missing) {
             self.problems.warn(place, format!("the variable {name} is not set, so it is empty"));

@@ -52,6 +52,8 @@ const SYSTEM_PATHS: &[&str] = &[
     "/tmp",
     "/var/log",
 ];
+/// People keep data there, although they are inside such a tree.
+const DATA_TREES: &[&str] = &["/run/media", "/var/lib/docker/volumes"];
 /// Programs write to files whose names end so. Other single files are settings, unless they are empty.
 const DATA_FILES: &[&str] = &[".db", ".log", ".sqlite", ".sqlite3", "acme.json"];
 
@@ -337,6 +339,16 @@ impl<'d> Mounts<'d> {
         mount: &Mount,
         service: &mut Service,
     ) -> Parsed<()> {
+        let is_alike = |it: &&PathBuf| {
+            *it != root
+                && it.has_root() == root.has_root()
+                && volume_name("", it) == volume_name("", root)
+        };
+        if let Some(other) = self.data.iter().find(is_alike) {
+            let message =
+                format!("{} and {} would be one volume, {name}", shown(root), shown(other));
+            return Err(Mistake::at(&mount.place, message).help("rename one of the folders"));
+        }
         let mut keys = mapping(&mount.place, []);
         if self.is_shared(
             |it| matches!(it, Source::Project(path) | Source::Node(path) if contains(root, path)),
@@ -523,8 +535,8 @@ fn is_global(service: &Value) -> bool {
 }
 
 fn is_system(path: &Path) -> bool {
-    SYSTEM_PATHS.iter().any(|it| path == Path::new(it))
-        || SYSTEM_TREES.iter().any(|it| path.starts_with(it))
+    let is_in = |trees: &[&str]| trees.iter().any(|it| path.starts_with(it));
+    SYSTEM_PATHS.iter().any(|it| path == Path::new(it)) || is_in(SYSTEM_TREES) && !is_in(DATA_TREES)
 }
 
 /// The project's own folder contains no other, so that each of them keeps its volume when it is mounted.

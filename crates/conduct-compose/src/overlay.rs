@@ -58,6 +58,11 @@ pub fn overlay(project: &str, service: &Service, base: Base<'_>, problems: &mut 
             conf.set(&["memory"], reserved.min(limit));
         }
         problems.keep(set_endpoints(service, base, &original(name), &mut component));
+        if matches!(base, Base::Image(_)) && needs_low_port_of_node(service, &original(name)) {
+            let mut shared = items(component.at("container.host-namespaces")).to_vec();
+            shared.push("user".into());
+            component.set(&["container", "host-namespaces"], derived(place, shared));
+        }
         component.overlay(extension(service, "component", problems));
         (conf, component)
     };
@@ -117,6 +122,14 @@ pub fn overlay(project: &str, service: &Service, base: Base<'_>, problems: &mut 
         });
     }
     canonical(&conf)
+}
+
+/// Only root of the node can listen there below port 1024.
+fn needs_low_port_of_node(service: &Service, image: &Value) -> bool {
+    let exposed =
+        entries(image.get("endpoints")).filter_map(|(_, it)| it.get("bind-port")?.as_u64().ok());
+    let mut ports = exposed.chain(service.ports.tcp.keys().map(|it| u64::from(*it)));
+    service.conf.get("network") == Some(&"host".into()) && ports.any(|it| (1..1024).contains(&it))
 }
 
 /// The same for all tags of an image, so that members stay apart while they are updated.

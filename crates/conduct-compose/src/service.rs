@@ -612,7 +612,7 @@ impl Service {
         );
         let value = match field(declared, "environment") {
             _ if flag(declared, "external")? == Some(true) => None,
-            Some(name) => Some(variable(name, reader)?.into_bytes()),
+            Some(name) => Some(reader.variable(name)?.into_bytes()),
             None => Some(reader.folder.read(required(declared, "file")?, SECRET_BYTES_MAX)?),
         };
         if value.as_ref().is_some_and(Vec::is_empty) {
@@ -645,7 +645,7 @@ impl Service {
         self.mount_source(&target, "configuration", &name, true, usage);
         let content = match (text(declared, "content")?, field(declared, "environment")) {
             (Some(content), _) => content.to_owned(),
-            (None, Some(name)) => variable(name, reader)?,
+            (None, Some(name)) => reader.variable(name)?,
             (None, None) => {
                 return reader.folder.collect(required(declared, "file")?, &name, &mut self.files);
             }
@@ -855,12 +855,6 @@ pub(crate) fn block(
 
 fn replicas(value: &Value) -> Parsed<u32> {
     Ok(value.as_whole(0..=REPLICAS_MAX.into())? as u32)
-}
-
-fn variable(name: &Value, reader: &Reader) -> Parsed<String> {
-    let text = name.as_str()?;
-    let value = reader.variables.values.get(text).cloned();
-    value.ok_or_else(|| Mistake::at(name, format_args!("the variable {text} is not set")))
 }
 
 fn absolute(folder: &str, path: &str) -> String {

@@ -136,14 +136,14 @@ pub fn extra_privilege(container: &Container) -> Option<String> {
 }
 
 /// Whether root in a container has to be root of the node, as under Docker. The kernel gives the users
-/// of a user namespace no say over the node's devices, processes, mounts, clock and network.
+/// of a user namespace no say over the node's devices, processes, mounts, clock and network. Each reason
+/// here is also an [`extra_privilege`], so that a team cannot write one that an administrator later loads.
 pub fn needs_node_users(bundle: &Descriptor, component: &Component, is_trusted: bool) -> bool {
     const OVER_NODE: &[&str] =
         &["BPF", "PERFMON", "SYS_ADMIN", "SYS_MODULE", "SYS_RAWIO", "SYS_TIME"];
     let (container, capabilities) = (&component.container, capabilities(&component.container));
-    let has_low_port = bundle.endpoints().any(|(_, it)| (1..1024).contains(&it.bind_port));
-    let rules_network =
-        !wants_own_network(bundle) && (has_low_port || !container.cap_add.is_empty());
+    let has_added = capabilities.iter().any(|it| !DEFAULT_CAPABILITIES.contains(it));
+    let rules_network = !wants_own_network(bundle) && has_added;
     is_trusted
         && (rules_network
             || !container.devices.is_empty()

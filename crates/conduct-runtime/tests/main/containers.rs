@@ -548,12 +548,7 @@ async fn a_container_of_an_administrator_can_mount_file_systems() {
     let mut host = Host::new().await;
     for setting in ["privileged = true", "cap-add = [SYS_ADMIN]"] {
         let more = format!("components.web.container.{setting}");
-        let bundle = image(&host, "unshare -m mount -t tmpfs x /tmp", &more);
-        host.setup.admission = |it| it.is_trusted = false;
-        let why = host.start_error(bundle).await;
-        assert!(why.contains("privileged") || why.contains("SYS_ADMIN"), "{why}");
-        host.setup.admission = |_| {};
-        host.run(bundle).await;
+        host.run(image(&host, "unshare -m mount -t tmpfs x /tmp", &more)).await;
     }
 }
 

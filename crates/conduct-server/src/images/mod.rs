@@ -3,6 +3,9 @@
 //! A bundle names the layers of its images, and the node stores and copies each like an archive. Before
 //! the load, layers wait in `staged`. They come from a registry (`pull`, `gather`) or from a client
 //! (`registry`). `unpack` prepares nodes for a release, and `disks` shows what it all takes.
+//!
+//! Unused layers go from three places: the node decides on stored ones as on archives, and `sweep` removes
+//! staged and unpacked ones. Agents get only the layers of their own instances (`base/peer_access.rs`).
 
 mod disks;
 mod gather;

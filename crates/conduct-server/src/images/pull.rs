@@ -26,6 +26,9 @@ const MESSAGE_BYTES_MAX: u64 = 1024;
 /// The registry does not know the name.
 const EXIT_MISSING: u8 = 4;
 
+/// After that, the client pulls.
+const TURN_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(20);
+
 static PROCESSES: Semaphore = Semaphore::const_new(16);
 
 #[derive(Serialize, Deserialize)]
@@ -78,7 +81,10 @@ impl Pull {
         if is_on_loopback(&image) && !caller.sees_all() {
             return Err(failed("a token with a scope cannot use a registry on the node itself"));
         }
-        let _permit = PROCESSES.acquire().await.map_err(ApiError::internal)?;
+        let permit = tokio::time::timeout(TURN_TIME_MAX, PROCESSES.acquire()).await;
+        let _permit = permit
+            .map_err(|_| failed("it is busy with other pulls"))?
+            .map_err(ApiError::internal)?;
         let start = async {
             let program = File::open("/proc/self/exe")?;
             let mut command = unprivileged(&program);

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use tokio_util::io::ReaderStream;
 
 use crate::base::app::App;
-use crate::base::caller::Caller;
+use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
 use crate::base::node::random_id;
@@ -38,6 +38,8 @@ const PIECE_BYTES: usize = 256 << 10;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Every node has the record of each.
 const IMAGES_MAX: usize = 2000;
+/// Of these, for one token with a scope.
+const OWN_IMAGES_MAX: usize = 200;
 const DIGEST_HEADER: &str = "docker-content-digest";
 
 enum Resource<'p> {
@@ -278,6 +280,15 @@ impl Call<'_> {
         let expected = digest(reference).ok();
         let name = self.image(if expected.is_some() { "latest" } else { reference })?;
         self.caller.check_system(project_of(&name))?;
+        // The name comes from the client, and would hide the image of another registry.
+        let port =
+            name.registry.rsplit_once(':').and_then(|(_, it)| it.parse().ok()).unwrap_or(443);
+        if self.caller.person.role < Role::Admin && !self.app.settings.own_ports().contains(&port) {
+            let text = format!(
+                "only an administrator can push through the port {port}; use the control port"
+            );
+            return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
+        }
         let text = timeout(BODY_TIME_MAX, to_bytes(body, MANIFEST_BYTES_MAX as usize)).await;
         let text = text
             .map_err(|_| ApiError::too_slow())?
@@ -337,12 +348,14 @@ impl Call<'_> {
 
     async fn store(&self, name: &str, image: PushedImage) -> Result<(), ApiError> {
         let objects = &self.view.objects;
-        if objects.count::<PushedImage>() >= IMAGES_MAX
-            && objects.version::<PushedImage>(name).is_none()
-        {
-            let text = format!(
-                "the cluster keeps {IMAGES_MAX} pushed images, which is the most: use a tag again"
-            );
+        let (count, most) =
+            match self.caller.sees_all() || objects.count::<PushedImage>() >= IMAGES_MAX {
+                true => (objects.count::<PushedImage>(), IMAGES_MAX),
+                false => (visible_images(self.view, self.caller).count(), OWN_IMAGES_MAX),
+            };
+        if count >= most && objects.version::<PushedImage>(name).is_none() {
+            let text =
+                format!("there are {most} pushed images, which is the most: use a tag again");
             return Err(ApiError::new(StatusCode::FORBIDDEN, "full", text));
         }
         let (staged, command) = (Arc::clone(self.staged()), Command::set(name, &image));

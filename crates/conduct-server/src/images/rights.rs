@@ -53,8 +53,11 @@ pub(super) fn visible_images<'v>(
 pub(super) fn expired_images(view: &View) -> Vec<String> {
     let is_used = |image: &PushedImage| {
         let mut releases = view.bundles.values().filter_map(|it| it.descriptor.as_ref());
-        releases
-            .any(|it| !it.layers.is_empty() && it.layers.iter().all(|it| image.layers.contains(it)))
+        // A list has more layers than its release, and a release with sidecars more than each image.
+        let within = |one: &[Blob], other: &[Blob]| {
+            !one.is_empty() && one.iter().all(|it| other.contains(it))
+        };
+        releases.any(|it| within(&it.layers, &image.layers) || within(&image.layers, &it.layers))
     };
     let is_old = |image: &PushedImage| {
         wall().as_millis() > image.at.as_millis() + UNUSED_SPAN_MAX.as_millis()

@@ -18,17 +18,20 @@ use bytes::Bytes;
 use conduct_api::LAYERS_MISSING;
 use conduct_model::{Blob, Digest};
 use conduct_node::View;
+use conduct_runtime::reserve_bytes;
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::spawn_blocking;
 
 use crate::base::error::ApiError;
-use crate::base::state_dir::{DiskError, sync_folder};
+use crate::base::state_dir::{DiskError, free_bytes, sync_folder};
 use crate::bundles::archives::{Incoming, STAGED_FOLDER, archive_path, file_name, list, remove};
 use crate::bundles::transfers::{Transfers, upload_error};
 use crate::images::rights::{PushedImage, Rights, UNUSED_SPAN_MAX};
 
 /// Blobs that arrive at a time. Each has an open file.
 const PARTS_MAX: usize = 64;
+/// Of these, for one token with a scope.
+const OWN_PARTS_MAX: usize = 16;
 
 /// An open file between two requests of an upload, which spares reading it again.
 type Slot = Arc<tokio::sync::Mutex<Option<Incoming>>>;
@@ -124,12 +127,20 @@ impl Staged {
         let path = self.folder.join(format!("{name}.{owner}.part"));
         let slot = {
             let mut parts = self.parts();
-            if parts.len() >= PARTS_MAX {
+            let ending = rights.owner.as_ref().map(|it| format!(".{it}.part"));
+            let is_own =
+                |it: &&PathBuf| ending.as_ref().is_some_and(|own| file_name(it).ends_with(own));
+            let is_full = |parts: &BTreeMap<PathBuf, Slot>| {
+                parts.len() >= PARTS_MAX || parts.keys().filter(is_own).count() >= OWN_PARTS_MAX
+            };
+            if is_full(&parts) {
                 parts.retain(|_, slot| Arc::strong_count(slot) > 1);
             }
-            if parts.len() >= PARTS_MAX {
-                let text = format!("{PARTS_MAX} layers are arriving, which is the most");
-                return Err(ApiError::too_many("uploads-busy", text));
+            if is_full(&parts) {
+                return Err(ApiError::too_many(
+                    "uploads-busy",
+                    "too many layers are arriving at a time",
+                ));
             }
             Arc::clone(parts.entry(path.clone()).or_default())
         };
@@ -156,7 +167,14 @@ impl Part {
     }
 
     fn take(&mut self) -> Result<Incoming, DiskError> {
-        let begin = || self.staged.transfers.archives().begin(self.path.clone(), u64::MAX, true);
+        let begin = || {
+            // Many small blobs never reach the check that a large one makes on its way.
+            let (folder, failed) = (&self.staged.folder, DiskError::at("write", &self.path));
+            if free_bytes(folder)? < reserve_bytes(folder).map_err(&failed)? {
+                return Err(failed(std::io::ErrorKind::StorageFull.into()));
+            }
+            self.staged.transfers.archives().begin(self.path.clone(), u64::MAX, true)
+        };
         self.incoming.take().map_or_else(begin, Ok)
     }
 

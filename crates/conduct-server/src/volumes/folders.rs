@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use axum::Json;
+use axum::http::HeaderMap;
 use conduct_api::{NodePaths, paths};
 use conduct_image::Layer;
 use conduct_image::unpack::{Limits, unpack_layers};
@@ -21,7 +22,7 @@ use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::openapi::List;
 use crate::base::peer_access::Need;
-use crate::base::peers::{PeerRequest, ask_nodes, reachable};
+use crate::base::peers::{PeerRequest, ask_nodes, reachable, silent_nodes};
 use crate::base::route::Route;
 use crate::bundles::transfers::Transfers;
 
@@ -38,16 +39,17 @@ async fn find(
     app: App,
     caller: Caller,
     Json(wanted): Json<Vec<String>>,
-) -> Result<List<NodePaths>, ApiError> {
+) -> Result<(HeaderMap, List<NodePaths>), ApiError> {
     caller.check_sees_all()?;
     let view = app.view().await?;
     let nodes = reachable(&view, |_, it| it.duty.is_some_and(Duty::runs_instances));
     let answers =
         ask_nodes(nodes, |node| app.call(node, FindPaths { wanted: wanted.clone() })).await;
+    let silent = silent_nodes(&view, &answers);
     let found = answers
         .into_iter()
         .filter_map(|(node, it)| Some(NodePaths { host: host_of(&view, node), present: it.ok()? }));
-    Ok(List(found.collect()))
+    Ok((silent, List(found.collect())))
 }
 
 #[derive(Serialize, Deserialize)]
