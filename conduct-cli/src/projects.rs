@@ -154,11 +154,11 @@ impl Session<'_> {
         }
     }
 
-    /// Fails if a name means nothing but a service of a Compose file whose project does not run.
+    /// Fails for a service of a Compose file whose project does not run, unless a bundle has this whole name.
     async fn check_not_declared(&mut self, name: &str) -> Result<(), Error> {
         if self.has_compose_file()
             && FileOptions::default().declares(name, self).await.is_ok_and(|it| it)
-            && crate::bundles::find(&self.client()?.bundles().await?, name).is_empty()
+            && self.client()?.bundles().await?.iter().all(|it| it.name() != name)
         {
             self.project(None).await?;
         }

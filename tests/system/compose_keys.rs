@@ -20,6 +20,8 @@ services:
     <<: *idle
     volumes: ['./data/inner:/inner:ro', 'named:/named:ro', {type: volume, source: named, target: /part, volume: {subpath: a/b}}]
   borrower: {<<: *idle, volumes_from: ['writer:ro']}
+  backup: {<<: *idle, volumes: ['./store:/backup:ro']}
+  nested: {<<: *idle, volumes: ['./store:/app:ro', './link/db:/app/db']}
   private: {<<: *idle, volumes: [/own], scale: 3}
   keeper: {<<: *idle, volumes: ['${NODE}/new/folder:/kept']}
 volumes: {named: }
@@ -101,6 +103,9 @@ fn data(
     for path in [write("data/inner/rows", "old\n"), write("notes.db", "note\n")] {
         chown(path, Some(70), Some(70)).unwrap();
     }
+    let file = write("store/db/file", "first\n");
+    fs::hard_link(&file, file.with_file_name("same")).unwrap();
+    std::os::unix::fs::symlink("store", cluster.folder().join("data/link")).unwrap();
     let applied = conduct(&["apply"]);
     applied.ok();
     assert!(applied.stderr.contains("keeper: stays on "), "{applied:?}");
@@ -124,6 +129,8 @@ fn data(
     {
         sh(service, line).failed(1, "Read-only");
     }
+    sh("nested", "echo second >> /app/db/file").ok();
+    assert_eq!(sh("backup", "cat /backup/db/same").ok(), "first\nsecond\n");
     sh("private", "touch /own/x").ok();
     let bundles = cluster[0].json("/v2/bundles").unwrap();
     let bundle = bundles

@@ -54,6 +54,7 @@ pub(super) async fn check_volumes(
     }
     let (client, present) = (session.client()?, Present::of(project, session).await?);
     let agents = retry(|| client.agents()).await?;
+    let mut noted = BTreeSet::new();
     let is_used = |name: &str| services.iter().any(|it| it.volumes.contains_key(name));
     let (mut problems, mut hints, mut exit) = (Vec::new(), BTreeSet::new(), Exit::Refused);
     for service in services {
@@ -84,6 +85,13 @@ pub(super) async fn check_volumes(
                 }
                 continue;
             };
+            if let Some(first) = volume.first_files.as_ref().filter(|_| noted.insert(name)) {
+                let remove = session.command(&format!("volume remove {id}"));
+                session.output.note(plain(&format!(
+                    "volume {id}: exists, so {} is not sent; to begin again from there: {remove}",
+                    first.source
+                )));
+            }
             if agents.iter().any(|it| it.host() == host && !allows(service, it)) {
                 problems.push(format!(
                     "the volume {id} is on {host}, which the constraints of {label} exclude"
@@ -267,7 +275,8 @@ async fn create(
     let folder = tempfile::tempdir().or_fail(Exit::Failed, "could not make a temporary folder")?;
     let path = folder.path().join("files");
     session.output.note(plain(&format!("{label}: filling it from {}", first.source)));
-    let blob = write_blob(&path, false, |out| pack(first, out)).map_err(|error| {
+    let mut losses = BTreeMap::new();
+    let blob = write_blob(&path, false, |out| pack(first, out, &mut losses)).map_err(|error| {
         let failure =
             Failure::new(Exit::Failed, plain(&format!("could not read {}: {error}", first.source)));
         match error.kind() {
@@ -277,6 +286,9 @@ async fn create(
             _ => failure.hint("Stop the program that writes there, and apply again."),
         }
     })?;
+    for (loss, example) in losses {
+        session.output.warning(plain(&format!("{label}: {loss}, such as {}", example.display())));
+    }
     if !gather(&[blob], None, &label, session).await?.0.is_empty() {
         push(&[(blob, path)], &label, session).await?;
     }
@@ -306,9 +318,14 @@ async fn await_copy(id: &str, session: &mut Session<'_>) -> Result<String, Error
     }
 }
 
-/// A tar with owners, modes and times. It follows no link, and leaves out sockets and pipes.
-fn pack(first: &FirstFiles, out: &mut dyn io::Write) -> io::Result<()> {
-    let mut tar = tar::Builder::new(out);
+/// A tar with owners, modes and times. It follows no link, and leaves out sockets and pipes. `losses` gets a
+/// file for each thing that a volume cannot have.
+fn pack(
+    first: &FirstFiles,
+    out: &mut dyn io::Write,
+    losses: &mut BTreeMap<&str, PathBuf>,
+) -> io::Result<()> {
+    let (mut tar, mut linked) = (tar::Builder::new(out), BTreeMap::new());
     tar.follow_symlinks(false);
     let top = if first.path.is_dir() { Path::new(".") } else { Path::new(FirstFiles::FILE_NAME) };
     let mut waiting: Vec<(PathBuf, PathBuf)> = vec![(first.path.clone(), top.to_owned())];
@@ -322,7 +339,22 @@ fn pack(first: &FirstFiles, out: &mut dyn io::Write) -> io::Result<()> {
             )));
         }
         let before = path.symlink_metadata().map_err(at)?;
-        if before.is_dir() || before.is_file() || before.is_symlink() {
+        let mut header = tar::Header::new_gnu();
+        header.set_metadata(&before);
+        if header.uid()?.max(header.gid()?) > u16::MAX.into() {
+            losses
+                .entry("files of users and groups above 65535 go to nobody")
+                .or_insert(path.clone());
+        }
+        if before.is_file() && header.mode()? & 0o6000 != 0 {
+            losses.entry("programs lose setuid and setgid").or_insert(path.clone());
+        }
+        let first_name = hard_link(&before).map(|it| &*linked.entry(it).or_insert(name.clone()));
+        if let Some(first_name) = first_name.filter(|it| **it != name) {
+            header.set_entry_type(tar::EntryType::Link);
+            header.set_size(0);
+            tar.append_link(&mut header, &name, first_name).map_err(at)?;
+        } else if before.is_dir() || before.is_file() || before.is_symlink() {
             tar.append_path_with_name(&path, &name).map_err(at)?;
         }
         let after = path.symlink_metadata().map_err(at)?;
@@ -338,6 +370,18 @@ fn pack(first: &FirstFiles, out: &mut dyn io::Write) -> io::Result<()> {
         }
     }
     tar.finish()
+}
+
+/// What the names of a file that has several have in common.
+#[cfg(unix)]
+fn hard_link(file: &std::fs::Metadata) -> Option<(u64, u64)> {
+    use std::os::unix::fs::MetadataExt as _;
+    (file.is_file() && file.nlink() > 1).then(|| (file.dev(), file.ino()))
+}
+
+#[cfg(not(unix))]
+fn hard_link(_: &std::fs::Metadata) -> Option<(u64, u64)> {
+    None
 }
 
 /// Says which services stay on a node because of its folders.

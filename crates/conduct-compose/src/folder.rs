@@ -108,6 +108,16 @@ impl Folder {
         self.base.as_ref().zip(self.disk).map_or(path.into(), |(base, disk)| join(base, path, disk))
     }
 
+    /// A path from the project without links and detours, if it leads into the project.
+    pub(crate) fn direct(&self, path: &str) -> Option<PathBuf> {
+        let (base, disk) = self.base.as_ref().zip(self.disk)?;
+        let joined = join(base, path, disk);
+        let real = |start: &Path| {
+            Some(disk.canonicalize(start).ok()?.join(joined.strip_prefix(start).ok()?))
+        };
+        Some(joined.ancestors().find_map(real)?.strip_prefix(base).ok()?.to_owned())
+    }
+
     pub(crate) fn is_file(&self, found: &Path) -> bool {
         self.disk().is_file(found)
     }

@@ -109,6 +109,8 @@ struct Mount {
     source: Source,
     target: String,
     is_read_only: bool,
+    /// It shows data inside a folder that the service mounts.
+    is_implied: bool,
     /// As in the file, in the long form.
     place: Value,
 }
@@ -123,8 +125,8 @@ pub(crate) struct Mounts<'d> {
 }
 
 impl<'d> Mounts<'d> {
-    pub(crate) fn survey(document: &'d Value, folder: &mut Folder) -> Mounts<'d> {
-        let mut all = Vec::new();
+    pub(crate) fn survey(document: &'d Value, reader: &mut Reader) -> Mounts<'d> {
+        let (mut all, folder) = (Vec::new(), &mut reader.folder);
         for (name, definition) in entries(document.get("services")) {
             let mounts = mounts_of(name, document, folder).into_iter().flatten();
             all.extend(mounts.map(|it| (definition, it)));
@@ -143,11 +145,43 @@ impl<'d> Mounts<'d> {
         }
         let local = data.iter().filter(|it| it.is_relative());
         folder.data = local.filter_map(|it| folder.find(&shown(it).into()).ok()?).collect();
+        let mut inner = Vec::new();
+        for (service, outer) in all.iter().filter(|(service, _)| !is_global(service)) {
+            let (path, source): (_, fn(PathBuf) -> Source) = match &outer.source {
+                Source::Project(path) => (path, Source::Project),
+                Source::Node(path) if reader.folders_as_volumes && !is_system(path) => {
+                    (path, Source::Node)
+                }
+                _ => continue,
+            };
+            for root in data.iter().filter(|it| *it != path && contains(path, it)) {
+                let target = Path::new(&outer.target).join(below(path, root));
+                let covers = |it: &Mount| {
+                    target.starts_with(&it.target) && it.target.len() > outer.target.len()
+                };
+                if !all.iter().any(|(other, it)| std::ptr::eq(*other, *service) && covers(it)) {
+                    let (source, target) = (source(root.clone()), target.display().to_string());
+                    inner.push((
+                        *service,
+                        Mount { source, target, is_implied: true, ..outer.clone() },
+                    ));
+                }
+            }
+        }
+        all.extend(inner);
         Mounts { document, all, data }
     }
 
     pub(crate) fn add_to(&self, service: &mut Service, reader: &mut Reader) {
-        for mount in mounts_of(&service.name, self.document, &reader.folder) {
+        let own = self.document.get("services").and_then(|it| it.get(&service.name));
+        let implied = self
+            .all
+            .iter()
+            .filter(|(of, it)| it.is_implied && own.is_some_and(|own| std::ptr::eq(*of, own)));
+        let implied = implied.map(|(_, it)| Ok(it.clone()));
+        for mount in
+            mounts_of(&service.name, self.document, &reader.folder).into_iter().chain(implied)
+        {
             let added = mount.and_then(|it| self.add(&it, service, reader));
             reader.problems.keep(added);
         }
@@ -258,15 +292,45 @@ impl<'d> Mounts<'d> {
         service.copies.insert(name, source.clone());
         let name = service.mounted_path(&mount.target);
         service.mount_source(&mount.target, "configuration", &name, mount.is_read_only, place);
-        if is_empty && may_create(place)? && reader.folder.base.is_some() {
+        let mut is_missing = is_empty && may_create(place)? && reader.folder.base.is_some();
+        if is_missing {
+            service.files.insert(name.clone(), Entry::Folder);
+        } else {
+            reader.folder.collect(&at, &name, &mut service.files)?;
+        }
+        // A read-only copy has to bring the mount points of the data inside it.
+        for root in self.data.iter().filter(|it| is_below(it, path)) {
+            let inner = below(path, root).display().to_string();
+            let is_file = reader
+                .folder
+                .find(&shown(root).into())?
+                .is_some_and(|it| reader.folder.is_file(&it));
+            service.files.insert(
+                format!("{name}/{inner}"),
+                if is_file { Entry::Text(String::new()) } else { Entry::Folder },
+            );
+            let target = Path::new(&mount.target).join(&inner);
+            if !self.all.iter().any(|(_, it)| {
+                target.starts_with(&it.target) && it.target.len() > mount.target.len()
+            }) {
+                reader.problems.warn(
+                    place,
+                    format!(
+                        "{} is empty here; to see that data, mount {} there",
+                        target.display(),
+                        shown(root)
+                    ),
+                );
+            }
+            is_missing = false;
+        }
+        if is_missing {
             reader.problems.warn(
                 place,
                 format!("{source} is missing or empty, so {} is an empty folder", mount.target),
             );
-            service.files.insert(name, Entry::Folder);
-            return Ok(());
         }
-        reader.folder.collect(&at, &name, &mut service.files)
+        Ok(())
     }
 
     fn add_of_node(
@@ -471,7 +535,9 @@ pub(crate) fn service_of_container<'d>(container: &str, document: &'d Value) -> 
 
 fn parse(volume: &Value, document: &Value, folder: &Folder) -> Parsed<Mount> {
     let bind = |path: &str| match folder.relative(path) {
-        Some(path) => Source::Project(normal(path)),
+        Some(path) => Source::Project(normal(
+            folder.direct(path).as_deref().and_then(Path::to_str).unwrap_or(path),
+        )),
         None => Source::Node(normal(path)),
     };
     let source = match (required(volume, "type")?.as_str()?, text(volume, "source")?) {
@@ -506,6 +572,7 @@ fn parse(volume: &Value, document: &Value, folder: &Folder) -> Parsed<Mount> {
             .display()
             .to_string(),
         is_read_only: flag(volume, "read_only")? == Some(true),
+        is_implied: false,
         place: volume.clone(),
     })
 }
@@ -543,6 +610,13 @@ fn is_system(path: &Path) -> bool {
 fn contains(outer: &Path, inner: &Path) -> bool {
     let is_top = outer.components().all(|it| it == Component::ParentDir);
     outer == inner || !is_top && inner.starts_with(outer)
+}
+
+/// Unlike [`contains`], also for the project's own folder.
+fn is_below(inner: &Path, outer: &Path) -> bool {
+    let is_plain =
+        |rest: &Path| matches!(rest.components().next(), Some(Component::Normal(it)) if it != "~");
+    inner.strip_prefix(outer).is_ok_and(is_plain)
 }
 
 fn below(outer: &Path, inner: &Path) -> PathBuf {

@@ -374,6 +374,16 @@ impl Service {
         document: &Value,
         reader: &mut Reader,
     ) -> Parsed<()> {
+        if matches!(key, "group_add" | "user") {
+            let is_high = |id: &str| id.parse::<u64>().is_ok_and(|it| it > u16::MAX.into());
+            if items(Some(value))
+                .iter()
+                .any(|it| it.as_str().is_ok_and(|it| it.split(':').any(is_high)))
+            {
+                return Err(Mistake::at(value, "users and groups end at 65535")
+                    .help("choose a lower number"));
+            }
+        }
         let mut container = |it: Value| {
             self.component.set(&["container", &key.replace('_', "-")], derived(value, it));
         };

@@ -24,7 +24,6 @@ use crate::base::state_dir::{
 const UPLOAD: &str = "upload-";
 const FETCH: &str = "fetch-";
 /// A person can look at such a file until the next start.
-const DAMAGED: &str = "damaged-";
 
 /// Has archives for state snapshots. The node does not know them, but they can be read.
 pub(crate) const KEPT_FOLDER: &str = "kept-archives";
@@ -51,7 +50,7 @@ pub(crate) struct Archives {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Integrity {
     Intact,
-    /// It was moved away: no reader finds it any more.
+    /// It was removed.
     Damaged,
     Absent,
 }
@@ -71,7 +70,7 @@ impl Archives {
         create_folder(&archives.incomplete)?;
         create_folder(&archives.staged)?;
         for path in list(&archives.incomplete)? {
-            if [UPLOAD, DAMAGED].iter().any(|it| file_name(&path).starts_with(it)) {
+            if file_name(&path).starts_with(UPLOAD) {
                 fs::remove_file(&path).map_err(DiskError::at("remove", &path))?;
             }
         }
@@ -218,7 +217,7 @@ impl Archives {
         Ok(true)
     }
 
-    /// Reads an archive and moves it away if its bytes do not have its digest any more.
+    /// Reads an archive and removes it if its bytes do not have its digest any more.
     pub(crate) fn verify(&self, digest: Digest) -> Result<Integrity, DiskError> {
         let Some(path) = self.path(digest) else {
             return Ok(Integrity::Absent);
@@ -236,8 +235,7 @@ impl Archives {
             // An intact one has replaced it meanwhile.
             return Ok(Integrity::Intact);
         }
-        let aside = self.incomplete.join(format!("{DAMAGED}{digest}"));
-        fs::rename(&path, &aside).map_err(DiskError::at("move away", &path))?;
+        remove(&path)?;
         remove(&archive_path(&self.kept, digest))?;
         remove(&archive_path(&self.staged, digest))?;
         sync_folder(&self.complete)?;
@@ -540,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_archive_is_moved_away_when_it_is_verified() {
+    fn a_damaged_archive_is_removed_when_it_is_verified() {
         let folder = tempfile::tempdir().unwrap();
         let (_lock, archives) = open(folder.path());
         let digest = add(&archives, b"fresh");

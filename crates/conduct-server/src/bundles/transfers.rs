@@ -4,7 +4,7 @@
 //!
 //! Volumes are copied elsewhere: `conduct-runtime`, `volumes/transfer.rs`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -41,6 +41,8 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// After each archive the disk is left alone for so many times as long as reading it took.
 const VERIFY_PAUSE_FACTOR: u32 = 9;
 
+const REMEMBERED_SENDS_MAX: usize = 1024;
+
 /// Clones share everything.
 #[derive(Clone)]
 pub(crate) struct Transfers(Arc<Inner>);
@@ -52,6 +54,8 @@ struct Inner {
     /// To the node.
     events: mpsc::Sender<ArchiveEvent>,
     uploads: Mutex<BTreeMap<Digest, Arc<Progress>>>,
+    /// Which peer has lately begun to fetch which archive.
+    sent: Mutex<BTreeSet<(NodeKey, Digest)>>,
     fetches: Mutex<BTreeMap<Digest, Fetch>>,
 }
 
@@ -62,6 +66,7 @@ impl Transfers {
             net: OnceLock::new(),
             events,
             uploads: Mutex::default(),
+            sent: Mutex::default(),
             fetches: Mutex::default(),
         }))
     }
@@ -537,6 +542,19 @@ impl Transfers {
         }
     }
 
+    /// A peer that begins a second time may have got damaged bytes.
+    fn verify_if_asked_again(&self, peer: NodeKey, digest: Digest) {
+        let mut sent = self.0.sent.lock().unwrap_or_else(PoisonError::into_inner);
+        if sent.len() >= REMEMBERED_SENDS_MAX {
+            sent.clear();
+        }
+        if !sent.insert((peer, digest)) {
+            sent.remove(&(peer, digest));
+            let transfers = self.clone();
+            spawn_blocking(move || transfers.verified_path(digest));
+        }
+    }
+
     pub(crate) async fn verify_regularly(self) {
         let mut interval = tokio::time::interval(VERIFY_INTERVAL);
         loop {
@@ -562,7 +580,7 @@ impl Transfers {
 }
 
 fn damaged(digest: Digest) -> ArchiveEvent {
-    tracing::error!(archive = %digest.short(), "archive damaged on disk and moved away");
+    tracing::error!(archive = %digest.short(), "archive damaged on disk and removed");
     let why = GoneWhy::Damaged;
     ArchiveEvent::Gone { digest, why }
 }
@@ -610,7 +628,12 @@ impl ArchiveSource for PeerArchives {
     ) -> BoxFuture<'_, io::Result<Option<ArchiveBytes>>> {
         Box::pin(async move {
             match self.0.check(from, &Need::Archive(archive), 0).await {
-                Ok(()) => self.1.open_for_peer(archive, offset).await,
+                Ok(()) => {
+                    if offset == 0 {
+                        self.1.verify_if_asked_again(from.key, archive);
+                    }
+                    self.1.open_for_peer(archive, offset).await
+                }
                 Err(_) => Ok(None),
             }
         })
