@@ -10,6 +10,7 @@ use conduct_tests::{Cluster, figures, run};
 
 use crate::{MEBIBYTE, report};
 
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const SERVICE: &str = "command: sleep 9999, stop_signal: KILL";
 
 fn timed(command: &mut Command) -> Duration {
@@ -18,9 +19,10 @@ fn timed(command: &mut Command) -> Duration {
     started_at.elapsed()
 }
 
+/// Compressed, on one node.
 fn stored_bytes(cluster: &Cluster) -> u64 {
     let mut du = Command::new("du");
-    du.args(["-scb", "archives", "images"]).current_dir(cluster[2].folder());
+    du.args(["-sb", "archives"]).current_dir(cluster[0].folder());
     let total = run(&mut du).ok().lines().last().and_then(|it| it.split('\t').next()?.parse().ok());
     total.expect("a total")
 }
@@ -52,22 +54,34 @@ pub(crate) fn changed_line() {
     };
     let id = run(&mut buildah(&["pull", "-q", "oci:../base:latest"])).ok().trim().to_owned();
     write("Dockerfile", &format!("FROM {id}\nCOPY line /\n"));
-    let apply = |line: &str| {
+    let prepare = |line: &str| {
         write("line", line);
         let build = || timed(&mut buildah(&["build", "--layers", "--format=docker", "."]));
-        let (_, from_cache) = (build(), build());
-        timed(&mut in_folder(cluster[0].conduct(&["apply", "--builder=buildah"])))
-            .saturating_sub(from_cache)
+        build();
+        build()
     };
-    apply("one");
-    let before = stored_bytes(&cluster);
-    report("apply of a changed line, 500 MB image", &format!("{:.1?}", apply("two")), "3 s");
-    report(
-        "more on a node's disk after it",
-        &format!("{} kB", (stored_bytes(&cluster) - before) / 1000),
-        "1 MB",
-    );
-    report("apply without changes", &format!("{:.0?}", apply("two")), "300 ms");
+    let apply = || timed(&mut in_folder(cluster[0].conduct(&["apply", "--builder=buildah"])));
+    prepare("one");
+    apply();
+    let (before, old) = (stored_bytes(&cluster), cluster[0].bundles().expect("a list"));
+    let has_new = || {
+        let new = cluster[0].bundles().expect("a list").into_iter().filter(|it| !old.contains(it));
+        new.flat_map(|it| cluster[0].instances(&it).unwrap_or_default()).any(|it| it.is_ready)
+    };
+    let (of_builder, started_at) = (prepare("two"), Instant::now());
+    let (live, ended) = std::thread::scope(|scope| {
+        let applying = scope.spawn(apply);
+        while !has_new() && !applying.is_finished() {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        (started_at.elapsed(), applying.join().expect("it succeeds"))
+    });
+    let own = |time: Duration| format!("{:.2?}", time.saturating_sub(of_builder));
+    report("a changed line in a 500 MB image is ready", &own(live), "3 s");
+    report("... and apply has watched it", &own(ended), "");
+    let more = format!("{} kB", stored_bytes(&cluster).saturating_sub(before) / 1000);
+    report("... more on a node's disk", &more, "1 MB");
+    report("apply without changes", &own(apply()), "300 ms");
 }
 
 /// Four layers of random bytes, from a registry on this machine. `CONDUCT_IMAGE_GIB` sets their sum.
